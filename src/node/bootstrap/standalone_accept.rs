@@ -98,6 +98,18 @@ fn decide(state: &meta::State, address: &str, name: Option<&str>, node: &v1::Pee
             info.name
         ));
     }
+    // Group 0 would refuse the node, too, but only after the node has dissolved its own cluster.
+    let has_address = |member: &&meta::Member| {
+        !member.address.is_empty() && canonical(&member.address) == canonical(&info.address)
+    };
+    if let Some(member) = state.members.values().find(has_address) {
+        return refuse(format!(
+            "{0} is the address of {1}: give \"{2}\" another address or, if {1} is permanently lost, remove \
+             it first (rushkvctl cluster leave {1} --yes) and join \"{2}\" once rushkvctl node list no longer \
+             shows {1}",
+            info.address, member.name, info.name
+        ));
+    }
     let their_name = node.settings.as_ref().map_or("", |settings| &settings.cluster_name);
     if their_name != state.cluster_name {
         return refuse(format!(
@@ -305,6 +317,17 @@ mod tests {
         let mut other = alone("x");
         other.settings.as_mut().unwrap().cluster_name = "other".into();
         assert!(why(&state, None, other).contains("named \"other\""));
+    }
+
+    #[test]
+    fn a_node_at_a_members_address_is_not_asked_to_dissolve() {
+        for address in ["b:8080", "B.:8080"] {
+            let mut newcomer = alone("x");
+            newcomer.node.as_mut().unwrap().address = address.into();
+            let error = decide(&cluster(), "x:1", None, &newcomer).unwrap_err();
+            assert_eq!(error.reason, Reason::ClusterRefused);
+            assert!(error.message.starts_with(&format!("{address} is the address of b:")), "{error}");
+        }
     }
 
     #[test]
