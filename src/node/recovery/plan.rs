@@ -90,8 +90,8 @@ fn check(reports: &[Report]) -> Result<(), String> {
     }
 }
 
-/// Returns the most advanced replica of a group. A replica that is no longer part of the cluster is chosen only if
-/// there is no other one, because its log ended when it was replaced.
+/// Returns the most advanced replica of a group. This may be one that the metadata group no longer lists in `named`:
+/// it can have acknowledged entries that the other survivors lack. If the logs are equal, a listed one is preferred.
 fn choose<'r>(reports: &'r [Report], group: u32, named: &[u64]) -> Option<(Choice, &'r Replica)> {
     let usable: Vec<(&Report, &Replica)> = (reports.iter())
         .flat_map(|report| report.replicas.iter().map(move |replica| (report, replica)))
@@ -99,7 +99,7 @@ fn choose<'r>(reports: &'r [Report], group: u32, named: &[u64]) -> Option<(Choic
         .collect();
     let rank = |(report, replica): &&(&Report, &Replica)| {
         let is_named = group == 0 || named.contains(&replica.replica);
-        (is_named, replica.last_term, replica.last_entry, std::cmp::Reverse(report.number))
+        (replica.last_term, replica.last_entry, is_named, std::cmp::Reverse(report.number))
     };
     let (report, best) = *usable.iter().max_by_key(rank)?;
     let has_majority = |voters: &Vec<u64>| {
@@ -178,7 +178,7 @@ mod tests {
 
     #[test]
     fn the_most_advanced_usable_replica_is_chosen() {
-        let mut three = survivor(3, [(1, 10), (2, 5), (9, 99)]);
+        let mut three = survivor(3, [(1, 10), (2, 5), (1, 2)]);
         three.replicas[2].replica = 77; // replaced long ago
         let mut one = survivor(1, [(1, 12), (1, 900), (1, 3)]);
         let numbers = |reports: Vec<Report>| {
@@ -192,6 +192,19 @@ mod tests {
         );
         one.replicas[0].problem = Some("a checksum does not match".into());
         assert_eq!(numbers(vec![one, three]), [3, 3, 1]);
+    }
+
+    /// A group changes from 1, 2 and 3 to 1, 3 and 4 while node 1 is down. Node 2 stops before it destroys its replica.
+    #[test]
+    fn a_removed_replica_is_chosen_if_it_has_the_longest_log() {
+        let chosen = |last_of_one: (u64, u64)| {
+            let mut reports = [survivor(1, [(1, 10), last_of_one, (1, 10)]), survivor(2, [(1, 10); 3])];
+            reports[1].replicas[1].voters = vec![vec![1, 2, 3], vec![1, 3, 4]];
+            let (choice, _) = choose(&reports, 1, &[1, 3, 4]).unwrap();
+            (choice.number, choice.may_lack_writes)
+        };
+        assert_eq!(chosen((1, 5)), (2, true));
+        assert_eq!(chosen((1, 10)).0, 1);
     }
 
     #[test]
