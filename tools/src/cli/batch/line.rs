@@ -101,7 +101,11 @@ pub fn parse(line: &str) -> Result<Option<Line>, Fault> {
     }
     let mut definition = DEFINITION.command.lock().unwrap_or_else(PoisonError::into_inner);
     if definition.find_subcommand(&word).is_none() {
-        return Err(Fault::Usage(format!("unknown command {word:?}; help lists the commands")));
+        let hint = match similar_command(&definition, &word) {
+            Some(name) => format!("did you mean {name:?}?"),
+            None => "help lists the commands".into(),
+        };
+        return Err(Fault::Usage(format!("unknown command {word:?}; {hint}")));
     }
     let words = if word == "put" { put_words(rest)? } else { words(rest)? };
     // `normalise` expects the name of the program as the first argument. Here, this is the name of the command.
@@ -123,6 +127,13 @@ pub fn parse(line: &str) -> Result<Option<Line>, Fault> {
             Err(Fault::Usage(text.trim_end().to_string()))
         }
     }
+}
+
+/// Returns the command that `word` is probably meant to be.
+fn similar_command<'a>(definition: &'a clap::Command, word: &str) -> Option<&'a str> {
+    let names = definition.get_subcommands().map(clap::Command::get_name).chain(["help", "exit", "quit"]);
+    let (distance, name) = names.map(|name| (strsim::osa_distance(word, name), name)).min()?;
+    (distance <= 2 && distance * 2 < name.len()).then_some(name)
 }
 
 /// Returns the first word without its quotes, and the text after the white space that follows it. Returns `None` if
@@ -180,8 +191,7 @@ fn put_words(mut rest: &str) -> Result<Vec<String>, Fault> {
         let is_key = !word.starts_with('-') || word == "-";
         if is_key {
             // On the command line, these words would be flags, so they are probably not meant to be part of the value.
-            let mut edges = rest.split_whitespace().take(1).chain(rest.split_whitespace().rev().take(2));
-            if let Some(flag) = edges.find(|word| put_flag(word).is_some() || is_misspelt_condition(word)) {
+            if let Some(flag) = misplaced_flag(rest) {
                 return Err(Fault::Usage(format!(
                     "{flag} would be part of the value; write it before the key, or write -- before the key to keep it"
                 )));
@@ -205,6 +215,17 @@ fn put_words(mut rest: &str) -> Result<Vec<String>, Fault> {
     Ok(words)
 }
 
+/// Returns a flag of `put`, or a misspelling of one, at the start or the end of a value.
+fn misplaced_flag(value: &str) -> Option<&str> {
+    let (mut start, mut end) = (value.split_whitespace(), value.split_whitespace().rev());
+    let last = end.next();
+    [(start.next(), start.next()), (last, None), (end.next(), last)].into_iter().find_map(|(word, next)| {
+        word.filter(|word| {
+            put_flag(word).is_some() || is_misspelt_condition(word) || is_misspelt_ttl(word, next)
+        })
+    })
+}
+
 /// Returns whether a flag of `put` takes a value. Returns `None` if `put` has no such flag.
 fn put_flag(word: &str) -> Option<bool> {
     let name = word.strip_prefix("--").or(word.strip_prefix('-'))?.split('=').next()?;
@@ -219,6 +240,17 @@ fn is_misspelt_condition(word: &str) -> bool {
     word.starts_with('-')
         && name.starts_with("if")
         && ["if-absent", "if-version"].iter().any(|flag| strsim::osa_distance(name, flag) <= 2)
+}
+
+/// Returns whether a word is probably meant to be `--ttl`, given the word after it. Without the flag, the key would
+/// never expire. Other programs have similar flags, such as `--tty` and `-tt`, so a time must follow.
+fn is_misspelt_ttl(word: &str, next: Option<&str>) -> bool {
+    let (flag, time) = word.split_once('=').unwrap_or((word, next.unwrap_or_default()));
+    let is_time =
+        time.starts_with(|c: char| c.is_ascii_digit()) && time.chars().all(|c| c.is_ascii_alphanumeric());
+    flag.starts_with('-')
+        && is_time
+        && strsim::osa_distance(&flag.trim_start_matches('-').to_ascii_lowercase(), "ttl") <= 1
 }
 
 /// The output of `help` at the prompt and in batches.
