@@ -238,7 +238,10 @@ impl State {
             Presence::Drained if !is_ignored => CANT_WRITE + IMPAIRMENT_MARGIN,
             _ => self.members.get(&replica.node()).map_or(CANT_WRITE, |member| member.impairment),
         };
-        let best = replicas.iter().map(impairment).min().unwrap_or(0);
+        // An unreachable member can't take over, so its last level must not disqualify the others.
+        let is_reachable =
+            |replica: &&ReplicaId| !matches!(self.presence(replica.node()), Presence::Away | Presence::Lost);
+        let best = replicas.iter().filter(is_reachable).map(impairment).min().unwrap_or(CANT_WRITE);
         replicas.retain(|replica| impairment(replica) < best + IMPAIRMENT_MARGIN);
     }
 

@@ -155,6 +155,24 @@ fn no_member_leaves_while_an_absent_one_is_needed() {
 }
 
 #[test]
+fn an_unreachable_member_does_not_keep_an_impaired_leader_in_place() {
+    let mut state = cluster(&["a", "b", "c"], 3);
+    for (number, impairment) in [(NodeId(1), CANT_WRITE), (NodeId(3), 3)] {
+        let Member { address, zone, weight, .. } = state.members[&number].clone();
+        let update = Command::UpdateMember { number, update_number: 1, address, zone, weight, impairment };
+        apply(&mut state, update).unwrap();
+    }
+    for presence in [Presence::Away, Presence::Lost] {
+        set(&mut state, 2, presence);
+        for group in [GroupId::META, PartitionId(0).group()] {
+            let leaders = state.desired(group).unwrap().leaders;
+            let may_lead = |number: u32| leaders.iter().any(|replica| replica.node() == NodeId(number));
+            assert!(may_lead(3) && !may_lead(1), "{presence}: {leaders:?}");
+        }
+    }
+}
+
+#[test]
 fn a_drained_member_leads_only_if_no_other_one_can() {
     let mut state = cluster(&["a", "b", "c"], 3);
     let leaders = |state: &State, group: GroupId| {
