@@ -10,10 +10,11 @@ mod process;
 use std::time::{Duration, Instant};
 
 use cluster::{Cluster, WAIT_MAX, info, put};
+use rushkv::Client;
 use rushkv::error::{Happened, Reason, from_status};
 use rushkv::proto::v1::cluster_client::ClusterClient;
 use rushkv::proto::v1::maintenance_client::MaintenanceClient;
-use rushkv::proto::v1::{ApplyPlanRequest, LeaveRequest, Plan, PlanChangeRequest};
+use rushkv::proto::v1::{ApplyPlanRequest, LeaveRequest, MoveControl, NodeState, Plan, PlanChangeRequest};
 use rushkv::types::{NodeId, ReplicaId};
 use tonic::transport::Channel;
 
@@ -136,6 +137,35 @@ async fn a_plan_is_rejected_after_the_cluster_has_changed() {
     assert!(refused.message().contains("has changed since this plan was made"), "{refused}");
     plan_and_apply(&mut client, "leave node4").await;
     cluster.wait_for_members(0, &MEMBERS[..3], |replicas| replicas == 8).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cancelled_leave_keeps_the_node_and_its_replicas() {
+    let cluster = Cluster::start(4, "fjall").await;
+    let client = Client::connect(&cluster.nodes[0].address()).unwrap().with_timeout(WAIT_MAX);
+    wait_for_node4(&client, NodeState::Active, 0).await;
+    // Without the pause, the node could be removed before the cancellation arrives.
+    client.control_moves(MoveControl::Pause).await.unwrap();
+    client.leave("node4").await.unwrap();
+    wait_for_node4(&client, NodeState::Leaving, 6).await;
+    client.cancel_leave("node4").await.unwrap();
+    wait_for_node4(&client, NodeState::Active, 0).await;
+    client.control_moves(MoveControl::Resume).await.unwrap();
+    cluster.wait_for_members(0, &MEMBERS, |replicas| replicas == 6).await;
+}
+
+/// Waits until node4 has this state, and this many partitions are moving or waiting to move.
+async fn wait_for_node4(client: &Client, state: NodeState, moves: usize) {
+    let started = Instant::now();
+    loop {
+        let (nodes, listed) = (client.nodes().await.unwrap_or_default(), client.moves().await);
+        let has_state = nodes.iter().any(|node| node.name == "node4" && node.state() == state);
+        if has_state && listed.as_ref().is_ok_and(|listed| listed.moves.len() == moves) {
+            return;
+        }
+        assert!(started.elapsed() < WAIT_MAX, "expected {state:?} and {moves} moves: {nodes:?}\n{listed:?}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
 }
 
 async fn plan(client: &mut MaintenanceClient<Channel>, change: &str) -> Plan {

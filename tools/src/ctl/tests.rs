@@ -225,6 +225,21 @@ async fn upgrade_check_lists_the_nodes_that_must_keep_running() {
 }
 
 #[tokio::test]
+async fn health_for_restart_reports_whether_a_node_may_go_down() {
+    let fake = Fake::start().await;
+    // node1 has the only replica of each partition.
+    fake.set_node_count(3);
+    let output = ctl(&fake, &["cluster", "health", "--for-restart", "node1"]).await;
+    let expected = "node1 must keep running: no majority would remain in partition 0, 1\n";
+    assert_eq!((output.exit, output.text().as_str()), (5, expected), "{output:?}");
+    let output = ctl(&fake, &["cluster", "health", "--for-restart", "node2", "-o", "json"]).await;
+    let expected = "{\"blockers\":[],\"may_restart\":true,\"node\":\"node2\"}\n";
+    assert_eq!((output.exit, output.text().as_str()), (0, expected), "{output:?}");
+    let output = ctl(&fake, &["cluster", "health", "--for-restart", "other"]).await;
+    assert!(output.exit == 3 && output.err.contains("has no node \"other\""), "{output:?}");
+}
+
+#[tokio::test]
 async fn leave_needs_confirmation_if_fewer_failures_are_tolerated() {
     let fake = Fake::start().await;
     for format in ["table", "plain", "json"] {
