@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout};
 
 use super::{Deadline, Node};
 use crate::error::Result;
-use crate::storage::{self, Sizes};
+use crate::storage::{self, Sizes, Trigger};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -123,8 +123,10 @@ pub(super) async fn run(node: Weak<Node>, seconds: Histogram) {
             return node.fail(format!("checkpoint failed: {error}"));
         }
         let store = node.store.clone();
+        let trigger = if is_requested { Trigger::Operator } else { Trigger::Automatic };
         // A join error means that the runtime is shutting down.
-        let Ok(compacted) = tokio::task::spawn_blocking(move || store.engine().compact(before.live)).await
+        let Ok(compacted) =
+            tokio::task::spawn_blocking(move || store.engine().compact(before.live, trigger)).await
         else {
             return;
         };

@@ -67,6 +67,14 @@ pub enum Kind {
     Memory,
 }
 
+/// The reason for a compaction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Trigger {
+    Automatic,
+    /// An operator has requested it, so it may include a merge that takes minutes and can't be interrupted.
+    Operator,
+}
+
 /// Limits for the memory that an engine uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Options {
@@ -285,7 +293,7 @@ pub trait Engine: fmt::Debug + Send + Sync + 'static {
     /// Frees the disk space of deleted and overwritten records. This can take a long time after many deletions, but
     /// reads and writes continue in the meantime. `live_bytes` is an upper bound for the total size of the remaining
     /// records before compression.
-    fn compact(&self, _live_bytes: u64) -> Result<()> {
+    fn compact(&self, _live_bytes: u64, _trigger: Trigger) -> Result<()> {
         Ok(())
     }
 

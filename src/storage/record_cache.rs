@@ -20,7 +20,7 @@ use bytes::Bytes;
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 
-use super::{Batch, Engine, KeyRange, Kind, Result, Sizes, View, Write};
+use super::{Batch, Engine, KeyRange, Kind, Result, Sizes, Trigger, View, Write};
 
 /// Maximum size of a cached value. For larger values, a cache would save little, because most of the time is spent on
 /// reading the value and not on finding it.
@@ -222,8 +222,8 @@ impl<E: Engine> Engine for CachedEngine<E> {
         self.engine.checkpoint()
     }
 
-    fn compact(&self, live_bytes: u64) -> Result<()> {
-        self.engine.compact(live_bytes)
+    fn compact(&self, live_bytes: u64, trigger: Trigger) -> Result<()> {
+        self.engine.compact(live_bytes, trigger)
     }
 
     fn reusable_file_bytes(&self) -> u64 {

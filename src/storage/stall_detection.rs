@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{Batch, Engine, KeyRange, Kind, Result, Sizes, View, Write};
+use super::{Batch, Engine, KeyRange, Kind, Result, Sizes, Trigger, View, Write};
 
 /// A call that has not returned yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -157,8 +157,8 @@ impl<E: Engine> Engine for MonitoredEngine<E> {
         self.engine.checkpoint()
     }
 
-    fn compact(&self, live_bytes: u64) -> Result<()> {
-        self.engine.compact(live_bytes)
+    fn compact(&self, live_bytes: u64, trigger: Trigger) -> Result<()> {
+        self.engine.compact(live_bytes, trigger)
     }
 
     fn reusable_file_bytes(&self) -> u64 {

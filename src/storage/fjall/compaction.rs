@@ -4,14 +4,15 @@
 //! it is full. Once they are on disk, the deleted records remain until the level that contains the tombstones is full.
 //! Tables that have been merged are only deleted at the next flush.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use fjall::{AbstractTree as _, Error as FjallError, Guard, PersistMode, Readable as _, compaction::Leveled};
 
-use super::{Fjall, Open, WAIT_STEP};
+use super::{Fjall, LEVEL0_TABLES_MAX, Open, WAIT_STEP};
 use crate::storage::data_dir::free_bytes;
-use crate::storage::{Error, Result, corruption_marker};
+use crate::storage::{Error, Result, Trigger, corruption_marker};
 
 /// A key that no record can have, because [`super::encode_key`] never returns it.
 const UNUSED_KEY: [u8; 2] = [0, 1];
@@ -30,9 +31,13 @@ const TABLE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// Compaction stops if there is less free disk space than this.
 const FREE_BYTES_MIN: u64 = STEP_TABLES_MAX * TABLE_BYTES_MIN;
 
-/// Maximum amount of data that is merged in a single step. During such a merge, fjall's own merges have to wait, and
-/// eventually writers have to wait for those.
+/// Maximum amount of data that is merged in a single step regardless of the load. During such a merge, fjall's own
+/// merges have to wait, and writers have to wait once level 0 is full. The watchdog aborts the process if they wait for
+/// minutes.
 const FULL_MERGE_BYTES_MAX: u64 = 1024 * 1024 * 1024;
+
+/// A low estimate of the rate at which a merge reads tables.
+const MERGE_BYTES_PER_SECOND: u64 = 20 * 1024 * 1024;
 
 /// How long to wait for fjall's own threads, which may be flushing or merging the same data.
 const FLUSH_MAX: Duration = Duration::from_secs(60);
@@ -50,11 +55,81 @@ struct Versions {
     has_old_versions: bool,
 }
 
+/// A merge of all tables in a single step, which can't be interrupted.
+#[derive(Debug, Clone, Copy)]
+struct FullMerge {
+    trigger: Trigger,
+    live_bytes: u64,
+    table_bytes: u64,
+    free_bytes: u64,
+    written_bytes_per_second: u64,
+    /// Amount of data that can be written during the merge before writers have to wait.
+    level0_bytes: u64,
+}
+
+/// A reason not to start a [`FullMerge`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Obstacle {
+    /// The disk needs this much free space.
+    Space { needed_bytes: u64 },
+    /// The merge is large, and no operator has requested it. Many deletes are often followed by an import, which would
+    /// then stall on all nodes at the same time.
+    Size,
+    /// Writes could fill level 0 before the merge ends.
+    Load,
+}
+
+impl FullMerge {
+    /// Returns an upper bound for the size of the merged tables. Merging never makes the tables larger. They are often
+    /// much smaller than the live data, because fjall compresses them.
+    fn merged_bytes(self) -> u64 {
+        self.live_bytes.min(self.table_bytes)
+    }
+
+    fn obstacle(self) -> Option<Obstacle> {
+        let needed_bytes = (2 * self.merged_bytes()).max(FREE_BYTES_MIN);
+        let seconds = self.table_bytes / MERGE_BYTES_PER_SECOND;
+        if self.free_bytes < needed_bytes {
+            Some(Obstacle::Space { needed_bytes })
+        } else if self.merged_bytes() < FULL_MERGE_BYTES_MAX {
+            None
+        } else if self.trigger == Trigger::Automatic {
+            Some(Obstacle::Size)
+        } else if self.written_bytes_per_second.saturating_mul(seconds) > self.level0_bytes / 2 {
+            Some(Obstacle::Load)
+        } else {
+            None
+        }
+    }
+
+    fn warn_of(self, obstacle: Obstacle) {
+        match obstacle {
+            Obstacle::Space { needed_bytes } => tracing::warn!(
+                free_mib = self.free_bytes >> 20,
+                needed_free_mib = needed_bytes.div_ceil(1 << 20),
+                "compaction incomplete: too little free space to merge all tables; delete other files or \
+                 enlarge the disk, then run rushkvctl node compact"
+            ),
+            Obstacle::Size => tracing::warn!(
+                table_mib = self.table_bytes >> 20,
+                "compaction incomplete: too much data to merge all tables automatically; run rushkvctl node \
+                 compact while there are few writes"
+            ),
+            Obstacle::Load => tracing::warn!(
+                written_kib_per_second = self.written_bytes_per_second >> 10,
+                "compaction incomplete: merging all tables could stall writes; run rushkvctl node compact \
+                 again while there are fewer writes"
+            ),
+        }
+    }
+}
+
 impl Fjall {
     /// Merges all records into the last level, which removes deleted records. If little live data is left, this happens
-    /// in a single step, otherwise in many small ones.
-    pub(super) fn merge_all(&self, live_bytes: u64) -> Result<()> {
+    /// in a single step, otherwise in many small ones. Logs a warning if some tables can't be merged.
+    pub(super) fn merge_all(&self, live_bytes: u64, trigger: Trigger) -> Result<()> {
         let _guard = self.compacting.lock().unwrap_or_else(PoisonError::into_inner);
+        let (started, written_before) = (Instant::now(), self.written_bytes.load(Ordering::Relaxed));
         self.flush(&self.handles()?)?;
         let mut idle_since = Instant::now();
         loop {
@@ -64,25 +139,33 @@ impl Fjall {
             let is_done = (0..LAST_LEVEL).all(|level| open.keyspace.tree.level_table_count(level) == Some(0));
             let free =
                 free_bytes(&self.dir).map_err(|error| super::io_error("reading the free space", error))?;
-            if is_done || free < FREE_BYTES_MIN {
+            if is_done {
                 return Ok(());
             }
+            let written = self.written_bytes.load(Ordering::Relaxed) - written_before;
+            let merge = FullMerge {
+                trigger,
+                live_bytes,
+                table_bytes: open.keyspace.disk_space(),
+                free_bytes: free,
+                written_bytes_per_second: written / started.elapsed().as_secs().max(1),
+                level0_bytes: self.memtable_bytes * LEVEL0_TABLES_MAX as u64,
+            };
             // fjall never picks a table whose key range extends beyond the next level's or overlaps with too much of
             // it. This is often the case for tables with tombstones, so they need a full merge.
-            let is_idle = idle_since.elapsed() >= MERGE_MAX;
-            let table_bytes = open.keyspace.disk_space();
-            // Merging never makes the tables larger. They are often much smaller than the live data, because fjall
-            // compresses them.
-            let has_room = live_bytes.min(table_bytes) < (free / 2).min(FULL_MERGE_BYTES_MAX);
-            if has_room && (is_idle || live_bytes < table_bytes / 2) {
-                self.check_result(open.keyspace.major_compact())?;
-                self.drop_old_versions(&open)?;
+            let is_stuck = idle_since.elapsed() >= MERGE_MAX || free < FREE_BYTES_MIN;
+            let is_small = merge.merged_bytes() < (free / 2).min(FULL_MERGE_BYTES_MAX);
+            if is_stuck || (is_small && live_bytes < merge.table_bytes / 2) {
+                match merge.obstacle() {
+                    Some(obstacle) => merge.warn_of(obstacle),
+                    None => {
+                        self.check_result(open.keyspace.major_compact())?;
+                        self.drop_old_versions(&open)?;
+                    }
+                }
                 return Ok(());
             }
-            if is_idle {
-                return Ok(());
-            }
-            if has_old_versions && !has_room {
+            if has_old_versions && !is_small {
                 // While a view needs the old tables, they would remain on disk alongside the merged ones. Space is low,
                 // so wait until the view is closed.
                 std::thread::sleep(WAIT_STEP);
@@ -149,5 +232,33 @@ impl Fjall {
             corruption_marker::write(&self.dir, error);
         }
         result
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1024 * 1024;
+    const GIB: u64 = 1024 * MIB;
+
+    #[test]
+    fn a_large_merge_needs_space_a_request_and_few_writes() {
+        let large = FullMerge {
+            trigger: Trigger::Operator,
+            live_bytes: 10 * GIB,
+            table_bytes: 15 * GIB,
+            free_bytes: 20 * GIB,
+            written_bytes_per_second: 10_000,
+            level0_bytes: 288 * MIB,
+        };
+        assert_eq!(large.obstacle(), None);
+        let cramped = FullMerge { free_bytes: 19 * GIB, ..large };
+        assert_eq!(cramped.obstacle(), Some(Obstacle::Space { needed_bytes: 20 * GIB }));
+        assert_eq!(FullMerge { trigger: Trigger::Automatic, ..large }.obstacle(), Some(Obstacle::Size));
+        let busy = FullMerge { written_bytes_per_second: MIB, ..large };
+        assert_eq!(busy.obstacle(), Some(Obstacle::Load));
+        let small = FullMerge { trigger: Trigger::Automatic, live_bytes: 100 * MIB, ..busy };
+        assert_eq!(small.obstacle(), None);
     }
 }

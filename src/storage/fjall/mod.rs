@@ -32,7 +32,7 @@ use std::borrow::Cow;
 use std::fmt;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, TryLockError};
 use std::time::Duration;
 
@@ -43,9 +43,9 @@ use fjall::{
 };
 
 use super::{
-    ENGINE_KEY_BYTES_MAX, Engine, Error, KeyRange, Kind, Options, Order, Pair, Result, Sizes, View, Write,
-    check_keys, clamp_bounds, closed_error, corruption_marker, delete_by_batches, engine_dir, free_bytes,
-    is_empty_range,
+    ENGINE_KEY_BYTES_MAX, Engine, Error, KeyRange, Kind, Options, Order, Pair, Result, Sizes, Trigger, View,
+    Write, check_keys, clamp_bounds, closed_error, corruption_marker, delete_by_batches, engine_dir,
+    free_bytes, is_empty_range,
 };
 use journal::{DurableMark, JournalTail};
 use long_view::LongView;
@@ -84,6 +84,9 @@ const TABLE_BYTES: u64 = 16 * 1024 * 1024;
 /// and deletes it once that memtable is on disk. So with one keyspace, there are rarely more than two journals.
 const JOURNALS_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
+/// Approximate space that a write takes in a memtable, in addition to its key and value.
+const MEMTABLE_ENTRY_BYTES: usize = 64;
+
 /// Polling interval of threads that wait for fjall's flushes and merges.
 const WAIT_STEP: Duration = Duration::from_millis(5);
 
@@ -94,6 +97,8 @@ pub(super) struct Fjall {
     mark: DurableMark,
     /// Number of checkpoints that are fsyncing the journal or waiting for its lock.
     syncing: AtomicUsize,
+    /// Approximate amount of memtable space that all batches have taken since the engine was opened.
+    written_bytes: AtomicU64,
     /// This lock is held while a batch is committed. Lock order: `committing`, then `latest_snapshot`.
     committing: Mutex<()>,
     /// This lock is held while a full memtable is sealed.
@@ -179,6 +184,7 @@ impl Fjall {
                 .min(MEMTABLE_BYTES_MAX),
             mark,
             syncing: AtomicUsize::new(0),
+            written_bytes: AtomicU64::new(0),
             committing: Mutex::default(),
             sealing: Mutex::default(),
             compacting: Mutex::default(),
@@ -337,9 +343,12 @@ impl Engine for Fjall {
         let open = self.handles()?;
         self.mark_if_poisoned(open.wait_for_room(), "waiting for a flush")?;
         let mut batch = fjall::OwnedWriteBatch::with_capacity(open.database.clone(), writes.len());
+        let mut bytes = 0;
         for write in writes {
+            bytes += MEMTABLE_ENTRY_BYTES + write.key().len();
             match write {
                 Write::Put(key, value) => {
+                    bytes += value.len();
                     batch.insert(&open.keyspace, encode_key(key).as_ref(), Slice::from(value.as_ref()));
                 }
                 Write::Delete(key) => batch.remove(&open.keyspace, encode_key(key).as_ref()),
@@ -348,6 +357,7 @@ impl Engine for Fjall {
         let committing = self.committing.lock().unwrap_or_else(PoisonError::into_inner);
         self.commit(&committing, batch, &open.database)?;
         drop(committing);
+        self.written_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         self.seal_full_memtable(&open)
     }
 
@@ -374,7 +384,7 @@ impl Engine for Fjall {
         self.mark.write(visible).map_err(|error| io_error("writing checkpoint.rushkv", error))
     }
 
-    fn compact(&self, live_bytes: u64) -> Result<()> {
+    fn compact(&self, live_bytes: u64, trigger: Trigger) -> Result<()> {
         // As long as a long view is open, the tables that it reads remain on disk alongside the merged ones. If there
         // may not be enough space for both, leave the compaction to a later call.
         let free = free_bytes(&self.dir).map_err(|error| io_error("reading the free space", error))?;
@@ -383,7 +393,7 @@ impl Engine for Fjall {
             tracing::info!(free, "compaction postponed: a snapshot or scrub is still reading the tables");
             return Ok(());
         }
-        self.merge_all(live_bytes)
+        self.merge_all(live_bytes, trigger)
     }
 
     fn sizes(&self) -> Result<Sizes> {

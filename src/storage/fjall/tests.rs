@@ -269,7 +269,7 @@ fn compaction_returns_the_space_of_deleted_records() {
         batch.put(key(n), value(n));
         engine.apply(batch).unwrap();
     }
-    engine.compact(LIVE_BYTES).unwrap();
+    engine.compact(LIVE_BYTES, Trigger::Automatic).unwrap();
     let full = table_bytes(dir.path());
     assert!(full > 50_000_000, "{full}");
     for n in (0..30_000).filter(|n| n % 10 != 0) {
@@ -277,7 +277,7 @@ fn compaction_returns_the_space_of_deleted_records() {
         batch.delete(key(n));
         engine.apply(batch).unwrap();
     }
-    engine.compact(LIVE_BYTES).unwrap();
+    engine.compact(LIVE_BYTES, Trigger::Automatic).unwrap();
     let left = table_bytes(dir.path());
     assert!(left < full / 8, "a tenth of the records still takes {left} of {full} bytes");
     for n in 0..200 {
@@ -295,7 +295,7 @@ fn compaction_returns_the_space_when_everything_was_deleted() {
     let dir = tempfile::tempdir().unwrap();
     let engine = Fjall::open(dir.path(), &OPTIONS).unwrap();
     (1..=100).for_each(|n| engine.apply(batch(n)).unwrap());
-    engine.compact(LIVE_BYTES).unwrap();
+    engine.compact(LIVE_BYTES, Trigger::Automatic).unwrap();
     let full = table_bytes(dir.path());
     let mut delete = Batch::default();
     delete.delete("a key before all others");
@@ -303,7 +303,7 @@ fn compaction_returns_the_space_when_everything_was_deleted() {
     engine.apply(delete).unwrap();
     // The size of the live data can exceed the free space, because it is measured before compression. The merge needs
     // no more space than the current tables take up.
-    engine.compact(u64::MAX).unwrap();
+    engine.compact(u64::MAX, Trigger::Automatic).unwrap();
     let left = table_bytes(dir.path());
     assert!(left < full / 10, "{left} of {full}");
 }
@@ -313,19 +313,19 @@ fn a_view_still_reads_deleted_records_after_compaction() {
     let dir = tempfile::tempdir().unwrap();
     let engine = Fjall::open(dir.path(), &OPTIONS).unwrap();
     engine.apply(batch(1)).unwrap();
-    engine.compact(LIVE_BYTES).unwrap();
+    engine.compact(LIVE_BYTES, Trigger::Automatic).unwrap();
     let views = [engine.view().unwrap(), engine.long_view_of(Bytes::new()).unwrap()];
     let mut delete = Batch::default();
     delete.delete("large 1");
     engine.apply(delete).unwrap();
-    engine.compact(LIVE_BYTES).unwrap();
-    engine.compact(LIVE_BYTES).unwrap();
+    engine.compact(LIVE_BYTES, Trigger::Automatic).unwrap();
+    engine.compact(LIVE_BYTES, Trigger::Automatic).unwrap();
     for view in &views {
         assert_eq!(view.get(b"large 1").unwrap().map(|value| value.len()), Some(9000));
     }
     assert_eq!(engine.get(b"large 1").unwrap(), None);
     drop(views);
-    engine.compact(LIVE_BYTES).unwrap();
+    engine.compact(LIVE_BYTES, Trigger::Automatic).unwrap();
     engine.close().unwrap();
-    assert!(matches!(engine.compact(LIVE_BYTES), Err(Error::Refused(_))));
+    assert!(matches!(engine.compact(LIVE_BYTES, Trigger::Automatic), Err(Error::Refused(_))));
 }

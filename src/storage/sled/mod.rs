@@ -48,7 +48,7 @@ use sled::{Db, Error as SledError, IVec};
 
 use super::preimages::{Preimages, ViewId};
 use super::{
-    Engine, Error, KeyRange, Kind, Options, Result, Sizes, View, Write, check_keys, closed_error,
+    Engine, Error, KeyRange, Kind, Options, Result, Sizes, Trigger, View, Write, check_keys, closed_error,
     corruption_marker, delete_by_batches, engine_dir,
 };
 use view::SledView;
@@ -292,7 +292,7 @@ impl Engine for Sled {
         )
     }
 
-    fn compact(&self, _live_bytes: u64) -> Result<()> {
+    fn compact(&self, _live_bytes: u64, _trigger: Trigger) -> Result<()> {
         self.fill_segment()
     }
 
@@ -538,7 +538,7 @@ mod tests {
             batch.delete(key);
             sled.apply(batch).unwrap();
         }
-        sled.compact(0).unwrap();
+        sled.compact(0, Trigger::Automatic).unwrap();
         assert!(large() < 1024 * 1024, "{}", large());
         let all = (std::ops::Bound::Unbounded, std::ops::Bound::Unbounded);
         let view = sled.view().unwrap();
