@@ -151,6 +151,45 @@ impl Caller {
             _ => None,
         }
     }
+
+    /// Returns the credential that the rights of this caller depend on, if there is one. `stopping` becomes true when
+    /// the connection has to end.
+    pub fn credential(&self, stopping: &watch::Receiver<bool>) -> Option<Credential> {
+        match self {
+            Caller::User(session) => Some(Credential::Token(session.clone())),
+            Caller::Node => Some(Credential::Secret(stopping.clone())),
+            Caller::Anyone | Caller::LocalAdministrator(_) | Caller::Unidentified => None,
+        }
+    }
+}
+
+/// The reason why a call was authorised. It may become invalid before the whole request has arrived.
+#[derive(Debug)]
+pub(in crate::service) enum Credential {
+    Token(Arc<Session>),
+    /// The cluster secret. The value becomes true when a secret is removed, or when the server stops.
+    Secret(watch::Receiver<bool>),
+}
+
+impl Credential {
+    /// Checks that the caller still has the rights with which the call began.
+    ///
+    /// # Errors
+    /// Returns an error if the token is no longer accepted, if the rules of its user have changed, or if the connection
+    /// from another node has to end.
+    pub fn check(&mut self) -> Result<()> {
+        match self {
+            Credential::Token(session) if !session.is_current() => *session = session.renew_unchanged()?,
+            Credential::Secret(stopping) if *stopping.borrow() => return Err(connection_closing()),
+            Credential::Token(_) | Credential::Secret(_) => {}
+        }
+        Ok(())
+    }
+}
+
+/// Returns the error for calls from another node whose connection has to end. That node retries them.
+pub(in crate::service) fn connection_closing() -> Error {
+    Error::new(Reason::ShuttingDown, "the node is closing this connection")
 }
 
 const NO_TOKEN: &str =
@@ -185,17 +224,23 @@ impl Session {
         self.authenticator.log_in(self.token, self.remote)
     }
 
+    /// Looks up the token again, and fails if the rules of the user have changed.
+    fn renew_unchanged(&self) -> Result<Arc<Session>> {
+        let new = self.renew()?;
+        match new.login.user.rules == self.login.user.rules {
+            true => Ok(new),
+            // The new rules may still allow the call. They are checked when the client retries it.
+            false => Err(Error::new(Reason::Unavailable, "the rules of the user have changed; try again")),
+        }
+    }
+
     /// Resolves when the token is no longer accepted, or when the rules of the user have changed.
     async fn ended(self: Arc<Self>) -> Error {
         let mut session = self;
         loop {
             session.outdated().await;
-            match session.renew() {
-                Ok(new) if new.login.user.rules == session.login.user.rules => session = new,
-                // The new rules may still allow the call. They are checked when the client retries it.
-                Ok(_) => {
-                    return Error::new(Reason::Unavailable, "the rules of the user have changed; try again");
-                }
+            match session.renew_unchanged() {
+                Ok(new) => session = new,
                 Err(error) => return error,
             }
         }

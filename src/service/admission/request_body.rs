@@ -12,6 +12,7 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::time::{Instant, Sleep};
 use tonic::Status;
 
+use super::caller::Credential;
 use super::fair_share::{Connection, Grant, QuotaExceeded};
 use crate::error::{Error, Reason, to_status};
 use crate::limits::CALL_DEADLINE_DEFAULT;
@@ -66,6 +67,7 @@ fn add(grant: &Grant, bytes: usize) -> Result<(), Status> {
 pub(in crate::service) struct RequestBody<B = Incoming> {
     inner: B,
     bound: Bound,
+    credential: Option<Credential>,
     /// Created when the body is first awaited, because most requests arrive immediately and don't need a timer.
     timeout: Option<Pin<Box<Sleep>>>,
 }
@@ -114,18 +116,24 @@ impl PartialMessage {
 
 impl<B> RequestBody<B> {
     pub fn new(inner: B, grants: Arc<CallGrants>, deadline: Instant) -> RequestBody<B> {
-        RequestBody { inner, bound: Bound::Request(grants, deadline), timeout: None }
+        RequestBody { inner, bound: Bound::Request(grants, deadline), credential: None, timeout: None }
     }
 
     /// Creates the body for a stream of messages. The service must call [`PartialMessage::decoded`] for each message.
     pub fn messages(inner: B, partial: Arc<PartialMessage>) -> RequestBody<B> {
-        RequestBody { inner, bound: Bound::Messages(partial), timeout: None }
+        RequestBody { inner, bound: Bound::Messages(partial), credential: None, timeout: None }
     }
 
     /// Creates a body without limits. Use it for a stream whose service limits memory itself, by reading only as fast
     /// as it can process messages.
     pub fn unbounded(inner: B) -> RequestBody<B> {
-        RequestBody { inner, bound: Bound::None, timeout: None }
+        RequestBody { inner, bound: Bound::None, credential: None, timeout: None }
+    }
+
+    /// Makes the body fail once `credential` is invalid. Otherwise, a client could begin a call, and complete the
+    /// request after it has lost its rights.
+    pub fn with_credential(self, credential: Option<Credential>) -> RequestBody<B> {
+        RequestBody { credential, ..self }
     }
 
     fn count(&self, bytes: usize) -> Result<(), Status> {
@@ -165,7 +173,15 @@ where
         {
             self.timeout = None;
         }
-        match Pin::new(&mut self.inner).poll_frame(cx) {
+        let polled = Pin::new(&mut self.inner).poll_frame(cx);
+        // Check at the end of the body and after errors, too: tonic handles a cancelled request like a complete one.
+        if polled.is_ready()
+            && let Some(credential) = &mut self.credential
+            && let Err(error) = credential.check()
+        {
+            return Poll::Ready(Some(Err(to_status(&error))));
+        }
+        match polled {
             Poll::Ready(Some(Ok(frame))) => {
                 let bytes = frame.data_ref().map_or(0, Bytes::len);
                 Poll::Ready(Some(self.count(bytes).map(|()| frame)))

@@ -31,7 +31,7 @@ use crate::proto::v1::maintenance_server::MaintenanceServer;
 use crate::proto::v1::peer_server::PeerServer;
 use crate::proto::v1::users_server::UsersServer;
 use crate::service::Backend;
-use crate::service::admission::caller::{Authenticator, Origin};
+use crate::service::admission::caller::{Authenticator, Origin, connection_closing};
 use crate::service::admission::fair_share::{Connection, Pools};
 use crate::service::admission::request_body::{CallGrants, PartialMessage, RequestBody};
 use crate::service::admission::response;
@@ -304,7 +304,7 @@ impl Dispatch {
         // secret could keep such a connection open for a while, so reject new calls on it.
         let is_ending = connection.remote == Remote::Node && *stopping.borrow();
         let identified = match is_ending {
-            true => Err(Error::new(Reason::ShuttingDown, "the node is closing this connection")),
+            true => Err(connection_closing()),
             false => self.authenticator.identify(&request, &connection),
         };
         let admitted = identified.and_then(|caller| {
@@ -349,7 +349,9 @@ impl Dispatch {
         if path == EXCHANGE {
             // The transport has limits of its own. Raft messages are never refused here, because replication must
             // continue under load.
-            return match handler(request.map(RequestBody::unbounded)).await {
+            let credential = origin.caller.credential(stopping);
+            let request = request.map(|body| RequestBody::unbounded(body).with_credential(credential));
+            return match handler(request).await {
                 Ok(response) => response,
                 Err(never) => match never {},
             };
@@ -370,7 +372,9 @@ impl Dispatch {
         }
         let clock = Clock::start(request.headers());
         let deadline = clock.limit(limits::CALL_DEADLINE_DEFAULT, limits::CALL_DEADLINE_MAX).client;
-        let mut request = request.map(|body| RequestBody::new(body, grants.clone(), deadline));
+        let credential = origin.caller.credential(stopping);
+        let mut request =
+            request.map(|body| RequestBody::new(body, grants.clone(), deadline).with_credential(credential));
         request.extensions_mut().insert(clock);
         request.extensions_mut().insert(origin);
         match handler(request).await {

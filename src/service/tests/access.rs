@@ -309,6 +309,33 @@ async fn an_open_pipeline_loses_rights_with_its_user() {
 }
 
 #[tokio::test]
+async fn a_request_that_is_completed_after_its_user_lost_rights_has_no_effect() {
+    let dir = tempfile::tempdir().unwrap();
+    let token = Token::generate().unwrap();
+    for (users, code, reason) in [
+        (index([]), Code::Unauthenticated, "UNAUTHENTICATED"),
+        (index([user("app", &["read *"], &token, None)]), Code::Unavailable, "UNAVAILABLE"),
+    ] {
+        let (server, tls) = start(dir.path(), None, index([user("app", &["write *"], &token, None)])).await;
+        let mut client = tonic::client::Grpc::new(client_channel(&tls, server.address).await);
+        client.ready().await.unwrap();
+        let (messages, queue) = mpsc::channel(1);
+        messages.send(put("k", "v").encode_to_vec()).await.unwrap();
+        let request = with_token(ReceiverStream::new(queue), &token);
+        let response = client.client_streaming(request, "/rushkv.v1.Kv/Put".parse().unwrap(), Encoded);
+        let revoke = async {
+            server.eventually(&["rushkv_grpc_requests_in_flight "], 1.0).await;
+            server.node.tokens.send_replace(users);
+            // This completes the request.
+            drop(messages);
+        };
+        let (response, ()) = tokio::join!(response, revoke);
+        assert_status(&response.unwrap_err(), code, reason, "no");
+        assert!(server.node.records.lock().unwrap().is_empty());
+    }
+}
+
+#[tokio::test]
 async fn connections_end_when_their_user_is_removed() {
     let dir = tempfile::tempdir().unwrap();
     let tokens = [(); 2].map(|()| Token::generate().unwrap());

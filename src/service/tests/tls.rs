@@ -214,20 +214,23 @@ fn frame(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
 
 #[tokio::test]
 async fn nodes_can_make_no_calls_after_their_secret_was_removed() {
+    check_call_with_removed_secret(false).await;
+}
+
+#[tokio::test]
+async fn nodes_can_complete_no_requests_after_their_secret_was_removed() {
+    check_call_with_removed_secret(true).await;
+}
+
+/// Checks that a write has no effect if its message arrives after the removal of the secret. If `begins_early` is true,
+/// its headers arrive before the removal.
+async fn check_call_with_removed_secret(begins_early: bool) {
     let (data, headers, settings, go_away) = (0, 1, 4, 7);
     let dir = tempfile::tempdir().unwrap();
     let server = start(dir.path(), None, Options::default()).await;
     let mut thief = server.tls().connect(server.connect().await).await.unwrap();
     thief.write_all(PREFACE).await.unwrap();
     thief.write_all(&[0, 0, 0, settings, 0, 0, 0, 0, 0]).await.unwrap();
-    secret::replace(&dir.path().join("cluster.secret"), &[Secret::generate().unwrap()]).unwrap();
-    refresh(server.tls());
-    // The thief does not acknowledge the shutdown, so the connection stays open.
-    let mut head = [0; 9];
-    while head[3] != go_away {
-        thief.read_exact(&mut head).await.unwrap();
-        thief.read_exact(&mut vec![0; head[2].into()]).await.unwrap();
-    }
     // These headers are not compressed (RFC 7541, section 6.2.2).
     let field = |name: &str, value: &str| {
         let length = |text: &str| u8::try_from(text.len()).unwrap();
@@ -242,7 +245,23 @@ async fn nodes_can_make_no_calls_after_their_secret_was_removed() {
     let message = put("k", "v").encode_to_vec();
     let message = [&[0, 0, 0, 0, u8::try_from(message.len()).unwrap()], &message[..]].concat();
     let (end_headers, end_stream) = (4, 1);
-    thief.write_all(&frame(headers, end_headers, &fields.concat())).await.unwrap();
+    let headers = frame(headers, end_headers, &fields.concat());
+    if begins_early {
+        thief.write_all(&headers).await.unwrap();
+        thief.flush().await.unwrap();
+        server.eventually(&["rushkv_grpc_requests_in_flight "], 1.0).await;
+    }
+    secret::replace(&dir.path().join("cluster.secret"), &[Secret::generate().unwrap()]).unwrap();
+    refresh(server.tls());
+    // The thief does not acknowledge the shutdown, so the connection stays open.
+    let mut head = [0; 9];
+    while head[3] != go_away {
+        thief.read_exact(&mut head).await.unwrap();
+        thief.read_exact(&mut vec![0; head[2].into()]).await.unwrap();
+    }
+    if !begins_early {
+        thief.write_all(&headers).await.unwrap();
+    }
     thief.write_all(&frame(data, end_stream, &message)).await.unwrap();
     thief.flush().await.unwrap();
     server.eventually(&["requests_total{", "\"Put\"", "UNAVAILABLE"], 1.0).await;
