@@ -79,7 +79,7 @@ pub fn start(
 ) -> Servers {
     let Ports { grpc, plaintext, http, admin_socket } = ports;
     let serve_http = {
-        let (node, stop) = (node.clone(), stop.clone());
+        let (node, metrics, stop) = (node.clone(), metrics.clone(), stop.clone());
         async move {
             let Some(port) = http else {
                 stopped(stop).await;
@@ -89,7 +89,8 @@ pub fn start(
             if let Ok(addr) = listener.local_addr() {
                 info!(%addr, "listening for HTTP: /metrics, /livez, /readyz");
             }
-            let served = http::serve(listener, node, registry, are_metrics_open, stopped(stop)).await;
+            let served =
+                http::serve(listener, node, registry, metrics, are_metrics_open, stopped(stop)).await;
             served.map_err(|error| format!("the HTTP server failed: {error}"))
         }
     };

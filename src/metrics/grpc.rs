@@ -83,7 +83,7 @@ impl Grpc {
         let access_denied = IntCounterVec::new(
             Opts::new(
                 "rushkv_grpc_access_denied_total",
-                "Calls rejected because of their token, or because their user has no right to make them.",
+                "Calls and requests for metrics that were rejected because of their token or the rules of their user.",
             ),
             &["reason"],
         )?;

@@ -106,6 +106,7 @@ impl TestNode {
         let mut servers = JoinSet::new();
         {
             let (node, stopped) = (node.clone(), stopped(stopping.clone()));
+            let grpc_metrics = grpc_metrics.clone();
             servers.spawn(async move {
                 let options = grpc::Options::default();
                 grpc::serve(grpc_listener, node, grpc_metrics, options, stopped).await.unwrap();
@@ -114,7 +115,9 @@ impl TestNode {
         {
             let (node, stopped) = (node.clone(), stopped(stopping));
             servers.spawn(async move {
-                http::serve(http_listener, node, metrics.registry, false, stopped).await.unwrap();
+                http::serve(http_listener, node, metrics.registry, grpc_metrics, false, stopped)
+                    .await
+                    .unwrap();
             });
         }
         TestNode { grpc, http, node, stop, servers }

@@ -7,6 +7,7 @@
 //! On an open node, everyone has full access, and these checks are skipped.
 
 use std::fmt;
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -271,7 +272,7 @@ impl Session {
         let user = &self.login.user.name;
         let problem = format!("the user {user} may not {what}");
         // Don't log the key, because people who must not see it may read the log.
-        self.authenticator.record_refusal("not_allowed", self.remote, &problem);
+        self.authenticator.record_refusal("not_allowed", self.remote.address(), &problem);
         let rule = Rule::new(action, &prefix[..prefix.len().min(SUGGESTED_PREFIX_BYTES_MAX)]);
         let rule = quote(&rule.text());
         let message = format!("{problem}; to allow it, run: rushkvctl user allow {user} --add {rule}");
@@ -473,18 +474,18 @@ impl Authenticator {
 
     /// Counts and logs a rejected call, and returns the error for it.
     fn refuse(&self, label: &'static str, remote: Remote, reason: Reason, message: String) -> Error {
-        self.record_refusal(label, remote, &message);
+        self.record_refusal(label, remote.address(), &message);
         Error::new(reason, message)
     }
 
     /// Counts and logs a rejected call. `label` is one of a few fixed strings.
-    fn record_refusal(&self, label: &'static str, remote: Remote, problem: &str) {
+    pub fn record_refusal(&self, label: &'static str, client: Option<SocketAddr>, problem: &str) {
         self.metrics.access_denied(label);
         let mut limit = self.log_limit.lock().unwrap_or_else(PoisonError::into_inner);
         let omitted = limit.admit(Instant::now());
         drop(limit);
         if let Some(omitted) = omitted {
-            let client = remote.address().map(tracing::field::display);
+            let client = client.map(tracing::field::display);
             let omitted = (omitted > 0).then_some(omitted);
             tracing::warn!(client, omitted, "call rejected: {problem}");
         }

@@ -10,6 +10,7 @@
 use std::convert::Infallible;
 use std::future::Future;
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,6 +33,7 @@ use crate::meta::{TokenError, TokenIndex};
 use crate::metrics;
 use crate::node::unix_ms;
 use crate::service::Backend;
+use crate::service::admission::caller::Authenticator;
 use crate::tls::{Accepted, Tls};
 
 /// How long `/livez` waits for the node's event loops. They don't wait for the disk, but a busy machine may delay them.
@@ -56,11 +58,25 @@ struct Responder<N> {
     registry: Registry,
     /// The tokens of all users. `None` if everyone who can connect may read the metrics and the details of problems.
     tokens: Option<watch::Receiver<Arc<TokenIndex>>>,
+    /// Counts and logs rejected requests.
+    authenticator: Arc<Authenticator>,
 }
 
-/// Marker in the extensions of requests that arrived over TLS.
+/// Who has sent a request.
 #[derive(Debug, Clone, Copy)]
-struct Encrypted;
+struct Client {
+    address: Option<SocketAddr>,
+    is_encrypted: bool,
+}
+
+/// Why a client may not read the metrics.
+struct Refusal {
+    status: StatusCode,
+    /// The reason in the metric for rejected calls.
+    label: &'static str,
+    /// What the client must change.
+    message: String,
+}
 
 /// Serves until `shutdown` resolves. If `are_metrics_open` is true, everyone who can connect may read the metrics.
 ///
@@ -71,6 +87,7 @@ pub async fn serve<N: Backend>(
     listener: TcpListener,
     node: Arc<N>,
     registry: Registry,
+    metrics: Arc<metrics::Grpc>,
     are_metrics_open: bool,
     shutdown: impl Future<Output = ()> + Send,
 ) -> io::Result<()> {
@@ -79,7 +96,8 @@ pub async fn serve<N: Backend>(
     let is_secured = tls.as_ref().is_some_and(|tls| tls.transition().is_none());
     let is_local = listener.local_addr()?.ip().to_canonical().is_loopback();
     let tokens = (is_secured && !is_local && !are_metrics_open).then(|| node.tokens());
-    let responder = Arc::new(Responder { node, registry, tokens });
+    let authenticator = Authenticator::new(node.clone(), metrics);
+    let responder = Arc::new(Responder { node, registry, tokens, authenticator });
     let refused = || tracing::debug!("closed the oldest HTTP connection: connection limit reached");
     let serve_one = |stream, replaceable, stopping| {
         connection(stream, tls.clone(), replaceable, responder.clone(), stopping)
@@ -96,16 +114,17 @@ async fn connection<N: Backend>(
     responder: Arc<Responder<N>>,
     stopping: watch::Receiver<bool>,
 ) {
-    let Some(tls) = tls else { return serve_http1(stream, false, responder, stopping).await };
+    let client = Client { address: stream.peer_addr().ok(), is_encrypted: false };
+    let Some(tls) = tls else { return serve_http1(stream, client, responder, stopping).await };
     let accepted = tokio::select! {
         accepted = tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept_http(stream)) => accepted,
         () = listen::stopped(stopping.clone()) => return,
     };
     match accepted {
-        Ok(Ok(Accepted::Plaintext(stream))) => serve_http1(stream, false, responder, stopping).await,
+        Ok(Ok(Accepted::Plaintext(stream))) => serve_http1(stream, client, responder, stopping).await,
         Ok(Ok(Accepted::Client(stream) | Accepted::Peer(stream))) => {
             // Box the future, so that connections without TLS don't need memory for it.
-            Box::pin(serve_http1(stream, true, responder, stopping)).await;
+            Box::pin(serve_http1(stream, Client { is_encrypted: true, ..client }, responder, stopping)).await;
         }
         Ok(Err(error)) => tracing::debug!(%error, "TLS handshake on the HTTP port failed"),
         Err(_) => {}
@@ -114,17 +133,14 @@ async fn connection<N: Backend>(
 
 async fn serve_http1<N: Backend>(
     stream: impl AsyncRead + AsyncWrite + Unpin,
-    is_encrypted: bool,
+    client: Client,
     responder: Arc<Responder<N>>,
     stopping: watch::Receiver<bool>,
 ) {
     let service = service_fn(move |request: Request<Incoming>| {
-        let (mut head, _) = request.into_parts();
-        if is_encrypted {
-            head.extensions.insert(Encrypted);
-        }
+        let (head, _) = request.into_parts();
         let responder = responder.clone();
-        async move { Ok::<_, Infallible>(responder.respond(&head).await) }
+        async move { Ok::<_, Infallible>(responder.respond(&head, client).await) }
     });
     let mut builder = hyper::server::conn::http1::Builder::new();
     builder.timer(TokioTimer::new()).header_read_timeout(HEADERS_TIMEOUT).max_buf_size(REQUEST_BYTES_MAX);
@@ -142,28 +158,29 @@ async fn serve_http1<N: Backend>(
 }
 
 impl<N: Backend> Responder<N> {
-    async fn respond(&self, request: &Parts) -> Response<String> {
+    async fn respond(&self, request: &Parts, client: Client) -> Response<String> {
         if !matches!(request.method, Method::GET | Method::HEAD) {
             return text(StatusCode::METHOD_NOT_ALLOWED, "use GET\n".into());
         }
         match request.uri.path() {
-            "/metrics" => self.export_metrics(request).await,
+            "/metrics" => self.export_metrics(request, client).await,
             "/livez" => {
                 let problem = liveness_problem(&*self.node, PROBE_TIMEOUT).await;
-                self.respond_to_probe(request, &problem)
+                self.respond_to_probe(request, client, &problem)
             }
             "/readyz" => {
                 let problems = self.node.problems();
                 let lines =
                     problems.iter().map(|problem| format!("{}: {}\n", problem.reason, problem.message));
-                self.respond_to_probe(request, &lines.collect::<String>())
+                self.respond_to_probe(request, client, &lines.collect::<String>())
             }
             _ => text(StatusCode::NOT_FOUND, "use /metrics, /livez or /readyz\n".into()),
         }
     }
 
-    async fn export_metrics(&self, request: &Parts) -> Response<String> {
-        if let Err((status, message)) = self.check_access(request) {
+    async fn export_metrics(&self, request: &Parts, client: Client) -> Response<String> {
+        if let Err(Refusal { status, label, message }) = self.check_access(request, client) {
+            self.authenticator.record_refusal(label, client.address, &format!("/metrics: {message}"));
             let mut response = text(status, message + "\n");
             if status == StatusCode::UNAUTHORIZED {
                 let scheme = HeaderValue::from_static("Bearer");
@@ -186,41 +203,44 @@ impl<N: Backend> Responder<N> {
     }
 
     /// Checks that a client may read the metrics.
-    ///
-    /// # Errors
-    /// Returns the status code, and what the client must change.
-    fn check_access(&self, request: &Parts) -> Result<(), (StatusCode, String)> {
+    fn check_access(&self, request: &Parts, client: Client) -> Result<(), Refusal> {
+        let refuse = |status, label, message: &str| Err(Refusal { status, label, message: message.into() });
         let Some(tokens) = &self.tokens else { return Ok(()) };
-        if request.extensions.get::<Encrypted>().is_none() {
+        if !client.is_encrypted {
             let message =
                 "use https and a token, or set metrics.open = true in the configuration of the node";
-            return Err((StatusCode::FORBIDDEN, message.into()));
+            return refuse(StatusCode::FORBIDDEN, "no_token", message);
         }
         let header = request.headers.get(header::AUTHORIZATION);
         let Some(token) = header.and_then(|value| TokenHash::from_header(value.as_bytes())) else {
             let message = "send the token of a user: authorization: Bearer TOKEN";
-            return Err((StatusCode::UNAUTHORIZED, message.into()));
+            let label = if header.is_some() { "invalid_token" } else { "no_token" };
+            return refuse(StatusCode::UNAUTHORIZED, label, message);
         };
         let found = tokens.borrow().find(&token, unix_ms());
         match found {
             Ok(login) if login.user.rules.allow(Action::Monitor) => Ok(()),
             Ok(login) => {
                 let message = format!("the user {} needs the rule \"monitor\"", login.user.name);
-                Err((StatusCode::FORBIDDEN, message))
+                refuse(StatusCode::FORBIDDEN, "not_allowed", &message)
             }
-            Err(TokenError::Expired) => Err((StatusCode::UNAUTHORIZED, "the token has expired".into())),
+            Err(TokenError::Expired) => {
+                refuse(StatusCode::UNAUTHORIZED, "expired_token", "the token has expired")
+            }
             Err(TokenError::Unknown) => {
-                Err((StatusCode::UNAUTHORIZED, "the token is unknown or revoked".into()))
+                refuse(StatusCode::UNAUTHORIZED, "invalid_token", "the token is unknown or revoked")
             }
         }
     }
 
     /// Returns `ok` or the problems, and the node's name in the last line. The name shows whether the expected node has
     /// responded, or another one that uses its address. Clients without access only learn that there is a problem.
-    fn respond_to_probe(&self, request: &Parts, problems: &str) -> Response<String> {
+    fn respond_to_probe(&self, request: &Parts, client: Client, problems: &str) -> Response<String> {
         let (status, message) = match problems {
             "" => (StatusCode::OK, "ok\n"),
-            problems if self.check_access(request).is_ok() => (StatusCode::SERVICE_UNAVAILABLE, problems),
+            problems if self.check_access(request, client).is_ok() => {
+                (StatusCode::SERVICE_UNAVAILABLE, problems)
+            }
             _ => (StatusCode::SERVICE_UNAVAILABLE, "the node has a problem\n"),
         };
         text(status, format!("{message}node: {}\n", self.node.name()))

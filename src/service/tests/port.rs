@@ -286,7 +286,9 @@ async fn the_http_endpoint_serves_metrics_liveness_and_readiness() {
     let shutdown = async {
         let _ = stopped.await;
     };
-    let done = tokio::spawn(http::serve(listener, node.clone(), Metrics::new().registry, false, shutdown));
+    let registry = Metrics::new().registry;
+    let metrics = crate::metrics::Grpc::register(&registry).unwrap();
+    let done = tokio::spawn(http::serve(listener, node.clone(), registry, metrics, false, shutdown));
 
     let (status, text) = http_get(address, "/metrics").await;
     assert_eq!(status, 200);

@@ -273,7 +273,8 @@ async fn start_http(node: &Arc<Fake>, host: &str, are_metrics_open: bool) -> Soc
     let listener = TcpListener::bind((host, 0)).await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let (registry, never) = (Metrics::new().registry, std::future::pending());
-    tokio::spawn(http::serve(listener, node.clone(), registry, are_metrics_open, never));
+    let metrics = crate::metrics::Grpc::register(&registry).unwrap();
+    tokio::spawn(http::serve(listener, node.clone(), registry, metrics, are_metrics_open, never));
     ([127, 0, 0, 1], port).into()
 }
 
@@ -316,6 +317,13 @@ async fn metrics_need_tls_and_a_token_if_other_hosts_can_connect() {
     let response = plain(address, "/livez").await;
     assert!(response.0 == 200 && response.1.ends_with("\nok\nnode: node1\n"), "{response:?}");
     assert!(secure(address, "/readyz", Some(&monitor)).await.1.contains("DISK_LOW"));
+
+    // The rejected requests are counted, but probes without a token are not.
+    let exported = secure(address, "/metrics", Some(&monitor)).await.1;
+    for (reason, count) in [("no_token", 2), ("invalid_token", 1), ("not_allowed", 1)] {
+        let line = format!("rushkv_grpc_access_denied_total{{reason=\"{reason}\"}} {count}\n");
+        assert!(exported.contains(&line), "{line} is missing:\n{exported}");
+    }
 
     for (host, are_metrics_open) in [("127.0.0.1", false), ("0.0.0.0", true)] {
         let address = start_http(&node, host, are_metrics_open).await;
