@@ -33,7 +33,7 @@ async fn start() -> (Cluster, Vec<PathBuf>, tempfile::TempDir) {
         fs::copy(&files[0], file).unwrap();
     }
     let mut copies = files.iter();
-    let with_secret = |node: process::Daemon| node.with_secret(copies.next().unwrap());
+    let with_secret = |node: process::Daemon| node.with_secret(copies.next().unwrap()).with_http();
     let cluster = Cluster::start_with(Vec::new(), 3, "fjall", with_secret).await;
     (cluster, files, dir)
 }
@@ -100,6 +100,21 @@ async fn a_secret_is_replaced_without_a_failed_write() {
         cluster.nodes.iter_mut().for_each(|node| node.connect_over_tls(&files[0]));
     }
     put(&thief, "k", "v").await.unwrap_err();
+    check_warning_of_isolated_node(&mut cluster).await;
+}
+
+/// Kills all nodes but one. It no longer learns of revocations, and must report this.
+async fn check_warning_of_isolated_node(cluster: &mut Cluster) {
+    cluster.nodes[1..].iter_mut().for_each(process::Daemon::kill);
+    let started = Instant::now();
+    loop {
+        let (status, problems) = cluster.nodes[0].http("/readyz").await;
+        if status == 503 && problems.contains("this node may accept revoked tokens") {
+            return;
+        }
+        assert!(started.elapsed() < WAIT_MAX, "{problems}\n{}", cluster.nodes[0].log());
+        sleep(Duration::from_millis(100)).await;
+    }
 }
 
 /// Opens 2000 connections per second to a node, and sends nothing on them. Never returns.
