@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -117,13 +117,16 @@ async fn check_warning_of_isolated_node(cluster: &mut Cluster) {
     }
 }
 
-/// Opens 2000 connections per second to a node, and sends nothing on them. Never returns.
-async fn flood(address: String) {
+/// Opens 2000 connections per second to a node, counts them in `opened`, and sends nothing on them. Never returns.
+async fn flood(address: String, opened: Arc<AtomicUsize>) {
     let mut silent = VecDeque::new();
     loop {
         for _ in 0..10 {
-            // Ignore errors: the number of files that the test may open can be small.
-            silent.extend(TcpStream::connect(&address).await);
+            // Ignore errors: the test continues until enough attempts have succeeded.
+            if let Ok(stream) = TcpStream::connect(&address).await {
+                silent.push_back(stream);
+                opened.fetch_add(1, Ordering::Relaxed);
+            }
         }
         // The node keeps only the latest 1024 of them open.
         while silent.len() > 1500 {
@@ -157,12 +160,21 @@ async fn silent_connections_disturb_neither_clients_nor_other_nodes() {
         }
         before = now;
     }
-    let flooding = tokio::spawn(flood(cluster.nodes[0].address()));
-    let started = Instant::now();
-    while started.elapsed() < Duration::from_secs(5) {
+    let opened = Arc::new(AtomicUsize::new(0));
+    let flooding = tokio::spawn(flood(cluster.nodes[0].address(), opened.clone()));
+    let (mut count, mut progressed) = (0, Instant::now());
+    while count < 10_000 {
         // Each write uses a new connection.
         put(&cluster.nodes[0].channel(), "k", "v").await.unwrap();
+        let now = opened.load(Ordering::Relaxed);
+        if now > count {
+            (count, progressed) = (now, Instant::now());
+        }
+        assert!(progressed.elapsed() < WAIT_MAX, "the flood has stalled after {count} connections");
     }
+    let refused =
+        cluster.nodes[0].sample("rushkv_grpc_connections_refused_total{reason=\"handshake_limit\"}").await;
+    assert!(refused.is_some_and(|refused| refused > 0), "the flood has not reached the limit: {refused:?}");
     assert_eq!(terms(&cluster).await, before, "there was an election");
 
     // A node that returns has to connect to the flooded one.
