@@ -282,28 +282,46 @@ async fn an_open_pipeline_loses_rights_with_its_user() {
     let mut client = KvClient::new(client_channel(&tls, server.address).await);
     let pipeline = client.pipeline(with_token(ReceiverStream::new(queue), &token)).await.unwrap();
     let mut responses = pipeline.into_inner();
-    let mut put_with_id = async |id: u64| {
-        let call = Some(Call::Put(put(format!("{id}"), "v")));
-        requests.send(v1::PipelineRequest { id, timeout_ms: 0, call }).await.unwrap();
+    let mut id = 0;
+    let mut send = async |call: Call| {
+        id += 1;
+        requests.send(v1::PipelineRequest { id, timeout_ms: 0, call: Some(call) }).await.unwrap();
         match responses.message().await.unwrap().unwrap().outcome.unwrap() {
             Outcome::Error(error) => Err((error.reason, error.happened)),
             _ => Ok(()),
         }
     };
-    assert_eq!(put_with_id(1).await, Ok(()));
+    let put_key = |key: &'static str| Call::Put(put(key, "v"));
+    assert_eq!(send(put_key("1")).await, Ok(()));
+    let records = server.node.records.lock().unwrap().clone();
+    server.node.tokens.send_replace(index([user("app", &["read *"], &token, None)]));
+    for call in [
+        Call::Put(put("1", "w")),
+        Call::Delete(v1::DeleteRequest { key: "1".into(), ..Default::default() }),
+        Call::Touch(v1::TouchRequest { key: "1".into(), ttl_ms: 1, ..Default::default() }),
+        Call::Add(v1::AddRequest { key: "1".into(), delta: 1, ..Default::default() }),
+        Call::Get(v1::GetRequest { key: "1".into(), consistency: 0 }),
+    ] {
+        // If there is a new kind of call, add it to the list.
+        let expected = match call {
+            Call::Put(_) | Call::Delete(_) | Call::Touch(_) | Call::Add(_) => {
+                Err(("PERMISSION_DENIED".into(), "no".into()))
+            }
+            Call::Get(_) => Ok(()),
+        };
+        assert_eq!(send(call.clone()).await, expected, "{call:?}");
+    }
+    assert_eq!(*server.node.records.lock().unwrap(), records, "a rejected call had an effect");
     server.node.tokens.send_replace(index([user("app", &["read *", "write 3*"], &token, None)]));
-    assert_eq!(put_with_id(2).await, Err(("PERMISSION_DENIED".into(), "no".into())));
-    assert_eq!(put_with_id(3).await, Ok(()));
+    assert_eq!(send(put_key("2")).await, Err(("PERMISSION_DENIED".into(), "no".into())));
+    assert_eq!(send(put_key("3")).await, Ok(()));
     // Nothing notifies the server when a token expires.
     let expiring = user("app", &["read *"], &token, Some(unix_ms() + 100));
     server.node.tokens.send_replace(index([expiring]));
-    let mut id = 4;
-    while put_with_id(id).await == Err(("PERMISSION_DENIED".into(), "no".into())) {
-        id += 1;
-    }
-    assert_eq!(put_with_id(id + 1).await, Err(("UNAUTHENTICATED".into(), "no".into())));
+    while send(put_key("4")).await == Err(("PERMISSION_DENIED".into(), "no".into())) {}
+    assert_eq!(send(put_key("5")).await, Err(("UNAUTHENTICATED".into(), "no".into())));
     server.node.tokens.send_replace(index([]));
-    assert_eq!(put_with_id(id + 2).await, Err(("UNAUTHENTICATED".into(), "no".into())));
+    assert_eq!(send(put_key("6")).await, Err(("UNAUTHENTICATED".into(), "no".into())));
     let written: Vec<Bytes> = server.node.records.lock().unwrap().keys().cloned().collect();
     assert_eq!(written, ["1", "3"]);
 }
