@@ -8,6 +8,7 @@ use crate::terminal::table;
 use crate::terminal::table::{Column, column};
 use crate::terminal::{Cell, Fault, Format, Outcome, Printer};
 use rushkv_client::Client;
+use rushkv_client::error::Reason;
 use rushkv_client::proto::v1;
 
 /// Prints the properties of the cluster, followed by its nodes. In plain output, each node is a line that starts with
@@ -165,13 +166,8 @@ pub(super) async fn leave(node: &str, yes: bool, client: &Client, printer: &mut 
         )));
     }
     client.leave(node).await?;
-    let has_secret =
-        |member: &v1::Node| member.security.as_ref().is_some_and(|security| !security.ca_hashes.is_empty());
     if members.iter().any(has_secret) {
-        printer.message(&format!(
-            "{node} still has the cluster secret; if its machine is passed on or was stolen, replace the secret: \
-             rushkvctl secret rotate FILE"
-        ));
+        remind_of_secret(node, printer);
     }
     match printer.format() {
         Format::Json => {
@@ -184,4 +180,26 @@ pub(super) async fn leave(node: &str, yes: bool, client: &Client, printer: &mut 
         ))?,
     }
     Ok(0)
+}
+
+fn has_secret(node: &v1::Node) -> bool {
+    node.security.as_ref().is_some_and(|security| !security.ca_hashes.is_empty())
+}
+
+/// Returns whether the cluster is known to have a secret. Never fails, because administrators may change the cluster
+/// without the right to list its nodes.
+pub(super) async fn is_secured(client: &Client) -> bool {
+    match client.nodes().await {
+        Ok(nodes) => nodes.iter().any(has_secret),
+        // Only a secured cluster checks rights.
+        Err(error) => error.reason == Reason::PermissionDenied,
+    }
+}
+
+/// Reminds the operator that a node that is removed or replaced keeps the secret.
+pub(super) fn remind_of_secret(node: &str, printer: &mut Printer) {
+    printer.message(&format!(
+        "{node} still has the cluster secret; if its machine is passed on or was stolen, replace the secret: \
+         rushkvctl secret rotate FILE"
+    ));
 }

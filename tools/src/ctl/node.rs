@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::assessment;
+use super::{assessment, cluster};
 use crate::terminal::table::column;
 use crate::terminal::{Cell, Format, Outcome, Printer};
 use rushkv_client::Client;
@@ -65,7 +65,11 @@ pub(super) async fn compact(node: &str, client: &Client, printer: &mut Printer) 
 
 /// Moves the replicas of a node that is down to other nodes.
 pub(super) async fn replace(node: &str, client: &Client, printer: &mut Printer) -> Outcome {
+    let is_secured = cluster::is_secured(client).await;
     client.replace_node(node).await?;
+    if is_secured {
+        cluster::remind_of_secret(node, printer);
+    }
     match printer.format() {
         Format::Json => printer.json(&json!({ "node": node, "replacing": true }))?,
         Format::Table | Format::Plain => printer.line(&format!(

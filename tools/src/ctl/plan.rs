@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::args::{Plan, PlannedChange};
+use super::cluster;
 use super::health::rounded;
 use crate::terminal::table;
 use crate::terminal::table::{Column, column};
@@ -51,7 +52,13 @@ pub(super) async fn plan(args: &Plan, client: &Client, printer: &mut Printer) ->
 
 /// Applies a plan.
 pub(super) async fn apply(id: &str, client: &Client, printer: &mut Printer) -> Outcome {
+    let retired = retired_node(id);
+    // Ask before the change, because the node that responds may be the one that leaves.
+    let has_secret = retired.is_some() && cluster::is_secured(client).await;
     client.apply_plan(id).await?;
+    if let Some(node) = retired.filter(|_| has_secret) {
+        cluster::remind_of_secret(node, printer);
+    }
     match printer.format() {
         Format::Json => printer.json(&json!({ "plan": id, "applied": true }))?,
         Format::Table | Format::Plain => {
@@ -59,6 +66,12 @@ pub(super) async fn apply(id: &str, client: &Client, printer: &mut Printer) -> O
         }
     }
     Ok(0)
+}
+
+/// Returns the node that a plan removes or replaces. The id of a plan starts with the words of its change.
+fn retired_node(id: &str) -> Option<&str> {
+    let rest = id.strip_prefix("leave/").or_else(|| id.strip_prefix("replace/"))?;
+    rest.split('/').next()
 }
 
 /// Returns a change in the form that the cluster expects.

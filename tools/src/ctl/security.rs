@@ -99,11 +99,23 @@ node3\tunknown\t\t\t
 
     #[tokio::test]
     async fn a_node_that_leaves_a_secured_cluster_still_has_its_secret() {
-        let fake = Fake::start().await;
-        fake.set_node_count(4);
-        fake.set_security("node1", secured(&[[7; 32]]));
-        let output = run(&fake, &["cluster", "leave", "node4"]).await;
-        assert!(output.exit == 0 && output.err.contains("rushkvctl secret rotate"), "{output:?}");
+        for words in [
+            &["cluster", "leave", "node4"][..],
+            &["node", "replace", "node4"],
+            &["apply", "leave/node4/3f2a91c0"],
+            &["apply", "replace/node4/db5:8080/3f2a91c0"],
+        ] {
+            for is_secured in [false, true] {
+                let fake = Fake::start().await;
+                fake.set_node_count(4);
+                if is_secured {
+                    fake.set_security("node1", secured(&[[7; 32]]));
+                }
+                let output = run(&fake, words).await;
+                let has_reminder = output.err.contains("node4 still has the cluster secret");
+                assert_eq!((output.exit, has_reminder), (0, is_secured), "{words:?}: {output:?}");
+            }
+        }
     }
 
     #[tokio::test]
