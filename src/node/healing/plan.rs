@@ -298,6 +298,9 @@ impl View<'_> {
             let others = partition.replicas.iter().map(|replica| replica.node()).filter(|node| *node != from);
             others.filter(|node| self.state.members.get(node).is_some_and(|it| it.zone == zone)).count()
         };
+        // Wait for a busy node in the best zone. Otherwise, the partition would stay in too few zones permanently.
+        let fewest = suitable.iter().map(|it| in_zone(&it.zone)).min();
+        suitable.retain(|it| Some(in_zone(&it.zone)) == fewest);
         let to = substitute(suitable.into_iter().filter(is_free), in_zone, &load.held);
         Ok(to.map(|to| {
             load.add(from, to, *leader, copies.bytes);

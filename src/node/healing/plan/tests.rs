@@ -353,6 +353,18 @@ fn a_node_keeps_twice_its_disk_reserve() {
 }
 
 #[test]
+fn a_replica_waits_for_a_busy_node_in_the_best_zone() {
+    let mut model = Model::with_partitions(64, &["x", "x", "y", "y", "z", "z"]);
+    model.fail(&[1]);
+    model.heal();
+    assert!(model.is_whole());
+    for (id, nodes) in model.state.placement() {
+        let zones: BTreeSet<&String> = nodes.iter().map(|node| &model.state.members[node].zone).collect();
+        assert_eq!(zones.len(), 3, "partition {id} is on {nodes:?}");
+    }
+}
+
+#[test]
 fn complete_copies_do_not_delay_other_moves() {
     let mut model = Model::with_partitions(64, &[""; 7]);
     model.state.apply(Command::SetPresence { number: n(1), from: None, to: Presence::Lost }).unwrap();
