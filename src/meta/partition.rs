@@ -59,7 +59,8 @@ pub struct Desired {
     /// Whether the metadata group assigns a new replica id to a desired replica that was excluded from its group. This
     /// is false for the metadata group itself, where a node only ever has one replica.
     pub replaces_excluded: bool,
-    /// The voters and learners on members that are [lost](super::Presence::Lost). They may never return.
+    /// The replicas on members that are [lost](super::Presence::Lost). They may never return. For a partition, this
+    /// includes those that are no longer desired, but may still be in the group.
     pub lost: Vec<ReplicaId>,
 }
 
@@ -76,11 +77,16 @@ impl Desired {
 
     /// Returns the desired membership for these replicas while members are lost. Lost replicas vote only if there are
     /// not enough others.
-    pub(super) fn without(replicas: &[ReplicaId], is_lost: impl Fn(NodeId) -> bool) -> Desired {
+    pub(super) fn without(
+        replicas: &[ReplicaId],
+        holders: &Holders,
+        is_lost: impl Fn(NodeId) -> bool,
+    ) -> Desired {
         let is_lost = |replica: &ReplicaId| is_lost(replica.node());
         let mut replicas = replicas.to_vec();
         replicas.sort_by_key(is_lost);
-        let lost = replicas.iter().copied().filter(is_lost).collect();
+        let unwanted = holders.replicas.iter().filter(|replica| !replicas.contains(replica));
+        let lost = replicas.iter().chain(unwanted).copied().filter(is_lost).collect();
         Desired { lost, ..Desired::of(&replicas) }
     }
 
@@ -132,7 +138,7 @@ impl Partition {
 
     /// Returns the desired membership while members are lost. Their replicas vote only if there are not enough others.
     pub fn desired_without(&self, is_lost: impl Fn(NodeId) -> bool) -> Desired {
-        Desired::without(&self.replicas, is_lost)
+        Desired::without(&self.replicas, &self.holders, is_lost)
     }
 
     /// Returns the voters that the group is initialized with. The other initial replicas are added afterwards.

@@ -201,7 +201,8 @@ impl State {
     pub fn desired(&self, group: GroupId) -> Option<Desired> {
         if group != GroupId::META {
             let id = partition_of(group).filter(|id| self.partitions.contains_key(id))?;
-            let mut desired = Desired::without(self.current_replicas(id), |node| self.is_lost(node));
+            let holders = &self.partitions[&id].holders;
+            let mut desired = Desired::without(self.current_replicas(id), holders, |node| self.is_lost(node));
             // The target of a move may not have any data yet.
             let target = self.moves.get(&id).map(|it| it.to);
             desired.lost.retain(|replica| Some(replica.node()) != target);

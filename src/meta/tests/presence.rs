@@ -89,6 +89,7 @@ fn a_move_lasts_until_the_old_replica_has_left() {
     let partition = &state.partitions[&id];
     assert_eq!(partition.replicas.iter().position(|replica| replica.node() == NodeId(5)), position);
     assert_eq!(state.moves, [(id, Move { from: NodeId(2), to: NodeId(5) })].into());
+    assert_eq!(state.desired(id.group()).unwrap().lost, [replica(2, 1)], "it is still in the group");
     assert_rejected(&mut state, move_replica(id, 1, 2), "can't");
     // If the target fails, too, another member takes its place.
     let another = [1, 3, 4].into_iter().find(|node| !state.partitions[&id].wants(NodeId(*node))).unwrap();

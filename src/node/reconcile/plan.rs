@@ -78,12 +78,17 @@ impl Observed {
 
     /// Returns whether these replicas can become the voters. All of them have to be complete, except for current voters
     /// that are down and lost replicas, if the group then tolerates at least as many failures as before.
-    fn can_vote(&self, voters: &[ReplicaId], lost: &[ReplicaId]) -> bool {
+    fn can_vote(&self, voters: &[ReplicaId], desired: &Desired) -> bool {
         if voters.iter().all(|voter| self.is_complete(*voter)) {
             return !voters.is_empty();
         }
+        // A lost replica of a partition may have no data, so it must not take the vote of one that merely lags.
+        let not_lost = |of: &[ReplicaId]| of.iter().filter(|voter| !desired.lost.contains(voter)).count();
+        let may_add_lost = !desired.replaces_excluded || not_lost(voters) >= not_lost(&self.voters);
         let is_ready = |voter: &ReplicaId| {
-            self.is_complete(*voter) || self.voters.contains(voter) || lost.contains(voter)
+            self.is_complete(*voter)
+                || self.voters.contains(voter)
+                || may_add_lost && desired.lost.contains(voter)
         };
         let tolerated = self.tolerated_failures(voters);
         voters.iter().all(is_ready)
@@ -92,13 +97,14 @@ impl Observed {
     }
 
     /// Returns whether a replica that is no longer wanted can be removed. Its copy may still be needed, so all wanted
-    /// replicas have to be complete first. Lost replicas are exempt if this one is incomplete, too.
+    /// replicas have to be complete first. Lost replicas are exempt if this one is lost and incomplete, too.
     fn can_remove(&self, extra: ReplicaId, desired: &Desired) -> bool {
         let wanted = desired.voters.iter().chain(&desired.learners).copied();
         let (complete, missing): (Vec<ReplicaId>, Vec<ReplicaId>) =
             wanted.partition(|replica| self.is_complete(*replica));
+        let is_gone = !self.is_complete(extra) && desired.lost.contains(&extra);
         match desired.replaces_excluded {
-            true => missing.iter().all(|one| !self.is_complete(extra) && desired.lost.contains(one)),
+            true => missing.iter().all(|one| is_gone && desired.lost.contains(one)),
             // The metadata group has a copy on every node. A node that is down must not keep others from leaving.
             false => complete.len() > missing.len(),
         }
@@ -230,7 +236,7 @@ fn remove_older(
         return Some(Step::RemoveLearner(older));
     }
     let rest: Vec<ReplicaId> = voters.iter().copied().filter(|voter| *voter != older).collect();
-    if !observed.can_vote(&rest, &desired.lost) {
+    if !observed.can_vote(&rest, desired) {
         return None;
     }
     match older == observed.here {
@@ -242,7 +248,7 @@ fn remove_older(
 /// Returns the next step for changing the voters. All desired voters must already be members of the group.
 fn change_voters(desired: &Desired, observed: &Observed, voters: &BTreeSet<ReplicaId>) -> Step {
     let here = observed.here;
-    if !observed.can_vote(&desired.voters, &desired.lost) {
+    if !observed.can_vote(&desired.voters, desired) {
         return Step::Nothing;
     }
     if desired.voters.contains(&here) {

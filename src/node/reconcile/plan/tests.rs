@@ -430,7 +430,8 @@ impl Model {
                 let rest = self.membership().members.iter().filter(|replica| *replica != gone);
                 let nodes: BTreeSet<NodeId> =
                     rest.filter(|r| complete(r)).map(|replica| replica.node()).collect();
-                let exempt = if complete(gone) { 0 } else { desired.lost.len() };
+                let lost = desired.lost.iter().filter(|replica| desired.contains(**replica)).count();
+                let exempt = if complete(gone) || !desired.lost.contains(gone) { 0 } else { lost };
                 let bound = desired.voters.len() + desired.learners.len() - exempt;
                 // A replica that makes room for a newer one on the same node may be removed earlier. This does not
                 // affect the voters, because it is not one of them.

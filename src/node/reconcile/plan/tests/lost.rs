@@ -29,10 +29,22 @@ fn a_replica_that_is_down_does_not_delay_the_replacement_of_another_one() {
             Step::Nothing,
         ),
         (
-            "a lost replica replaces another one that is down, if there is no better one",
-            Desired { lost: rs(&[3]), ..desired(&[1, 2, 3], &[4]) },
+            "a lost replica replaces another lost one, if there is no better one",
+            Desired { lost: rs(&[3, 4]), ..desired(&[1, 2, 3], &[4]) },
             without(&[3, 4], observed(&[1, 2, 4], &[3])),
             Step::ChangeVoters(rs(&[1, 2, 3])),
+        ),
+        (
+            "a lost replica does not replace one that may only lag",
+            Desired { lost: rs(&[3]), ..desired(&[1, 2, 3], &[]) },
+            without(&[3, 4], observed(&[1, 2, 4], &[3])),
+            Step::Nothing,
+        ),
+        (
+            "a lost target of one move does not delay the replacement of another lost replica",
+            Desired { lost: rs(&[7, 5]), ..desired(&[1, 2, 3, 6, 7], &[]) },
+            without(&[5, 7], observed(&[1, 2, 3, 4, 5], &[6, 7])),
+            Step::ChangeVoters(rs(&[1, 2, 3, 6, 7])),
         ),
         (
             "with three voters instead of five, the group would not tolerate a failure any more",
@@ -67,7 +79,8 @@ fn complete_copies_stay_until_lost_replicas_have_been_replaced() {
     assert_eq!(next_step(&goal, &[]), Step::RemoveLearner(r(2)));
     assert_eq!(next_step(&goal, &[2, 3]), Step::Nothing, "both may return");
     assert_eq!(next_step(&lost(&[3], goal.clone()), &[3]), Step::Nothing, "only two other copies are left");
-    assert_eq!(next_step(&lost(&[3], goal.clone()), &[2, 3]), Step::RemoveLearner(r(2)));
+    assert_eq!(next_step(&lost(&[3], goal.clone()), &[2, 3]), Step::Nothing, "the old replica may only lag");
+    assert_eq!(next_step(&lost(&[3, 2], goal.clone()), &[2, 3]), Step::RemoveLearner(r(2)));
     // The metadata group has a copy on every node.
     let group0 = Desired { replaces_excluded: false, ..goal };
     assert_eq!(next_step(&group0, &[3]), Step::RemoveLearner(r(2)));
