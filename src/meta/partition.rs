@@ -90,6 +90,19 @@ impl Desired {
         Desired { lost, ..Desired::of(&replicas) }
     }
 
+    /// Lets lost replicas among the `current` voters keep their votes, if these would only move to other lost ones.
+    /// Those have probably been down for longer, and are less likely to return.
+    pub fn keep_lost_voters(&mut self, current: &[ReplicaId]) {
+        let lost = &self.lost;
+        let new = self.voters.iter_mut().filter(|it| lost.contains(it) && !current.contains(it));
+        let old = self.learners.iter_mut().filter(|it| lost.contains(it) && current.contains(it));
+        for (new, old) in new.zip(old) {
+            std::mem::swap(new, old);
+        }
+        self.leaders.retain(|leader| self.voters.contains(leader));
+        self.preferred_leader = self.preferred_leader.filter(|leader| self.voters.contains(leader));
+    }
+
     /// Returns whether the replica should be in the group.
     pub fn contains(&self, replica: ReplicaId) -> bool {
         self.voters.contains(&replica) || self.learners.contains(&replica)

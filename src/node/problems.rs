@@ -92,7 +92,12 @@ impl Node {
             self.replicas().into_iter().map(|(_, replica)| (replica.group.key(), replica.group.status()));
         let groups = data.chain([(local_member.meta.key(), local_member.meta.status())]);
         let led = groups.filter(|(_, status)| status.role == Role::Leader);
-        led.filter_map(|(key, status)| Some((key, cluster.state.desired(key.group)?, status))).collect()
+        let with_desired = |(key, status): (LogKey, Status)| {
+            let mut desired = cluster.state.desired(key.group)?;
+            desired.keep_lost_voters(&status.next_voters);
+            Some((key, desired, status))
+        };
+        led.filter_map(with_desired).collect()
     }
 
     /// Returns whether replicas are moving in any of these groups, which this node leads, or whether a partition is

@@ -145,7 +145,12 @@ fn problem() -> Option<String> {
         return Some(format!("{:?}", state.absent));
     }
     for group in (0..=PARTITIONS).map(GroupId) {
-        let voters: BTreeSet<ReplicaId> = state.desired(group)?.voters.into_iter().collect();
+        let mut desired = state.desired(group)?;
+        let leaders = statuses.iter().filter(|(of, status)| *of == group && status.role == Role::Leader);
+        if let Some((_, status)) = leaders.max_by_key(|(_, status)| status.term) {
+            desired.keep_lost_voters(&status.next_voters);
+        }
+        let voters: BTreeSet<ReplicaId> = desired.voters.into_iter().collect();
         let running = voters.iter().filter(|voter| up.contains(&voter.node())).count();
         let is_led = |(of, status): &(GroupId, Status)| {
             *of == group && status.role == Role::Leader && status.voters.iter().eq(&voters)

@@ -214,6 +214,23 @@ fn votes_move_to_members_that_are_present() {
     assert_eq!(voters(&state), [1, 4, 5, 7, 6]);
 }
 
+#[test]
+fn a_vote_does_not_move_from_one_lost_member_to_another() {
+    let mut state = cluster(&["a", "b", "c", "d"], 3);
+    let desired = |state: &State, current: [u32; 3]| {
+        let mut desired = state.desired(GroupId::META).unwrap();
+        desired.keep_lost_voters(&current.map(|node| replica(node, 1)));
+        let nodes = |of: &[ReplicaId]| of.iter().map(|replica| replica.node().0).collect::<Vec<_>>();
+        (nodes(&desired.voters), nodes(&desired.learners))
+    };
+    set(&mut state, 1, Presence::Lost);
+    assert_eq!(desired(&state, [1, 2, 3]), (vec![2, 3, 4], vec![1]));
+    set(&mut state, 4, Presence::Lost);
+    assert_eq!(desired(&state, [2, 3, 4]), (vec![2, 3, 4], vec![1]));
+    set(&mut state, 1, Presence::Present);
+    assert_eq!(desired(&state, [2, 3, 4]), (vec![1, 2, 3], vec![4]));
+}
+
 #[derive(Debug, Clone)]
 enum Step {
     Set(u32, u8),

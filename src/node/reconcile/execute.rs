@@ -102,7 +102,8 @@ impl ReconcileState {
             self.commits.remove(&id);
             return None;
         }
-        let desired = state.desired(id)?;
+        let mut desired = state.desired(id)?;
+        desired.keep_lost_voters(&status.next_voters);
         let expect = status.membership?;
         let commit = status.committed.map_or(0, |committed| committed.index);
         let before = self.commits.insert(id, (status.term, commit));
