@@ -35,10 +35,11 @@ impl Node {
     /// Returns [`Reason::InvalidArgument`] if the change is not valid.
     pub async fn plan_change(&self, change: &str) -> Result<v1::Plan> {
         let change = change.parse::<Change>().map_err(|why| Error::new(Reason::InvalidArgument, why))?;
-        self.plan(&change).await
+        self.plan(&change, None).await
     }
 
-    async fn plan(&self, change: &Change) -> Result<v1::Plan> {
+    /// Returns the current plan for a change. Fails if `id` is that of an outdated plan that has not been applied.
+    async fn plan(&self, change: &Change, id: Option<String>) -> Result<v1::Plan> {
         let state = self.require_cluster()?.state.clone();
         let planner = self.local_member().ok_or_else(|| self.no_leader(GroupId::META))?.number();
         let reports = self.reports(&state).await;
@@ -54,9 +55,17 @@ impl Node {
         let (change, bytes_per_second) = (change.clone(), self.copy_rate());
         // Computing the placement of thousands of partitions takes a second.
         let planned = tokio::task::spawn_blocking(move || {
-            plan(&change, &Inputs { state: &state, planner, reports: &reports, joining, bytes_per_second })
+            let inputs = Inputs { state: &state, planner, reports: &reports, joining, bytes_per_second };
+            let current = plan(&change, &inputs);
+            if id.is_some_and(|id| id != current.id) && !is_applied(&change, &inputs) {
+                let why = format!(
+                    "the cluster has changed since this plan was made; make a new one with rushkvctl plan {change}"
+                );
+                return Err(Error::new(Reason::ClusterRefused, why));
+            }
+            Ok(current)
         });
-        let mut plan = planned.await.map_err(|error| Error::new(Reason::Internal, error.to_string()))?;
+        let mut plan = planned.await.map_err(|error| Error::new(Reason::Internal, error.to_string()))??;
         plan.obstacles.extend(refusal);
         Ok(plan)
     }
@@ -68,15 +77,9 @@ impl Node {
     /// longer possible.
     pub async fn apply_plan(&self, id: &str, user: &str, deadline: Instant) -> Result<()> {
         let change = Change::of_plan(id).map_err(|why| Error::new(Reason::InvalidArgument, why))?;
-        let plan = self.plan(&change).await?;
-        let refuse = |why: String| Err(Error::new(Reason::ClusterRefused, why));
-        if plan.id != id && !is_applied(&change, &plan, &self.require_cluster()?.state) {
-            return refuse(format!(
-                "the cluster has changed since this plan was made; make a new one with rushkvctl plan {change}"
-            ));
-        }
+        let plan = self.plan(&change, Some(id.to_string())).await?;
         if !plan.obstacles.is_empty() {
-            return refuse(plan.obstacles.join("; "));
+            return Err(Error::new(Reason::ClusterRefused, plan.obstacles.join("; ")));
         }
         let epoch = self.require_cluster()?.state.epoch;
         match &change {

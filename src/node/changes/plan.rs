@@ -117,15 +117,24 @@ pub fn plan(change: &Change, inputs: &Inputs<'_>) -> v1::Plan {
     }
 }
 
-/// Returns whether the change may have been made already. This would explain why the id of `plan`, the current plan for
-/// the change, differs from that of the applied plan.
-pub fn is_applied(change: &Change, plan: &v1::Plan, state: &State) -> bool {
-    match change {
-        // The plan still lists the replicas that have not moved yet, so check the presence of the node instead.
-        Change::Replace(name, _) => (state.members.iter())
-            .any(|(number, member)| member.name == *name && state.presence(*number) == Presence::Lost),
-        _ => plan.moves.is_empty(),
+/// Returns whether the change may have been made already. This would explain why the id of the current plan for the
+/// change differs from that of the applied plan.
+pub fn is_applied(change: &Change, inputs: &Inputs<'_>) -> bool {
+    let state = inputs.state;
+    if inputs.joining.is_some() {
+        return false;
     }
+    if let Change::Replace(name, _) = change {
+        return (state.members.iter())
+            .any(|(number, member)| member.name == *name && state.presence(*number) == Presence::Lost);
+    }
+    let mut after = state.clone();
+    after.version = after.version.max(VERSION_2);
+    for command in commands(change, inputs).unwrap_or_default() {
+        // If the command is rejected, the plan contains the reason.
+        let _ = after.apply(command);
+    }
+    moves(state, &after, &Leaders::new()).is_empty()
 }
 
 /// Returns the commands that make a change. A node that is already a member does not have to join.

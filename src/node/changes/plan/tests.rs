@@ -194,12 +194,29 @@ fn a_plan_can_be_applied_again_while_the_replicas_move() {
         ("leave b", Command::Leave(NodeId(2))),
     ] {
         let is_repeated = |state: &State| {
-            let plan = plan_with(state, &reports(state, &[1]), text);
-            is_applied(&text.parse::<Change>().unwrap(), &plan, state)
+            let reports = reports(state, &[1]);
+            let inputs =
+                Inputs { state, planner: NodeId(3), reports: &reports, joining: None, bytes_per_second: GIB };
+            is_applied(&text.parse::<Change>().unwrap(), &inputs)
         };
         assert!(!is_repeated(&state), "{text}");
         state.apply(command).unwrap();
         assert!(is_repeated(&state), "{text}");
+    }
+}
+
+#[test]
+fn a_plan_is_not_applied_until_its_node_has_joined() {
+    let mut state = cluster(&["a", "b", "c"]);
+    state.apply(Command::SetPresence { number: NodeId(3), from: None, to: Presence::Lost }).unwrap();
+    let reports = reports(&state, &[3]);
+    for text in ["replace c d:1", "join d:1"] {
+        let change = text.parse::<Change>().unwrap();
+        let joining = Some((join("d"), Report::default()));
+        let planner = NodeId(1);
+        let inputs = Inputs { state: &state, planner, reports: &reports, joining, bytes_per_second: GIB };
+        assert!(!is_applied(&change, &inputs), "{text}");
+        assert!(is_applied(&change, &Inputs { joining: None, ..inputs }), "{text}");
     }
 }
 
