@@ -79,6 +79,9 @@ pub fn plan(change: &Change, inputs: &Inputs<'_>) -> v1::Plan {
             )),
             false => obstacles.extend(replace_lost(&mut after, &reports, inputs.planner)),
         }
+    } else if after.absent.iter().any(|(number, it)| *it == Presence::Lost && after.has_replicas(*number)) {
+        // The change may allow lost replicas to move. If some of them still can't, this does not prevent it.
+        replace_lost(&mut after, &reports, inputs.planner);
     }
     let mut leaders = Leaders::new();
     for (number, report) in inputs.reports {

@@ -187,6 +187,21 @@ fn a_new_node_takes_the_place_of_one_that_is_down() {
 }
 
 #[test]
+fn a_joining_node_receives_the_replicas_of_a_lost_one() {
+    let mut state = cluster(&["a", "b", "c"]);
+    state.apply(Command::SetPresence { number: NodeId(3), from: None, to: Presence::Lost }).unwrap();
+    let reports = reports(&state, &[3]);
+    let joining = Some((join("d"), Report { disk_free_bytes: 100 * GIB, ..Report::default() }));
+    let planner = NodeId(1);
+    let inputs = Inputs { state: &state, planner, reports: &reports, joining, bytes_per_second: GIB };
+    let plan = plan(&Change::Join("d:1".into()), &inputs);
+    assert_eq!(plan.obstacles, [""; 0]);
+    assert_eq!((plan.moves.len(), plan.bytes), (16, 16 * GIB));
+    assert_eq!(tolerated_failures(&plan), [0, 0, 1]);
+    assert_eq!(plan_with(&state, &reports, "rebalance").obstacles, [""; 0], "lost replicas can wait");
+}
+
+#[test]
 fn a_plan_can_be_applied_again_while_the_replicas_move() {
     let mut state = cluster(&["a", "b", "c", "d", "e"]);
     for (text, command) in [
