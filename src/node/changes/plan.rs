@@ -56,7 +56,7 @@ pub fn plan(change: &Change, inputs: &Inputs<'_>) -> v1::Plan {
         // Copies in progress delay other moves, but don't prevent them, so treat them as complete.
         copies.complete.append(&mut copies.copying);
     }
-    let mut obstacles = Vec::new();
+    let mut obstacles: Vec<String> = check_version(change, inputs).err().into_iter().collect();
     match commands(change, inputs) {
         Ok(commands) => {
             for command in commands {
@@ -138,6 +138,25 @@ pub fn is_applied(change: &Change, inputs: &Inputs<'_>) -> bool {
         let _ = after.apply(command);
     }
     moves(state, &after, &Leaders::new()).is_empty()
+}
+
+/// Checks whether the cluster has the version that a change needs, or can reach it. This requires all members.
+fn check_version(change: &Change, inputs: &Inputs<'_>) -> Result<(), String> {
+    let state = inputs.state;
+    match change {
+        _ if state.version >= VERSION_2 => Ok(()),
+        Change::Join(_) | Change::Leave(_) => Ok(()),
+        Change::Replace(name, _) => Err(format!(
+            "this needs cluster version {VERSION_2}, but the cluster stays at version {} while a node is down; add \
+             the new node, if there is one, and then use rushkvctl cluster leave {name}",
+            state.version
+        )),
+        Change::SetReplicas(_) | Change::SetWeight(..) | Change::Rebalance => {
+            // Reports contain no versions. A member with an older release is found before anything changes.
+            let known = inputs.reports.keys().map(|number| (*number, VERSION_2)).collect();
+            state.check_support(VERSION_2, &known)
+        }
+    }
 }
 
 /// Returns the commands that make a change. A node that is already a member does not have to join.

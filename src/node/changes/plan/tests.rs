@@ -252,3 +252,16 @@ fn a_joining_node_is_part_of_the_plan() {
     assert_eq!(plan_for(11 * GIB).obstacles, ["d has too little disk space: it needs 1024 MiB more"]);
     assert_eq!(plan_with(&state, &reports, "join d:1").moves, [], "it is a member already");
 }
+
+#[test]
+fn a_change_that_needs_a_newer_cluster_version_needs_all_nodes() {
+    let mut state = cluster(&["a", "b", "c", "d"]);
+    state.version = 1;
+    let obstacles = |down: &[u32], change: &str| plan_with(&state, &reports(&state, down), change).obstacles;
+    assert!(obstacles(&[4], "replace d")[0].ends_with("rushkvctl cluster leave d"));
+    assert_eq!(obstacles(&[4], "leave d"), [""; 0]);
+    for change in ["set replicas=4", "set weight a=2", "rebalance"] {
+        assert!(obstacles(&[4], change)[0].contains("needs cluster version 2"), "{change}");
+        assert_eq!(obstacles(&[], change), [""; 0], "{change}");
+    }
+}
