@@ -77,6 +77,10 @@ impl State {
         if let Some(from) = from.filter(|from| *from != now) {
             return Err(format!("{} is {now}, not {from}", member.name));
         }
+        if to == Presence::Drained && matches!(now, Presence::Away | Presence::Lost) {
+            // A drained member receives replicas and is never replaced, so the drain would count as its return.
+            return Err(format!("{} is away, so it can't be drained; start it first", member.name));
+        }
         if matches!(to, Presence::Away | Presence::Lost) {
             // The member may never return, so an earlier placement can't be restored any more.
             self.undo = None;

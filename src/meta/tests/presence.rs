@@ -174,6 +174,17 @@ fn an_unreachable_member_does_not_keep_an_impaired_leader_in_place() {
 }
 
 #[test]
+fn a_member_that_is_away_can_be_neither_drained_nor_undrained() {
+    let mut state = cluster(&["a", "b", "c", "d"], 3);
+    let change = |from, to| Command::SetPresence { number: NodeId(2), from, to };
+    for presence in [Presence::Away, Presence::Lost] {
+        set(&mut state, 2, presence);
+        assert_rejected(&mut state, change(None, Presence::Drained), "can't be drained");
+        assert_rejected(&mut state, change(Some(Presence::Drained), Presence::Present), "not drained");
+    }
+}
+
+#[test]
 fn a_drained_member_leads_only_if_no_other_one_can() {
     let mut state = cluster(&["a", "b", "c"], 3);
     let leaders = |state: &State, group: GroupId| {

@@ -256,7 +256,7 @@ impl Node {
     /// cancelled. If `cancel` is set, cancels the drain instead. Repeated calls have no effect.
     ///
     /// # Errors
-    /// Returns [`Reason::NotFound`] if there is no such member.
+    /// Returns [`Reason::NotFound`] if there is no such member, and [`Reason::ClusterRefused`] if it is away.
     pub async fn drain(&self, name: &str, cancel: bool, user: &str, deadline: Instant) -> Result<()> {
         let _call = self.enter()?;
         let number = self.member_number(name)?;
