@@ -284,6 +284,16 @@ fn check(
             ));
         }
     }
+    // An old replica stays until all others are complete. Lost replicas move regardless: see `can_remove` in
+    // `reconcile/plan.rs`.
+    let is_needed = |node: &NodeId| after.presence(*node) != Presence::Lost;
+    let removing = moves.iter().filter(|it| it.from.iter().any(is_needed));
+    let remaining = removing.flat_map(|it| &after.partitions[&it.id].replicas).map(|replica| replica.node());
+    let silent: BTreeSet<NodeId> =
+        remaining.filter(|node| is_needed(node) && !reports.contains_key(node)).collect();
+    for member in silent.iter().filter_map(|number| after.members.get(number)) {
+        reasons.push(format!("{} does not respond; start it", member.name));
+    }
     if after.is_paused() && moves.iter().any(|it| !it.copies.is_empty()) {
         reasons.push(PAUSED.into());
     }

@@ -265,3 +265,16 @@ fn a_change_that_needs_a_newer_cluster_version_needs_all_nodes() {
         assert_eq!(obstacles(&[], change), [""; 0], "{change}");
     }
 }
+
+#[test]
+fn copies_are_removed_only_if_the_remaining_ones_respond() {
+    let mut state = cluster(&["a", "b", "c", "d", "e"]);
+    state.apply(Command::ChangeSetting { setting: Setting::Replicas, from: Some(3), to: 5 }).unwrap();
+    let waiting = state.waiting.keys().copied().collect();
+    state.apply(Command::StartMoves(waiting)).unwrap();
+    settle(&mut state);
+    let obstacles = |state: &State| plan_with(state, &reports(state, &[5]), "set replicas=3").obstacles;
+    assert_eq!(obstacles(&state), ["e does not respond; start it"]);
+    state.apply(Command::SetPresence { number: NodeId(5), from: None, to: Presence::Lost }).unwrap();
+    assert_eq!(obstacles(&state), [""; 0], "its replicas are removed first");
+}
