@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use super::change::Change;
 use crate::meta::{
-    Answer, Command, Desired, Join, MoveControl, Presence, Setting, State, VERSION_2, group0_voters,
+    Answer, Command, Desired, Join, MemberState, MoveControl, Presence, Setting, State, VERSION_2,
+    group0_voters,
 };
 use crate::node::healing::plan::{Copies, Decision, PAUSED, Report, View, next_moves};
 use crate::proto::v1;
@@ -175,6 +176,12 @@ fn commands(change: &Change, inputs: &Inputs<'_>) -> Result<Vec<Command>, String
         }
         Change::Leave(name) => Command::Leave(number(name)?),
         Change::SetReplicas(to) => {
+            let nodes = state.members.values().filter(|member| member.state == MemberState::Active).count();
+            if *to > u64::from(state.replicas).max(nodes as u64) {
+                return Err(format!(
+                    "{to} copies need {to} nodes, but the cluster has {nodes}; add nodes first"
+                ));
+            }
             let setting = Setting::Replicas;
             Command::ChangeSetting { setting, from: state.setting(setting), to: *to }
         }

@@ -129,6 +129,8 @@ fn a_plan_contains_every_reason_why_it_is_impossible() {
     let state = cluster(&["a", "b", "c", "d"]);
     let healthy = reports(&state, &[]);
     assert_eq!(plan_with(&state, &healthy, "leave x").obstacles, ["the cluster has no node \"x\""]);
+    let too_few = "5 copies need 5 nodes, but the cluster has 4; add nodes first";
+    assert_eq!(plan_with(&state, &healthy, "set replicas=5").obstacles, [too_few]);
     let mut full = healthy.clone();
     full.values_mut().for_each(|report| report.disk_free_bytes = 5 * GIB);
     full.remove(&NodeId(3));
