@@ -180,6 +180,8 @@ mod world {
         ForgottenRequest,
         /// Lets lost members remain voters of group 0 although other members could replace them.
         LostVotersStay,
+        /// Removes the replicas of lost members from their groups although no other member takes them over.
+        AbsentMembersDropped,
         /// Lets drained members lead groups.
         DrainIgnored,
         /// Lets a node overwrite a setting that has changed since the node read it.

@@ -203,6 +203,12 @@ impl State {
             let id = partition_of(group).filter(|id| self.partitions.contains_key(id))?;
             let holders = &self.partitions[&id].holders;
             let mut desired = Desired::without(self.current_replicas(id), holders, |node| self.is_lost(node));
+            #[cfg(test)]
+            if crate::runtime::is_injected(crate::runtime::InjectedBug::AbsentMembersDropped) {
+                let mut replicas = self.current_replicas(id).to_vec();
+                replicas.retain(|replica| !self.is_lost(replica.node()));
+                desired = Desired::without(&replicas, holders, |node| self.is_lost(node));
+            }
             // The target of a move may not have any data yet.
             let target = self.moves.get(&id).map(|it| it.to);
             desired.lost.retain(|replica| Some(replica.node()) != target);

@@ -176,6 +176,12 @@ fn three_nodes_wait_for_one_that_is_away() {
 }
 
 #[test]
+fn detects_absent_members_that_are_dropped() {
+    let bug = InjectedBug::AbsentMembersDropped;
+    assert_detected_by(bug, |seed| simulate(seed, Some(bug), false, healing::miss_one_of_three()));
+}
+
+#[test]
 fn drained_nodes_lead_nothing() {
     for seed in 1..=2 {
         simulate(seed, None, false, drain::maintain(seed));
