@@ -267,3 +267,17 @@ async fn a_node_whose_majority_is_killed_is_live_and_not_ready_on_sled() {
 async fn a_node_whose_majority_is_paused_is_live_and_not_ready_on_fjall() {
     a_node_without_a_majority("fjall", Outage::Paused).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_configured_setting_that_differs_is_logged_with_both_values() {
+    let mut cluster = Cluster::start(1, "fjall").await;
+    let (node, warning) = (&mut cluster.nodes[0], "cluster.replicas has no effect");
+    assert_eq!(node.stop(), Some(0));
+    assert!(!node.log().contains(warning), "{}", node.log());
+    node.set("RUSHKV__CLUSTER__REPLICAS", Some("5"));
+    node.start();
+    node.wait_until_serving().await;
+    let log = node.log().replace('"', "");
+    let has_values = |line: &str| line.contains("configured=5") && line.contains("actual=3");
+    assert!(log.lines().any(|line| line.contains(warning) && has_values(line)), "{log}");
+}
