@@ -333,7 +333,13 @@ async fn make_every_change(network: &Network) {
     scenario.settle(&[1, 2, 6, 7], 3).await;
     scenario.cluster.nodes[2].kill();
 
+    let whole_run = (quiet.0, Instant::now());
     let results = load.stop().await;
+    let rates = [quiet, moving, whole_run].map(|period| results.puts_per_second(period));
+    println!(
+        "puts per second, of {writes} requested: {:.0} in quiet times, {:.0} during moves, {:.0} overall",
+        rates[0], rates[1], rates[2]
+    );
     let (faults, outage) = (&scenario.faults, scaled(OUTAGE_MAX));
     let (puts, errors) = results.check_errors(faults, outage);
     println!("{puts} puts and {errors} errors, {} faults", faults.len());
@@ -341,12 +347,19 @@ async fn make_every_change(network: &Network) {
     data.verify().await;
     let percentile = |period| results.percentile_99(period, faults, outage);
     let (quiet, moving) = (percentile(quiet).expect("there were enough puts"), percentile(moving));
-    let slowdown = moving.map(|moving| moving.as_secs_f64() / quiet.as_secs_f64());
+    let is_checked = std::env::var_os("RUSHKV_TOPOLOGY_SLOWDOWN").is_some();
+    let Some(moving) = moving else {
+        let why = "too few puts during moves for a 99th percentile; increase RUSHKV_TOPOLOGY_MIB";
+        assert!(!is_checked, "{why}");
+        println!("{why}");
+        return;
+    };
+    let slowdown = moving.as_secs_f64() / quiet.as_secs_f64();
     println!(
-        "99th percentile of puts: {quiet:?} in quiet times, {moving:?} during moves: {slowdown:.1?} times"
+        "99th percentile of puts: {quiet:?} in quiet times, {moving:?} during moves: {slowdown:.2} times"
     );
     let slowdown_max = number("RUSHKV_TOPOLOGY_SLOWDOWN", u64::MAX) as f64;
-    assert!(slowdown.is_none_or(|slowdown| slowdown <= slowdown_max), "{slowdown:?}");
+    assert!(slowdown <= slowdown_max, "puts are {slowdown:.2} times slower; the limit is {slowdown_max}");
 }
 
 #[test]

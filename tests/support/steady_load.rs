@@ -169,6 +169,12 @@ impl Results {
         (took.len() >= 100).then(|| took[took.len() * 99 / 100])
     }
 
+    /// Returns the rate of the successful puts that started between these times.
+    pub fn puts_per_second(&self, (from, to): (Instant, Instant)) -> f64 {
+        let count = self.puts.iter().filter(|put| (from..to).contains(&put.started)).count();
+        count as f64 / (to - from).as_secs_f64()
+    }
+
     /// Checks that all errors have the status `UNAVAILABLE`, and occurred within `outage` after one of these faults.
     /// Returns the numbers of successful and failed calls.
     pub fn check_errors(&self, faults: &[Instant], outage: Duration) -> (usize, usize) {
