@@ -252,6 +252,32 @@ fn all_processes_of_a_command_end_before_its_lock_is_lost() {
 }
 
 #[test]
+fn all_processes_of_a_command_end_before_its_lock_is_released() {
+    let node = Node::start();
+    // The command ends after a signal or at the end of its input. The process that it has started needs a second to
+    // stop.
+    let script = "(trap 'sleep 1; : > stopped; exit' TERM; echo started; \
+                  while :; do sleep 0.1; done) & read line; exit 9";
+    for (signal, code) in [(Some(Signal::TERM), 128 + 15), (None, 9)] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut command = cli_command(&node, &["lock", "--ttl", "1m", "l", "--", "sh", "-c", script]);
+        command.current_dir(dir.path()).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut tool = command.spawn().unwrap();
+        let input = tool.stdin.take();
+        let mut line = String::new();
+        BufReader::new(tool.stdout.take().unwrap()).read_line(&mut line).unwrap();
+        assert_eq!(line, "started\n");
+        match signal {
+            Some(signal) => kill_process(Pid::from_raw(tool.id().cast_signed()).unwrap(), signal).unwrap(),
+            None => drop(input),
+        }
+        assert_eq!(tool.wait().unwrap().code(), Some(code));
+        assert!(dir.path().join("stopped").exists(), "{signal:?}: a process has outlived the lock");
+        assert_eq!(parts(cli(&node, &["exists", "l"])).0, 3, "{signal:?}: the lock is released");
+    }
+}
+
+#[test]
 fn the_demo_runs() {
     let node = Node::start();
     let output = std::process::Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/examples/cli_demo.sh"))

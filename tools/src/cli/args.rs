@@ -91,6 +91,8 @@ pub enum Command {
     /// If the lock can't be renewed, the command receives SIGTERM when a third of --ttl is left, and SIGKILL shortly
     /// before the end. The exit code is then 5. The signals also reach the processes that the command has started,
     /// unless it runs on a terminal.
+    ///
+    /// If these processes outlive the command, they receive SIGTERM, and SIGKILL after --ttl.
     Lock(Lock),
     /// List keys and values in key order
     Scan(Scan),

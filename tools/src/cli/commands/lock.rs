@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::io::IsTerminal as _;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::ExitStatus;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
 use rustix::process::{
@@ -64,28 +64,39 @@ async fn acquire(session: &mut Session, args: &Args, name: &str) -> Result<Lock,
     }
 }
 
-/// Runs the command. Returns `None` if the command was terminated because the lock could not be renewed.
+/// Runs the command until all of its processes have ended. Returns `None` if the command was terminated because the
+/// lock could not be renewed.
 async fn hold(lock: &Lock, args: &Args) -> Result<Option<ExitStatus>, Fault> {
     let fault = |error| Fault::local("handling signals", error);
     let mut terminated = signal(SignalKind::terminate()).map_err(fault)?;
     let mut interrupted = signal(SignalKind::interrupt()).map_err(fault)?;
     let mut process = Process::start(&args.command, lock.fencing_token())?;
-    loop {
+    let mut is_terminating = false;
+    let ended = loop {
         tokio::select! {
             status = process.child.wait() => {
-                return status.map(Some).map_err(|error| Fault::local("waiting for the command", error));
+                break status.map(Some).map_err(|error| Fault::local("waiting for the command", error));
             }
-            () = lock.time_left_below(args.ttl / 3) => break,
-            _ = terminated.recv() => process.signal(Signal::TERM),
+            () = lock.time_left_below(args.ttl / 3) => break Ok(None),
+            _ = terminated.recv() => {
+                process.signal(Signal::TERM);
+                is_terminating = true;
+            }
             // A terminal sends this signal to the command, too.
             _ = interrupted.recv() => if !process.is_interactive {
                 process.signal(Signal::INT);
             },
         }
+    };
+    // Many programs abort their shutdown if they receive a second signal.
+    if !is_terminating && process.is_running() {
+        process.signal(Signal::TERM);
     }
-    process.signal(Signal::TERM);
+    let since = Instant::now();
     while process.is_running() {
-        if lock.time_left() <= args.ttl / 20 {
+        // The wait is limited even while the lock is renewed. In a container without an init process, nobody reads the
+        // exit status of orphans, so they stay in the group.
+        if lock.time_left() <= args.ttl / 20 || since.elapsed() >= args.ttl {
             process.signal(Signal::KILL);
             // The kernel kills the process as soon as possible. Nothing more can be done if waiting for it fails.
             let _ = process.child.wait().await;
@@ -93,7 +104,7 @@ async fn hold(lock: &Lock, args: &Args) -> Result<Option<ExitStatus>, Fault> {
         }
         sleep(END_CHECK_INTERVAL).await;
     }
-    Ok(None)
+    ended
 }
 
 /// The command that runs while the lock is held.
@@ -135,7 +146,7 @@ impl Process {
         Ok(Process { child, pid, is_interactive })
     }
 
-    /// Sends a signal. Call this only while the command is running, because its id can be reused afterwards.
+    /// Sends a signal. Call this only while the command or its group is running, because the id can be reused later.
     fn signal(&self, signal: Signal) {
         // Ignore errors, because the process may be ending at this moment.
         let _ = match self.is_interactive {
@@ -157,8 +168,6 @@ impl Process {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
-
     use rushkv_client::error::to_status;
     use rushkv_client::testing::{Act, Fake};
 
