@@ -25,6 +25,9 @@ const ATTEMPT_PAUSE: Duration = Duration::from_millis(250);
 /// Minimum pause between two renewals. It only matters after a failed renewal.
 const RENEWAL_PAUSE_MIN: Duration = Duration::from_millis(100);
 
+/// Maximum number of renewals for a lock whose acquisition was slow, before the attempt fails.
+const EARLY_RENEWALS_MAX: u32 = 3;
+
 /// Maximum time until a process notices that it has lost its locks while the machine was suspended. Tokio's timers do
 /// not count that time.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -77,6 +80,7 @@ impl Client {
     /// # Errors
     ///
     /// - [`ClusterRefused`](Reason::ClusterRefused): some nodes run an older version without locks.
+    /// - [`Unavailable`](Reason::Unavailable): several writes in a row took longer than a third of `ttl`.
     /// - All errors that [`get`](Client::get) and [`put_with`](Client::put_with) can return. Once this method has found
     ///   that the lock is taken, it retries temporary errors.
     pub async fn lock(&self, name: impl Into<Bytes>, ttl: Duration) -> Result<Lock> {
@@ -157,29 +161,56 @@ struct Contender<'a> {
 impl Contender<'_> {
     /// Makes one attempt. Returns `None` if someone else holds the lock.
     async fn attempt(&self) -> Result<Option<Lock>> {
-        let name = || self.name.clone();
-        let (token, sent_at) = match self.client.get(name()).await? {
-            None => {
-                let options = PutOptions { precondition: Precondition::Absent, ttl: Some(self.ttl) };
-                let sent_at = now();
-                let written = self.client.put_with(name(), self.value.clone(), options).await;
-                (written.map(|written| written.revision), sent_at)
-            }
+        let acquired = match self.client.get(self.name.clone()).await? {
+            None => self.create().await,
             // An earlier attempt had an unknown outcome, but acquired the lock. Renew it to find out how long it lasts.
             Some(record) if self.has_id && record.value == self.value => {
-                let token = record.create_revision;
-                let sent_at = now();
-                let touched =
-                    self.client.touch_if(name(), self.ttl, Precondition::CreateRevision(token)).await;
-                (touched.map(|_| token), sent_at)
+                self.confirm(record.create_revision).await
             }
             Some(_) => return Ok(None),
         };
-        match token {
-            Ok(token) => Ok(Some(Lock::keep(self, token, sent_at))),
+        match acquired {
+            Ok(lock) => Ok(Some(lock)),
             Err(error) if error.reason == Reason::PreconditionFailed => Ok(None),
             Err(error) => Err(error),
         }
+    }
+
+    /// Creates the key of the lock.
+    async fn create(&self) -> Result<Lock> {
+        let options = PutOptions { precondition: Precondition::Absent, ttl: Some(self.ttl) };
+        let sent_at = now();
+        let token = self.client.put_with(self.name.clone(), self.value.clone(), options).await?.revision;
+        match self.is_recent(sent_at) {
+            true => Ok(Lock::keep(self, token, sent_at)),
+            // The lock may already be lost, for example if the put was repeated and returned its first outcome.
+            false => self.confirm(token).await,
+        }
+    }
+
+    /// Renews the key that this contender has created, until enough of the time to live is left after a response.
+    async fn confirm(&self, token: u64) -> Result<Lock> {
+        let precondition = Precondition::CreateRevision(token);
+        for _ in 0..EARLY_RENEWALS_MAX {
+            let sent_at = now();
+            self.client.touch_if(self.name.clone(), self.ttl, precondition).await?;
+            if self.is_recent(sent_at) {
+                return Ok(Lock::keep(self, token, sent_at));
+            }
+        }
+        // If this fails, the key expires.
+        let _ = self.client.delete_if(self.name.clone(), precondition).await;
+        let message = format!(
+            "renewing the lock {} takes longer than a third of its time to live of {:?}; choose a longer time",
+            self.name.escape_ascii(),
+            self.ttl
+        );
+        Err(Error::new(Reason::Unavailable, message))
+    }
+
+    /// Returns whether a write that was sent at this time leaves at least two thirds of the time to live.
+    fn is_recent(&self, sent_at: Duration) -> bool {
+        now().saturating_sub(sent_at) <= self.ttl / 3
     }
 }
 

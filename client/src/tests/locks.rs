@@ -1,5 +1,9 @@
 //! Tests when a client considers a lock held. The test server's records never expire, so a lost lock stays taken.
 
+use std::sync::atomic::AtomicBool;
+
+use tokio::sync::Barrier;
+
 use super::*;
 
 /// A time to live that never ends during a test.
@@ -72,18 +76,52 @@ async fn a_lock_is_renewed_until_its_key_is_deleted() {
 
 #[tokio::test]
 async fn a_lock_is_lost_if_it_can_not_be_renewed() {
+    static IS_ACQUIRED: AtomicBool = AtomicBool::new(false);
     let fake = Fake::with(Box::new(|call, _| match call {
-        "touch" => Act::Fail(status(Reason::Unavailable)),
+        "touch" if IS_ACQUIRED.load(Ordering::SeqCst) => Act::Fail(status(Reason::Unavailable)),
         _ => Act::Work,
     }))
     .await;
     let ttl = Duration::from_millis(600);
     let since = Instant::now();
     let lock = client(&fake.address).lock("lock", ttl).await.unwrap();
+    IS_ACQUIRED.store(true, Ordering::SeqCst);
     lock.time_left_below(ttl / 2).await;
     assert!(lock.time_left() <= ttl / 2);
     lock.lost().await;
     assert!(since.elapsed() >= ttl * 98 / 100, "{:?}", since.elapsed());
+}
+
+#[tokio::test]
+async fn a_lock_is_renewed_before_it_is_returned_after_a_slow_put() {
+    let barrier = Arc::new(Barrier::new(2));
+    let slow = barrier.clone();
+    let fake = Fake::with(Box::new(move |call, _| match call {
+        "put" => Act::Meet(slow.clone()),
+        _ => Act::Work,
+    }))
+    .await;
+    let (client, ttl) = (client(&fake.address).with_timeout(WAIT_MAX), Duration::from_secs(1));
+    let delay = async {
+        wait_until(|| fake.count("put") > 0).await;
+        tokio::time::sleep(ttl).await;
+        barrier.wait().await;
+    };
+    let (lock, ()) = tokio::join!(client.lock("lock", ttl), delay);
+    assert!(lock.unwrap().is_held());
+    assert_eq!(fake.calls().last(), Some(&"touch"));
+}
+
+#[tokio::test]
+async fn a_lock_is_not_acquired_if_all_writes_are_too_slow() {
+    let fake = Fake::with(Box::new(|_, _| {
+        std::thread::sleep(Duration::from_millis(3));
+        Act::Work
+    }))
+    .await;
+    let error = client(&fake.address).lock("lock", Duration::from_millis(3)).await.unwrap_err();
+    assert_eq!(error.reason, Reason::Unavailable, "{error}");
+    assert!(fake.state.records.lock().unwrap().is_empty(), "the lock is released");
 }
 
 #[tokio::test]

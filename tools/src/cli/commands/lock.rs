@@ -203,15 +203,17 @@ mod tests {
 
     #[tokio::test]
     async fn a_command_ends_before_its_lock_is_lost() {
-        let fake = Fake::with(Box::new(|call, _| match call {
-            "touch" => Act::Fail(to_status(&Error::new(Reason::Unavailable, "no leader"))),
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("started");
+        // The command ignores SIGTERM.
+        let script = format!("trap '' TERM; : > {}; exec sleep 600", file.display());
+        let fake = Fake::with(Box::new(move |call, _| match call {
+            "touch" if file.exists() => Act::Fail(to_status(&Error::new(Reason::Unavailable, "no leader"))),
             _ => Act::Work,
         }))
         .await;
         let started = Instant::now();
-        // The command ignores SIGTERM.
-        let command = ["sh", "-c", "trap '' TERM; exec sleep 600"];
-        let output = cli(&fake, &[&["lock", "--ttl", "1s", "l", "--"][..], &command].concat()).await;
+        let output = cli(&fake, &["lock", "--ttl", "1s", "l", "--", "sh", "-c", &script]).await;
         assert!(output.exit == 5 && output.err.contains("could not be renewed"), "{output:?}");
         assert!(started.elapsed() < Duration::from_secs(300));
     }
