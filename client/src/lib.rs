@@ -314,10 +314,14 @@ impl Client {
         let op = WriteOp::Put { key: key.into(), value: value.into(), precondition, ttl };
         values::check(&op)?;
         let WriteOp::Put { key, value, .. } = op else { unreachable!("`op` was constructed above") };
+        let deadline = self.deadline();
+        if ttl.is_some() {
+            self.caller().check_expiry_support(&key, deadline).await?;
+        }
         let (precondition, ttl_ms) = (precondition.to_wire(), values::ttl_to_wire(ttl));
         let request = v1::PutRequest { key, value, precondition, ttl_ms, ..Default::default() };
         let send = |channel, request| async move { kv_client(channel).put(request).await };
-        Ok(self.caller().write(request, self.deadline(), send).await?.into())
+        Ok(self.caller().write(request, deadline, send).await?.into())
     }
 
     /// Makes an existing key expire after `ttl`, regardless of when it would have expired before. The value and the
@@ -520,6 +524,8 @@ impl Client {
     ///
     /// - [`InvalidArgument`](error::Reason::InvalidArgument) or [`TooLarge`](error::Reason::TooLarge): an operation is
     ///   invalid, or the batch exceeds 4096 operations, 16 touches or 3 MiB. Nothing was sent.
+    /// - [`ClusterRefused`](error::Reason::ClusterRefused): a put has a time to live, and some nodes run an older
+    ///   version without expiry. Nothing was written.
     /// - Otherwise, no node returned a usable response. If [`happened`](error::Error::happened) returns `Unknown`, each
     ///   operation may have happened, or may still happen. If it returns `No`, none did.
     pub async fn batch_write(&self, ops: &[WriteOp]) -> Result<Vec<Result<WriteOutcome>>> {

@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 
 use super::call::{Caller, Kind, Pipelined, UNREACHED, backoff, divide_deadline, may_retry};
+use super::{Precondition, kv_client};
 use crate::backoff::{Backoff, jittered};
 use crate::error::{Error, Reason, Result};
 use crate::proto::v1;
@@ -228,6 +229,44 @@ impl Caller<'_> {
             if !pause(next, &mut backoff, deadline).await {
                 return Err(error);
             }
+        }
+    }
+
+    /// Checks that the cluster supports expiry. Call this before a put with a time to live, because nodes of older
+    /// releases ignore this field, and would write a key that never expires.
+    ///
+    /// A known revision proves the support, because request ids and expiry have the same cluster version. Without one,
+    /// this sends a touch that can't have an effect. It needs the same right as the put, and raises the cluster version
+    /// like the put. Its rejection contains a revision, which saves the put a round trip.
+    pub(super) async fn check_expiry_support(self, key: &Bytes, deadline: Instant) -> Result<()> {
+        let revisions = &self.inner.revisions;
+        if revisions.of(partitioning::hash(key)) > 0 {
+            return Ok(());
+        }
+        let probe = v1::TouchRequest {
+            key: key.clone(),
+            ttl_ms: 1,
+            precondition: Precondition::CreateRevision(u64::MAX).to_wire(),
+            request_id: self.inner.request_ids.next(),
+            known_revision: 0,
+        };
+        let send = |channel, request| async move { kv_client(channel).touch(request).await };
+        // The probe is as safe to retry as a read. Its future is boxed, because every put would otherwise need memory
+        // for it.
+        let Err(error) = Box::pin(self.call(Kind::Read, &probe, deadline, send)).await else { return Ok(()) };
+        if let Some(known) = KnownRevision::read(&error) {
+            revisions.learn(known);
+            return Ok(());
+        }
+        match error.reason {
+            Reason::PreconditionFailed => Ok(()),
+            Reason::Unimplemented => {
+                let message = format!("{}; to use a time to live, upgrade all nodes", error.message);
+                let mut refusal = Error::new(Reason::ClusterRefused, message);
+                refusal.metadata = error.metadata;
+                Err(refusal)
+            }
+            _ => Err(error),
         }
     }
 

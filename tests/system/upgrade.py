@@ -7,6 +7,7 @@ checked load.
 
 import concurrent.futures
 import contextlib
+import itertools
 import json
 import os
 import pathlib
@@ -84,10 +85,10 @@ class Cluster:
     def cli(self, *words, **options):
         return run([binary("rushkv-cli"), "--server", self.servers, *words], env=self.env, **options)
 
-    def put_with_ttl(self):
-        """Send a put with a time to live to the first node. Return whether the cluster accepts it."""
-        cli = [binary("rushkv-cli"), "--server", f"127.0.0.1:{self.ports[0]}"]
-        # The exit codes 5 and 6 mean that the leader was restarting.
+    def put_with_ttl(self, port):
+        """Send a put with a time to live to one node. Return whether the cluster accepts it."""
+        cli = [binary("rushkv-cli"), "--server", f"127.0.0.1:{port}"]
+        # The exit codes 5 and 6 mean that the node or the leader was restarting.
         return run([*cli, "put", "expiring", "v", "--ttl", "1h"], ok=(0, 4, 5, 6), env=self.env).returncode == 0
 
     @contextlib.contextmanager
@@ -96,8 +97,10 @@ class Cluster:
         accepted, is_over = [], threading.Event()
 
         def put():
+            # Start with the node that is upgraded last. The earlier version would ignore the time to live.
+            ports = itertools.cycle(reversed(self.ports))
             while not is_over.wait(0.1):
-                accepted.append(self.put_with_ttl())
+                accepted.append(self.put_with_ttl(next(ports)))
 
         with concurrent.futures.ThreadPoolExecutor() as threads:
             puts = threads.submit(put)

@@ -62,7 +62,8 @@ async fn a_lock_is_renewed_until_its_key_is_deleted() {
     let fake = Fake::start().await;
     let client = client(&fake.address);
     let lock = client.lock("lock", Duration::from_secs(3)).await.unwrap();
-    wait_until(|| fake.count("touch") > 0).await;
+    let touches = fake.count("touch");
+    wait_until(|| fake.count("touch") > touches).await;
     fake.state.records.lock().unwrap().clear();
     lock.lost().await;
     assert_eq!((lock.is_held(), lock.time_left()), (false, Duration::ZERO));
