@@ -1,4 +1,5 @@
-//! Measures how long expired records remain readable, and how long new leaders take to log the time.
+//! Measures how long expired records remain readable, and how long new leaders take to log the time. Also checks that
+//! records do not expire while the nodes stall.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use super::node::Node;
 use super::rng::Rng;
 use super::{INITIAL_NODES, PARTITIONS, operator, sim};
 use crate::history::{Answer, Call};
-use crate::kv::{Op, Precondition};
+use crate::kv::{Op, Outcome, Precondition};
 use crate::placement::{self, RoutingTable};
 use crate::raft::Role;
 use crate::types::{GroupId, NodeId};
@@ -68,8 +69,7 @@ pub(super) async fn replace_leaders() -> Vec<Duration> {
     let group = RoutingTable::equal(PARTITIONS).partition_of(placement::hash(&key)).group();
     let put = Op::Put { key, value: "v".into(), precondition: Precondition::None, ttl_ms: 3_600_000 };
     let mut client = Client::new(1, Rng::new(1, "client"));
-    // The partition may not have been created yet.
-    while !matches!(client.request(Request::Write(put.clone())).await, Some(Reply::Outcome(_))) {}
+    write(&mut client, put).await;
     let mut delays = Vec::new();
     for _ in 0..ROUNDS {
         sleep(Duration::from_secs(2)).await;
@@ -87,6 +87,32 @@ pub(super) async fn replace_leaders() -> Vec<Duration> {
         sim().start(old);
     }
     delays
+}
+
+/// Stalls all nodes for a minute, while a record has a time to live of ten seconds. Returns the outcome of a touch
+/// afterwards.
+pub(super) async fn stall_all() -> Outcome {
+    start_cluster().await;
+    let (key, precondition, ttl_ms) = (Bytes::from_static(b"session"), Precondition::None, 10_000);
+    let mut client = Client::new(1, Rng::new(1, "client"));
+    write(&mut client, Op::Put { key: key.clone(), value: "v".into(), precondition, ttl_ms }).await;
+    for node in (1..=INITIAL_NODES).map(NodeId) {
+        sim().executor.stall(node);
+    }
+    sleep(Duration::from_secs(60)).await;
+    for node in (1..=INITIAL_NODES).map(NodeId) {
+        sim().executor.resume(node);
+    }
+    write(&mut client, Op::Touch { key, precondition, ttl_ms }).await
+}
+
+/// Repeats a write until it has an outcome. The partition may not have been created yet, or may have no leader.
+async fn write(client: &mut Client, op: Op) -> Outcome {
+    loop {
+        if let Some(Reply::Outcome(outcome)) = client.request(Request::Write(op.clone())).await {
+            return outcome;
+        }
+    }
 }
 
 /// Returns the leader of a group, and the number of entries in its log that belong to its term.

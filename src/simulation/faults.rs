@@ -1,4 +1,4 @@
-//! Injects random faults: crashes, power losses, network partitions, stalls and slow disks.
+//! Injects random faults: crashes, power losses, network partitions, stalls, slow disks and stopped clocks.
 
 use std::time::Duration;
 
@@ -22,6 +22,7 @@ pub(super) async fn run(rng: Rng, end: Instant) {
         let other = *rng.pick(&nodes);
         let duration = rng.ms(50, 4000);
         sim().faults.set(sim().faults.get() + 1);
+        maybe_stop_clock(node);
         match rng.below(100) {
             0..18 => crash(&rng, node, rng.chance(70), duration),
             18..30 => {
@@ -88,6 +89,7 @@ pub(super) fn heal() {
     for node in nodes {
         sim.executor.resume(node);
         set_disk_slowness(node, 1);
+        set_clock_stopped_until(node, None);
         sim.start(node);
     }
 }
@@ -130,6 +132,23 @@ fn cut(event: &str, duration: Duration, links: impl FnOnce(&mut dyn FnMut(NodeId
     sim().log(format!("{event} for {duration:?}"));
     links(&mut |from, to| sim().network.cut(from, to));
     run_after(duration, || sim().network.heal());
+}
+
+/// Sometimes lets the clock of a node stand still, in addition to another fault.
+fn maybe_stop_clock(node: NodeId) {
+    let sim = sim();
+    // A stopped clock only delays expiry, which would make injected bugs harder to detect.
+    if sim.injected_bug.is_none() && sim.clock_rng.chance(25) {
+        let duration = sim.clock_rng.ms(500, 8000);
+        sim.log(format!("the clock of {node} stands still for {duration:?}"));
+        set_clock_stopped_until(node, Some(Instant::now() + duration));
+    }
+}
+
+fn set_clock_stopped_until(node: NodeId, until: Option<Instant>) {
+    if let Some(node) = sim().nodes.borrow_mut().get_mut(&node) {
+        node.clock_stopped_until = until;
+    }
 }
 
 fn set_disk_slowness(node: NodeId, slowness: u32) {

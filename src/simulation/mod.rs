@@ -82,6 +82,8 @@ struct Simulation {
     disk_rng: Rng,
     /// The source of openraft's random numbers.
     raft_rng: Rng,
+    /// Decides when clocks stand still.
+    clock_rng: Rng,
     injected_bug: Option<InjectedBug>,
     crash_trigger: Cell<Option<CrashTrigger>>,
     faults: Cell<u64>,
@@ -121,7 +123,7 @@ impl runtime::World for SimulatedRuntime {
     }
 
     fn measured(&self, duration: Duration) -> Duration {
-        duration * 100 / sim().clock_percent()
+        if sim().is_clock_stopped() { Duration::ZERO } else { duration * 100 / sim().clock_percent() }
     }
 
     fn is_injected(&self, bug: InjectedBug) -> bool {
@@ -188,6 +190,7 @@ fn simulate<T: 'static>(
         trace: Trace::new(verbose),
         disk_rng: Rng::new(seed, "disk"),
         raft_rng: Rng::new(seed, "raft"),
+        clock_rng: Rng::new(seed, "clock"),
         injected_bug,
         crash_trigger: Cell::new(None),
         faults: Cell::new(0),
@@ -269,6 +272,13 @@ impl Simulation {
     fn clock_percent(&self) -> u32 {
         let nodes = self.nodes.borrow();
         self.executor.current().and_then(|id| nodes.get(&id)).map_or(100, |node| node.clock_percent)
+    }
+
+    /// Returns whether the clock that the current task uses stands still.
+    fn is_clock_stopped(&self) -> bool {
+        let nodes = self.nodes.borrow();
+        let until = self.executor.current().and_then(|id| nodes.get(&id)?.clock_stopped_until);
+        until.is_some_and(|until| Instant::now() < until)
     }
 
     fn record(&self, event: Event) {

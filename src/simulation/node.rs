@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use tokio::sync::{Mutex, watch};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::disk::{Disk, Image};
 use super::engine::SimEngine;
@@ -70,6 +70,8 @@ pub(super) struct Node {
     /// Duration of this node's timeouts in percent of their nominal duration. The value changes with each start. If it
     /// is below 100, the node's clock is fast.
     pub(super) clock_percent: u32,
+    /// Until this time, the node measures no partition time. Its timers continue to run.
+    pub(super) clock_stopped_until: Option<Instant>,
 }
 
 impl Node {
@@ -83,6 +85,7 @@ impl Node {
             starts: 0,
             slowness: 1,
             clock_percent: 100,
+            clock_stopped_until: None,
         }
     }
 

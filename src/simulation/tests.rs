@@ -4,6 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
 use super::{Summary, drain, expiry, healing, moves, repetition, run, settings, simulate};
+use crate::kv::Outcome;
 use crate::runtime::InjectedBug;
 
 /// Number of seeds per test. Each seed takes half a minute on a slow machine.
@@ -147,6 +148,14 @@ fn detects_release_by_version() {
 fn records_expire_in_time() {
     let late = simulate(1, None, false, expiry::run());
     assert!(late.iter().all(|late| *late <= Duration::from_secs(1)), "{late:?}");
+}
+
+#[test]
+fn records_do_not_expire_while_all_nodes_stall() {
+    for seed in 1..=2 {
+        let touched = simulate(seed, None, false, expiry::stall_all());
+        assert!(matches!(touched, Outcome::Touched { existed: true, .. }), "seed {seed}: {touched:?}");
+    }
 }
 
 /// Apart from the election, a leader change may delay expiry by up to a second. This includes the time since the old
