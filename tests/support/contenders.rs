@@ -17,6 +17,10 @@ const TIME_LEFT_MIN: Duration = Duration::from_secs(1);
 /// Maximum number of writes before a holder releases the lock.
 const WRITES_MAX: usize = 10;
 
+/// One in this many holders keeps the lock for longer than its time to live, so that it depends on renewals.
+const LONG_HOLD_EVERY: u64 = 20;
+const LONG_HOLD_WRITES_MAX: usize = 300;
+
 const PAUSE: Duration = Duration::from_millis(20);
 
 pub struct Contenders {
@@ -66,7 +70,9 @@ async fn contend(client: Client, resource: Arc<Mutex<Resource>>) {
         sleep(PAUSE).await;
         // Errors are normal while the cluster has a fault.
         let Ok(lock) = client.lock("contended", TTL).await else { continue };
-        for _ in 0..WRITES_MAX {
+        let number = resource.lock().expect("no task has panicked").holders + 1;
+        let writes = if number.is_multiple_of(LONG_HOLD_EVERY) { LONG_HOLD_WRITES_MAX } else { WRITES_MAX };
+        for _ in 0..writes {
             {
                 let mut resource = resource.lock().expect("no task has panicked");
                 if lock.time_left() < TIME_LEFT_MIN {
