@@ -44,12 +44,17 @@ pub async fn bind(key: &'static str, addr: &HostPort) -> Result<Port, String> {
 
 fn socket(address: SocketAddr) -> io::Result<TcpSocket> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-    // Allow binding while connections from an earlier process are still in the TIME_WAIT state.
-    socket.set_reuseaddr(true)?;
-    socket.bind(address)?;
-    // Disable address reuse again. Otherwise, another process could bind the same port before this one starts to
-    // listen.
-    socket.set_reuseaddr(false)?;
+    // Without address reuse, no other process can bind the port before this one starts to listen. Some kernels only
+    // enforce this if the option was off at the time of the bind.
+    match socket.bind(address) {
+        // Connections of an earlier process may still be in the TIME_WAIT state.
+        Err(error) if error.kind() == ErrorKind::AddrInUse => {
+            socket.set_reuseaddr(true)?;
+            socket.bind(address)?;
+            socket.set_reuseaddr(false)?;
+        }
+        bound => bound?,
+    }
     Ok(socket)
 }
 
@@ -115,6 +120,16 @@ mod tests {
         let error = bind("addr", &addr).await.unwrap_err();
         assert!(error.contains("another program"), "{error}");
         port.listen().unwrap();
+    }
+
+    #[tokio::test]
+    async fn binds_a_port_with_connections_of_an_earlier_listener() {
+        let listener = bind("addr", &host_port("127.0.0.1:0")).await.unwrap().listen().unwrap();
+        let address = listener.local_addr().unwrap();
+        let _client = tokio::net::TcpStream::connect(address).await.unwrap();
+        drop(listener.accept().await.unwrap());
+        drop(listener);
+        bind("addr", &host_port(&address.to_string())).await.unwrap().listen().unwrap();
     }
 
     #[tokio::test]
