@@ -6,7 +6,8 @@
 //! impossible are dropped. If no state is left, no order explains the response.
 //!
 //! Reads and rejected writes are placed at the first position that fits. They don't change the state, so placing them
-//! early can't rule out a valid order.
+//! early can't rule out a valid order. The exception is a read that reveals the revision of a write with an unknown
+//! outcome: it may have seen a later write with the same result, so it is tried at every position.
 //!
 //! A record can disappear at any moment after its time to live is over. Each such moment leads to another state.
 //!
@@ -239,8 +240,7 @@ impl<'a> Search<'a> {
             }
             let Err(at) = candidate.done.binary_search(id) else { continue };
             self.budget = self.budget.checked_sub(1)?;
-            if let Some(state) = candidate.state.after(operation.call, operation.answer) {
-                candidate.state = state;
+            if candidate.state.after(operation.call, operation.answer) == Some(candidate.state) {
                 candidate.done.insert(at, *id);
             }
         }

@@ -196,6 +196,18 @@ fn unobserved_writes_are_cheap() {
     assert_eq!(search(&operations, 2_000_000), Verdict::Linearizable);
 }
 
+/// Both additions lead to the same value and version. Only the revision shows that the read saw the second one.
+#[test]
+fn a_read_may_belong_to_a_later_write_with_the_same_result() {
+    let operations = [
+        operation(1, (0, 0), Call::Add { delta: 1 }, Answer::Unknown),
+        operation(2, (1, 0), Call::Add { delta: 1 }, Answer::Unknown),
+        operation(3, (2, 9), DELETE, Answer::Deleted { existed: true, revision: 2 }),
+        operation(4, (3, 8), Call::Get, found(1, 1, 3)),
+    ];
+    assert!(is_linearizable(&operations));
+}
+
 #[test]
 fn violation_describes_the_operations() {
     let operations = vec![
