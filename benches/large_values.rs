@@ -1,5 +1,5 @@
-//! Compares fjall with large values in the tree and in separate files. A keyspace gets this setting when it is created:
-//! see `docs/decisions/0027-large-values.md`.
+//! Compares two ways for fjall to store large values: in the tree and in separate files. A keyspace gets this setting
+//! when it is created: see `docs/decisions/0027-large-values.md`.
 //!
 //! `cargo bench --bench large_values` prints a table. If it runs as root, it drops the page cache before each phase
 //! that reads. Each round runs both variants. The environment variable MEBIBYTES (default 512) sets the size of the
@@ -40,7 +40,7 @@ fn key(number: u64) -> String {
 }
 
 fn drop_page_cache() {
-    // This fails without root permissions. Both variants then read from memory.
+    // Without root permissions, this fails and both variants read from memory.
     let _ = std::process::Command::new("sync").status();
     let _ = std::fs::write("/proc/sys/vm/drop_caches", "1");
 }

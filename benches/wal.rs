@@ -12,7 +12,7 @@ use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_m
 use rushkv::types::{GroupId, LogId, LogKey, ReplicaId};
 use rushkv::wal::{Entry, Log, Metrics, Options, Wal};
 
-/// Number of groups that the appenders are distributed over. A node with the default settings has a similar number.
+/// Number of groups to spread the appenders across. A node with the default settings has a similar number.
 const GROUPS: u32 = 16;
 /// Approximately the size of a record in `benches/peers`.
 const PAYLOAD_BYTES: usize = 200;

@@ -169,24 +169,24 @@ mod world {
         LeaderRestore,
         /// Lets a leader serve reads without confirming that it is still the leader.
         UnconfirmedRead,
-        /// Lets records expire by the leader's wall clock, which differs from those of other nodes.
+        /// Expires records based on the leader's wall clock, which differs from the other nodes' clocks.
         WallClockExpiry,
         /// Lets each replica remove expired records at its own checkpoints, instead of when it applies a log entry.
         LocalRemoval,
-        /// Lets clients release a lock by its version, which is the same for every holder, so that they can release a
-        /// lock that somebody else holds.
+        /// Makes clients release a lock by version. The version is the same for every holder, so a client can release
+        /// someone else's lock.
         ReleaseByVersion,
-        /// Lets a leader execute a retried write although it may have forgotten an earlier attempt.
+        /// Lets a leader execute a retried write even though it may have forgotten an earlier attempt.
         ForgottenRequest,
-        /// Lets lost members remain voters of group 0 although other members could replace them.
+        /// Keeps lost members as voters in group 0 even though other members could replace them.
         LostVotersStay,
-        /// Removes the replicas of lost members from their groups although no other member takes them over.
+        /// Removes lost members' replicas from their groups even though no other member takes them over.
         AbsentMembersDropped,
         /// Lets drained members lead groups.
         DrainIgnored,
         /// Lets a node overwrite a setting that has changed since the node read it.
         SettingOverwritten,
-        /// Lets replicas start to move although an operator has paused all moves.
+        /// Starts replica moves even though an operator has paused all moves.
         PauseIgnored,
     }
 
@@ -225,7 +225,7 @@ mod world {
         F::Output: Send + 'static,
     {
         let (sender, receiver) = oneshot::channel();
-        // Ignore a failed send: it only means that nothing waits for the result.
+        // Ignore a failed send: it only means that nothing is waiting for the result.
         world.spawn(future.map(move |result| drop(sender.send(result))).boxed());
         receiver
     }

@@ -62,7 +62,7 @@ fn segments(data_dir: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// Returns the file that contains `needle`, and its offset.
+/// Returns the file that contains `needle`, and the offset of the match.
 fn find(files: &[PathBuf], needle: &[u8]) -> (PathBuf, usize) {
     for file in files {
         let content = fs::read(file).unwrap();

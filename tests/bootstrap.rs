@@ -259,7 +259,7 @@ async fn cluster_with_data_does_not_dissolve(engine: Engine) {
     let response = ctl(&nodes[0], &["cluster", "join", &nodes[1].address()]);
     assert!(!response.0 && response.1.contains("has accepted writes"), "{response:?}");
     put(&nodes[1].channel(), "k", "still").await.unwrap();
-    // The join must succeed in the other direction.
+    // Joining in the opposite direction must succeed.
     let mut nodes: Vec<Daemon> = nodes.into_iter().rev().collect();
     assert_eq!(join(&nodes[0], &nodes[1]).await, (true, String::new()), "{}", logs(&nodes));
     wait_until_one_cluster(&mut nodes, "after the join in the other direction").await;

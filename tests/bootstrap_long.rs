@@ -1,5 +1,5 @@
 //! Bootstraps clusters of three nodes on both engines, and crashes each node at each of its steps. Also kills all nodes
-//! at each combination of their steps during Prepare. See `bootstrap.rs`.
+//! during Prepare, once for each combination of steps. See `bootstrap.rs`.
 
 #![allow(clippy::unwrap_used)] // a panic fails the test
 

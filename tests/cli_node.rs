@@ -222,7 +222,7 @@ fn the_command_of_a_lock_never_outlives_the_tool() {
         assert_eq!(line, "started\n");
         kill_process(Pid::from_raw(tool.id().cast_signed()).unwrap(), signal).unwrap();
         assert_eq!(tool.wait().unwrap().code(), code, "{name}");
-        // The command has inherited this output, so reading to its end waits for the command.
+        // The command inherited this pipe, so reading to EOF blocks until the command exits.
         output.read_to_string(&mut line).unwrap();
         assert_eq!(
             parts(cli(&node, &["exists", name])).0,
@@ -235,7 +235,7 @@ fn the_command_of_a_lock_never_outlives_the_tool() {
 #[test]
 fn all_processes_of_a_command_end_before_its_lock_is_lost() {
     let mut node = Node::start();
-    // The command ends after SIGTERM, but the process that it has started ignores the signal.
+    // The command exits on SIGTERM, but its child process ignores the signal.
     let script = "(trap '' TERM; exec sleep 600) & echo started; wait";
     let words = ["lock", "--ttl", "2s", "--timeout", "1s", "l", "--", "sh", "-c", script];
     let mut tool = cli_command(&node, &words).stdout(Stdio::piped()).spawn().unwrap();
@@ -245,7 +245,7 @@ fn all_processes_of_a_command_end_before_its_lock_is_lost() {
     assert_eq!(line, "started\n");
     node.kill();
     let since = Instant::now();
-    // All processes have inherited this output, so reading to its end waits for all of them.
+    // All processes inherited this pipe, so reading to EOF blocks until they have all exited.
     output.read_to_string(&mut line).unwrap();
     assert!(since.elapsed() < Duration::from_secs(300));
     assert_eq!(tool.wait().unwrap().code(), Some(5));
@@ -254,8 +254,7 @@ fn all_processes_of_a_command_end_before_its_lock_is_lost() {
 #[test]
 fn all_processes_of_a_command_end_before_its_lock_is_released() {
     let node = Node::start();
-    // The command ends after a signal or at the end of its input. The process that it has started needs a second to
-    // stop.
+    // The command exits on a signal or at the end of its input. Its child process takes a second to stop.
     let script = "(trap 'sleep 1; : > stopped; exit' TERM; echo started; \
                   while :; do sleep 0.1; done) & read line; exit 9";
     for (signal, code) in [(Some(Signal::TERM), 128 + 15), (None, 9)] {

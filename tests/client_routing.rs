@@ -204,7 +204,7 @@ async fn killed_leader_costs_one_detour_per_partition() {
         observed.wait_for_direct_calls(&late).await;
         observed.cluster.nodes[victim].kill();
         // No call was in flight, so every call must succeed, possibly after an election. The outcome may be unknown
-        // only for calls on a connection that has broken without the client noticing it yet.
+        // only if the client has not yet noticed that the call's connection is broken.
         let unknown = round_with_unknown_outcomes(&early).await;
         assert!(unknown <= CONNECTIONS_DEFAULT, "{unknown} puts with an unknown outcome");
         // The same must hold for a client that knows only the dead node and one other node.

@@ -160,8 +160,8 @@ async fn probes(node: &Daemon) -> (u16, u16, String, ServingStatus) {
     (live, ready, why, answer.into_inner().status())
 }
 
-/// Waits until all probes of a node report that it is ready, or that it is not ready if `wanted` is false. The node
-/// must stay live all the time. Returns the reason why the node is not ready.
+/// Waits until all probes of a node report that it is ready, or not ready if `wanted` is false. The node must stay live
+/// throughout. Returns the reason why the node is not ready.
 async fn wait_for_readiness(cluster: &Cluster, at: usize, wanted: bool) -> String {
     let node = &cluster.nodes[at];
     let started = Instant::now();

@@ -1,7 +1,6 @@
 //! Checks the documented guarantees of a three-node cluster with many repetitions per engine: 50 kills of one node, 20
-//! kills of all nodes and 30 planned stops. Also lets a million keys expire in the same second.
-//! `RUSHKV_LONG_NODE_KILLS`, `RUSHKV_LONG_ALL_KILLS`, `RUSHKV_LONG_STOPS` and `RUSHKV_LONG_EXPIRING_KEYS` change these
-//! numbers.
+//! kills of all nodes and 30 planned stops. Also expires a million keys in the same second. `RUSHKV_LONG_NODE_KILLS`,
+//! `RUSHKV_LONG_ALL_KILLS`, `RUSHKV_LONG_STOPS` and `RUSHKV_LONG_EXPIRING_KEYS` change these numbers.
 
 #[path = "support/checked_writer.rs"]
 mod checked_writer;
@@ -23,7 +22,7 @@ use std::time::Duration;
 use failover::{PauseLimits, kill_all_nodes, kill_one_at_a_time, rolling_restart};
 use time_limits::scaled;
 
-/// Limits for the time until writes succeed again in every partition that the killed node led.
+/// Limits on how long writes take to resume in every partition that the killed node led.
 const KILL_LIMITS: PauseLimits =
     PauseLimits { median: Duration::from_secs(2), worst: Duration::from_secs(5) };
 

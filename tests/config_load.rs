@@ -223,7 +223,7 @@ fn memory_is_a_size_a_percentage_or_derived_from_the_limit() {
     }
 }
 
-/// Packages keep a configuration file that was edited, and it contains all keys of the version that created it.
+/// Package upgrades keep an edited configuration file, which still contains every key from the version that created it.
 #[test]
 fn keys_of_earlier_versions_are_ignored_with_a_warning() {
     for case in [

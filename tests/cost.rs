@@ -201,7 +201,7 @@ const GENERATED: Bound = Bound {
     get_allocated_bytes: 30_000.0,
 };
 
-/// The cost on all three nodes. It includes their heartbeats, which add more on a slow machine.
+/// The cost on all three nodes. It includes their heartbeats, which account for a larger share on a slow machine.
 const FORWARDED: Bound = Bound {
     put_allocations: 1500.0,
     put_allocated_bytes: 300_000.0,

@@ -28,7 +28,7 @@ fn single_node_cluster_is_described() {
     let mut node = Node::start();
     ok(cli(&node, &["put", "user:1", "v"]));
 
-    // The node serves a partition as soon as it leads it, and leads all of them a little later.
+    // The node serves each partition as soon as it becomes the leader, but may not lead all of them yet.
     let started = Instant::now();
     while !ctl(&node, &["cluster", "health"]).status.success() && started.elapsed() < START_TIMEOUT {}
     assert!(ok(ctl(&node, &["cluster", "health"])).starts_with("healthy"));

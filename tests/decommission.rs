@@ -154,7 +154,7 @@ async fn a_cancelled_leave_keeps_the_node_and_its_replicas() {
     cluster.wait_for_members(0, &MEMBERS, |replicas| replicas == 6).await;
 }
 
-/// Waits until node4 has this state, and this many partitions are moving or waiting to move.
+/// Waits until node4 is in the given state and the given number of partitions are moving or waiting to move.
 async fn wait_for_node4(client: &Client, state: NodeState, moves: usize) {
     let started = Instant::now();
     loop {
@@ -183,7 +183,7 @@ async fn plan_and_apply(client: &mut MaintenanceClient<Channel>, change: &str) {
     }
 }
 
-/// Starts four nodes, stops the fourth one, and adds a fifth, which takes over replicas of the fourth.
+/// Starts four nodes, stops the fourth one, and adds a fifth, which takes over replicas from the stopped node.
 async fn add_node_while_another_is_down(engine: &'static str) -> Cluster {
     let mut cluster = Cluster::start(4, engine).await;
     cluster.wait_for_members(0, &MEMBERS, |replicas| replicas == 6).await;

@@ -32,7 +32,7 @@ const KEYS: usize = 128;
 /// Time limit for deletes to make room for puts.
 const ROOM_AFTER: Duration = Duration::from_secs(60);
 
-/// Returns a value that starts with this many random bytes, which can't be compressed. The rest are zeros.
+/// Returns a value that starts with `random_bytes` incompressible random bytes and is padded with zeros.
 fn value(random_bytes: usize) -> Bytes {
     let mut state = 1_u64;
     let words = (0..random_bytes / 8).flat_map(|_| {
@@ -98,7 +98,7 @@ async fn deletes_make_room(engine: &'static str) {
         assert!(write(&mut client, batch, None).await, "deletes succeed on a low disk:\n{}", daemon.log());
     }
     let deleted = Instant::now();
-    // Retry puts that are rejected until the engine has returned the space.
+    // Retry rejected puts until the engine has freed the space.
     let mut again = 0;
     while again < count * 2 / 3 {
         match write(&mut client, again, Some(&value)).await {

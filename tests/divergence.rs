@@ -124,8 +124,8 @@ async fn detect_and_repair(engine: &'static str, leads: bool, detection: Detecti
         Detection::Start => {}
         Detection::Scrub => assert!(client.scrub().await.unwrap().unreachable.is_empty()),
         Detection::Comparison => {
-            // An automatic comparison may have found the difference first. The replica has then already stopped or been
-            // replaced.
+            // An automatic comparison may have found the difference first. If so, the replica has already stopped or
+            // been replaced.
             let is_found = |compared: &Comparison| {
                 compared.agreement() == Agreement::Majority
                     || compared.replicas.iter().all(|replica| replica.replica != before)
@@ -293,8 +293,8 @@ async fn rebuilds_engine() -> bool {
     true
 }
 
-/// With two replicas, there is no majority that could show which one is correct. Both must be kept, and the partition
-/// must reject reads and writes.
+/// With two replicas, there is no majority to decide which one is correct. Both must be kept, and the partition must
+/// reject reads and writes.
 #[tokio::test(flavor = "multi_thread")]
 async fn two_differing_replicas_halt_the_partition() {
     diverged_replicas(2).await;

@@ -25,7 +25,7 @@ const WRITERS: usize = 32;
 const KILLS: usize = 3;
 const DOWN_FOR: Duration = Duration::from_millis(500);
 
-/// Every write that was acknowledged must exist, and every write that failed without effect must not exist.
+/// Every acknowledged write must be present, and every write that was reported as having no effect must be absent.
 #[tokio::test(flavor = "multi_thread")]
 async fn outcomes_are_correct_when_connections_break_under_load() {
     let mut cluster = Cluster::start(3, "fjall").await;

@@ -1,5 +1,5 @@
 //! Tests real processes in situations that operators encounter: members that move to other addresses, new nodes at a
-//! dead member's address, low disks, and clusters that have lost most of their nodes.
+//! dead member's address, low disk space, and clusters that have lost most of their nodes.
 
 #![allow(clippy::unwrap_used)] // a panic fails the test
 

@@ -116,7 +116,7 @@ async fn a_restarted_node_knows_tokens_before_its_first_call() {
     node.shutdown(soon()).await.unwrap();
 }
 
-/// Machines are often cloned with their disks. If the clones started, each would be the same member.
+/// Machines are often cloned with their disks. If the clones started, they would all claim to be the same member.
 #[tokio::test(flavor = "multi_thread")]
 async fn data_directory_of_a_node_with_another_name_is_rejected() {
     let dir = tempfile::tempdir().unwrap();

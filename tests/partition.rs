@@ -154,7 +154,7 @@ async fn batch_client(cluster: &Cluster) -> Client {
     client
 }
 
-/// Repeats a batch with keys of every partition until it succeeds completely. Returns how long that took.
+/// Repeats a batch that spans all partitions until it succeeds completely. Returns how long that took.
 async fn wait_for_batches(client: &Client) -> Duration {
     let keys: Vec<Bytes> = (0..BATCH_KEYS).map(|number| format!("batch-{number}").into()).collect();
     let ops: Vec<WriteOp> = keys.iter().map(|key| WriteOp::put(key.clone(), "v")).collect();

@@ -103,7 +103,7 @@ async fn a_secret_is_replaced_without_a_failed_write() {
     check_warning_of_isolated_node(&mut cluster).await;
 }
 
-/// Kills all nodes but one. It no longer learns of revocations, and must report this.
+/// Kills all nodes but one. The survivor no longer learns of revoked tokens, and must report this.
 async fn check_warning_of_isolated_node(cluster: &mut Cluster) {
     cluster.nodes[1..].iter_mut().for_each(process::Daemon::kill);
     let started = Instant::now();
@@ -177,7 +177,7 @@ async fn silent_connections_disturb_neither_clients_nor_other_nodes() {
     assert!(refused.is_some_and(|refused| refused > 0), "the flood has not reached the limit: {refused:?}");
     assert_eq!(terms(&cluster).await, before, "there was an election");
 
-    // A node that returns has to connect to the flooded one.
+    // A restarted node has to connect to the flooded one.
     assert_eq!(cluster.nodes[2].stop(), Some(0), "{}", cluster.nodes[2].log());
     cluster.nodes[2].start();
     cluster.nodes[2].wait_until_serving().await;

@@ -278,8 +278,8 @@ fn view_does_not_change(kind: Kind) {
     assert_eq!(store.get("k001").as_deref(), Some(b"newer".as_slice()));
 }
 
-/// Each batch rewrites a writer's whole row, adds and deletes keys, and contains the number of the round. In every view
-/// that is created meanwhile, each row must be consistent.
+/// Each batch rewrites a writer's whole row, adds and deletes keys, and contains the number of the round. Each row must
+/// be consistent in every view created during these writes.
 fn views_are_consistent_under_concurrent_applies(kind: Kind) {
     const WRITERS: u8 = 2;
     const ROW: u32 = 400;

@@ -118,7 +118,7 @@ const OWNED: &[&str] = &[
     "RandomState",
 ];
 
-/// Modules that `src/simulation/` runs unchanged, with the files that are exempt and the reason.
+/// Modules that `src/simulation/` runs unchanged, with their exempt files and the reason for each exemption.
 const SIMULATED: &[(&str, &[(&str, &str)])] = &[
     (
         "wal",
@@ -401,7 +401,7 @@ fn ci_knows_every_system_test() {
     assert_eq!(in_ci, expected, "system_tests in .ci/run must list these scripts and targets");
 }
 
-/// Operators copy examples, and everybody knows the secret of an example.
+/// Operators copy examples, and a secret in an example is public.
 #[test]
 fn documents_contain_no_valid_secrets() {
     const PREFIX: &str = "rushkv-secret-1-";

@@ -1,6 +1,6 @@
 //! Changes clusters in every way that operators can, while clients write and faults occur. Nothing may be lost, no read
-//! may be stale, and calls may fail only with `UNAVAILABLE`, after a fault. Prints how long each change takes, and the
-//! 99th percentile of puts while replicas move.
+//! may be stale, and calls may fail only after a fault and only with `UNAVAILABLE`. Prints how long each change takes,
+//! and the 99th percentile of puts while replicas move.
 //!
 //! By default, this takes some minutes on a small machine. Environment variables:
 //! - `RUSHKV_TOPOLOGY_MIB`: size of the data (32)
@@ -196,7 +196,7 @@ impl Scenario<'_> {
         address
     }
 
-    /// Plans a change, and makes it as soon as no fault prevents it.
+    /// Plans and applies a change, retrying for as long as a fault blocks it.
     async fn change(&self, change: &str) {
         let started = Instant::now();
         loop {
@@ -213,8 +213,8 @@ impl Scenario<'_> {
         }
     }
 
-    /// Waits until the cluster has these members, and each partition has voters on `replicas` running nodes. Injects
-    /// faults in the meantime. Returns when the wait started and ended.
+    /// Injects faults while waiting until the cluster has exactly these members and each partition has voters on
+    /// `replicas` running nodes. Returns the start and end times of the wait.
     async fn settle(&mut self, members: &[u32], replicas: usize) -> (Instant, Instant) {
         let started = Instant::now();
         let limit = scaled(CHANGE_MAX + Duration::from_secs(self.mib / 2));
@@ -276,7 +276,7 @@ impl Scenario<'_> {
         self.client.control_moves(v1::MoveControl::Resume).await.unwrap();
         let cancelled = Instant::now();
         self.settle(&[1, 2, 3, 6, 7], 3).await;
-        // Wait until the node has its vote in group 0 again.
+        // Wait until the node is a voter in group 0 again.
         while voters(&self.client).await.unwrap() != before {
             assert!(cancelled.elapsed() < scaled(CHANGE_MAX), "other voters than {before:?}");
             tokio::time::sleep(Duration::from_millis(200)).await;

@@ -66,8 +66,7 @@ const DRAWS_MAX: usize = 10_000;
 /// Minimum number of successful calls per fault. The load runs all the time.
 const CALLS_MIN: u64 = 100;
 
-/// Quality of the links in runs with slow links, in which all links stay slow for the whole run. One in [`POOR_EVERY`]
-/// runs has slow links.
+/// Link quality for the one in [`POOR_EVERY`] runs in which all links stay slow throughout.
 const POOR_LINKS: LinkQuality = LinkQuality { delay_ms: (1, 10), loss_percent: 1 };
 const POOR_EVERY: u64 = 4;
 

@@ -24,7 +24,7 @@ use rushkv_client::{Client, PutOptions, secret};
 
 const OFFSET_HOURS: i64 = 60 * 24;
 
-/// The token has to last longer than the clock is wrong.
+/// The token's lifetime must exceed the clock's offset.
 const TOKEN_SECONDS: u64 = 90 * 24 * 3600;
 
 /// Returns a key that expires, in the same partition as `key`.
@@ -45,7 +45,7 @@ async fn add_user(admin: &Client) -> ClusterUrl {
     ClusterUrl { token: Some(token), ..url }
 }
 
-/// Writes all keys again and again until `stop` is set, and returns how often. No write may fail.
+/// Writes all keys repeatedly until `stop` is set, and returns the number of rounds. No write may fail.
 async fn write(client: Client, keys: Vec<String>, stop: Arc<AtomicBool>) -> u64 {
     let mut rounds = 0;
     while !stop.load(Ordering::Relaxed) {

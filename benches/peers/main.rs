@@ -65,7 +65,7 @@ pub struct Server {
     /// Number of connections, but at least one per gRPC server; Redis has one per client
     #[arg(long, default_value_t = 2)]
     connections: usize,
-    /// Send each request of RushKV's client on its own stream
+    /// Make the RushKV client use a separate stream for each request
     #[arg(long)]
     unary: bool,
 }

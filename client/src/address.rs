@@ -82,9 +82,9 @@ pub(crate) fn is_localhost(host: &str) -> bool {
     host == "localhost" || host.ends_with(".localhost")
 }
 
-/// Returns the canonical form of an address, which all its spellings share. Two members can't have addresses with the
-/// same canonical form. Don't connect to the canonical form: `localhost` resolves to 127.0.0.1 and to ::1, so both have
-/// the same form.
+/// Returns the canonical form of an address, which is the same however the address is written. Two members can't have
+/// addresses with the same canonical form. Don't connect to the canonical form: `localhost` resolves to 127.0.0.1 and
+/// to ::1, so both have the same form.
 ///
 /// The metadata group uses this function to decide which nodes may join. The result must therefore depend only on
 /// `address`, and never on a resolver, and it must not change between versions.

@@ -53,7 +53,7 @@ impl Client {
         self.set_drained(node, false).await
     }
 
-    /// Ends the drain of the node named `node`.
+    /// Stops draining the node named `node`.
     ///
     /// # Errors
     ///
@@ -130,8 +130,8 @@ impl Client {
         self.send_control(v1::ControlMovesRequest { control: control.into(), change: 0 }).await
     }
 
-    /// Cancels a change of the cluster whose replicas are still moving. [`v1::ListMovesResponse::change`] identifies
-    /// the change.
+    /// Cancels a cluster change while its replicas are still moving. [`v1::ListMovesResponse::change`] identifies the
+    /// change.
     ///
     /// # Errors
     ///
@@ -165,7 +165,7 @@ impl Client {
         self.change_user(request, send).await
     }
 
-    /// Replaces the rules of a user, or adds to them.
+    /// Replaces or extends a user's rules.
     ///
     /// # Errors
     ///
@@ -175,7 +175,7 @@ impl Client {
         self.change_user(request, send).await
     }
 
-    /// Removes a user with all its tokens.
+    /// Removes a user and all of the user's tokens.
     ///
     /// # Errors
     ///

@@ -1,4 +1,6 @@
 //! Exponential backoff: the delay between attempts doubles until it reaches a maximum.
+//!
+//! Each caller chooses its own delays. The delays for retrying calls are in `call.rs`.
 
 use std::time::Duration;
 

@@ -41,9 +41,9 @@ pub(super) async fn write(client: &Client, ops: &[WriteOp]) -> Result<Results<Wr
 
 /// Writes the operations for one leader. `part` contains their positions in `ops`.
 ///
-/// Retries the failed operations together, in their original order, as long as each of them is certain to happen only
-/// once. If the outcome of any operation remains unknown, none of them is retried: that operation may still happen
-/// later, and could then overwrite the result of a retried one.
+/// Retries the failed operations together, in their original order, as long as none of them can take effect twice. If
+/// the outcome of any operation remains unknown, none of them is retried: that operation may still happen later, and
+/// could then overwrite the result of a retried one.
 async fn write_part(
     client: &Client,
     ops: &[WriteOp],
@@ -74,8 +74,8 @@ async fn write_part(
             false => BatchStatus::Done,
         };
         let answer = caller.call_for_keys(Kind::Write, &hashes, &request, until, send, inspect).await;
-        // The operations are retried together, after the longest of their pauses. `Never` for one of them prevents the
-        // retry of all.
+        // The operations are retried together, after the longest pause that any of them needs. If one returns `Never`,
+        // none is retried.
         let mut next = Next::Immediately;
         let (response, endpoint) = match answer {
             Ok((response, endpoint)) if response.outcomes.len() == pending.len() => (response, endpoint),
@@ -208,8 +208,8 @@ async fn get_part(
     Ok(unwrap_all(results))
 }
 
-/// Merges the results of all parts, and returns them in the order of the batch. Each part consists of positions in the
-/// batch, and of the results for these positions.
+/// Merges the results of all parts, and returns them in the order of the batch. Each part pairs positions in the batch
+/// with their results.
 ///
 /// # Errors
 ///

@@ -84,7 +84,7 @@ impl Builder {
     /// certificate authority.
     #[must_use]
     pub fn endpoint(mut self, endpoint: &str) -> Builder {
-        // Report a token in the wrong place as an invalid URL, because that error does not reveal the token.
+        // Report a misplaced token as an invalid URL, because that error does not reveal the token.
         if endpoint.contains(SCHEME) || endpoint.contains(token::PREFIX) {
             return match endpoint.parse::<ClusterUrl>() {
                 Ok(url) => self.url(url),

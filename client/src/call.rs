@@ -40,13 +40,13 @@ const SEND_TIMEOUT_WITH_ALTERNATIVES: Duration = Duration::from_secs(1);
 /// does not respond within this time is skipped for a while.
 const ATTEMPT_MIN: Duration = Duration::from_millis(500);
 
-/// The metadata key that marks an error if no node responded to any attempt of the call.
+/// The metadata key that is set on an error if no node responded to any attempt.
 pub const UNREACHED: &str = "unreachable";
 
 /// A response of any type.
 type AnyResponse = Box<dyn Any + Send>;
 
-/// The future response to a call with any types of messages.
+/// A future that resolves to a type-erased response.
 type AnyAnswer = BoxFuture<'static, Result<Response<AnyResponse>, Status>>;
 
 /// Makes calls on behalf of a client.
@@ -80,8 +80,8 @@ impl Caller<'_> {
         Ok((*response, endpoint))
     }
 
-    /// Makes a call like [`Caller::call`]. The types of the messages are unknown here, so that the compiler generates
-    /// the code only once for all of these calls.
+    /// Makes a call like [`Caller::call`]. The message types are erased, so that the compiler generates this code only
+    /// once.
     async fn call_any(
         self,
         kind: Kind,
@@ -427,8 +427,8 @@ pub(super) fn divide_deadline(deadline: Instant, parts: usize) -> Instant {
 pub(super) fn may_retry(kind: Kind, error: &Error) -> bool {
     match error.reason {
         Reason::Unavailable | Reason::Moved | Reason::Overloaded | Reason::ShuttingDown => true,
-        // Only the deadline of a single attempt may have expired. The caller checks whether there is time for another
-        // attempt.
+        // The expired deadline may be the attempt's rather than the call's. The caller checks whether there is time for
+        // another attempt.
         Reason::DeadlineExceeded => kind == Kind::Read,
         _ => false,
     }

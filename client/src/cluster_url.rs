@@ -16,7 +16,7 @@ use crate::address::{HostPort, PORT_DEFAULT};
 use crate::hex::{decode, encode};
 use crate::token::Token;
 
-/// Start of the URL of a cluster.
+/// Prefix of a cluster URL.
 pub const SCHEME: &str = "rushkv://";
 
 /// The URL of a cluster. It has no `Display`, because it may contain a token.
@@ -25,7 +25,7 @@ pub struct ClusterUrl {
     /// The addresses of some nodes.
     pub addresses: Vec<HostPort>,
     pub token: Option<Token>,
-    /// The SHA-256 hash of the public key of the cluster's CA. `None` means the CAs of the operating system.
+    /// The SHA-256 hash of the cluster CA's public key. If `None`, the client trusts the operating system's CAs.
     pub ca_hash: Option<[u8; 32]>,
 }
 
@@ -45,7 +45,7 @@ impl ClusterUrl {
     /// Returns the text of the URL, including the token.
     pub fn expose(&self) -> String {
         let token = self.token.as_ref().map(|token| format!("{}@", token.expose())).unwrap_or_default();
-        // URLs contain `%25` instead of the `%` in front of the zone of an IPv6 address (RFC 6874).
+        // In a URL, the `%` before an IPv6 zone is escaped as `%25` (RFC 6874).
         let address = |address: &HostPort| address.to_string().replace('%', "%25");
         let addresses = self.addresses.iter().map(address).collect::<Vec<_>>().join(",");
         let query = self.ca_hash.map(|hash| encode("?ca=", &hash)).unwrap_or_default();

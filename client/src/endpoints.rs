@@ -31,13 +31,13 @@ const HOST_DEFAULT: &str = "localhost";
 /// The prefix of an endpoint that is a Unix socket. No address of the form `host:port` starts like this.
 const SOCKET: &str = "unix:/";
 
-/// The HTTP/2 flow-control windows. A server can send one whole batch on a stream, and the batches of several streams
-/// on a connection, before it has to wait for a window update.
+/// The HTTP/2 flow-control windows. A server can send one whole batch per stream, and several batches per connection,
+/// before it has to wait for a window update.
 const STREAM_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
 
-/// After this time without data, the client sends a ping if calls are in flight. If there is no response within the
-/// timeout, it closes the connection.
+/// If calls are in flight and no data arrives for this long, the client sends a ping. If there is no response within
+/// the timeout, it closes the connection.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 

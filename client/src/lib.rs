@@ -20,13 +20,13 @@
 //!
 //! - Reads are always safe to retry.
 //! - Writes are safe to retry because nodes recognize repeated requests, so that each write happens only once. After
-//!   some failures, the nodes can no longer say whether a write happened. It then fails with
+//!   some failures, the nodes can no longer say whether a write happened. In that case, the write fails with
 //!   [`Reason::OutcomeUnknown`](error::Reason::OutcomeUnknown), and you decide what to do.
 //!
 //! # TLS and tokens
 //!
-//! The URL of a cluster contains the addresses of its nodes, the token of a user, and the hash of the key that verifies
-//! the nodes. With the feature `tls`, it is all that a client needs:
+//! A cluster URL contains the node addresses, a user's token, and the hash of the key that verifies the nodes. With the
+//! feature `tls`, it is all that a client needs:
 //!
 //! ```no_run
 //! # use rushkv_client::Client;
@@ -324,8 +324,8 @@ impl Client {
         Ok(self.caller().write(request, deadline, send).await?.into())
     }
 
-    /// Makes an existing key expire after `ttl`, regardless of when it would have expired before. The value and the
-    /// version stay the same. If the key does not exist, the call succeeds with `existed` set to false.
+    /// Sets an existing key to expire after `ttl`, replacing any previous expiry time. The value and the version stay
+    /// the same. If the key does not exist, the call succeeds with `existed` set to false.
     ///
     /// # Errors
     ///
@@ -360,7 +360,7 @@ impl Client {
     /// Adds a number to the value of a key, and returns the sum.
     ///
     /// The value is decimal text, such as `42`, so that all other methods can read and write it. If the key does not
-    /// exist, it counts as 0. The time until the key expires stays the same.
+    /// exist, it counts as 0. The key's expiry time does not change.
     ///
     /// ```no_run
     /// # async fn example(client: rushkv_client::Client) -> rushkv_client::error::Result<()> {
@@ -532,7 +532,7 @@ impl Client {
         batch::write(self, ops).await
     }
 
-    /// Reads several keys, and returns one result per key, in the same order. Keys that do not exist result in `None`.
+    /// Reads several keys, and returns one result per key, in the same order. The result for a missing key is `None`.
     ///
     /// Keys in the same partition are read from one consistent view, unless the response would exceed about 3 MiB. In
     /// that case, the client requests the remaining keys separately, and they are read from a newer view.

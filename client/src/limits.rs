@@ -1,4 +1,4 @@
-//! All of RushKV's limits, and the reasons for them. If a limit is exceeded, the error message contains it.
+//! All of RushKV's limits, and the reasons for them. Error messages state the limit that was exceeded.
 //!
 //! [`KEY_BYTES_MAX`], [`VALUE_BYTES_MAX`], [`BATCH_OPERATIONS_MAX`] and [`MESSAGE_BYTES_MAX`] apply to requests from
 //! applications. The client checks them before it sends a request. The other limits protect the server.
@@ -48,9 +48,9 @@ pub const CONNECTION_WINDOW: u32 = 4 * 1024 * 1024;
 /// Maximum number of open connections from clients on the gRPC port. Further connections are closed immediately.
 pub const CONNECTIONS_MAX: usize = 10_000;
 
-/// Maximum number of connections on the gRPC port that have not completed the TLS handshake, sent the HTTP/2 preface
-/// and, on a secured node, a valid token. If there are more, the oldest one is closed, so that strangers can't lock out
-/// clients and other nodes.
+/// Maximum number of connections on the gRPC port that have yet to complete the TLS handshake, send the HTTP/2 preface
+/// or, on a secured node, send a valid token. If there are more, the oldest one is closed, so that strangers can't lock
+/// out clients and other nodes.
 pub const HANDSHAKES_MAX: usize = 1024;
 
 /// How long a connection may take for the TLS handshake and, on the gRPC port, the HTTP/2 preface.
@@ -68,7 +68,7 @@ pub const CALL_DEADLINE_DEFAULT: Duration = Duration::from_secs(10);
 /// Deadline of calls to the original API. The Go clients time out after 5 s, so this leaves time for the response.
 pub const ORIGINAL_CALL_DEADLINE: Duration = Duration::from_secs(4);
 
-/// Maximum length in bytes of the name of a node, zone or cluster. Names are part of every metric and status line.
+/// Maximum length of a node, zone or cluster name in bytes. Names are part of every metric and status line.
 pub const NAME_BYTES_MAX: usize = 64;
 
 /// Maximum length of a host name in bytes (RFC 1035).
@@ -77,7 +77,7 @@ pub const HOST_BYTES_MAX: usize = 253;
 /// Maximum length of a node's address in bytes: a host, possibly in brackets, and a port.
 pub const ADDRESS_BYTES_MAX: usize = HOST_BYTES_MAX + "[]:65535".len();
 
-/// Maximum length in bytes of the id of a cluster or a disk. Generated ids are 32 bytes long.
+/// Maximum length of a cluster id or disk id in bytes. Generated ids are 32 bytes long.
 pub const ID_BYTES_MAX: usize = 64;
 
 /// Maximum number of partitions in a cluster.
@@ -97,10 +97,10 @@ pub const WEIGHT_MAX: u32 = 1000;
 /// Maximum number of users. Every node keeps all users in memory, and writes them to disk after each change in group 0.
 pub const USERS_MAX: usize = 1000;
 
-/// Maximum number of tokens that a user has at the same time.
+/// Maximum number of tokens per user.
 pub const TOKENS_PER_USER_MAX: usize = 10;
 
-/// Maximum number of rules of a user.
+/// Maximum number of rules per user.
 pub const RULES_PER_USER_MAX: usize = 32;
 
 /// Maximum total length in bytes of a user's rules. All users together must fit into one message between nodes.
@@ -109,13 +109,13 @@ pub const RULES_BYTES_MAX: usize = 2048;
 /// Maximum length in bytes of an action in the audit log. Longer ones are shortened.
 pub const AUDIT_ACTION_BYTES_MAX: usize = 512;
 
-/// Maximum total size in bytes of the proposals that wait in one group. Further proposals are rejected as overloaded.
+/// Maximum total size in bytes of a group's pending proposals. Further proposals are rejected as overloaded.
 pub const GROUP_PENDING_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// Maximum number of proposals that wait in one group.
+/// Maximum number of pending proposals per group.
 pub const GROUP_PENDING_MAX: usize = 16 * 1024;
 
-/// Maximum size in bytes of the payload of a log entry. The largest payload is a full batch for a single partition.
+/// Maximum size of a log entry's payload in bytes. The largest payload is a full batch for a single partition.
 pub const ENTRY_BYTES_MAX: usize = DECODE_BYTES_MAX;
 
 /// Maximum number of calls in flight on a gRPC port. Further calls are rejected as overloaded. Each call uses a task
@@ -124,8 +124,7 @@ pub const ENTRY_BYTES_MAX: usize = DECODE_BYTES_MAX;
 pub const CALLS_MAX: usize = 32 * 1024;
 
 /// Maximum number of health checks and reflection calls in flight on a connection. They don't count towards
-/// [`CALLS_MAX`], so that a busy node can still report its health. Everyone may make health checks, even without a
-/// token.
+/// [`CALLS_MAX`], so that a busy node can still report its health. Anyone may run health checks, even without a token.
 pub const PROBES_PER_CONNECTION_MAX: usize = 32;
 
 /// Maximum total size in bytes of the health checks and reflection requests in flight on a connection. The same limit
@@ -155,8 +154,8 @@ pub const SCANS_MAX: usize = 256;
 /// same amount of other data. Larger data, such as snapshots, is sent in parts.
 pub const PEER_MESSAGE_BYTES_MAX: usize = 2 * ENTRY_BYTES_MAX;
 
-/// Size in bytes up to which messages that wait for the same node are combined into one frame. This is large enough
-/// that the cost of a system call does not matter, and small enough to be sent within 10 ms at 1 Gbit/s.
+/// Messages queued for the same node are combined into one frame until it reaches this size in bytes. This is large
+/// enough that the cost of a system call does not matter, and small enough to be sent within 10 ms at 1 Gbit/s.
 pub const PEER_FRAME_BYTES: usize = 1024 * 1024;
 
 /// Maximum number of messages in one frame between nodes.
@@ -180,7 +179,7 @@ pub const FORWARDED_CALLS_MAX: usize = 4 * 1024;
 /// Maximum number of pipelines per connection. The client library uses one.
 pub const PIPELINES_PER_CONNECTION_MAX: usize = 4;
 
-/// Maximum size in bytes of a message after which a pipeline stays open. After a larger message, the server responds to
+/// Size in bytes of the largest message that does not end a pipeline. After a larger message, the server responds to
 /// all requests that it has read, and then ends the stream to free its gRPC buffers, which never shrink.
 pub const PIPELINE_MESSAGE_BYTES_MAX: usize = 128 * 1024;
 

@@ -25,7 +25,7 @@ const ATTEMPT_PAUSE: Duration = Duration::from_millis(250);
 /// Minimum pause between two renewals. It only matters after a failed renewal.
 const RENEWAL_PAUSE_MIN: Duration = Duration::from_millis(100);
 
-/// Maximum number of renewals for a lock whose acquisition was slow, before the attempt fails.
+/// How many times a lock is renewed after a slow acquisition before the attempt fails.
 const EARLY_RENEWALS_MAX: u32 = 3;
 
 /// Maximum time until a process notices that it has lost its locks while the machine was suspended. Tokio's timers do
@@ -128,7 +128,7 @@ impl Client {
                     let message = format!("someone else holds the lock {}", contender.name.escape_ascii());
                     Error::new(Reason::PreconditionFailed, message)
                 }
-                // The next attempt finds out whether this one has acquired the lock.
+                // The next attempt will show whether this one acquired the lock.
                 Err(error) if error.reason == Reason::OutcomeUnknown => error,
                 Err(error) if is_waiting && may_retry(Kind::Read, &error) => error,
                 Err(error) => return Err(error),
@@ -188,7 +188,7 @@ impl Contender<'_> {
         }
     }
 
-    /// Renews the key that this contender has created, until enough of the time to live is left after a response.
+    /// Renews the key that this contender created, until a response arrives with enough time to live remaining.
     async fn confirm(&self, token: u64) -> Result<Lock> {
         let precondition = Precondition::CreateRevision(token);
         for _ in 0..EARLY_RENEWALS_MAX {
@@ -274,7 +274,7 @@ impl Lock {
             let Some(pause) = self.time_left().checked_sub(limit).filter(|pause| !pause.is_zero()) else {
                 return;
             };
-            // Both a renewal and the end of the pause lead to another check.
+            // Check again after a renewal or when the pause ends.
             let _ = timeout(pause.min(CHECK_INTERVAL), renewals.changed()).await;
         }
     }
@@ -296,8 +296,8 @@ impl Lock {
     }
 }
 
-/// Returns the time at which a lock is lost if its last renewal was sent at `sent_at`. This is 1 % early, because this
-/// clock and the clock of the partition's leader may run at slightly different speeds.
+/// Returns when a lock will be lost if its last renewal was sent at `sent_at`. The result is 1 % early, because the
+/// local clock and the partition leader's clock may run at slightly different speeds.
 fn end_of(sent_at: Duration, ttl: Duration) -> Duration {
     sent_at.saturating_add(ttl - ttl / 100)
 }
@@ -349,7 +349,7 @@ impl Keeper {
                 Err(error) if error.reason == Reason::PreconditionFailed => {
                     self.held_until.send_replace(Duration::ZERO);
                 }
-                // Retry all other errors. Even a missing permission may be granted again in time.
+                // Retry all other errors. Even a revoked permission may be restored before the lock expires.
                 Ok(_) | Err(_) => {}
             }
         }

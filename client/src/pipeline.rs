@@ -139,8 +139,8 @@ impl Shared {
 }
 
 impl Pipeline {
-    /// Creates a pipeline with room for `calls_max` calls in flight. The server must read at least as many at the same
-    /// time. Otherwise, some calls could remain unread, and their outcome would be unknown.
+    /// Creates a pipeline with room for `calls_max` calls in flight. The server must accept at least that many
+    /// concurrent calls. Otherwise, some calls could remain unread, and their outcome would be unknown.
     pub fn new(calls_max: usize) -> Pipeline {
         Pipeline { shared: Arc::default(), calls_max }
     }

@@ -92,8 +92,8 @@ impl Routes {
         }
     }
 
-    /// Removes `endpoint`, which has failed, as the leader of a hash's partition. Does nothing if a different leader is
-    /// known by now.
+    /// Removes `endpoint`, which has failed, as the leader of a hash's partition. Does nothing if a different leader
+    /// has since been recorded.
     pub(super) fn remove_leader(&self, hash: u64, endpoint: &Arc<Endpoint>) {
         if self.leader_of(hash).as_ref() == Some(endpoint) {
             self.update(hash, |leaders, partition| {

@@ -26,7 +26,7 @@ use crate::limits;
 use crate::proto::v1;
 use crate::rpc::{Failed, judge};
 
-/// The metadata key for the numbers of the partitions that a stale scan could not read, separated by commas.
+/// The metadata key that lists the partitions that a stale scan could not read, as comma-separated numbers.
 pub const MISSING_PARTITIONS: &str = "missing_partitions";
 
 /// Returns the error for a stale scan that could not read these partitions.
@@ -63,8 +63,8 @@ pub(super) fn scan(
     client: Client,
     options: ScanOptions,
 ) -> impl Stream<Item = Result<Record>> + Send + 'static {
-    // Stale scans reserve a quarter of the timeout, to continue without the partitions whose replicas have not
-    // responded.
+    // A stale scan reserves a quarter of the timeout, so that it can still continue without the partitions whose
+    // replicas have not responded.
     let message_timeout = if options.stale { client.timeout / 4 * 3 } else { Duration::ZERO };
     let request = v1::ScanRequest {
         prefix: Bytes::new(),

@@ -85,7 +85,7 @@ pub struct State {
     pub closed_before: AtomicU64,
     pub records: Mutex<BTreeMap<Bytes, v1::Record>>,
     calls: Mutex<Vec<&'static str>>,
-    /// The different `authorization` headers of all calls. Calls without this header count as an empty one.
+    /// The distinct `authorization` headers received. A missing header is recorded as an empty string.
     pub authorizations: Mutex<BTreeSet<String>>,
     /// Recognizes repeated writes, if this is enabled.
     pub requests: Requests,
@@ -101,7 +101,7 @@ pub struct State {
     settings: Mutex<BTreeMap<String, String>>,
     /// The response to `ListMoves`. Each call to `ApplyPlan` adds a move.
     pub moves: Mutex<v1::ListMovesResponse>,
-    /// The nodes that have not applied a change to a user yet, according to the responses.
+    /// The nodes that responses list as not having applied a user change yet.
     pub outdated_nodes: Mutex<Vec<String>>,
     /// The URL in the responses to `Info` and to calls that change users.
     pub cluster_url: Mutex<String>,

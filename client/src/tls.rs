@@ -1,7 +1,7 @@
-//! TLS connections of clients.
+//! Client-side TLS.
 //!
-//! Sessions are never resumed, because a resumed session skips the verification. The client would continue to accept a
-//! CA that it no longer trusts.
+//! Sessions are never resumed, because a resumed session skips the verification. The client would otherwise keep
+//! accepting a CA that it no longer trusts.
 
 use std::error::Error as StdError;
 use std::fs;
@@ -99,7 +99,7 @@ fn read_cas(path: &Path) -> Result<RootCertStore> {
     let pem = fs::read(path).map_err(|error| failed(&error.to_string()))?;
     let certificates: Result<Vec<CertificateDer>, _> = CertificateDer::pem_slice_iter(&pem).collect();
     let mut cas = RootCertStore::empty();
-    // The lists of operating systems contain certificates that rustls does not support.
+    // System trust stores contain certificates that rustls does not support.
     cas.add_parsable_certificates(certificates.map_err(|error| failed(&error.to_string()))?);
     match cas.is_empty() {
         true => Err(failed("it contains no certificates; `rushkvctl secret ca` prints the right one")),

@@ -1,4 +1,4 @@
-//! Tokens, with which clients prove who they are.
+//! Tokens that clients use to authenticate.
 //!
 //! A token is 256 random bits as text. The cluster stores only its hash. Guessing a token is impossible, so a fast hash
 //! is sufficient.
@@ -18,7 +18,7 @@ use crate::hex::{decode, encode, random};
 /// Start of each token. It lets people and programs recognize tokens in places where they don't belong.
 pub const PREFIX: &str = "rushkv-token-";
 
-/// A token. To keep it out of logs, its debug output does not contain it, and it has no `Display`.
+/// A token. To keep the value out of logs, the debug output omits it and the type has no `Display`.
 #[derive(Clone)]
 pub struct Token(String);
 

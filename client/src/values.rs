@@ -42,8 +42,8 @@ impl Precondition {
 pub struct PutOptions {
     /// Write only if this condition holds.
     pub precondition: Precondition,
-    /// The time until the key expires, rounded down to milliseconds. If `None`, the key does not expire, even if it did
-    /// before.
+    /// The time until the key expires, rounded down to milliseconds. If `None`, the key never expires, even if it
+    /// previously had a time to live.
     pub ttl: Option<Duration>,
 }
 
@@ -263,7 +263,7 @@ pub struct ScanOptions {
     pub reverse: bool,
     /// Read from any replica. This works without a majority, but the result may be outdated.
     ///
-    /// If no replica of some partitions can be read, the scan returns all other records, and then an error whose
+    /// If some partitions have no readable replica, the scan returns all other records, and then an error whose
     /// metadata contains [`MISSING_PARTITIONS`](crate::MISSING_PARTITIONS).
     pub stale: bool,
 }

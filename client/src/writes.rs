@@ -133,7 +133,7 @@ impl Progress {
         self.known_revision > 0
     }
 
-    /// Records a failed attempt. Also returns the error for the caller in case there is no other attempt.
+    /// Records a failed attempt. Also returns the error to report if the write is not retried.
     pub fn fail(&mut self, error: Error, revisions: &Revisions) -> (Error, Next) {
         if let Some(newer) = KnownRevision::read(&error) {
             revisions.learn(newer);
@@ -146,14 +146,14 @@ impl Progress {
             return (error, if self.refusals <= REFUSALS_MAX { Next::Immediately } else { Next::AfterPause });
         }
         let may_repeat = match error.reason {
-            // A failed precondition is an outcome of the write, whichever attempt it belongs to.
+            // A failed precondition is the write's final outcome, no matter which attempt produced it.
             Reason::PreconditionFailed => return (error, Next::Never),
             Reason::OutcomeUnknown if self.is_repeatable() => {
                 self.unanswered += 1;
                 self.unknown.get_or_insert_with(|| error.clone());
                 true
             }
-            // Only the deadline of this attempt may have expired.
+            // The expired deadline may be this attempt's rather than the call's.
             Reason::DeadlineExceeded => self.is_repeatable(),
             _ => may_retry(Kind::Write, &error) && !error.metadata.contains_key(UNREACHED),
         };
@@ -161,7 +161,7 @@ impl Progress {
         (self.unknown.clone().unwrap_or(error), next)
     }
 
-    /// Records a failed call, which has already made other attempts if this was safe.
+    /// Records a failed call. The call has already been retried if that was safe.
     pub fn fail_call(&mut self, error: Error, revisions: &Revisions) -> (Error, Next) {
         match self.fail(error, revisions) {
             (error, Next::AfterPause) if !self.is_repeatable() => (error, Next::Never),
@@ -235,9 +235,9 @@ impl Caller<'_> {
     /// Checks that the cluster supports expiry. Call this before a put with a time to live, because nodes of older
     /// releases ignore this field, and would write a key that never expires.
     ///
-    /// A known revision proves the support, because request ids and expiry have the same cluster version. Without one,
-    /// this sends a touch that can't have an effect. It needs the same right as the put, and raises the cluster version
-    /// like the put. Its rejection contains a revision, which saves the put a round trip.
+    /// A known revision proves that expiry is supported, because the same cluster version introduced request ids and
+    /// expiry. Without one, this method sends a touch that can't take effect. The touch needs the same right as the
+    /// put, and also raises the cluster version. Its rejection contains a revision, which saves the put a round trip.
     pub(super) async fn check_expiry_support(self, key: &Bytes, deadline: Instant) -> Result<()> {
         let revisions = &self.inner.revisions;
         if revisions.of(partitioning::hash(key)) > 0 {
@@ -282,7 +282,7 @@ impl Caller<'_> {
     }
 }
 
-/// Pauses before the next attempt. Returns false if there must be no other attempt, or if there is no time for one.
+/// Pauses before the next attempt. Returns false if a retry is not allowed, or if there is no time for one.
 pub(super) async fn pause(next: Next, backoff: &mut Backoff, deadline: Instant) -> bool {
     let pause = match next {
         Next::Immediately => Duration::ZERO,

@@ -17,7 +17,7 @@ pub enum Right {
     Nodes,
 }
 
-/// The methods in the order of their paths.
+/// All methods, sorted by path.
 pub const METHODS: [(&str, Right); 57] = {
     use Action::{Admin, Monitor};
     use Right::{AnyUser, Anyone, Cluster, Keys, Nodes};
@@ -38,7 +38,7 @@ pub const METHODS: [(&str, Right); 57] = {
         ("/rushkv.v1.Cluster/Leave", Cluster(Admin)),
         ("/rushkv.v1.Cluster/ListNodes", Cluster(Monitor)),
         ("/rushkv.v1.Cluster/ListPartitions", Cluster(Monitor)),
-        // Clients need these two methods to find the leader for a key. Only users with the right to monitor receive
+        // Clients need these two methods to find the leader for a key. Only users with the monitor right receive
         // further details.
         ("/rushkv.v1.Cluster/LocateKey", AnyUser),
         ("/rushkv.v1.Cluster/WatchTopology", AnyUser),

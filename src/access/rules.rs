@@ -113,7 +113,7 @@ impl Rule {
     }
 }
 
-/// All rules of a user.
+/// A user's complete set of rules.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Rules(pub Vec<Rule>);
 

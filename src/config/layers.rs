@@ -15,7 +15,7 @@ pub struct Entry {
     pub origin: Origin,
 }
 
-/// Suggests the key that the user probably meant by an unknown name.
+/// Given an unknown name, suggests the key that the user probably meant.
 pub fn suggest_key(full: &str) -> Option<&'static Key> {
     let (section, leaf) = full.rsplit_once('.').unwrap_or(("", full));
     // The name may be correct but in the wrong section. That only identifies a key if the name is unique: "addr", for
@@ -104,7 +104,8 @@ impl Layers {
 
     /// Deserializes the merged values.
     pub fn extract<T: serde::de::DeserializeOwned>(&self) -> Result<T, Box<dyn std::error::Error>> {
-        // figment has six types of deserializers, and the compiler would generate the code for `T` for each of them.
+        // Go through a JSON value: figment has six deserializer types, and the compiler would otherwise instantiate the
+        // code for `T` six times.
         let merged: serde_json::Value = self.figment.extract()?;
         Ok(serde_json::from_value(merged)?)
     }

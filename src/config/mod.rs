@@ -36,7 +36,7 @@ use keys::{KEYS, Key};
 use layers::{Entry, Layers};
 use value::{RawValue, Value, ValueError, accept};
 
-/// The file that is read if it exists and neither `--config` nor a legacy flag is set.
+/// The default configuration file. It is read if it exists, unless `--config` or a legacy flag is set.
 pub const ETC_FILE: &str = "/etc/rushkv/rushkv.toml";
 
 /// All inputs that a configuration is loaded from.

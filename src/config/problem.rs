@@ -38,7 +38,7 @@ pub struct Problem {
     /// The full name of the key and its value as written, if the problem concerns a key.
     pub setting: Option<(String, String)>,
     pub message: String,
-    /// How to fix the problem. Empty if the message already says so.
+    /// How to fix the problem. Empty if the message already explains the fix.
     pub hint: String,
 }
 

@@ -143,7 +143,7 @@ struct RawLog {
     level: String,
 }
 
-/// Collects problems, and adds to each the origin of the affected value.
+/// Collects problems and tags each one with the origin of the affected value.
 struct Report<'a> {
     layers: &'a Layers,
     problems: &'a mut Vec<Problem>,
@@ -319,7 +319,7 @@ fn path(text: String) -> Option<PathBuf> {
     (!text.is_empty()).then(|| text.into())
 }
 
-/// Returns the files with the certificate for clients. Reports a problem if one of them is missing.
+/// Returns the certificate and key files used for client connections. Reports a problem if only one is set.
 fn tls_certificate(tls: &RawTls, report: &mut Report<'_>) -> Option<CertificateFiles> {
     const HINT: &str = "set both tls.cert_file and tls.key_file, or neither";
     let (certificate, key) = (path(tls.cert_file.clone()), path(tls.key_file.clone()));
@@ -397,7 +397,7 @@ fn metrics_addr(value: &str, addr: &HostPort, report: &mut Report<'_>) -> Option
     }
 }
 
-/// Returns whether it is impossible to listen on both addresses.
+/// Returns whether the two addresses conflict, so that the node can't listen on both.
 fn is_same_port(one: &HostPort, other: &HostPort) -> bool {
     let is_same_host = one.host == other.host || one.is_wildcard() || other.is_wildcard();
     one.port == other.port && one.port != 0 && is_same_host

@@ -18,7 +18,7 @@ const GROUP_MODE: u32 = 0o660;
 /// Only the owner may connect, because on some systems all users have the same group.
 const OWNER_MODE: u32 = 0o600;
 
-/// The path and permissions of the socket, which is created once the node can respond.
+/// The socket's path and permissions. The socket itself is created once the node can respond.
 #[derive(Debug)]
 pub struct AdminSocket {
     path: PathBuf,
@@ -41,8 +41,8 @@ impl AdminSocket {
         AdminSocket { path, mode, is_configured: configured.is_some() }
     }
 
-    /// Creates the socket and starts to accept connections. Returns `None` if this is not possible at the default path,
-    /// because the node works without the socket.
+    /// Creates the socket and starts accepting connections. If the default path can't be used, returns `None` rather
+    /// than an error, because the node works without the socket.
     ///
     /// # Errors
     /// Returns an error if the configured path can't be used.

@@ -12,8 +12,8 @@ const VARIABLE: &str = "_RJEM_MALLOC_CONF";
 /// all threads share two arenas instead of four per core, and no thread keeps free blocks of more than 4 KiB.
 const SMALL: &str = "dirty_decay_ms:100,narenas:2,tcache_max:4096";
 
-/// Restarts the program with other allocator settings if the node has less than the default memory. Call this before
-/// the process has changed anything.
+/// Restarts the program with different allocator settings if the node has less than the default amount of memory. Call
+/// this before the process changes any state.
 ///
 /// # Errors
 /// Returns an error if the program can't be restarted. The process can then continue with the current settings.

@@ -17,10 +17,10 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tracing::{error, info, warn};
 
+use super::hang_detector;
+use super::hang_detector::Heartbeat;
 use super::process::{Request, Requests};
 use super::systemd::{Notifier, State, feed_watchdog};
-use super::watchdog;
-use super::watchdog::Heartbeat;
 use crate::error::Result;
 use crate::node::{Deadline, Problem};
 use crate::storage;
@@ -144,7 +144,7 @@ impl<R: Requests> Lifecycle<R> {
         let alive = Arc::new(());
         let is_alive = Arc::downgrade(&alive);
         let pending_calls = move || is_alive.upgrade().map(|_| storage::in_flight_calls());
-        if let Err(error) = watchdog::watch(heartbeat.clone(), pending_calls) {
+        if let Err(error) = hang_detector::watch(heartbeat.clone(), pending_calls) {
             return self.failed(format!("can't start the watchdog thread: {error}"));
         }
         let node = match self.open(open, started, &mut reload).await {

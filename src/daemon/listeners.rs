@@ -34,7 +34,7 @@ pub async fn bind(key: &'static str, addr: &HostPort) -> Result<Port, String> {
     for candidate in candidates {
         match socket(candidate) {
             Ok(socket) => return Ok(Port { socket, key, addr: addr.clone() }),
-            // Don't try the next address: some clients would connect to the program that uses this one.
+            // Don't try the next address: some clients would reach the other program that is listening on this one.
             Err(error) if error.kind() == ErrorKind::AddrInUse => return Err(explain(key, addr, &error)),
             Err(error) => last = error,
         }

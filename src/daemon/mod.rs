@@ -11,6 +11,7 @@ pub(crate) mod args;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
 mod generate;
+mod hang_detector;
 mod lifecycle;
 mod listeners;
 mod logging;
@@ -19,7 +20,6 @@ mod recover;
 mod security;
 mod servers;
 mod systemd;
-mod watchdog;
 
 use std::io::{self, ErrorKind, Write as _};
 use std::path::Path;
@@ -237,8 +237,8 @@ async fn serve(
     let grpc_ports = 1 + usize::from(config.plaintext_addr.is_some());
     let grpc_options = grpc::Options {
         connections_max,
-        // `connections_max` leaves a quarter as many file descriptors for connections whose handshake is incomplete.
-        // The limit applies to each gRPC port, so divide them equally.
+        // `connections_max` sets aside descriptors for incomplete handshakes: one for every four connections. This
+        // limit applies per gRPC port, so split those descriptors equally among the ports.
         handshakes_max: limits::HANDSHAKES_MAX.min(connections_max / 4 / grpc_ports),
         request_bytes_max: options.memory.request_bytes_max,
         response_bytes_max: options.memory.response_bytes_max,

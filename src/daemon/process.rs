@@ -41,7 +41,7 @@ fn describe(info: &PanicHookInfo<'_>) -> String {
 const PANICKED: &str = "This is a bug. The process stops; the next start recovers acknowledged writes from the log. \
                         Please report it with the lines below.";
 
-/// In many cases of file corruption, sled panics instead of returning an error.
+/// sled often panics on corrupted files instead of returning an error.
 const SLED_PANICKED: &str = "The storage engine sled can't read its files. The process stops. If this happens on every \
                              start, the files are corrupted: in a cluster, remove this node (rushkvctl cluster leave \
                              NODE --yes) and start it with an empty data directory; on a single node, restore the data \

@@ -15,8 +15,8 @@ use crate::disk;
 use crate::node::{Security, has_cluster};
 use crate::tls::{Tls, Transition};
 
-/// An empty file in the data directory of a node that has required TLS. If its secret file is missing later, such a
-/// node must not silently become open.
+/// An empty file in the data directory that marks a node as having required TLS. Such a node must not silently become
+/// open if its secret file later goes missing.
 const MARKER: &str = "SECURED";
 
 /// A file in the data directory that contains the name of the last [`Access`].
@@ -34,7 +34,7 @@ enum Access {
 }
 
 impl Access {
-    /// Returns `None` if the node is new, or if it only ran with earlier versions, which did not record this.
+    /// Returns `None` if the node is new or has only run earlier versions, which did not record the access mode.
     fn read(data_dir: &Path) -> Option<Access> {
         match fs::read(data_dir.join(ACCESS)).as_deref() {
             Ok(b"local") => Some(Access::Local),
@@ -86,8 +86,8 @@ pub fn decide(loaded: &LoadedConfig) -> Result<Security, String> {
     let obtain =
         format!("copy it from another node, or create it with: rushkvctl secret generate {secret_file}");
     // The first step has to be configured before the secret file is copied. Otherwise, a node that restarts in between
-    // would require TLS, and could not connect to the others. Until the file is there, the node stays open. The node
-    // may have required TLS at some point, as long as this was turned off again.
+    // would require TLS and be unable to connect to the others. Until the file exists, the node stays open. This also
+    // applies to a node that once required TLS, provided that TLS has since been turned off.
     let is_first_step = config.transition == Some(Transition::Accept)
         && has_cluster(&config.data_dir)
         && Access::read(&config.data_dir) != Some(Access::Tls);
@@ -158,9 +158,8 @@ pub fn check(loaded: &LoadedConfig) -> Result<Vec<String>, String> {
     Ok(warnings)
 }
 
-/// Returns false if the file is in a setgid directory with the same owner, but the group of the directory can't read
-/// the file. The packages create such a directory for the group of the service. Files that are moved into it keep their
-/// old group.
+/// Returns false if the file is in a setgid directory with the same owner, but the directory's group can't read the
+/// file. The packages create such a directory for the service's group. Files moved into it keep their old group.
 fn can_group_read(file: &Path) -> bool {
     let dir = file.parent().map(fs::metadata);
     let (Ok(file), Some(Ok(dir))) = (fs::metadata(file), dir) else { return true };

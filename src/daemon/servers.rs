@@ -108,7 +108,7 @@ pub fn start(
         served.map_err(|error| format!("the gRPC server failed: {error}"))
     };
     tokio::spawn(async move {
-        // If one server fails, stop the other, too: a node is of no use with only one of its servers.
+        // If one server fails, stop the other, too: a node needs both.
         tokio::try_join!(serve_grpc, serve_http).map(|_| ())
     })
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 pub use sd_notify::NotifyState as State;
 
-use super::watchdog::Heartbeat;
+use super::hang_detector::Heartbeat;
 use crate::error::Result;
 
 /// Timeout for sending a message, so that a service manager that does not read its socket can't block the node.

@@ -11,7 +11,7 @@ use crate::codec::{Malformed, Reader, Writer as _};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Stored {
     Live(Record),
-    /// Only used with engines that may lose a write in a crash and keep a later one: see
+    /// Only used with engines that, in a crash, may lose one write but keep a later one: see
     /// [`recovers_prefix`](crate::storage::Engine::recovers_prefix). When the log is replayed, the tombstone shows that
     /// the delete at `mod_revision` has already taken effect.
     Tombstone {
@@ -126,7 +126,7 @@ pub(super) fn decode_value<T>(
     decode: impl FnOnce(Bytes) -> Result<T, Malformed>,
 ) -> Result<Option<T>, ReadError> {
     let Some(bytes) = bytes else { return Ok(None) };
-    // Seals are empty if a partition was unsealed but never sealed.
+    // The stored seals are empty if a partition was unsealed without ever having been sealed.
     let version = bytes.get(LAYOUT_VERSION_AT).copied().unwrap_or(LAYOUT_VERSION);
     if version != LAYOUT_VERSION {
         let malformed = Malformed::new("partition", format!("unsupported layout version {version}"));
@@ -151,8 +151,7 @@ const MARK: u8 = 4;
 const MAJORITY: u8 = 5;
 const NO_MAJORITY: u8 = 6;
 const ASSIGN: u8 = 7;
-/// Writes that include at least one with an expiry. The separate kind shows the leader that it has to stamp the
-/// command.
+/// A write command in which at least one write sets an expiry. The separate kind tells the leader to stamp the command.
 const EXPIRING_WRITES: u8 = 8;
 const REMOVE_EXPIRED: u8 = 9;
 
@@ -410,21 +409,21 @@ const ADDED: u8 = 8;
 const NOT_A_NUMBER: u8 = 9;
 const OVERFLOW: u8 = 10;
 
-/// Response to writes if the partition is sealed.
+/// Response to a write command if the partition is sealed.
 const SEALED: u8 = 4;
 
 pub(super) fn encode_sealed() -> Bytes {
     Bytes::from_static(&[SEALED])
 }
 
-/// Response to writes if the partition is halted.
+/// Response to a write command if the partition is halted.
 const HALTED: u8 = 5;
 
 pub(super) fn encode_halted() -> Bytes {
     Bytes::from_static(&[HALTED])
 }
 
-/// Response to writes if the partition does not hold all of the keys.
+/// Response to a write command if the partition does not hold all of the keys.
 const MOVED: u8 = 6;
 
 pub(super) fn encode_moved() -> Bytes {
@@ -461,12 +460,12 @@ pub fn decode_seal_response(bytes: &Bytes) -> Result<bool, Malformed> {
     }
 }
 
-/// Returns whether a response to writes means that none of them took effect.
+/// Returns whether a write command's response means that none of the writes took effect.
 pub(super) fn is_refusal(response: &[u8]) -> bool {
     matches!(response, [SEALED | HALTED | MOVED])
 }
 
-/// Decodes the response to writes.
+/// Decodes the response to a write command.
 pub fn decode_answer(bytes: Bytes) -> Result<Answer, Malformed> {
     match bytes[..] {
         [SEALED] => return Ok(Answer::Sealed),

@@ -21,32 +21,33 @@ use crate::storage::Order;
 const REMOVALS_MAX: usize = 256;
 const REMOVAL_BYTES_MAX: u64 = 1024 * 1024;
 
-/// As long as there are more expired records, the pause after each removal is a multiple of the removal's duration, but
-/// at least the minimum. This leaves most of the capacity of the partition and the disk to other calls.
+/// While expired records remain, the pause after each removal is a multiple of that removal's duration, but never
+/// shorter than the minimum. This leaves most of the partition and disk capacity for other calls.
 const REMOVAL_PAUSE_FACTOR: u32 = 6;
 const REMOVAL_PAUSE_MIN: Duration = Duration::from_millis(20);
 
-/// If removals lag behind expiry by more than this, clients write expiring records faster than they are removed, and
-/// the disk would eventually fill up. In that case, a command can remove more records, and the pause is only as long as
-/// the removal.
+/// If removals lag behind expiry by more than this, clients are writing expiring records faster than they can be
+/// removed, and the disk would eventually fill up. To catch up, each command may remove more records, and each pause
+/// lasts only as long as the preceding removal.
 const REMOVAL_DELAY_MAX: Duration = Duration::from_secs(45);
 const LATE_REMOVALS_MAX: usize = 1024;
 
-/// If the number of expiring records still does not fall, each removal is twice as large as the one before, up to this
-/// factor. Other writes wait for the removal, so clients can't write faster than records are removed.
+/// If the number of expiring records still does not fall, the removal size doubles each time, up to this factor. Other
+/// writes wait for each removal, so clients can't write records faster than they are removed.
 const BOOST_MAX: u32 = 64;
 
-/// Minimum and maximum pause between two ticks, which advance the partition time and remove expired records. The
-/// minimum limits the number of ticks if many records expire one after another. The maximum includes the duration of
-/// the tick. It keeps consecutive stamps less than a second apart, because the partition time advances by at most a
-/// second between them. The documented promise that expired keys are readable for at most a second longer depends on it.
+/// Minimum and maximum pause between ticks. A tick advances the partition time and removes expired records. The minimum
+/// limits the tick rate when many records expire in quick succession. The maximum, which includes the tick's own
+/// duration, keeps consecutive stamps less than a second apart. This is necessary because the partition time advances
+/// by at most a second per stamp. The documented guarantee that keys stay readable for at most a second after they
+/// expire depends on this maximum.
 const TICK_PAUSE_MIN: Duration = Duration::from_millis(250);
 const TICK_PAUSE_MAX: Duration = Duration::from_millis(750);
 
-/// Timeout for the proposal of a tick. The next tick starts only after the previous one has ended.
+/// Timeout for proposing a tick. The next tick starts only after the previous one has ended.
 const TICK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Minimum interval between two log lines about an index that can't be read. Every tick tries to read it.
+/// Minimum interval between log lines about an unreadable index. Without this limit, every tick would log the error.
 const LOG_INTERVAL: Duration = Duration::from_mins(5);
 
 /// A record that has expired.
@@ -120,12 +121,12 @@ pub async fn expire(group: Group, totals: Arc<Totals>) {
     }
 }
 
-/// The progress of the removal on this replica.
+/// This replica's progress in removing expired records.
 #[derive(Debug)]
 pub(super) struct Progress {
     /// All entries of the expiry index up to this key have been removed. Later log entries only add greater keys.
     removed: Bytes,
-    /// The factor by which late removals are larger, and the pauses after them shorter.
+    /// The factor by which late removals are enlarged and the pauses after them are shortened.
     pub boost: u32,
     /// The number of expiring records after the last removal.
     expiring: u64,
@@ -138,8 +139,8 @@ impl Progress {
         Progress { removed: index_key(0, &[]), boost: 1, expiring: 0, logged_at: None }
     }
 
-    /// Adapts the next removal to the result of the last one, which took `took`. `expiring` is the number of expiring
-    /// records that are left.
+    /// Adjusts the next removal based on the last one. `took` is the last removal's duration, and `expiring` is the
+    /// number of expiring records that are left.
     pub fn update(&mut self, due: &Due, expiring: u64, took: Duration) {
         let is_falling = expiring < self.expiring;
         self.expiring = expiring;
@@ -175,8 +176,8 @@ async fn run(group: &Group, totals: &Totals) {
             // advance.
             sleep(TICK_PAUSE_MAX).await;
         } else {
-            // A new leader advances the time immediately. The time since the last stamp of its predecessor is lost, and
-            // a leader change should delay expiry by at most a second.
+            // A new leader advances the time immediately, because the time since its predecessor's last stamp is lost
+            // and a leader change should delay expiry by at most a second.
             let pause = tick(group, totals, &mut progress).await;
             sleep(pause).await;
         }
@@ -212,7 +213,7 @@ async fn tick(group: &Group, totals: &Totals, progress: &mut Progress) -> Durati
     // have to skip all entries that were removed earlier, and only a successful removal makes the next search faster.
     match group.propose(encode_removal(&due.expired), Instant::now() + TICK_TIMEOUT).await {
         Ok(answer) if answer.is_empty() => {}
-        // Clients write as fast as they can. With a longer pause, the removal would fall further behind.
+        // Clients are writing as fast as they can. With a longer pause, removals would fall further behind.
         Err(ProposeError::Overloaded) => return REMOVAL_PAUSE_MIN,
         // The response is not empty if the partition is sealed or halted. In that case, nothing was removed.
         _ => return TICK_PAUSE_MAX,
@@ -234,13 +235,13 @@ pub(super) struct Due {
     pub is_late: bool,
     /// When the next record expires, if that is before the next tick and `has_more` is not set.
     pub next_expiry: Option<u64>,
-    /// The index contains no entries up to this key except those of `expired`.
+    /// The index key at which the next search resumes. All remaining index entries up to this key are in `expired`.
     pub end: Bytes,
 }
 
 impl Due {
-    /// Returns the pause after the tick that removed these records. The tick took `took`, and ended at partition time
-    /// `now`.
+    /// Returns how long to pause after the tick that removed these records. `took` is the tick's duration, and `now` is
+    /// the partition time when it ended.
     pub fn pause(&self, now: u64, took: Duration) -> Duration {
         if self.has_more {
             let factor = if self.is_late { 1 } else { REMOVAL_PAUSE_FACTOR };
@@ -253,11 +254,11 @@ impl Due {
     }
 }
 
-/// Returns the first records that have expired at partition time `now`. If they are late, there can be `boost` times as
-/// many of them as usual.
+/// Returns the oldest records that have expired at partition time `now`. If their removal is late, returns up to
+/// `boost` times as many as usual.
 ///
-/// Reads the index after the key `after`, up to the records that expire before the next tick. Each touch deletes an
-/// entry of the index, and the engine may have to skip all deleted entries until its next compaction.
+/// Scans only the part of the index between the key `after` and the time of the next tick, because each touch deletes
+/// an index entry, and the engine may have to skip over deleted entries until its next compaction.
 pub(super) fn find_expired(space: &Space, now: u64, after: Bytes, boost: u32) -> Result<Due, ReadError> {
     let next_tick = now.saturating_add(TICK_PAUSE_MAX.as_millis() as u64);
     let range = (Bound::Excluded(after), Bound::Excluded(index_key(next_tick, &[])));
@@ -295,7 +296,7 @@ pub(super) fn find_expired(space: &Space, now: u64, after: Bytes, boost: u32) ->
     Ok(due)
 }
 
-/// Returns the expiry and the key in a key of the expiry index.
+/// Splits an expiry index key into the expiry and the record's key.
 fn split_index_key(mut index_key: Bytes) -> Result<(u64, Bytes), Malformed> {
     match index_key.len() {
         0..9 => Err(Malformed::new("expiry index", "a key is too short")),

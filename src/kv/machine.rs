@@ -80,7 +80,8 @@ impl Totals {
         self.expiring.load(Ordering::Relaxed)
     }
 
-    /// Returns whether this replica is the leader and can't remove expired records, because their index is corrupted.
+    /// Returns whether this replica is the leader but can't remove expired records because the expiry index is
+    /// corrupted.
     pub fn is_expiry_index_corrupted(&self) -> bool {
         self.expiry_index_corrupted.load(Ordering::Relaxed)
     }
@@ -126,8 +127,8 @@ pub struct Machine {
     time: Time,
     /// The partition time that is stored, or that the next `finish` stores.
     stored_time: Time,
-    /// Whether a delete leaves a tombstone until the next checkpoint. This is necessary for engines that may lose a
-    /// write in a crash and keep a later one: see [`recovers_prefix`](crate::storage::Engine::recovers_prefix).
+    /// Whether a delete leaves a tombstone until the next checkpoint. This is necessary for engines that, in a crash,
+    /// may lose one write but keep a later one: see [`recovers_prefix`](crate::storage::Engine::recovers_prefix).
     keep_tombstones: bool,
     /// Keys and revisions of the tombstones, oldest first.
     tombstones: VecDeque<(Bytes, u64)>,
@@ -275,7 +276,7 @@ impl Machine {
             if stored.as_ref().is_some_and(is_due) {
                 self.replace(index, (key, record_key), stored, None, txn);
             } else if stored.is_none_or(|record| record.expiry != expiry) {
-                // An engine that loses a write in a crash and keeps a later one can leave such an index entry behind.
+                // A crash can leave such an index entry behind if the engine loses one write but keeps a later one.
                 txn.delete(txn.key([&index_key(expiry, &key)]));
             }
         }
@@ -438,9 +439,9 @@ impl crate::raft::Machine for Machine {
     }
 
     fn apply(&mut self, index: u64, command: Bytes, txn: &mut Txn<'_>) -> Result<Bytes, ApplyError> {
-        // Once the replay is complete, a partition with writes must have an assignment. If it has none, the assignment
-        // was lost. Without writes, the replay can end at a stamp from before the first assignment, and nothing is
-        // missing.
+        // Once the replay is complete, a partition with writes must have an assignment; a missing one has been lost. In
+        // a partition without writes, the replay can end at a stamp that precedes the first assignment, so a missing
+        // assignment is not an error.
         let is_replayed = self.written && (1..index).contains(&self.replay_until);
         check_assigned(&self.assignments, !is_replayed)?;
         // During a replay, the stored time may be newer than this log entry.
@@ -524,7 +525,7 @@ impl crate::raft::Machine for Machine {
         // While the partition is halted, clients can't renew their records, so its time must not advance.
         let is_halted = self.halts.is_open();
         self.totals.clock.publish(self.time.now, self.summary.expiring > 0 && !is_halted);
-        // The next write after a halt needs a stamp, so the clock has to run before the write is accepted.
+        // The first write after a halt needs a stamp, so the clock must be running before writes are accepted again.
         self.totals.halted.store(is_halted, Ordering::Release);
     }
 

@@ -62,13 +62,13 @@ pub enum Op {
         key: Bytes,
         precondition: Precondition,
     },
-    /// Makes an existing record expire after `ttl_ms`, which is not 0. Changes nothing else.
+    /// Sets an existing record to expire after `ttl_ms`, which must not be 0. Changes nothing else.
     Touch {
         key: Bytes,
         precondition: Precondition,
         ttl_ms: u64,
     },
-    /// Adds a number to a value that is decimal text. A missing key counts as 0.
+    /// Adds a number to a value stored as decimal text. A missing key counts as 0.
     Add {
         key: Bytes,
         precondition: Precondition,

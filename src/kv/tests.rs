@@ -213,7 +213,7 @@ fn a_lost_assignment_is_reported_as_corruption() {
     let mut machine = Machine::new(false);
     let loaded = crate::raft::Machine::load(&mut machine, &bench.space(), false).unwrap_err();
     assert!(loaded.to_string().contains("range"), "{loaded}");
-    // During a replay, the assignment may still follow later in the log. It is reported as lost only after the newest
+    // During a replay, the assignment may still appear later in the log, so it is not reported as lost until the newest
     // write in the space has been replayed.
     bench.load(&mut machine, true);
     let space = bench.space();

@@ -71,7 +71,7 @@ impl Summary {
         self.hash.wrapping_add(xxh3_128(&fields))
     }
 
-    /// Returns the error for stored totals that do not match the counted records.
+    /// Returns the error to report when the stored totals do not match the counted records.
     pub(super) fn mismatch(&self, counted: &Summary) -> Malformed {
         let describe = |summary: &Summary| {
             let Summary { keys, bytes, hash, expiring } = summary;

@@ -17,7 +17,7 @@ pub struct AuditEntry {
     /// The user who made the change, or the node that joined the cluster. For special names such as `cluster-secret`,
     /// see `proto/rushkv/v1/users.proto`.
     pub user: String,
-    /// The change, similar to a command of `rushkvctl`.
+    /// A description of the change, in the style of a `rushkvctl` command.
     pub action: String,
 }
 

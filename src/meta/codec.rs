@@ -341,7 +341,7 @@ pub(super) fn encode_state(state: &State, revision: u64) -> Bytes {
         }
         out.put_u64_le(partition.replaced_at);
     }
-    // Programs that support only older cluster versions must be able to read the state until the version is raised.
+    // Until the cluster version is raised, the state must remain readable by older releases.
     if state.version >= VERSION_2 {
         put_users(&mut out, &state.users);
         put_audit_log(&mut out, &state.audit_log);

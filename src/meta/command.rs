@@ -459,7 +459,7 @@ impl State {
         self.members.remove(&number);
         self.absent.remove(&number);
         self.weights.remove(&number);
-        // The earlier placement may contain this member, so it can't be restored any more.
+        // The earlier placement can no longer be restored, because it may contain this member.
         self.undo = None;
         self.removed.insert(number, tombstone);
         for partition in self.partitions.values_mut() {
@@ -485,8 +485,8 @@ impl State {
     }
 }
 
-/// Returns the form in which a cluster of this version compares the addresses of its members. In version 1, some nodes
-/// may run a release that compares their text, and all nodes must apply a command in the same way.
+/// Returns the form of an address that this cluster version uses for comparisons. In version 1, some nodes may run a
+/// release that compares addresses as plain text, and all nodes must apply a command in the same way.
 fn comparable(version: u32, address: &str) -> String {
     match version >= VERSION_2 {
         true => canonical(address),

@@ -43,8 +43,8 @@ pub fn history(input: &[u8]) -> bool {
     any
 }
 
-/// Returns whether the placement follows all rules. Exceptions are allowed while members are absent, after the move of
-/// a single replica, and after a cancelled change.
+/// Returns whether the placement follows all rules. Exceptions are allowed while members are absent, after a single
+/// replica has moved, and after a cancelled change.
 fn follows_rules(state: &State) -> bool {
     let Ok(routing) = state.routing() else { return !state.has_cluster() };
     let is_valid = check(&state.placement(), &routing, &state.candidates(), state.replicas).is_ok();

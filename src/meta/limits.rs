@@ -2,8 +2,8 @@
 //! state in memory and on disk, writes all of it after each change, and sends it in a single message.
 //!
 //! The limits are checked when a command is proposed, not when it is applied. A later version may change the limits,
-//! but it must still apply the commands that are already in the log. The limits of a user's rules are an exception:
-//! see [`super::users`].
+//! but it must still apply the commands that are already in the log. The limits on rules per user are an exception: see
+//! [`super::users`].
 
 use std::collections::BTreeSet;
 

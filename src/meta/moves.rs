@@ -20,13 +20,13 @@ pub enum MoveControl {
     Pause,
     Resume,
     /// Undoes the change that was made at this epoch, if its replicas are still moving. Without the epoch, a repeated
-    /// command could undo a later change of another operator.
+    /// command could undo a later change made by another operator.
     Cancel(Epoch),
-    /// Distributes the replicas according to the weights of the members again.
+    /// Redistributes the replicas according to the members' weights.
     Rebalance,
 }
 
-/// The part of the state that [`MoveControl::Cancel`] restores, from before the last change that moved replicas.
+/// The state that [`MoveControl::Cancel`] restores. It is saved just before each change that moves replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Undo {
     /// The epoch of the change.
@@ -69,8 +69,8 @@ impl State {
         self.undo.as_ref().map(|undo| undo.epoch)
     }
 
-    /// Returns a digest of everything that determines where replicas should be, and of `change`. The progress of moves
-    /// has no effect on it. Other releases may return a different digest, so it must not be stored.
+    /// Returns a digest of `change` and everything that determines where replicas should be. The progress of moves does
+    /// not affect the digest. Other releases may return a different digest, so it must not be stored.
     pub fn digest(&self, change: &str) -> u32 {
         let absent: Vec<NodeId> =
             self.active().map(|(number, _)| number).filter(|number| !self.is_candidate(*number)).collect();
@@ -130,7 +130,7 @@ impl State {
         }
     }
 
-    /// Makes a change that an operator can cancel while it moves replicas.
+    /// Makes a change that an operator can cancel as long as its replicas are still moving.
     pub(super) fn cancellable<T>(
         &mut self,
         change: impl FnOnce(&mut State) -> Result<T, String>,
@@ -209,8 +209,7 @@ impl State {
         }
     }
 
-    /// Computes a new placement. It is ignored if it only changes the order of the replicas, so that repeated calls
-    /// have no effect.
+    /// Computes a new placement. To keep this idempotent, a placement that only reorders the replicas is ignored.
     fn rebalance(&mut self) {
         let (before, after) = (self.placement(), self.balanced_placement());
         let is_same = |(id, nodes): (&PartitionId, &Vec<NodeId>)| {

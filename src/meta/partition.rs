@@ -90,8 +90,8 @@ impl Desired {
         Desired { lost, ..Desired::of(&replicas) }
     }
 
-    /// Lets lost replicas among the `current` voters keep their votes, if these would only move to other lost ones.
-    /// Those have probably been down for longer, and are less likely to return.
+    /// Keeps lost `current` voters as voters if their votes would only move to other lost replicas, which have probably
+    /// been down for longer and are less likely to return.
     pub fn keep_lost_voters(&mut self, current: &[ReplicaId]) {
         let lost = &self.lost;
         let new = self.voters.iter_mut().filter(|it| lost.contains(it) && !current.contains(it));
@@ -139,7 +139,7 @@ pub struct Partition {
     pub(super) replaced_at: u64,
 }
 
-/// Minimum time between two replacements of corrupted replicas in a partition. If the disks are not the cause of the
+/// Minimum interval between corrupted-replica replacements in a partition. If the disks are not the cause of the
 /// corruption, replacing one replica after another could leave none of them intact.
 const REPLACEMENT_INTERVAL_SECONDS: u64 = 3600;
 

@@ -1,4 +1,4 @@
-//! Members that are absent, and the moves of their replicas to other members.
+//! Tracks absent members and moves their replicas to other members.
 //!
 //! A move replaces one member of a partition's group with another, so the numbers of replicas and voters stay the same.
 //! `node/healing/plan.rs` decides when a member counts as absent, and which moves start.
@@ -78,7 +78,8 @@ impl State {
             return Err(format!("{} is {now}, not {from}", member.name));
         }
         if to == Presence::Drained && matches!(now, Presence::Away | Presence::Lost) {
-            // A drained member receives replicas and is never replaced, so the drain would count as its return.
+            // A drained member receives replicas and is never replaced, so draining this one would treat it as if it
+            // had returned.
             return Err(format!("{} is away, so it can't be drained; start it first", member.name));
         }
         if matches!(to, Presence::Away | Presence::Lost) {
@@ -151,8 +152,9 @@ impl State {
         }
     }
 
-    /// Removes the moves whose old replica has left its group, and those that another placement has made obsolete.
-    /// Partitions stop waiting if an old replica was replaced or removed, because they need the new ones now.
+    /// Removes the moves whose old replica has left its group, and those that another placement has made obsolete. A
+    /// partition stops waiting if one of its old replicas was replaced or removed, because it needs its new replicas
+    /// now.
     pub(super) fn forget_completed_moves(&mut self) {
         let partitions = &self.partitions;
         self.moves.retain(|id, Move { from, to }| {

@@ -13,7 +13,7 @@ pub enum Setting {
     Replicas,
     /// How long a member must be unreachable before its replicas are replaced, in seconds. 0 means never.
     ReplaceAfter,
-    /// The pause between two scrubs of a node, in seconds. 0 turns them off.
+    /// The pause between scrubs on each node, in seconds. 0 disables scrubbing.
     ScrubInterval,
     /// Maximum rate at which a node sends replicas to others, in bytes per second. 0 means unlimited.
     MoveRate,
@@ -40,7 +40,7 @@ impl Setting {
     pub const ALL: [Setting; 4] =
         [Setting::Replicas, Setting::ReplaceAfter, Setting::ScrubInterval, Setting::MoveRate];
 
-    /// Returns the name, which is also that of the key in the section `cluster` of the configuration.
+    /// Returns the setting's name, which is also its key in the `cluster` section of the configuration.
     pub fn name(self) -> &'static str {
         match self {
             Setting::Replicas => "replicas",

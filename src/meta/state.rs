@@ -46,8 +46,8 @@ pub struct Member {
     /// The `host:port` that other nodes connect to. Empty if another member has taken over the address and this member
     /// has not announced a new one yet.
     pub address: String,
-    /// Number of the member's latest announcement of its address, zone, weight and impairment. Older announcements are
-    /// ignored.
+    /// Sequence number of the member's latest announcement (address, zone, weight and impairment). Older announcements
+    /// are ignored.
     pub update_number: u64,
     pub zone: String,
     /// Share of the data relative to other members, from 1 to [`WEIGHT_MAX`](crate::limits::WEIGHT_MAX).
@@ -129,8 +129,8 @@ pub fn group0_replica(number: NodeId) -> ReplicaId {
 }
 
 /// Returns the voters of the metadata group: the largest odd number of active members up to five, starting with the
-/// lowest member numbers. Lost members vote only if there are not enough others. They are replaced by members that are
-/// present, if possible, because others may be down.
+/// lowest member numbers. Lost members vote only if there are not enough others. Present members are preferred as their
+/// replacements, because absent members may be down.
 pub fn group0_voters(state: &State) -> Vec<NodeId> {
     let active: Vec<NodeId> = state.active().map(|(number, _)| number).collect();
     #[cfg(test)]
@@ -234,7 +234,7 @@ impl State {
         Some(Desired { learners, voters, preferred_leader, leaders, replaces_excluded: false, lost })
     }
 
-    /// Removes the replicas whose nodes handle writes much worse than the best node does, or are drained.
+    /// Removes the replicas whose nodes are drained or handle writes much worse than the best node.
     fn remove_impaired(&self, replicas: &mut Vec<ReplicaId>) {
         #[cfg(test)]
         let is_ignored = crate::runtime::is_injected(crate::runtime::InjectedBug::DrainIgnored);
@@ -245,7 +245,8 @@ impl State {
             Presence::Drained if !is_ignored => CANT_WRITE + IMPAIRMENT_MARGIN,
             _ => self.members.get(&replica.node()).map_or(CANT_WRITE, |member| member.impairment),
         };
-        // An unreachable member can't take over, so its last level must not disqualify the others.
+        // An unreachable member can't take over, so its last reported impairment must not disqualify other members from
+        // leading.
         let is_reachable =
             |replica: &&ReplicaId| !matches!(self.presence(replica.node()), Presence::Away | Presence::Lost);
         let best = replicas.iter().filter(is_reachable).map(impairment).min().unwrap_or(CANT_WRITE);

@@ -78,8 +78,7 @@ fn reconcile_all(state: &mut State) {
     }
     let groups: Vec<GroupId> =
         [GroupId::META].into_iter().chain(state.partitions.keys().map(|id| id.group())).collect();
-    // Report the metadata group a second time at the end, because its desired membership depends on the reports for the
-    // partitions.
+    // Report the metadata group again at the end, because its desired membership depends on the partitions' reports.
     for group in groups.iter().chain([&GroupId::META]) {
         let Desired { mut voters, learners, .. } = state.desired(*group).unwrap();
         voters.extend(learners);
@@ -323,8 +322,8 @@ fn a_joining_node_gets_a_new_number() {
     assert_rejected(&mut state, Command::Join(Join { weight: 0, ..join("e") }), "weight");
     check(&state.placement(), &state.routing().unwrap(), &state.candidates(), 3).unwrap();
     assert!(state.group0.replicas.contains(&replica(4, 1)));
-    // The old replicas of the partitions that move to the new node remain holders until the leaders report that they
-    // have left.
+    // When a partition moves to the new node, its old replicas remain holders until the leader reports that they have
+    // left.
     for partition in state.partitions.values() {
         assert!(
             partition.initial_replicas.iter().all(|replica| partition.holders.replicas.contains(replica))

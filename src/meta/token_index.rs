@@ -16,7 +16,7 @@ pub struct TokenIndex {
 
 #[derive(Debug)]
 struct Entry {
-    /// The first bytes of the token's hash. The search for them does not have to take constant time, because they don't
+    /// The first bytes of the token's hash. The lookup does not have to run in constant time, because these bytes don't
     /// reveal the rest of the hash.
     start: u64,
     token: Token,
@@ -59,7 +59,7 @@ impl TokenIndex {
         &self.users
     }
 
-    /// Finds the user of the token with this hash. `now` is the time in milliseconds since the Unix epoch.
+    /// Finds the user who owns the token with this hash. `now` is the time in milliseconds since the Unix epoch.
     ///
     /// # Errors
     /// Returns the reason why the token is not accepted.

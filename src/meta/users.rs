@@ -1,7 +1,7 @@
 //! The users in the metadata group's state, with their rules and the hashes of their tokens.
 //!
-//! The numbers of users and tokens, and the rules of a user after an addition, are limited when a change is applied.
-//! All nodes must apply it in the same way, so a different limit needs a new cluster version.
+//! The limits on users, on tokens and (when rules are added) on rules per user are enforced when a change is applied.
+//! All nodes must apply a change in the same way, so changing a limit requires a new cluster version.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -78,7 +78,7 @@ pub enum UserChange {
 }
 
 impl UserChange {
-    /// Describes the change for the audit log, similar to the command of `rushkvctl` that makes it.
+    /// Describes the change for the audit log, in the style of the corresponding `rushkvctl` command.
     pub fn describe(&self, name: &str) -> String {
         match self {
             UserChange::Add { rules, token: None } => format!("user add {name}: {}", text(rules)),
@@ -99,7 +99,7 @@ impl UserChange {
     }
 }
 
-/// Describes rules. Those for the cluster come first, because a long description is truncated.
+/// Formats rules as text. Cluster rules come first, because long descriptions are truncated.
 fn text(Rules(rules): &Rules) -> String {
     let texts = rules.iter().map(|rule| String::from_utf8_lossy(&rule.text()).into_owned());
     let mut texts: Vec<String> = texts.collect();

@@ -155,7 +155,7 @@ impl Grpc {
         self.refused.with_label_values(&[reason]).inc();
     }
 
-    /// Counts a call that was rejected because of its token or the rights of its user. `reason` is one of a few fixed
+    /// Counts a call that was rejected because of its token or the user's rights. `reason` is one of a few fixed
     /// strings.
     pub fn access_denied(&self, reason: &'static str) {
         self.access_denied.with_label_values(&[reason]).inc();

@@ -122,8 +122,7 @@ pub struct NodeInfo {
     pub engine_disk_bytes: u64,
     pub wal_bytes: u64,
     pub state: v1::NodeState,
-    /// Whether the node responded to the node that collected this information. Always true for the collecting node
-    /// itself.
+    /// Whether the node responded when this information was collected. Always true for the collecting node itself.
     pub is_reachable: bool,
     /// The node's role in group 0, or `None` if the reporting node does not know it.
     pub group0_role: Option<Role>,
@@ -211,7 +210,7 @@ pub struct ClusterInfo {
     pub partitions: Vec<PartitionInfo>,
     pub answered_by: String,
     pub problems: Vec<ClusterProblem>,
-    /// The URL for clients, without a token. Empty if they can't connect with TLS.
+    /// The URL for clients, without a token. Empty if clients can't connect with TLS.
     pub url: String,
 }
 

@@ -7,7 +7,7 @@ use crate::meta::{Command, UserChange};
 /// Clocks may differ by this many seconds. A time service keeps the difference well below one second.
 const DIFFERENCE_MAX: u64 = 60;
 
-/// Returns a problem if the clocks of two nodes differ too much. Each node is given with its name, and with its time in
+/// Returns a problem if the clocks of two nodes differ too much. Each entry holds a node's name and its time in
 /// milliseconds since the Unix epoch.
 pub(super) fn difference(mut clocks: [(&str, u64); 2]) -> Option<ClusterProblem> {
     clocks.sort_unstable_by_key(|(_, time)| *time);

@@ -1,4 +1,4 @@
-//! Raises the cluster version, after which nodes with an older release can't start any more:
+//! Raises the cluster version. Once it is raised, nodes with an older release can no longer start:
 //! - A new cluster gets the newest version that all its initial members support.
 //! - After an upgrade, the first command that needs a newer version raises it.
 //! - If there is no such command, the version is raised once all nodes have been running for a day.
@@ -37,11 +37,11 @@ pub(super) const APPLY_TIMEOUT: Duration = Duration::from_millis(500);
 /// ask all members again.
 const REFUSAL_PERIOD: Duration = Duration::from_secs(2);
 
-/// How long every member must have been running before the version is raised without a command that needs it. An
-/// upgrade restarts the members, so it can be undone until then.
+/// How long every member must have been running before the version is raised automatically. An upgrade restarts the
+/// members, so it can be rolled back during this period.
 const UPTIME_MIN: Duration = Duration::from_secs(24 * 3600);
 
-/// How often the leader of group 0 asks the members until the version is raised.
+/// How often the leader of group 0 polls the members while it waits to raise the version.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The last attempt to raise the version that failed because of a member.
@@ -52,7 +52,7 @@ pub(super) struct Refusal {
     error: Error,
 }
 
-/// Raises the version of a new cluster, and that of an upgraded one after a day.
+/// Raises the cluster version: immediately for a new cluster, and after a day for an upgraded one.
 pub(super) async fn run(node: Weak<Node>) {
     let mut next_check = Instant::now();
     loop {
@@ -156,8 +156,8 @@ impl Node {
         }
     }
 
-    /// Returns the newest cluster version that each member supports. Members are missing if they do not respond, or
-    /// have not been running for `uptime_min` yet.
+    /// Returns the newest cluster version that each member supports. Omits members that do not respond or have been
+    /// running for less than `uptime_min`.
     async fn supported_versions(&self, state: &meta::State, uptime_min: Duration) -> BTreeMap<NodeId, u32> {
         let me = self.local_member().map(|local_member| local_member.number());
         let deadline = Instant::now() + QUERY_TIMEOUT;

@@ -17,11 +17,11 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// because otherwise rewriting the files costs more than it gains.
 const GARBAGE_BYTES_MIN: u64 = 128 * 1024 * 1024;
 
-/// How long there must be this much garbage before an automatic compaction. Overwrites create garbage, too, but fjall
-/// removes it as more data is written (`docs/internals/write-amplification.md`).
+/// How long this much garbage must persist before an automatic compaction starts. Overwrites create garbage, too, but
+/// fjall removes it as more data is written (`docs/internals/write-amplification.md`).
 const GARBAGE_AGE_MIN: Duration = Duration::from_secs(60);
 
-/// Minimum increase of the garbage for an automatic compaction while disk space is low, regardless of the amount of
+/// Minimum garbage growth that triggers an automatic compaction while disk space is low, regardless of the amount of
 /// live data.
 const GARBAGE_BYTES_MIN_LOW: u64 = 16 * 1024 * 1024;
 
@@ -45,16 +45,16 @@ pub(super) fn register(registry: &Registry) -> prometheus::Result<Histogram> {
     Ok(seconds)
 }
 
-/// Decides when a compaction is due. While there is a lot of garbage or disk space is low, this is the case each time
-/// that the garbage has grown enough, and otherwise at increasing intervals.
+/// Decides when a compaction is due. While there is a lot of garbage or disk space is low, a compaction is due whenever
+/// the garbage has grown enough, or at increasing intervals if it has not.
 ///
-/// If the engine compresses the records, the garbage is underestimated and can be negative. Its increase still shows
+/// If the engine compresses the records, the garbage is underestimated and can be negative. An increase still shows
 /// that records were deleted.
 #[derive(Debug)]
 struct Schedule {
     /// Minimum amount of garbage since the last compaction, in bytes.
     garbage: i64,
-    /// Since when there has been enough garbage for a compaction, or `None` if there is less.
+    /// When the garbage reached the compaction threshold, or `None` if it is below the threshold.
     enough_since: Option<Instant>,
     earliest: Instant,
     retry: Instant,

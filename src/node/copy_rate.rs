@@ -1,8 +1,8 @@
 //! Adapts the rate at which this node copies replicas to the latency of its clients.
 //!
-//! While this node sends or receives replicas, it compares the 99th percentile latency of its writes with that of quiet
-//! times. If writes have become too slow, it reduces the rate. Otherwise, it increases the rate. A fixed limit would
-//! either slow down the clients, or be below the rate of writes, so that moves never finish.
+//! While this node sends or receives replicas, it compares its 99th percentile write latency with the latency in quiet
+//! periods. If writes have become too slow, the node reduces the rate. Otherwise, it increases the rate. A fixed limit
+//! would either slow down clients or fall below the write rate, in which case moves would never finish.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -28,7 +28,7 @@ const SLOWDOWN_MAX: f64 = 2.0;
 /// The assumed 99th percentile in quiet times, in microseconds, until it has been measured.
 const QUIET_DEFAULT: f64 = 20_000.0;
 
-/// After this many seconds without a copy, latencies count as those of quiet times again, and the next copy starts with
+/// After this many seconds without a copy, the node is considered quiet again, and the next copy starts with
 /// [`RATE_INITIAL`]. The pause between two partitions is shorter.
 const SETTLING_SECONDS: u32 = 5;
 
@@ -138,7 +138,7 @@ struct Controller {
     log_bytes: u64,
     /// The rate of writes in bytes per second. It rises immediately, and falls slowly.
     written: f64,
-    /// The minimum rate at which copies finish before the writes since their start are purged from the log.
+    /// The minimum rate needed for a copy to finish before the writes made in the meantime are purged from the log.
     needed: f64,
 }
 
@@ -177,7 +177,8 @@ impl Controller {
         } else {
             self.idle_seconds = 0;
             let limit = self.quiet.unwrap_or(QUIET_DEFAULT) * SLOWDOWN_MAX;
-            // Don't increase a rate that is not used. Otherwise, a later reduction would have no effect for a while.
+            // Don't raise the rate unless copies come close to it. Otherwise, a later reduction would have no effect
+            // for a while.
             let is_reached = second.copied_bytes as f64 > self.rate / 2.0;
             self.rate *= match now.is_some_and(|now| now > limit) {
                 true => 0.7,
@@ -270,8 +271,8 @@ mod tests {
             slowdown
         }
 
-        /// Copies for a minute. Returns the mean rate in MiB per second, and the mean and the greatest slowdown of the
-        /// second half.
+        /// Copies for a minute. Returns the mean rate in MiB per second, the mean slowdown and the maximum slowdown,
+        /// all measured over the last 30 seconds.
         fn copy(&mut self) -> (f64, f64, f64) {
             for _ in 0..30 {
                 self.second(true);

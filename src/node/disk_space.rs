@@ -1,7 +1,7 @@
 //! Tracks the free space on the data directory's disk, and rejects writes before the disk is full.
 //!
 //! The process exits if the log or the engine runs out of disk space. To prevent this, the node keeps a reserve for the
-//! writes that puts cause later: the next log segment, the engine's write buffers and compactions. Puts are rejected
+//! deferred writes caused by puts: the next log segment, the engine's write buffers and compactions. Puts are rejected
 //! when free space falls below the reserve. Deletes and data replicated from other nodes are rejected when it falls
 //! below half of the reserve. Without a limit for replicated data, a follower could run out of space because its leader
 //! has a larger disk.
@@ -144,8 +144,8 @@ impl Disk {
                 self.count(key.len() as u64);
                 return self.check_delete();
             }
-            // A touch writes the whole record again. It is still accepted as long as deletes are, because the record
-            // would expire without it.
+            // A touch writes the whole record again. Touches are still accepted whenever deletes are, because the
+            // record would otherwise expire.
             Op::Touch { .. } => {
                 self.count(VALUE_BYTES_MAX as u64);
                 return self.check_delete();

@@ -1,9 +1,9 @@
 //! Measures how badly this node handles writes. The node announces the result to the cluster. If other nodes handle
 //! writes much better, leadership moves to them: see [`crate::meta::Member::impairment`].
 //!
-//! To keep leadership from moving back and forth, a disk that is slow only for a moment has no effect, and a node may
-//! lead again only after a minute without problems. This time doubles if the problems return soon, for example because
-//! the free disk space stays close to the reserve.
+//! To keep leadership from moving back and forth, brief disk slowdowns are ignored, and a node may lead again only
+//! after a minute without problems. This time doubles if the problems return soon, for example because the free disk
+//! space stays close to the reserve.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -36,8 +36,8 @@ pub(super) struct Impairment {
 #[derive(Debug)]
 struct History {
     level: u32,
-    /// Set while the observed level stays above `level`, or stays below it: the time when this started, and the
-    /// observed level that has been closest to `level` since then.
+    /// Set while the observed level stays consistently above or below `level`. Holds the time when the deviation began
+    /// and the closest value to `level` observed since.
     change: Option<(Instant, u32)>,
     /// How long the next improvement must last.
     better_after: Backoff,

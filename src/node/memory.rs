@@ -74,7 +74,7 @@ impl Memory {
     pub fn of(total: u64) -> Memory {
         let share = |divisor: u64, mib_max: u64| (total / divisor).min(mib_max * MIB);
         // The memory for an idle node, for messages between nodes and for the largest requests does not depend on the
-        // total. Below the default memory, the other parts are therefore reduced by more than the total.
+        // total. When the total is below the default, the other shares must therefore shrink faster than the total.
         let missing = AUTO_BYTES_MAX.saturating_sub(total);
         let reduced = total - missing / 2;
         // Above 1 GiB, most other shares have reached their maximum. A quarter of the total remains unassigned, because
@@ -144,8 +144,8 @@ pub fn limit() -> u64 {
 /// Returns the lowest memory limit of the given cgroups and their parents, or `None` if there is no limit. `cgroups`
 /// has the format of `/proc/self/cgroup`, and `mount` is the directory where cgroups are mounted.
 ///
-/// In a container, the mounted directory often is the container's own cgroup, although its path in `cgroups` is that on
-/// the host. Directories that don't exist are therefore skipped.
+/// In a container, the mounted directory is often the container's own cgroup, even though `cgroups` lists the host
+/// path. Directories that don't exist are therefore skipped.
 fn cgroup_limit(cgroups: &str, mount: &Path) -> Option<u64> {
     let mut limits = Vec::new();
     for line in cgroups.lines() {
@@ -200,7 +200,7 @@ mod tests {
             + log_cache_bytes as u64;
         // Entries wait in the queue, belong to the batch that is being written, or are in the writer's buffer.
         let log = 3 * log_queue_bytes;
-        // Log entries for two followers, and from two leaders. They are the second class of messages.
+        // Log entries sent to two followers and received from two leaders. Log entries use the second message class.
         let peers = 2 * (transport.queue_bytes_max[1] + transport.in_flight_bytes_max[1]);
         // Frames that are being sent or received, batches that are being applied, and tables that are being merged.
         const OTHER_BYTES: u64 = 26 * MIB;

@@ -218,8 +218,8 @@ fn set(gauge: &IntGauge, value: u64) {
     gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
 }
 
-/// Exports the identity of this node while it is a member of its cluster. A removed node receives no changes any more,
-/// so the last state that it knows still lists it.
+/// Exports the identity of this node while it is a member of its cluster. A removed node no longer receives updates, so
+/// its last known state still lists it as a member.
 fn export_identity(
     info: &IntGaugeVec,
     identity: Option<&Identity>,
@@ -241,7 +241,7 @@ fn export_identity(
 /// at which this node started to observe the replica in that term.
 ///
 /// A new leader has no information about the other replicas yet, and a replica that was just added has not responded
-/// yet. They count as lagging or silent only if this does not change within [`SILENT_MAX`].
+/// yet. Replicas count as lagging or silent only if this is still the case after [`SILENT_MAX`].
 #[derive(Debug, Default)]
 struct Followers(HashMap<(LogKey, ReplicaId), (u64, Instant)>);
 

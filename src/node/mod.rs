@@ -139,7 +139,7 @@ pub struct Node {
     bootstrap_lock: tokio::sync::Mutex<()>,
     /// Held while the node applies the state of group 0 to its replicas.
     state_lock: tokio::sync::Mutex<()>,
-    /// Whether this process has created its cluster, and has not raised the version of the new cluster yet.
+    /// Whether this process created the cluster but has not yet raised the cluster version.
     has_created_cluster: AtomicBool,
     /// The last failed attempt to raise the cluster version. Locked during each attempt.
     version_refusal: tokio::sync::Mutex<Option<cluster_version::Refusal>>,
@@ -270,7 +270,7 @@ impl Node {
 
     /// Runs a task until the node is stopped or dropped.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        // The compiler generates tokio's code for tasks for each type of future, so use the same type for all.
+        // Box the future, because the compiler generates a separate copy of tokio's task code for each future type.
         let task: BoxFuture<'static, ()> = Box::pin(task);
         let task = tokio::spawn(task);
         let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);

@@ -38,7 +38,7 @@ pub struct Options {
 #[derive(Debug, Clone)]
 pub enum Security {
     /// The node does not use TLS, and everyone who can connect to it has full access. `is_intended` is false if the
-    /// configuration does not allow this, but the node keeps running because its cluster exists already.
+    /// configuration does not allow this, in which case the node keeps running only because its cluster already exists.
     Open { is_intended: bool },
     /// The node has the cluster secret.
     Secured(Arc<Tls>),

@@ -32,8 +32,8 @@ impl Inbox for Node {
         if number > 0
             && let Some(replica) = self.replica(PartitionId(number - 1))
         {
-            // Heartbeats and votes are not checked, because they need no disk space. Neither is group 0, because it has
-            // to keep working and needs very little space.
+            // Heartbeats and votes are not checked, because they need no disk space. Group 0 is exempt as well, because
+            // it has to keep working and needs very little space.
             if class != Class::Control
                 && let Err(why) = self.disk.check_received(message.len())
             {
@@ -64,7 +64,7 @@ impl Node {
     /// it contains one.
     ///
     /// # Errors
-    /// Returns [`Reason::Unavailable`] if the request is meant for another member, whose address this node now has.
+    /// Returns [`Reason::Unavailable`] if the request is meant for another member that used to have this address.
     pub fn check_recipient(&self, number: Option<&str>) -> Result<()> {
         let own = self.local_member().map(|local_member| local_member.number().0.to_string());
         if number.is_none() || number == own.as_deref() {

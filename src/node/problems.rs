@@ -21,7 +21,7 @@ const STALL_MIN: Duration = Duration::from_secs(5);
 /// The `reason` of problems that list partitions without a leader.
 const WITHOUT_LEADER: &str = "PARTITION_WITHOUT_LEADER";
 
-/// The reason of a problem with a partition whose replicas differ without a majority.
+/// The `reason` reported for a partition whose replicas differ and have no agreeing majority.
 pub(super) const HALTED: &str = "PARTITION_HALTED";
 
 /// Adds a problem to the list. If another node has already reported the same problem, the two are merged.
@@ -213,7 +213,7 @@ impl Node {
     }
 
     /// Returns a problem if partitions have no known leader and no node has reported them in `problems`. This happens
-    /// if none of the nodes with their replicas responds.
+    /// if none of the nodes that hold their replicas responds.
     pub(super) fn unknown_leaders(
         &self,
         state: &meta::State,
@@ -321,7 +321,7 @@ impl Node {
         problems
     }
 
-    /// Returns the problems with which this node can still serve all its partitions.
+    /// Returns the problems that don't keep this node from serving all its partitions.
     fn minor_problems(&self) -> Vec<Problem> {
         let is_affected = |replica: &Replica| replica.totals.is_expiry_index_corrupted();
         let replicas = self.replicas().into_iter().filter(|(_, replica)| is_affected(replica));

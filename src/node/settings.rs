@@ -1,5 +1,5 @@
-//! Settings of the whole cluster, which can change while it is running. Group 0 contains their values, and the audit
-//! log their history.
+//! Settings of the whole cluster, which can change while it is running. Group 0 stores their values, and the audit log
+//! records their history.
 //!
 //! The first leader of group 0 seeds them from its configuration. After that, the values in the configuration have no
 //! effect.
@@ -37,7 +37,7 @@ impl Node {
         Setting::ALL.map(show).into()
     }
 
-    /// Sets the settings that have no value yet, according to the configuration of this node, which leads group 0.
+    /// Initializes unset settings from this node's configuration. Called on the leader of group 0.
     pub(super) async fn seed_settings(&self, state: &State) {
         for setting in Setting::ALL.into_iter().filter(|setting| state.setting(*setting).is_none()) {
             let seed = Command::ChangeSetting { setting, from: None, to: self.configured(setting) };
@@ -75,7 +75,7 @@ impl Node {
             let is_refused = matches!(&result, Err(error) if error.reason == Reason::ClusterRefused);
             let is_changed = result.is_ok() && from != Some(to);
             // After a change, the next call to this node must see the new value. If the command was refused, this node
-            // may not know an earlier change yet.
+            // may not have applied an earlier change yet.
             let is_newer = (is_changed || is_refused)
                 && timeout(APPLY_TIMEOUT, self.topology_changed(state.epoch)).await.is_ok();
             if !is_refused || !is_newer {
@@ -84,7 +84,7 @@ impl Node {
         }
     }
 
-    /// Logs a warning for each setting in `[cluster]` that differs from that of the existing cluster.
+    /// Logs a warning for each setting in `[cluster]` that differs from the existing cluster's value.
     pub(super) fn warn_of_ignored_settings(&self, state: &State) {
         let wanted = &self.options.bootstrap;
         let partitions = state.partitions.len();

@@ -326,8 +326,8 @@ fn recover(options: &Options, wal_metrics: wal::Metrics) -> Result<RecoveredStat
     Ok(RecoveredState { data_dir, wal, store: Arc::new(store), identity, bootstrap, join_intent })
 }
 
-/// Writes the identity of a new single-node cluster's node to an empty data directory. The identity is durable before
-/// anything else is written.
+/// Writes this node's identity to an empty data directory when it creates a single-node cluster. The identity is
+/// durable before anything else is written.
 fn bootstrap_alone(data_dir: &DataDir, options: &Options) -> Result<Identity> {
     let identity = Identity {
         cluster_id: random_id()?,

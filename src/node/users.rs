@@ -25,7 +25,7 @@ const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// heartbeat.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Maximum number of addresses in the URL for clients. Clients learn the others from these nodes.
+/// Maximum number of addresses in the URL for clients. Clients discover the remaining addresses through these nodes.
 const URL_ADDRESSES_MAX: usize = 5;
 
 /// Publishes the users again whenever they change.
@@ -73,7 +73,7 @@ impl Node {
         })
     }
 
-    /// Returns the URL for clients, without a token. `None` if they can't connect with TLS.
+    /// Returns the URL for clients, without a token. `None` if clients can't connect with TLS.
     pub fn cluster_url(&self) -> Option<ClusterUrl> {
         let tls = self.tls()?;
         let state = self.metadata().ok()?;

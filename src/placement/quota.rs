@@ -64,8 +64,8 @@ impl Shares {
     }
 }
 
-/// Returns the limits of each zone. Let q be the smallest maximum per zone with which all zones together can hold
-/// `copies` replicas. Each zone then holds q or q - 1 replicas, or one per node if it has fewer nodes.
+/// Returns the limits of each zone. Let q be the smallest per-zone cap that still lets the zones together hold `copies`
+/// replicas. Each zone then holds q or q - 1 replicas, or one per node if it has fewer nodes.
 fn spread(sizes: &[u32], copies: u32) -> Vec<Spread> {
     let within = |most: u32| sizes.iter().map(|size| u64::from((*size).min(most))).sum::<u64>();
     let most = (0..=copies).find(|most| within(*most) >= u64::from(copies)).unwrap_or(copies);

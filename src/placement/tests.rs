@@ -124,8 +124,8 @@ fn change(zones: u8, weight_max: u32) -> impl Strategy<Value = Change> {
     ]
 }
 
-/// Starts with `start` nodes and applies the changes one by one. After each change, calls `see` with the previous and
-/// the new placement and members.
+/// Starts with `start` nodes and applies the changes one by one. After each change, calls `see` with the placement and
+/// members from before and after the change.
 fn history(
     start: u32,
     changes: &[Change],

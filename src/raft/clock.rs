@@ -14,8 +14,8 @@ use tokio::time::Instant;
 use super::types::Stamp;
 use crate::runtime;
 
-/// Maximum difference between two stamps. While a leader's process, disk or network hangs, clients can't renew their
-/// records, so the partition time must not advance either.
+/// Maximum difference between consecutive stamps. While the leader's process, disk or network is stalled, clients can't
+/// renew their records, so the partition time must pause as well.
 const STEP_MAX: Duration = Duration::from_secs(1);
 
 /// The partition time that a replica has applied. Its state machine updates it.
@@ -27,9 +27,8 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// Publishes the newest applied stamp. `is_running` says whether the time advances. It advances while the state
-    /// contains records with an expiry and clients can renew them. Call this when the effects of the entry have become
-    /// visible to reads.
+    /// Publishes the newest applied stamp. `is_running` is true while the time advances, that is, while the state
+    /// contains expiring records and clients can renew them. Call this once the entry's effects are visible to reads.
     pub fn publish(&self, applied: u64, is_running: bool) {
         let was_running = self.is_running.swap(is_running, Ordering::Relaxed);
         self.applied.store(applied, Ordering::Release);
@@ -110,8 +109,8 @@ impl Stamper {
 
     /// Returns whether there may be records with an expiry, including those whose writes have not been applied yet.
     fn is_time_used(&self) -> bool {
-        // Read the applied stamp before `is_running`. If it is newer than the command's stamp, `is_running` reflects
-        // the effects of the command.
+        // Read the applied stamp before `is_running`. If the applied stamp is newer than the command's, `is_running`
+        // already reflects the command's effects.
         let applied = self.clock.applied();
         self.newest_needed.is_some_and(|newest| applied <= newest) || self.clock.is_running()
     }

@@ -32,7 +32,7 @@ pub struct Survivor {
     pub term: u64,
     /// The group's voters, as far as this replica knows. During a membership change, there are two sets of voters.
     pub voters: Vec<Vec<ReplicaId>>,
-    /// The reason not to use this replica for recovery, if any.
+    /// Why this replica should not be used for recovery, or `None` if it is neither quarantined nor suspect.
     pub problem: Option<String>,
 }
 

@@ -23,8 +23,8 @@ pub type RequestId = [u8; 16];
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Request {
     pub id: RequestId,
-    /// Index of an entry that was committed before the client sent the command for the first time, or 0 if the client
-    /// knows none.
+    /// Index of an entry that was committed before the client first sent the command, or 0 if the client does not know
+    /// of one.
     pub known: u64,
 }
 
@@ -36,8 +36,8 @@ pub(super) struct Caller {
     pub _permit: OwnedSemaphorePermit,
 }
 
-/// Limits the memory for the requests of all replicas on a node. Each replica has an equal share. `src/node/memory.rs`
-/// sets the limit.
+/// Limits the memory that a node's replicas use to remember requests. Each replica gets an equal share.
+/// `src/node/memory.rs` sets the limit.
 #[derive(Debug)]
 pub struct RequestMemory(AtomicUsize);
 
@@ -95,7 +95,7 @@ struct Applied {
 struct InFlight {
     term: u64,
     checksum: u32,
-    /// The callers that have sent the request again in the meantime.
+    /// The callers that have retried the request in the meantime.
     waiting: Vec<Caller>,
 }
 
@@ -120,7 +120,7 @@ impl Generation {
         Some((checksum, Bytes::copy_from_slice(reply)))
     }
 
-    /// Forgets all requests, but keeps the memory for the next ones, up to `bytes`.
+    /// Forgets all requests, but keeps up to `bytes` of allocated memory for reuse.
     fn clear(&mut self, bytes: usize) {
         self.requests.clear();
         self.requests.shrink_to(bytes / ENTRY_BYTES);
@@ -155,8 +155,8 @@ impl Requests {
         inner.older.clear(0);
     }
 
-    /// Remembers requests that have been applied. `requests` contains the index, the id, the command and the reply of
-    /// each, in order. Call this before the replies are sent. `applied` is the last applied entry.
+    /// Remembers applied requests. `requests` yields each request's index, id, command and reply, in order. `applied`
+    /// is the last applied entry. Call this before the replies are sent.
     pub fn remember<'a>(
         &self,
         applied: u64,
@@ -206,7 +206,7 @@ impl Requests {
         None
     }
 
-    /// Ends the replication of a request that was admitted in `term`. Repetitions receive the same result.
+    /// Completes a request that was admitted in `term`. Waiting retries receive the same result.
     pub fn finish(&self, id: RequestId, term: u64, result: &Result<Bytes, ProposeError>) {
         let finished = {
             let mut inner = self.lock();
@@ -288,7 +288,7 @@ mod tests {
         assert_eq!(send(&requests, 1, 10).1.try_recv().unwrap(), Ok("11".into()));
     }
 
-    /// If it did not count, a client could use any amount of memory by repeating a request that can't be committed.
+    /// Otherwise, a client could consume unlimited memory by retrying a request that can't be committed.
     #[test]
     fn a_waiting_repetition_counts_toward_the_limit_on_pending_bytes() {
         let requests = requests(1 << 20);

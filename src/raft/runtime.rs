@@ -30,7 +30,7 @@ impl AsyncRuntime for Runtime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        // The compiler generates tokio's code for tasks for each type of future, so use the same type for most.
+        // tokio's task code is compiled once per future type, so box the future to let most tasks share one type.
         let future: Pin<Box<dyn Future<Output = T::Output> + Send>> = Box::pin(future);
         runtime::spawn(future)
     }

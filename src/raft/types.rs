@@ -30,8 +30,8 @@ pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 /// A replicated command for the group's [`super::Machine`].
 #[derive(Clone, PartialEq, Eq)]
 pub struct Command {
-    /// The term in which this replica, as the leader, checked the command. `None` if any term is correct, or if the
-    /// command comes from a log or from another replica.
+    /// The term in which this replica, as the leader, checked the command. `None` if the command is valid in any term,
+    /// or if it comes from a log or from another replica.
     pub checked_in: Option<u64>,
     /// Only commands that depend on the time have a stamp.
     pub stamp: Option<Stamp>,
@@ -44,7 +44,7 @@ pub struct Command {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AdmittedRequest {
     pub id: RequestId,
-    /// The lower half of the term in which the leader admitted the request.
+    /// The low 32 bits of the term in which the leader admitted the request.
     pub term: u32,
 }
 
@@ -58,9 +58,10 @@ pub struct Stamp {
 }
 
 impl Command {
-    /// Returns whether the command has no effect in an entry of `term`. If a leader was replaced and elected again
-    /// after it received the command, the stamp can be older than those of earlier entries, and another leader may have
-    /// proposed the same request. A command without a stamp may now need one, because a record has expired.
+    /// Returns whether the command must be ignored if it is appended in `term`. A leader may be deposed and re-elected
+    /// after it receives a command. By then, the command's stamp may be older than those of earlier entries, and
+    /// another leader may have proposed the same request. An unstamped command may also need a stamp by then, because a
+    /// record has expired.
     pub fn is_outdated(&self, term: u64) -> bool {
         self.checked_in.is_some_and(|checked_in| checked_in != term)
             || self.stamp.is_some_and(|stamp| stamp.term != term)

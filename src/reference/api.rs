@@ -41,8 +41,7 @@ const FILES: [&str; 5] = [
     "rushkv.proto",
 ];
 
-/// Field numbers in the messages of `descriptor.proto`. They are part of the path that identifies the element a comment
-/// belongs to.
+/// Field numbers from `descriptor.proto`. They appear in the paths that link comments to elements.
 const MESSAGES: i32 = 4;
 const ENUMS: i32 = 5;
 const SERVICES: i32 = 6;

@@ -32,7 +32,7 @@ pub trait Backend: Send + Sync + 'static {
     fn tokens(&self) -> watch::Receiver<Arc<TokenIndex>>;
     /// Returns whether this node belongs to the cluster with this ID.
     fn belongs_to_cluster(&self, id: &str) -> bool;
-    /// Returns whether this node knows all tokens. Otherwise, an unknown token may be new.
+    /// Returns whether this node knows all tokens. If it doesn't, an unknown token may simply be new.
     fn knows_all_tokens(&self) -> bool;
     fn write(&self, write: Write, deadline: Deadline) -> impl Future<Output = Routed<kv::Outcome>> + Send;
     /// Executes or rejects a write that another node has forwarded.

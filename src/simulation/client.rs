@@ -22,7 +22,7 @@ const KEYS: u64 = 12;
 /// The key that contains a counter.
 const COUNTER: u64 = 0;
 
-/// Times to live of the keys with the highest numbers. The other keys never expire.
+/// TTLs for the highest-numbered keys. The other keys never expire.
 const TTLS: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(3), Duration::from_secs(6)];
 
 /// All records with a time to live must be removed within this time after the last write. It covers the longest time to
@@ -36,7 +36,7 @@ const CLIENT_TIMEOUT: Duration = Duration::from_millis(1800);
 /// Maximum number of attempts per request.
 const ATTEMPTS: usize = 12;
 
-/// Percentage of writes that have a request ID, by which nodes recognize retries.
+/// Percentage of writes that carry a request ID, which nodes use to recognize retries.
 const REPEATABLE_PERCENT: u64 = 80;
 
 /// A request for one key.

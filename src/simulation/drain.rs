@@ -23,8 +23,8 @@ const HANDED_OVER_WITHIN: Duration = Duration::from_secs(30);
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Drains and stops one node after another. Each is down for longer than the time after which a node is usually
-/// replaced. A drained node must keep its replicas, and must not lead any group.
+/// Drains and stops the nodes one at a time. Each stays down long enough that it would normally be replaced. A drained
+/// node must keep its replicas and must not lead any group.
 pub(super) async fn maintain(seed: u64) {
     healing::start(NODES, Rng::new(seed, "drain").chance(50)).await;
     healing::await_healthy().await;
@@ -58,7 +58,7 @@ async fn set_presence(number: NodeId, to: Presence) {
     change(number, &command, COMMAND_TIMEOUT).await.unwrap();
 }
 
-/// Returns the placement according to the leader of group 0. Waits until there is one.
+/// Returns the placement according to the leader of group 0, waiting for a leader if necessary.
 async fn placement() -> Placement {
     loop {
         if let Some((_, state)) = healing::leader() {

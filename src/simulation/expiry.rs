@@ -31,8 +31,7 @@ async fn start_cluster() {
     operator::bootstrap(INITIAL_NODES).await;
 }
 
-/// Lets records expire in a cluster without faults. Returns how long each record remained readable after its time to
-/// live.
+/// Writes expiring records to a fault-free cluster. Returns how long each record remained readable past its TTL.
 pub(super) async fn run() -> Vec<Duration> {
     start_cluster().await;
     let measured = expiring_keys().map(|(key, ttl)| async move {
@@ -89,8 +88,8 @@ pub(super) async fn replace_leaders() -> Vec<Duration> {
     delays
 }
 
-/// Stalls all nodes for a minute, while a record has a time to live of ten seconds. Returns the outcome of a touch
-/// afterwards.
+/// Writes a record with a ten-second TTL, stalls all nodes for a minute, and then touches the record. Returns the
+/// outcome of the touch.
 pub(super) async fn stall_all() -> Outcome {
     start_cluster().await;
     let (key, precondition, ttl_ms) = (Bytes::from_static(b"session"), Precondition::None, 10_000);

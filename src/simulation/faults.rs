@@ -134,7 +134,7 @@ fn cut(event: &str, duration: Duration, links: impl FnOnce(&mut dyn FnMut(NodeId
     run_after(duration, || sim().network.heal());
 }
 
-/// Sometimes lets the clock of a node stand still, in addition to another fault.
+/// Occasionally stops a node's clock on top of another fault.
 fn maybe_stop_clock(node: NodeId) {
     let sim = sim();
     // A stopped clock only delays expiry, which would make injected bugs harder to detect.

@@ -164,7 +164,7 @@ fn problem() -> Option<String> {
     None
 }
 
-/// When a node lost its connection to another one. The key consists of these two nodes, in this order.
+/// The time at which one node lost its connection to another, keyed by `(node, peer)`.
 type Silence = BTreeMap<(NodeId, NodeId), Instant>;
 
 /// Heals the cluster like `node/healing/mod.rs`, on the leader of group 0. If `replace_after` is `None`, no node counts

@@ -27,7 +27,7 @@ const RELEASE_ATTEMPTS: usize = 5;
 /// A resource that checks fencing tokens.
 struct Resource {
     token: Cell<u64>,
-    /// Until when the newest holder relies on the lock.
+    /// The time at which the newest holder stops relying on the lock.
     held_until: Cell<Instant>,
 }
 

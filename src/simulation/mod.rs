@@ -82,7 +82,7 @@ struct Simulation {
     disk_rng: Rng,
     /// The source of openraft's random numbers.
     raft_rng: Rng,
-    /// Decides when clocks stand still.
+    /// Decides when clocks stop.
     clock_rng: Rng,
     injected_bug: Option<InjectedBug>,
     crash_trigger: Cell<Option<CrashTrigger>>,
@@ -274,7 +274,7 @@ impl Simulation {
         self.executor.current().and_then(|id| nodes.get(&id)).map_or(100, |node| node.clock_percent)
     }
 
-    /// Returns whether the clock that the current task uses stands still.
+    /// Returns whether the current task's clock is stopped.
     fn is_clock_stopped(&self) -> bool {
         let nodes = self.nodes.borrow();
         let until = self.executor.current().and_then(|id| nodes.get(&id)?.clock_stopped_until);

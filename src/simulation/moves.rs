@@ -70,8 +70,8 @@ fn is_settled(state: &State) -> bool {
     state.waiting.is_empty() && state.partitions.values().all(Partition::is_settled)
 }
 
-/// Checks for a while that no partition starts to move after the weight of this node was changed. Returns the epoch of
-/// this change if it can be cancelled.
+/// Checks for a while that no partition starts moving after the weight of node `number` changes. Returns the epoch of
+/// the change if it can be cancelled.
 async fn check_pause(number: NodeId) -> Option<Epoch> {
     let before = state_with(|state| state.weight_of(number) == WEIGHT).await;
     let mut change = before.last_change();

@@ -113,7 +113,7 @@ impl Node {
         let cached = storage::testing::cached(engine.clone(), 4 * 1024);
         let store = Store::open_on(Arc::new(disk.clone()), cached, Path::new("/node"), false);
         let store = store.unwrap_or_else(|error| panic!("{} can't recover its store: {error}", self.id));
-        // Let each replica remember only a few dozen requests, so that it forgets some before they are retried.
+        // Limit each replica to a few dozen remembered requests, so that it forgets some before they are retried.
         store.limit_requests(8 * 1024);
         let metrics = raft::Metrics::register(&registry).unwrap();
         let reconcile_lock = Arc::default();

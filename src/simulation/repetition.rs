@@ -14,7 +14,7 @@ use crate::types::NodeId;
 const NODES: u32 = 3;
 const ROUNDS: u64 = 5;
 
-/// Within this time, all nodes apply an entry, or elect leaders after a restart.
+/// Enough time for all nodes to apply an entry, or to elect leaders after a restart.
 const PAUSE: Duration = Duration::from_secs(3);
 
 /// Increments a counter. After each increment, all nodes restart, and the client retries the write as if the response

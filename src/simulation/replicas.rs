@@ -36,7 +36,7 @@ impl Process {
     pub(super) async fn open_replicas(&self, state: &meta::State) {
         let _lock = self.reconcile_lock.lock().await;
         self.store.checkpoint().unwrap();
-        // Open replicas that still exist locally, although group 0 no longer lists them.
+        // Open replicas that group 0 no longer lists but that still exist locally.
         for key in self.store.unopened() {
             let Some(partition) = key.group.0.checked_sub(1).map(PartitionId) else { continue };
             let is_free = sim().data_replicas(self.id).iter().all(|(held, _)| *held != partition);

@@ -18,8 +18,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The operator's value of [`Setting::ReplaceAfter`]. The configurations of the nodes contain different values.
 const REPLACE_AFTER: u64 = 1000;
 
-/// An operator increases the number of replicas and reduces it again. Another setting must keep the operator's value,
-/// although several nodes propose the values in their configurations.
+/// An operator increases the number of replicas and then reduces it again. Another setting must keep the operator's
+/// value, even though several nodes propose their own configured values.
 pub(super) async fn change_settings(seed: u64) {
     let rng = Rng::new(seed, "settings");
     healing::start_nodes(NODES, rng.chance(50)).await;
@@ -29,7 +29,7 @@ pub(super) async fn change_settings(seed: u64) {
     for node in (1..=NODES).map(NodeId) {
         let delay = rng.ms(0, 3000);
         sim().spawn_outside(async move {
-            // A node that is no longer the leader of group 0 may still propose the value in its configuration.
+            // A node that is no longer the leader of group 0 may still propose its configured value.
             sleep(delay).await;
             let setting = Setting::ReplaceAfter;
             let command = Command::ChangeSetting { setting, from: None, to: node.0.into() };

@@ -39,8 +39,8 @@ const ENGINE: &str = "engine";
 const ENGINE_NEW: &str = "engine.new";
 /// Directory of the corrupted engine after it has been replaced.
 const ENGINE_OLD: &str = "engine.old";
-/// Files that are deleted together with the subdirectories, because they are useless without them. Most of them belong
-/// to higher layers.
+/// Files that are useless without the subdirectories and are deleted along with them. Most of these files belong to
+/// higher layers.
 const OTHER_FILES: [&str; 5] = [CLEAN, "IDENTITY", "BOOTSTRAP", "committed", "checkpoint"];
 
 /// A data directory that is locked by this process until the value is dropped.
@@ -180,8 +180,8 @@ impl DataDir {
             .map_err(|error| self.context().io("writing CLEAN", error))
     }
 
-    /// Deletes all data in the directory and creates the directory again with a new id. A node does this after it has
-    /// dissolved its own cluster. If a crash interrupts the call, the next start completes it.
+    /// Deletes all data and recreates the directory with a new id. A node does this after dissolving its own cluster.
+    /// If a crash interrupts the call, the next start finishes the job.
     ///
     /// # Errors
     /// Returns an error if any step fails. The next start then tries again.

@@ -276,9 +276,9 @@ pub trait Engine: fmt::Debug + Send + Sync + 'static {
         self.view()
     }
 
-    /// Like [`Engine::view_of`], but for views that may stay open for minutes. They need little memory, regardless of
-    /// how much is written in the meantime. Opening and closing one can block on the disk, and reading single keys takes
-    /// longer.
+    /// Like [`Engine::view_of`], but for views that may stay open for minutes. Such a view needs little memory, no
+    /// matter how much is written in the meantime. However, opening or closing it can block on the disk, and single-key
+    /// reads are slower.
     fn long_view_of(&self, prefix: Bytes) -> Result<Box<dyn View>> {
         self.view_of(prefix)
     }

@@ -107,8 +107,8 @@ impl Preimages {
         while self.bytes > self.bytes_max {
             let before = self.bytes;
             self.drop_all_unneeded();
-            // If this freed little memory, each of the next batches would have to scan the whole log again. So let a
-            // view expire instead.
+            // If the cleanup freed little memory, every following batch would have to scan the whole log again. Expire
+            // a view instead.
             let is_enough = self.bytes <= self.bytes_max && before - self.bytes >= self.bytes_max / 8;
             if is_enough {
                 break;
@@ -163,7 +163,7 @@ impl Preimages {
         }
     }
 
-    /// Drops the oldest preimages up to the first one that a view needs.
+    /// Drops preimages, oldest first, and stops at the first one that a view still needs.
     fn drop_unneeded(&mut self) {
         while let Some((number, key, _)) = self.log.front()
             && self.oldest_reader(*number, key).is_none()

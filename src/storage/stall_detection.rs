@@ -71,7 +71,7 @@ pub(super) struct MonitoredEngine<E> {
     calls: Calls,
 }
 
-/// Removes its call from the list when it is dropped, even if the call panics.
+/// A guard that removes a call from the list on drop, even if the call panics.
 struct CallGuard {
     id: u64,
     calls: Calls,

@@ -29,7 +29,7 @@ pub(super) fn now() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
-/// The inputs of the certificates that can change while the node is running.
+/// The certificate inputs that can change while the node is running.
 pub(super) struct Inputs {
     /// At least one secret. The CA of the first one issues certificates, and the CAs of all of them are trusted.
     pub secrets: Vec<Secret>,
@@ -68,7 +68,7 @@ impl PartialEq for Inputs {
 /// would remain valid after it has been removed.
 pub(super) struct Configs {
     pub inputs: Inputs,
-    /// The SHA-256 hashes of the public keys of the CAs, in the order of the secrets.
+    /// The SHA-256 hash of each CA's public key, in the same order as the secrets.
     pub ca_hashes: Vec<[u8; 32]>,
     /// When the certificate from `tls.cert_file` expires, as the time since the Unix epoch. `None` if the node issues
     /// its own.
@@ -159,7 +159,8 @@ fn server_config(
 /// Returns when a certificate expires, as the time since the Unix epoch. `roots` may contain any CAs, but must not be
 /// empty.
 fn expiry(certificate: &CertificateDer<'_>, roots: Arc<RootCertStore>) -> Option<Duration> {
-    // rustls only returns this time in the error for an expired certificate. It checks the time before anything else.
+    // rustls only exposes the expiry time in the error for an expired certificate. It checks expiry before anything
+    // else.
     let verifier = WebPkiServerVerifier::builder_with_provider(roots, rushkv_client::tls::provider());
     let name = ServerName::try_from("localhost").ok()?;
     let end_of_time = UnixTime::since_unix_epoch(Duration::MAX);

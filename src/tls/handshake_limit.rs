@@ -11,7 +11,7 @@ use std::task::Poll;
 
 use tokio::sync::Semaphore;
 
-/// Lets a limited number of handshakes compute at the same time. The others wait in the order in which they arrived.
+/// Limits how many handshakes use the CPU at the same time. The others wait in arrival order.
 #[derive(Debug)]
 pub(super) struct HandshakeLimit(Semaphore);
 

@@ -140,8 +140,8 @@ impl Tls {
         self.settings.transition
     }
 
-    /// Returns why the certificates can't be updated, or when the one in `tls.cert_file` expires if that is soon.
-    /// Returns `None` if there is no problem.
+    /// Describes why the certificates can't be updated, or warns that the one in `tls.cert_file` expires soon. Returns
+    /// `None` if there is no problem.
     pub fn problem(&self) -> Option<String> {
         let known = self.problem.lock().unwrap_or_else(PoisonError::into_inner).clone();
         known.or_else(|| self.expiry_notice())
@@ -166,19 +166,18 @@ impl Tls {
         self.current().certificate_expiry
     }
 
-    /// Returns the SHA-256 hashes of the public keys of the CAs that this node trusts. The first one issues its
-    /// certificates.
+    /// Returns the SHA-256 hash of each trusted CA's public key. The first CA issues this node's certificates.
     pub fn ca_hashes(&self) -> Vec<[u8; 32]> {
         self.current().ca_hashes.clone()
     }
 
-    /// Notifies the receiver whenever a secret has been removed. All connections must then be replaced, because someone
-    /// who has this secret may have opened them.
+    /// Returns a receiver that is notified whenever a secret is removed. All connections must then be replaced, because
+    /// they may have been opened with the removed secret.
     pub fn removals(&self) -> watch::Receiver<u64> {
         self.removals.subscribe()
     }
 
-    /// Returns the hash of the public key of the CA that issued the certificate for clients. Returns `None` if the
+    /// Returns the public key hash of the CA that issued the client-facing certificate. Returns `None` if the
     /// certificate comes from `tls.cert_file`.
     pub fn ca_hash(&self) -> Option<[u8; 32]> {
         let configs = self.current();

@@ -72,7 +72,7 @@ async fn nodes_and_clients_stay_connected_while_a_secret_is_replaced() {
     let old = secret::read(&file(&dir)).unwrap().unwrap().remove(0);
     let new = secret::Secret::generate().unwrap();
     let removals = first.removals();
-    // In each step, the secret file is replaced on one node after the other.
+    // In each step, the secret file is replaced on one node at a time.
     for (secrets, has_removal) in [(vec![new.clone(), old], false), (vec![new], true)] {
         secret::replace(&file(&dir), &secrets).unwrap();
         first.refresh();

@@ -67,8 +67,8 @@ struct State {
     /// Number of messages in this session that have been queued or sent but not answered, including messages whose
     /// callers no longer wait.
     unanswered: usize,
-    /// The time at which the current wait for a response started: the time of the last response or, if it is later, of
-    /// the first unanswered message.
+    /// When the current wait for a response started: at the last response or at the first unanswered message, whichever
+    /// is later.
     progress: Instant,
     /// Waker of the task that takes frames from the queue.
     frame_waker: Option<Waker>,

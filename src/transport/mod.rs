@@ -360,7 +360,7 @@ impl Carrier for Transport {
         };
         Some(Box::pin(async move {
             tokio::time::sleep_until(next).await;
-            // All groups that waited for this moment send now, so the queue may fill up in the meantime.
+            // All groups that were waiting on the rate limit send now, so the queue may have filled up in the meantime.
             if let Some(room) = link.wait_for_room() {
                 room.await;
             }

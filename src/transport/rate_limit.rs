@@ -7,8 +7,8 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep_until};
 
-/// Maximum pause before the next message. If many groups send snapshots at the same time, the rate is exceeded, because
-/// their receivers would otherwise time out.
+/// Maximum pause before the next message. If many groups send snapshots concurrently, this cap takes precedence over
+/// the rate limit, because the receivers would otherwise time out.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// A rate limit for snapshots, which applies to all nodes together.
@@ -18,7 +18,7 @@ pub(super) struct RateLimit {
     bytes_per_second: AtomicU64,
     /// Size of the messages since the last call to [`RateLimit::take_total`].
     total_bytes: AtomicU64,
-    /// The time from which the rate allows another message.
+    /// The earliest time at which the rate limit allows another message.
     free_at: Mutex<Option<Instant>>,
 }
 

@@ -167,7 +167,7 @@ pub(super) struct IncomingStream {
 #[derive(Debug)]
 enum State {
     Open(Box<Open>),
-    /// Contains the status for the peer until it has been sent.
+    /// Holds the final status until it has been sent to the peer.
     Closed(Option<Status>),
 }
 

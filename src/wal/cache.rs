@@ -14,8 +14,8 @@ struct Span {
     last: u64,
 }
 
-/// A list of the cached payloads in the order in which they will be evicted. Entries that were purged or truncated stay
-/// in the list until it is cleaned up, so it can be about twice as long as necessary.
+/// The cached payloads, in eviction order. Purged and truncated entries stay in the list until the next cleanup, so the
+/// list can be about twice as long as necessary.
 #[derive(Debug)]
 pub(super) struct Cache {
     limit: usize,

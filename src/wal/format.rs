@@ -215,7 +215,8 @@ pub(super) struct FrameWriter<'a> {
 }
 
 impl<'a> FrameWriter<'a> {
-    /// Starts a frame in `out`, whose contents are overwritten. The buffer is passed in only to reuse its memory.
+    /// Starts a frame in `out`, overwriting its contents. The buffer is passed in only so that its memory can be
+    /// reused.
     pub(super) fn new(salt: Salt, offset: u64, out: &'a mut Vec<u8>) -> FrameWriter<'a> {
         assert_eq!(offset % FRAME_ALIGN as u64, 0, "frames are aligned");
         out.clear();

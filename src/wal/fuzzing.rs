@@ -201,7 +201,7 @@ pub fn run(input: &[u8]) -> bool {
     true
 }
 
-/// Returns initial inputs for the fuzzer. They contain all kinds of records, in one batch and in several.
+/// Returns the fuzzer's seed inputs. They cover every record kind, in both single and multiple batches.
 pub fn seeds() -> Vec<Vec<u8>> {
     let id = |term: u64, index: u64| [term.to_le_bytes(), index.to_le_bytes()].concat();
     let record = |kind: u8, flags: u8, body: &[u8]| [&[kind, flags, 1, body.len() as u8], body].concat();
@@ -220,8 +220,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let one_log = [record(1, 0, &id(1, 5)), record(5, 0, b"")].concat();
     let whole = segment(1, None, &script).content;
     let seeds: [(u8, &[&[u8]]); 4] =
-        // The second seed has a script and zeros, which corrupt nothing. The third one is split in the middle, so that
-        // both segments contain the records of `one_log`.
+        // In the second seed, the six zero bytes after the script mean "no corruption". The third seed repeats
+        // `one_log` because `run` splits that input in half, one half for each segment.
         [(0, &[&script]), (1, &[&script, &[0; 6]]), (2, &[&one_log, &one_log]), (3, &[&whole])];
     seeds.into_iter().map(|(mode, parts)| [&[mode][..], &parts.concat()].concat()).collect()
 }
@@ -248,9 +248,9 @@ mod tests {
         assert!(run(&[vec![2], record(4, 0, &id(5)), record(4, 0, &id(3))].concat()));
     }
 
-    /// Regression test for a bug that was found by fuzzing: if the purge point in a state record was after the last
-    /// entry, the segment usage still contained the purged entries. The next entry then looked like a gap, which
-    /// crashed the process.
+    /// Regression test for a bug found by fuzzing: if a state record's purge point was beyond the last entry, the
+    /// segment usage still included the purged entries. The next entry then appeared to leave a gap, which crashed the
+    /// process.
     #[test]
     fn a_state_record_can_purge_beyond_the_last_entry() {
         let (purged, entry) = (record(6, 4, &id(5)), |index| record(1, 0, &id(index)));

@@ -17,14 +17,14 @@ use crate::types::{LogId, LogKey};
 /// read together, with one system call instead of many.
 const READ_BYTES_MAX: usize = 1024 * 1024;
 
-/// The list of a log's entries never shrinks below a capacity of four times this number.
+/// A log's entry list never shrinks its capacity below four times this number.
 const SLOTS_MIN: usize = 1024;
 
 /// The location of an entry's record.
 #[derive(Debug, Clone)]
 pub(super) enum Location {
-    /// The entry is in the queue or in the batch that is being written, as part of the change with this number. The
-    /// payload is in memory.
+    /// The entry belongs to the change with this number, which is either queued or being written. The payload is in
+    /// memory.
     Queued(u64),
     /// The entry is durable on disk.
     Durable { segment: Arc<Segment>, offset: u64 },
@@ -221,7 +221,7 @@ impl Log {
         self.cell.lock().first_index()
     }
 
-    /// Returns the id of the entry at `index`, or of the purge point if it has this index.
+    /// Returns the id of the entry at `index`. Also works if `index` is the purge point.
     pub fn id_at(&self, index: u64) -> Option<LogId> {
         let state = self.cell.lock();
         state.slot(index).map(|slot| slot.id).or(state.purged.filter(|purged| purged.index == index))

@@ -61,9 +61,9 @@ pub struct Entry {
     pub payload: Bytes,
 }
 
-/// A callback that receives the result of a write: `Ok` when the write is durable, or an error, after which it is
-/// unknown whether the write is durable. It runs on the writer thread and must return quickly, because it delays all
-/// other writes. If the log has already stopped, it runs on the caller's thread.
+/// A callback that receives the result of a write. `Ok` means that the write is durable; after an error, it may or may
+/// not be. The callback runs on the writer thread and must return quickly, because it delays all other writes. If the
+/// log has already stopped, the callback runs on the caller's thread.
 pub type Done = Box<dyn FnOnce(Result<(), Failed>) + Send>;
 
 /// A function whose future completes when the simulated disk has finished an fsync.
@@ -159,8 +159,8 @@ impl Wal {
         Ok(Wal { handle: Arc::new(Handle { shared, thread: Mutex::new(Some(thread)) }) })
     }
 
-    /// Like [`Wal::open_on`], but the writer is a task instead of a thread. After each batch it waits for `synced`
-    /// before it reports the batch as durable.
+    /// Like [`Wal::open_on`], but the writer is a task instead of a thread. The task waits for `synced` before
+    /// reporting each batch as durable.
     #[cfg(test)]
     pub fn open_as_task(
         fs: Arc<dyn fs::Fs>,

@@ -1,4 +1,4 @@
-//! The queue of changes that wait for the writer.
+//! The queue of changes waiting to be written.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};

@@ -20,7 +20,7 @@ use super::segments::{Name, SPARES_MAX, Segment, Segments, Spare, parse_name, se
 use super::{Cells, Metrics, OpenError, Options};
 use crate::types::LogKey;
 
-/// The recovered state with which the writer starts.
+/// The writer's initial state after recovery.
 pub(super) struct Recovered {
     pub(super) segments: Segments,
     pub(super) usage: SegmentUsage,
@@ -110,7 +110,7 @@ pub(super) fn recover(fs: Arc<dyn Fs>, options: &Options, metrics: Metrics) -> R
             }
             found.insert(number, open_segment(&*fs, dir, number)?);
         }
-        // Each segment's end and the number of the following batch are recorded in the header of the next segment.
+        // Each segment's header records where the previous segment ends and which batch comes next.
         for number in needed..last {
             let next = found.get(&(number + 1)).unwrap_or(&last_found).header;
             let this = &found[&number];

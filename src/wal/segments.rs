@@ -33,8 +33,8 @@ const SPARE_SUFFIX: &str = ".spare";
 /// Name of a file that is being prepared for the next segment. It is useless after a crash.
 const NEW_NAME: &str = "next.new";
 
-/// A segment that can be read. It can still be read after it has been released, because its file is only reused if
-/// nothing else refers to the segment.
+/// A readable segment. It stays readable after it is released, because its file is not reused while anything else
+/// refers to the segment.
 pub(super) struct Segment {
     pub(super) salt: Salt,
     pub(super) file: Arc<dyn File>,
@@ -299,7 +299,7 @@ impl Segments {
         Ok(())
     }
 
-    /// Deletes the spare files. The next segment can then only start after a new file has been filled with zeros.
+    /// Deletes the spare files. As a result, the next segment can't start until a new file has been filled with zeros.
     pub(super) fn remove_spares(&mut self) -> Result<(), Failed> {
         let preparing = self.preparing.take().map(|_| self.dir.join(NEW_NAME));
         let spares = std::mem::take(&mut self.spares).into_iter().map(|spare| spare.path);

@@ -32,8 +32,8 @@ pub(super) struct Shared {
 #[derive(Debug)]
 pub(super) struct WriterProgress {
     counter: watch::Sender<u64>,
-    /// The time at which the writer's current disk call started, in milliseconds after `created`, plus one; 0 if the
-    /// writer is not in a disk call.
+    /// When the writer's current disk call started, in milliseconds since `created`. The value is offset by one, so
+    /// that 0 can mean that no call is in progress.
     call_started: AtomicU64,
     created: Instant,
 }
@@ -56,8 +56,8 @@ impl WriterProgress {
         *self.counter.borrow()
     }
 
-    /// Runs an operation that may block on the disk, and records when it started. Most of these operations are fsyncs.
-    /// But while an fsync stalls, all other operations that need the file system's journal stall, too.
+    /// Runs an operation that may block on the disk, and records when it started. Most of these operations are fsyncs,
+    /// but a stalled fsync also stalls every other operation that needs the file system's journal.
     pub(super) fn disk_call<T>(&self, call: impl FnOnce() -> T) -> T {
         let call_started = self.created.elapsed().as_millis() as u64 + 1;
         self.call_started.store(call_started, Ordering::Relaxed);

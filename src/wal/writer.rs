@@ -26,8 +26,8 @@ const BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
 const COPY_STEP_BYTES: u64 = 4 * 1024 * 1024;
 const COPY_STEP_LOGS: usize = 256;
 
-/// Entries are copied out of the oldest segment if they fill at most 1/`COPY_DIVISOR` of a segment. So these copies
-/// increase the number of bytes written by at most an eighth.
+/// Entries are copied out of the oldest segment if they fill at most 1/`COPY_DIVISOR` of a segment. This copying
+/// therefore adds at most an eighth to the bytes written.
 const COPY_DIVISOR: u64 = 8;
 
 /// If there are more segments than this, and less than half of the log is live data, entries are copied regardless of
@@ -195,8 +195,8 @@ impl Writer {
         let segment = self.active.salt.segment;
         let mut buffer = std::mem::take(&mut self.buffer);
         if buffer.capacity() < format::frame_bytes(bytes) {
-            // Allocate the whole buffer now. If it grew step by step, the old and the new buffer would both need
-            // memory, and the new one could be twice as large as necessary.
+            // Allocate the whole buffer up front. Growing it gradually would keep the old and new allocations in memory
+            // together, and could leave it twice as large as necessary.
             buffer = Vec::with_capacity(format::frame_bytes(bytes));
         }
         let mut frame = FrameWriter::new(self.active.salt, self.at, &mut buffer);

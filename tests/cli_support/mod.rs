@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 mod ports;
 use ports::free_port;
 
-/// Timeout from the start of a node to its first response.
+/// Time limit for a newly started node to respond.
 pub const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A node with a temporary data directory. Dropping it kills the process.

@@ -50,7 +50,7 @@ async fn rapid_resets() {
             });
             assert!(refused, "the server tolerates 100000 resets");
         });
-        // A client that reads must receive the reason.
+        // A client that reads from the connection must learn why it was closed.
         let mut connection = Connection::open(port);
         let burst: Vec<u8> =
             (0..200).flat_map(|at| [open(2 * at + 1, PUT), reset(2 * at + 1)].concat()).collect();
@@ -105,7 +105,7 @@ async fn calls_cancelled_immediately() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn endless_headers() {
-    // The class of CVE-2024-27316: a header block that continues in CONTINUATION frames without an end.
+    // The class of CVE-2024-27316: a header block with an endless series of CONTINUATION frames.
     let mut target = AttackTarget::start().await;
     let port = target.port();
     let attack = move || {
@@ -196,7 +196,7 @@ async fn endless_window_changes() {
         let watches: Vec<u8> = (0..STREAMS_PER_CONNECTION_MAX)
             .flat_map(|at| request(2 * at + 1, "/grpc.health.v1.Health/Watch", b""))
             .collect();
-        // Repeat each setting until the frame has 1 KiB. The server lets other tasks run after a certain number of
+        // Repeat each setting until the frame reaches 1 KiB. The server lets other tasks run after a certain number of
         // reads, not frames, so smaller frames would delay other clients for longer.
         let changes = [65_534, 65_535].map(|window| settings(&[(WINDOW, window); 170])).concat().repeat(32);
         for_a_while(connections, |_| {

@@ -113,7 +113,7 @@ async fn malformed_messages() {
         b"\0\xFF\xFF\xFF\xFF",
         b"\x01\0\0\0\x02xx",
         b"\x77\0\0\0\x02xx",
-        // Protobuf: a length beyond the end, a number without an end, and nested groups.
+        // Protobuf: a length past the end of the message, an unterminated varint, and nested groups.
         b"\0\0\0\0\x04\x0a\x7Fxx",
         b"\0\0\0\0\x0c\x08\xFF\xFF\xFF\xFF\xFF\xFF\xFF\xFF\xFF\xFF\xFF",
         b"\0\0\0\0\x08\x1b\x1b\x1b\x1b\x1b\x1b\x1b\x1b",

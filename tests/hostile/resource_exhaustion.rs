@@ -89,8 +89,8 @@ fn scans(connection: &mut Connection) {
     }
 }
 
-/// Opens as many pipelines as a connection may have. Sends requests on each, which consist of an id and the bytes in
-/// `call`.
+/// Opens the maximum number of pipelines on a connection, and sends requests on all of them. Each request consists of
+/// an id and the bytes in `call`.
 fn pipelines(connection: &mut Connection, requests: u16, call: &[u8]) {
     let request = |id: u16| message(&[&[8, id as u8 | 0x80, (id >> 7) as u8], call].concat());
     let all: Vec<u8> = (1..=requests).flat_map(request).collect();

@@ -26,7 +26,7 @@ const COLD_BYTES: usize = 3000;
 /// Number of keys that are written or read per call.
 const BATCH: usize = 500;
 
-/// Time within which a node must either serve or refuse to start.
+/// Time limit for a node to either start serving or refuse to start.
 const START_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Returns the kinds of files in a data directory in which a test can flip a bit.

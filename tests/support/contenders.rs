@@ -45,7 +45,7 @@ impl Contenders {
         Contenders { tasks, resource }
     }
 
-    /// Stops all contenders. Returns the number of holders that the lock has had.
+    /// Stops all contenders. Returns how many lock holders wrote to the resource.
     ///
     /// # Panics
     /// Panics if a holder has written with an outdated token.

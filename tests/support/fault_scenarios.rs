@@ -23,8 +23,8 @@ const FAULT_DURATION: Duration = Duration::from_secs(2);
 /// Free space that remains on a full disk, because the file system needs it for its own metadata.
 const FULL_BYTES: u64 = 1 << 20;
 
-/// Number of large values after which the other nodes have purged the log entries that the offline node lacks. The log
-/// is purged at checkpoints, which happen every 64 MiB, and at most 32 MiB are kept for a lagging follower. The values
+/// Number of large values needed to make the other nodes purge the log entries that the offline node lacks. The log is
+/// purged at checkpoints, which happen every 64 MiB, and at most 32 MiB are kept for a lagging follower. The values
 /// fill the log up to the second checkpoint and a little further.
 const BULK_VALUES: usize = 144 * 2;
 
@@ -32,7 +32,7 @@ const BULK_VALUES: usize = 144 * 2;
 /// are kept.
 const BULK_VALUES_AFTER_SNAPSHOT: usize = (144 + 224) * 2;
 
-/// How long a snapshot counts as recent: that minute, plus the time that the snapshot takes.
+/// How long a snapshot counts as recent: the minute described above, plus the time that the snapshot takes.
 const RECENT_SNAPSHOT: Duration = Duration::from_secs(90);
 
 /// Returns a key. All keys have the same tag (the part in braces), so they belong to the same partition.

@@ -50,7 +50,7 @@ pub enum Fault {
     PowerLoss {
         node: usize,
     },
-    /// A power loss of all three nodes.
+    /// All three nodes lose power.
     PowerLossOfAll,
     /// The file system fails every write and fsync with EIO.
     WriteError {
@@ -173,8 +173,8 @@ impl Fault {
         ]
     }
 
-    /// Returns whether records still expire in time, except while their partition has no leader. Other faults can delay
-    /// the log entries that contain the time.
+    /// Returns whether records still expire on time during this fault, as long as their partition has a leader. Other
+    /// faults can delay the log entries that carry the time.
     pub fn keeps_time(&self) -> bool {
         matches!(self, Fault::Kill { .. } | Fault::KillAll | Fault::Pause { .. } | Fault::Clock { .. })
     }
@@ -328,8 +328,8 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed<'_>) -> (String, Instant
     (kind, Instant::now())
 }
 
-/// Waits until the cluster has recovered completely, so that the next fault finds it healthy. After some faults,
-/// recovery continues even though the cluster already serves again.
+/// Waits until the cluster has recovered completely, so that the next fault hits a healthy cluster. After some faults,
+/// the cluster resumes serving before recovery is complete.
 pub async fn wait_for_recovery(fault: Fault, testbed: &mut Testbed<'_>) {
     testbed.cluster.wait_until_serving().await;
     match fault {
@@ -341,8 +341,8 @@ pub async fn wait_for_recovery(fault: Fault, testbed: &mut Testbed<'_>) {
     }
 }
 
-/// Simulates a power loss of some nodes. Cuts off the disks before it kills the processes, so that they can't write
-/// anything after the power loss.
+/// Simulates a power loss on some nodes. Cuts off the disks first, so that the processes can't write anything more
+/// before they are killed.
 fn lose_power(testbed: &mut Testbed<'_>, of: &[usize]) {
     of.iter().for_each(|node| testbed.disks[*node].cut());
     of.iter().for_each(|node| testbed.cluster.nodes[*node].kill());
@@ -354,7 +354,7 @@ fn lose_power(testbed: &mut Testbed<'_>, of: &[usize]) {
 /// first.
 const DISK_FAILED: &[&str] = &["Input/output error", "Read-only file system"];
 
-/// Damages the disk with `spoil`. The process can then no longer know what is on the disk, so it must exit and log one
+/// Damages the disk with `spoil`. After that, the process can't know what is on the disk, so it must exit and log one
 /// of `whys`. Returns its log output since the call.
 pub fn expect_exit(node: &mut Daemon, spoil: impl FnOnce(), whys: &[&str]) -> String {
     let log_start = node.log().len();

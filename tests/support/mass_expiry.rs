@@ -1,5 +1,5 @@
-//! Lets many keys expire in the same second. Compares the latencies of other calls before that second with those while
-//! the expired keys are removed.
+//! Expires many keys in the same second. Compares the latency of other calls before the expiry and while the expired
+//! keys are being removed.
 
 #![allow(clippy::unwrap_used)] // a panic fails the test
 
@@ -30,14 +30,14 @@ const MEASURED: Duration = Duration::from_secs(15);
 /// Time between the last write of an expiring key and the measurement, so that the engines can merge their files.
 const REST: Duration = Duration::from_secs(5);
 
-/// Number of clients whose calls are measured, and the pause of each between two puts.
+/// Number of clients whose calls are measured, and how long each one pauses between puts.
 const PROBES: usize = 8;
 const PAUSE: Duration = Duration::from_millis(2);
 
 /// All expired keys must be removed within this time.
 const REMOVED_WITHIN: Duration = Duration::from_secs(60);
 
-/// The maximum ratio between the 99th percentiles of the latencies while the keys are removed and before.
+/// The maximum factor by which the 99th percentile latency may rise while the keys are being removed.
 const SLOWER_MAX: u32 = 2;
 
 pub async fn expire_together(keys: usize) {
@@ -141,7 +141,7 @@ impl Probes {
         Probes { is_over, tasks }
     }
 
-    /// Returns the 99th percentiles of the latencies of puts and gets.
+    /// Returns the 99th percentile latencies for puts and gets.
     async fn stop(self) -> [Duration; 2] {
         self.is_over.store(true, Ordering::Relaxed);
         let mut all = [Vec::new(), Vec::new()];

@@ -2,7 +2,7 @@
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-/// Returns the value of a series (name and labels) from the node that has this HTTP port on loopback.
+/// Returns the value of a series (name and labels) from the node listening on this loopback HTTP port.
 pub async fn sample(port: u16, series: &str) -> u64 {
     let mut stream = tokio::net::TcpStream::connect(("127.0.0.1", port)).await.expect("the endpoint listens");
     let request = b"GET /metrics HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";

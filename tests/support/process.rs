@@ -21,7 +21,7 @@ pub use ports::{HTTP_OFFSET, free_port};
 /// Environment variable that names the secret file.
 pub const SECRET_FILE: &str = "RUSHKV__SECURITY__SECRET_FILE";
 
-/// Timeout from the start of a daemon until it serves.
+/// Time limit for a daemon to start serving.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Timeout for calls. It is longer than any call may take.
@@ -176,7 +176,7 @@ impl Daemon {
         self
     }
 
-    /// Sets or removes an environment variable, starting with the next start of the daemon.
+    /// Sets or removes an environment variable. The change takes effect the next time the daemon starts.
     pub fn set(&mut self, name: &'static str, value: Option<&str>) {
         self.env.retain(|(known, _)| *known != name);
         self.env.extend(value.map(|value| (name, value.to_string())));
@@ -195,7 +195,7 @@ impl Daemon {
             }
             None => Command::new(program),
             // nsenter replaces itself with the program, which keeps the process id. `ip netns exec` would also copy the
-            // mounts, and keep file systems busy that other tests unmount.
+            // mounts, which would keep file systems busy when other tests try to unmount them.
             Some(namespace) => {
                 let mut command = Command::new("nsenter");
                 command.args([&format!("--net=/run/netns/{namespace}"), &program]);

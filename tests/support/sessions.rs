@@ -17,11 +17,12 @@ const SESSIONS: usize = 6;
 
 const TTLS: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(3), Duration::from_secs(8)];
 
-/// How long a key may still exist after its time to live. Each change of its partition's leader permits the same time
-/// again.
+/// How long a key may still exist after its time to live. Each leader change in its partition extends the limit by the
+/// same amount.
 const DELAY_MAX: Duration = Duration::from_secs(1);
 
-/// If no read succeeds for longer than this, the partition may have no leader. The partition's clock then stands still.
+/// If no read succeeds for longer than this, the partition may have no leader. Without a leader, the partition's clock
+/// stops.
 const SILENCE_MAX: Duration = Duration::from_millis(250);
 
 const PAUSE: Duration = Duration::from_millis(50);
@@ -77,7 +78,7 @@ async fn observe(client: Client, number: usize, seen: Arc<Mutex<Seen>>) {
     }
 }
 
-/// Creates a key, and waits until it has expired. Returns how much longer it existed than permitted.
+/// Creates a key, and waits until it has expired. Returns how long the key outlived the limit.
 async fn overtime(client: &Client, key: &str, ttl: Duration) -> Result<Duration> {
     let term_before = term(client, key).await?;
     let options = PutOptions { ttl: Some(ttl), ..PutOptions::default() };

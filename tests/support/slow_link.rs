@@ -20,7 +20,7 @@ const TUN_WITHOUT_INFO: u16 = 0x1001;
 
 const DEVICE: &str = "slow";
 
-/// Timeout until a device disappears after its last descriptor was closed.
+/// Time limit for a device to disappear after its last descriptor is closed.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum size of a packet. The hosts are not configured to send larger ones.

@@ -1,6 +1,6 @@
 //! Clients that write at a steady rate, and check every response. Each of them owns a key, and reads it after each
-//! write. The version of the key is the number of its writes, and determines its value. This reveals every lost or
-//! repeated write and every stale read.
+//! write. A key's version counts the writes to it and determines its value. This reveals every lost or repeated write
+//! and every stale read.
 
 #![allow(clippy::unwrap_used)] // a panic fails the test
 
@@ -50,7 +50,7 @@ struct Writer {
     is_unknown: bool,
 }
 
-/// Returns the value of a version of a key.
+/// Returns a key's value at the given version.
 fn value(key: &str, version: u64) -> String {
     format!("{key}, version {version}")
 }
@@ -153,8 +153,8 @@ impl Writer {
 }
 
 impl Results {
-    /// Returns the 99th percentile of the puts that took place between these times, but not within `outage` after one
-    /// of these faults. Returns `None` if there are too few.
+    /// Returns the 99th percentile latency of the puts between `from` and `to`, excluding those within `outage` after a
+    /// fault. Returns `None` if there are too few puts.
     pub fn percentile_99(
         &self,
         (from, to): (Instant, Instant),
@@ -198,7 +198,7 @@ impl Results {
 }
 
 impl<T> Timed<T> {
-    /// Returns whether a part of the call took place within `outage` after one of these faults.
+    /// Returns whether the call overlaps the `outage` that follows any of these faults.
     fn overlaps(&self, faults: &[Instant], outage: Duration) -> bool {
         faults.iter().any(|fault| self.started < *fault + outage && self.started + self.took >= *fault)
     }

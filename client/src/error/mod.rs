@@ -235,7 +235,7 @@ pub const TABLE: [Row; 19] = {
             No,
             5,
             "the node's free disk space is below the reserve (storage.disk_reserve)",
-            "delete other files or enlarge the disk; deleting keys also frees space, within a minute",
+            "delete other files or enlarge the disk; deleting keys also frees space, usually within a minute",
         ),
         row(
             ShuttingDown,

@@ -13,10 +13,10 @@ use tonic::{Code, Request, Response, Status};
 use super::send_tracking::{Gate, GatedChannel};
 use crate::error::{self, Error, Happened, Reason};
 
-/// The metadata key that marks an error whose message says what to do, because the usual hint does not apply.
+/// The metadata key that marks an error whose message contains its own hint. The usual hint does not apply.
 pub const HAS_HINT: &str = "has_hint";
 
-/// The reason why a connection with TLS could not be opened, and what to do about it.
+/// Why a TLS connection could not be opened, and what to do about it.
 #[derive(Debug)]
 pub struct TlsMismatch(pub String);
 

@@ -27,15 +27,15 @@ pub const EPOCH: &str = "rushkv-epoch";
 /// if the client uses a tunnel or runs in a container.
 pub const CLUSTER: &str = "rushkv-cluster-id";
 
-/// The metadata key for the number of the node that a request from another node is addressed to. The recipient checks
-/// it, because a different node may have taken over the address.
+/// The metadata key for the intended recipient's node number in a request between nodes. The recipient checks it,
+/// because a different node may have taken over the address.
 pub const NODE: &str = "rushkv-node-number";
 
 /// Marks a request that another node has forwarded. The recipient executes or rejects it, and never forwards it again.
 pub const FORWARDED: &str = "rushkv-forwarded";
 
-/// The metadata key in the error that a node returns for a request to a different cluster. Its value is the id of the
-/// requested cluster.
+/// The metadata key that a node sets on the error when it rejects a request meant for another cluster. Its value is the
+/// id of the requested cluster.
 pub const REQUESTED_CLUSTER: &str = "requested_cluster_id";
 
 /// A leader hint.

@@ -51,8 +51,8 @@ pub struct Authority {
 /// A certificate with its key, for a TLS configuration.
 #[derive(Debug)]
 pub struct Issued {
-    /// The certificate, followed by that of the CA. Clients that know only the hash of the CA's key need the latter.
-    /// See also [`Authority::replace`].
+    /// The issued certificate, followed by the CA's certificate, which clients need if they know only the hash of the
+    /// CA's key. See also [`Authority::replace`].
     pub chain: Vec<CertificateDer<'static>>,
     pub key: PrivateKeyDer<'static>,
 }

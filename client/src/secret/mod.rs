@@ -107,7 +107,7 @@ fn write_new(path: &Path, new: &Path, secret: &Secret) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Returns the name under which a file is written until it is complete.
+/// Returns the temporary name that a file has while it is being written.
 fn temporary(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_os_string();
     name.push(".new");
@@ -174,7 +174,7 @@ fn write_replacement(path: &Path, new: &Path, secrets: &[Secret]) -> io::Result<
 ///
 /// # Errors
 ///
-/// Fails if the file exists but can't be used. The cluster must not be accessible without TLS in this case.
+/// Fails if the file exists but can't be used. In that case, the caller must not fall back to connections without TLS.
 pub fn read(path: &Path) -> Result<Option<Vec<Secret>>, Invalid> {
     let failed = |error: io::Error| unreadable(path, &error);
     let file = match File::open(path) {
@@ -329,7 +329,7 @@ mod tests {
         let error = read(&path).unwrap_err();
         assert_eq!(error.hint, format!("run: chmod o= {}; {KUBERNETES_HINT}", path.display()));
 
-        // Root can read every file, so the error is created here.
+        // Root can read every file, so construct the error directly.
         let error = unreadable(&path, &ErrorKind::PermissionDenied.into());
         let user = rustix::process::geteuid().as_raw();
         assert_eq!(error.hint, format!("run: chown {user} {}; {KUBERNETES_HINT}", path.display()));

@@ -60,7 +60,7 @@ pub struct BugState {
     other: Option<Records>,
     /// The bug affects the first suitable call whose number is at least this high.
     next_failure: u64,
-    /// A put to repeat, and the number of the call before which it is repeated.
+    /// A put to repeat, and a call number. The put is repeated just before that call.
     repeat: Option<(u64, v1::PutRequest)>,
 }
 

@@ -11,7 +11,7 @@ use crate::hex::encode;
 /// The scheme in the `authorization` header of a call (RFC 6750). Its case does not matter.
 const SCHEME: &[u8] = b"bearer ";
 
-/// The SHA-256 hash of a token. Comparisons take the same time wherever two hashes differ.
+/// The SHA-256 hash of a token. Hashes are compared in constant time.
 #[derive(Clone, Copy)]
 pub struct TokenHash([u8; 32]);
 
@@ -61,7 +61,7 @@ impl fmt::Debug for TokenHash {
     }
 }
 
-/// Returns whether two `authorization` headers are the same. The comparison takes the same time wherever they differ.
+/// Returns whether two `authorization` headers are the same. The comparison runs in constant time.
 pub fn is_same_header(one: &[u8], other: &[u8]) -> bool {
     one.ct_eq(other).into()
 }

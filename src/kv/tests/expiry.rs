@@ -103,7 +103,7 @@ fn records_that_do_not_expire_need_no_time() {
     assert_eq!(keys, ["p", "ra", "rb", "rc", "t"]);
 }
 
-/// Writes without a stamp are only proposed if no record expires. If a record has an expiry anyway, it is kept.
+/// Writes are proposed without a stamp only if no record has an expiry. If one does anyway, it is kept.
 #[test]
 fn nothing_expires_without_a_stamp() {
     let mut bench = Bench::new(Kind::Memory);
@@ -115,7 +115,7 @@ fn nothing_expires_without_a_stamp() {
     assert_eq!(outcomes, [Outcome::Put { version: 2, revision: 2 }]);
 }
 
-/// A partition can apply a stamp before a range is assigned to it. After a crash, its engine may have lost only the
+/// A partition can apply a stamp before it is assigned a range. In a crash, its engine may keep the stamp but lose the
 /// range.
 #[test]
 fn a_stamp_from_before_the_first_assignment_does_not_make_a_replay_fail() {
@@ -232,7 +232,7 @@ fn late_removals_grow_until_clients_write_more_slowly_than_they_remove() {
         };
         steps.iter().map(boost).collect()
     };
-    // After a million records have expired together, their number falls from the start.
+    // If a million records expire at the same time, their count falls with every removal, starting with the first.
     let early = Due { has_more: true, ..Due::default() };
     assert_eq!(boosts(&[(&early, 900, quick), (&late, 800, quick), (&late, 700, quick)]), [1, 1, 1]);
     assert_eq!(boosts(&[(&late, 800, quick), (&late, 900, quick), (&late, 850, quick)]), [2, 4, 4]);
@@ -289,7 +289,7 @@ async fn start(replica: &StoredReplica) -> (Group, Arc<Totals>) {
     (group, totals)
 }
 
-/// Like a halted partition, a leader with a suspect replica rejects all writes.
+/// Like a halted partition, a suspect leader rejects all writes.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_time_of_a_suspect_leader_stands_still() {
     let (bench, _) = machine_with_ttls(&[100]);

@@ -77,7 +77,7 @@ fn a_partition_stops_waiting_when_it_loses_an_old_replica() {
     let Desired { voters, .. } = state.desired(id.group()).unwrap();
     assert!(!voters.contains(&stays.unwrap()));
 
-    // A replica that leaves anyway does not get a successor on the same node.
+    // A replica that is already due to leave is not replaced on the same node.
     let id = *state.waiting.keys().next().unwrap();
     let is_leaving = |replica: &&ReplicaId| !state.partitions[&id].replicas.contains(replica);
     let leaves = state.current_replicas(id).iter().find(is_leaving).copied().unwrap();

@@ -48,7 +48,7 @@ fn nothing_moves_if_every_other_member_has_a_replica() {
     assert_eq!(group0_voters(&state), [1, 3, 2].map(NodeId), "it keeps its vote");
     let partition = partition_on(&state, 2, 9);
     assert_rejected(&mut state, move_replica(partition, 2, 1), "can't move");
-    // A new member gets the replicas only by moves, which start one after another.
+    // A new member takes over these replicas only through individual moves, which start one after another.
     apply(&mut state, Command::Join(join("d"))).unwrap();
     assert!(state.partitions.values().all(|partition| partition.wants(NodeId(2))));
     apply(&mut state, move_replica(partition, 2, 4)).unwrap();

@@ -21,7 +21,7 @@ fn a_setting_changes_only_from_the_expected_value() {
     assert_eq!(state.setting(setting), None);
     assert_rejected(&mut state, change(setting, Some(1), 2), "at the same time");
     apply(&mut state, change(setting, None, 600)).unwrap();
-    // Another leader may have other values in its file.
+    // Another leader may have different values in its configuration file.
     assert_rejected(&mut state, change(setting, None, 900), "at the same time");
     let entry = AuditEntry::new(1, "alice", "cluster set replace_after=off".into());
     let audited =

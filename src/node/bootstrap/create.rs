@@ -93,8 +93,8 @@ impl Node {
 
     /// Checks that the bootstrap persisted by this node has never completed. Every other node in the bootstrap has to
     /// respond, and none may belong to the resulting cluster or have a log from it. A node that is also in `members` is
-    /// contacted at the address given there, because that is its current one. It is sufficient if a node with a
-    /// different disk responds there: the original node is then lost, or has moved to an unknown address.
+    /// contacted at the address given there, because that is its current one. A response from a node with a different
+    /// disk also counts: it means that the original node is lost or has moved to an unknown address.
     async fn check_never_completed(&self, mine: &Bootstrap, members: &[Member]) -> Result<()> {
         let others = mine.initial_members.iter().filter(|one| one.disk_id != self.data_dir.disk_id());
         let asked = others.map(|one| async move {
@@ -164,7 +164,7 @@ impl Node {
         Ok(())
     }
 
-    /// Persists the bootstrap, and makes this node a member as defined there.
+    /// Persists the bootstrap and sets up this node's membership from it.
     pub(in crate::node) async fn prepare_bootstrap(self: &Arc<Node>, bootstrap: Bootstrap) -> Result<()> {
         let me = self.data_dir.disk_id();
         let Some(mine) = bootstrap.initial_members.iter().find(|one| one.disk_id == me).cloned() else {

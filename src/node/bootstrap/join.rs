@@ -63,7 +63,7 @@ pub(in crate::node) async fn run(node: Weak<Node>) {
 }
 
 impl Node {
-    /// Sets what this node is waiting for, and logs every change.
+    /// Records what this node is waiting for, and logs it whenever it changes.
     fn set_waiting_for(&self, what: String) {
         let changed = self.waiting_for.send_if_modified(|waiting| {
             let changed = *waiting != what;

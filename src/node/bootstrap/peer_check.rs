@@ -88,7 +88,7 @@ impl Node {
         Ok(usize::MAX)
     }
 
-    /// Returns an error if another node runs as the same member, on a copy of this data directory. To find out,
+    /// Returns an error if another node is running as the same member from a copy of this data directory. The check
     /// contacts the address that group 0 has recorded for this member.
     pub(in crate::node) async fn reject_copies(&self) -> Result<()> {
         let Some(local_member) = self.local_member() else { return Ok(()) };

@@ -190,7 +190,7 @@ pub(in crate::node) enum PeerCheck {
 }
 
 /// Decides what a member does if its peers belong to another cluster. If two clusters list each other's nodes as peers,
-/// they become one cluster, provided that one of them can dissolve. If both can, the one with the greater id does.
+/// they become one cluster, provided that one of them can dissolve. If both can, the one with the greater id dissolves.
 pub(in crate::node) fn compare_clusters(me: &v1::PeerState, responses: &[PeerResponse]) -> PeerCheck {
     let is_spare = |one: &v1::PeerState| one.members.len() == 1 && !one.written;
     let answers = responses.iter().filter_map(|one| Some((&one.address, one.peer_state.as_ref()?)));
@@ -222,7 +222,8 @@ pub(in crate::node) fn compare_clusters(me: &v1::PeerState, responses: &[PeerRes
 }
 
 /// Decides on the next step of a node that has dissolved its own cluster. The node joins the cluster that its join
-/// intent names. If that cluster has dissolved in the meantime, the node joins the one that its members have joined.
+/// intent names. If that cluster has dissolved in the meantime, the node follows that cluster's members to their new
+/// one.
 pub(in crate::node) fn decide_after_dissolution(
     join_intent: &v1::JoinIntent,
     me: &v1::PeerState,

@@ -31,7 +31,7 @@ use crate::{crash_point, kv, meta};
 /// Timeout for one command to a group of this node.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How many times, and for how long, to try to contact the members of the other cluster before it counts as
+/// How many times and how long to try contacting the other cluster's members before treating that cluster as
 /// unreachable. This cluster accepts no writes in the meantime.
 const TARGET_ATTEMPTS: usize = 10;
 const TARGET_TIMEOUT: Duration = Duration::from_secs(20);
@@ -188,8 +188,8 @@ impl Node {
     }
 
     /// Returns the reason why this node can't join the other cluster, or `None` if it can. This check has to run after
-    /// this cluster is sealed: if two clusters then try to join each other, the one that was sealed last finds that the
-    /// other one is sealed, too.
+    /// this cluster is sealed: that way, if two clusters try to join each other, whichever is sealed last sees the
+    /// other's seal.
     async fn target_refusal(&self, target: &JoinTarget) -> Option<String> {
         let until = Instant::now() + TARGET_TIMEOUT;
         let mut why = String::new();

@@ -1,6 +1,6 @@
-//! Adds a node that still has its own single-node cluster to this cluster. `rushkvctl cluster join` and the call `Join`
-//! of the original RushKV use this module. The other node does most of the work (see [`super::standalone`]). This
-//! module decides whether the node may join, and waits until it has.
+//! Adds a node that still has its own single-node cluster to this cluster. `rushkvctl cluster join` and the original
+//! RushKV's `Join` call use this module. The other node does most of the work (see [`super::standalone`]). This module
+//! decides whether the node may join, and waits until it has.
 
 use rushkv_client::address::canonical;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -32,8 +32,7 @@ fn refuse<T>(reason: Reason, why: String) -> Result<T> {
     Err(Error::new(reason, why))
 }
 
-/// Looks for the requested node among the members if no node responds at its address. Returns its name if it is a
-/// member.
+/// Returns the requested node's name if it is already a member. Used when nothing responds at `address`.
 fn offline_member(members: &[v1::Member], address: &str, name: Option<&str>) -> Result<Option<String>> {
     let is_at_address = |member: &v1::Member| canonical(&member.address) == canonical(address);
     let is_asked_for = |member: &&v1::Member| match name {

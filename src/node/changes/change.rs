@@ -12,7 +12,7 @@ pub enum Change {
     /// Adds the node at this address.
     Join(String),
     Leave(String),
-    /// Moves the replicas of a node that is down. If there is an address, the node there joins first.
+    /// Moves the replicas of a node that is down. If an address is given, the node at that address joins first.
     Replace(String, Option<String>),
     SetReplicas(u64),
     SetWeight(String, u32),
@@ -75,7 +75,7 @@ impl Change {
         format!("{}/{digest:08x}", self.to_string().replace(' ', "/"))
     }
 
-    /// Returns the change that the plan with this id makes.
+    /// Extracts the change from a plan id.
     pub fn of_plan(id: &str) -> Result<Change, String> {
         let change = id.rsplit_once('/').map(|(change, _)| change.replace('/', " ").parse::<Change>());
         change.and_then(Result::ok).ok_or_else(|| {

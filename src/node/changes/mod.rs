@@ -25,7 +25,7 @@ use plan::{Inputs, is_applied, plan};
 /// When a node joins as part of a change, this much of the timeout is reserved for the rest of the change.
 const AFTER_JOIN: Duration = Duration::from_secs(1);
 
-/// Timeout for the responses of other nodes about their moves.
+/// How long to wait for other nodes to report their moves.
 const MOVES_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Node {
@@ -38,7 +38,7 @@ impl Node {
         self.plan(&change, None).await
     }
 
-    /// Returns the current plan for a change. Fails if `id` is that of an outdated plan that has not been applied.
+    /// Returns the current plan for a change. Fails if `id` refers to an outdated plan that has not been applied.
     async fn plan(&self, change: &Change, id: Option<String>) -> Result<v1::Plan> {
         let state = self.require_cluster()?.state.clone();
         let planner = self.local_member().ok_or_else(|| self.no_leader(GroupId::META))?.number();
@@ -116,8 +116,8 @@ impl Node {
     /// Pauses, resumes or cancels moves on behalf of the user `user`. Repeated calls have no effect.
     ///
     /// # Errors
-    /// Returns [`Reason::InvalidArgument`] if a field is missing, and [`Reason::ClusterRefused`] if there has been
-    /// another change since the one to cancel.
+    /// Returns [`Reason::InvalidArgument`] if a field is missing, and [`Reason::ClusterRefused`] if the change to
+    /// cancel is no longer the latest one.
     pub async fn control_moves(
         &self,
         request: &v1::ControlMovesRequest,

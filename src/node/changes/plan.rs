@@ -81,7 +81,7 @@ pub fn plan(change: &Change, inputs: &Inputs<'_>) -> v1::Plan {
             false => obstacles.extend(replace_lost(&mut after, &reports, inputs.planner)),
         }
     } else if after.absent.iter().any(|(number, it)| *it == Presence::Lost && after.has_replicas(*number)) {
-        // The change may allow lost replicas to move. If some of them still can't, this does not prevent it.
+        // The change may allow lost replicas to move. Any that still can't move don't block the change.
         replace_lost(&mut after, &reports, inputs.planner);
     }
     let mut leaders = Leaders::new();
@@ -121,8 +121,8 @@ pub fn plan(change: &Change, inputs: &Inputs<'_>) -> v1::Plan {
     }
 }
 
-/// Returns whether the change may have been made already. This would explain why the id of the current plan for the
-/// change differs from that of the applied plan.
+/// Returns whether the change may have been made already. This would explain why the current plan's id differs from the
+/// id being applied.
 pub fn is_applied(change: &Change, inputs: &Inputs<'_>) -> bool {
     let state = inputs.state;
     if inputs.joining.is_some() {
@@ -141,7 +141,8 @@ pub fn is_applied(change: &Change, inputs: &Inputs<'_>) -> bool {
     moves(state, &after, &Leaders::new()).is_empty()
 }
 
-/// Checks whether the cluster has the version that a change needs, or can reach it. This requires all members.
+/// Checks whether the cluster has the version that a change needs, or can be raised to it. Raising the version requires
+/// a response from every member.
 fn check_version(change: &Change, inputs: &Inputs<'_>) -> Result<(), String> {
     let state = inputs.state;
     match change {
@@ -153,7 +154,8 @@ fn check_version(change: &Change, inputs: &Inputs<'_>) -> Result<(), String> {
             state.version
         )),
         Change::SetReplicas(_) | Change::SetWeight(..) | Change::Rebalance => {
-            // Reports contain no versions. A member with an older release is found before anything changes.
+            // Reports don't include versions. A member running an older release is detected later, but before anything
+            // changes.
             let known = inputs.reports.keys().map(|number| (*number, VERSION_2)).collect();
             state.check_support(VERSION_2, &known)
         }
@@ -320,7 +322,7 @@ fn seconds(moves: &[Moved], leaders: &Leaders<'_>, bytes_per_second: u64) -> u64
 }
 
 /// Returns how many more nodes can fail before a group loses its majority. `desired` returns the voters of a partition,
-/// and `has_copy` whether a node has a complete copy of it.
+/// and `has_copy` returns whether a node has a complete copy of the partition.
 fn tolerated(
     state: &State,
     reports: &BTreeMap<NodeId, Report>,

@@ -11,7 +11,7 @@ const LACKING_ENTRIES_MAX: u64 = 1000;
 
 /// Returns the move of a partition, or `None` if none of its replicas move. `status` is the status of its leader, and
 /// `bytes` is the size of a replica. `is_halted` means that the replicas differ and no majority agrees. `transfer`
-/// returns the progress of the snapshot for a replica, and `is_connected` whether a node can be reached.
+/// returns the progress of the snapshot for a replica, and `is_connected` returns whether a node is reachable.
 pub fn describe(
     state: &State,
     id: PartitionId,
@@ -23,7 +23,7 @@ pub fn describe(
 ) -> Option<v1::Move> {
     let wanted = &state.partitions.get(&id)?.replicas;
     let members: Vec<ReplicaId> = status.voters.iter().chain(&status.learners).copied().collect();
-    // A voter had a complete copy when it got its vote.
+    // Voters count as complete, because they had a complete copy when they were promoted.
     let is_incomplete = |replica: &ReplicaId| {
         let has_data = status.matched(*replica) > 0;
         !status.voters.contains(replica)

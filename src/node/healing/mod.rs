@@ -96,7 +96,7 @@ impl Node {
     }
 
     /// Takes the next steps to replace members that are away. Returns whether there was nothing to do. `me` is this
-    /// node, and `elected` the time since it became the leader of group 0.
+    /// node, and `elected` is the time since it became the leader of group 0.
     async fn heal(&self, state: &meta::State, me: NodeId, status: &raft::Status, elected: Duration) -> bool {
         self.seed_settings(state).await;
         let is_settled = |number: &NodeId| match state.presence(*number) {
@@ -202,8 +202,8 @@ impl Node {
         self.problem_tracker.unreachable()
     }
 
-    /// Returns the part of this node's report that its description does not contain: how long other members have been
-    /// unreachable, in milliseconds, and the disk reserve in bytes.
+    /// Returns the report fields that are not in this node's description: how long other members have been unreachable,
+    /// in milliseconds, and the disk reserve in bytes.
     pub fn peer_report(&self) -> (HashMap<u32, u64>, u64) {
         let ms = |silence: Duration| u64::try_from(silence.as_millis()).unwrap_or(u64::MAX);
         let unreachable = self.unreachable().into_iter().map(|(number, silence)| (number.0, ms(silence)));
@@ -288,8 +288,8 @@ impl Node {
     }
 }
 
-/// Returns the partitions that have a leader with a majority, with their complete copies. `halted` contains the halted
-/// partitions.
+/// Returns the state of the copies for each partition whose leader has a majority. Partitions in `halted` are marked as
+/// halted.
 fn copies(
     led: impl Iterator<Item = PartitionInfo>,
     halted: &BTreeSet<PartitionId>,
@@ -300,8 +300,8 @@ fn copies(
             let lacks = partition.commit_index.saturating_sub(replica.match_index);
             let responds =
                 replica.role == Role::Leader || replica.silent.is_some_and(|silent| silent <= SILENCE_MAX);
-            // If the log contains only a few large entries, even a new replica lacks few of them, so also check that it
-            // has received some data.
+            // If the log holds just a few large entries, even an empty replica is only a few entries behind, so also
+            // check that the replica has received some data.
             responds && replica.match_index > 0 && lacks <= LACKING_ENTRIES_MAX
         };
         let (complete, others): (Vec<&ReplicaInfo>, Vec<&ReplicaInfo>) =

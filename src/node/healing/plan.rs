@@ -13,8 +13,8 @@ use crate::types::{GroupId, NodeId, PartitionId, ReplicaId};
 /// Maximum number of concurrent moves per node. More of them would slow down its clients.
 const MOVES_PER_NODE_MAX: usize = 2;
 
-/// The limit does not apply while the total size of a node's moves is at most this. Otherwise, it would take a minute
-/// to add the first nodes to a new cluster.
+/// The limit does not apply while a node's moves total no more than this size. Otherwise, it would take a minute to add
+/// the first nodes to a new cluster.
 const SMALL_MOVES_BYTES: u64 = 16 * 1024 * 1024;
 
 /// If the target of a move is unreachable for this long, another node takes its place. A restart takes less time.
@@ -47,7 +47,7 @@ pub struct Copies {
 /// The leader of each partition that has a majority, and the partition's replicas.
 type Leaders<'a> = BTreeMap<PartitionId, (NodeId, &'a Copies)>;
 
-/// The information on which the leader of group 0 bases its decisions.
+/// The information that the leader of group 0 uses to make decisions.
 #[derive(Debug, Clone, Copy)]
 pub struct View<'a> {
     pub state: &'a State,
@@ -182,7 +182,7 @@ impl View<'_> {
         self.elected >= limit && is_silent && missing * 2 > others
     }
 
-    /// Declares members that are away lost, so that their replicas move. If many members are away, there is probably a
+    /// Changes members from away to lost, so that their replicas move. If many members are away, there is probably a
     /// common cause, and they will return. In that case, only an operator can replace them.
     fn confirm_losses(&self, decision: &mut Decision) {
         let away: Vec<NodeId> =
@@ -240,7 +240,8 @@ impl View<'_> {
             match self.replace_node(id, from, &leaders, &mut load) {
                 Ok(command) => decision.commands.extend(command),
                 Err(why) => {
-                    // If the target of a move has failed, report it for the member that originally had the replica.
+                    // If the target of a move has failed, report the obstacle for the member that originally had the
+                    // replica.
                     let lost = self.state.moves.get(&id).map_or(from, |it| it.from);
                     decision.obstacles.insert(lost, why.clone());
                     decision.stuck.insert(id, why);
@@ -276,8 +277,8 @@ impl View<'_> {
         if spare.is_empty() {
             return Err("every other node already has a replica; add a node, or start the missing one".into());
         }
-        // A node outside the partition may still have a replica: it had replaced the lost node, which then returned for
-        // a while, but did not get all data.
+        // A node outside the partition may still have a replica: it replaced the lost node earlier, and the lost node
+        // then came back for a while but did not receive all the data.
         let has_replica =
             |it: &Candidate| partition.holders.replicas.iter().any(|replica| replica.node() == it.number);
         let has_space = |it: &&Candidate| {
@@ -313,7 +314,7 @@ impl View<'_> {
     /// gets another target.
     fn start_waiting(&self, leaders: &Leaders<'_>, load: &mut Load, decision: &mut Decision) {
         let mut started = Vec::new();
-        // These partitions have just got another target, which is checked again before the move starts.
+        // These partitions were just assigned a new target, which is checked again before the move starts.
         let replaced = |command: &Command| match command {
             Command::MoveReplica { partition, .. } => Some(*partition),
             _ => None,
@@ -384,7 +385,7 @@ impl View<'_> {
     }
 
     /// Returns a node whose replica of the partition has to move. A partition has only one move at a time. During a
-    /// move, only its target can be returned, if that node has failed, or if its disk is too low for the data.
+    /// move, this returns only the move's target, and only if the target has failed or is too low on disk space.
     fn lost_node(&self, id: PartitionId, leaders: &Leaders<'_>) -> Option<NodeId> {
         if let Some(Move { to, .. }) = self.state.moves.get(&id) {
             let is_silent = self.silence(*to).is_some_and(|silence| silence >= TARGET_SILENCE_MAX);
@@ -435,11 +436,12 @@ impl Load {
             if !view.state.waiting.contains_key(id) {
                 targets.extend(view.targets(*id));
             }
-            // Nothing is sent to a node that can't be reached, or has a complete copy. The move may still take a while,
-            // because the old replica stays until all others are complete.
+            // Nothing is sent to a node that is unreachable or already has a complete copy. The move may still take a
+            // while, because the old replica stays until all others are complete.
             for to in targets.difference(&copies.complete).filter(|to| view.is_reachable(**to)) {
                 match copies.is_halted && !copies.copying.contains(to) {
-                    // Nothing is sent until an operator has fixed the partition. Until then, others can move.
+                    // Nothing is sent until an operator has fixed the partition. Other partitions can move in the
+                    // meantime.
                     true => load.reserve_space(*to, copies.bytes),
                     false => load.add_transfer(*to, *leader, copies.bytes),
                 }

@@ -158,8 +158,8 @@ impl Node {
         self.transport.set_peers(members.map(|one| (NodeId(one.number), one.address)).collect());
     }
 
-    /// Returns an announcement with this node's current configuration. Its number is higher than that of every known
-    /// announcement in which this node had a different configuration.
+    /// Returns an announcement with this node's current configuration. It is numbered higher than any known
+    /// announcement from this node with a different configuration.
     pub(in crate::node) fn own_announcement(&self, state: &meta::State) -> Member {
         let mut own = self.own_member();
         let number = NodeId(own.number);

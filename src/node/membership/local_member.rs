@@ -101,8 +101,8 @@ impl Node {
         Ok(local_member)
     }
 
-    /// Proposes an administrative command like [`Node::change`], and records it in the audit log. `user` makes the
-    /// change, and `action` describes it.
+    /// Proposes an administrative command like [`Node::change`], and records it in the audit log. `user` is the user
+    /// who makes the change, and `action` describes the change.
     pub(in crate::node) async fn change_audited(
         &self,
         user: &str,

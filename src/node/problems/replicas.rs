@@ -13,8 +13,8 @@ pub(super) const SILENT_MAX: Duration = Duration::from_secs(2);
 /// A replica that lacks more log entries than this is behind. The alert `RushKVReplicationLag` has the same limit.
 const BEHIND_MAX: u64 = 1000;
 
-/// A replica that is behind for a shorter time does not count as missing, because a busy partition writes thousands of
-/// entries per second.
+/// A replica does not count as missing until it has been behind for this long, because a busy partition writes
+/// thousands of entries per second.
 pub(super) const BURST_MAX: Duration = Duration::from_secs(30);
 
 /// Why a replica counts as missing.

@@ -16,7 +16,7 @@ pub(in crate::node) enum Subject {
     Own(&'static str),
     /// A replica on another node that is missing from a group led by this node.
     Missing(GroupId, NodeId),
-    /// A member to which this node has no connection.
+    /// A member that this node is not connected to.
     Unreachable(NodeId),
     /// A member that is leaving the cluster.
     Leaving(NodeId),
@@ -47,9 +47,9 @@ impl Start {
 }
 
 impl Tracker {
-    /// Replaces the current problems. Each of them comes with the delay after which it is reported. If this delay
-    /// changes, a problem that is already due remains due, so that a replica that was silent counts as missing until it
-    /// has caught up. Any other problem starts over, so that a new leader ignores a short lag after the first response.
+    /// Replaces the current problems. Each one is paired with its reporting delay. If the delay changes, a problem that
+    /// is already due remains due, so that a replica that was silent counts as missing until it has caught up. Any
+    /// other problem starts over, so that a new leader ignores a short lag after the first response.
     ///
     /// A missing replica has been missing at least since its node became unreachable. Even a new leader knows when that
     /// was.
@@ -80,7 +80,7 @@ impl Tracker {
         unix_ms().saturating_sub(u64::try_from(lasts).unwrap_or(u64::MAX))
     }
 
-    /// Returns the members to which this node has no connection, and for how long.
+    /// Returns the members that this node is not connected to, and how long each has been disconnected.
     pub fn unreachable(&self) -> BTreeMap<NodeId, Duration> {
         let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let silence = |(subject, start): (&Subject, &Start)| match subject {

@@ -41,7 +41,7 @@ pub(crate) struct ReconcileState {
     transfers: HashMap<GroupId, Transfers>,
     /// Local replicas that were part of a committed membership.
     were_members: BTreeSet<LogKey>,
-    /// When a group's leader was last asked about a local replica that group 0 does not want on this node.
+    /// For each local replica that group 0 does not want on this node, the last time its leader was asked about it.
     asked: HashMap<LogKey, Instant>,
 }
 

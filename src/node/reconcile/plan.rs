@@ -76,8 +76,9 @@ impl Observed {
         complete.checked_sub(voters.len() / 2 + 1)
     }
 
-    /// Returns whether these replicas can become the voters. All of them have to be complete, except for current voters
-    /// that are down and lost replicas, if the group then tolerates at least as many failures as before.
+    /// Returns whether these replicas can become the voters. All of them have to be complete. Lost replicas, and
+    /// current voters that are down, are exempt as long as the group would tolerate at least as many failures as
+    /// before.
     fn can_vote(&self, voters: &[ReplicaId], desired: &Desired) -> bool {
         if voters.iter().all(|voter| self.is_complete(*voter)) {
             return !voters.is_empty();
@@ -97,7 +98,8 @@ impl Observed {
     }
 
     /// Returns whether a replica that is no longer wanted can be removed. Its copy may still be needed, so all wanted
-    /// replicas have to be complete first. Lost replicas are exempt if this one is lost and incomplete, too.
+    /// replicas have to be complete first. If `extra` is itself lost and incomplete, it does not have to wait for other
+    /// lost replicas.
     fn can_remove(&self, extra: ReplicaId, desired: &Desired) -> bool {
         let wanted = desired.voters.iter().chain(&desired.learners).copied();
         let (complete, missing): (Vec<ReplicaId>, Vec<ReplicaId>) =
@@ -208,8 +210,8 @@ pub fn desired_while_halted(
 
 /// Completes a joint change that an earlier leader started. A leader that is not in the newer set of voters must not do
 /// this, because the group could get stuck if it crashed while only its own log contained the entry that removes its
-/// vote. It could then no longer be elected. It could not vote for the other candidates either, because its log would
-/// be longer than theirs.
+/// vote. The former leader could no longer be elected, and it could not vote for the other candidates either, because
+/// its log would be longer than theirs.
 fn flatten(desired: &Desired, observed: &Observed, newer: &BTreeSet<ReplicaId>) -> Step {
     match newer.contains(&observed.here) {
         true => Step::Flatten,
@@ -323,8 +325,8 @@ pub fn replicas_to_open(
     open
 }
 
-/// Returns the replicas that group 0 wants on this node, although the node has already destroyed them. Group 0 has to
-/// replace them with new ones.
+/// Returns the replicas that group 0 wants on this node but that the node has already destroyed. Group 0 has to replace
+/// them with new ones.
 pub fn replicas_to_replace(
     state: &meta::State,
     me: NodeId,
@@ -385,8 +387,8 @@ impl Confirmed {
 /// Returns the replicas that this node has to destroy, leaving only tombstones. Group 0 must no longer want such a
 /// replica, and its group must have excluded it. The exclusion must be confirmed by the replica's own committed
 /// membership, or by a leader that a quorum has confirmed. Both conditions are necessary: group 0 does not know what is
-/// committed in the group, and the group may not have added a new replica yet. A state of group 0 that is older than
-/// the replica is ignored.
+/// committed in the group, and the group may not have added a new replica yet. Group 0's state is ignored if it is
+/// older than the replica.
 pub fn replicas_to_close(state: &meta::State, present: &[Present]) -> Vec<(PartitionId, ReplicaId)> {
     (present.iter())
         .filter(|it| {

@@ -27,8 +27,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// even if nothing changes.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
-/// How long the first initial voter has to initialize a group and report it, before another one takes over. It does no
-/// harm if both initialize the group: they write the same first entry, and one of them is elected.
+/// Time allowed for the first initial voter to initialize and report a group before another voter takes over. It does
+/// no harm if both initialize the group: they write the same first entry, and one of them is elected.
 const INITIALIZATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for a report to group 0.

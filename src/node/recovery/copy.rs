@@ -37,8 +37,8 @@ pub(super) fn check(dir: &Path, copy: &Path) -> Result<(), String> {
     Ok(())
 }
 
-/// Copies everything except the file `without`. Until the copy is complete, it has a temporary name, and another
-/// attempt replaces it.
+/// Copies everything except the file `without`. The copy has a temporary name until it is complete, and a retry
+/// replaces any incomplete copy.
 pub(super) fn copy(dir: &Path, copy: &Path, without: &str) -> Result<(), String> {
     if copy.exists() {
         // The previous attempt was interrupted just after it had completed the copy.

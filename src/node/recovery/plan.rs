@@ -91,7 +91,8 @@ fn check(reports: &[Report]) -> Result<(), String> {
 }
 
 /// Returns the most advanced replica of a group. This may be one that the metadata group no longer lists in `named`:
-/// it can have acknowledged entries that the other survivors lack. If the logs are equal, a listed one is preferred.
+/// such a replica may have acknowledged entries that the other survivors lack. If the logs are equal, a listed replica
+/// is preferred.
 fn choose<'r>(reports: &'r [Report], group: u32, named: &[u64]) -> Option<(Choice, &'r Replica)> {
     let usable: Vec<(&Report, &Replica)> = (reports.iter())
         .flat_map(|report| report.replicas.iter().map(move |replica| (report, replica)))

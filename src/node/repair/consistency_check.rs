@@ -38,7 +38,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout for a check. A replica that has not applied the mark by then is compared in the next check.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a replica has to apply the mark. This is part of `CHECK_TIMEOUT`.
+/// Time allowed for a replica to apply the mark. This is part of `CHECK_TIMEOUT`.
 const MARK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How often to check whether a replica has applied the mark.

@@ -2,8 +2,8 @@
 //!
 //! If a partition can't commit writes, the calls for it wait until their deadlines. Without a limit, they would soon
 //! take up the whole connection to the node that leads it, and the calls for its healthy partitions would have to wait.
-//! Therefore, a partition may have at most as many calls in flight as it leaves free for others. Further calls are
-//! rejected immediately.
+//! A partition's in-flight calls are therefore limited to the number of slots that remain free for other partitions.
+//! Further calls are rejected immediately.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -11,8 +11,8 @@ use crate::types::{GroupId, NodeId, PartitionId};
 /// Key in an error's metadata for the node number of the group's leader.
 pub(super) const LEADER: &str = "leader_number";
 
-/// Returns the leader known to this node's replica of the group. If it knows none, the flag says whether the replica is
-/// a voter.
+/// Returns the leader known to this node's replica of the group. If no leader is known, the flag says whether the
+/// replica is a voter.
 fn known_leader(group: &raft::Group, here: NodeId) -> (Option<NodeId>, bool) {
     match group.live_leader() {
         Some(leader) => (Some(leader.node()), true),
@@ -68,8 +68,8 @@ impl Node {
         };
     }
 
-    /// Returns the node that holds the group's next replica after the one on `node`, wrapping around at the end. Skips
-    /// this node.
+    /// Returns the next node after `node` that holds a replica of the group, wrapping around at the end. Skips this
+    /// node.
     fn next_replica_node(&self, group: GroupId, node: Option<NodeId>) -> Option<NodeId> {
         let others = self.other_holders(group)?;
         let after = node.and_then(|node| others.iter().position(|holder| *holder == node));

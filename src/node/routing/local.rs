@@ -132,7 +132,7 @@ impl Node {
     }
 
     /// Returns the error for a write that was not carried out, because an earlier attempt may have taken effect. If the
-    /// client knows that there was none, it can send the write again with the revision in the metadata.
+    /// client knows that there was no earlier attempt, it can send the write again with the revision in the metadata.
     fn forgotten_error(&self, group: GroupId, applied: u64) -> Error {
         let partition = PartitionId(group.0.saturating_sub(1));
         let assignment = self.replica(partition).and_then(|replica| replica.totals.assignment());
@@ -145,8 +145,8 @@ impl Node {
             .write(Error::new(Reason::RequestForgotten, message))
     }
 
-    /// Returns whether recent reads did not have to wait for the disk. While they do, reads should run in tasks of
-    /// their own, because each blocks its task.
+    /// Returns whether recent reads completed without waiting for the disk. If not, each read should run in its own
+    /// task, because it blocks that task.
     pub fn is_disk_fast(&self) -> bool {
         self.store.engine().reads_are_fast()
     }

@@ -122,7 +122,7 @@ impl Node {
         let (cluster_id, group) = (self.cluster_id()?, group.0);
         let request = v1::ProposeRequest { cluster_id, group, command, request_id, known_revision };
         let send = |channel, request| async move { peer(channel).propose(request).await };
-        // Most calls use the pipeline, and should not reserve memory for this one.
+        // Box this future, so that the many calls that use the pipeline don't reserve memory for it.
         let answer: v1::ProposeResponse =
             Box::pin(self.ask_node(node, Kind::Write, request, deadline, &send)).await?;
         Ok(answer.answer)
@@ -281,7 +281,7 @@ impl Node {
     }
 }
 
-/// Adds the node to the message of an error, unless the error would be the same on any other node.
+/// Names the node in the error message, unless the error would be the same on any other node.
 fn with_node(node: NodeId, mut error: Error) -> Error {
     if !matches!(error.reason, Reason::PreconditionFailed | Reason::Moved | Reason::PartitionHalted) {
         error.message = format!("{node}: {}", error.message);

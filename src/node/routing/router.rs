@@ -99,7 +99,7 @@ impl Node {
         found.pop().unwrap_or_else(|| Err(missing_results(partition)))
     }
 
-    /// Decodes the answer to the proposal of one write.
+    /// Decodes a partition's response to a proposal with a single write.
     pub(super) fn write_outcome(&self, partition: PartitionId, op: &Op, answer: Bytes) -> Result<Outcome> {
         let mut outcomes = self.write_outcomes(partition, std::slice::from_ref(op), answer)?;
         check_precondition(outcomes.pop().ok_or_else(|| missing_results(partition))?)
@@ -148,9 +148,9 @@ impl Node {
         RoutedBatch { results, leader }
     }
 
-    /// Writes operations, each given with its position in the call. All operations on a partition are proposed as one
-    /// command. So if a put is rejected because disk space is low, the deletes in the same partition are rejected, too.
-    /// Returns the operations whose keys are no longer held by their partitions.
+    /// Writes the operations, each paired with its position in the call. All operations on a partition are proposed as
+    /// one command. So if a put is rejected because disk space is low, the deletes in the same partition are rejected,
+    /// too. Returns the operations whose keys are no longer held by their partitions.
     async fn write_parts(
         &self,
         ops: impl Iterator<Item = (usize, Op)>,
@@ -353,7 +353,7 @@ impl Node {
     ///
     /// # Errors
     /// Returns [`Reason::ClusterRefused`] if not all members support the operation. The partition's leader can't always
-    /// detect this, because an older version ignores fields of forwarded calls that it does not know.
+    /// detect this, because an older version ignores unknown fields in forwarded calls.
     async fn locate_write(&self, op: &Op, deadline: Deadline) -> Result<PartitionId> {
         let cluster = self.cluster_at_version(op.needed_version(), deadline).await?;
         Ok(cluster.routing.partition_of(placement::hash(op.key())))
@@ -367,7 +367,7 @@ impl Node {
         if known_revision == 0 {
             return Ok(false);
         }
-        // The client has the revision from a node that already knows the new version.
+        // The client got the revision from a node that already knows the new version.
         let reached = self.wait_for_version(REQUESTS_VERSION).await;
         reached.map(|_| true).map_err(|error| Error::new(Reason::Unavailable, error.message))
     }
@@ -385,7 +385,7 @@ impl Node {
         self.write_outcomes(partition, ops, answer)
     }
 
-    /// Decodes the answer to the proposal of writes to one partition.
+    /// Decodes a partition's response to a write proposal.
     fn write_outcomes(&self, partition: PartitionId, ops: &[Op], answer: Bytes) -> Result<Vec<Outcome>> {
         match kv::decode_answer(answer) {
             Ok(kv::Answer::Outcomes(outcomes)) => Ok(outcomes),
@@ -542,7 +542,7 @@ impl Node {
     }
 }
 
-/// Key in an error's metadata for the number of the partition that the error is about.
+/// Error metadata key that holds the number of the affected partition.
 pub(super) const PARTITION: &str = "partition";
 
 /// One partition's results in a call for several keys.

@@ -28,8 +28,8 @@ const VIEW_ATTEMPTS: usize = 3;
 /// Pause between attempts while a partition has no leader.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// How long to retry a stale scan if no replica of some partitions can be read. This is enough while a partition is
-/// being created. If the nodes with its replicas are down, the caller learns this before its own timeout.
+/// How long to retry a stale scan if no replica of some partitions can be read. This is long enough for a partition to
+/// be created. If the nodes that hold the replicas are down, the caller finds out before its own timeout.
 const STALE_RETRY_TIME: Duration = Duration::from_secs(1);
 
 impl Node {

@@ -162,7 +162,8 @@ where
                         |key: &[u8]| unread.contains_key(&routing.partition_of(placement::hash(key)));
                     page.records.retain(|(key, _)| is_unread(key));
                     if page.more && page.records.is_empty() {
-                        // The page no longer shows how far it reaches, so request the other partitions again.
+                        // With no records left, there is no way to tell where the page ends, so request the other
+                        // partitions again.
                         for partition in partitions.into_keys() {
                             targets.entry(partition).or_default().push_front(target);
                             due.push(partition);
@@ -211,8 +212,8 @@ fn order_targets(
     local.into_iter().chain(others.into_iter().map(Target::Remote)).collect()
 }
 
-/// Returns when to ask the next replica if none responds before then. If `unasked` is 0, there is no other replica, and
-/// this is the deadline.
+/// Returns when to ask the next replica if none responds before then. Returns the deadline if no replica is left to ask
+/// (`unasked` is 0).
 fn next_attempt_at(now: Instant, deadline: Deadline, unasked: usize) -> Instant {
     if unasked == 0 {
         return deadline;
@@ -285,8 +286,8 @@ mod tests {
     }
 
     /// Scans partition 0, which has replicas at A and B, and partition 1, which has only one at A. Each partition has
-    /// one record. Returns the partition of each record with the seconds that its node needed to respond, and the
-    /// duration of the scan in seconds.
+    /// one record. Returns each record's partition and its node's response time, along with the duration of the scan.
+    /// All times are in seconds.
     async fn scan(seconds: [u64; 2], more: bool) -> (Result<Vec<(u32, u64)>>, u64) {
         let routing = RoutingTable::equal(2);
         let partition_of = |key: &str| routing.partition_of(placement::hash(key.as_bytes()));

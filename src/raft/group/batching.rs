@@ -74,7 +74,7 @@ pub(super) struct Proposer {
 struct Proposed {
     caller: Caller,
     request: Option<RequestId>,
-    /// See [`Command::checked_in`]. In an entry of another term, the command has no effect.
+    /// See [`Command::checked_in`]. The command has no effect if it is appended in a different term.
     term: Option<u64>,
 }
 
@@ -166,8 +166,8 @@ impl Proposer {
         Some((Command { checked_in, stamp, request, bytes }, proposed))
     }
 
-    /// Starts a new term in which this replica is the leader. Waits until it has applied all entries of earlier
-    /// leaders, because they may have newer stamps, or contain the same requests.
+    /// Starts a new term with this replica as the leader. Waits until all entries from earlier leaders have been
+    /// applied, because those entries may carry newer stamps or contain the same requests.
     async fn start_term(&mut self) -> Result<(), ProposeError> {
         match leader_claim(&self.raft, &self.log).await {
             Ok(claim) => {

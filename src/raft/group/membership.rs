@@ -177,8 +177,8 @@ impl Group {
             return Ok(true);
         }
         check_target(&status, to).map_err(MembershipError::NotReady)?;
-        // Let in-flight proposals finish first. After the transfer, it takes longer until this replica learns that they
-        // were committed. Don't wait for slow proposals.
+        // Let in-flight proposals finish first, because after the transfer this replica would take longer to learn that
+        // they were committed. Don't wait for slow ones, though.
         let no_proposals =
             timeout_at(deadline.min(Instant::now() + QUIESCE_TIMEOUT), self.proposal_gate.write()).await;
         let status = self.status();

@@ -178,7 +178,7 @@ impl fmt::Debug for Group {
 pub struct OpenError {
     pub key: LogKey,
     pub problem: String,
-    /// Whether the data is intact, but a newer version of the program wrote it.
+    /// True if the data is intact but was written by a newer version of the program.
     pub is_unsupported: bool,
 }
 
@@ -448,14 +448,14 @@ impl Group {
         }
     }
 
-    /// Allows later purges to keep up to `bytes` of the log for a replica that is receiving a snapshot. With a log that
-    /// is longer than the snapshot, the replica would never catch up.
+    /// Allows later purges to keep up to `bytes` of the log for a replica that is receiving a snapshot. If the log grew
+    /// larger than the snapshot itself, the replica would never catch up.
     pub fn set_snapshot_log_bytes(&self, bytes: u64) {
         self.purge_state.snapshot_log_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// Returns the number of entries in the log that the slowest follower lacks, or 0 if this replica is not the
-    /// leader. A follower that is receiving a snapshot lacks only the entries after it.
+    /// Returns how many log entries the slowest follower is missing, or 0 if this replica is not the leader. For a
+    /// follower that is receiving a snapshot, only the entries after the snapshot count.
     pub fn lagging_entries(&self) -> u64 {
         let status = self.status();
         let purged = status.purged.map_or(0, |purged| purged.index);
@@ -466,8 +466,8 @@ impl Group {
         lacking.max().unwrap_or(0)
     }
 
-    /// Returns the progress of the snapshot that this replica is sending to another one. Also returns the error if the
-    /// last attempt has failed.
+    /// Returns the progress of the snapshot that this replica is sending to `to`, including the error if the last
+    /// attempt failed.
     pub fn transfer(&self, to: ReplicaId) -> Option<Transfer> {
         self.outgoing.transfer(to)
     }

@@ -147,8 +147,8 @@ impl Confirmer {
         Confirmer { key, carrier, round: 0, pending: FuturesUnordered::new(), pending_peers: BTreeSet::new() }
     }
 
-    /// Asks the other voters whether they have granted a newer vote. Returns `Confirmed` if a majority of each set of
-    /// voters responds that it has not. Only responses to requests that were sent during this call count.
+    /// Asks the other voters whether they have granted a newer vote. Returns `Confirmed` if a majority in each set of
+    /// voters has not. A response counts only if its request was sent during this call.
     pub async fn confirm(&mut self, claim: &Claim) -> Verdict {
         self.round += 1;
         timeout(ROUND_TIMEOUT, self.confirm_in_round(claim)).await.unwrap_or(Verdict::Unknown)

@@ -82,7 +82,7 @@ pub(in crate::raft) async fn start(
     Ok(OpenedReplica { log_store, state_machine })
 }
 
-/// Returns whether an apply has failed because a newer version wrote the command.
+/// Returns whether an apply failed because the command was written by a newer version.
 fn is_unsupported(error: &std::io::Error) -> bool {
     let source = error.get_ref().and_then(|source| source.downcast_ref::<ApplyError>());
     matches!(source, Some(ApplyError::Unsupported(_)))

@@ -14,8 +14,8 @@ pub(in crate::raft) struct Suspicion(Arc<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// Whether there has ever been a suspicion. Most replicas never have one, so this flag usually saves client calls
-    /// from locking the mutex.
+    /// Whether this replica has ever been suspect. Most replicas never are, so this flag usually lets client calls skip
+    /// the mutex.
     is_any: AtomicBool,
     current: Mutex<Option<(SpaceId, Arc<str>)>>,
 }

@@ -8,8 +8,8 @@ use crate::types::ReplicaId;
 /// Limits for how much of the log is kept, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Retention {
-    /// Size of the tail that is kept even if no replica is known to need it. A follower has to keep a tail as well: it
-    /// may become the leader, and does not know how far the other replicas have caught up.
+    /// Size of the tail that is kept even if no replica is known to need it. Followers keep a tail too, because they
+    /// may become the leader and do not know how far behind the other replicas are.
     pub tail_bytes: u64,
     /// Maximum size of the entries that are kept for a follower that lags behind.
     pub lag_bytes: u64,
@@ -19,15 +19,15 @@ pub(crate) struct Retention {
 }
 
 impl Retention {
-    /// `tail_bytes` covers one or two seconds of writes to a busy group. Even for all groups on a node together, this
-    /// is little compared to the 64 MiB of log between two checkpoints.
+    /// `tail_bytes` covers one or two seconds of writes to a busy group. Even summed over all groups on a node, this is
+    /// small compared to the 64 MiB of log written between checkpoints.
     ///
     /// `lag_bytes` is the point at which sending a snapshot of a typical partition is no more expensive than sending
     /// the entries. With 16 groups, at most 512 MiB are kept for lagging followers.
     pub const DEFAULT: Retention =
         Retention { tail_bytes: 1024 * 1024, lag_bytes: 32 * 1024 * 1024, snapshot_bytes: 256 * 1024 * 1024 };
 
-    /// Reduces how much is kept for lagging followers. They receive a snapshot instead, which takes no additional disk
+    /// Keeps less of the log for lagging followers. They receive a snapshot instead, which takes no additional disk
     /// space.
     pub fn on_low_disk(self) -> Retention {
         Retention { lag_bytes: self.lag_bytes.min(self.tail_bytes), ..self }
@@ -54,10 +54,10 @@ pub(crate) struct PurgeInput {
     /// Whether nothing has been written since the last checkpoint. An idle group keeps no tail. Otherwise, the
     /// write-ahead log would copy the same entries to a new segment again and again.
     pub idle: bool,
-    /// Index of the first entry that may be kept for a lagging follower. It limits the number of entries, because each
-    /// of them takes up memory.
+    /// Index of the first entry that may be kept for a lagging follower. This caps the number of retained entries, each
+    /// of which takes up memory.
     pub first_for_lagging: u64,
-    /// Like [`Retention::snapshot_bytes`], but subject to the limit for the number of entries.
+    /// Like [`Retention::snapshot_bytes`], but subject to the cap on the number of entries.
     pub snapshot_log_bytes: u64,
     /// The other replicas, or `None` if this replica is not the leader.
     pub followers: Option<Vec<Follower>>,

@@ -137,7 +137,7 @@ pub(crate) struct LogStore {
 }
 
 impl LogStore {
-    /// Creates a store for a log that has just been recovered from disk, so that all of its entries are durable.
+    /// Creates a store for a log that has just been recovered from disk and is therefore fully durable.
     pub(crate) fn new(log: wal::Log) -> LogStore {
         LogStore { durability: Durability::new(log.clone()), log }
     }
@@ -302,8 +302,8 @@ impl LogStore {
     }
 }
 
-/// Replaces an outdated command with a blank entry. Most commands are logged without the term in which they were
-/// checked, so this could not be detected later.
+/// Replaces an outdated command with a blank entry. This can't be done later, because most commands are logged without
+/// the term in which they were checked.
 fn without_outdated_command(mut entry: Entry) -> Entry {
     if let EntryPayload::Normal(command) = &entry.payload
         && command.is_outdated(log_id(&entry.log_id).term)
@@ -336,7 +336,8 @@ mod tests {
     use crate::storage::Kind;
     use crate::types::{GroupId, LogId, LogKey, ReplicaId};
 
-    /// Another leader may have written a record that has expired since. Without a stamp, it would still exist.
+    /// Another leader may have written a record that has since expired. A command without a stamp would treat that
+    /// record as live.
     #[tokio::test]
     async fn a_command_that_was_checked_in_another_term_is_not_logged() {
         let dir = tempfile::tempdir().unwrap();

@@ -40,9 +40,9 @@ use crate::types::{LogKey, ReplicaId};
 /// sent together. A higher limit would only lead to smaller appends.
 const IN_FLIGHT_MAX: usize = 32;
 
-/// Maximum size of the appends in flight to one replica. Further appends are sent only once the total is below this
-/// limit. It covers a few round trips on a fast network, and limits how much memory a slow follower can take up on the
-/// leader.
+/// Maximum total size of the in-flight appends to one replica. Further appends wait until the total drops below this
+/// limit. The value covers a few round trips on a fast network, and bounds the memory that a slow follower can tie up
+/// on the leader.
 const IN_FLIGHT_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// Timeout for the oldest append in flight. A follower responds only after its fsync, so the timeout is longer than a
@@ -142,7 +142,7 @@ impl Acknowledged {
     }
 
     /// Checks whether the replica has acknowledged the entry `missing` to this leader. If so, the replica has lost
-    /// entries, and this returns the last entry that it had acknowledged. Each loss is reported only once.
+    /// entries, and the result is the last entry that the replica had acknowledged. Each loss is reported only once.
     fn lost(&mut self, vote: Vote, missing: RaftLogId) -> Option<RaftLogId> {
         let is_this_leader = self.vote == Some(vote);
         self.last.take_if(|last| is_this_leader && missing.index <= last.index)
@@ -173,9 +173,8 @@ impl Peer {
         self.acknowledged.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Logs an error if a follower has lost an entry that it had acknowledged to this leader. The leader sends the
-    /// missing entries again. Until the follower has stored them, committed entries may be on one disk fewer than they
-    /// should be.
+    /// Logs an error if a follower has lost an entry that it had acknowledged to this leader. The leader resends the
+    /// missing entries. Until the follower has stored them, committed entries may be one copy short.
     fn report_loss(&self, vote: Vote, missing: RaftLogId) {
         let lost = self.acknowledged().lost(vote, missing);
         if let Some(acknowledged) = lost {
@@ -305,8 +304,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     }
 }
 
-/// Returns the delay before an attempt. It varies by up to 20%, depending on the group, the replicas and the attempt,
-/// so that the groups on a node do not all retry at the same time.
+/// Returns the delay before an attempt. The delay includes up to 20% jitter, derived from the group, the replicas and
+/// the attempt, so that a node's groups do not all retry at the same time.
 fn backoff(seed: u64, attempt: u64) -> Duration {
     let step = usize::try_from(attempt).unwrap_or(usize::MAX).min(BACKOFF_MS.len() - 1);
     let base = BACKOFF_MS[step];
@@ -325,8 +324,8 @@ struct InFlight {
     prev: Option<RaftLogId>,
     last: Option<RaftLogId>,
     bytes: usize,
-    /// Number of openraft requests that are answered by the response to this append, including deferred requests. The
-    /// number is 0 for a commit index update that was split off from another request.
+    /// Number of openraft requests, including deferred ones, that this append's response completes. It is 0 for a
+    /// commit index update that was split off from another request.
     request_count: usize,
 }
 

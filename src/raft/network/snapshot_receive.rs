@@ -176,8 +176,8 @@ impl Receiver {
         }
     }
 
-    /// Stops the group after a snapshot from a newer version, so that the process exits, as it does after an unknown
-    /// command. Without the newer version, this replica could never catch up.
+    /// Stops the group when a snapshot comes from a newer version, so that the process exits, just as it does on an
+    /// unknown command. This replica can't catch up until it is upgraded.
     async fn stop(&self, why: String) {
         self.failure.get_or_init(|| why);
         // Ignore the result: the core may have stopped already.

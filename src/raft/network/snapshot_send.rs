@@ -29,8 +29,8 @@ use crate::types::ReplicaId;
 /// that both sides can hold a few chunks in memory.
 const CHUNK_BYTES: usize = 512 * 1024;
 
-/// Maximum number of chunks in flight. The sender can read a chunk while the network transfers another one and the
-/// receiver writes a third one. The fourth chunk is a reserve.
+/// Maximum number of chunks in flight. The sender can read one chunk while the network carries a second and the
+/// receiver writes a third. The fourth provides slack.
 const IN_FLIGHT_MAX: usize = 4;
 
 /// Timeout for one chunk. The receiver writes the chunk to its engine, which may have to wait for a stalled disk.
@@ -47,8 +47,8 @@ const INSTALL_BYTES_PER_SECOND: u64 = 4 * 1024 * 1024;
 /// without a response.
 const INSTALL_TIMEOUT_MAX: Duration = Duration::from_secs(3500);
 
-/// Minimum time for which the log entries after a snapshot are still kept once the snapshot has been sent, so that the
-/// receiver can catch up. If it took longer to send the snapshot, it may also take as long to send these entries.
+/// Minimum time to keep the log entries that follow a snapshot after it has been sent, so that the receiver can catch
+/// up. If the snapshot took longer than this to send, the entries may need just as long.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Why a snapshot has to be sent again to a replica that has already installed one.

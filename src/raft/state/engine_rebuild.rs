@@ -90,8 +90,8 @@ pub fn rebuild(old: &dyn Engine, new: &dyn Engine) -> Result<Result<RebuildRepor
     Ok(Ok(report))
 }
 
-/// Returns whether this replica can be replaced from other replicas. For this, the other voters must form a majority
-/// without it, as far as this node knows. So the group needs at least three voters. Replicas of group 0 are never
+/// Returns whether this replica can be replaced from other replicas. That requires the remaining voters, as far as this
+/// node knows them, to form a majority, so the group needs at least three voters. Replicas of group 0 are never
 /// replaced.
 fn can_be_rebuilt(engine: &dyn Engine, key: LogKey, initial: &InitialState) -> Result<bool, StoreError> {
     let membership = match engine.get(&membership_key(key))? {

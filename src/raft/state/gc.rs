@@ -27,8 +27,8 @@ const ATTEMPTS_MAX: u8 = 2;
 /// Value of the note on an abandoned space, which must not be read again.
 const UNREADABLE: u8 = u8::MAX;
 
-/// How many space numbers are skipped if it is unknown which ones are in use. A process never uses this many numbers
-/// for interrupted snapshot installations.
+/// How many space numbers to skip when it is unknown which ones are in use. Interrupted snapshot installations never
+/// use up this many numbers within one process.
 const GAP: u32 = 1 << 16;
 
 /// Adds a note for `space` to `batch`. This is required before deleting a space that may be corrupted. [`delete`]

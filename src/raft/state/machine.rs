@@ -69,8 +69,8 @@ pub trait Machine: Send + Sync + 'static {
         None
     }
 
-    /// Returns whether a command needs [`Txn::time`] even if the clock is not running. Other commands only have a time
-    /// while it is running.
+    /// Returns whether a command needs [`Txn::time`] even if the clock is not running. Other commands get a time only
+    /// while the clock is running.
     fn needs_time(_command: &[u8]) -> bool
     where
         Self: Sized,
@@ -99,14 +99,14 @@ pub trait Machine: Send + Sync + 'static {
     /// keep data for a redo of these commands, and can delete that data as part of the next batch.
     fn checkpointed(&mut self, index: u64);
 
-    /// Deletes some of the data that is no longer needed after a checkpoint. This does not wait for the next batch of
-    /// commands, which may never come. Writes nothing if there is no such data left.
+    /// Deletes some of the data that a checkpoint has made obsolete, without waiting for the next batch of commands,
+    /// which may never come. Writes nothing if no such data is left.
     fn drop_checkpointed(&mut self, _txn: &mut Txn<'_>) -> Result<(), ApplyError> {
         Ok(())
     }
 }
 
-/// A [`Machine`] of any type. All groups have the same type, so the code of openraft is only compiled once.
+/// A type-erased [`Machine`]. It gives all groups the same type, so openraft's code is compiled only once.
 pub(crate) struct AnyMachine {
     pub machine: Box<dyn Machine>,
     pub verify: fn(&Space) -> Result<(), ApplyError>,
@@ -142,8 +142,8 @@ pub struct Txn<'a> {
     time: Option<u64>,
 }
 
-/// Maximum number of uncached reads per batch that may block the current thread. For further reads, the thread's other
-/// tasks are first moved to another thread, which costs more than a read from memory.
+/// Maximum number of uncached reads per batch that may block the current thread. Any further read first moves the
+/// thread's other tasks to another thread, which costs more than a read from memory.
 const MISSES_MAX: usize = 16;
 
 /// A key in the engine's format, including the prefix of its space. It is encoded once and can then be used for several

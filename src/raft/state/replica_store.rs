@@ -165,7 +165,7 @@ impl Store {
         })
     }
 
-    /// Limits the memory for the requests that the replicas remember, in total.
+    /// Limits the total memory that the replicas use to remember requests.
     pub fn limit_requests(&self, bytes: usize) {
         self.request_memory.resize(bytes);
     }

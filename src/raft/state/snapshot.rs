@@ -66,16 +66,16 @@ impl Pinned {
 }
 
 impl Drop for Pinned {
-    /// Closes the view without blocking other tasks. This can take a long time, because the engine may delete many
-    /// files that it no longer needs, and it happens in an async task if a transfer fails or is cancelled.
+    /// Closes the view without blocking other tasks. Closing can be slow, because the engine may delete many obsolete
+    /// files. This matters when a transfer fails or is cancelled, because the view is then dropped in an async task.
     fn drop(&mut self) {
         let view = self.view.take();
         blocking(|| drop(view));
     }
 }
 
-/// A new space for records that another replica sends. If this is dropped before the space is installed, the space is
-/// deleted.
+/// A new space for records received from another replica. Dropping this value before the space is installed deletes the
+/// space.
 #[derive(Debug)]
 pub struct Received {
     store: Arc<Store>,
@@ -119,7 +119,7 @@ impl Drop for Received {
     }
 }
 
-/// A builder that returns the snapshot that was pinned when openraft requested the builder.
+/// Returns the snapshot that was pinned when openraft requested this builder.
 #[derive(Debug, Default)]
 pub struct SnapshotBuilder {
     /// The snapshot, or `None` if no view could be created. The mutex is needed only because openraft requires builders

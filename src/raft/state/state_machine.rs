@@ -66,7 +66,7 @@ impl CurrentSpace {
     }
 }
 
-/// Why a replica is quarantined. This is empty if the replica is not quarantined.
+/// Why a replica is quarantined. Unset if it is not.
 pub(crate) type Damage = Arc<OnceLock<String>>;
 
 /// The error that ended openraft's state machine task, if any. It is stored here because openraft's core may report
@@ -99,8 +99,8 @@ impl DamageMark {
     }
 }
 
-/// Maximum number of batches in which a checkpoint deletes data that was kept for a redo. The limit is low because
-/// applies have to wait for these batches.
+/// Maximum number of batches that each checkpoint may use to delete redo data. The limit is low because applies have to
+/// wait for these batches.
 const DROPS_PER_CHECKPOINT: usize = 8;
 
 type Waiting = Vec<(Entry, Option<ApplyResponder<TypeConfig>>)>;
@@ -274,8 +274,8 @@ impl StateMachine {
         self.contiguous = true;
     }
 
-    /// Applies the entries that are known to be committed but whose effects the engine may have lost, at least in part.
-    /// This does not require a leader. Afterwards, the records are consistent and can be read (invariant 3).
+    /// Applies the entries that are known to be committed but whose effects the engine may have partly or completely
+    /// lost. This does not require a leader. Afterwards, the records are consistent and can be read (invariant 3).
     pub(crate) async fn replay(&mut self, log: &mut LogStore) -> io::Result<()> {
         let next = self.applied.map_or(0, |applied| applied.index + 1);
         if self.damage.damage.get().is_some() || next > self.known_committed {

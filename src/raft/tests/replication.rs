@@ -191,7 +191,7 @@ async fn a_replica_that_was_disconnected_does_not_disturb_the_leader() {
     let cluster = Cluster::new(Kind::Memory, 3).await;
     let leader = cluster.leader().await;
     let away = leader % 3 + 1;
-    // The replica receives nothing, but can send to all others. Without pre-vote, this is the worst case.
+    // The replica can send to all the others but receives nothing. This would be the worst case without pre-vote.
     for other in (1..=3).filter(|other| *other != away) {
         cluster.net.cut_one_way(other, away);
     }

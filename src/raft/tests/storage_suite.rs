@@ -36,7 +36,7 @@ pub(in crate::raft) const BULK: &[u8] = b"#";
 /// Prefix of commands that fail with an engine error other than corruption.
 const FAULTY: &[u8] = b"!";
 
-/// Commands that contain this make later snapshots fail verification, as if a newer version had written them.
+/// A command that contains this marker makes later snapshots fail verification, as if a newer version had written them.
 pub(super) const NEWER: &str = "%";
 
 /// Prefix of commands that take a while to apply. [`SLOW_BEGUN`] is set when one of them starts.

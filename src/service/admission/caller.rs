@@ -28,11 +28,11 @@ use crate::service::Backend;
 use crate::service::server::connection::Remote;
 use crate::transport::FORWARDED;
 
-/// The user name that the audit log contains for changes by someone who has the cluster secret.
+/// The user name recorded in the audit log for changes made with the cluster secret.
 const SECRET_HOLDER: &str = "cluster-secret";
 
-/// Maximum length in bytes of the prefix in the rule that an error suggests. The whole error has to fit into the
-/// headers of a response.
+/// Maximum length in bytes of the key prefix when an error suggests a rule. The whole error has to fit in the response
+/// headers.
 const SUGGESTED_PREFIX_BYTES_MAX: usize = 64;
 
 /// Maximum number of refusals that are logged within [`LOG_INTERVAL`]. The others are only counted.
@@ -42,7 +42,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(1);
 /// How often to check whether the token of an open connection has expired.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Where a call comes from. The dispatcher adds this to the extensions of every request.
+/// The origin of a call. The dispatcher adds this to every request's extensions.
 #[derive(Debug, Clone)]
 pub(in crate::service) struct Origin {
     pub connection: Arc<Connection>,
@@ -55,7 +55,7 @@ impl Origin {
     }
 }
 
-/// Who makes a call.
+/// The identity of a caller.
 #[derive(Debug, Clone)]
 pub(in crate::service) enum Caller {
     /// Anyone who can connect to a node that does not require tokens. Has full access.
@@ -112,8 +112,8 @@ impl Caller {
         self.check(action, |rules| rules.allow_range(action, start, end), || range_prefix(start, end))
     }
 
-    /// Returns an error unless `is_allowed` accepts the rules of the user. `prefix` returns the prefix of the rule that
-    /// the error suggests.
+    /// Returns an error unless `is_allowed` accepts the user's rules. `prefix` supplies the key prefix for the rule
+    /// suggested in the error.
     fn check<'a>(
         &self,
         action: Action,
@@ -144,8 +144,8 @@ impl Caller {
         Ok(())
     }
 
-    /// Returns a future that resolves to an error when the token of the caller is no longer accepted, or when the
-    /// user's rules change. Returns `None` if the rights of this caller never change.
+    /// Returns a future that resolves to an error when the caller's token is no longer accepted or the user's rules
+    /// change. Returns `None` if this caller's rights never change.
     pub fn revoked(&self) -> Option<BoxFuture<'static, Error>> {
         match self {
             Caller::User(session) => Some(session.clone().ended().boxed()),
@@ -153,8 +153,8 @@ impl Caller {
         }
     }
 
-    /// Returns the credential that the rights of this caller depend on, if there is one. `stopping` becomes true when
-    /// the connection has to end.
+    /// Returns the credential that this caller's rights depend on, if any. `stopping` becomes true when the connection
+    /// must close.
     pub fn credential(&self, stopping: &watch::Receiver<bool>) -> Option<Credential> {
         match self {
             Caller::User(session) => Some(Credential::Token(session.clone())),
@@ -164,16 +164,16 @@ impl Caller {
     }
 }
 
-/// The reason why a call was authorised. It may become invalid before the whole request has arrived.
+/// The credential that authorized a call. It may become invalid while the request is still arriving.
 #[derive(Debug)]
 pub(in crate::service) enum Credential {
     Token(Arc<Session>),
-    /// The cluster secret. The value becomes true when a secret is removed, or when the server stops.
+    /// The cluster secret. The flag becomes true when a secret is removed or the server stops.
     Secret(watch::Receiver<bool>),
 }
 
 impl Credential {
-    /// Checks that the caller still has the rights with which the call began.
+    /// Checks that the caller still has the rights it had at the start of the call.
     ///
     /// # Errors
     /// Returns an error if the token is no longer accepted, if the rules of its user have changed, or if the connection
@@ -188,7 +188,7 @@ impl Credential {
     }
 }
 
-/// Returns the error for calls from another node whose connection has to end. That node retries them.
+/// Returns the error for another node's calls on a connection that must close. That node retries the calls.
 pub(in crate::service) fn connection_closing() -> Error {
     Error::new(Reason::ShuttingDown, "the node is closing this connection")
 }
@@ -216,7 +216,7 @@ impl fmt::Debug for Session {
 impl Session {
     fn is_current(&self) -> bool {
         let is_expired = self.login.expires_at.is_some_and(|at| at <= unix_ms());
-        // The result is an error if the node is closing, so the users no longer change.
+        // `has_changed` fails if the node is closing, in which case the users no longer change.
         !is_expired && !self.tokens.has_changed().unwrap_or(false)
     }
 
@@ -225,7 +225,7 @@ impl Session {
         self.authenticator.log_in(self.token, self.remote)
     }
 
-    /// Looks up the token again, and fails if the rules of the user have changed.
+    /// Looks up the token again, and fails if the user's rules have changed.
     fn renew_unchanged(&self) -> Result<Arc<Session>> {
         let new = self.renew()?;
         match new.login.user.rules == self.login.user.rules {
@@ -235,7 +235,7 @@ impl Session {
         }
     }
 
-    /// Resolves when the token is no longer accepted, or when the rules of the user have changed.
+    /// Resolves when the token is no longer accepted or the user's rules change.
     async fn ended(self: Arc<Self>) -> Error {
         let mut session = self;
         loop {
@@ -271,7 +271,7 @@ impl Session {
         };
         let user = &self.login.user.name;
         let problem = format!("the user {user} may not {what}");
-        // Don't log the key, because people who must not see it may read the log.
+        // Don't log the key: readers of the log may not be allowed to see it.
         self.authenticator.record_refusal("not_allowed", self.remote.address(), &problem);
         let rule = Rule::new(action, &prefix[..prefix.len().min(SUGGESTED_PREFIX_BYTES_MAX)]);
         let rule = quote(&rule.text());
@@ -289,8 +289,8 @@ fn quote(text: &[u8]) -> String {
     }
 }
 
-/// The last user of a connection. Most clients send the same token with every call, so it is hashed and looked up only
-/// once.
+/// A connection's most recent user. Most clients send the same token with every call, so this cache avoids hashing it
+/// and looking it up each time.
 #[derive(Default)]
 pub(in crate::service) struct LastSession(Mutex<Option<(Option<HeaderValue>, Arc<Session>)>>);
 
@@ -345,7 +345,7 @@ impl Authenticator {
         })
     }
 
-    /// Returns who makes a call.
+    /// Identifies the caller.
     ///
     /// # Errors
     /// Returns an error if the caller may not use this method.
@@ -412,8 +412,8 @@ impl Authenticator {
         Ok(session)
     }
 
-    /// Returns a future that resolves when the token of the last user of a connection is no longer accepted. The client
-    /// can't use the connection any more, but it still counts towards the limit.
+    /// Returns a future that resolves when the token last used on a connection is no longer accepted. At that point,
+    /// the connection is useless to the client but still counts towards the limit.
     pub fn user_rejected(self: &Arc<Self>, connection: &Arc<Connection>) -> BoxFuture<'static, ()> {
         match self.mode {
             // An open node never rejects users. This future needs no memory, which matters if there are many idle

@@ -201,25 +201,24 @@ impl Pools {
         Pools {
             calls: Pool::new(options.calls_max, PARTS),
             requests: Pool::new(options.request_bytes_max, PARTS),
-            // A connection may reserve all free slots for scans, because a connection from another node carries the
-            // scans of all clients of that node. Every scan has a deadline, so no client can block the others
-            // indefinitely.
+            // A connection may reserve all free scan slots, because a connection from another node carries scans for
+            // all of that node's clients. Every scan has a deadline, so no client can block the others indefinitely.
             scans: Pool::new(options.scans_max, 1),
             responses: Pool::new(options.response_bytes_max, PARTS),
             response_bytes,
         }
     }
 
-    /// Creates the state of a connection. `replaceable` is set if the server may close the connection, to make room for
-    /// others, until its client has sent a valid token.
+    /// Creates the state for a connection. If `replaceable` is set, the server may close the connection to make room
+    /// for others until the client sends a valid token.
     pub fn connection(&self, remote: Remote, replaceable: Option<Replaceable>) -> Arc<Connection> {
         let is_client = matches!(remote, Remote::Client(_) | Remote::Anonymous);
         let share = |pool: &Pool| match is_client {
             true => pool.without_reserve().share(),
             false => pool.share(),
         };
-        // A connection may hold as much of a pool as is still free. If no other connection uses the pool, this is half
-        // of it, so double the size.
+        // A connection may hold only as much as remains free, so even a pool's sole user gets just half of it. Double
+        // the size to compensate.
         let own = |max: usize| Pool::new(2 * max, 1).share();
         Arc::new(Connection {
             remote,
@@ -251,7 +250,7 @@ pub(in crate::service) struct Connection {
     pub requests: Share,
     /// The number of health checks and reflection calls in flight.
     pub probes: Share,
-    /// The total size of the requests of these calls, in bytes.
+    /// The total request size of these calls, in bytes.
     pub probe_bytes: Share,
     /// The memory for the responses to these calls.
     pub probe_memory: ResponseMemory,

@@ -130,8 +130,8 @@ impl<B> RequestBody<B> {
         RequestBody { inner, bound: Bound::None, credential: None, timeout: None }
     }
 
-    /// Makes the body fail once `credential` is invalid. Otherwise, a client could begin a call, and complete the
-    /// request after it has lost its rights.
+    /// Makes the body fail once `credential` becomes invalid. Otherwise, a client could start a call, lose its rights,
+    /// and still complete the request.
     pub fn with_credential(self, credential: Option<Credential>) -> RequestBody<B> {
         RequestBody { credential, ..self }
     }

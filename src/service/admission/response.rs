@@ -148,8 +148,8 @@ pub(in crate::service) fn bound(path: &str) -> Bound {
         | "/rushkv.v1.Peer/Dissolve"
         | "/rushkv.v1.Transport/Exchange" => Bound { room: None, refusable: false },
         "/rushkv.v1.Kv/BatchWrite" => Bound { room: Some(MESSAGE_BYTES_MAX), refusable: false },
-        // The response may be small, so the call can start without free memory. If the response turns out to be too
-        // large, it is refused then.
+        // The response may be small, so start the call even if no memory is free. An oversized response is refused once
+        // its size is known.
         "/rushkv.RushKV/Get" | "/rushkv.v1.Kv/Get" => Bound { room: Some(0), refusable: true },
         "/rushkv.v1.Kv/BatchGet"
         | "/rushkv.v1.Kv/Scan"

@@ -77,7 +77,7 @@ fn respond<T>(result: Result<T>) -> RpcResult<T> {
     result.map(Response::new).map_err(|error| to_status(&error))
 }
 
-/// Builds the response to a call on a key. Adds the leader hint, if there is one, to both successful and failed
+/// Builds the response to a routed call. Adds the leader hint, if there is one, to both successful and failed
 /// responses.
 fn respond_with_leader<T, R>(done: Result<Routed<T>>, outcome: impl FnOnce(T) -> Result<R>) -> RpcResult<R> {
     let (result, leader) = match done {

@@ -223,8 +223,8 @@ impl<N: Backend> Worker<N> {
                 self.send(Ok(response));
             }
             self.is_stopping = self.is_stopping || self.stopping.poll_unpin(cx).is_ready();
-            // While a stopping node finishes its calls in flight, it reads and rejects new ones. Otherwise, the new
-            // calls would have to wait until the last one has finished.
+            // While a stopping node finishes its in-flight calls, it keeps reading new calls and rejects them.
+            // Otherwise, they would have to wait for the last in-flight call to finish.
             if self.must_free_buffers() || (self.is_stopping && self.in_flight.is_empty()) {
                 return Poll::Ready(StopReason::Closed);
             }
@@ -350,7 +350,7 @@ async fn run_in_task(call: impl Future<Output = BufferedResponse> + Send + 'stat
     task.spawn(call);
     match task.join_next().await {
         Some(Ok(response)) => response,
-        // The task can only be aborted with this future, or when the runtime stops.
+        // The task is only aborted when this future is dropped or the runtime stops.
         Some(Err(_)) | None => std::future::pending().await,
     }
 }

@@ -29,7 +29,7 @@ pub(super) fn invalid(message: impl Into<String>) -> Error {
     Error::new(Reason::InvalidArgument, message)
 }
 
-/// Checks a key, and that the caller may perform `action` on it.
+/// Validates a key and checks that the caller may perform `action` on it.
 pub(in crate::service) fn key(key: Bytes, action: Action, caller: &Caller) -> Result<Bytes> {
     check_key(&key)?;
     caller.check_key(action, &key)?;

@@ -99,7 +99,7 @@ impl Users for Service {
         self.change(request, |v1::RevokeTokenRequest { user, token: id }| {
             let known = self.node.user(&user)?;
             let hash = known.tokens.iter().map(|token| token.hash).find(|hash| hash.id() == id);
-            // The error does not contain the ID, because some people enter the token instead.
+            // Leave the ID out of the error, because some people enter the token itself by mistake.
             let message =
                 format!("the user {user} has no token with this ID; rushkvctl user list shows them");
             let hash = hash.ok_or_else(|| Error::new(Reason::NotFound, message))?;

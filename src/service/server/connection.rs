@@ -172,13 +172,12 @@ async fn serve_client(
     if !has_preface(&mut stream, opening.deadline, &dispatch, &stopping).await {
         return;
     }
-    // If clients need a token, the server may close the connection until one has arrived. Otherwise, anyone could use
-    // up all connections.
+    // If clients need a token, the connection stays replaceable until a token arrives. Otherwise, anyone could use up
+    // all connections.
     let needs_token = matches!(remote, Remote::Client(_))
         && dispatch.tls.as_ref().is_some_and(|tls| tls.transition().is_none());
     let replaceable = Some(opening.replaceable).filter(|_| needs_token);
-    // Anyone can connect to the port for clients without TLS, so half of the connections are reserved for clients with
-    // TLS.
+    // Anyone can connect to the plaintext port, so half of the connections are reserved for TLS clients.
     let reserved = if remote == Remote::Anonymous { dispatch.options.connections_max / 2 } else { 0 };
     match dispatch.clients.clone().try_acquire_owned() {
         Ok(_permit) if dispatch.clients.available_permits() >= reserved => {
@@ -255,7 +254,7 @@ async fn serve_http2(
             ended = streams.run(connection.as_mut()) => ended.map(|()| false),
             () = must_end => {
                 connection.as_mut().graceful_shutdown();
-                // If the server stops, it closes the connection earlier.
+                // If the server is stopping, it closes the connection before this timeout expires.
                 match timeout(limits::CALL_DEADLINE_MAX, streams.run(connection.as_mut())).await {
                     Ok(ended) => ended.map(|()| true),
                     Err(_) => Ok(false),

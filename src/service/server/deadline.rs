@@ -75,7 +75,7 @@ impl Clock {
 }
 
 impl Limit {
-    // An `async fn` would store the call twice, as its argument and while it waits, and calls are large.
+    // Calls are large futures, and an `async fn` would store each one twice: as an argument and across the await.
 
     /// Runs a read-only call. If the client's deadline passes, the call fails.
     pub fn read<T>(self, call: impl Future<Output = Result<T>>) -> impl Future<Output = Result<T>> {

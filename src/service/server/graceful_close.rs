@@ -17,8 +17,8 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-/// A TCP connection or a Unix socket, with or without TLS. All have the same type, because the compiler generates the
-/// code of the HTTP/2 server for each type of stream.
+/// A TCP connection or a Unix socket, with or without TLS. They share one type, because the compiler would otherwise
+/// generate a copy of the HTTP/2 server for each stream type.
 pub(super) type AnyStream = Box<dyn Stream>;
 
 pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}

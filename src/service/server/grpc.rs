@@ -61,8 +61,8 @@ impl From<TcpListener> for Listeners {
 pub struct Options {
     /// Maximum number of connections from clients after the HTTP/2 preface. Connections from other nodes don't count.
     pub connections_max: usize,
-    /// Maximum number of connections per listener that have not completed the TLS handshake, sent the HTTP/2 preface
-    /// and, on a secured node, a valid token. If there are more, the oldest one is closed.
+    /// Maximum number of connections per listener that have yet to complete the TLS handshake, send the HTTP/2 preface
+    /// or (on a secured node) present a valid token. Beyond this limit, the oldest one is closed.
     pub handshakes_max: usize,
     pub calls_max: usize,
     pub scans_max: usize,
@@ -110,8 +110,8 @@ const LONG_LIVED: [&str; 5] = [
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
 ];
 
-/// Calls whose response is a stream that may outlast the rights of the caller. The server ends them when the caller
-/// loses these rights. Pipelines check the rights for each of their calls instead.
+/// Calls whose response stream may outlast the caller's rights. The server ends such a stream when the caller loses
+/// these rights. Pipelines instead check the rights for each call.
 pub(in crate::service) const REVOCABLE: [&str; 2] =
     ["/rushkv.v1.Kv/Scan", "/rushkv.v1.Cluster/WatchTopology"];
 

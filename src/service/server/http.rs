@@ -72,7 +72,7 @@ struct Client {
 /// Why a client may not read the metrics.
 struct Refusal {
     status: StatusCode,
-    /// The reason in the metric for rejected calls.
+    /// The reason label for the metric that counts rejected calls.
     label: &'static str,
     /// What the client must change.
     message: String,
@@ -233,8 +233,9 @@ impl<N: Backend> Responder<N> {
         }
     }
 
-    /// Returns `ok` or the problems, and the node's name in the last line. The name shows whether the expected node has
-    /// responded, or another one that uses its address. Clients without access only learn that there is a problem.
+    /// Returns `ok` or the problems, followed by the node's name on the last line. The name shows whether the response
+    /// came from the expected node or from another one at the same address. Clients without access only learn that
+    /// there is a problem.
     fn respond_to_probe(&self, request: &Parts, client: Client, problems: &str) -> Response<String> {
         let (status, message) = match problems {
             "" => (StatusCode::OK, "ok\n"),

@@ -22,9 +22,9 @@ pub(in crate::service) async fn stopped(mut stopping: watch::Receiver<bool>) {
     let _ = stopping.wait_for(|stopping| *stopping).await;
 }
 
-/// Held by a connection as long as the server may close it to make room for newer ones. The oldest connection is closed
-/// first: it is idle or slow, or a client holds it open to block others. To block others, a client would have to
-/// reconnect so fast that their connections are closed while they still hold this value.
+/// A connection holds this value as long as the server may close it to make room for newer ones. The oldest connection
+/// is closed first, because it is idle, slow or deliberately held open. To lock other clients out, an attacker would
+/// have to reconnect fast enough to evict their connections while those are still replaceable.
 #[derive(Debug)]
 pub(in crate::service) struct Replaceable {
     own: Arc<()>,
@@ -130,8 +130,8 @@ impl ByAge {
 
     /// Adds a connection. `own` belongs to its [`Replaceable`].
     fn push(&mut self, own: Weak<()>, handle: AbortHandle) {
-        // Remove the handles that are no longer needed, because a handle keeps its connection's memory allocated. Old
-        // connections may remain in front of them, but at this length, at least half of the handles can be removed.
+        // Remove stale handles, because a handle keeps its connection's memory allocated. Long-lived connections at the
+        // front can hide stale handles, so sweep the whole queue at twice the limit, when at least half are stale.
         while self.handles.front().is_some_and(|(own, _)| own.strong_count() == 0) {
             self.handles.pop_front();
         }

@@ -20,7 +20,8 @@ use prometheus::IntCounter;
 
 use crate::service::admission::response;
 
-/// Number of responses after which the connection writes them, so that the first of many does not wait for the last.
+/// Number of responses to collect before the connection writes them. The limit keeps the first of many responses from
+/// waiting for the last.
 const RESPONSES_PER_ROUND: usize = 64;
 
 /// Number of times that the streams and the connection are polled before other tasks run.
@@ -104,8 +105,8 @@ impl Streams {
 
     /// Polls the streams that can continue. Resolves when one of them has ended, and is pending if none has.
     fn poll_streams(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        // Tokio's budget for a task is meant for a single stream. The connection, however, needs a budget, because a
-        // client can send frames without end.
+        // Exempt the streams from Tokio's task budget, which is sized for a single stream. The connection still needs a
+        // budget, because a client can send frames endlessly.
         let next = pin!(tokio::task::unconstrained(self.running.next()));
         match next.poll(cx) {
             Poll::Ready(Some(())) => Poll::Ready(()),

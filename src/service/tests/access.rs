@@ -29,7 +29,7 @@ use crate::tls::testing::{client_channel, node_tls};
 use crate::tls::{Tls, Transition};
 use crate::transport::FORWARDED;
 
-/// Returns a user with a token that expires at this time, in milliseconds since the Unix epoch.
+/// Returns a user whose token expires at `expires_at`, in milliseconds since the Unix epoch.
 fn user(name: &str, rules: &[&str], token: &Token, expires_at: Option<u64>) -> User {
     let rules = Rules(rules.iter().map(|rule| Rule::parse(rule.as_bytes()).unwrap()).collect());
     User {
@@ -449,7 +449,7 @@ async fn local_administrators_need_no_token() {
     let channel = endpoint.connect().await.unwrap();
     let mut client = KvClient::new(channel.clone());
     client.put(put("k", "v")).await.unwrap();
-    // If an administrator sends a token, the rights of its user apply, so that administrators can test tokens.
+    // An administrator who sends a token gets that token's rights, which makes it possible to test tokens.
     let status = client.put(with_token(put("k", "v"), &token)).await.unwrap_err();
     assert_status(&status, Code::PermissionDenied, "PERMISSION_DENIED", "no");
     let status = call(&channel, "/rushkv.v1.Peer/Hello", Request::new(Vec::new())).await.unwrap_err();

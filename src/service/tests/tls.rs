@@ -222,8 +222,8 @@ async fn nodes_can_complete_no_requests_after_their_secret_was_removed() {
     check_call_with_removed_secret(true).await;
 }
 
-/// Checks that a write has no effect if its message arrives after the removal of the secret. If `begins_early` is true,
-/// its headers arrive before the removal.
+/// Checks that a write has no effect if its message arrives after the secret is removed. If `begins_early` is true, the
+/// headers arrive before the removal.
 async fn check_call_with_removed_secret(begins_early: bool) {
     let (data, headers, settings, go_away) = (0, 1, 4, 7);
     let dir = tempfile::tempdir().unwrap();

@@ -9,7 +9,7 @@ struct Applied {
     id: LogId,
     command: u64,
     by: ReplicaId,
-    /// The latest term in which the entry can have been committed.
+    /// The latest term in which the entry could have been committed.
     committed_in: u64,
 }
 
@@ -30,9 +30,9 @@ impl Safety {
         );
     }
 
-    /// Returns all entries that any replica of the group has applied, each with the latest term in which it can have
-    /// been committed. This term can be newer than that of the entry: a leader commits existing entries together with
-    /// the first entry of its own term.
+    /// Returns all entries that any replica of the group has applied, each with the latest term in which it could have
+    /// been committed. This can be later than the entry's own term: a leader commits existing entries together with the
+    /// first entry of its term.
     pub(in crate::simulation) fn committed(&self, group: GroupId) -> impl Iterator<Item = (LogId, u64)> {
         let applied = self.0.get(&group).into_iter().flat_map(BTreeMap::values);
         applied.map(|applied| (applied.id, applied.committed_in))

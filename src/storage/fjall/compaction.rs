@@ -31,8 +31,8 @@ const TABLE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// Compaction stops if there is less free disk space than this.
 const FREE_BYTES_MIN: u64 = STEP_TABLES_MAX * TABLE_BYTES_MIN;
 
-/// Maximum amount of data that is merged in a single step regardless of the load. During such a merge, fjall's own
-/// merges have to wait, and writers have to wait once level 0 is full. The watchdog aborts the process if they wait for
+/// Maximum amount of data that is merged in a single step regardless of the load. Such a merge blocks fjall's own
+/// merges, and also blocks writers once level 0 is full. The watchdog aborts the process if writers are blocked for
 /// minutes.
 const FULL_MERGE_BYTES_MAX: u64 = 1024 * 1024 * 1024;
 
@@ -125,8 +125,8 @@ impl FullMerge {
 }
 
 impl Fjall {
-    /// Merges all records into the last level, which removes deleted records. If little live data is left, this happens
-    /// in a single step, otherwise in many small ones. Logs a warning if some tables can't be merged.
+    /// Merges all records into the last level, which removes deleted records. Uses a single step if little live data is
+    /// left, and many small steps otherwise. Logs a warning if some tables can't be merged.
     pub(super) fn merge_all(&self, live_bytes: u64, trigger: Trigger) -> Result<()> {
         let _guard = self.compacting.lock().unwrap_or_else(PoisonError::into_inner);
         let (started, written_before) = (Instant::now(), self.written_bytes.load(Ordering::Relaxed));
@@ -151,8 +151,8 @@ impl Fjall {
                 written_bytes_per_second: written / started.elapsed().as_secs().max(1),
                 level0_bytes: self.memtable_bytes * LEVEL0_TABLES_MAX as u64,
             };
-            // fjall never picks a table whose key range extends beyond the next level's or overlaps with too much of
-            // it. This is often the case for tables with tombstones, so they need a full merge.
+            // fjall never picks a table whose key range extends beyond the next level's range or overlaps too much of
+            // that level. Tables with tombstones often do, so they need a full merge.
             let is_stuck = idle_since.elapsed() >= MERGE_MAX || free < FREE_BYTES_MIN;
             let is_small = merge.merged_bytes() < (free / 2).min(FULL_MERGE_BYTES_MAX);
             if is_stuck || (is_small && live_bytes < merge.table_bytes / 2) {

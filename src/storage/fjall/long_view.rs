@@ -22,7 +22,7 @@ pub(super) struct LongView {
     open: Arc<RwLock<Option<Open>>>,
     /// Reads a range of the version. This is a closure because the version's type is private.
     read: Box<dyn Fn(&EncodedRange) -> Records + Send>,
-    /// The engine counts these references to find out whether a long view is open.
+    /// The engine uses the reference count to tell whether any long view is open.
     _opened: Arc<()>,
 }
 

@@ -61,22 +61,23 @@ const MEMTABLE_BYTES_MAX: u64 = 32 * 1024 * 1024;
 /// several threads may see the same free space and then all write.
 const READY_BYTES: u64 = 2 * 1024 * 1024;
 
-/// Number of sealed memtables at which writers wait for flushes. fjall itself makes writers wait at 4 sealed memtables,
-/// but does not check in the meantime whether its flush thread is still alive. So this module makes them wait earlier,
-/// and checks the thread.
+/// Number of sealed memtables at which writers wait for flushes. fjall itself blocks writers at 4 sealed memtables, but
+/// does not check whether its flush thread is still alive while they wait. This module therefore blocks them earlier
+/// and checks the thread itself.
 const SEALED_MEMTABLES_MAX: usize = 3;
 
 /// Number of tables in level 0 at which writers wait for compaction. This is lower than fjall's own limit of 20 for the
 /// same reason as [`SEALED_MEMTABLES_MAX`].
 const LEVEL0_TABLES_MAX: usize = 18;
 
-/// Number of tables in level 0 at which fjall merges them into the next level. Each merge also rewrites the next level,
-/// so fjall writes less than with its default of 4 (`docs/internals/write-amplification.md`). On the other hand, reads
-/// have to check more tables. fjall stores this value and the next one when it creates the keyspace.
+/// Number of tables in level 0 at which fjall merges them into the next level. Each merge also rewrites that level, so
+/// merging less often than fjall's default of 4 tables means fewer bytes written
+/// (`docs/internals/write-amplification.md`). In exchange, reads have to check more tables. fjall stores this constant
+/// and the next one when it creates the keyspace.
 const LEVEL0_TABLES_MERGED: u8 = 8;
 
-/// Size of merged tables. The level after level 0 holds [`LEVEL0_TABLES_MERGED`] of them. With this size, a merge of
-/// both levels needs about 384 MiB, as with fjall's defaults, and fits into the default of `storage.disk_reserve`.
+/// Size of merged tables. The level after level 0 holds [`LEVEL0_TABLES_MERGED`] of them. At this size, merging the two
+/// levels needs about 384 MiB, the same as with fjall's defaults, which fits within the default `storage.disk_reserve`.
 const TABLE_BYTES: u64 = 16 * 1024 * 1024;
 
 /// Total size of the journals at which fjall flushes memtables early, so that it can delete the oldest journal. This
@@ -327,9 +328,9 @@ impl Engine for Fjall {
     /// Returns false if a new batch might have to wait: for a running fsync of the journal, for the fsync that precedes
     /// the next memtable flush, for compaction, or for the lock on the list of tables.
     fn is_ready(&self) -> bool {
-        // At the end of each flush and merge, fjall holds this lock during several fsyncs: see
-        // `docs/internals/disk-waits.md`. The write buffer contains a memtable until it has been flushed. Counting
-        // tables needs the lock, so this comes last.
+        // fjall holds the lock on the list of tables for several fsyncs at the end of each flush and merge: see
+        // `docs/internals/disk-waits.md`. The first check rules out a flush, because a memtable counts towards the
+        // write buffer until it has been flushed. Counting tables takes the lock, so that check comes last.
         let has_room = |open: &Open| {
             open.database.write_buffer_size() + READY_BYTES <= self.memtable_bytes
                 && !self.is_merging(&open.database)
@@ -401,9 +402,9 @@ impl Engine for Fjall {
         self.release_old_snapshot(&open.database);
         let disk_bytes = engine_dir::disk_bytes(&self.dir)
             .map_err(|error| io_error("measuring the engine's files", error))?;
-        // This does not include flushed memtables, which fjall keeps until the next one is sealed, and as long as an
-        // older view is open. `memtable_size_sum` in `lsm-tree` is no alternative: it counts a memtable once for each
-        // version of the tree that refers to it.
+        // This excludes flushed memtables, which fjall keeps until the next memtable is sealed and for as long as an
+        // older view is open. `memtable_size_sum` in `lsm-tree` can't be used instead, because it counts a memtable
+        // once for each tree version that refers to it.
         Ok(Sizes { disk_bytes, memory_bytes: open.database.cache_size() + open.database.write_buffer_size() })
     }
 

@@ -210,7 +210,7 @@ fn flushed_memtables_are_freed_while_a_long_view_is_open() {
         open.keyspace.rotate_memtable_and_wait().unwrap();
     }
     let in_memory = memtables.iter().filter(|memtable| memtable.strong_count() > 0).count();
-    // The view reads the first memtable, and fjall frees the last ones later.
+    // The view still holds the first memtable, and fjall does not free the last few until later.
     assert!(in_memory <= 5, "{in_memory} of {}", memtables.len());
     assert_eq!(view.scan((Bound::Unbounded, Bound::Unbounded), Order::Ascending).count(), 2);
 }
@@ -233,7 +233,7 @@ fn seven_flushed_memtables_are_not_merged() {
     assert!(open.keyspace.l0_table_count() >= 6, "{} tables", open.keyspace.l0_table_count());
 }
 
-/// A merge ends with fsyncs under a lock that every batch needs.
+/// At the end of a merge, fjall fsyncs while holding a lock that every batch needs.
 #[test]
 fn the_engine_is_not_ready_while_tables_are_merged() {
     let dir = tempfile::tempdir().unwrap();

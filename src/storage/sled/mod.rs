@@ -66,8 +66,8 @@ use view::SledView;
 /// manager's watchdog kills it.
 const UNFLUSHED_BYTES_MAX: usize = 256 * 1024;
 
-/// The number of unflushed bytes that a deletion counts as, in addition to its key. A deletion makes sled rewrite a
-/// page, and frees space that sled truncates later.
+/// Bytes that a deletion adds to the unflushed count, on top of its key length. A deletion makes sled rewrite a page,
+/// and frees space that sled truncates later.
 const DELETE_COST_BYTES: usize = 1024;
 
 /// Number of attempts after which a read reports corruption.
@@ -331,7 +331,7 @@ impl Drop for Sled {
     }
 }
 
-/// Returns the number of unflushed bytes that a write counts as.
+/// Returns how many bytes a write adds to the unflushed count.
 fn cost(write: &Write) -> usize {
     match write {
         Write::Put(key, value) => key.len() + value.len(),
@@ -379,10 +379,10 @@ fn make_synchronous(dir: &Path) -> Result<()> {
     )))
 }
 
-/// Deletes unfinished snapshots of sled's page table. sled writes a snapshot when it opens. If this is interrupted, the
-/// next start mistakes the unfinished file for the newest snapshot and reports corruption, because sled looks for an
-/// obsolete file name when it filters out unfinished files. No data is lost, because the log contains everything that
-/// the snapshot would.
+/// Deletes unfinished snapshots of sled's page table. sled writes a snapshot when it opens. If that write is
+/// interrupted, sled mistakes the unfinished file for the newest snapshot at the next start and reports corruption,
+/// because its filter for unfinished files looks for an obsolete file name. Deleting the file loses no data, because
+/// the log contains everything that the snapshot would have held.
 fn remove_unfinished_snapshots(dir: &Path) -> std::io::Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
@@ -444,8 +444,8 @@ fn io_error(operation: impl Into<String>, source: std::io::Error) -> Error {
     Error::Io { engine: Kind::Sled, operation: operation.into(), source }
 }
 
-/// Repeats a read that reports corruption, up to [`READ_ATTEMPTS_MAX`] attempts in total. Logs each corruption, because
-/// the disk returned wrong data even if a retry succeeds.
+/// Retries a read that reports corruption, for up to [`READ_ATTEMPTS_MAX`] attempts in total. Logs each corruption
+/// error, because the disk has returned bad data even if a retry succeeds.
 fn retry_read<T>(mut read: impl FnMut() -> Result<T>) -> Result<T> {
     let mut result = read();
     for _ in 1..READ_ATTEMPTS_MAX {

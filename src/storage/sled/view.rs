@@ -137,7 +137,7 @@ impl Scan<'_> {
             };
             keys += 1;
             bytes += key.len() + value.as_ref().map_or(0, Bytes::len);
-            // Count keys that do not exist in this view as well, because there may be many of them in a row.
+            // Keys that do not exist in this view also count towards the limit, because there may be many in a row.
             if let Some(value) = value {
                 self.chunk.push_back((key.clone(), value));
             }

@@ -164,7 +164,7 @@ async fn messages_that_wait_for_room_are_never_rejected() {
         Options { queue_bytes_max: [4 * MIB; 3], in_flight_bytes_max: [MIB; 3], ..Options::default() };
     for class in [Class::Append, Class::Snapshot] {
         let (one, two) = pair(options).await;
-        // All but the first snapshot wait until the same moment.
+        // The rate limit delays all snapshots except the first until the same moment.
         one.transport.set_snapshot_rates(100 << 20, 0);
         two.inbox.hold(class);
         let calls = (0..100).map(|group| {

@@ -112,8 +112,8 @@ fn a_last_batch_whose_pages_were_written_out_of_order_is_torn() {
     let _wal = three_batches(&sim);
     let path = last_segment(&sim);
     let (start, used, _) = *frames(&sim, &path).last().unwrap();
-    // Simulate a power loss after which the header or some bytes in the middle are missing, although the rest of the
-    // batch, including the second record, was written.
+    // Simulate a power loss that leaves a hole in the header or in the middle of the batch. The rest of the batch,
+    // including the second record, reaches the disk.
     for hole in [0, 4, FRAME_HEADER_BYTES, FRAME_HEADER_BYTES + 100, used - 30] {
         let torn = sim.kill();
         torn.edit(&path, |bytes| bytes[start + hole..start + hole + 4].fill(0xAA));

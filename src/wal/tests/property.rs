@@ -84,7 +84,7 @@ impl Model {
     }
 }
 
-/// All states that a log has had, and the index of the last one that was acknowledged.
+/// Every state that a log has been in, and the index of the last acknowledged one.
 struct History {
     states: Vec<Model>,
     acknowledged: Arc<AtomicUsize>,

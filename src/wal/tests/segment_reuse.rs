@@ -17,7 +17,7 @@ fn churn(wal: &Wal, group: u32, indexes: std::ops::Range<u64>) {
     }
 }
 
-/// Waits until the writer has released old segments. It only does this after it has run a batch's callbacks.
+/// Waits until the writer has released old segments, which happens only after a batch's callbacks have run.
 fn settle(wal: &Wal) {
     let log = wal.log(key(9999));
     for _ in 0..20 {

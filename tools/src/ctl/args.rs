@@ -327,7 +327,7 @@ pub enum User {
         /// What the user may do: 'read,write app/*', monitor, admin, ...; repeat the flag for more rules
         #[arg(long, value_name = "RULE", required = true)]
         allow: Vec<OsString>,
-        /// Let the token expire after this time: 12h, 90d [default: never]
+        /// Lifetime of the token: 12h, 90d [default: unlimited]
         #[arg(long, value_name = "TIME", value_parser = lifetime)]
         expires_in: Option<Duration>,
         /// Do not create a token; for the user "anonymous", which stands for clients that can't send one
@@ -347,7 +347,7 @@ pub enum User {
         #[arg(value_name = "RULE", required = true)]
         rules: Vec<OsString>,
     },
-    /// Create a new token for a user, and let the other ones expire
+    /// Create a new token for a user, and expire the old ones after a grace period
     Rotate {
         /// Name of the user
         name: String,
@@ -357,7 +357,7 @@ pub enum User {
         /// Keep the other tokens, for example to give each application its own
         #[arg(long, conflicts_with = "grace")]
         keep: bool,
-        /// Let the new token expire after this time: 12h, 90d [default: never]
+        /// Lifetime of the new token: 12h, 90d [default: unlimited]
         #[arg(long, value_name = "TIME", value_parser = lifetime)]
         expires_in: Option<Duration>,
     },

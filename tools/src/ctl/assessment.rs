@@ -45,7 +45,7 @@ fn is_ready(partition: &v1::Partition, replica: &v1::Replica) -> bool {
     is_responding(replica) && behind(partition, replica) <= READY_BEHIND_MAX
 }
 
-/// Returns whether a replica on another node could take over a partition now. `may_lead` selects these nodes.
+/// Returns whether a replica on another node could take over a partition now. `may_lead` selects the eligible nodes.
 pub(super) fn has_successor(partition: &v1::Partition, may_lead: impl Fn(&str) -> bool) -> bool {
     let is_successor = |replica: &v1::Replica| {
         replica.role() != v1::ReplicaRole::Learner && may_lead(&replica.node) && is_ready(partition, replica)

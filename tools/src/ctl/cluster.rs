@@ -196,7 +196,7 @@ pub(super) async fn is_secured(client: &Client) -> bool {
     }
 }
 
-/// Reminds the operator that a node that is removed or replaced keeps the secret.
+/// Reminds the operator that a removed or replaced node still has the secret.
 pub(super) fn remind_of_secret(node: &str, printer: &mut Printer) {
     printer.message(&format!(
         "{node} still has the cluster secret; if its machine is passed on or was stolen, replace the secret: \

@@ -9,11 +9,11 @@ use crate::terminal::{Fault, Format, Outcome, Printer};
 use rushkv_client::Client;
 use rushkv_client::proto::v1;
 
-/// How long other nodes may take to take over leadership. After an election, a group waits for ten seconds before its
-/// next transfer.
+/// How long to wait for other nodes to take over leadership. After an election, a group waits for ten seconds before
+/// its next transfer.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// The pause between two checks of which groups the node still leads.
+/// How often to check which groups the node still leads.
 const INTERVAL: Duration = Duration::from_millis(300);
 
 /// Drains a node, and waits until it leads no group that another node can lead.
@@ -45,7 +45,7 @@ pub(super) async fn drain(node: Option<String>, client: &Client, printer: &mut P
     Ok(health::exit(leads == 0))
 }
 
-/// Ends the drain of a node.
+/// Stops draining a node.
 pub(super) async fn undrain(node: Option<String>, client: &Client, printer: &mut Printer) -> Outcome {
     let node = name(node, client).await?;
     let changed = is_drained(&node, &client.nodes().await?);
@@ -80,8 +80,8 @@ fn is_drained(name: &str, nodes: &[v1::Node]) -> bool {
     nodes.iter().any(|node| node.name == name && node.state() == v1::NodeState::Drained)
 }
 
-/// Returns how many groups a node leads, and whether another node can take over one of them. `leader` leads the
-/// metadata group.
+/// Returns how many groups a node leads, and whether another node can take over one of them. `leader` is the name of
+/// the metadata group's leader.
 fn leaderships(node: &str, leader: &str, nodes: &[v1::Node], partitions: &[v1::Partition]) -> (usize, bool) {
     let may_lead = |name: &str| name != node && !is_drained(name, nodes);
     let led: Vec<&v1::Partition> = partitions.iter().filter(|partition| partition.leader == node).collect();

@@ -17,7 +17,7 @@ pub(super) fn exit(is_positive: bool) -> u8 {
     if is_positive { 0 } else { Reason::Unavailable.row().exit }
 }
 
-/// The reasons of problems that do not affect availability. Scripts must not wait for an operator to solve them.
+/// Reason codes for problems that do not affect availability. Scripts must not wait for an operator to solve them.
 const HARMLESS: [&str; 4] = ["CLOCKS_DIFFER", "NODE_DRAINED", "NOT_SECURED", "TLS_NOT_UPDATED"];
 
 /// Returns whether the cluster is fully available.
@@ -148,8 +148,9 @@ pub(super) async fn upgrade_check(client: &Client, printer: &mut Printer) -> Out
     Ok(exit(may_restart))
 }
 
-/// Returns the reasons why the node must keep running. There are none if it is down, because a restart then changes
-/// nothing for the cluster. If it does not respond, the only reason is that it may still be running.
+/// Returns the reasons why the node must keep running. A node that is known to be down has none, because restarting it
+/// does not affect the cluster. For a node that is merely unreachable, any reasons are replaced by a single one: the
+/// node may still be running.
 fn blockers(node: &v1::Node, nodes: &[v1::Node], partitions: &[v1::Partition]) -> Vec<String> {
     let mut blockers = Vec::new();
     if assessment::is_down(node, nodes, partitions) {

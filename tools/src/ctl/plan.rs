@@ -53,7 +53,7 @@ pub(super) async fn plan(args: &Plan, client: &Client, printer: &mut Printer) ->
 /// Applies a plan.
 pub(super) async fn apply(id: &str, client: &Client, printer: &mut Printer) -> Outcome {
     let retired = retired_node(id);
-    // Ask before the change, because the node that responds may be the one that leaves.
+    // Check for a secret before applying the plan, because the responding node may be the one that leaves.
     let has_secret = retired.is_some() && cluster::is_secured(client).await;
     client.apply_plan(id).await?;
     if let Some(node) = retired.filter(|_| has_secret) {
@@ -86,8 +86,8 @@ fn text(change: &PlannedChange) -> String {
     }
 }
 
-/// Prints the properties of a plan, followed by the moves and by the reasons why the change is impossible. In plain
-/// output, the lines for moves start with `move`, and those for reasons with `obstacle`.
+/// Prints the properties of a plan, followed by its moves and any obstacles to the change. In plain output, these lines
+/// start with `move` and `obstacle`, respectively.
 fn print(plan: &v1::Plan, printer: &mut Printer) -> Result<(), Fault> {
     let time = match (plan.seconds, printer.format()) {
         (seconds, Format::Json | Format::Plain) => Cell::Number(seconds),

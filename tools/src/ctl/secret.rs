@@ -45,7 +45,7 @@ pub(super) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Takes the next step in the replacement of the secret: adds a new one, or removes the old one.
+/// Performs the next step of a secret rotation: adds a new secret, or removes the old one.
 pub(super) async fn rotate(file: &Path, client: &Client, printer: &mut Printer) -> Outcome {
     let secrets = read(file)?;
     check_nodes(file, &secrets, &client.nodes().await?)?;

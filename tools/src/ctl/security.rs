@@ -9,7 +9,7 @@ use crate::terminal::{Cell, Outcome, Printer};
 use rushkv_client::Client;
 use rushkv_client::proto::v1;
 
-/// The reasons of problems that concern the protection of connections.
+/// Reason codes for problems with connection security.
 const PROBLEMS: [&str; 2] = ["NOT_SECURED", "TLS_NOT_UPDATED"];
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -40,7 +40,7 @@ fn row(node: &v1::Node, problems: &[v1::Problem]) -> Vec<Cell> {
         v1::SecurityState::Unspecified if !node.is_reachable => "unreachable",
         v1::SecurityState::Unspecified => "unknown",
     };
-    // Show only the digits that the name of the CA contains.
+    // Show only the digits that appear in the CA's name.
     let cas = security.ca_hashes.iter().map(|hash| hex(&hash[..hash.len().min(8)])).collect();
     let days_left = match security.certificate_expires_at_unix_ms {
         0 => Cell::Missing,

@@ -84,7 +84,7 @@ fn print(printer: &mut Printer, text: &str, json: serde_json::Value) -> Outcome 
     Ok(0)
 }
 
-/// Prints a new token, and the URL with which a client connects as its user.
+/// Prints a new token, and the URL that a client can use to connect with it.
 fn print_token(token: &Token, changed: &v1::ChangeUserResponse, printer: &mut Printer) -> Outcome {
     report(changed, printer);
     let mut fields = vec![(column("Token", "token"), Cell::from(token.expose()))];

@@ -17,8 +17,8 @@
 //! - Interchangeable operations are only tried in the order of their invocation, because an earlier one can always take
 //!   the place of a later one. Deletes are interchangeable if they have the same precondition. The same applies to
 //!   additions of the same number, and to writes of values that were never read.
-//! - Of two states that differ only in which operations with an unknown outcome have taken effect, one is dropped if
-//!   the other needed only a subset of its operations.
+//! - If two states differ only in which operations with an unknown outcome have taken effect, one is dropped if the
+//!   other needed only a subset of its operations.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -206,8 +206,7 @@ impl<'a> Search<'a> {
                 next.add(&candidate);
                 continue;
             }
-            // The record may have expired before the operation took effect, which was before its response at the
-            // latest.
+            // The record may have expired before the operation took effect, which happened no later than the response.
             if let Some(state) = candidate.state.expired(self.operations[index].answered_ns) {
                 let following = self.with_reads(Candidate { state, ..candidate.clone() })?;
                 if seen.add(&following) {

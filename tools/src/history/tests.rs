@@ -251,7 +251,7 @@ fn is_linearizable_exhaustive(operations: &[Operation]) -> bool {
     has_valid_order(operations, 0, State::default())
 }
 
-/// A counter has no puts, because the search must tell all of them apart if there are additions.
+/// A counter has no puts, because additions would force the search to distinguish every put.
 fn any_call(is_counter: bool) -> impl Strategy<Value = Call> {
     let condition = prop_oneof![
         3 => Just(Condition::None),

@@ -25,7 +25,7 @@ const URL_VARIABLE: &str = "RUSHKV_URL";
 const CA_FILE_VARIABLE: &str = "RUSHKV_CA_FILE";
 const TOKEN_FILE_VARIABLE: &str = "RUSHKV_TOKEN_FILE";
 
-/// The socket that the service provides for the administrators of its machine.
+/// The socket that the service provides for local administrators.
 const SOCKET: &str = "/run/rushkv/rushkv.sock";
 
 /// How long most requests are retried if no server can be reached. This time is short because a user is waiting, and a

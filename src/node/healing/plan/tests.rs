@@ -248,7 +248,7 @@ fn several_nodes_that_fail_together_are_replaced_only_by_an_operator() {
     model.state.apply(Command::SetPresence { number: n(2), from: None, to: Presence::Lost }).unwrap();
     let moved = moves(&model.step());
     assert!(!moved.is_empty() && moved.iter().all(|(_, from, _)| *from == n(2)), "{moved:?}");
-    // Some partitions have lost their majority until the other node returns.
+    // Some partitions have no majority until the other node returns.
     model.down.remove(&n(3));
     model.settle();
     model.heal();

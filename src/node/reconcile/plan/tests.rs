@@ -519,7 +519,7 @@ enum Event {
     Elect(prop::sample::Index),
     Crash(u32),
     Restart(u32),
-    /// Group 0 considers all nodes that are down to be lost.
+    /// Group 0 marks every node that is down as lost.
     Miss,
 }
 

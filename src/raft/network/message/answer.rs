@@ -1,4 +1,4 @@
-//! Encodes and decodes the responses to other replicas.
+//! Encodes and decodes the responses that replicas send to each other.
 
 use bytes::{BufMut, Bytes};
 use openraft::raft::{

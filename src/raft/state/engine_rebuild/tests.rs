@@ -197,8 +197,8 @@ fn flip_bits(dir: &Path, part: usize) {
     }
 }
 
-/// Returns a copy of the engine that contains corrupted data but still opens without an error. Which parts of the files
-/// can be corrupted unnoticed depends on when the engine wrote them, so this tries one part after the other.
+/// Returns a copy of the engine that contains corrupted data but still opens without an error. Whether corruption goes
+/// unnoticed depends on when the engine wrote that part of the files, so this function tries each part in turn.
 fn with_latent_damage(
     kind: Kind,
     dir: &Path,
@@ -259,8 +259,8 @@ fn a_write_that_hits_corruption_causes_a_rebuild() {
         put_large(engine.as_ref(), &Space::new(engine.clone(), first), words, 0..puts).unwrap();
         engine.close().unwrap();
         drop(engine);
-        // Reopen the engine until some of its data can be corrupted unnoticed. When sled opens, it reads its log and
-        // drops corrupted parts, except for those that it has already read at an earlier start.
+        // Reopen the engine until some of its data can be corrupted without detection. When sled opens, it reads its
+        // log and drops any corrupted parts, unless it already read them during an earlier start.
         let mut latent = (1..10).find_map(|attempt| {
             let engine = open(kind, &dir);
             fill(engine.as_ref(), &Space::new(engine.clone(), SpaceId(attempt * 100)));

@@ -72,8 +72,7 @@ struct Words {
     command: Command,
 }
 
-/// The definition of the commands. Building the definition takes longer than parsing a command, so this is done only
-/// once.
+/// The command definitions. They are built only once, because building them takes longer than parsing a command.
 struct Definition {
     command: Mutex<clap::Command>,
     /// All long flags.
@@ -108,7 +107,7 @@ pub fn parse(line: &str) -> Result<Option<Line>, Fault> {
         return Err(Fault::Usage(format!("unknown command {word:?}; {hint}")));
     }
     let words = if word == "put" { put_words(rest)? } else { words(rest)? };
-    // `normalise` expects the name of the program as the first argument. Here, this is the name of the command.
+    // `normalise` expects the name of the program as the first argument. Pass the command name in its place.
     let words = std::iter::once(word).chain(words).map(OsString::from);
     let words = go_flags::normalise(words, &DEFINITION.flags);
     let parsed = definition.try_get_matches_from_mut(words);
@@ -129,7 +128,7 @@ pub fn parse(line: &str) -> Result<Option<Line>, Fault> {
     }
 }
 
-/// Returns the command that `word` is probably meant to be.
+/// Returns the command that the user probably meant by `word`.
 fn similar_command<'a>(definition: &'a clap::Command, word: &str) -> Option<&'a str> {
     let names = definition.get_subcommands().map(clap::Command::get_name).chain(["help", "exit", "quit"]);
     let (distance, name) = names.map(|name| (strsim::osa_distance(word, name), name)).min()?;
@@ -243,7 +242,8 @@ fn is_misspelt_condition(word: &str) -> bool {
 }
 
 /// Returns whether a word is probably meant to be `--ttl`, given the word after it. Without the flag, the key would
-/// never expire. Other programs have similar flags, such as `--tty` and `-tt`, so a time must follow.
+/// never expire. Other programs have similar flags, such as `--tty` and `-tt`, so the word only counts if a duration
+/// follows it.
 fn is_misspelt_ttl(word: &str, next: Option<&str>) -> bool {
     let (flag, time) = word.split_once('=').unwrap_or((word, next.unwrap_or_default()));
     let is_time =

@@ -37,13 +37,13 @@ const BUDGET: u64 = 50_000_000;
 /// Size of the unique number in a value, in bytes.
 pub(super) const VALUE_BYTES_MIN: u64 = 8;
 
-/// One in every `MULTI_KEY_CLIENT_INTERVAL` clients only sends calls on several keys.
+/// One in every `MULTI_KEY_CLIENT_INTERVAL` clients sends only multi-key calls.
 const MULTI_KEY_CLIENT_INTERVAL: u32 = 8;
 
-/// Maximum number of keys in a call on several keys.
+/// Maximum number of keys in a multi-key call.
 const KEYS_PER_CALL_MAX: u64 = 4;
 
-/// Percentage of writes with a time to live, and the time to live. It is short, so that many records expire even though
+/// Percentage of writes that expire, and their time to live. The time is short, so that many records expire even though
 /// the keys are written all the time.
 const EXPIRING_PERCENT: u64 = 4;
 const TTL: Duration = Duration::from_millis(20);
@@ -311,8 +311,8 @@ impl<'a> Client<'a> {
     }
 }
 
-/// Returns whether a client only sends calls on several keys. These clients have a separate routing table, which is
-/// never corrected by calls on a single key.
+/// Returns whether a client sends only multi-key calls. These clients have a separate routing table, which single-key
+/// calls never correct.
 fn uses_several_keys(number: u32) -> bool {
     number % MULTI_KEY_CLIENT_INTERVAL == MULTI_KEY_CLIENT_INTERVAL - 1
 }

@@ -201,7 +201,7 @@ impl Settings {
                 "each call has {records} records; increase --keys to at least {records}"
             )));
         }
-        // Limit the keys to the number that the calls can use. Any others would be written and deleted for nothing.
+        // Use no more keys than the calls can access. Any others would be written and deleted for nothing.
         let keys = keys.min(args.count.unwrap_or(u64::MAX).saturating_mul(records)).max(1);
         Ok(Settings { args, keys, records, batch_max })
     }
@@ -229,7 +229,7 @@ async fn check_prefix_is_unused(client: &Client, args: &Settings) -> Result<(), 
 /// The state that all clients share.
 struct Shared {
     client: Client,
-    /// The connections for clients that only send calls on several keys. Only used with `--check`.
+    /// The connections for clients that send only multi-key calls. Only used with `--check`.
     multi_key_client: Client,
     prefix: String,
     keys: u64,
@@ -247,7 +247,7 @@ struct Shared {
     is_stopped: AtomicBool,
     /// Records the calls for `--check`.
     recorder: Option<Recorder>,
-    /// Whether the cluster accepts keys that expire, and counters. Only used with `--check`.
+    /// Whether the cluster supports expiry and counters. Only used with `--check`.
     has_expiry: bool,
 }
 
@@ -342,7 +342,7 @@ async fn scan(
     rng: &mut Random,
     measurements: &mut Measurements,
 ) -> rushkv_client::error::Result<()> {
-    // Start at a key that is followed by enough others.
+    // Start early enough in the key range for the scan to reach its limit.
     let start = key(&shared.prefix, rng.below(shared.keys - shared.records + 1)).into();
     let options =
         ScanOptions { start, limit: Some(shared.records), ..ScanOptions::prefix(shared.prefix.clone()) };

@@ -309,9 +309,9 @@ impl Reader {
         self.send(lane) && self.send_old(line)
     }
 
-    /// Sends incomplete batches that were started long ago. If the input has few different keys, some lanes may rarely
-    /// receive one. The saved position can't advance past the first line of an incomplete batch, so such a batch must
-    /// not wait until it is full.
+    /// Sends incomplete batches that were started long ago. If the input has few distinct keys, some lanes may rarely
+    /// receive a record. The saved position can't advance past the first line of an incomplete batch, so such a batch
+    /// must not wait until it is full.
     fn send_old(&mut self, line: u64) -> bool {
         let age_max = (4 * self.batch_keys * self.senders.len()) as u64;
         let old = |batch: &Option<Batch>| batch.as_ref().is_some_and(|batch| batch.start + age_max < line);
@@ -349,8 +349,8 @@ impl Lane {
     /// Operations with an unknown outcome are retried, too, because writing the same value again is harmless. However,
     /// the failed attempt may still take effect later, and must not overwrite a later line with the same key. Before a
     /// retry, we therefore wait until no server can execute the failed attempt any more. Servers don't execute a
-    /// request after its deadline, but they measure the deadline from the time at which they receive the request. This
-    /// is why we also wait for the maximum time that a request can spend in the network.
+    /// request after its deadline, but they measure the deadline from when the request arrives. This is why we also
+    /// wait for the maximum time that a request can spend in the network.
     async fn write(&self, mut batch: Batch) -> Result<(), Fault> {
         let mut failing_since = None;
         let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);

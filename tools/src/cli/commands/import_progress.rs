@@ -47,7 +47,7 @@ impl Tracker {
         Tracker { lanes: vec![VecDeque::new(); lanes], read: start, written: 0 }
     }
 
-    /// Adds a pending batch to `lane`, which starts with the line at `start`.
+    /// Adds a pending batch to `lane`. The batch starts with the line at `start`.
     pub(super) fn begin(&mut self, lane: usize, start: Position) {
         self.lanes[lane].push_back(start);
     }
@@ -57,7 +57,7 @@ impl Tracker {
         self.read = position;
     }
 
-    /// Records that the oldest pending batch of `lane` has been written, with `keys` keys.
+    /// Records that the oldest pending batch in `lane`, which contains `keys` keys, has been written.
     pub(super) fn acknowledge(&mut self, lane: usize, keys: u64) {
         self.lanes[lane].pop_front();
         self.written += keys;
@@ -88,7 +88,7 @@ struct Progress {
     position: Position,
 }
 
-/// The progress file, and the input and the cluster to which it belongs.
+/// The progress file for importing a specific input into a specific cluster.
 #[derive(Debug)]
 pub(super) struct ProgressFile {
     input: PathBuf,

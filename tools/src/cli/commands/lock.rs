@@ -94,8 +94,8 @@ async fn hold(lock: &Lock, args: &Args) -> Result<Option<ExitStatus>, Fault> {
     }
     let since = Instant::now();
     while process.is_running() {
-        // The wait is limited even while the lock is renewed. In a container without an init process, nobody reads the
-        // exit status of orphans, so they stay in the group.
+        // The wait is limited even while the lock is renewed. In a container without an init process, orphans are never
+        // reaped, so they stay in the process group.
         if lock.time_left() <= args.ttl / 20 || since.elapsed() >= args.ttl {
             process.signal(Signal::KILL);
             // The kernel kills the process as soon as possible. Nothing more can be done if waiting for it fails.
@@ -134,7 +134,7 @@ impl Process {
         unsafe {
             command.pre_exec(move || {
                 set_parent_process_death_signal(Some(Signal::KILL))?;
-                // The signal is not sent if this process was killed before the call.
+                // The kernel does not send the signal if the parent died before the call above.
                 if getppid() == tool { Ok(()) } else { Err(Errno::SRCH.into()) }
             });
         }
@@ -157,7 +157,7 @@ impl Process {
 
     /// Returns whether the command or another process in its group is running.
     fn is_running(&mut self) -> bool {
-        // The command belongs to its group until its exit status is read.
+        // The command stays in its process group until it is reaped.
         let has_ended = !matches!(self.child.try_wait(), Ok(None));
         match self.is_interactive {
             true => !has_ended,

@@ -1,7 +1,7 @@
 //! Implements `delete --prefix`, which counts the keys, asks for confirmation, and deletes the counted keys.
 //!
-//! The keys are scanned twice, because they may not fit into memory. The second scan recognizes keys that were written
-//! after the count by their revisions, and keeps them.
+//! The keys are scanned twice, because they may not fit into memory. The second scan uses revisions to recognize keys
+//! that were written after the count, and keeps those keys.
 
 use std::io::IsTerminal as _;
 
@@ -95,7 +95,7 @@ impl Count {
         self.newest.partition_point(|(last, _)| *last < hash)
     }
 
-    /// Returns whether the record already existed in this version at the time of the count.
+    /// Returns whether this version of the record already existed when the keys were counted.
     fn includes(&self, record: &Record) -> bool {
         self.newest.get(self.partition(record)).is_some_and(|(_, newest)| record.mod_revision <= *newest)
     }

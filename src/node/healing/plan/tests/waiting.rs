@@ -105,7 +105,7 @@ fn partitions_with_the_fewest_copies_start_first() {
     assert!(ids.len() < model.state.waiting.len() && ids.contains(&last), "{ids:?}");
 }
 
-/// Loses a node whose replica of some partition is about to move to the new node.
+/// Picks a node that is about to hand over a replica to the new node, and marks it as lost.
 fn lose_replaced_node(model: &mut Model) -> NodeId {
     let replaced = |id: &PartitionId| {
         let mut old = model.state.current_replicas(*id).iter().map(|replica| replica.node());

@@ -87,9 +87,9 @@ struct HangDetector {
 }
 
 impl HangDetector {
-    /// Returns a description of what hangs, if anything does.
+    /// Returns a description of the hang, if there is one.
     fn check(&mut self, beats: u64, calls: &[InFlightCall]) -> Option<String> {
-        // Don't count before the first heartbeat: the loops are not running yet, and startup may take long.
+        // Don't count before the first heartbeat: the loops are not running yet, and startup may take a long time.
         self.silent = if beats == self.beats && beats > 0 { self.silent + 1 } else { 0 };
         self.beats = beats;
         self.seen = calls
