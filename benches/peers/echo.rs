@@ -5,7 +5,7 @@ use std::future::Ready;
 use std::task::{Context, Poll};
 
 use tonic::codegen::{Body, BoxFuture, Service, StdError, http};
-use tonic::server::{NamedService, UnaryService};
+use tonic::server::UnaryService;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 use tonic_prost::ProstCodec;
@@ -14,15 +14,11 @@ use crate::Result;
 use crate::target::{KeyValue, Txn};
 
 pub async fn serve(address: &str) -> Result<()> {
-    Ok(Server::builder().tcp_nodelay(true).add_service(Echo).serve(address.parse()?).await?)
+    Ok(Server::builder().tcp_nodelay(true).serve(address.parse()?, Echo).await?)
 }
 
 #[derive(Clone)]
 struct Echo;
-
-impl NamedService for Echo {
-    const NAME: &'static str = "bench.Echo";
-}
 
 impl<M: Send + 'static> UnaryService<M> for Echo {
     type Response = M;
