@@ -58,8 +58,8 @@ impl Revisions {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the newest known revision of the partition that a hash belongs to, or 0 if the cluster may not recognize
-    /// repeated writes.
+    /// Returns the newest known revision of the partition that owns `hash`, or 0 if the cluster is not yet known to
+    /// recognize repeated writes.
     pub fn of(&self, hash: u64) -> u64 {
         let partitions = self.lock();
         match partitions.range(hash..).next() {

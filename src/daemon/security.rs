@@ -19,7 +19,7 @@ use crate::tls::{Tls, Transition};
 /// open if its secret file later goes missing.
 const MARKER: &str = "SECURED";
 
-/// A file in the data directory that contains the name of the last [`Access`].
+/// A file in the data directory that records the [`Access`] mode of the node's last run.
 const ACCESS: &str = "ACCESS";
 
 /// How other hosts could connect to the node when it last ran.

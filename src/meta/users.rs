@@ -53,7 +53,7 @@ impl User {
 pub struct Users {
     /// Incremented with each change.
     pub revision: u64,
-    /// The users are shared, because the whole state is cloned after each change.
+    /// Each user is in an `Arc`, because the whole state is cloned after each change.
     pub by_name: BTreeMap<String, Arc<User>>,
 }
 

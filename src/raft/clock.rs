@@ -18,7 +18,7 @@ use crate::runtime;
 /// renew their records, so the partition time must pause as well.
 const STEP_MAX: Duration = Duration::from_secs(1);
 
-/// The partition time that a replica has applied. Its state machine updates it.
+/// The partition time as of the last applied entry. The replica's state machine updates it.
 #[derive(Debug, Default)]
 pub struct Clock {
     applied: AtomicU64,

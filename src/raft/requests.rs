@@ -76,7 +76,7 @@ struct Inner {
 #[derive(Debug, Default)]
 struct Generation {
     requests: HashMap<RequestId, Applied>,
-    /// The replies of all requests.
+    /// The replies to all requests, concatenated.
     replies: Vec<u8>,
     /// Index of the last request.
     last: u64,

@@ -192,8 +192,8 @@ impl Client {
         self.request(request).await.map(|reply| answer(key, reply))
     }
 
-    /// Sends a request, and retries it as long as it can't take effect twice. Returns `None` if it was certainly not
-    /// executed.
+    /// Sends a request, retrying only if there is no risk of executing it twice. Returns `None` if the request was
+    /// definitely not executed.
     pub(super) async fn request(&mut self, request: Request) -> Option<Reply> {
         let is_repeatable = matches!(request, Request::Write(_)) && self.rng.chance(REPEATABLE_PERCENT);
         let attempt = is_repeatable.then(|| self.first_attempt(&request));

@@ -285,7 +285,7 @@ impl Simulation {
         self.trace.record(self.started.elapsed().as_millis() as u64, event);
     }
 
-    /// Returns the time for the history in nanoseconds. Each call returns a later time.
+    /// Returns a strictly increasing timestamp for the history, in nanoseconds.
     fn history_ns(&self) -> u64 {
         let now = self.started.elapsed().as_nanos() as u64;
         self.last_ns.set(now.max(self.last_ns.get() + 1));

@@ -156,8 +156,8 @@ fn server_config(
     Arc::new(config)
 }
 
-/// Returns when a certificate expires, as the time since the Unix epoch. `roots` may contain any CAs, but must not be
-/// empty.
+/// Returns a certificate's expiry time, as a duration since the Unix epoch. `roots` may contain any CAs, but must not
+/// be empty.
 fn expiry(certificate: &CertificateDer<'_>, roots: Arc<RootCertStore>) -> Option<Duration> {
     // rustls only exposes the expiry time in the error for an expired certificate. It checks expiry before anything
     // else.

@@ -330,10 +330,10 @@ impl Reason {
 pub struct Error {
     /// Determines what the caller should do.
     pub reason: Reason,
-    /// A message for people. It says what failed, and names the value and the limit. If the usual [hint](Row::hint) for
-    /// the reason does not apply, the message contains a better one.
+    /// A human-readable description of what failed, including the invalid value and the limit, if any. If the reason's
+    /// default [hint](Row::hint) does not apply, the message includes a more specific one.
     pub message: String,
-    /// Details for programs, such as `endpoint` and `current_version`. Sent as `google.rpc.ErrorInfo.metadata`.
+    /// Machine-readable details, such as `endpoint` and `current_version`. Sent as `google.rpc.ErrorInfo.metadata`.
     pub metadata: BTreeMap<String, String>,
 }
 

@@ -416,8 +416,7 @@ fn without_majority(id: PartitionId) -> String {
 struct Load {
     /// The number of replicas of each node.
     held: BTreeMap<NodeId, u64>,
-    /// The number of moves in which a node receives a replica, or sends one as the leader of the partition, and the
-    /// total size of these replicas.
+    /// For each node, the number and total size of the replicas that it is receiving, or sending as their leader.
     moves: BTreeMap<NodeId, (usize, u64)>,
     /// The size of the replicas that a node is receiving, or will receive.
     incoming_bytes: BTreeMap<NodeId, u64>,

@@ -50,7 +50,7 @@ pub enum Step {
     Nothing,
     /// Leave the joint configuration, and keep only its newer set of voters, which contains the leader.
     Flatten,
-    /// Add this replica as a learner, without waiting until it is complete.
+    /// Add this replica as a learner, without waiting for it to catch up.
     AddLearner(ReplicaId),
     /// Make these replicas the voters, in one joint change. All other voters become learners.
     ChangeVoters(Vec<ReplicaId>),

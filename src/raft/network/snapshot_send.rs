@@ -48,7 +48,7 @@ const INSTALL_BYTES_PER_SECOND: u64 = 4 * 1024 * 1024;
 const INSTALL_TIMEOUT_MAX: Duration = Duration::from_secs(3500);
 
 /// Minimum time to keep the log entries that follow a snapshot after it has been sent, so that the receiver can catch
-/// up. If the snapshot took longer than this to send, the entries may need just as long.
+/// up. After a slower transfer, they are kept for as long as the transfer took.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Why a snapshot has to be sent again to a replica that has already installed one.

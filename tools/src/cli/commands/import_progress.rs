@@ -16,8 +16,8 @@ use crate::terminal::Fault;
 /// Format version of the progress file.
 const FORMAT: u32 = 1;
 
-/// Maximum number of bytes to hash at the start of the input, and again before the saved position. The hashes show
-/// whether the input has changed.
+/// Maximum size of each of the two samples that are hashed to detect changes to the input: one at its start, and one
+/// just before the saved position.
 const SAMPLE_BYTES: u64 = 64 * 1024;
 
 /// A position between two lines of the input.
