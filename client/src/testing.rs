@@ -445,6 +445,7 @@ impl State {
             key_count: 1200,
             data_bytes: 345_678,
             is_degraded: false,
+            is_joint: false,
         }
     }
 

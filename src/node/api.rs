@@ -155,6 +155,8 @@ pub struct PartitionInfo {
     pub data_bytes: u64,
     /// Whether a replica is missing, unresponsive or far behind.
     pub is_degraded: bool,
+    /// Whether the voters are changing, so that both the old and the new ones need a majority.
+    pub is_joint: bool,
 }
 
 /// A problem that an operator should know about. `reason` is stable, so scripts can match it.

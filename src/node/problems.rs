@@ -173,7 +173,7 @@ impl Node {
         if self.has_moving_replicas(&led) {
             problems.push(ClusterProblem {
                 reason: "REPLICAS_MOVING".into(),
-                message: "replicas are moving: until then, the cluster may tolerate fewer failures".into(),
+                message: "replicas are moving; rushkvctl moves --watch shows the progress".into(),
                 nodes: Vec::new(),
                 since_unix_ms: self.problem_tracker.since(Subject::Moving),
                 partitions: Vec::new(),

@@ -170,6 +170,7 @@ impl Node {
             key_count: 0,
             data_bytes: 0,
             is_degraded: false,
+            is_joint: false,
         };
         let Some(replica) = self.replica(id) else {
             return info;
@@ -184,8 +185,11 @@ impl Node {
         let key = replica.group.key();
         let desired = state.desired(key.group).unwrap_or_default();
         info.is_degraded = !self.missing_replicas(key, &desired, &status).is_empty();
+        info.is_joint = status.joint;
         let here = key.replica;
-        info.replicas = (state.current_replicas(id).iter())
+        // Only the leader is certain to know the current voters.
+        let voters: &[ReplicaId] = if status.role == raft::Role::Leader { &status.voters } else { &[] };
+        info.replicas = (listed_replicas(state.current_replicas(id), voters).iter())
             .map(|replica| ReplicaInfo {
                 id: *replica,
                 node: name_of(state, replica.node()).unwrap_or_default(),
@@ -281,6 +285,7 @@ pub(super) fn partition_from(partition: v1::Partition) -> PartitionInfo {
         key_count: partition.key_count,
         data_bytes: partition.data_bytes,
         is_degraded: partition.is_degraded,
+        is_joint: partition.is_joint,
     }
 }
 
@@ -294,6 +299,12 @@ impl Node {
 
 fn name_of(state: &meta::State, number: NodeId) -> Option<String> {
     state.members.get(&number).map(|member| member.name.clone())
+}
+
+/// Returns the desired replicas, followed by the other voters. A replica that moves away keeps its vote until the new
+/// one is complete, so it counts for the majority.
+fn listed_replicas(desired: &[ReplicaId], voters: &[ReplicaId]) -> Vec<ReplicaId> {
+    desired.iter().chain(voters.iter().filter(|voter| !desired.contains(voter))).copied().collect()
 }
 
 /// Returns the role of a replica, as seen by the local replica (`here`).
@@ -328,4 +339,16 @@ fn match_of(replica: ReplicaId, here: ReplicaId, status: &raft::Status) -> u64 {
         return status.last_index;
     }
     status.matched.iter().find(|(id, _)| *id == replica).map_or(0, |(_, index)| *index)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replica_that_moves_away_is_listed_while_it_votes() {
+        let [a, b, old, new] = [1, 2, 3, 4].map(|number| ReplicaId::new(NodeId(number), 1));
+        assert_eq!(listed_replicas(&[b, new, a], &[a, b, old]), [b, new, a, old]);
+        assert_eq!(listed_replicas(&[b, new, a], &[a, b, new]), [b, new, a]);
+    }
 }

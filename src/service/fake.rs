@@ -335,6 +335,7 @@ pub(super) fn cluster_info() -> ClusterInfo {
         key_count: 0,
         data_bytes: 0,
         is_degraded: false,
+        is_joint: false,
     };
     ClusterInfo {
         cluster_id: "c1".into(),

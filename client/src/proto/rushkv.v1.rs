@@ -1447,6 +1447,7 @@ pub struct Partition {
     pub first_hash: u64,
     #[prost(uint64, tag = "3")]
     pub last_hash: u64,
+    /// During a move, this includes the old replica for as long as it votes.
     #[prost(message, repeated, tag = "4")]
     pub replicas: ::prost::alloc::vec::Vec<Replica>,
     /// Name of the leader's node. Empty if there is no leader.
@@ -1466,6 +1467,9 @@ pub struct Partition {
     /// Whether a replica is missing, silent or far behind.
     #[prost(bool, tag = "11")]
     pub is_degraded: bool,
+    /// Whether the voters are changing, so that both the old and the new ones need a majority.
+    #[prost(bool, tag = "12")]
+    pub is_joint: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListPartitionsRequest {}

@@ -349,6 +349,7 @@ mod tests {
             key_count: 500,
             data_bytes: 1 << 30,
             is_degraded: false,
+            is_joint: false,
         };
         let led = copies([partition].into_iter(), &BTreeSet::new());
         let copies = &led[&PartitionId(7)];

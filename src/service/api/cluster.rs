@@ -262,6 +262,7 @@ fn partition(partition: PartitionInfo) -> v1::Partition {
         key_count: partition.key_count,
         data_bytes: partition.data_bytes,
         is_degraded: partition.is_degraded,
+        is_joint: partition.is_joint,
     }
 }
 

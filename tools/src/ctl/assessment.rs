@@ -89,7 +89,8 @@ pub(super) fn tolerated_failures(replicas: u32, nodes: usize) -> usize {
 
 /// Returns whether a partition accepts writes while these nodes are down, without waiting for a replica to catch up.
 pub(super) fn serves_without(partition: &v1::Partition, nodes: &[&str]) -> bool {
-    if partition.leader.is_empty() {
+    // A majority of all voters may not be a majority of the old ones, or of the new ones.
+    if partition.leader.is_empty() || partition.is_joint {
         return false;
     }
     let votes = |replica: &&v1::Replica| replica.role() != v1::ReplicaRole::Learner;
@@ -99,9 +100,9 @@ pub(super) fn serves_without(partition: &v1::Partition, nodes: &[&str]) -> bool 
 }
 
 /// Returns how many more replicas of a partition can fail before it rejects writes. Returns 0 if the partition has no
-/// leader.
+/// leader, and for the moment in which its voters change.
 pub(super) fn spare_replicas(partition: &v1::Partition) -> usize {
-    if partition.leader.is_empty() {
+    if partition.leader.is_empty() || partition.is_joint {
         return 0;
     }
     let votes = |replica: &&v1::Replica| replica.role() != v1::ReplicaRole::Learner;
@@ -205,6 +206,17 @@ mod tests {
         let without_leader =
             v1::Partition { leader: String::new(), ..partition(vec![a.clone(), b.clone(), healthy]) };
         assert_eq!(spare_replicas(&without_leader), 0);
+    }
+
+    #[test]
+    fn a_move_tolerates_a_failure_except_while_the_voters_change() {
+        let follower = |node| replica(node, 50_000, Some(10));
+        let of = |new| partition(vec![replica("a", 50_000, None), follower("b"), new, follower("old")]);
+        let copying =
+            of(v1::Replica { role: v1::ReplicaRole::Learner.into(), ..replica("new", 0, Some(10)) });
+        assert!(serves_without(&copying, &["a"]) && spare_replicas(&copying) == 1);
+        let joint = v1::Partition { is_joint: true, ..of(follower("new")) };
+        assert!(!serves_without(&joint, &["a"]) && spare_replicas(&joint) == 0);
     }
 
     #[test]
