@@ -82,9 +82,11 @@ pub fn describe_without_leader(state: &State, id: PartitionId) -> Option<v1::Mov
     is_moving.then(|| v1::Move { problem, ..between(state, id, &from, &to) })
 }
 
-/// Returns the move that a partition needs because some of its replicas are on lost nodes, or `None` if there are none.
+/// Returns the move that a partition needs because some of its replicas are on nodes that are away or lost, or `None`
+/// if there are none.
 pub fn describe_lost(state: &State, id: PartitionId) -> Option<v1::Move> {
-    let is_lost = |replica: &&ReplicaId| state.presence(replica.node()) == Presence::Lost;
+    let is_lost =
+        |replica: &&ReplicaId| matches!(state.presence(replica.node()), Presence::Away | Presence::Lost);
     let lost: Vec<ReplicaId> = state.current_replicas(id).iter().filter(is_lost).copied().collect();
     let waiting = v1::MoveState::Waiting.into();
     (!lost.is_empty()).then(|| v1::Move { state: waiting, ..between(state, id, &lost, &[]) })
@@ -167,6 +169,19 @@ mod tests {
             matched: old.iter().map(|replica| (*replica, 5000)).chain([(added, matched)]).collect(),
             answered: Vec::new(),
             quorum_acked: None,
+        }
+    }
+
+    #[test]
+    fn a_replica_has_to_move_as_soon_as_its_node_is_away() {
+        let (mut state, _, new) = moving();
+        assert_eq!(describe_lost(&state, ID), None);
+        let number = new[0].node();
+        for presence in [Presence::Away, Presence::Lost] {
+            state.absent.insert(number, presence);
+            let it = describe_lost(&state, ID).unwrap();
+            assert_eq!(it.state(), v1::MoveState::Waiting);
+            assert_eq!(it.from, [state.members[&number].name.clone()]);
         }
     }
 

@@ -220,6 +220,8 @@ impl View<'_> {
                 "{obstacle}, so the replicas do not move; start {name}, or replace it now with rushkvctl node \
                  replace {name}"
             );
+            let affected = self.state.partitions.iter().filter(|(_, partition)| partition.wants(number));
+            decision.stuck.extend(affected.map(|(id, _)| (*id, hint.clone())));
             decision.obstacles.insert(number, hint);
         }
     }

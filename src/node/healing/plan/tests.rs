@@ -188,8 +188,11 @@ fn nothing_is_replaced_after_an_operator_has_turned_this_off() {
     let mut model = Model::new(&[""; 5]);
     model.fail(&[3]);
     assert_eq!(model.step().commands, [set(3, Presence::Present, Presence::Away)]);
-    let Decision { commands, obstacles, .. } = model.decide_with(&model.reports(), None);
+    let Decision { commands, obstacles, stuck } = model.decide_with(&model.reports(), None);
     assert!(commands.is_empty() && obstacles[&n(3)].starts_with("replace_after is off"), "{obstacles:?}");
+    for (id, partition) in &model.state.partitions {
+        assert_eq!(stuck.get(id), partition.wants(n(3)).then_some(&obstacles[&n(3)]));
+    }
 }
 
 #[test]
