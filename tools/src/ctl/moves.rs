@@ -1,7 +1,7 @@
 //! Implements `rushkvctl moves`, `pause`, `resume` and `cancel`.
 
-use std::collections::BTreeSet;
-use std::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
 
 use serde_json::json;
 
@@ -13,6 +13,10 @@ use rushkv_client::proto::v1;
 
 /// The pause between two requests for the progress.
 const INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a problem has to last before `--watch` prints it. Leader transfers and the restart of a joining node take
+/// less time, and the leader of group 0 updates its reasons only every five seconds.
+const PROBLEM_DELAY: Duration = Duration::from_secs(10);
 
 const COLUMNS: [Column; 9] = [
     column("PARTITION", "partition"),
@@ -70,12 +74,32 @@ fn row(it: &v1::Move, format: Format) -> Vec<Cell> {
     ]
 }
 
-/// Shows the progress until all replicas have moved. On a terminal, this is a progress bar. Each problem is printed on
-/// a line of its own.
+/// The problems that `--watch` has seen.
+#[derive(Debug, Default)]
+struct Problems {
+    /// When each of the current problems first appeared.
+    since: BTreeMap<String, Instant>,
+    printed: BTreeSet<String>,
+}
+
+impl Problems {
+    /// Records the current problems. Returns those that have lasted for [`PROBLEM_DELAY`], each of them only once.
+    fn update(&mut self, mut current: Vec<String>, now: Instant) -> Vec<String> {
+        let since = |problem: &String| (problem.clone(), self.since.get(problem).copied().unwrap_or(now));
+        self.since = current.iter().map(since).collect();
+        current.retain(|problem| {
+            now.duration_since(self.since[problem]) >= PROBLEM_DELAY && self.printed.insert(problem.clone())
+        });
+        current
+    }
+}
+
+/// Shows the progress until all replicas have moved. On a terminal, this is a progress bar. Each problem that lasts is
+/// printed on a line of its own.
 pub(super) async fn watch(client: &Client, printer: &mut Printer) -> Outcome {
     let bar = printer.bar(Some(0), "{bytes}/{total_bytes}", "{bytes}");
     let mut total = 0;
-    let mut known = BTreeSet::new();
+    let mut problems = Problems::default();
     loop {
         let listed = client.moves().await?;
         let left: u64 = listed.moves.iter().map(|it| it.total_bytes.saturating_sub(it.copied_bytes)).sum();
@@ -86,10 +110,9 @@ pub(super) async fn watch(client: &Client, printer: &mut Printer) -> Outcome {
         bar.set_message(format!("{count} partition{} left", if count == 1 { "" } else { "s" }));
         let stuck = listed.moves.iter().filter(|it| !it.problem.is_empty());
         let stuck = stuck.map(|it| format!("partition {}: {}", it.partition, it.problem));
-        for problem in stuck.chain(listed.paused.then(|| PAUSED.to_string())) {
-            if known.insert(problem.clone()) {
-                bar.suspend(|| printer.message(&problem));
-            }
+        let current = stuck.chain(listed.paused.then(|| PAUSED.to_string())).collect();
+        for problem in problems.update(current, Instant::now()) {
+            bar.suspend(|| printer.message(&problem));
         }
         if listed.moves.is_empty() {
             bar.finish_and_clear();
@@ -134,4 +157,22 @@ fn report(text: &str, name: &str, value: bool, printer: &mut Printer) -> Outcome
         Format::Table | Format::Plain => printer.line(text)?,
     }
     Ok(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_problem_is_printed_once_and_only_if_it_lasts() {
+        let (mut problems, started) = (Problems::default(), Instant::now());
+        let mut at = |seconds: u64, current: &[&str]| {
+            let current = current.iter().map(ToString::to_string).collect();
+            problems.update(current, started + Duration::from_secs(seconds))
+        };
+        assert!(at(0, &["no leader", "no space"]).is_empty());
+        assert!(at(1, &["no space"]).is_empty());
+        assert_eq!(at(10, &["no leader", "no space"]), ["no space"]);
+        assert_eq!(at(20, &["no leader", "no space"]), ["no leader"]);
+    }
 }

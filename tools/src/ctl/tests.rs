@@ -204,7 +204,6 @@ async fn moves_can_be_paused_and_cancelled() {
 async fn the_progress_ends_when_all_replicas_have_moved() {
     let fake = Fake::start().await;
     assert_eq!(ctl(&fake, &["apply", "rebalance/3f2a91c0"]).await.exit, 0);
-    fake.state.moves.lock().unwrap().moves[0].problem = "node2 does not respond; start it".into();
     let finish = async {
         while fake.count("list_moves") < 2 {
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -214,7 +213,7 @@ async fn the_progress_ends_when_all_replicas_have_moved() {
     let words = ["moves", "--watch", "-o", "plain"];
     let (output, ()) = tokio::join!(ctl(&fake, &words), finish);
     assert_eq!((output.exit, output.text().as_str()), (0, "all replicas have moved\n"), "{output:?}");
-    assert_eq!(output.err, "partition 0: node2 does not respond; start it\n");
+    assert_eq!(output.err, "");
 }
 
 #[tokio::test]
