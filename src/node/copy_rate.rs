@@ -39,6 +39,9 @@ const SAMPLES_MIN: f64 = 50.0;
 /// log could force it to start over. This is half of the limit in `raft/log/retention.rs`.
 const LOG_BYTES: f64 = 128.0 * MIB;
 
+/// The rate of writes is the highest one of this many seconds, so that it does not drop between two bursts.
+const WRITE_RATE_SECONDS: usize = 10;
+
 /// There are four buckets for each power of two, starting at 4 microseconds.
 const BUCKETS: usize = 100;
 
@@ -136,8 +139,8 @@ struct Controller {
     /// The number of seconds without a copy.
     idle_seconds: u32,
     log_bytes: u64,
-    /// The rate of writes in bytes per second. It rises immediately, and falls slowly.
-    written: f64,
+    /// The size of the writes in each of the last seconds, starting with the latest.
+    written: [f64; WRITE_RATE_SECONDS],
     /// The minimum rate needed for a copy to finish before the writes made in the meantime are purged from the log.
     needed: f64,
 }
@@ -150,7 +153,7 @@ impl Default for Controller {
             quiet: None,
             idle_seconds: 0,
             log_bytes: 0,
-            written: 0.0,
+            written: [0.0; WRITE_RATE_SECONDS],
             needed: 0.0,
         }
     }
@@ -161,9 +164,9 @@ impl Controller {
         for (count, new) in self.latencies.iter_mut().zip(second.latencies) {
             *count = *count / 2.0 + *new as f64;
         }
-        let written = second.log_bytes.saturating_sub(self.log_bytes) as f64;
+        self.written.rotate_right(1);
+        self.written[0] = second.log_bytes.saturating_sub(self.log_bytes) as f64;
         self.log_bytes = second.log_bytes;
-        self.written = written.max(self.written * 0.9);
         let now = self.percentile_99();
         if second.copied_bytes == 0 {
             self.idle_seconds = self.idle_seconds.saturating_add(1);
@@ -187,7 +190,7 @@ impl Controller {
             };
         }
         let growth = (second.largest_replica_bytes as f64 / LOG_BYTES).max(2.0);
-        self.needed = self.written * growth;
+        self.needed = self.written.into_iter().fold(0.0, f64::max) * growth;
         self.rate = self.rate.clamp(RATE_MIN, RATE_MAX).max(self.needed);
     }
 
@@ -314,6 +317,20 @@ mod tests {
         let limited = |mib: u64| rate.get_up_to(mib << 20) >> 20;
         assert_eq!((limited(30), limited(1)), (30, 20), "twice the rate of writes");
         assert!(limited(10_000) > 30 && rate.get() >> 20 == limited(10_000));
+    }
+
+    #[test]
+    fn a_limit_applies_again_soon_after_the_writes_have_ended() {
+        let mut model = Model::new(100.0);
+        model.written = 50.0;
+        model.second(false);
+        model.written = 0.0;
+        for _ in 0..WRITE_RATE_SECONDS {
+            assert!(model.controller.needed >= 100.0 * MIB, "the next burst may follow");
+            model.second(true);
+        }
+        let rate = CopyRate { controller: Mutex::new(model.controller), ..CopyRate::default() };
+        assert_eq!(rate.get_up_to(1 << 20), 1 << 20);
     }
 
     #[test]
