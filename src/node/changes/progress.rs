@@ -1,6 +1,6 @@
 //! Describes the moves of partitions, as seen by their leaders.
 
-use crate::meta::{Presence, State};
+use crate::meta::{MemberState, Presence, State};
 use crate::node::problems::missing_entries;
 use crate::proto::v1;
 use crate::raft::{Status, Transfer};
@@ -30,17 +30,32 @@ pub fn describe(
             && (!has_data || missing_entries(status, *replica) > LACKING_ENTRIES_MAX)
     };
     let to: Vec<ReplicaId> = wanted.iter().copied().filter(is_incomplete).collect();
-    let from: Vec<ReplicaId> = members.into_iter().filter(|replica| !wanted.contains(replica)).collect();
+    let mut from: Vec<ReplicaId> =
+        members.iter().copied().filter(|replica| !wanted.contains(replica)).collect();
     if to.is_empty() && from.is_empty() {
         return None;
+    }
+    // An old replica that can stay will take the place of a lost one (see `replace_node` in `healing/plan.rs`), so it
+    // is the lost one that moves, as in the plan.
+    let is_lost = |node: NodeId| state.presence(node) == Presence::Lost;
+    let can_stay = |node: NodeId| {
+        let is_active = state.members.get(&node).is_some_and(|member| member.state == MemberState::Active);
+        let is_wanted = wanted.iter().any(|replica| replica.node() == node);
+        is_active && !is_wanted && state.presence(node) == Presence::Present && is_connected(node)
+    };
+    let lost = members.iter().filter(|replica| wanted.contains(replica) && is_lost(replica.node()));
+    for (old, lost) in from.iter_mut().filter(|replica| can_stay(replica.node())).zip(lost) {
+        *old = *lost;
     }
     let move_state = match state.waiting.contains_key(&id) {
         true => v1::MoveState::Waiting,
         false if to.is_empty() => v1::MoveState::Finishing,
         false => v1::MoveState::Copying,
     };
-    // The old replicas stay until all wanted ones are complete, so each node that is down blocks the move.
-    let down = wanted.iter().map(|replica| replica.node()).find(|node| !is_connected(*node));
+    // The old replicas stay until all wanted ones are complete, so each node that is down blocks the move. A lost
+    // node is replaced, and the leader of group 0 knows the reason if this is impossible.
+    let down =
+        wanted.iter().map(|replica| replica.node()).find(|node| !is_connected(*node) && !is_lost(*node));
     let transfers: Vec<Transfer> = to.iter().filter_map(|replica| transfer(*replica)).collect();
     let rate = |it: &Transfer| it.bytes as f64 / it.elapsed.as_secs_f64().max(1.0);
     let copied = |replica: &ReplicaId| match transfer(*replica) {
@@ -113,7 +128,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::meta::{Command, CreateCluster, Member, MemberState, number_members};
+    use crate::meta::{Command, CreateCluster, Member, number_members};
     use crate::raft::Role;
     use crate::types::LogId;
 
@@ -182,6 +197,21 @@ mod tests {
             let it = describe_lost(&state, ID).unwrap();
             assert_eq!(it.state(), v1::MoveState::Waiting);
             assert_eq!(it.from, [state.members[&number].name.clone()]);
+        }
+    }
+
+    #[test]
+    fn a_lost_replica_moves_instead_of_one_that_can_stay() {
+        let (mut state, old, new) = moving();
+        let added = *new.iter().find(|replica| !old.contains(replica)).unwrap();
+        let (source, lost) = (old[0].node(), old[2].node());
+        state.absent.insert(lost, Presence::Lost);
+        for (source_state, from) in [(MemberState::Leaving, source), (MemberState::Active, lost)] {
+            state.members.get_mut(&source).unwrap().state = source_state;
+            let status = status(&old, added, 0);
+            let it = describe(&state, ID, &status, 100, false, |_| None, |node| node != lost).unwrap();
+            assert_eq!(it.from, [state.members[&from].name.clone()]);
+            assert_eq!(it.problem, "");
         }
     }
 
