@@ -394,6 +394,9 @@ fn normalise(text: &str) -> Result<String> {
     if trimmed.starts_with("https://") {
         return Err(malformed(text, "use rushkv://host:port for connections with TLS"));
     }
+    if trimmed.starts_with('/') {
+        return Err(malformed(text, &format!("to connect to a Unix socket, use unix:{trimmed}")));
+    }
     let host = trimmed.strip_prefix("http://").unwrap_or(trimmed).trim_end_matches('/');
     let host = match host.strip_prefix(':') {
         // Accept `:8080`, which is a common notation for listen addresses. However, `::1` is an IPv6 address without
@@ -444,6 +447,12 @@ mod tests {
         ] {
             assert_eq!(normalise(text).ok().as_deref(), want, "{text:?}");
         }
+    }
+
+    #[test]
+    fn the_error_for_a_path_explains_how_to_name_a_socket() {
+        let error = normalise("/run/a.sock").unwrap_err().to_string();
+        assert!(error.contains("use unix:/run/a.sock"), "{error}");
     }
 
     fn pool(names: &[&str]) -> Pool {

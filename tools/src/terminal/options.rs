@@ -37,8 +37,8 @@ const HEADING: &str = "Common options";
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct Common {
-    /// Server to connect to; to add fallbacks, repeat the flag or separate them with commas [default: those in --url,
-    /// $RUSHKV_SERVER, the socket /run/rushkv/rushkv.sock, or localhost:8080]
+    /// Server to connect to, or unix:/path for a socket; to add fallbacks, repeat the flag or separate them with commas
+    /// [default: those in --url, $RUSHKV_SERVER, the socket /run/rushkv/rushkv.sock, or localhost:8080]
     #[arg(long, short = 's', global = true, value_name = "HOST:PORT", help_heading = HEADING)]
     pub server: Vec<String>,
 
