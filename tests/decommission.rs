@@ -134,7 +134,7 @@ async fn a_plan_is_rejected_after_the_cluster_has_changed() {
     assert_eq!(outdated.moves.len(), 6, "{outdated:?}");
     plan_and_apply(&mut client, "set weight node1=2").await;
     let refused = client.apply_plan(ApplyPlanRequest { id: outdated.id }).await.unwrap_err();
-    assert!(refused.message().contains("has changed since this plan was made"), "{refused}");
+    assert!(refused.message().contains("id is wrong, or the cluster has changed"), "{refused}");
     plan_and_apply(&mut client, "leave node4").await;
     cluster.wait_for_members(0, &MEMBERS[..3], |replicas| replicas == 8).await;
 }

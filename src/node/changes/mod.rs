@@ -59,7 +59,8 @@ impl Node {
             let current = plan(&change, &inputs);
             if id.is_some_and(|id| id != current.id) && !is_applied(&change, &inputs) {
                 let why = format!(
-                    "the cluster has changed since this plan was made; make a new one with rushkvctl plan {change}"
+                    "the plan id is wrong, or the cluster has changed since this plan was made; make a new one with \
+                     rushkvctl plan {change}"
                 );
                 return Err(Error::new(Reason::ClusterRefused, why));
             }
