@@ -202,7 +202,7 @@ impl State {
         if group != GroupId::META {
             let id = partition_of(group).filter(|id| self.partitions.contains_key(id))?;
             let holders = &self.partitions[&id].holders;
-            let mut desired = Desired::without(self.current_replicas(id), holders, |node| self.is_lost(node));
+            let mut desired = Desired::without(self.current_replicas(id), holders, |node| self.is_gone(node));
             #[cfg(test)]
             if crate::runtime::is_injected(crate::runtime::InjectedBug::AbsentMembersDropped) {
                 let mut replicas = self.current_replicas(id).to_vec();

@@ -101,6 +101,18 @@ fn a_move_lasts_until_the_old_replica_has_left() {
     assert!(!state.holders(id.group()).unwrap().contains_node(NodeId(2)));
 }
 
+/// Otherwise, its replicas would have to stay until those of the lost member are complete.
+#[test]
+fn the_replicas_of_a_member_that_is_removed_while_it_is_away_are_lost() {
+    let mut state = cluster(&["a", "b", "c", "d", "e"], 5);
+    set(&mut state, 5, Presence::Lost);
+    set(&mut state, 4, Presence::Away);
+    let lost = |state: &State| state.desired(PartitionId(0).group()).unwrap().lost;
+    assert_eq!(lost(&state), [replica(5, 1)]);
+    apply(&mut state, Command::Leave(NodeId(4))).unwrap();
+    assert_eq!(lost(&state), [replica(5, 1), replica(4, 1)]);
+}
+
 #[test]
 fn a_member_that_returns_keeps_the_replicas_that_it_still_has() {
     let mut state = cluster(&["a", "b", "c", "d", "e"], 3);
