@@ -80,20 +80,21 @@ pub fn plan(change: &Change, inputs: &Inputs<'_>) -> v1::Plan {
             )),
             false => obstacles.extend(replace_lost(&mut after, &reports, inputs.planner)),
         }
-    } else if after.absent.iter().any(|(number, it)| *it == Presence::Lost && after.has_replicas(*number)) {
-        // The change may allow lost replicas to move. Any that still can't move don't block the change.
-        replace_lost(&mut after, &reports, inputs.planner);
     }
     let mut leaders = Leaders::new();
     for (number, report) in inputs.reports {
         leaders.extend(report.led.iter().map(|(id, copies)| (*id, (*number, copies))));
     }
-    let moves = moves(state, &after, &leaders);
-    for why in check(&moves, &after, &leaders, &reports) {
+    for why in check(&moves(state, &after, &leaders), &after, &leaders, &reports) {
         if !obstacles.contains(&why) {
             obstacles.push(why);
         }
     }
+    // The change may allow lost replicas to move. The plan shows these moves, but they never prevent the change.
+    if after.absent.iter().any(|(number, it)| *it == Presence::Lost && after.has_replicas(*number)) {
+        replace_lost(&mut after, &reports, inputs.planner);
+    }
+    let moves = moves(state, &after, &leaders);
     let voters = group0_voters(state);
     if voters.iter().filter(|number| inputs.reports.contains_key(*number)).count() * 2 <= voters.len() {
         obstacles.push("most voters of the metadata group do not respond; start their nodes".into());

@@ -204,6 +204,17 @@ fn a_joining_node_receives_the_replicas_of_a_lost_one() {
 }
 
 #[test]
+fn a_node_can_join_even_if_only_some_lost_replicas_fit_on_it() {
+    let mut state = cluster(&["a", "b", "c"]);
+    state.apply(Command::SetPresence { number: NodeId(3), from: None, to: Presence::Lost }).unwrap();
+    let reports = reports(&state, &[3]);
+    let joining = Some((join("d"), Report { disk_free_bytes: 8 * GIB, ..Report::default() }));
+    let inputs =
+        Inputs { state: &state, planner: NodeId(1), reports: &reports, joining, bytes_per_second: GIB };
+    assert_eq!(plan(&Change::Join("d:1".into()), &inputs).obstacles, [""; 0]);
+}
+
+#[test]
 fn a_plan_can_be_applied_again_while_the_replicas_move() {
     let mut state = cluster(&["a", "b", "c", "d", "e"]);
     for (text, command) in [
