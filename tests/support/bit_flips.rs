@@ -130,7 +130,8 @@ fn cold_value(number: usize) -> Bytes {
 
 fn client(testbed: &Testbed<'_>) -> Client {
     let addresses: Vec<String> = testbed.cluster.nodes.iter().map(Daemon::address).collect();
-    Client::connect(&addresses.join(",")).unwrap()
+    // Large batches can take longer than the default timeout on a slow machine.
+    Client::builder().endpoint(&addresses.join(",")).timeout(WAIT_MAX).build().unwrap()
 }
 
 async fn write_cold_data(testbed: &Testbed<'_>) {

@@ -43,7 +43,7 @@ const SLOWER_MAX: u32 = 2;
 pub async fn expire_together(keys: usize) {
     let cluster = Cluster::start(3, "fjall").await;
     let addresses: Vec<String> = cluster.nodes.iter().map(Daemon::address).collect();
-    let client = Client::connect(&addresses.join(",")).unwrap();
+    let client = Client::builder().endpoint(&addresses.join(",")).timeout(WAIT_MAX).build().unwrap();
     // The first key with a time to live raises the cluster version.
     let later = Instant::now() + Duration::from_hours(1);
     write(&client, 1, later).await;
