@@ -1,5 +1,5 @@
 //! Measures the cost of a put and of a get in allocations, log bytes and fsyncs. Time is not measured, so the results
-//! do not depend on the machine.
+//! depend little on the machine.
 //!
 //! A client in another process makes a fixed number of calls, and then twice as many. Both runs include the same
 //! overhead for starting, preparing data and stopping, so the difference between them is the cost of the calls alone.
@@ -169,10 +169,9 @@ async fn forwarded_cost(nodes: &[TestNode], work: &str) -> Cost {
     panic!("the leadership kept moving");
 }
 
-/// Upper bounds for one call. When they were set, they were about 10 % above the highest measurement. Results vary by 2
-/// %, except for the number of allocations per get, which varies by two or three: on a busy machine, data arrives in
-/// more and smaller parts, and the node's periodic work is spread over fewer calls. Lower the bounds when calls get
-/// cheaper.
+/// Upper bounds for one call. They are about 15 % above the measurements on a machine that is overloaded threefold. On
+/// such a machine, data arrives in more and smaller parts, and the node's periodic work is spread over fewer calls.
+/// Lower the bounds when calls get cheaper.
 struct Bound {
     put_allocations: f64,
     put_allocated_bytes: f64,
@@ -181,17 +180,17 @@ struct Bound {
 }
 
 const FJALL: Bound = Bound {
-    put_allocations: 105.0,
-    put_allocated_bytes: 19_000.0,
-    get_allocations: 15.0,
-    get_allocated_bytes: 5_000.0,
+    put_allocations: 115.0,
+    put_allocated_bytes: 22_500.0,
+    get_allocations: 21.0,
+    get_allocated_bytes: 6_000.0,
 };
 
 const SLED: Bound = Bound {
-    put_allocations: 135.0,
-    put_allocated_bytes: 31_000.0,
-    get_allocations: 15.0,
-    get_allocated_bytes: 5_000.0,
+    put_allocations: 145.0,
+    put_allocated_bytes: 35_000.0,
+    get_allocations: 21.0,
+    get_allocated_bytes: 6_000.0,
 };
 
 const GENERATED: Bound = Bound {
