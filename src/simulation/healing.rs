@@ -239,5 +239,5 @@ fn copies(status: &Status) -> Option<Copies> {
     let complete: BTreeSet<NodeId> = others.chain(status.leader).map(ReplicaId::node).collect();
     let learners = status.learners.iter().map(|replica| replica.node());
     let copying = learners.filter(|node| !complete.contains(node)).collect();
-    is_leader.then_some(Copies { complete, copying, bytes: 0, is_halted: false })
+    is_leader.then_some(Copies { complete, copying, ..Copies::default() })
 }

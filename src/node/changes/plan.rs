@@ -99,13 +99,20 @@ pub fn plan(change: &Change, inputs: &Inputs<'_>) -> v1::Plan {
     if voters.iter().filter(|number| inputs.reports.contains_key(*number)).count() * 2 <= voters.len() {
         obstacles.push("most voters of the metadata group do not respond; start their nodes".into());
     }
-    let current = |id: PartitionId| state.desired(id.group()).unwrap_or_default();
+    // Ask the leaders instead of using the desired voters: the old replicas vote until the new ones are complete.
+    let current = |id: PartitionId| -> Vec<NodeId> {
+        let held = &state.partitions[&id].holders.replicas;
+        let is_added = |node: &NodeId| held.iter().any(|replica| replica.node() == *node);
+        let Some((_, copies)) = leaders.get(&id) else { return Vec::new() };
+        copies.voters.iter().copied().filter(is_added).collect()
+    };
     let has_copy = |id: PartitionId, node: NodeId| {
         leaders.get(&id).is_some_and(|(_, copies)| copies.complete.contains(&node))
     };
     let tolerated_before = tolerated(state, inputs.reports, current, has_copy);
-    let planned = |id: PartitionId| {
-        after.partitions[&id].desired_without(|node| after.presence(node) == Presence::Lost)
+    let planned = |id: PartitionId| -> Vec<NodeId> {
+        let desired = after.partitions[&id].desired_without(|node| after.presence(node) == Presence::Lost);
+        desired.voters.iter().map(|voter| voter.node()).collect()
     };
     let tolerated_after = tolerated(&after, &reports, planned, |_, node| reports.contains_key(&node));
     let joining = inputs.joining.as_ref().map(|(join, _)| (&join.name, &join.zone, join.weight));
@@ -322,20 +329,20 @@ fn seconds(moves: &[Moved], leaders: &Leaders<'_>, bytes_per_second: u64) -> u64
     copied.into_values().max().unwrap_or(0).div_ceil(bytes_per_second.max(1))
 }
 
-/// Returns how many more nodes can fail before a group loses its majority. `desired` returns the voters of a partition,
+/// Returns how many more nodes can fail before a group loses its majority. `voters` returns the voters of a partition,
 /// and `has_copy` returns whether a node has a complete copy of the partition.
 fn tolerated(
     state: &State,
     reports: &BTreeMap<NodeId, Report>,
-    desired: impl Fn(PartitionId) -> Desired,
+    voters: impl Fn(PartitionId) -> Vec<NodeId>,
     has_copy: impl Fn(PartitionId, NodeId) -> bool,
 ) -> u32 {
     let spare = |voters: usize, running: usize| running.saturating_sub(voters / 2 + 1);
     let group0 = group0_voters(state);
     let running = group0.iter().filter(|number| reports.contains_key(*number)).count();
     let partitions = state.partitions.keys().map(|id| {
-        let voters = desired(*id).voters;
-        spare(voters.len(), voters.iter().filter(|voter| has_copy(*id, voter.node())).count())
+        let voters = voters(*id);
+        spare(voters.len(), voters.iter().filter(|voter| has_copy(*id, **voter)).count())
     });
     let least = partitions.fold(spare(group0.len(), running), usize::min);
     u32::try_from(least).unwrap_or(u32::MAX)

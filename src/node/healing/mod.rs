@@ -308,7 +308,9 @@ fn copies(
             partition.replicas.iter().partition(is_complete);
         let nodes = |replicas: Vec<&ReplicaInfo>| replicas.iter().map(|replica| replica.id.node()).collect();
         let copying = others.into_iter().filter(|replica| replica.role == Role::Learner).collect();
+        let voters = partition.replicas.iter().filter(|replica| replica.role != Role::Learner).collect();
         let copies = Copies {
+            voters: nodes(voters),
             complete: nodes(complete),
             copying: nodes(copying),
             bytes: partition.data_bytes,
@@ -355,5 +357,6 @@ mod tests {
         let copies = &led[&PartitionId(7)];
         assert_eq!(copies.complete, BTreeSet::from([1, 2].map(NodeId)));
         assert_eq!(copies.copying, BTreeSet::from([NodeId(3)]));
+        assert!(copies.voters.contains(&NodeId(1)) && !copies.voters.contains(&NodeId(3)));
     }
 }

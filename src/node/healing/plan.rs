@@ -35,6 +35,8 @@ pub struct Report {
 /// The replicas of a partition, as seen by its leader.
 #[derive(Debug, Clone, Default)]
 pub struct Copies {
+    /// The nodes that vote now, and new replicas that the group has not added yet.
+    pub voters: BTreeSet<NodeId>,
     /// The nodes with a complete copy.
     pub complete: BTreeSet<NodeId>,
     /// The nodes that are receiving their first copy.

@@ -61,7 +61,8 @@ fn reports(state: &State, down: &[u32]) -> BTreeMap<NodeId, Report> {
         let complete: BTreeSet<NodeId> = nodes.filter(is_up).collect();
         if complete.len() >= 2 {
             let leader = *complete.first().unwrap();
-            let copies = Copies { complete, bytes: GIB, ..Copies::default() };
+            let voters = state.desired(id.group()).unwrap().voters.iter().map(|it| it.node()).collect();
+            let copies = Copies { voters, complete, bytes: GIB, ..Copies::default() };
             reports.get_mut(&leader).unwrap().led.insert(*id, copies);
         }
     }
@@ -106,6 +107,22 @@ fn more_replicas_tolerate_more_failures() {
     let plan = plan_with(&state, &reports(&state, &[]), "set replicas=1");
     assert_eq!(tolerated_failures(&plan), [1, 0, 0]);
     assert_eq!(plan_with(&state, &reports(&state, &[]), "rebalance").moves, []);
+}
+
+#[test]
+fn copies_in_progress_do_not_reduce_the_tolerated_failures() {
+    let mut state = cluster(&["a", "b", "c", "d", "e"]);
+    // The old replicas vote until the new ones are complete.
+    let mut reports = reports(&state, &[]);
+    state.apply(Command::Leave(NodeId(5))).unwrap();
+    let waiting = state.waiting.keys().copied().collect();
+    state.apply(Command::StartMoves(waiting)).unwrap();
+    assert_eq!(tolerated_failures(&plan_with(&state, &reports, "leave d")), [1, 1, 1]);
+    // A leader lists new replicas as followers until it has added them as learners.
+    for (id, copies) in reports.values_mut().flat_map(|report| &mut report.led) {
+        copies.voters.extend(state.current_replicas(*id).iter().map(|replica| replica.node()));
+    }
+    assert_eq!(tolerated_failures(&plan_with(&state, &reports, "leave d")), [1, 1, 1]);
 }
 
 #[test]
