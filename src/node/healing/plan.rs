@@ -170,9 +170,6 @@ impl View<'_> {
     /// Members that are away themselves are ignored.
     fn is_away(&self, number: NodeId) -> bool {
         let Some(limit) = self.replace_after else { return false };
-        if !self.active().any(|active| active == number) {
-            return false; // its replicas are moving already
-        }
         let counts = |member: &NodeId| {
             *member != number && !matches!(self.state.presence(*member), Presence::Away | Presence::Lost)
         };

@@ -213,6 +213,23 @@ fn a_node_that_returns_is_present_immediately() {
 }
 
 #[test]
+fn a_node_that_fails_while_it_is_leaving_is_not_expected_to_return() {
+    let mut model = Model::new(&[""; 5]);
+    model.state.apply(Command::Leave(n(3))).unwrap();
+    model.fail(&[3]);
+    assert_eq!(model.step().commands, [set(3, Presence::Present, Presence::Away)]);
+    // Its groups can now remove its replicas without waiting for other lost ones.
+    let (id, _) = model
+        .state
+        .partitions
+        .iter()
+        .find(|(_, it)| it.holders.replicas.iter().any(|one| one.node() == n(3)))
+        .unwrap();
+    let lost = model.state.desired(id.group()).unwrap().lost;
+    assert!(lost.iter().any(|replica| replica.node() == n(3)), "{lost:?}");
+}
+
+#[test]
 fn a_node_that_returns_only_briefly_causes_no_copies() {
     let mut model = Model::new(&[""; 7]);
     model.fail(&[3]);
