@@ -1,6 +1,7 @@
 //! Implements `rushkvctl cluster health`, which lists problems, and `upgrade-check`, which checks whether nodes can be
 //! restarted.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde_json::json;
@@ -68,11 +69,63 @@ pub(super) async fn health(client: &Client, printer: &mut Printer) -> Outcome {
                     problem.message.as_str().into(),
                 ]
             };
-            let rows: Vec<_> = info.problems.iter().map(row).collect();
+            // Scripts search for reasons, so only the table combines problems.
+            let problems = match printer.format() {
+                Format::Table => combined(info.problems),
+                Format::Plain | Format::Json => info.problems,
+            };
+            let rows: Vec<_> = problems.iter().map(row).collect();
             printer.rows(&columns, &rows)?;
         }
     }
     Ok(exit(is_healthy))
+}
+
+/// Reason codes that explain what happens to a node that does not respond, starting with the most important one.
+const NODE_STATES: [&str; 3] = ["NODE_AWAY", "REPLICAS_MOVING", "NODE_DRAINED"];
+
+/// Reason codes that follow from a node that does not respond.
+const CONSEQUENCES: [&str; 2] = ["GROUP0_DEGRADED", "PARTITION_DEGRADED"];
+
+/// Returns one problem for each node that does not respond, followed by the problems that have other causes.
+fn combined(problems: Vec<v1::Problem>) -> Vec<v1::Problem> {
+    let (mut rows, mut others): (Vec<v1::Problem>, Vec<v1::Problem>) =
+        problems.into_iter().partition(|problem| problem.reason == "NODE_UNREACHABLE");
+    for row in &mut rows {
+        let is_related = |problem: &v1::Problem| {
+            let reason = problem.reason.as_str();
+            problem.nodes == row.nodes && (NODE_STATES.contains(&reason) || CONSEQUENCES.contains(&reason))
+        };
+        let related: Vec<v1::Problem>;
+        (related, others) = others.into_iter().partition(is_related);
+        absorb(row, &related);
+    }
+    rows.extend(others);
+    rows
+}
+
+/// Extends the problem of a node that does not respond with the impact, and with what happens next or what to do.
+fn absorb(row: &mut v1::Problem, related: &[v1::Problem]) {
+    let find = |reason: &str| related.iter().find(|problem| problem.reason == reason);
+    let partitions: BTreeSet<&u32> = related.iter().flat_map(|problem| &problem.partitions).collect();
+    let impact = match (partitions.len(), find("GROUP0_DEGRADED").is_some()) {
+        (0, false) => String::new(),
+        (0, true) => "; the metadata group lacks a replica".to_string(),
+        (1, false) => "; 1 partition lacks a replica".to_string(),
+        (1, true) => "; 1 partition and the metadata group lack a replica".to_string(),
+        (count, false) => format!("; {count} partitions lack a replica"),
+        (count, true) => format!("; {count} partitions and the metadata group lack a replica"),
+    };
+    let hint = match NODE_STATES.into_iter().find_map(find) {
+        Some(state) => state.message.clone(),
+        None => format!("start it, or use rushkvctl plan replace {} if it is lost", row.nodes.concat()),
+    };
+    row.message = format!("{}{impact}; {hint}", row.message);
+    if let Some(away) = find("NODE_AWAY") {
+        row.reason.clone_from(&away.reason);
+    }
+    let starts = related.iter().map(|problem| problem.since_unix_ms).chain([row.since_unix_ms]);
+    row.since_unix_ms = starts.filter(|since| *since > 0).min().unwrap_or(0);
 }
 
 /// Returns the time since the Unix epoch.
@@ -217,6 +270,35 @@ mod tests {
         let problem = |reason: &str| v1::Problem { reason: reason.into(), ..v1::Problem::default() };
         assert!(is_available(&[]) && is_available(&HARMLESS.map(problem)));
         assert!(!is_available(&[problem("NOT_SECURED"), problem("DISK_LOW")]));
+    }
+
+    #[test]
+    fn a_node_that_does_not_respond_has_one_row() {
+        let problem = |reason: &str, node: &str, message: &str, partitions: &[u32]| v1::Problem {
+            reason: reason.into(),
+            message: message.into(),
+            nodes: vec![node.into()],
+            since_unix_ms: 0,
+            partitions: partitions.to_vec(),
+        };
+        let lagging = problem("PARTITION_DEGRADED", "kv2", "kv2 is catching up", &[9]);
+        let mut problems = vec![
+            problem("GROUP0_DEGRADED", "kv3", "", &[]),
+            problem("PARTITION_DEGRADED", "kv3", "", &[1, 2]),
+            lagging.clone(),
+            problem("NODE_UNREACHABLE", "kv3", "kv3 does not respond", &[]),
+            problem("PARTITION_DEGRADED", "kv3", "", &[7]),
+        ];
+        let row = |reason: &str, hint: &str| {
+            let impact = "3 partitions and the metadata group lack a replica";
+            problem(reason, "kv3", &format!("kv3 does not respond; {impact}; {hint}"), &[])
+        };
+        let unreachable =
+            row("NODE_UNREACHABLE", "start it, or use rushkvctl plan replace kv3 if it is lost");
+        assert_eq!(combined(problems.clone()), [unreachable, lagging.clone()]);
+        let hint = "kv3 is away: add a node";
+        problems.push(v1::Problem { since_unix_ms: 5, ..problem("NODE_AWAY", "kv3", hint, &[]) });
+        assert_eq!(combined(problems), [v1::Problem { since_unix_ms: 5, ..row("NODE_AWAY", hint) }, lagging]);
     }
 
     #[test]
