@@ -148,7 +148,10 @@ async fn the_local_administrator_creates_users_whose_url_is_sufficient() {
     assert!(error.message.contains("--add 'write confidential*'"), "{error}");
     assert!(admin.get("confidential").await.unwrap().is_none());
     let log = cluster.logs();
-    assert!(log.contains("the user app may not write this") && !log.contains("confidential"), "{log}");
+    assert!(
+        log.contains("the user app may not write a requested key") && !log.contains("confidential"),
+        "{log}"
+    );
 
     admin.remove_user("app").await.unwrap();
     for key in 0..20 {

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use rushkv_client::prefix_end;
 use rushkv_client::token::{TokenHash, is_same_header};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -31,9 +32,9 @@ use crate::transport::FORWARDED;
 /// The user name recorded in the audit log for changes made with the cluster secret.
 const SECRET_HOLDER: &str = "cluster-secret";
 
-/// Maximum length in bytes of the key prefix when an error suggests a rule. The whole error has to fit in the response
-/// headers.
-const SUGGESTED_PREFIX_BYTES_MAX: usize = 64;
+/// Maximum number of bytes of a key that an error shows, or suggests as the prefix of a rule. The whole error has to
+/// fit in the response headers.
+const SHOWN_KEY_BYTES_MAX: usize = 64;
 
 /// Maximum number of refusals that are logged within [`LOG_INTERVAL`]. The others are only counted.
 const LOGGED_MAX: u32 = 100;
@@ -100,7 +101,7 @@ impl Caller {
     /// # Errors
     /// Returns [`Reason::PermissionDenied`] if no rule of the user allows it.
     pub fn check_key(&self, action: Action, key: &[u8]) -> Result<()> {
-        self.check(action, |rules| rules.allow_key(action, key), || key)
+        self.check(action, |rules| rules.allow_key(action, key), Keys::One(key))
     }
 
     /// Checks that the caller may perform an action on all keys from `start` (inclusive) to `end` (exclusive). `None`
@@ -109,17 +110,11 @@ impl Caller {
     /// # Errors
     /// Returns [`Reason::PermissionDenied`] if no rule of the user allows it.
     pub fn check_range(&self, action: Action, start: Option<&[u8]>, end: Option<&[u8]>) -> Result<()> {
-        self.check(action, |rules| rules.allow_range(action, start, end), || range_prefix(start, end))
+        self.check(action, |rules| rules.allow_range(action, start, end), Keys::Range(start, end))
     }
 
-    /// Returns an error unless `is_allowed` accepts the user's rules. `prefix` supplies the key prefix for the rule
-    /// suggested in the error.
-    fn check<'a>(
-        &self,
-        action: Action,
-        is_allowed: impl FnOnce(&Rules) -> bool,
-        prefix: impl FnOnce() -> &'a [u8],
-    ) -> Result<()> {
+    /// Returns an error unless `is_allowed` accepts the user's rules. The error names `keys`.
+    fn check(&self, action: Action, is_allowed: impl FnOnce(&Rules) -> bool, keys: Keys<'_>) -> Result<()> {
         let session = match self {
             Caller::Anyone | Caller::Node | Caller::LocalAdministrator(_) => return Ok(()),
             Caller::Unidentified => return Err(Error::new(Reason::Unauthenticated, NO_TOKEN)),
@@ -127,7 +122,7 @@ impl Caller {
         };
         match is_allowed(&session.login.user.rules) {
             true => Ok(()),
-            false => Err(session.not_allowed(action, prefix())),
+            false => Err(session.not_allowed(action, keys)),
         }
     }
 
@@ -262,22 +257,62 @@ impl Session {
         }
     }
 
-    fn not_allowed(&self, action: Action, prefix: &[u8]) -> Error {
-        let what = match action {
-            Action::Read => "read this",
-            Action::Write => "write this",
-            Action::Monitor => "read the state of the cluster",
-            Action::Admin => "administer the cluster",
-        };
+    fn not_allowed(&self, action: Action, keys: Keys<'_>) -> Error {
         let user = &self.login.user.name;
-        let problem = format!("the user {user} may not {what}");
+        let problem = |keys: &str| match action {
+            Action::Read => format!("the user {user} may not read {keys}"),
+            Action::Write => format!("the user {user} may not write {keys}"),
+            Action::Monitor => format!("the user {user} may not read the state of the cluster"),
+            Action::Admin => format!("the user {user} may not administer the cluster"),
+        };
         // Don't log the key: readers of the log may not be allowed to see it.
-        self.authenticator.record_refusal("not_allowed", self.remote.address(), &problem);
-        let rule = Rule::new(action, &prefix[..prefix.len().min(SUGGESTED_PREFIX_BYTES_MAX)]);
-        let rule = quote(&rule.text());
+        self.authenticator.record_refusal("not_allowed", self.remote.address(), &problem("a requested key"));
+        let problem = problem(&keys.describe());
+        let rule = quote(&Rule::new(action, shortened(keys.prefix())).text());
         let message = format!("{problem}; to allow it, run: rushkvctl user allow {user} --add {rule}");
         Error::new(Reason::PermissionDenied, message)
     }
+}
+
+/// The keys that a call accesses.
+#[derive(Debug, Clone, Copy)]
+enum Keys<'a> {
+    One(&'a [u8]),
+    /// The start (inclusive) and the end (exclusive). `None` means unbounded.
+    Range(Option<&'a [u8]>, Option<&'a [u8]>),
+}
+
+impl<'a> Keys<'a> {
+    /// Returns the longest prefix that a rule can have and still allow these keys.
+    fn prefix(self) -> &'a [u8] {
+        match self {
+            Keys::One(key) => key,
+            Keys::Range(start, end) => range_prefix(start, end),
+        }
+    }
+
+    /// Names the keys for an error.
+    fn describe(self) -> String {
+        let show = |key: &[u8]| match key.len() > SHOWN_KEY_BYTES_MAX {
+            true => format!("{}... ({} bytes)", quote(shortened(key)), key.len()),
+            false => quote(key),
+        };
+        match self {
+            Keys::One(key) => format!("the key {}", show(key)),
+            Keys::Range(None, None) => "all keys".to_string(),
+            Keys::Range(Some(start), end) if prefix_end(start).as_deref() == end => {
+                format!("all keys with the prefix {}", show(start))
+            }
+            Keys::Range(Some(start), Some(end)) => format!("all keys from {} to {}", show(start), show(end)),
+            Keys::Range(Some(start), None) => format!("all keys from {} onwards", show(start)),
+            Keys::Range(None, Some(end)) => format!("all keys before {}", show(end)),
+        }
+    }
+}
+
+/// Returns the part of a key that fits in an error.
+fn shortened(key: &[u8]) -> &[u8] {
+    &key[..key.len().min(SHOWN_KEY_BYTES_MAX)]
 }
 
 /// Quotes an argument of a command for a shell.
@@ -381,7 +416,7 @@ impl Authenticator {
             }
         };
         if let Right::Cluster(action) = right {
-            caller.check(action, |rules| rules.allow(action), || &[])?;
+            caller.check(action, |rules| rules.allow(action), Keys::Range(None, None))?;
         }
         Ok(caller)
     }
@@ -556,6 +591,23 @@ mod tests {
         assert_eq!(logged, LOGGED_MAX as usize);
         assert_eq!(limit.admit(now + LOG_INTERVAL), Some(900));
         assert_eq!(limit.admit(now + LOG_INTERVAL), Some(0));
+    }
+
+    #[test]
+    fn errors_name_the_keys_that_were_denied() {
+        assert_eq!(Keys::One(b"app/1").describe(), "the key 'app/1'");
+        assert_eq!(Keys::One(b"a\n\xff").describe(), r"the key $'a\n\xff'");
+        let long = format!("the key '{}'... (4096 bytes)", "k".repeat(SHOWN_KEY_BYTES_MAX));
+        assert_eq!(Keys::One(&[b'k'; 4096]).describe(), long);
+        for (start, end, expected) in [
+            (None, None, "all keys"),
+            (Some("app/"), Some("app0"), "all keys with the prefix 'app/'"),
+            (Some("a"), Some("c"), "all keys from 'a' to 'c'"),
+            (Some("a"), None, "all keys from 'a' onwards"),
+            (None, Some("c"), "all keys before 'c'"),
+        ] {
+            assert_eq!(Keys::Range(start.map(str::as_bytes), end.map(str::as_bytes)).describe(), expected);
+        }
     }
 
     #[test]

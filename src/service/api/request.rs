@@ -405,7 +405,8 @@ mod tests {
         assert_eq!(reason(batch_keys(vec!["app/1".into(), "other/1".into()], app)), None);
         let error = batch_keys(vec!["app/1".into(), "third/1".into()], app).unwrap_err();
         let command = "rushkvctl user allow app --add 'read third/1*'";
-        assert!(error.message.starts_with("key 1 of the batch: the user app may not read this"), "{error}");
+        let problem = "key 1 of the batch: the user app may not read the key 'third/1';";
+        assert!(error.message.starts_with(problem), "{error}");
         assert!(error.message.ends_with(command), "{error}");
     }
 
