@@ -1,8 +1,9 @@
-//! Measures the cost of a put and of a get in allocations, log bytes and fsyncs. Time is not measured, so the results
-//! depend little on the machine.
+//! Measures the cost of a put and of a get in allocations, log bytes and fsyncs. The results depend little on the
+//! speed of the machine.
 //!
 //! A client in another process makes a fixed number of calls, and then twice as many. Both runs include the same
 //! overhead for starting, preparing data and stopping, so the difference between them is the cost of the calls alone.
+//! Nodes also allocate for periodic work, such as heartbeats. This grows with the duration of a run, and is subtracted.
 
 #![allow(clippy::unwrap_used)] // a panic fails the test
 
@@ -15,6 +16,7 @@ use std::alloc::System;
 use std::ops::RangeInclusive;
 use std::path::Path;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use rushkv::proto::v1::cluster_client::ClusterClient;
@@ -36,6 +38,9 @@ const CALLS: u64 = 1500;
 /// Number of keys that the calls use. All of them have the same length.
 const KEYS: u64 = 100;
 
+/// Duration of one measurement of idle nodes. Most of their periodic work runs at least once a second.
+const IDLE_TIME: Duration = Duration::from_secs(1);
+
 /// The total cost of a number of calls, on all nodes together.
 #[derive(Debug, Clone, Copy)]
 struct Cost {
@@ -52,13 +57,31 @@ async fn count(nodes: &[TestNode]) -> Cost {
         wal_bytes += metrics::sample(port, "rushkv_wal_written_bytes_total").await;
         fsyncs += metrics::sample(port, "rushkv_wal_fsync_duration_seconds_count").await;
     }
+    Cost { wal_bytes: wal_bytes as f64, fsyncs: fsyncs as f64, ..allocated() }
+}
+
+/// Returns only the allocations so far. Unlike [`count`], this allocates nothing itself.
+fn allocated() -> Cost {
     let stats = ALLOCATOR.stats();
     Cost {
         allocations: (stats.allocations + stats.reallocations) as f64,
         allocated_bytes: stats.bytes_allocated as f64,
-        wal_bytes: wal_bytes as f64,
-        fsyncs: fsyncs as f64,
+        wal_bytes: 0.0,
+        fsyncs: 0.0,
     }
+}
+
+/// Measures the allocations per second while the nodes receive no calls.
+async fn idle_cost() -> Cost {
+    let measure = || async {
+        let (before, started) = (allocated(), Instant::now());
+        tokio::time::sleep(IDLE_TIME).await;
+        let seconds = started.elapsed().as_secs_f64();
+        allocated().zip(before, |after, before| (after - before) / seconds)
+    };
+    // Use the lower result. Work that is left over from earlier calls would otherwise hide a part of their cost.
+    let first = measure().await;
+    first.zip(measure().await, f64::min)
 }
 
 impl Cost {
@@ -130,23 +153,27 @@ async fn run_generated_client(description: &str) {
     }
 }
 
-async fn run(nodes: &[TestNode], entry: &TestNode, client: Client, work: &str, calls: u64) -> Cost {
+/// Makes calls, and returns their total cost and how many seconds they took.
+async fn run(nodes: &[TestNode], entry: &TestNode, client: Client, work: &str, calls: u64) -> (Cost, f64) {
     let before = count(nodes).await;
+    let started = Instant::now();
     let mut command = client.command(entry, work, calls);
     let ran = tokio::task::spawn_blocking(move || command.output()).await.unwrap().unwrap();
     let printed = [ran.stdout, ran.stderr].concat();
     assert!(ran.status.success(), "{}", String::from_utf8_lossy(&printed));
-    count(nodes).await.zip(before, |after, before| after - before)
+    (count(nodes).await.zip(before, |after, before| after - before), started.elapsed().as_secs_f64())
 }
 
 /// Measures the cost of one call that the client sends to the node `entry`.
 async fn cost(nodes: &[TestNode], entry: &TestNode, client: Client, work: &str) -> Cost {
     // Warm up first, so that allocations that happen only once are not counted.
     run(nodes, entry, client, work, CALLS).await;
-    let once = run(nodes, entry, client, work, CALLS).await;
-    let twice = run(nodes, entry, client, work, 2 * CALLS).await;
-    let of_one = twice.zip(once, |twice, once| (twice - once) / CALLS as f64);
-    println!("{client:?}, {} nodes, {work}: {of_one:?}", nodes.len());
+    let (once, once_seconds) = run(nodes, entry, client, work, CALLS).await;
+    let (twice, twice_seconds) = run(nodes, entry, client, work, 2 * CALLS).await;
+    let (total, seconds) = (twice.zip(once, |twice, once| twice - once), twice_seconds - once_seconds);
+    let idle = idle_cost().await;
+    let of_one = total.zip(idle, |total, idle| (total - idle * seconds) / CALLS as f64);
+    println!("{client:?}, {} nodes, {work}: {of_one:?} in {seconds:.1} s; idle: {idle:?}", nodes.len());
     of_one
 }
 
@@ -170,8 +197,7 @@ async fn forwarded_cost(nodes: &[TestNode], work: &str) -> Cost {
 }
 
 /// Upper bounds for one call. They are about 15 % above the measurements on a machine that is overloaded threefold. On
-/// such a machine, data arrives in more and smaller parts, and the node's periodic work is spread over fewer calls.
-/// Lower the bounds when calls get cheaper.
+/// such a machine, data arrives in more and smaller parts. Lower the bounds when calls get cheaper.
 struct Bound {
     put_allocations: f64,
     put_allocated_bytes: f64,
@@ -200,7 +226,7 @@ const GENERATED: Bound = Bound {
     get_allocated_bytes: 30_000.0,
 };
 
-/// The cost on all three nodes. It includes their heartbeats, which account for a larger share on a slow machine.
+/// The cost on all three nodes.
 const FORWARDED: Bound = Bound {
     put_allocations: 1500.0,
     put_allocated_bytes: 300_000.0,
