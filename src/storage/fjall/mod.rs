@@ -88,6 +88,11 @@ const JOURNALS_BYTES_MAX: u64 = 256 * 1024 * 1024;
 /// Approximate space that a write takes in a memtable, in addition to its key and value.
 const MEMTABLE_ENTRY_BYTES: usize = 64;
 
+/// Number of fjall's threads, regardless of the number of cores. fjall reserves the first one for flushes. If that
+/// thread receives a request to merge, it puts the request back into the queue and receives it again, which takes a
+/// whole core until another thread is idle (`worker_pool.rs`). With two threads, this happens during every merge.
+const WORKERS: usize = 4;
+
 /// Polling interval of threads that wait for fjall's flushes and merges.
 const WAIT_STEP: Duration = Duration::from_millis(5);
 
@@ -125,9 +130,6 @@ struct Open {
 
 impl Fjall {
     pub(super) fn open(dir: &Path, options: &Options) -> Result<Fjall> {
-        // Use at least two workers. fjall then reserves one of them for memtable flushes, so a long compaction can't
-        // make the memtables grow without bound.
-        let workers = std::thread::available_parallelism().map_or(2, usize::from).clamp(2, 4);
         let open_database = || {
             Database::builder(dir)
                 .cache_size(options.engine_cache_bytes)
@@ -136,7 +138,7 @@ impl Fjall {
                 // larger size does not matter, because journals are short-lived.
                 .journal_compression(CompressionType::None)
                 .max_journaling_size(JOURNALS_BYTES_MAX)
-                .worker_threads(workers)
+                .worker_threads(WORKERS)
                 .open()
         };
         let opening = || format!("opening {}", dir.display());
