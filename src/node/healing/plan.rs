@@ -3,19 +3,15 @@
 //!
 //! Every rule that keeps a cluster from healing itself too early is here, so that the simulation can check them.
 
+mod load;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::meta::{Command, MemberState, Move, Presence, State};
 use crate::placement::{Candidate, substitute};
 use crate::types::{GroupId, NodeId, PartitionId, ReplicaId};
-
-/// Maximum number of concurrent moves per node. More of them would slow down its clients.
-const MOVES_PER_NODE_MAX: usize = 2;
-
-/// The limit does not apply while a node's moves total no more than this size. Otherwise, it would take a minute to add
-/// the first nodes to a new cluster.
-const SMALL_MOVES_BYTES: u64 = 16 * 1024 * 1024;
+use load::Load;
 
 /// If the target of a move is unreachable for this long, another node takes its place. A restart takes less time.
 const TARGET_SILENCE_MAX: Duration = Duration::from_secs(30);
@@ -411,82 +407,6 @@ fn complete_copies(leaders: &Leaders<'_>, id: PartitionId) -> usize {
 
 fn without_majority(id: PartitionId) -> String {
     format!("most replicas of partition {} do not respond; start their nodes", id.0)
-}
-
-/// The load of each node, including the moves that are about to start.
-struct Load {
-    /// The number of replicas of each node.
-    held: BTreeMap<NodeId, u64>,
-    /// For each node, the number and total size of the replicas that it is receiving, or sending as their leader.
-    moves: BTreeMap<NodeId, (usize, u64)>,
-    /// The size of the replicas that a node is receiving, or will receive.
-    incoming_bytes: BTreeMap<NodeId, u64>,
-}
-
-impl Load {
-    fn new(view: &View<'_>, leaders: &Leaders<'_>) -> Load {
-        let mut held: BTreeMap<NodeId, u64> = BTreeMap::new();
-        for replica in view.state.partitions.values().flat_map(|partition| &partition.replicas) {
-            *held.entry(replica.node()).or_default() += 1;
-        }
-        let mut load = Load { held, moves: BTreeMap::new(), incoming_bytes: BTreeMap::new() };
-        for (id, (leader, copies)) in leaders {
-            let mut targets = copies.copying.clone();
-            // The group may not have added its new replicas yet.
-            if !view.state.waiting.contains_key(id) {
-                targets.extend(view.targets(*id));
-            }
-            // Nothing is sent to a node that is unreachable or already has a complete copy. The move may still take a
-            // while, because the old replica stays until all others are complete.
-            for to in targets.difference(&copies.complete).filter(|to| view.is_reachable(**to)) {
-                match copies.is_halted && !copies.copying.contains(to) {
-                    // Nothing is sent until an operator has fixed the partition. Other partitions can move in the
-                    // meantime.
-                    true => load.reserve_space(*to, copies.bytes),
-                    false => load.add_transfer(*to, *leader, copies.bytes),
-                }
-            }
-        }
-        load
-    }
-
-    fn add_transfer(&mut self, to: NodeId, leader: NodeId, bytes: u64) {
-        for node in [to, leader] {
-            let (count, total) = self.moves.entry(node).or_default();
-            *count += 1;
-            *total = total.saturating_add(bytes);
-        }
-        self.reserve_space(to, bytes);
-    }
-
-    fn reserve_space(&mut self, to: NodeId, bytes: u64) {
-        *self.incoming_bytes.entry(to).or_default() += bytes;
-    }
-
-    fn add(&mut self, from: NodeId, to: NodeId, leader: NodeId, bytes: u64) {
-        self.add_transfer(to, leader, bytes);
-        *self.held.entry(to).or_default() += 1;
-        if let Some(held) = self.held.get_mut(&from) {
-            *held = held.saturating_sub(1);
-        }
-    }
-
-    /// Returns whether a node can take part in another move of this size.
-    fn is_free(&self, node: NodeId, bytes: u64) -> bool {
-        let is_free = |(count, total): &(usize, u64)| {
-            *count < MOVES_PER_NODE_MAX || total.saturating_add(bytes) <= SMALL_MOVES_BYTES
-        };
-        self.moves.get(&node).is_none_or(is_free)
-    }
-
-    /// Returns whether a node would still have twice its disk reserve after receiving a replica of this size.
-    fn has_space(&self, report: Option<&Report>, node: NodeId, bytes: u64) -> bool {
-        let incoming = self.incoming_bytes.get(&node).copied().unwrap_or(0);
-        report.is_some_and(|report| {
-            let needed = report.disk_reserve_bytes.saturating_mul(2).saturating_add(incoming);
-            report.disk_free_bytes >= needed.saturating_add(bytes)
-        })
-    }
 }
 
 #[cfg(test)]

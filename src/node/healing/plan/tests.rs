@@ -4,6 +4,7 @@ mod waiting;
 
 use proptest::prelude::*;
 
+use super::load::MOVES_PER_NODE_MAX;
 use super::*;
 use crate::meta::{CLUSTER_VERSION, CreateCluster, Desired, Join, Member, group0_replica, number_members};
 
