@@ -194,8 +194,11 @@ impl View<'_> {
         for number in self.active() {
             zones.entry(&self.state.members[&number].zone).or_default().push(number);
         }
-        let is_gone =
-            |zone: &Vec<NodeId>| zone.len() > 1 && zone.iter().all(|number| missing.contains(number));
+        // A zone can contain members that never count as missing, such as one that was replaced earlier.
+        let is_gone = |zone: &Vec<NodeId>| {
+            zone.iter().filter(|number| missing.contains(number)).count() > 1
+                && !zone.iter().any(|number| self.is_reachable(*number))
+        };
         let obstacle = match zones.iter().find(|(_, zone)| is_gone(zone)) {
             _ if self.replace_after.is_none() => "replace_after is off".to_string(),
             Some((zone, _)) => format!("the whole zone \"{zone}\" can't be reached"),

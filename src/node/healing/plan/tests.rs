@@ -290,6 +290,18 @@ fn several_nodes_that_fail_together_are_replaced_only_by_an_operator() {
 }
 
 #[test]
+fn a_zone_is_away_even_if_one_of_its_nodes_was_replaced_earlier() {
+    let mut model = Model::new(&["a", "a", "a", "b", "b", "b", "b", "c", "c", "c"]);
+    model.fail(&[1]);
+    model.heal();
+    assert!(model.is_whole());
+    let placement = model.state.placement();
+    model.fail(&[2, 3]);
+    model.heal();
+    assert_eq!(model.state.placement(), placement);
+}
+
+#[test]
 fn a_node_counts_as_missing_until_its_last_replica_has_moved() {
     let mut model = Model::with_partitions(1, &[""; 7]);
     let [first, second, _] = model.state.placement()[&PartitionId(0)][..] else { panic!("three replicas") };
