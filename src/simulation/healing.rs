@@ -217,8 +217,12 @@ fn update(silence: &mut Silence) {
 
 fn report(node: NodeId, silence: &Silence) -> Report {
     let own = silence.iter().filter(|((from, _), _)| *from == node);
+    let mut totals = BTreeMap::new();
+    sim().with_running(node, |running| totals.clone_from(&running.totals));
     let replicas = sim().data_replicas(node);
-    let led = replicas.iter().filter_map(|(id, group)| Some((*id, copies(&group.status())?)));
+    let led = replicas
+        .iter()
+        .filter_map(|(id, group)| Some((*id, copies(&group.status(), totals[&id.group()].bytes())?)));
     Report {
         unreachable: own.map(|((_, to), since)| (*to, since.elapsed())).collect(),
         disk_free_bytes: 1 << 40,
@@ -229,7 +233,7 @@ fn report(node: NodeId, silence: &Silence) -> Report {
 
 /// Returns which nodes have copies of a partition. Returns `None` unless this is the status of a leader with a
 /// majority.
-fn copies(status: &Status) -> Option<Copies> {
+fn copies(status: &Status, bytes: u64) -> Option<Copies> {
     let is_leader = status.role == Role::Leader && status.live_leader().is_some();
     let committed = status.committed?.index;
     let is_complete = |(replica, silent): &&(ReplicaId, Duration)| {
@@ -239,5 +243,5 @@ fn copies(status: &Status) -> Option<Copies> {
     let complete: BTreeSet<NodeId> = others.chain(status.leader).map(ReplicaId::node).collect();
     let learners = status.learners.iter().map(|replica| replica.node());
     let copying = learners.filter(|node| !complete.contains(node)).collect();
-    is_leader.then_some(Copies { complete, copying, ..Copies::default() })
+    is_leader.then_some(Copies { complete, copying, bytes, ..Copies::default() })
 }

@@ -20,7 +20,7 @@ use super::{reconcile, replicas, sim};
 use crate::raft::{self, Class, Group, Machine, Route, Store};
 use crate::runtime::InjectedBug;
 use crate::types::{GroupId, LogKey, NodeId};
-use crate::{meta, storage, wal};
+use crate::{kv, meta, storage, wal};
 
 /// A node's replica of group 0, and the state that it publishes.
 #[derive(Debug, Clone)]
@@ -54,6 +54,8 @@ pub(super) struct RunningNode {
     engine: SimEngine,
     pub(super) meta: Option<Meta>,
     pub(super) groups: BTreeMap<GroupId, Group>,
+    /// The totals of the latest replica of each partition.
+    pub(super) totals: BTreeMap<GroupId, Arc<kv::Totals>>,
 }
 
 /// A node, running or stopped.
@@ -119,7 +121,8 @@ impl Node {
         let reconcile_lock = Arc::default();
         let process = Process { id: self.id, wal, store: Arc::new(store), metrics, reconcile_lock };
         sim().executor.spawn(run(process.clone()).boxed_local());
-        self.running = Some(RunningNode { process, disk, engine, meta: None, groups: BTreeMap::new() });
+        let (groups, totals) = Default::default();
+        self.running = Some(RunningNode { process, disk, engine, meta: None, groups, totals });
     }
 
     /// Stops the process immediately.

@@ -60,14 +60,17 @@ impl Process {
         let machine = kv::Machine::new(self.store.engine().recovers_prefix());
         let totals = machine.totals();
         let group = self.open(key, machine).await;
-        runtime::spawn(kv::expire(group.clone(), totals));
+        runtime::spawn(kv::expire(group.clone(), totals.clone()));
         if let Some(voters) = initialize
             && !group.is_initialized().await.unwrap()
         {
             group.initialize(&voters).await.unwrap();
         }
         group.elect_if_alone().await;
-        sim().with_running(self.id, |running| drop(running.groups.insert(key.group, group.clone())));
+        sim().with_running(self.id, |running| {
+            running.groups.insert(key.group, group.clone());
+            running.totals.insert(key.group, totals);
+        });
     }
 
     fn tombstones(&self) -> BTreeSet<(PartitionId, ReplicaId)> {
