@@ -188,6 +188,10 @@ mod world {
         SettingOverwritten,
         /// Starts replica moves even though an operator has paused all moves.
         PauseIgnored,
+        /// Computes a new placement when a change is cancelled, instead of restoring the previous one.
+        CancelRebalances,
+        /// Leaves partitions that have already moved on their new nodes when a change is cancelled.
+        CancelSkipsMoved,
     }
 
     pub fn is_injected(bug: InjectedBug) -> bool {

@@ -193,7 +193,23 @@ impl State {
             };
         }
         (self.replicas, self.weights) = (undo.replicas, undo.weights);
-        self.move_to(&undo.placement);
+        let placement = undo.placement;
+        #[cfg(test)]
+        let placement = self.with_injected_bug(placement);
+        self.move_to(&placement);
+    }
+
+    /// Returns the placement that [`State::cancel`] restores in the simulation.
+    #[cfg(test)]
+    fn with_injected_bug(&self, mut previous: Placement) -> Placement {
+        use crate::runtime::{InjectedBug, is_injected};
+        if is_injected(InjectedBug::CancelRebalances) {
+            return self.balanced_placement();
+        }
+        if is_injected(InjectedBug::CancelSkipsMoved) {
+            previous.extend(self.placement().into_iter().filter(|(id, _)| self.partitions[id].is_settled()));
+        }
+        previous
     }
 
     /// Places all partitions after the removal of a member was cancelled. If nothing else has changed since the removal

@@ -1,5 +1,6 @@
 //! Simulates an operator who pauses, resumes and cancels moves while faults occur.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use super::operator::propose;
 use super::rng::Rng;
 use super::{CALLS, CLIENTS, DURATION, faults, healing, sim};
 use crate::meta::{Command, MoveControl, Partition, State};
-use crate::types::{Epoch, NodeId};
+use crate::types::{Epoch, NodeId, PartitionId};
 
 const NODES: u32 = 5;
 
@@ -64,6 +65,40 @@ pub(super) async fn control_moves(seed: u64) {
     sim().converge().await;
     Client::new(CLIENTS + 1, Rng::new(seed, "reader")).read_all().await;
     sim().summarize();
+}
+
+/// An operator cancels the removal of a node after one of its two replicas has moved. Afterwards, each node must hold
+/// the same partitions as before.
+pub(super) async fn cancel_after_first_move() {
+    let rng = Rng::new(1, "moves");
+    healing::start_nodes(NODES, true).await;
+    healing::await_healthy().await;
+    Client::new(1, Rng::new(1, "client")).run(30, Instant::now()).await;
+    let before = held_partitions();
+    let (leaving, partitions) =
+        before.iter().find(|(_, held)| held.len() == 2).expect("five nodes hold six replicas");
+    let first = partitions[0];
+    propose(&rng, Command::Leave(*leaving)).await;
+    // Nothing else starts moves yet, so the second partition keeps waiting.
+    propose(&rng, Command::StartMoves(vec![first])).await;
+    while held_partitions()[leaving].contains(&first) {
+        sleep(CHECK_INTERVAL).await;
+    }
+    let state = state_with(|state| state.partitions[&first].is_settled()).await;
+    let epoch = state.last_change().expect("the second partition has not moved");
+    propose(&rng, Command::ControlMoves(MoveControl::Cancel(epoch))).await;
+    sim().changes.set(2);
+    sim().spawn_outside(healing::heal(None));
+    sim().converge().await;
+    assert_eq!(held_partitions(), before, "the change is not undone");
+    Client::new(2, Rng::new(1, "reader")).read_all().await;
+    sim().summarize();
+}
+
+/// Returns the partitions that each node holds, regardless of the placement in group 0.
+fn held_partitions() -> BTreeMap<NodeId, Vec<PartitionId>> {
+    let held = |node| sim().data_replicas(node).into_iter().map(|(id, _)| id).collect();
+    sim().members().into_iter().map(|node| (node, held(node))).collect()
 }
 
 fn is_settled(state: &State) -> bool {

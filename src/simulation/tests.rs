@@ -230,6 +230,23 @@ fn detects_moves_that_ignore_a_pause() {
 }
 
 #[test]
+fn a_cancel_restores_partitions_that_have_moved() {
+    simulate(1, None, false, moves::cancel_after_first_move());
+}
+
+#[test]
+#[should_panic = "the change is not undone"]
+fn detects_cancels_that_rebalance() {
+    simulate(1, Some(InjectedBug::CancelRebalances), false, moves::cancel_after_first_move());
+}
+
+#[test]
+#[should_panic = "the change is not undone"]
+fn detects_cancels_that_skip_moved_partitions() {
+    simulate(1, Some(InjectedBug::CancelSkipsMoved), false, moves::cancel_after_first_move());
+}
+
+#[test]
 fn detects_restored_leaders() {
     assert_detected(InjectedBug::LeaderRestore);
 }
