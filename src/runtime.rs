@@ -192,6 +192,18 @@ mod world {
         CancelRebalances,
         /// Leaves partitions that have already moved on their new nodes when a change is cancelled.
         CancelSkipsMoved,
+        /// Marks a member as away even though a majority of the members can reach it.
+        AwayWithoutMajority,
+        /// Marks a member as away even though the leader of group 0 can reach it.
+        AwayWithoutLeader,
+        /// Replaces members even though their whole zone is away.
+        ZoneLimitIgnored,
+        /// Replaces members even though more than one in five is away.
+        NodeLimitIgnored,
+        /// Moves a replica even though its partition has no majority.
+        MoveWithoutMajority,
+        /// Replaces a drained member while it is down.
+        DrainedReplaced,
     }
 
     pub fn is_injected(bug: InjectedBug) -> bool {

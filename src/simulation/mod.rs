@@ -19,6 +19,7 @@ mod executor;
 mod expiry;
 mod faults;
 mod healing;
+mod healing_limits;
 mod invariants;
 mod locks;
 mod moves;

@@ -124,7 +124,7 @@ async fn check_pause(number: NodeId) -> Option<Epoch> {
 }
 
 /// Waits until the leader of group 0 has applied a state for which `is_reached` holds, and returns this state.
-async fn state_with(is_reached: impl Fn(&State) -> bool) -> Arc<State> {
+pub(super) async fn state_with(is_reached: impl Fn(&State) -> bool) -> Arc<State> {
     loop {
         if let Some((_, state)) = healing::leader().filter(|(_, state)| is_reached(state)) {
             return state;

@@ -66,6 +66,7 @@ pub(super) struct Node {
     pub(super) running: Option<RunningNode>,
     /// Whether the node is a member. Only members are started.
     pub(super) is_member: bool,
+    pub(super) zone: &'static str,
     starts: u64,
     /// Factor by which fsyncs are slowed down.
     pub(super) slowness: u32,
@@ -84,6 +85,7 @@ impl Node {
             stopped: Some(stopped),
             running: None,
             is_member: true,
+            zone: "",
             starts: 0,
             slowness: 1,
             clock_percent: 100,

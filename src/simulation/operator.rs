@@ -30,7 +30,10 @@ pub(super) async fn bootstrap(nodes: u32) {
         impairment: 0,
         state: MemberState::Active,
     });
-    let members: BTreeMap<NodeId, Member> = meta::number_members(members);
+    let mut members: BTreeMap<NodeId, Member> = meta::number_members(members);
+    for (number, member) in &mut members {
+        member.zone = sim().nodes.borrow()[number].zone.into();
+    }
     let voters = [1, 2, 3].map(|id| meta::group0_replica(NodeId(id)));
     let first = sim().meta(NodeId(1)).expect("the node is not running").group;
     sim().run_on(NodeId(1), async move { first.initialize(&voters).await.unwrap() }).await.unwrap();

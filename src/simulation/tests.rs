@@ -3,7 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
-use super::{Summary, drain, expiry, healing, moves, repetition, run, settings, simulate};
+use super::{Summary, drain, expiry, healing, healing_limits, moves, repetition, run, settings, simulate};
 use crate::kv::Outcome;
 use crate::runtime::InjectedBug;
 
@@ -191,6 +191,51 @@ fn detects_absent_members_that_are_dropped() {
 }
 
 #[test]
+fn a_node_is_away_only_if_the_leader_and_a_majority_agree() {
+    simulate(1, None, false, healing_limits::cut_links());
+}
+
+#[test]
+#[should_panic = "although a majority can reach it"]
+fn detects_absence_without_a_majority() {
+    simulate(1, Some(InjectedBug::AwayWithoutMajority), false, healing_limits::cut_links());
+}
+
+#[test]
+#[should_panic = "although the leader can reach it"]
+fn detects_absence_without_the_leader() {
+    simulate(1, Some(InjectedBug::AwayWithoutLeader), false, healing_limits::cut_links());
+}
+
+#[test]
+fn healing_waits_for_a_zone() {
+    simulate(1, None, false, healing_limits::lose_zone());
+}
+
+#[test]
+#[should_panic = "although a whole zone is away"]
+fn detects_healing_while_a_zone_is_away() {
+    simulate(1, Some(InjectedBug::ZoneLimitIgnored), false, healing_limits::lose_zone());
+}
+
+#[test]
+fn healing_waits_for_two_of_five_nodes_and_for_a_majority() {
+    simulate(1, None, false, healing_limits::lose_majority());
+}
+
+#[test]
+#[should_panic = "although two of five nodes are away"]
+fn detects_healing_while_many_nodes_are_away() {
+    simulate(1, Some(InjectedBug::NodeLimitIgnored), false, healing_limits::lose_majority());
+}
+
+#[test]
+#[should_panic = "moves without a majority"]
+fn detects_moves_without_a_majority() {
+    simulate(1, Some(InjectedBug::MoveWithoutMajority), false, healing_limits::lose_majority());
+}
+
+#[test]
 fn drained_nodes_lead_nothing() {
     for seed in 1..=2 {
         simulate(seed, None, false, drain::maintain(seed));
@@ -201,6 +246,12 @@ fn drained_nodes_lead_nothing() {
 fn detects_drained_nodes_that_lead() {
     let bug = InjectedBug::DrainIgnored;
     assert_detected_by(bug, |seed| simulate(seed, Some(bug), false, drain::maintain(seed)));
+}
+
+#[test]
+#[should_panic = "a replica of the drained"]
+fn detects_drained_nodes_that_are_replaced() {
+    simulate(1, Some(InjectedBug::DrainedReplaced), false, drain::maintain(1));
 }
 
 #[test]

@@ -10,6 +10,8 @@ use std::time::Duration;
 
 use crate::meta::{Command, MemberState, Move, Presence, State};
 use crate::placement::{Candidate, substitute};
+#[cfg(test)]
+use crate::runtime::{InjectedBug, is_injected};
 use crate::types::{GroupId, NodeId, PartitionId, ReplicaId};
 use load::Load;
 
@@ -155,6 +157,10 @@ impl View<'_> {
             let to = match from {
                 Presence::Away | Presence::Lost if self.is_reachable(number) => Presence::Present,
                 Presence::Present if self.is_away(number) => Presence::Away,
+                #[cfg(test)]
+                Presence::Drained if is_injected(InjectedBug::DrainedReplaced) && self.is_away(number) => {
+                    Presence::Away
+                }
                 _ => return None,
             };
             Some(Command::SetPresence { number, from: Some(from), to })
@@ -174,6 +180,10 @@ impl View<'_> {
         let others = self.state.members.keys().filter(|member| counts(member)).count();
         let missing = self.reports.iter().filter(|(member, report)| counts(member) && misses(report)).count();
         let is_silent = self.silence(number).is_some_and(|silence| silence >= limit);
+        #[cfg(test)]
+        let missing = if is_injected(InjectedBug::AwayWithoutMajority) { others } else { missing };
+        #[cfg(test)]
+        let is_silent = is_silent || is_injected(InjectedBug::AwayWithoutLeader);
         self.elected >= limit && is_silent && missing * 2 > others
     }
 
@@ -199,10 +209,17 @@ impl View<'_> {
             zone.iter().filter(|number| missing.contains(number)).count() > 1
                 && !zone.iter().any(|number| self.is_reachable(*number))
         };
+        let missing_max = (self.active().count() / 5).max(1);
+        #[cfg(test)]
+        let missing_max = if is_injected(InjectedBug::NodeLimitIgnored) { usize::MAX } else { missing_max };
+        #[cfg(test)]
+        if is_injected(InjectedBug::ZoneLimitIgnored) {
+            zones.clear();
+        }
         let obstacle = match zones.iter().find(|(_, zone)| is_gone(zone)) {
             _ if self.replace_after.is_none() => "replace_after is off".to_string(),
             Some((zone, _)) => format!("the whole zone \"{zone}\" can't be reached"),
-            None if missing.len() > (self.active().count() / 5).max(1) => {
+            None if missing.len() > missing_max => {
                 format!("{} nodes can't be reached", missing.len())
             }
             None => {
@@ -230,6 +247,14 @@ impl View<'_> {
         let mut leaders = Leaders::new();
         for (number, report) in self.reports {
             leaders.extend(report.led.iter().map(|(id, copies)| (*id, (*number, copies))));
+        }
+        #[cfg(test)]
+        let no_copies = Copies::default();
+        #[cfg(test)]
+        if is_injected(InjectedBug::MoveWithoutMajority) {
+            for id in self.state.partitions.keys() {
+                leaders.entry(*id).or_insert((self.leader, &no_copies));
+            }
         }
         let mut load = Load::new(self, &leaders);
         let needed = self.state.partitions.iter().filter(|(_, partition)| partition.is_serving);
