@@ -1,17 +1,19 @@
 //! Simulates clusters that lose nodes. This module corresponds to `node/healing/mod.rs`, and uses its decision logic.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{join, join_all};
+use futures_util::FutureExt as _;
+use futures_util::future::{join, join_all, pending, select};
 use tokio::time::{Instant, sleep};
 
 use super::client::Client;
 use super::node::{Meta, Node};
 use super::replicas::change;
 use super::rng::Rng;
-use super::{CLIENTS, PARTITIONS, operator, sim};
+use super::{CLIENTS, PARTITIONS, Summary, faults, operator, sim};
 use crate::meta::{Presence, State};
 use crate::node::healing::plan::{Copies, Decision, Report, View, decide};
 use crate::raft::{Role, Status};
@@ -23,6 +25,12 @@ pub(super) const REPLACE_AFTER: Duration = Duration::from_secs(3);
 /// The cluster must replace a failed node within this time.
 const HEALS_WITHIN: Duration = Duration::from_secs(60);
 
+/// Faults occur for at most this long per failed node. The rest of [`HEALS_WITHIN`] is free of faults.
+const FAULTS_PER_LOSS: Duration = Duration::from_secs(25);
+
+/// Healing takes only seconds, so a single injector would rarely interrupt it.
+const FAULT_INJECTORS: usize = 2;
+
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -33,9 +41,21 @@ const LACKING_ENTRIES_MAX: u64 = 10;
 
 /// The nodes of a cluster of seven fail one after another until three are left. The cluster replaces each of them
 /// before the next one fails, and all responses to clients are linearizable.
-pub(super) async fn lose_nodes(seed: u64) {
+pub(super) async fn lose_nodes(seed: u64) -> Summary {
+    lose_nodes_with(seed, REPLACE_AFTER, Duration::ZERO).await
+}
+
+/// Does the same as [`lose_nodes`] while faults occur. Many faults last long enough that the cluster starts to replace
+/// a node that then returns.
+pub(super) async fn lose_nodes_during_faults(seed: u64) -> Summary {
+    let replace_after = Rng::new(seed, "replace_after").ms(500, 3000);
+    lose_nodes_with(seed, replace_after, FAULTS_PER_LOSS).await
+}
+
+async fn lose_nodes_with(seed: u64, replace_after: Duration, faults_per_loss: Duration) -> Summary {
     let rng = Rng::new(seed, "healing");
-    start(7, rng.chance(50)).await;
+    start_nodes(7, rng.chance(50)).await;
+    sim().spawn_outside(heal(Some(replace_after)));
     let end = Instant::now() + Duration::from_secs(60);
     let clients = (1..=CLIENTS).map(|number| {
         let client = Client::new(number, Rng::new(seed ^ u64::from(number) << 40, "client"));
@@ -43,28 +63,38 @@ pub(super) async fn lose_nodes(seed: u64) {
     });
     let failures = async {
         while sim().members().len() > 3 {
-            sleep(rng.ms(0, 2000)).await;
-            // Choose voters of group 0, because it is the first group that would lose its majority.
-            let voters = leader().map(|(_, state)| state.desired(GroupId::META).unwrap().voters);
-            let up = sim().members();
-            let voters = voters.unwrap_or_default().into_iter().map(ReplicaId::node);
-            let voters: Vec<NodeId> = voters.filter(|node| up.contains(node)).collect();
-            if voters.is_empty() {
-                continue; // there is an election
-            }
-            let lost = *rng.pick(&voters);
-            sim().log(format!("{lost} fails permanently"));
-            if let Some(node) = sim().nodes.borrow_mut().get_mut(&lost) {
-                node.is_member = false;
-            }
-            sim().crash(lost, true);
-            await_healthy().await;
+            let faults_end = Instant::now() + faults_per_loss;
+            let inject = |_| faults::run(Rng::new(rng.draw(), "faults"), faults_end);
+            let faults = join_all((0..FAULT_INJECTORS).map(inject));
+            // The faults stop when the cluster has healed, or earlier so that it can heal.
+            select(pin!(faults.then(|_| pending::<()>())), pin!(lose_voter(&rng))).await;
+            sim().changes.set(sim().changes.get() + 1);
         }
     };
     join(join_all(clients), failures).await;
+    faults::heal();
     await_healthy().await;
+    sim().converge().await;
     Client::new(CLIENTS + 1, Rng::new(seed, "reader")).read_all().await;
-    sim().summarize();
+    sim().summarize()
+}
+
+/// Lets a node fail permanently, and waits until it is replaced. The node is a voter of group 0, because this is the
+/// first group that would lose its majority.
+async fn lose_voter(rng: &Rng) {
+    sleep(rng.ms(0, 4000)).await;
+    await_healthy().await;
+    let (_, state) = leader().expect("the cluster is healthy");
+    let up = sim().members();
+    let voters = state.desired(GroupId::META).unwrap().voters.into_iter().map(ReplicaId::node);
+    let voters: Vec<NodeId> = voters.filter(|node| up.contains(node)).collect();
+    let lost = *rng.pick(&voters);
+    sim().log(format!("{lost} fails permanently"));
+    if let Some(node) = sim().nodes.borrow_mut().get_mut(&lost) {
+        node.is_member = false;
+    }
+    sim().crash(lost, true);
+    await_healthy().await;
 }
 
 /// One of three nodes is down for a while. No other node can take over its replicas, so all replicas must stay where
@@ -141,7 +171,11 @@ fn problem() -> Option<String> {
     if !state.moves.is_empty() || !state.waiting.is_empty() {
         return Some(format!("{:?} {:?}", state.moves, state.waiting));
     }
-    if up.iter().any(|node| state.presence(*node) != Presence::Present) {
+    let is_settled = |node: &NodeId| match up.contains(node) {
+        true => state.presence(*node) == Presence::Present,
+        false => state.presence(*node) == Presence::Lost && !state.has_replicas(*node),
+    };
+    if !state.members.keys().all(is_settled) {
         return Some(format!("{:?}", state.absent));
     }
     for group in (0..=PARTITIONS).map(GroupId) {

@@ -419,6 +419,8 @@ impl Simulation {
         for group in (0..=PARTITIONS).map(GroupId) {
             let desired = state.desired(group)?;
             let mut wanted: Vec<_> = desired.voters.iter().chain(&desired.learners).copied().collect();
+            // A node that has failed permanently stays in group 0.
+            wanted.retain(|replica| self.nodes.borrow()[&replica.node()].is_member);
             wanted.sort_unstable();
             let of_group: Vec<_> = statuses.iter().filter(|(key, _)| key.group == group).collect();
             let actual: Vec<_> = of_group.iter().map(|(key, _)| key.replica).collect();
