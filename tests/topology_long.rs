@@ -5,7 +5,7 @@
 //! By default, this takes some minutes on a small machine. Environment variables:
 //! - `RUSHKV_TOPOLOGY_MIB`: size of the data (32)
 //! - `RUSHKV_TOPOLOGY_WRITES`: writes per second (200)
-//! - `RUSHKV_TOPOLOGY_SECONDS`: time between two faults, and time without changes at the start (10)
+//! - `RUSHKV_TOPOLOGY_SECONDS`: time between two faults (10)
 //! - `RUSHKV_TOPOLOGY_SLOWDOWN`: maximum factor by which the 99th percentile of puts may rise while replicas move (not
 //!   checked by default, because an unoptimised program is too slow)
 //! - `RUSHKV_TOPOLOGY_AWAY_SECONDS`: how long one of three nodes is away (30)
@@ -53,6 +53,9 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Maximum time for a change to a cluster without data.
 const CHANGE_MAX: Duration = Duration::from_secs(180);
+
+/// How long the latency is measured before the first change.
+const QUIET: Duration = Duration::from_secs(20);
 
 /// Size of a value, and number of values that are written or read together.
 const VALUE_BYTES: usize = 16 * 1024;
@@ -143,6 +146,9 @@ struct Scenario<'a> {
     fault_interval: Option<Duration>,
     /// When each fault started.
     faults: Vec<Instant>,
+    load: SteadyLoad,
+    /// When each change started and ended.
+    changes: Vec<(Instant, Instant)>,
 }
 
 fn prepare(node: Daemon) -> Daemon {
@@ -214,8 +220,8 @@ impl Scenario<'_> {
     }
 
     /// Injects faults while waiting until the cluster has exactly these members and each partition has voters on
-    /// `replicas` running nodes. Returns the start and end times of the wait.
-    async fn settle(&mut self, members: &[u32], replicas: usize) -> (Instant, Instant) {
+    /// `replicas` running nodes.
+    async fn settle(&mut self, members: &[u32], replicas: usize) {
         let started = Instant::now();
         let limit = scaled(CHANGE_MAX + Duration::from_secs(self.mib / 2));
         let mut next_fault = started;
@@ -232,8 +238,15 @@ impl Scenario<'_> {
             }
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
-        println!("  complete after {:.1} s", started.elapsed().as_secs_f64());
-        (started, Instant::now())
+        let period = (started, Instant::now());
+        self.changes.push(period);
+        let latency = self.percentile_99(&[period]).map(|it| format!("; 99th percentile of puts: {it:.1?}"));
+        println!("  complete after {:.1?}{}", period.1 - started, latency.unwrap_or_default());
+    }
+
+    /// Returns the 99th percentile latency of puts during these periods, except for the outages after faults.
+    fn percentile_99(&self, periods: &[(Instant, Instant)]) -> Option<Duration> {
+        self.load.percentile_99(periods, &self.faults, scaled(OUTAGE_MAX))
     }
 
     /// Returns how the cluster still differs from the state that [`Scenario::settle`] waits for.
@@ -264,20 +277,46 @@ impl Scenario<'_> {
         let before = voters(&self.client).await.unwrap();
         self.client.control_moves(v1::MoveControl::Pause).await.unwrap();
         self.client.leave("node3").await.unwrap();
-        if self.fault_interval.is_some() {
-            self.inject_fault().await;
-        }
+        self.inject_fault().await;
         tokio::time::sleep(Duration::from_secs(3)).await;
         let listed = self.client.moves().await.unwrap();
         let is_waiting = |it: &v1::Move| it.state() == v1::MoveState::Waiting;
         assert!(listed.paused && listed.change > 0 && !listed.moves.is_empty(), "{listed:?}");
         assert!(listed.moves.iter().all(is_waiting), "{listed:?}\n{}", self.cluster.logs());
-        self.client.cancel_change(listed.change).await.unwrap();
+        self.cancel_and_resume(listed.change, &before).await;
+    }
+
+    /// Adds replicas, and pauses and cancels this change while the first ones are being copied.
+    async fn cancel_during_copies(&mut self) {
+        let before = voters(&self.client).await.unwrap();
+        // At this rate, even a small replica takes some seconds.
+        self.client.change_setting("move_rate", "1MiB").await.unwrap();
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        self.change("set replicas=5").await;
+        let started = Instant::now();
+        let change = loop {
+            let listed = self.client.moves().await.unwrap();
+            if listed.moves.iter().any(|it| it.state() == v1::MoveState::Copying && it.copied_bytes > 0) {
+                break listed.change;
+            }
+            assert!(started.elapsed() < scaled(WAIT_MAX), "no copy is in progress: {listed:?}");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        };
+        self.client.control_moves(v1::MoveControl::Pause).await.unwrap();
+        self.inject_fault().await;
+        self.cancel_and_resume(change, &before).await;
+        self.client.change_setting("move_rate", "unlimited").await.unwrap();
+    }
+
+    /// Cancels a paused change, and waits until all groups have the voters that they had before it.
+    async fn cancel_and_resume(&mut self, change: u64, before: &Voters) {
+        println!("the change is cancelled");
+        self.client.cancel_change(change).await.unwrap();
         self.client.control_moves(v1::MoveControl::Resume).await.unwrap();
         let cancelled = Instant::now();
         self.settle(&[1, 2, 3, 6, 7], 3).await;
-        // Wait until the node is a voter in group 0 again.
-        while voters(&self.client).await.unwrap() != before {
+        // The voters of group 0 are not part of any move.
+        while voters(&self.client).await.unwrap() != *before {
             assert!(cancelled.elapsed() < scaled(CHANGE_MAX), "other voters than {before:?}");
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
@@ -288,26 +327,29 @@ async fn make_every_change(network: &Network) {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
     let seed = number("RUSHKV_SEED", now);
     let mib = number("RUSHKV_TOPOLOGY_MIB", 32);
-    let pause = Duration::from_secs(number("RUSHKV_TOPOLOGY_SECONDS", 10));
     println!("RUSHKV_SEED={seed}");
     let hosts = network.hosts().map(|host| (network.namespace(host), network.address(host))).collect();
     let cluster = Cluster::start_with(hosts, 5, "fjall", prepare).await;
     let client = connect(&cluster).await;
-    let (random, faults) = (Random::new(seed), Vec::new());
-    let mut scenario = Scenario { network, cluster, client, random, mib, fault_interval: None, faults };
-    let data = Dataset::write(&scenario.client, mib).await;
+    let data = Dataset::write(&client, mib).await;
     let writes = u32::try_from(number("RUSHKV_TOPOLOGY_WRITES", 200)).unwrap();
-    let load = SteadyLoad::start(&scenario.client, writes);
-    tokio::time::sleep(pause / 2).await;
-
-    // Elections would dominate the latencies, so the first moves take place without faults.
+    let load = SteadyLoad::start(&client, writes);
+    let (random, faults, changes) = (Random::new(seed), Vec::new(), Vec::new());
+    let mut scenario =
+        Scenario { network, cluster, client, random, mib, fault_interval: None, faults, load, changes };
+    // Let the engines merge the data that they have just received.
+    tokio::time::sleep(Duration::from_secs(5 + mib / 64)).await;
     let quiet = Instant::now();
-    tokio::time::sleep(pause).await;
+    tokio::time::sleep(QUIET).await;
     let quiet = (quiet, Instant::now());
-    scenario.change("set replicas=5").await;
-    let moving = scenario.settle(&[1, 2, 3, 4, 5], 5).await;
+    let quiet_latency = scenario.percentile_99(&[quiet]).expect("there were enough puts");
+    println!("99th percentile of puts in quiet times: {quiet_latency:.1?}");
 
-    scenario.fault_interval = Some(pause);
+    // The first moves take place without faults, so that all puts count for the percentile.
+    scenario.change("set replicas=5").await;
+    scenario.settle(&[1, 2, 3, 4, 5], 5).await;
+
+    scenario.fault_interval = Some(Duration::from_secs(number("RUSHKV_TOPOLOGY_SECONDS", 10)));
     scenario.change("set replicas=3").await;
     scenario.settle(&[1, 2, 3, 4, 5], 3).await;
     // The cluster replaces the node without an operator.
@@ -329,15 +371,17 @@ async fn make_every_change(network: &Network) {
     scenario.change("set replicas=3").await;
     scenario.settle(&[1, 2, 3, 6, 7], 3).await;
     scenario.pause_and_cancel().await;
+    scenario.cancel_during_copies().await;
     scenario.change("leave node3").await;
     scenario.settle(&[1, 2, 6, 7], 3).await;
     scenario.cluster.nodes[2].kill();
 
     let whole_run = (quiet.0, Instant::now());
-    let results = load.stop().await;
-    let rates = [quiet, moving, whole_run].map(|period| results.puts_per_second(period));
+    let moving = scenario.percentile_99(&scenario.changes);
+    let results = scenario.load.stop().await;
+    let rates = [quiet, scenario.changes[0], whole_run].map(|period| results.puts_per_second(period));
     println!(
-        "puts per second, of {writes} requested: {:.0} in quiet times, {:.0} during moves, {:.0} overall",
+        "puts per second, of {writes} requested: {:.0} in quiet times, {:.0} during the first moves, {:.0} overall",
         rates[0], rates[1], rates[2]
     );
     let (faults, outage) = (&scenario.faults, scaled(OUTAGE_MAX));
@@ -345,8 +389,6 @@ async fn make_every_change(network: &Network) {
     println!("{puts} puts and {errors} errors, {} faults", faults.len());
     results.verify(&scenario.cluster.channels()).await;
     data.verify().await;
-    let percentile = |period| results.percentile_99(period, faults, outage);
-    let (quiet, moving) = (percentile(quiet).expect("there were enough puts"), percentile(moving));
     let is_checked = std::env::var_os("RUSHKV_TOPOLOGY_SLOWDOWN").is_some();
     let Some(moving) = moving else {
         let why = "too few puts during moves for a 99th percentile; increase RUSHKV_TOPOLOGY_MIB";
@@ -354,9 +396,9 @@ async fn make_every_change(network: &Network) {
         println!("{why}");
         return;
     };
-    let slowdown = moving.as_secs_f64() / quiet.as_secs_f64();
+    let slowdown = moving.as_secs_f64() / quiet_latency.as_secs_f64();
     println!(
-        "99th percentile of puts: {quiet:?} in quiet times, {moving:?} during moves: {slowdown:.2} times"
+        "99th percentile of puts during all changes: {moving:.1?}, or {slowdown:.2} times that in quiet times"
     );
     let slowdown_max = number("RUSHKV_TOPOLOGY_SLOWDOWN", u64::MAX) as f64;
     assert!(slowdown <= slowdown_max, "puts are {slowdown:.2} times slower; the limit is {slowdown_max}");

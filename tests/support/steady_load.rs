@@ -73,6 +73,24 @@ impl SteadyLoad {
         SteadyLoad { results, stop, tasks }
     }
 
+    /// Returns the 99th percentile latency of the puts during these periods, excluding those within `outage` after a
+    /// fault. Returns `None` if there are too few puts.
+    pub fn percentile_99(
+        &self,
+        periods: &[(Instant, Instant)],
+        faults: &[Instant],
+        outage: Duration,
+    ) -> Option<Duration> {
+        let counts = |put: &&Timed<()>| {
+            periods.iter().any(|(from, to)| (*from..*to).contains(&put.started))
+                && !put.overlaps(faults, outage)
+        };
+        let mut took: Vec<Duration> =
+            self.results.lock().unwrap().puts.iter().filter(counts).map(|put| put.took).collect();
+        took.sort_unstable();
+        (took.len() >= 100).then(|| took[took.len() * 99 / 100])
+    }
+
     /// Stops the load. Panics if a response was wrong.
     pub async fn stop(self) -> Results {
         self.stop.store(true, Ordering::Relaxed);
@@ -153,22 +171,6 @@ impl Writer {
 }
 
 impl Results {
-    /// Returns the 99th percentile latency of the puts between `from` and `to`, excluding those within `outage` after a
-    /// fault. Returns `None` if there are too few puts.
-    pub fn percentile_99(
-        &self,
-        (from, to): (Instant, Instant),
-        faults: &[Instant],
-        outage: Duration,
-    ) -> Option<Duration> {
-        let counts = |put: &&Timed<()>| {
-            put.started >= from && put.started + put.took <= to && !put.overlaps(faults, outage)
-        };
-        let mut took: Vec<Duration> = self.puts.iter().filter(counts).map(|put| put.took).collect();
-        took.sort_unstable();
-        (took.len() >= 100).then(|| took[took.len() * 99 / 100])
-    }
-
     /// Returns the rate of the successful puts that started between these times.
     pub fn puts_per_second(&self, (from, to): (Instant, Instant)) -> f64 {
         let count = self.puts.iter().filter(|put| (from..to).contains(&put.started)).count();
