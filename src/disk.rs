@@ -111,7 +111,8 @@ fn sync_dir_if_possible(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Replaces the content of the file at `path`. After a crash, the file has either the old or the new content.
+/// Replaces the content of the file at `path` durably. After a crash during the call, the file has either the old or
+/// the new content.
 pub fn write_atomic(path: &Path, content: &[u8]) -> io::Result<()> {
     let new = path.with_added_extension("new");
     let mut file = File::create(&new)?;

@@ -47,7 +47,6 @@ enum Operation {
     Write(Id, usize, Bytes),
     SetLen(Id, usize),
     Sync(Id),
-    Replace(PathBuf, Bytes),
 }
 
 fn write(target: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
@@ -92,7 +91,6 @@ impl Image {
                     write(&mut content.durable, offset, &bytes);
                 }
             }
-            Operation::Replace(path, bytes) => drop(self.small_files.insert(path.clone(), bytes.clone())),
         }
     }
 
@@ -148,7 +146,7 @@ impl Disk {
     fn run(&self, operation: Operation) -> io::Result<()> {
         let mut state = self.0.lock().unwrap();
         if state.dead {
-            return Err(io::Error::other("the node has crashed"));
+            return Err(crashed());
         }
         state.current.apply(&operation);
         state.pending.push(operation);
@@ -191,6 +189,10 @@ impl Disk {
     }
 }
 
+fn crashed() -> io::Error {
+    io::Error::other("the node has crashed")
+}
+
 fn missing(path: &Path) -> io::Error {
     io::Error::new(io::ErrorKind::NotFound, path.display().to_string())
 }
@@ -202,7 +204,16 @@ impl Files for Disk {
     }
 
     fn write_atomic(&self, path: &Path, content: &[u8]) -> io::Result<()> {
-        self.run(Operation::Replace(path.to_path_buf(), Bytes::copy_from_slice(content)))
+        let mut state = self.0.lock().unwrap();
+        if state.dead {
+            return Err(crashed());
+        }
+        // The real function returns only after its fsyncs, and its caller doesn't wait for the simulated ones.
+        let State { current, persisted, .. } = &mut *state;
+        for image in [current, persisted] {
+            image.small_files.insert(path.to_path_buf(), Bytes::copy_from_slice(content));
+        }
+        Ok(())
     }
 }
 
@@ -277,5 +288,21 @@ impl File for OpenFile {
 
     fn sync(&self) -> io::Result<()> {
         self.disk.run(Operation::Sync(self.id))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// After a checkpoint, replicas delete tombstones that a replay from the previous checkpoint would need.
+    #[test]
+    fn a_replaced_file_survives_any_crash() {
+        for seed in 0..20 {
+            let (disk, path) = (Disk::new(Image::default(), 0), Path::new("/checkpoint"));
+            disk.write_atomic(path, b"new").unwrap();
+            let restarted = Disk::new(disk.crash(seed % 2 == 0, &Rng::new(seed, "disk")), 0);
+            assert_eq!(restarted.read(path).unwrap(), b"new");
+        }
     }
 }
