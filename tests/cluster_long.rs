@@ -69,8 +69,10 @@ async fn all_nodes_are_killed_simultaneously_on_sled() {
     kill_all_nodes("sled", times("RUSHKV_LONG_ALL_KILLS", 20)).await;
 }
 
-/// Compares latencies, so run it alone, and with an optimised build (`RUSHKV_PROGRAM`).
+/// Compares latencies, so run it alone, and with an optimised build (`RUSHKV_PROGRAM`). With more than one node,
+/// the machine needs two cores for each. Otherwise, calls wait for the removals on all nodes.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_million_keys_expire_in_the_same_second() {
-    mass_expiry::expire_together(times("RUSHKV_LONG_EXPIRING_KEYS", 1_000_000)).await;
+    let keys = times("RUSHKV_LONG_EXPIRING_KEYS", 1_000_000);
+    mass_expiry::expire_together(keys, times("RUSHKV_LONG_EXPIRING_NODES", 1)).await;
 }

@@ -6,11 +6,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Buf as _, BufMut, Bytes, BytesMut};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::codec::{FIRST_NUMBER_MAX, encode_removal};
 use super::machine::EXPIRIES;
-use super::{ReadError, Record, Totals};
+use super::{ReadError, Record, RemovalTurns, Totals};
 use crate::codec::{Malformed, Reader};
 use crate::raft::{ApplyError, Group, ProposeError, Role, Space};
 use crate::runtime;
@@ -18,18 +18,17 @@ use crate::storage::Order;
 
 /// Maximum number and total size of the records that one command removes. Each replica reads these records when it
 /// applies the command, which delays other writes to the partition.
-const REMOVALS_MAX: usize = 256;
+const REMOVALS_MAX: usize = 64;
 const REMOVAL_BYTES_MAX: u64 = 1024 * 1024;
 
-/// While expired records remain, the pause after each removal is a multiple of that removal's duration, but never
-/// shorter than the minimum. This leaves most of the partition and disk capacity for other calls.
-const REMOVAL_PAUSE_FACTOR: u32 = 6;
-const REMOVAL_PAUSE_MIN: Duration = Duration::from_millis(20);
+/// While expired records remain, a removal starts at most once per interval. At this rate, eight partitions remove a
+/// million records in 50 s. After a slow removal, the pause is as long as the removal, which leaves at least half of the
+/// partition's time for other calls.
+const REMOVAL_INTERVAL: Duration = Duration::from_millis(22);
 
 /// If removals lag behind expiry by more than this, clients are writing expiring records faster than they can be
-/// removed, and the disk would eventually fill up. To catch up, each command may remove more records, and each pause
-/// lasts only as long as the preceding removal.
-const REMOVAL_DELAY_MAX: Duration = Duration::from_secs(45);
+/// removed, and the disk would eventually fill up. To catch up, each command may remove more records.
+const REMOVAL_DELAY_MAX: Duration = Duration::from_secs(55);
 const LATE_REMOVALS_MAX: usize = 1024;
 
 /// If the number of expiring records still does not fall, the removal size doubles each time, up to this factor. Other
@@ -112,12 +111,12 @@ pub(super) fn expiry(now: u64, ttl_ms: u64) -> u64 {
 }
 
 /// Advances the partition time and removes expired records while this replica is the leader and has records with an
-/// expiry. Returns when the group has stopped.
-pub async fn expire(group: Group, totals: Arc<Totals>) {
+/// expiry. All replicas of a node share `turns`. Returns when the group has stopped.
+pub async fn expire(group: Group, totals: Arc<Totals>, turns: RemovalTurns) {
     tokio::select! {
         biased;
         _ = group.stopped() => {}
-        () = run(&group, &totals) => {}
+        () = run(&group, &totals, &turns) => {}
     }
 }
 
@@ -130,13 +129,15 @@ pub(super) struct Progress {
     pub boost: u32,
     /// The number of expiring records after the last removal.
     expiring: u64,
+    /// Whether the next removal has to wait for its turn. Late removals don't wait.
+    needs_turn: bool,
     /// When this replica last logged that it can't read the index.
     logged_at: Option<Instant>,
 }
 
 impl Progress {
     pub fn new() -> Progress {
-        Progress { removed: index_key(0, &[]), boost: 1, expiring: 0, logged_at: None }
+        Progress { removed: index_key(0, &[]), boost: 1, expiring: 0, needs_turn: false, logged_at: None }
     }
 
     /// Adjusts the next removal based on the last one. `took` is the last removal's duration, and `expiring` is the
@@ -144,6 +145,7 @@ impl Progress {
     pub fn update(&mut self, due: &Due, expiring: u64, took: Duration) {
         let is_falling = expiring < self.expiring;
         self.expiring = expiring;
+        self.needs_turn = due.has_more && !due.is_late;
         if !(due.is_late && due.has_more) {
             self.boost = 1;
         } else if !is_falling && took < TICK_PAUSE_MAX / 2 {
@@ -161,7 +163,7 @@ impl Progress {
     }
 }
 
-async fn run(group: &Group, totals: &Totals) {
+async fn run(group: &Group, totals: &Totals, turns: &RemovalTurns) {
     let mut progress = Progress::new();
     let mut changes = group.changes();
     loop {
@@ -179,7 +181,11 @@ async fn run(group: &Group, totals: &Totals) {
             // A new leader advances the time immediately, because the time since its predecessor's last stamp is lost
             // and a leader change should delay expiry by at most a second.
             let pause = tick(group, totals, &mut progress).await;
+            let latest = Instant::now() + TICK_PAUSE_MAX;
             sleep(pause).await;
+            if std::mem::take(&mut progress.needs_turn) {
+                sleep_until(turns.reserve(latest)).await;
+            }
         }
     }
 }
@@ -214,7 +220,7 @@ async fn tick(group: &Group, totals: &Totals, progress: &mut Progress) -> Durati
     match group.propose(encode_removal(&due.expired), Instant::now() + TICK_TIMEOUT).await {
         Ok(answer) if answer.is_empty() => {}
         // Clients are writing as fast as they can. With a longer pause, removals would fall further behind.
-        Err(ProposeError::Overloaded) => return REMOVAL_PAUSE_MIN,
+        Err(ProposeError::Overloaded) => return REMOVAL_INTERVAL,
         // The response is not empty if the partition is sealed or halted. In that case, nothing was removed.
         _ => return TICK_PAUSE_MAX,
     }
@@ -244,8 +250,7 @@ impl Due {
     /// the partition time when it ended.
     pub fn pause(&self, now: u64, took: Duration) -> Duration {
         if self.has_more {
-            let factor = if self.is_late { 1 } else { REMOVAL_PAUSE_FACTOR };
-            return (took * factor).clamp(REMOVAL_PAUSE_MIN, TICK_PAUSE_MAX);
+            return took.clamp(REMOVAL_INTERVAL.saturating_sub(took), TICK_PAUSE_MAX);
         }
         let longest = TICK_PAUSE_MAX.saturating_sub(took);
         // A record lives until the end of the millisecond in which it expires.

@@ -11,6 +11,7 @@ mod expiry;
 pub mod fuzzing;
 mod machine;
 mod read;
+mod removal_turns;
 mod seals;
 #[cfg(test)]
 mod tests;
@@ -28,6 +29,7 @@ pub use machine::{Machine, Totals};
 #[cfg(test)]
 pub use read::assignment;
 pub use read::{ReadError, get, get_in, hash_at, scan, verify};
+pub use removal_turns::RemovalTurns;
 pub use totals::Summary;
 
 /// The cluster version that introduced expiry.

@@ -155,6 +155,7 @@ pub struct Node {
     obstacles: healing::Obstacles,
     impairment: impairment::Impairment,
     copy_rate: copy_rate::CopyRate,
+    removal_turns: kv::RemovalTurns,
     /// Has one permit per concurrent call. Closed during a shutdown.
     calls: Arc<Semaphore>,
     failure: watch::Sender<Option<String>>,

@@ -33,7 +33,7 @@ use crate::proto::v1::{Bootstrap, JoinIntent};
 use crate::storage::DataDir;
 use crate::transport::Transport;
 use crate::types::{GroupId, LogKey, NodeId};
-use crate::{raft, tls, transport, wal};
+use crate::{kv, raft, tls, transport, wal};
 
 /// The node's number in a new single-node cluster.
 const FIRST_NODE: NodeId = NodeId(1);
@@ -109,6 +109,7 @@ impl Node {
             obstacles: healing::Obstacles::default(),
             impairment: impairment::Impairment::default(),
             copy_rate: copy_rate::CopyRate::default(),
+            removal_turns: kv::RemovalTurns::default(),
             calls: Arc::new(Semaphore::new(CALLS_MAX as usize)),
             failure: watch::Sender::new(None),
             removed: watch::Sender::new(false),

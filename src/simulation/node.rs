@@ -43,6 +43,7 @@ pub(super) struct Process {
     pub(super) wal: wal::Wal,
     pub(super) store: Arc<Store>,
     metrics: raft::Metrics,
+    pub(super) removal_turns: kv::RemovalTurns,
     /// Locked while the state of group 0 is being applied to the replicas.
     pub(super) reconcile_lock: Arc<Mutex<()>>,
 }
@@ -121,7 +122,8 @@ impl Node {
         store.limit_requests(8 * 1024);
         let metrics = raft::Metrics::register(&registry).unwrap();
         let reconcile_lock = Arc::default();
-        let process = Process { id: self.id, wal, store: Arc::new(store), metrics, reconcile_lock };
+        let (store, removal_turns) = (Arc::new(store), kv::RemovalTurns::default());
+        let process = Process { id: self.id, wal, store, metrics, removal_turns, reconcile_lock };
         sim().executor.spawn(run(process.clone()).boxed_local());
         let (groups, totals) = Default::default();
         self.running = Some(RunningNode { process, disk, engine, meta: None, groups, totals });

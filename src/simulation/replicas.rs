@@ -60,7 +60,7 @@ impl Process {
         let machine = kv::Machine::new(self.store.engine().recovers_prefix());
         let totals = machine.totals();
         let group = self.open(key, machine).await;
-        runtime::spawn(kv::expire(group.clone(), totals.clone()));
+        runtime::spawn(kv::expire(group.clone(), totals.clone(), self.removal_turns.clone()));
         if let Some(voters) = initialize
             && !group.is_initialized().await.unwrap()
         {

@@ -40,8 +40,8 @@ const REMOVED_WITHIN: Duration = Duration::from_secs(60);
 /// The maximum factor by which the 99th percentile latency may rise while the keys are being removed.
 const SLOWER_MAX: u32 = 2;
 
-pub async fn expire_together(keys: usize) {
-    let cluster = Cluster::start(3, "fjall").await;
+pub async fn expire_together(keys: usize, nodes: usize) {
+    let cluster = Cluster::start(nodes, "fjall").await;
     let addresses: Vec<String> = cluster.nodes.iter().map(Daemon::address).collect();
     let client = Client::builder().endpoint(&addresses.join(",")).timeout(WAIT_MAX).build().unwrap();
     // The first key with a time to live raises the cluster version.
@@ -152,6 +152,14 @@ impl Probes {
         }
         all.map(|mut latencies| {
             latencies.sort_unstable();
+            let at = |permille: usize| latencies[latencies.len() * permille / 1000];
+            println!(
+                "{} calls: p50 {:.1?}, p90 {:.1?}, p99.9 {:.1?}",
+                latencies.len(),
+                at(500),
+                at(900),
+                at(999)
+            );
             latencies[latencies.len() * 99 / 100]
         })
     }

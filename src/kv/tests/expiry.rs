@@ -209,15 +209,13 @@ fn a_removal_contains_only_a_few_large_records() {
 
 /// The disk would fill up if clients wrote expiring records faster than they are removed.
 #[test]
-fn late_removals_are_larger_and_have_shorter_pauses() {
+fn late_removals_are_larger() {
     let (bench, _) = machine_with_ttls(&[10; 5000]);
     let find = |now, boost| find_expired(&bench.space(), now, index_key(0, b""), boost).unwrap();
-    let (early, late) = (find(1011, 4), find(1011 + 45_000, 1));
+    let (early, late) = (find(1011, 4), find(1011 + 55_000, 1));
     assert!(early.has_more && late.has_more);
     assert!(late.expired.len() >= 4 * early.expired.len(), "{}", late.expired.len());
-    let took = Duration::from_millis(50);
-    assert!(late.pause(0, took) <= early.pause(0, took) / 4);
-    assert_eq!(find(1011 + 45_000, 4).expired.len(), 4 * late.expired.len());
+    assert_eq!(find(1011 + 55_000, 4).expired.len(), 4 * late.expired.len());
 }
 
 #[test]
@@ -301,7 +299,7 @@ async fn the_time_of_a_suspect_leader_stands_still() {
     }
     group.mark_suspect(&group.stale().unwrap(), "a test").await.unwrap();
     let before = totals.clock.applied();
-    let task = tokio::spawn(expire(group.clone(), totals.clone()));
+    let task = tokio::spawn(expire(group.clone(), totals.clone(), crate::kv::RemovalTurns::default()));
     // A healthy leader would advance the time immediately, and again when the record expires.
     sleep(Duration::from_millis(400)).await;
     assert_eq!(totals.clock.applied(), before);
@@ -317,7 +315,7 @@ async fn records_expire_even_if_their_index_is_corrupted() {
     content.insert(index_key(1, b"k"), Bytes::new());
     let replica = StoredReplica::new(&content);
     let (group, totals) = start(&replica).await;
-    let task = tokio::spawn(expire(group.clone(), totals.clone()));
+    let task = tokio::spawn(expire(group.clone(), totals.clone(), crate::kv::RemovalTurns::default()));
     let deadline = Instant::now() + Duration::from_secs(30);
     while get(&group.stale().unwrap(), b"k0", 0).unwrap().is_some() {
         assert!(Instant::now() < deadline, "the record does not expire");

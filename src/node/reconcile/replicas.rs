@@ -154,7 +154,7 @@ impl Node {
             }
         }
         group.elect_if_alone().await;
-        self.spawn(kv::expire(group.clone(), totals.clone()));
+        self.spawn(kv::expire(group.clone(), totals.clone(), self.removal_turns.clone()));
         self.replicas
             .write()
             .unwrap_or_else(PoisonError::into_inner)
