@@ -57,7 +57,7 @@ impl State {
 
     /// Returns whether the member is not expected to return. This includes one that is both leaving and away, because
     /// a leaving member is never marked as lost automatically.
-    pub(super) fn is_gone(&self, number: NodeId) -> bool {
+    pub fn is_gone(&self, number: NodeId) -> bool {
         let is_leaving = self.members.get(&number).is_some_and(|member| member.state == MemberState::Leaving);
         self.is_lost(number) || (is_leaving && self.presence(number) == Presence::Away)
     }

@@ -291,7 +291,7 @@ fn check(
             continue;
         };
         let (received, deleted) = sizes[number];
-        // See `has_space` in `healing/plan.rs`.
+        // See `has_space` in `healing/plan/load.rs`.
         let needed = received.saturating_add(report.disk_reserve_bytes.saturating_mul(2));
         let missing = needed.saturating_sub(report.disk_free_bytes.saturating_add(deleted));
         if missing > 0 {

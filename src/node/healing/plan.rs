@@ -192,16 +192,17 @@ impl View<'_> {
     fn confirm_losses(&self, decision: &mut Decision) {
         let away: Vec<NodeId> =
             self.active().filter(|number| self.state.presence(*number) == Presence::Away).collect();
-        // A member counts as missing until all of its replicas have moved.
+        // A member counts as missing until all of its replicas have moved, even if it is leaving.
+        let members = || self.state.members.keys().copied();
         let is_missing = |number: &NodeId| match self.state.presence(*number) {
             Presence::Present => self.silence(*number).is_some(),
             Presence::Drained => false,
             Presence::Away | Presence::Lost => true,
         };
         let missing: BTreeSet<NodeId> =
-            self.active().filter(|number| is_missing(number) && self.state.has_replicas(*number)).collect();
+            members().filter(|number| is_missing(number) && self.state.has_replicas(*number)).collect();
         let mut zones: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
-        for number in self.active() {
+        for number in members() {
             zones.entry(&self.state.members[&number].zone).or_default().push(number);
         }
         // A zone can contain members that never count as missing, such as one that was replaced earlier.
@@ -209,7 +210,7 @@ impl View<'_> {
             zone.iter().filter(|number| missing.contains(number)).count() > 1
                 && !zone.iter().any(|number| self.is_reachable(*number))
         };
-        let missing_max = (self.active().count() / 5).max(1);
+        let missing_max = (members().count() / 5).max(1);
         #[cfg(test)]
         let missing_max = if is_injected(InjectedBug::NodeLimitIgnored) { usize::MAX } else { missing_max };
         #[cfg(test)]
@@ -350,8 +351,7 @@ impl View<'_> {
         waiting.sort_by_key(|id| complete_copies(leaders, *id));
         for id in waiting {
             let old = self.state.current_replicas(id).iter().map(|replica| replica.node());
-            let lost: Vec<NodeId> =
-                old.filter(|number| self.state.presence(*number) == Presence::Lost).collect();
+            let lost: Vec<NodeId> = old.filter(|number| self.state.is_gone(*number)).collect();
             let mut block = |why: String| {
                 decision.obstacles.extend(lost.iter().map(|number| (*number, why.clone())));
                 decision.stuck.insert(id, why);

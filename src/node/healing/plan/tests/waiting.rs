@@ -149,3 +149,24 @@ fn lost_replicas_do_not_move_while_all_moves_are_paused() {
     let problem = describe(&model.state, n(1), obstacles.get(&n(1))).unwrap();
     assert!(problem.starts_with("a is away: all moves are paused"), "{problem}");
 }
+
+#[test]
+fn the_replicas_of_a_leaving_node_that_fails_do_not_wait_for_a_node_that_is_full() {
+    let mut model = Model::new(&[""; 6]);
+    model.state.apply(Command::Leave(n(5))).unwrap();
+    model.fail(&[5]);
+    model.free.insert(n(4), 0);
+    model.heal();
+    assert!(model.state.waiting.is_empty() && !model.state.has_replicas(n(5)), "{:?}", model.decide());
+}
+
+#[test]
+fn a_leaving_node_counts_for_the_limit_on_missing_nodes() {
+    let mut model = Model::new(&[""; 5]);
+    model.state.apply(Command::Leave(n(5))).unwrap();
+    model.fail(&[4, 5]);
+    model.step();
+    let Decision { obstacles, .. } = model.step();
+    assert_eq!(model.state.presence(n(4)), Presence::Away);
+    assert!(obstacles[&n(4)].starts_with("2 nodes can't be reached"), "{obstacles:?}");
+}
