@@ -22,8 +22,8 @@ const REMOVALS_MAX: usize = 64;
 const REMOVAL_BYTES_MAX: u64 = 1024 * 1024;
 
 /// While expired records remain, a removal starts at most once per interval. At this rate, eight partitions remove a
-/// million records in 50 s. After a slow removal, the pause is as long as the removal, which leaves at least half of the
-/// partition's time for other calls.
+/// million records in 50 s. After a slow removal, the pause is as long as the removal, unless the next tick is
+/// due earlier. This leaves half of the partition's time for other calls.
 const REMOVAL_INTERVAL: Duration = Duration::from_millis(22);
 
 /// If removals lag behind expiry by more than this, clients are writing expiring records faster than they can be
@@ -130,7 +130,7 @@ pub(super) struct Progress {
     /// The number of expiring records after the last removal.
     expiring: u64,
     /// Whether the next removal has to wait for its turn. Late removals don't wait.
-    needs_turn: bool,
+    pub needs_turn: bool,
     /// When this replica last logged that it can't read the index.
     logged_at: Option<Instant>,
 }
@@ -180,8 +180,8 @@ async fn run(group: &Group, totals: &Totals, turns: &RemovalTurns) {
         } else {
             // A new leader advances the time immediately, because the time since its predecessor's last stamp is lost
             // and a leader change should delay expiry by at most a second.
-            let pause = tick(group, totals, &mut progress).await;
             let latest = Instant::now() + TICK_PAUSE_MAX;
+            let pause = tick(group, totals, &mut progress).await;
             sleep(pause).await;
             if std::mem::take(&mut progress.needs_turn) {
                 sleep_until(turns.reserve(latest)).await;
@@ -249,10 +249,10 @@ impl Due {
     /// Returns how long to pause after the tick that removed these records. `took` is the tick's duration, and `now` is
     /// the partition time when it ended.
     pub fn pause(&self, now: u64, took: Duration) -> Duration {
-        if self.has_more {
-            return took.clamp(REMOVAL_INTERVAL.saturating_sub(took), TICK_PAUSE_MAX);
-        }
         let longest = TICK_PAUSE_MAX.saturating_sub(took);
+        if self.has_more {
+            return took.max(REMOVAL_INTERVAL.saturating_sub(took)).min(longest.max(REMOVAL_INTERVAL));
+        }
         // A record lives until the end of the millisecond in which it expires.
         let left = self.next_expiry.map(|expiry| expiry.saturating_sub(now).saturating_add(1));
         left.map_or(longest, Duration::from_millis).min(longest).max(TICK_PAUSE_MIN)

@@ -173,7 +173,7 @@ fn a_tick_starts_within_a_second_of_the_previous_one_even_if_that_was_slow() {
     for took in [0, 100, 400, 700].map(Duration::from_millis) {
         assert!(took + Due::default().pause(0, took) < Duration::from_secs(1), "{took:?}");
         let pause = removal.pause(0, took);
-        assert!((Duration::from_millis(20)..=Duration::from_millis(750)).contains(&pause), "{took:?}");
+        assert!(pause >= Duration::from_millis(20) && took + pause < Duration::from_secs(1), "{took:?}");
     }
     let soon = Due { next_expiry: Some(1400), ..Due::default() };
     assert_eq!(soon.pause(1000, Duration::from_millis(10)), Duration::from_millis(401));
@@ -216,6 +216,16 @@ fn late_removals_are_larger() {
     assert!(early.has_more && late.has_more);
     assert!(late.expired.len() >= 4 * early.expired.len(), "{}", late.expired.len());
     assert_eq!(find(1011 + 55_000, 4).expired.len(), 4 * late.expired.len());
+}
+
+#[test]
+fn only_removals_that_are_not_late_wait_for_their_turn() {
+    let needs_turn = |has_more, is_late| {
+        let mut progress = Progress::new();
+        progress.update(&Due { has_more, is_late, ..Due::default() }, 1, Duration::ZERO);
+        progress.needs_turn
+    };
+    assert!(needs_turn(true, false) && !needs_turn(true, true) && !needs_turn(false, false));
 }
 
 #[test]
