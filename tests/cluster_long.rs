@@ -1,6 +1,7 @@
 //! Checks the documented guarantees of a three-node cluster with many repetitions per engine: 50 kills of one node, 20
-//! kills of all nodes and 30 planned stops. Also expires a million keys in the same second. `RUSHKV_LONG_NODE_KILLS`,
-//! `RUSHKV_LONG_ALL_KILLS`, `RUSHKV_LONG_STOPS` and `RUSHKV_LONG_EXPIRING_KEYS` change these numbers.
+//! kills of all nodes and 30 planned stops. Also expires a million keys in the same second on one node.
+//! `RUSHKV_LONG_NODE_KILLS`, `RUSHKV_LONG_ALL_KILLS`, `RUSHKV_LONG_STOPS`, `RUSHKV_LONG_EXPIRING_KEYS` and
+//! `RUSHKV_LONG_EXPIRING_NODES` change these numbers.
 
 #[path = "support/checked_writer.rs"]
 mod checked_writer;

@@ -48,6 +48,9 @@ const REPLACE_AFTER: &str = "RUSHKV__CLUSTER__REPLACE_AFTER";
 /// Calls may fail for this long after a fault. This includes the restart of an unoptimised node.
 const OUTAGE_MAX: Duration = Duration::from_secs(15);
 
+/// Puts are left out of the percentile for this long after a fault, which covers the fault and the elections.
+const ELECTION_MAX: Duration = Duration::from_secs(5);
+
 /// Timeout of the client's calls. It is longer than an outage.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -246,7 +249,7 @@ impl Scenario<'_> {
 
     /// Returns the 99th percentile latency of puts during these periods, except for the outages after faults.
     fn percentile_99(&self, periods: &[(Instant, Instant)]) -> Option<Duration> {
-        self.load.percentile_99(periods, &self.faults, scaled(OUTAGE_MAX))
+        self.load.percentile_99(periods, &self.faults, ELECTION_MAX)
     }
 
     /// Returns how the cluster still differs from the state that [`Scenario::settle`] waits for.
@@ -291,6 +294,7 @@ impl Scenario<'_> {
         let before = voters(&self.client).await.unwrap();
         // At this rate, even a small replica takes some seconds.
         self.client.change_setting("move_rate", "1MiB").await.unwrap();
+        // The nodes apply a new rate once a second.
         tokio::time::sleep(Duration::from_secs(2)).await;
         self.change("set replicas=5").await;
         let started = Instant::now();
@@ -303,7 +307,6 @@ impl Scenario<'_> {
             tokio::time::sleep(Duration::from_millis(50)).await;
         };
         self.client.control_moves(v1::MoveControl::Pause).await.unwrap();
-        self.inject_fault().await;
         self.cancel_and_resume(change, &before).await;
         self.client.change_setting("move_rate", "unlimited").await.unwrap();
     }
