@@ -4,7 +4,8 @@
 # test-deps` installs.
 
 CARGO ?= cargo
-# dev: builds fastest. release: optimised. dist: for packages and benchmarks, optimised further, which takes twice as long.
+# dev: builds fastest. release: optimised. dist: with link-time optimisation, which takes twice as long. pgo: like dist,
+# but guided by a profile, which takes three builds and needs Python and `rustup component add llvm-tools`.
 MODE  ?= release
 # Keeps tools that are built from source, and the Debian root of the system tests, outside the clone.
 CACHE ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/rushkv
@@ -25,7 +26,7 @@ BINARIES := rushkv rushkvctl rushkv-cli
 TARGET   := $(or $(CARGO_TARGET_DIR),target)
 PACKAGES := target/packages
 BUILT     = $(TARGET)/$(if $(filter dev,$(MODE)),debug,$(MODE))
-PROFILE   = --profile $(MODE) $(if $(filter dist,$(MODE)),,--no-default-features)
+PROFILE   = $(if $(filter pgo,$(MODE)),$(error MODE=pgo builds all programs together: use make build))--profile $(MODE) $(if $(filter dist,$(MODE)),,--no-default-features)
 deb rpm stage bench-peers: MODE := dist
 FUZZ_TARGET := $(abspath $(TARGET))/fuzz
 
@@ -47,7 +48,7 @@ DEBS := binutils cpio debootstrap dpkg-dev iproute2 lintian mandoc nftables open
 
 help: ## list all commands
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1|\2/p' $(MAKEFILE_LIST) | awk -F'|' '{ printf "%-20s %s\n", $$1, $$2 }'
-	@echo "  make build MODE=dev builds without optimisation, MODE=dist as for packages"
+	@echo "  make build MODE=dev builds without optimisation, MODE=dist as for packages, MODE=pgo guided by a profile"
 
 run: ## build for development and run one node on localhost:8080 with its data in ./data/node1
 	@$(MAKE) --no-print-directory build MODE=dev
@@ -56,7 +57,7 @@ run: ## build for development and run one node on localhost:8080 with its data i
 	@exec ./rushkv -id=node1 -addr=localhost -port=8080 -data=./data/node1
 
 build: ## build ./rushkv, ./rushkvctl and ./rushkv-cli
-	$(CARGO) build --workspace --exclude rushkv-codegen --locked $(PROFILE) --bins
+	$(if $(filter pgo,$(MODE)),packaging/pgo,$(CARGO) build --workspace --exclude rushkv-codegen --locked $(PROFILE) --bins)
 	@$(call place,$(BINARIES))
 
 server: ## build only ./rushkv
