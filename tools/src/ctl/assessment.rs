@@ -99,9 +99,20 @@ pub(super) fn serves_without(partition: &v1::Partition, nodes: &[&str]) -> bool 
     voters.iter().filter(remains).count() > voters.len() / 2
 }
 
-/// Returns how many more replicas of a partition can fail before it rejects writes. Returns 0 if the partition has no
-/// leader, and for the moment in which its voters change.
-pub(super) fn spare_replicas(partition: &v1::Partition) -> usize {
+/// Returns how many more nodes can fail now before a partition or the metadata group loses its majority. As in a plan,
+/// a node that is down counts only in the groups in which it votes.
+pub(super) fn spare_nodes(nodes: &[v1::Node], partitions: &[v1::Partition]) -> usize {
+    let voters = nodes.iter().filter(|node| votes_in_group0(node));
+    let running = voters.clone().filter(|node| node.is_reachable).count();
+    let of_group0 = running.saturating_sub(voters.count() / 2 + 1);
+    let down: Vec<&str> =
+        nodes.iter().filter(|node| !node.is_reachable).map(|node| node.name.as_str()).collect();
+    partitions.iter().map(|partition| spare_replicas(partition, &down)).min().unwrap_or(0).min(of_group0)
+}
+
+/// Returns how many more replicas of a partition can fail before it rejects writes, while the nodes in `down` are down.
+/// Returns 0 if the partition has no leader, and for the moment in which its voters change.
+fn spare_replicas(partition: &v1::Partition, down: &[&str]) -> usize {
     if partition.leader.is_empty() || partition.is_joint {
         return 0;
     }
@@ -112,7 +123,8 @@ pub(super) fn spare_replicas(partition: &v1::Partition) -> usize {
         true => is_ready(partition, one),
         false => is_responding(one),
     };
-    let following = partition.replicas.iter().filter(votes).filter(follows).count();
+    let is_up = |one: &&v1::Replica| !down.contains(&one.node.as_str());
+    let following = partition.replicas.iter().filter(votes).filter(is_up).filter(follows).count();
     following.saturating_sub(voters / 2 + 1)
 }
 
@@ -191,21 +203,50 @@ mod tests {
     #[test]
     fn replicas_that_lag_or_are_silent_are_not_spare() {
         let (a, b) = (replica("a", 50_000, None), replica("b", 50_000, Some(10)));
-        let of =
-            |rest: &[v1::Replica]| spare_replicas(&partition([&[a.clone(), b.clone()][..], rest].concat()));
+        let of = |rest: &[v1::Replica]| {
+            spare_replicas(&partition([&[a.clone(), b.clone()][..], rest].concat()), &[])
+        };
         let healthy = replica("c", 50_000, Some(10));
         assert_eq!(of(std::slice::from_ref(&healthy)), 1);
         assert_eq!(of(&[replica("c", 50_000, Some(60_000))]), 0, "stopped or down");
         let lagging = partition(vec![a.clone(), b.clone(), replica("c", 9, Some(10))]);
-        assert_eq!(spare_replicas(&lagging), 1, "a short lag");
-        assert_eq!(spare_replicas(&v1::Partition { is_degraded: true, ..lagging }), 0, "a long lag");
+        assert_eq!(spare_replicas(&lagging, &[]), 1, "a short lag");
+        assert_eq!(spare_replicas(&v1::Partition { is_degraded: true, ..lagging }, &[]), 0, "a long lag");
         assert_eq!(of(&[]), 0, "both of two replicas are needed");
         let learner = v1::Replica { role: v1::ReplicaRole::Learner.into(), ..healthy.clone() };
         assert_eq!(of(&[learner]), 0, "a learner has no vote");
         assert_eq!(of(&[healthy.clone(), replica("d", 50_000, Some(1)), replica("e", 50_000, Some(1))]), 2);
         let without_leader =
             v1::Partition { leader: String::new(), ..partition(vec![a.clone(), b.clone(), healthy]) };
-        assert_eq!(spare_replicas(&without_leader), 0);
+        assert_eq!(spare_replicas(&without_leader, &[]), 0);
+    }
+
+    #[test]
+    fn a_node_that_is_down_counts_only_where_it_votes() {
+        use v1::ReplicaRole::{Follower, Learner};
+        let node = |name: &str, role: v1::ReplicaRole, is_reachable| v1::Node {
+            name: name.into(),
+            group0_role: role.into(),
+            is_reachable,
+            ..v1::Node::default()
+        };
+        let spare = |third_replica: &str, [role_of_c, role_of_dead]: [v1::ReplicaRole; 2]| {
+            let nodes = [
+                node("a", Follower, true),
+                node("b", Follower, true),
+                node("c", role_of_c, true),
+                node("dead", role_of_dead, false),
+            ];
+            let replicas = vec![
+                replica("a", 50_000, None),
+                replica("b", 50_000, Some(10)),
+                replica(third_replica, 50_000, Some(10)),
+            ];
+            spare_nodes(&nodes, &[partition(replicas)])
+        };
+        assert_eq!(spare("c", [Follower, Learner]), 1, "it has been replaced");
+        assert_eq!(spare("c", [Learner, Follower]), 0, "it votes in the metadata group");
+        assert_eq!(spare("dead", [Follower, Learner]), 0, "its replica does not count as silent yet");
     }
 
     #[test]
@@ -214,9 +255,9 @@ mod tests {
         let of = |new| partition(vec![replica("a", 50_000, None), follower("b"), new, follower("old")]);
         let copying =
             of(v1::Replica { role: v1::ReplicaRole::Learner.into(), ..replica("new", 0, Some(10)) });
-        assert!(serves_without(&copying, &["a"]) && spare_replicas(&copying) == 1);
+        assert!(serves_without(&copying, &["a"]) && spare_replicas(&copying, &[]) == 1);
         let joint = v1::Partition { is_joint: true, ..of(follower("new")) };
-        assert!(!serves_without(&joint, &["a"]) && spare_replicas(&joint) == 0);
+        assert!(!serves_without(&joint, &["a"]) && spare_replicas(&joint, &[]) == 0);
     }
 
     #[test]

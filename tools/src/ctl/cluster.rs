@@ -18,8 +18,7 @@ pub(super) async fn info(client: &Client, printer: &mut Printer) -> Outcome {
     let mut nodes = client.nodes().await?;
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
     let partitions = client.partitions().await?;
-    let down = nodes.iter().filter(|node| !node.is_reachable).count();
-    let cluster = summary(&info, &partitions, down);
+    let cluster = summary(&info, &nodes, &partitions);
     let rows: Vec<Vec<Cell>> = nodes.iter().map(|node| member(node, &partitions)).collect();
     match printer.format() {
         Format::Json => {
@@ -41,18 +40,14 @@ pub(super) async fn info(client: &Client, printer: &mut Printer) -> Outcome {
     Ok(0)
 }
 
-/// Returns the properties of the cluster. `down` is the number of unreachable nodes.
-fn summary(info: &v1::InfoResponse, partitions: &[v1::Partition], down: usize) -> Vec<(Column, Cell)> {
+/// Returns the properties of the cluster.
+fn summary(info: &v1::InfoResponse, nodes: &[v1::Node], partitions: &[v1::Partition]) -> Vec<(Column, Cell)> {
     let answered_by = info.answered_by.clone().unwrap_or_default();
     let count = |wanted: Health| {
         let is = |partition: &&v1::Partition| assessment::health(partition) == wanted;
         Cell::Number(partitions.iter().filter(is).count() as u64)
     };
-    // Nodes that are down, and replicas that are missing or behind, reduce the number of further failures that the
-    // cluster tolerates.
-    let at_best =
-        assessment::tolerated_failures(info.replicas, info.node_count as usize).saturating_sub(down);
-    let tolerated = partitions.iter().map(assessment::spare_replicas).min().unwrap_or(0).min(at_best);
+    let tolerated = assessment::spare_nodes(nodes, partitions);
     let mut fields = vec![
         (column("Cluster", "cluster"), Cell::name(&info.cluster_name)),
         (column("ID", "cluster_id"), Cell::name(&info.cluster_id)),
