@@ -12,7 +12,7 @@ use crate::meta::{self, CreationState, Desired, MemberState, Presence};
 use crate::raft::{Role, Status};
 use crate::types::{GroupId, LogKey, NodeId, PartitionId};
 pub(super) use replicas::missing_entries;
-use replicas::{Lack, is_moving, unhealthy_replicas};
+use replicas::{Lack, is_dispensable, is_moving, unhealthy_replicas};
 pub(super) use tracker::{Subject, Tracker};
 
 /// An fsync that takes longer than this is reported as a problem. On a healthy disk, an fsync takes milliseconds.
@@ -121,6 +121,7 @@ impl Node {
         status: &Status,
     ) -> Vec<(NodeId, Lack)> {
         let mut missing = unhealthy_replicas(key.replica, desired, status);
+        missing.retain(|(node, _)| !is_dispensable(key.group, *node, desired, status));
         missing.retain(|(node, lack)| {
             lack.delay().is_zero() || self.problem_tracker.is_due(Subject::Missing(key.group, *node))
         });

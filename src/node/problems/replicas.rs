@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::meta::Desired;
 use crate::raft::{Role, Status};
-use crate::types::{NodeId, ReplicaId};
+use crate::types::{GroupId, NodeId, ReplicaId};
 
 /// A replica that has not responded to its leader for longer than this counts as missing. This is the duration of about
 /// ten heartbeats.
@@ -74,6 +74,16 @@ pub(super) fn unhealthy_replicas(here: ReplicaId, desired: &Desired, status: &St
         return Vec::new();
     }
     wanted.filter_map(|replica| Some((replica.node(), lack(*replica)?))).collect()
+}
+
+/// Returns whether a group does not need its replica on a node. This is the case for a lost member that does not vote
+/// in the metadata group: it is a learner only because every member has a replica of this group.
+pub(super) fn is_dispensable(group: GroupId, node: NodeId, desired: &Desired, status: &Status) -> bool {
+    let is_on_node = |replicas: &[ReplicaId]| replicas.iter().any(|replica| replica.node() == node);
+    group == GroupId::META
+        && is_on_node(&desired.lost)
+        && !is_on_node(&desired.voters)
+        && !is_on_node(&status.voters)
 }
 
 /// Returns whether replicas of a group are moving, as seen by its leader: the group does not have exactly its desired
@@ -148,6 +158,18 @@ mod tests {
             unhealthy_replicas(HERE, &wanted, &leader(&moving[..1])),
             [(NodeId(4), Lack::NoResponseYet)]
         );
+    }
+
+    #[test]
+    fn the_metadata_group_does_not_need_a_lost_learner() {
+        let group = leader(&[(SECOND, 50_000, Some(RECENT)), (FOURTH, 50_000, Some(RECENT))]);
+        let down = Desired { learners: vec![THIRD], ..desired(&[HERE, SECOND, FOURTH]) };
+        let lost = Desired { lost: vec![THIRD], ..down.clone() };
+        assert!(is_dispensable(GroupId::META, NodeId(3), &lost, &group));
+        assert!(!is_dispensable(GroupId::META, NodeId(3), &down, &group), "it may return");
+        assert!(!is_dispensable(GroupId(1), NodeId(3), &lost, &group), "a partition lacks a copy");
+        let votes = Status { voters: vec![HERE, SECOND, THIRD], ..group };
+        assert!(!is_dispensable(GroupId::META, NodeId(3), &lost, &votes), "it still votes");
     }
 
     #[test]
