@@ -16,10 +16,16 @@ const WAIT_MAX: Duration = Duration::from_secs(30);
 /// How often to check which groups the node still leads.
 const INTERVAL: Duration = Duration::from_millis(300);
 
-/// Drains a node, and waits until it leads no group that another node can lead.
+/// Drains a node, and waits until it leads no group that another node can lead. Warns if the node must not stop.
 pub(super) async fn drain(node: Option<String>, client: &Client, printer: &mut Printer) -> Outcome {
     let node = name(node, client).await?;
-    let changed = !is_drained(&node, &client.nodes().await?);
+    let nodes = client.nodes().await?;
+    let changed = !is_drained(&node, &nodes);
+    // Check this before the drain, because a new leader does not know yet which replicas respond.
+    let blockers = match nodes.iter().find(|one| one.name == node && one.is_reachable) {
+        Some(running) => health::blockers(running, &nodes, &client.partitions().await?),
+        None => Vec::new(),
+    };
     client.drain(&node).await?;
     let started = Instant::now();
     let leads = loop {
@@ -41,6 +47,9 @@ pub(super) async fn drain(node: Option<String>, client: &Client, printer: &mut P
             "{node} is drained, but still leads {leads} groups that no other node can take over; rushkvctl \
              partition list shows them"
         ))?,
+    }
+    for blocker in blockers {
+        printer.message(&format!("warning: {node} must keep running: {blocker}"));
     }
     Ok(health::exit(leads == 0))
 }

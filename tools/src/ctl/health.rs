@@ -204,7 +204,7 @@ pub(super) async fn upgrade_check(client: &Client, printer: &mut Printer) -> Out
 /// Returns the reasons why the node must keep running. A node that is known to be down has none, because restarting it
 /// does not affect the cluster. For a node that is merely unreachable, any reasons are replaced by a single one: the
 /// node may still be running.
-fn blockers(node: &v1::Node, nodes: &[v1::Node], partitions: &[v1::Partition]) -> Vec<String> {
+pub(super) fn blockers(node: &v1::Node, nodes: &[v1::Node], partitions: &[v1::Partition]) -> Vec<String> {
     let mut blockers = Vec::new();
     if assessment::is_down(node, nodes, partitions) {
         return blockers;

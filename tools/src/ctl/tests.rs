@@ -129,6 +129,17 @@ async fn a_node_is_drained_until_this_is_undone() {
 }
 
 #[tokio::test]
+async fn a_drain_warns_if_the_node_must_keep_running() {
+    let fake = Fake::start().await;
+    let output = ctl(&fake, &["node", "drain", "node1"]).await;
+    let warning = "warning: node1 must keep running: no majority would remain in partition 0, 1\n";
+    assert!(output.err.contains(warning), "{output:?}");
+    fake.set_node_count(3);
+    let output = ctl(&fake, &["node", "drain", "node2"]).await;
+    assert_eq!((output.exit, output.err.as_str()), (0, ""), "{output:?}");
+}
+
+#[tokio::test]
 async fn settings_can_change() {
     let fake = Fake::start().await;
     fake.set_node_count(5);
