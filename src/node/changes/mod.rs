@@ -18,7 +18,7 @@ use crate::error::{Error, Reason, Result};
 use crate::meta::{self, Command, MoveControl};
 use crate::proto::v1;
 use crate::raft::Role;
-use crate::types::{Epoch, GroupId, PartitionId};
+use crate::types::{Epoch, GroupId, NodeId, PartitionId};
 use change::Change;
 use plan::{Inputs, is_applied, plan};
 
@@ -155,8 +155,15 @@ impl Node {
         let state = &cluster.state;
         let own = self.local_member().map(|local_member| local_member.number());
         let deadline = Instant::now() + MOVES_TIMEOUT;
-        let others = state.members.keys().copied().filter(|number| Some(*number) != own);
-        let answers = join_all(others.map(|number| self.describe_remote(number, deadline))).await;
+        let others: Vec<NodeId> =
+            state.members.keys().copied().filter(|number| Some(*number) != own).collect();
+        let answers =
+            join_all(others.iter().copied().map(|number| self.describe_remote(number, deadline))).await;
+        // A node that has just joined is connected before it can describe itself.
+        let running = (others.into_iter().zip(&answers))
+            .filter(|(number, answer)| answer.is_ok() || self.transport.is_connected(*number))
+            .map(|(number, _)| state.members[&number].name.as_str());
+        let running: Vec<&str> = running.chain([self.options.name.as_str()]).collect();
         let (mut moves, mut stuck) = (self.led_moves(), self.stuck_partitions());
         for answer in answers.into_iter().flatten() {
             moves.extend(answer.moves);
@@ -180,6 +187,7 @@ impl Node {
                     _ => why.unwrap_or_default(),
                 };
             }
+            progress::correct_problem(&mut it.problem, &running);
         }
         moves.sort_by_key(|it| it.partition);
         let change = state.last_change().map_or(0, |epoch| epoch.0);

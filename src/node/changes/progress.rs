@@ -9,6 +9,17 @@ use crate::types::{NodeId, PartitionId, ReplicaId};
 /// A new replica counts as a complete copy once it lacks at most this many entries.
 const LACKING_ENTRIES_MAX: u64 = 1000;
 
+/// The problem of a move that waits for a node, after the name of the node. `healing/plan.rs` uses the same text.
+const NOT_RESPONDING: &str = " does not respond; start it";
+
+/// Corrects a problem that asks the operator to start a node that is running. A leader's information can be seconds
+/// old, and a node restarts when it joins.
+pub fn correct_problem(problem: &mut String, running: &[&str]) {
+    if let Some(name) = problem.strip_suffix(NOT_RESPONDING).filter(|name| running.contains(name)) {
+        *problem = format!("{name} is running, but has not responded to the leader yet");
+    }
+}
+
 /// Returns the move of a partition, or `None` if none of its replicas move. `status` is the status of its leader, and
 /// `bytes` is the size of a replica. `is_halted` means that the replicas differ and no majority agrees. `transfer`
 /// returns the progress of the snapshot for a replica, and `is_connected` returns whether a node is reachable.
@@ -70,7 +81,7 @@ pub fn describe(
         _ if is_halted => "its replicas differ, and no majority agrees; see rushkvctl partition check".into(),
         Some(node) => {
             let name = state.members.get(&node).map_or("", |member| &member.name);
-            format!("{name} does not respond; start it")
+            format!("{name}{NOT_RESPONDING}")
         }
         None => transfers.iter().find_map(|it| it.error.clone()).unwrap_or_default(),
     };
@@ -212,6 +223,22 @@ mod tests {
             let it = describe(&state, ID, &status, 100, false, |_| None, |node| node != lost).unwrap();
             assert_eq!(it.from, [state.members[&from].name.clone()]);
             assert_eq!(it.problem, "");
+        }
+    }
+
+    #[test]
+    fn the_operator_is_not_asked_to_start_a_running_node() {
+        let corrected = |problem: &str| {
+            let mut problem = problem.to_string();
+            correct_problem(&mut problem, &["a", "e"]);
+            problem
+        };
+        assert_eq!(
+            corrected("e does not respond; start it"),
+            "e is running, but has not responded to the leader yet"
+        );
+        for problem in ["", "b does not respond; start it", "e has too little disk space"] {
+            assert_eq!(corrected(problem), problem);
         }
     }
 
