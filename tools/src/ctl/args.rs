@@ -102,7 +102,7 @@ pub enum Command {
     /// Undo the last change that moved replicas
     ///
     /// This restores the members, the weights, the number of replicas and the placement. A node that has joined leaves
-    /// again. A change can't be cancelled once all replicas have moved or a node has failed.
+    /// again. A change can't be cancelled once all replicas have moved, or a node has failed or left.
     Cancel,
     /// Create or replace the secret of a cluster, and print its certificate authority
     #[command(subcommand)]

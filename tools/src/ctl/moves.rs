@@ -7,8 +7,9 @@ use serde_json::json;
 
 use super::health::rounded;
 use crate::terminal::table::{Column, column};
-use crate::terminal::{Cell, Fault, Format, Outcome, Printer};
+use crate::terminal::{Cell, Format, Outcome, Printer};
 use rushkv_client::Client;
+use rushkv_client::error::{Error, Reason};
 use rushkv_client::proto::v1;
 
 /// The pause between two requests for the progress.
@@ -142,9 +143,9 @@ pub(super) async fn resume(client: &Client, printer: &mut Printer) -> Outcome {
 pub(super) async fn cancel(client: &Client, printer: &mut Printer) -> Outcome {
     let change = client.moves().await?.change;
     if change == 0 {
-        let why = "no change can be cancelled: all replicas have moved, or a node has failed or left since then; plan \
-                   the opposite change instead";
-        return Err(Fault::Usage(why.into()));
+        let why = "no change can be cancelled: all replicas have moved, or the cluster has changed since the last \
+                   change, for example because a node has failed or left; plan the opposite change instead";
+        return Err(Error::new(Reason::ClusterRefused, why).into());
     }
     client.cancel_change(change).await?;
     let text = "the last change is cancelled; rushkvctl moves shows the replicas that move back";

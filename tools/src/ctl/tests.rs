@@ -199,7 +199,7 @@ async fn impossible_changes_are_explained_and_not_made() {
 async fn moves_can_be_paused_and_cancelled() {
     let fake = Fake::start().await;
     let output = ctl(&fake, &["cancel"]).await;
-    assert!(output.exit == 2 && output.err.contains("no change can be cancelled"), "{output:?}");
+    assert!(output.exit == 4 && output.err.contains("no change can be cancelled"), "{output:?}");
     assert_eq!(ctl(&fake, &["apply", "rebalance/3f2a91c0"]).await.exit, 0);
     assert_eq!(ctl(&fake, &["pause"]).await.exit, 0);
     let output = ctl(&fake, &["moves", "-o", "plain"]).await;
