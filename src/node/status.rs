@@ -62,7 +62,7 @@ impl Node {
                 }
                 Err(error) => {
                     let name = name_of(state, number).unwrap_or_default();
-                    let message = format!("{name} does not respond: {error}");
+                    let message = unreachable_message(&name, number, &error);
                     let since_unix_ms = self.problem_tracker.since(Subject::Unreachable(number));
                     let reason = "NODE_UNREACHABLE".to_string();
                     let (nodes, partitions) = (vec![name], Vec::new());
@@ -200,6 +200,13 @@ impl Node {
             .collect();
         info
     }
+}
+
+/// Describes a member that does not respond. The error of a remote call starts with the member's number, which the name
+/// replaces.
+fn unreachable_message(name: &str, number: NodeId, error: &Error) -> String {
+    let why = error.message.strip_prefix(&format!("{number}: ")).unwrap_or(&error.message);
+    format!("{name} does not respond: {why}")
 }
 
 /// Returns the information that group 0 has about a member. All other fields are empty.
@@ -344,6 +351,14 @@ fn match_of(replica: ReplicaId, here: ReplicaId, status: &raft::Status) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_unreachable_node_is_identified_only_by_its_name() {
+        for message in ["n3: timed out", "timed out"] {
+            let error = Error::new(Reason::Unavailable, message);
+            assert_eq!(unreachable_message("kv3", NodeId(3), &error), "kv3 does not respond: timed out");
+        }
+    }
 
     #[test]
     fn a_replica_that_moves_away_is_listed_while_it_votes() {
