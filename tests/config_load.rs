@@ -361,6 +361,7 @@ fn lists_in_the_environment_have_two_formats() {
     assert_eq!(peers("[::1]:1, localhost:2"), ["[::1]:1", "localhost:2"]);
     assert_eq!(peers(r#"["[::1]:1", 'localhost:2']"#), ["[::1]:1", "localhost:2"]);
     assert_eq!(peers("[::1]:1"), ["[::1]:1"]);
+    assert!(peers("[]").is_empty() && peers("[ ]").is_empty());
 }
 
 #[test]

@@ -182,8 +182,8 @@ fn metrics_addr(input: &str) -> Result<String, ValueError> {
 fn untyped_list(list: &str) -> Vec<&str> {
     let quotes = ['"', '\''];
     let bare = list.trim().strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
-    // An IPv6 address is also enclosed in brackets, so only treat brackets as a list if there are quotes inside.
-    let items = bare.filter(|bare| bare.contains(quotes)).unwrap_or(list);
+    // An IPv6 address is also enclosed in brackets, so brackets are a list only if they are empty or contain quotes.
+    let items = bare.filter(|bare| bare.trim().is_empty() || bare.contains(quotes)).unwrap_or(list);
     items.split(',').map(|item| item.trim().trim_matches(quotes)).filter(|item| !item.is_empty()).collect()
 }
 
