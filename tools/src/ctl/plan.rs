@@ -87,7 +87,8 @@ fn text(change: &PlannedChange) -> String {
 }
 
 /// Prints the properties of a plan, followed by its moves and any obstacles to the change. In plain output, these lines
-/// start with `move` and `obstacle`, respectively.
+/// start with `move` and `obstacle`, respectively. If there are obstacles, the table contains nothing else, because the
+/// moves may belong to only a part of the change.
 fn print(plan: &v1::Plan, printer: &mut Printer) -> Result<(), Fault> {
     let time = match (plan.seconds, printer.format()) {
         (seconds, Format::Json | Format::Plain) => Cell::Number(seconds),
@@ -118,16 +119,17 @@ fn print(plan: &v1::Plan, printer: &mut Printer) -> Result<(), Fault> {
             object["obstacles"] = json!(plan.obstacles);
             printer.json(&object)
         }
+        Format::Table if !plan.obstacles.is_empty() => {
+            printer.line("This change is impossible:")?;
+            plan.obstacles.iter().try_for_each(|why| printer.line(&format!("- {why}")))
+        }
         Format::Table => {
             printer.record(&fields)?;
             if !rows.is_empty() {
                 printer.line("")?;
                 printer.rows(&COLUMNS, &rows)?;
             }
-            if !plan.obstacles.is_empty() {
-                printer.line("\nThis change is impossible:")?;
-            }
-            plan.obstacles.iter().try_for_each(|why| printer.line(&format!("- {why}")))
+            Ok(())
         }
         Format::Plain => {
             printer.record(&fields)?;

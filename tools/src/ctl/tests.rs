@@ -186,7 +186,7 @@ async fn impossible_changes_are_explained_and_not_made() {
     let fake = Fake::start().await;
     let output = ctl(&fake, &["plan", "leave", "other", "--now", "-o", "table"]).await;
     let why = "This change is impossible:\n- the cluster has no node \"other\"\n";
-    assert!(output.exit == 4 && output.text().ends_with(why), "{output:?}");
+    assert!(output.exit == 4 && output.text() == why, "{output:?}");
     let output = ctl(&fake, &["plan", "set", "replicas=1", "--now"]).await;
     let why = "the failure of 0 instead of 1 nodes; confirm with rushkvctl apply set/replicas=1/3f2a91c0";
     assert!(output.exit == 2 && output.err.contains(why), "{output:?}");
