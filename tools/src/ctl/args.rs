@@ -164,10 +164,11 @@ pub enum PlannedChange {
 pub enum Cluster {
     /// Show nodes, partition health, replication lag and epoch
     Info,
-    /// List all problems; exits with 0 if there are none, and with 5 otherwise
+    /// List all problems; exits with 0 if the cluster is healthy, and with 5 otherwise
     ///
     /// A cluster is healthy if every partition has a leader and all its replicas, no node is missing, and no disk is
     /// low. The number of replicas is limited by the number of nodes, so a single node can be healthy, too.
+    /// Problems that don't affect availability, such as a drained node, don't change the exit code.
     Health {
         /// Check whether this node can be restarted without an outage; exits with 0 if so, and with 5 otherwise
         ///

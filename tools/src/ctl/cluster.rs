@@ -169,8 +169,8 @@ pub(super) async fn leave(node: &str, yes: bool, client: &Client, printer: &mut 
             printer.json(&json!({ "node": node, "leaving": true, "tolerated_failures": after }))?;
         }
         Format::Table | Format::Plain => printer.line(&format!(
-            "{node} is leaving: its replicas are moving to other nodes; without it, the cluster tolerates the failure \
-             of {after} node{}; rushkvctl node list shows it until it is removed",
+            "{node} is leaving: its replicas, if any, move to other nodes; without it, the cluster tolerates the \
+             failure of {after} node{}; rushkvctl node list shows it until it is removed",
             if after == 1 { "" } else { "s" }
         ))?,
     }
