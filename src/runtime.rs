@@ -204,6 +204,16 @@ mod world {
         MoveWithoutMajority,
         /// Replaces a drained member while it is down.
         DrainedReplaced,
+        /// Lets a new leader of group 0 count the time before its election towards `replace_after`.
+        ElectionIgnored,
+        /// Moves a replica to a member that then has its disk reserve, but not twice as much.
+        SingleDiskReserve,
+        /// Keeps the target of a move even though it has failed.
+        FailedTargetKept,
+        /// Starts any number of concurrent moves per member.
+        MoveLimitIgnored,
+        /// Moves partitions in the order of their ids, regardless of how many complete copies they have.
+        CopyCountIgnored,
     }
 
     pub fn is_injected(bug: InjectedBug) -> bool {

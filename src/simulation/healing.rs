@@ -10,7 +10,7 @@ use futures_util::future::{join, join_all, pending, select};
 use tokio::time::{Instant, sleep};
 
 use super::client::Client;
-use super::node::{Meta, Node};
+use super::node::{DISK_RESERVE_BYTES, Meta, Node};
 use super::replicas::change;
 use super::rng::Rng;
 use super::{CLIENTS, PARTITIONS, Summary, faults, operator, sim};
@@ -34,8 +34,8 @@ const FAULT_INJECTORS: usize = 2;
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A replica counts as complete if it has responded within `SILENCE_MAX`, and lacks at most `LACKING_ENTRIES_MAX`
-/// entries.
+/// A replica counts as complete if it has responded within `SILENCE_MAX`, has received data, and lacks at most
+/// `LACKING_ENTRIES_MAX` entries.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 const LACKING_ENTRIES_MAX: u64 = 10;
 
@@ -129,6 +129,19 @@ pub(super) async fn start(nodes: u32, recovers_prefix: bool) {
     sim().spawn_outside(heal(Some(REPLACE_AFTER)));
 }
 
+/// Starts a cluster that heals itself, with a node in each of these zones.
+pub(super) async fn start_in_zones(zones: &[&'static str], replicas: u32, partitions: u32) {
+    for (number, zone) in (1..).map(NodeId).zip(zones) {
+        let mut node = Node::new(number, true);
+        node.zone = zone;
+        sim().nodes.borrow_mut().insert(number, node);
+        sim().start(number);
+    }
+    sleep(Duration::from_millis(200)).await;
+    operator::bootstrap_with(zones.len() as u32, replicas, partitions).await;
+    sim().spawn_outside(heal(Some(REPLACE_AFTER)));
+}
+
 pub(super) async fn start_nodes(nodes: u32, recovers_prefix: bool) {
     for number in (1..=nodes).map(NodeId) {
         sim().nodes.borrow_mut().insert(number, Node::new(number, recovers_prefix));
@@ -147,7 +160,7 @@ pub(super) fn leader() -> Option<(Meta, Arc<State>)> {
     Some((newest, state))
 }
 
-/// Waits until all partitions have three replicas on running nodes, and group 0 has as many running voters as possible.
+/// Waits until all partitions have their replicas on running nodes, and group 0 has as many running voters as possible.
 pub(super) async fn await_healthy() {
     let deadline = Instant::now() + HEALS_WITHIN;
     loop {
@@ -178,7 +191,7 @@ fn problem() -> Option<String> {
     if !state.members.keys().all(is_settled) {
         return Some(format!("{:?}", state.absent));
     }
-    for group in (0..=PARTITIONS).map(GroupId) {
+    for group in [GroupId::META].into_iter().chain(state.partitions.keys().map(|id| id.group())) {
         let mut desired = state.desired(group)?;
         let leaders = statuses.iter().filter(|(of, status)| *of == group && status.role == Role::Leader);
         if let Some((_, status)) = leaders.max_by_key(|(_, status)| status.term) {
@@ -254,13 +267,13 @@ fn report(node: NodeId, silence: &Silence) -> Report {
     let mut totals = BTreeMap::new();
     sim().with_running(node, |running| totals.clone_from(&running.totals));
     let replicas = sim().data_replicas(node);
-    let led = replicas
-        .iter()
-        .filter_map(|(id, group)| Some((*id, copies(&group.status(), totals[&id.group()].bytes())?)));
+    let Node { disk_free_bytes, padding_bytes, .. } = sim().nodes.borrow()[&node];
+    let bytes = |id: PartitionId| totals[&id.group()].bytes() + padding_bytes;
+    let led = replicas.iter().filter_map(|(id, group)| Some((*id, copies(&group.status(), bytes(*id))?)));
     Report {
         unreachable: own.map(|((_, to), since)| (*to, since.elapsed())).collect(),
-        disk_free_bytes: 1 << 40,
-        disk_reserve_bytes: 0,
+        disk_free_bytes,
+        disk_reserve_bytes: DISK_RESERVE_BYTES,
         led: led.collect::<BTreeMap<PartitionId, Copies>>(),
     }
 }
@@ -271,7 +284,8 @@ fn copies(status: &Status, bytes: u64) -> Option<Copies> {
     let is_leader = status.role == Role::Leader && status.live_leader().is_some();
     let committed = status.committed?.index;
     let is_complete = |(replica, silent): &&(ReplicaId, Duration)| {
-        *silent <= SILENCE_MAX && status.matched(*replica) + LACKING_ENTRIES_MAX >= committed
+        let matched = status.matched(*replica);
+        *silent <= SILENCE_MAX && matched > 0 && matched + LACKING_ENTRIES_MAX >= committed
     };
     let others = status.answered.iter().filter(is_complete).map(|(replica, _)| *replica);
     let complete: BTreeSet<NodeId> = others.chain(status.leader).map(ReplicaId::node).collect();

@@ -7,9 +7,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::healing::{self, REPLACE_AFTER};
 use super::moves::state_with;
-use super::node::Node;
 use super::replicas::change;
-use super::{operator, sim};
+use super::{PARTITIONS, REPLICAS, sim};
 use crate::meta::{Command, Presence, State};
 use crate::types::{NodeId, PartitionId};
 
@@ -47,15 +46,7 @@ pub(super) async fn cut_links() {
 /// apply.
 pub(super) async fn lose_zone() {
     let zones = ["a", "a", "a", "a", "b", "b", "b", "c", "c", "c"];
-    for (number, zone) in (1..).map(NodeId).zip(zones) {
-        let mut node = Node::new(number, true);
-        node.zone = zone;
-        sim().nodes.borrow_mut().insert(number, node);
-        sim().start(number);
-    }
-    sleep(Duration::from_millis(200)).await;
-    operator::bootstrap(10).await;
-    sim().spawn_outside(healing::heal(Some(REPLACE_AFTER)));
+    healing::start_in_zones(&zones, REPLICAS, PARTITIONS).await;
     healing::await_healthy().await;
     let down = [8, 9, 10].map(NodeId);
     let with_replicas = down.iter().filter(|node| !sim().data_replicas(**node).is_empty());

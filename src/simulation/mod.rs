@@ -20,6 +20,7 @@ mod expiry;
 mod faults;
 mod healing;
 mod healing_limits;
+mod healing_rules;
 mod invariants;
 mod locks;
 mod moves;

@@ -22,6 +22,9 @@ use crate::runtime::InjectedBug;
 use crate::types::{GroupId, LogKey, NodeId};
 use crate::{kv, meta, storage, wal};
 
+/// The setting `storage.disk_reserve` of all nodes.
+pub(super) const DISK_RESERVE_BYTES: u64 = 1 << 30;
+
 /// A node's replica of group 0, and the state that it publishes.
 #[derive(Debug, Clone)]
 pub(super) struct Meta {
@@ -68,6 +71,10 @@ pub(super) struct Node {
     /// Whether the node is a member. Only members are started.
     pub(super) is_member: bool,
     pub(super) zone: &'static str,
+    /// The free disk space that the node reports. Writes do not change it.
+    pub(super) disk_free_bytes: u64,
+    /// The node adds this to the reported size of each replica, because large replicas are too slow to simulate.
+    pub(super) padding_bytes: u64,
     starts: u64,
     /// Factor by which fsyncs are slowed down.
     pub(super) slowness: u32,
@@ -87,6 +94,8 @@ impl Node {
             running: None,
             is_member: true,
             zone: "",
+            disk_free_bytes: 1 << 40,
+            padding_bytes: 0,
             starts: 0,
             slowness: 1,
             clock_percent: 100,

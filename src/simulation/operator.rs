@@ -20,6 +20,11 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Bootstraps a cluster from the first `nodes` nodes.
 pub(super) async fn bootstrap(nodes: u32) {
+    bootstrap_with(nodes, REPLICAS, PARTITIONS).await;
+}
+
+/// Does the same as [`bootstrap`] with other numbers of replicas and partitions. Clients support only [`PARTITIONS`].
+pub(super) async fn bootstrap_with(nodes: u32, replicas: u32, partitions: u32) {
     let members = (1..=nodes).map(|id| Member {
         name: format!("node{id}"),
         address: format!("node{id}:8080"),
@@ -40,8 +45,8 @@ pub(super) async fn bootstrap(nodes: u32) {
     let form = CreateCluster {
         cluster_id: "simulated".into(),
         cluster_name: "simulated".into(),
-        replicas: REPLICAS,
-        partitions: PARTITIONS,
+        replicas,
+        partitions,
         members,
     };
     change(NodeId(1), &Command::CreateCluster(form), REQUEST_TIMEOUT).await.unwrap();

@@ -3,7 +3,10 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
-use super::{Summary, drain, expiry, healing, healing_limits, moves, repetition, run, settings, simulate};
+use super::{
+    Summary, drain, expiry, healing, healing_limits, healing_rules, moves, repetition, run, settings,
+    simulate,
+};
 use crate::kv::Outcome;
 use crate::runtime::InjectedBug;
 
@@ -259,6 +262,46 @@ fn detects_healing_while_many_nodes_are_away() {
 #[should_panic = "moves without a majority"]
 fn detects_moves_without_a_majority() {
     simulate(1, Some(InjectedBug::MoveWithoutMajority), false, healing_limits::lose_majority());
+}
+
+#[test]
+fn healing_waits_after_an_election_and_avoids_full_and_failed_targets() {
+    simulate(1, None, false, healing_rules::lose_target());
+}
+
+#[test]
+#[should_panic = "too soon after an election"]
+fn detects_absence_counted_from_before_an_election() {
+    simulate(1, Some(InjectedBug::ElectionIgnored), false, healing_rules::lose_target());
+}
+
+#[test]
+#[should_panic = "below twice its disk reserve"]
+fn detects_targets_with_too_little_disk_space() {
+    simulate(1, Some(InjectedBug::SingleDiskReserve), false, healing_rules::lose_target());
+}
+
+#[test]
+#[should_panic = "waits for a target that has failed"]
+fn detects_failed_targets_that_are_kept() {
+    simulate(1, Some(InjectedBug::FailedTargetKept), false, healing_rules::lose_target());
+}
+
+#[test]
+fn two_replicas_move_at_a_time_and_the_fewest_copies_come_first() {
+    simulate(1, None, false, healing_rules::share_one_target());
+}
+
+#[test]
+#[should_panic = "more than two replicas at a time"]
+fn detects_too_many_moves_per_node() {
+    simulate(1, Some(InjectedBug::MoveLimitIgnored), false, healing_rules::share_one_target());
+}
+
+#[test]
+#[should_panic = "before one with fewer copies"]
+fn detects_moves_in_the_wrong_order() {
+    simulate(1, Some(InjectedBug::CopyCountIgnored), false, healing_rules::share_one_target());
 }
 
 #[test]

@@ -184,6 +184,10 @@ impl View<'_> {
         let missing = if is_injected(InjectedBug::AwayWithoutMajority) { others } else { missing };
         #[cfg(test)]
         let is_silent = is_silent || is_injected(InjectedBug::AwayWithoutLeader);
+        #[cfg(test)]
+        if is_injected(InjectedBug::ElectionIgnored) {
+            return is_silent && missing * 2 > others;
+        }
         self.elected >= limit && is_silent && missing * 2 > others
     }
 
@@ -414,6 +418,8 @@ impl View<'_> {
     fn lost_node(&self, id: PartitionId, leaders: &Leaders<'_>) -> Option<NodeId> {
         if let Some(Move { to, .. }) = self.state.moves.get(&id) {
             let is_silent = self.silence(*to).is_some_and(|silence| silence >= TARGET_SILENCE_MAX);
+            #[cfg(test)]
+            let is_silent = is_silent && !is_injected(InjectedBug::FailedTargetKept);
             let is_low = |report: &Report| report.disk_free_bytes < report.disk_reserve_bytes;
             let is_complete = leaders.get(&id).is_none_or(|(_, copies)| copies.complete.contains(to));
             let is_full = !is_complete && self.reports.get(to).is_some_and(is_low);
@@ -430,6 +436,10 @@ pub const PAUSED: &str = "all moves are paused; to continue, use rushkvctl resum
 
 /// Returns the number of complete copies of a partition, or 0 if it has no majority.
 fn complete_copies(leaders: &Leaders<'_>, id: PartitionId) -> usize {
+    #[cfg(test)]
+    if is_injected(InjectedBug::CopyCountIgnored) {
+        return 0;
+    }
     leaders.get(&id).map_or(0, |(_, copies)| copies.complete.len())
 }
 
