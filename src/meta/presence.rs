@@ -58,8 +58,17 @@ impl State {
     /// Returns whether the member is not expected to return. This includes one that is both leaving and away, because
     /// a leaving member is never marked as lost automatically.
     pub fn is_gone(&self, number: NodeId) -> bool {
-        let is_leaving = self.members.get(&number).is_some_and(|member| member.state == MemberState::Leaving);
-        self.is_lost(number) || (is_leaving && self.presence(number) == Presence::Away)
+        self.is_lost(number) || (self.is_leaving(number) && self.presence(number) == Presence::Away)
+    }
+
+    /// Returns whether the member may be down for any time without counting as away. A drain does not have this effect
+    /// on a leaving member, because its replicas move anyway.
+    pub fn is_in_maintenance(&self, number: NodeId) -> bool {
+        self.presence(number) == Presence::Drained && !self.is_leaving(number)
+    }
+
+    fn is_leaving(&self, number: NodeId) -> bool {
+        self.members.get(&number).is_some_and(|member| member.state == MemberState::Leaving)
     }
 
     /// Returns whether the member can receive replicas.

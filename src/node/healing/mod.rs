@@ -100,7 +100,7 @@ impl Node {
     async fn heal(&self, state: &meta::State, me: NodeId, status: &raft::Status, elected: Duration) -> bool {
         self.seed_settings(state).await;
         let is_settled = |number: &NodeId| match state.presence(*number) {
-            Presence::Drained => true,
+            Presence::Drained => state.is_in_maintenance(*number) || self.transport.is_connected(*number),
             Presence::Lost => !self.transport.is_connected(*number) && !state.has_replicas(*number),
             Presence::Present | Presence::Away => false,
         };

@@ -154,13 +154,12 @@ impl View<'_> {
     fn changes_of_presence(&self) -> Vec<Command> {
         let change = |number: NodeId| {
             let from = self.state.presence(number);
+            let is_exempt = self.state.is_in_maintenance(number);
+            #[cfg(test)]
+            let is_exempt = is_exempt && !is_injected(InjectedBug::DrainedReplaced);
             let to = match from {
                 Presence::Away | Presence::Lost if self.is_reachable(number) => Presence::Present,
-                Presence::Present if self.is_away(number) => Presence::Away,
-                #[cfg(test)]
-                Presence::Drained if is_injected(InjectedBug::DrainedReplaced) && self.is_away(number) => {
-                    Presence::Away
-                }
+                Presence::Present | Presence::Drained if !is_exempt && self.is_away(number) => Presence::Away,
                 _ => return None,
             };
             Some(Command::SetPresence { number, from: Some(from), to })
@@ -199,19 +198,22 @@ impl View<'_> {
         // A member counts as missing until all of its replicas have moved, even if it is leaving.
         let members = || self.state.members.keys().copied();
         let is_missing = |number: &NodeId| match self.state.presence(*number) {
-            Presence::Present => self.silence(*number).is_some(),
-            Presence::Drained => false,
+            _ if self.state.is_in_maintenance(*number) => false,
+            Presence::Present | Presence::Drained => self.silence(*number).is_some(),
             Presence::Away | Presence::Lost => true,
         };
         let missing: BTreeSet<NodeId> =
             members().filter(|number| is_missing(number) && self.state.has_replicas(*number)).collect();
         let mut zones: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
-        for number in members() {
+        let is_replaced = |number: NodeId| self.state.is_gone(number) && !self.state.has_replicas(number);
+        for number in members().filter(|number| !is_replaced(*number)) {
             zones.entry(&self.state.members[&number].zone).or_default().push(number);
         }
-        // A zone can contain members that never count as missing, such as one that was replaced earlier.
+        // A single member that fails is no sign of a common cause. A second one is, even if it does not count as
+        // missing because it is drained or has no replicas.
         let is_gone = |zone: &Vec<NodeId>| {
-            zone.iter().filter(|number| missing.contains(number)).count() > 1
+            zone.len() > 1
+                && zone.iter().any(|number| missing.contains(number))
                 && !zone.iter().any(|number| self.is_reachable(*number))
         };
         let missing_max = (members().count() / 5).max(1);

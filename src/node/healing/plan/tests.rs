@@ -1,5 +1,6 @@
 //! Tests each rule of self-healing, and all rules together while nodes fail one after another.
 
+mod absence;
 mod waiting;
 
 use proptest::prelude::*;
