@@ -74,6 +74,27 @@ fn a_join_moves_at_most_the_share_of_the_new_node() {
 }
 
 #[test]
+fn a_leave_usually_moves_only_the_replicas_of_the_node() {
+    for (count, exponent) in [(4, 4), (5, 6), (10, 8), (21, 8)] {
+        let (routes, members) = (RoutingTable::equal(1 << exponent), plain(count));
+        let before = place(&Placement::new(), &routes, &members, 3);
+        let after = place(&before, &routes, &members[1..], 3);
+        assert_eq!(moved(&before, &after), loads(&before, &members)[0], "{count} nodes");
+    }
+}
+
+#[test]
+fn a_leave_moves_other_replicas_if_the_shares_require_it() {
+    // Each remaining node must hold two replicas. Only node 2 has room, but it holds the partition of node 1 already.
+    let nodes = [[1, 2], [3, 4], [3, 5], [4, 5]].map(|nodes| nodes.map(NodeId).to_vec());
+    let before: Placement = (0..).map(PartitionId).zip(nodes).collect();
+    let (routes, members) = (RoutingTable::equal(4), plain(5));
+    let after = place(&before, &routes, &members[1..], 2);
+    check(&after, &routes, &members[1..], 2).unwrap();
+    assert_eq!(moved(&before, &after), 2);
+}
+
+#[test]
 fn check_detects_every_violation() {
     let routes = RoutingTable::equal(16);
     let members: Vec<Candidate> = (1..=6).map(|i| node(i, ["a", "b", "c"][i as usize % 3], 1)).collect();
@@ -203,7 +224,7 @@ proptest! {
     }
 
     /// Checks the bound from `docs/internals/placement.md`. With one zone and equal weights, a join moves at most the
-    /// new node's share, rounded up, and a leave at most the replicas that the node held.
+    /// new node's share, rounded up, and a leave at most twice as many replicas as the node held.
     #[test]
     fn movement_is_bounded(
         start in 2u32..30,
@@ -229,9 +250,9 @@ proptest! {
                 .sum();
             let joined = members.iter().filter(|member| !before.contains(member));
             let share = (after.values().map(Vec::len).sum::<usize>()).div_ceil(members.len());
-            let ideal = gone.min(after.values().map(Vec::len).sum()) + joined.count() * share;
+            let bound = 2 * gone + joined.count() * share;
             let moved = moved(&placement, &after);
-            prop_assert!(moved <= ideal, "{moved} > {ideal}, {} nodes", members.len());
+            prop_assert!(moved <= bound, "{moved} > {bound}, {} nodes", members.len());
             placement = after;
             Ok(())
         })?;
