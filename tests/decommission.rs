@@ -14,8 +14,12 @@ use rushkv::Client;
 use rushkv::error::{Happened, Reason, from_status};
 use rushkv::proto::v1::cluster_client::ClusterClient;
 use rushkv::proto::v1::maintenance_client::MaintenanceClient;
-use rushkv::proto::v1::{ApplyPlanRequest, LeaveRequest, MoveControl, NodeState, Plan, PlanChangeRequest};
+use rushkv::proto::v1::{
+    ApplyPlanRequest, LeaveRequest, ListMovesRequest, ListNodesRequest, ListPartitionsRequest, MoveControl,
+    NodeState, Plan, PlanChangeRequest,
+};
 use rushkv::types::{NodeId, ReplicaId};
+use tonic::Code;
 use tonic::transport::Channel;
 
 /// Regression test: two nodes of a cluster once got the same port.
@@ -50,6 +54,21 @@ async fn removed_node_reports_its_removal() {
         );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
+    // The node would still list itself as leaving, so it must refuse queries, and a client must ask another node.
+    let (mut queries, mut maintenance) = (ClusterClient::new(left.clone()), MaintenanceClient::new(left));
+    let refusals = [
+        queries.list_nodes(ListNodesRequest {}).await.unwrap_err(),
+        queries.list_partitions(ListPartitionsRequest {}).await.unwrap_err(),
+        maintenance.list_moves(ListMovesRequest {}).await.unwrap_err(),
+        maintenance.plan_change(PlanChangeRequest { change: "rebalance".into() }).await.unwrap_err(),
+    ];
+    for refusal in refusals {
+        assert_eq!(refusal.code(), Code::Unavailable, "{refusal}");
+        assert!(refusal.message().contains("was removed from its cluster"), "{refusal}");
+    }
+    let endpoints = format!("{},{}", cluster.nodes[2].address(), cluster.nodes[0].address());
+    let nodes = Client::connect(&endpoints).unwrap().with_timeout(WAIT_MAX).nodes().await.unwrap();
+    assert_eq!(nodes.len(), 2, "{nodes:?}");
     assert_eq!(cluster.nodes[2].stop(), Some(0), "{}", cluster.nodes[2].log());
 
     cluster.nodes[2].start();
@@ -137,6 +156,25 @@ async fn a_plan_is_rejected_after_the_cluster_has_changed() {
     assert!(refused.message().contains("id is wrong, or the cluster has changed"), "{refused}");
     plan_and_apply(&mut client, "leave node4").await;
     cluster.wait_for_members(0, &MEMBERS[..3], |replicas| replicas == 8).await;
+}
+
+/// Followers apply a change later than the leader acknowledges it. They must still reject plans from before it.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_plan_is_rejected_by_a_node_that_has_not_applied_the_last_change() {
+    let cluster = Cluster::start(4, "fjall").await;
+    cluster.wait_for_members(0, &MEMBERS, |replicas| replicas == 6).await;
+    let client = |at: usize| MaintenanceClient::new(cluster.nodes[at].channel());
+    for weight in [2, 1, 2, 1, 2, 1] {
+        let leader = info(cluster.nodes[0].channel()).await.unwrap().leader;
+        let leader = MEMBERS.iter().position(|name| *name == leader).unwrap_or(0);
+        // node4 does not vote in group 0, so the leader does not wait for it.
+        let mut lagging = client(3);
+        let outdated = plan(&mut lagging, "leave node2").await;
+        plan_and_apply(&mut client(leader), &format!("set weight node1={weight}")).await;
+        let refused = lagging.apply_plan(ApplyPlanRequest { id: outdated.id }).await.unwrap_err();
+        let is_behind = refused.code() == Code::Unavailable;
+        assert!(is_behind || refused.message().contains("the cluster has changed"), "{refused}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

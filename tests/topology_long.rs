@@ -254,8 +254,6 @@ impl Scenario<'_> {
 
     /// Returns how the cluster still differs from the state that [`Scenario::settle`] waits for.
     async fn problem(&self, members: &[u32], replicas: usize) -> Result<Option<String>, Error> {
-        // If a removed node answers, the client uses another one from then on.
-        self.client.cluster_info().await?;
         let moves = self.client.moves().await?.moves;
         if let Some(it) = moves.first() {
             return Ok(Some(format!("{} partitions move: {it:?}", moves.len())));

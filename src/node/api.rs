@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use crate::error::Result;
+use crate::error::{Error, Reason, Result};
 use crate::kv;
 use crate::proto::v1;
 use crate::raft::RequestId;
@@ -215,6 +215,25 @@ pub struct ClusterInfo {
     /// The URL for clients, without a token. Empty if clients can't connect with TLS.
     pub url: String,
 }
+
+impl ClusterInfo {
+    /// Returns the information unless the node that responded was removed from the cluster. Such a node still lists
+    /// the members from before its removal.
+    ///
+    /// # Errors
+    /// Returns [`Reason::Unavailable`], so that clients ask another node.
+    pub fn of_member(self) -> Result<ClusterInfo> {
+        let is_removal =
+            |it: &&ClusterProblem| it.reason == NODE_REMOVED && it.nodes.contains(&self.answered_by);
+        match self.problems.iter().find(is_removal) {
+            Some(problem) => Err(Error::new(Reason::Unavailable, problem.message.clone())),
+            None => Ok(self),
+        }
+    }
+}
+
+/// The reason of the problem that a removed node reports about itself.
+pub(super) const NODE_REMOVED: &str = "NODE_REMOVED";
 
 /// The result of a join request.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -251,7 +251,7 @@ impl Node {
         }
         if *self.removed.borrow() {
             // All other problems are consequences of this one.
-            problems.push(Problem::new("NODE_REMOVED", self.removed_message()));
+            problems.push(Problem::new(super::api::NODE_REMOVED, self.removed_message()));
             return problems;
         }
         let Some(local_member) = self.local_member() else {

@@ -101,8 +101,9 @@ impl Node {
     /// Returns the latest state of group 0 that this node has applied.
     ///
     /// # Errors
-    /// Returns [`Reason::Unavailable`] if this node does not belong to a cluster yet.
+    /// Returns [`Reason::Unavailable`] if this node does not belong to a cluster yet, or was removed.
     pub fn metadata(&self) -> Result<Arc<meta::State>> {
+        self.require_member()?;
         self.require_cluster()?;
         let local_member = self.local_member().ok_or_else(|| self.no_leader(GroupId::META))?;
         let state = local_member.state.borrow().clone();

@@ -1732,7 +1732,8 @@ pub mod cluster_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Returns a summary of the cluster, as the responding node knows it.
+        /// Returns a summary of the cluster, as the responding node knows it. A node that was removed from the cluster reports
+        /// the problem NODE_REMOVED here, and fails all other queries of this service with UNAVAILABLE.
         pub async fn info(
             &mut self,
             request: impl tonic::IntoRequest<super::InfoRequest>,
@@ -1907,7 +1908,8 @@ pub mod cluster_server {
     /// Generated trait containing gRPC methods that should be implemented for use with ClusterServer.
     #[async_trait]
     pub trait Cluster: std::marker::Send + std::marker::Sync + 'static {
-        /// Returns a summary of the cluster, as the responding node knows it.
+        /// Returns a summary of the cluster, as the responding node knows it. A node that was removed from the cluster reports
+        /// the problem NODE_REMOVED here, and fails all other queries of this service with UNAVAILABLE.
         async fn info(
             &self,
             request: tonic::Request<super::InfoRequest>,
@@ -5184,6 +5186,9 @@ pub struct DescribeResponse {
         u32,
         ::prost::alloc::string::String,
     >,
+    /// The epoch of the newest state of the metadata group that the node has applied.
+    #[prost(uint64, tag = "11")]
+    pub epoch: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HashAtRequest {

@@ -6,6 +6,7 @@ mod plan;
 mod progress;
 
 use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -25,8 +26,11 @@ use plan::{Inputs, is_applied, plan};
 /// When a node joins as part of a change, this much of the timeout is reserved for the rest of the change.
 const AFTER_JOIN: Duration = Duration::from_secs(1);
 
-/// How long to wait for other nodes to report their moves.
-const MOVES_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long to wait for other nodes to describe themselves.
+const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a plan waits for this node to apply the changes that the leader of group 0 has applied.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Node {
     /// Returns the plan for a change, such as `leave node4`, without applying it.
@@ -40,7 +44,7 @@ impl Node {
 
     /// Returns the current plan for a change. Fails if `id` refers to an outdated plan that has not been applied.
     async fn plan(&self, change: &Change, id: Option<String>) -> Result<v1::Plan> {
-        let state = self.require_cluster()?.state.clone();
+        let state = self.current_state().await?;
         let planner = self.local_member().ok_or_else(|| self.no_leader(GroupId::META))?.number();
         let reports = self.reports(&state).await;
         let (joining, refusal) = match change {
@@ -82,7 +86,6 @@ impl Node {
         if !plan.obstacles.is_empty() {
             return Err(Error::new(Reason::ClusterRefused, plan.obstacles.join("; ")));
         }
-        let epoch = self.require_cluster()?.state.epoch;
         match &change {
             Change::Join(address) => self.join(address, None, deadline).await.map(drop)?,
             Change::Leave(node) => self.leave(node, user, deadline).await?,
@@ -108,10 +111,36 @@ impl Node {
                 self.change_moves(command, change.to_string(), user, deadline).await?;
             }
         }
-        // Wait until this node has applied the change, so that the next plan takes it into account. If nothing has
-        // changed, this waits for the full timeout.
-        let _ = timeout(APPLY_TIMEOUT, self.topology_changed(epoch)).await;
+        // Wait until this node has applied the change, so that it lists the moves. The change is made in any case.
+        let _ = timeout(APPLY_TIMEOUT, self.current_state()).await;
         Ok(())
+    }
+
+    /// Returns the state of group 0 once this node has applied all changes that its leader has applied. Otherwise, a
+    /// follower could accept a plan that an acknowledged change has made obsolete.
+    ///
+    /// If no leader responds, this returns the state that this node has. A plan then names the missing nodes.
+    ///
+    /// # Errors
+    /// Returns [`Reason::Unavailable`] if this node was removed, or does not catch up within [`CATCH_UP_TIMEOUT`].
+    async fn current_state(&self) -> Result<Arc<meta::State>> {
+        let own = self.metadata()?;
+        let local_member = self.local_member().ok_or_else(|| self.no_leader(GroupId::META))?;
+        let leader = local_member.meta.status().leader.map(|leader| leader.node());
+        let mut epoch = own.epoch;
+        if let Some(leader) = leader.filter(|leader| *leader != local_member.number())
+            && let Ok(answer) = self.describe_remote(leader, Instant::now() + DESCRIBE_TIMEOUT).await
+        {
+            epoch = epoch.max(Epoch(answer.epoch));
+        }
+        let previous = Epoch(epoch.0.saturating_sub(1));
+        timeout(CATCH_UP_TIMEOUT, self.topology_changed(previous)).await.map_err(|_| {
+            let name = &self.options.name;
+            let why =
+                format!("node \"{name}\" has not applied the latest changes to the cluster yet; try again");
+            Error::new(Reason::Unavailable, why)
+        })?;
+        Ok(self.require_cluster()?.state.clone())
     }
 
     /// Pauses, resumes or cancels moves on behalf of the user `user`. Repeated calls have no effect.
@@ -149,12 +178,13 @@ impl Node {
         self.change_audited(user, action, command, deadline).await.map(drop)
     }
 
-    /// Returns all moves, based on what the nodes report within [`MOVES_TIMEOUT`].
+    /// Returns all moves, based on what the nodes report within [`DESCRIBE_TIMEOUT`].
     pub async fn moves(&self) -> Result<v1::ListMovesResponse> {
+        self.require_member()?;
         let cluster = self.require_cluster()?;
         let state = &cluster.state;
         let own = self.local_member().map(|local_member| local_member.number());
-        let deadline = Instant::now() + MOVES_TIMEOUT;
+        let deadline = Instant::now() + DESCRIBE_TIMEOUT;
         let others: Vec<NodeId> =
             state.members.keys().copied().filter(|number| Some(*number) != own).collect();
         let answers =

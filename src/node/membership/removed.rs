@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
+use crate::error::{Error, Reason, Result};
 use crate::meta;
 use crate::node::Node;
 use crate::types::NodeId;
@@ -64,6 +65,14 @@ impl Node {
     /// Returns whether the node with this disk id was removed from this node's cluster.
     pub(in crate::node) fn has_removed(&self, disk_id: &str) -> bool {
         self.cluster().is_some_and(|cluster| has_removed(&cluster.state, disk_id))
+    }
+
+    /// Fails if this node was removed. Its state of group 0 is outdated for good, so clients have to ask another node.
+    pub(in crate::node) fn require_member(&self) -> Result<()> {
+        match *self.removed.borrow() {
+            true => Err(Error::new(Reason::Unavailable, self.removed_message())),
+            false => Ok(()),
+        }
     }
 
     pub(in crate::node) fn removed_message(&self) -> String {

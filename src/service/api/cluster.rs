@@ -30,7 +30,7 @@ impl<N: Backend> Service<N> {
     }
 
     async fn info_for<T>(&self, request: &Request<T>) -> Result<ClusterInfo> {
-        Clock::of(request).unary().read(self.node.cluster_info()).await
+        Clock::of(request).unary().read(self.node.cluster_info()).await?.of_member()
     }
 }
 
@@ -43,7 +43,8 @@ fn respond<T>(result: Result<T>) -> RpcResult<T> {
 #[tonic::async_trait]
 impl<N: Backend> Cluster for Service<N> {
     async fn info(&self, request: Request<v1::InfoRequest>) -> RpcResult<v1::InfoResponse> {
-        respond(self.info_for(&request).await.map(info))
+        // A removed node responds, too, so that the operator sees its problem.
+        respond(Clock::of(&request).unary().read(self.node.cluster_info()).await.map(info))
     }
 
     async fn list_nodes(&self, request: Request<v1::ListNodesRequest>) -> RpcResult<v1::ListNodesResponse> {
@@ -68,7 +69,7 @@ impl<N: Backend> Cluster for Service<N> {
             async {
                 let key = request::key_to_locate(request.into_inner().key)?;
                 let (hash, id) = self.node.locate(&key)?;
-                let info = limit.read(self.node.cluster_info()).await?;
+                let info = limit.read(self.node.cluster_info()).await?.of_member()?;
                 let found = info.partitions.into_iter().find(|partition| partition.id == id);
                 // The routing table may have changed between the two calls.
                 let found = found.ok_or_else(|| {
@@ -158,7 +159,7 @@ impl<N: Backend> Watch<N> {
         if let Some(seen) = self.seen {
             self.node.topology_changed(seen).await;
         }
-        self.node.cluster_info().await
+        self.node.cluster_info().await?.of_member()
     }
 }
 

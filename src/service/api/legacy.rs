@@ -125,7 +125,7 @@ impl<N: Backend> RushKv for Service<N> {
     async fn get_cluster_info(&self, request: Request<ClusterInfoRequest>) -> RpcResult<ClusterInfoResponse> {
         let limit = limit(&request);
         // This response message has no field for errors, so return the error as a gRPC status.
-        match limit.read(self.node.cluster_info()).await {
+        match limit.read(self.node.cluster_info()).await.and_then(ClusterInfo::of_member) {
             Ok(info) => Ok(Response::new(cluster_info(info))),
             Err(error) => Err(crate::error::to_status(&error)),
         }

@@ -167,6 +167,7 @@ impl Peer for Service {
             clock_unix_ms: unix_ms(),
             moves: self.node.led_moves(),
             stuck_partitions: self.node.stuck_partitions(),
+            epoch: self.node.metadata().map_or(0, |state| state.epoch.0),
         }))
     }
 }

@@ -145,8 +145,6 @@ pub(super) fn rounded(duration: Duration) -> String {
 
 /// Prints whether every partition would still accept writes if the node were down.
 pub(super) async fn for_restart(node: &str, client: &Client, printer: &mut Printer) -> Outcome {
-    // If the responding node has been removed from the cluster, this call makes the client switch to a member.
-    client.cluster_info().await?;
     let nodes = client.nodes().await?;
     let Some(asked) = nodes.iter().find(|one| one.name == node) else {
         return Err(Error::new(Reason::NotFound, format!("the cluster has no node \"{node}\"")).into());
@@ -178,7 +176,6 @@ pub(super) async fn for_restart(node: &str, client: &Client, printer: &mut Print
 
 /// Prints whether every partition would still accept writes if any one of the running nodes were down.
 pub(super) async fn upgrade_check(client: &Client, printer: &mut Printer) -> Outcome {
-    client.cluster_info().await?;
     let (nodes, partitions) = (client.nodes().await?, client.partitions().await?);
     let running = nodes.iter().filter(|node| node.is_reachable);
     let of_node = |node: &v1::Node| {
