@@ -16,7 +16,7 @@ use rushkv::proto::v1::cluster_client::ClusterClient;
 use rushkv::proto::v1::maintenance_client::MaintenanceClient;
 use rushkv::proto::v1::{
     ApplyPlanRequest, LeaveRequest, ListMovesRequest, ListNodesRequest, ListPartitionsRequest, MoveControl,
-    NodeState, Plan, PlanChangeRequest,
+    NodeState, Plan, PlanChangeRequest, WatchTopologyRequest,
 };
 use rushkv::types::{NodeId, ReplicaId};
 use tonic::Code;
@@ -34,9 +34,11 @@ async fn removed_node_reports_its_removal() {
     let mut cluster = Cluster::start(3, "fjall").await;
     // The removed node keeps running, and has to find out that it was removed.
     let mut client = ClusterClient::new(cluster.nodes[0].channel());
+    let left = cluster.nodes[2].channel();
+    let mut watch =
+        ClusterClient::new(left.clone()).watch_topology(WatchTopologyRequest {}).await.unwrap().into_inner();
     client.leave(LeaveRequest { node: "node3".into(), cancel: false }).await.unwrap();
     cluster.wait_for_members(0, &["node1", "node2"], |replicas| replicas == 8).await;
-    let left = cluster.nodes[2].channel();
     let started = Instant::now();
     loop {
         let response = info(left.clone()).await.unwrap();
@@ -54,9 +56,21 @@ async fn removed_node_reports_its_removal() {
         );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    // The node would still list itself as leaving, so it must refuse queries, and a client must ask another node.
-    let (mut queries, mut maintenance) = (ClusterClient::new(left.clone()), MaintenanceClient::new(left));
+    // The node would still list itself as leaving, and accept revoked tokens. So it must refuse all calls, and a client
+    // must ask another node.
+    let (mut queries, mut maintenance) =
+        (ClusterClient::new(left.clone()), MaintenanceClient::new(left.clone()));
+    let end_of_watch = async {
+        loop {
+            match watch.message().await {
+                Ok(topology) => assert!(topology.is_some(), "the watch ends without an error"),
+                Err(status) => break status,
+            }
+        }
+    };
     let refusals = [
+        tokio::time::timeout(WAIT_MAX, end_of_watch).await.unwrap(),
+        put(&left, "key", "value").await.unwrap_err(),
         queries.list_nodes(ListNodesRequest {}).await.unwrap_err(),
         queries.list_partitions(ListPartitionsRequest {}).await.unwrap_err(),
         maintenance.list_moves(ListMovesRequest {}).await.unwrap_err(),
@@ -152,8 +166,7 @@ async fn a_plan_is_rejected_after_the_cluster_has_changed() {
     let outdated = plan(&mut client, "leave node4").await;
     assert_eq!(outdated.moves.len(), 6, "{outdated:?}");
     plan_and_apply(&mut client, "set weight node1=2").await;
-    let refused = client.apply_plan(ApplyPlanRequest { id: outdated.id }).await.unwrap_err();
-    assert!(refused.message().contains("id is wrong, or the cluster has changed"), "{refused}");
+    assert_outdated(&mut client, &outdated).await;
     plan_and_apply(&mut client, "leave node4").await;
     cluster.wait_for_members(0, &MEMBERS[..3], |replicas| replicas == 8).await;
 }
@@ -171,9 +184,7 @@ async fn a_plan_is_rejected_by_a_node_that_has_not_applied_the_last_change() {
         let mut lagging = client(3);
         let outdated = plan(&mut lagging, "leave node2").await;
         plan_and_apply(&mut client(leader), &format!("set weight node1={weight}")).await;
-        let refused = lagging.apply_plan(ApplyPlanRequest { id: outdated.id }).await.unwrap_err();
-        let is_behind = refused.code() == Code::Unavailable;
-        assert!(is_behind || refused.message().contains("the cluster has changed"), "{refused}");
+        assert_outdated(&mut lagging, &outdated).await;
     }
 }
 
@@ -208,6 +219,19 @@ async fn wait_for_node4(client: &Client, state: NodeState, moves: usize) {
 
 async fn plan(client: &mut MaintenanceClient<Channel>, change: &str) -> Plan {
     client.plan_change(PlanChangeRequest { change: change.into() }).await.unwrap().into_inner()
+}
+
+/// Checks that a plan is rejected as outdated. Retries while the node can't tell, for example during an election.
+async fn assert_outdated(client: &mut MaintenanceClient<Channel>, plan: &Plan) {
+    let started = Instant::now();
+    loop {
+        let refused = client.apply_plan(ApplyPlanRequest { id: plan.id.clone() }).await.unwrap_err();
+        if refused.message().contains("id is wrong, or the cluster has changed") {
+            return;
+        }
+        assert!(refused.code() == Code::Unavailable && started.elapsed() < WAIT_MAX, "{refused}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
 }
 
 /// Makes a change as soon as all partitions have a leader.

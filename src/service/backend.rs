@@ -181,8 +181,12 @@ impl Backend for Node {
         Node::locate(self, key)
     }
 
-    fn topology_changed(&self, seen: Epoch) -> impl Future<Output = ()> + Send {
-        Node::topology_changed(self, seen)
+    async fn topology_changed(&self, seen: Epoch) {
+        // The epoch of a removed node never rises again, so its watches have to end.
+        tokio::select! {
+            () = Node::topology_changed(self, seen) => {}
+            () = self.removal() => {}
+        }
     }
 
     fn join(

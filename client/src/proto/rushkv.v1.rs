@@ -1733,7 +1733,7 @@ pub mod cluster_client {
             self
         }
         /// Returns a summary of the cluster, as the responding node knows it. A node that was removed from the cluster reports
-        /// the problem NODE_REMOVED here, and fails all other queries of this service with UNAVAILABLE.
+        /// the problem NODE_REMOVED here, and fails all other calls with UNAVAILABLE.
         pub async fn info(
             &mut self,
             request: impl tonic::IntoRequest<super::InfoRequest>,
@@ -1909,7 +1909,7 @@ pub mod cluster_server {
     #[async_trait]
     pub trait Cluster: std::marker::Send + std::marker::Sync + 'static {
         /// Returns a summary of the cluster, as the responding node knows it. A node that was removed from the cluster reports
-        /// the problem NODE_REMOVED here, and fails all other queries of this service with UNAVAILABLE.
+        /// the problem NODE_REMOVED here, and fails all other calls with UNAVAILABLE.
         async fn info(
             &self,
             request: tonic::Request<super::InfoRequest>,

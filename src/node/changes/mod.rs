@@ -6,7 +6,6 @@ mod plan;
 mod progress;
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -39,12 +38,15 @@ impl Node {
     /// Returns [`Reason::InvalidArgument`] if the change is not valid.
     pub async fn plan_change(&self, change: &str) -> Result<v1::Plan> {
         let change = change.parse::<Change>().map_err(|why| Error::new(Reason::InvalidArgument, why))?;
+        self.require_member()?;
+        // Without a leader, the plan is still useful: it names the nodes that do not respond.
+        let _ = self.catch_up().await;
         self.plan(&change, None).await
     }
 
     /// Returns the current plan for a change. Fails if `id` refers to an outdated plan that has not been applied.
     async fn plan(&self, change: &Change, id: Option<String>) -> Result<v1::Plan> {
-        let state = self.current_state().await?;
+        let state = self.require_cluster()?.state.clone();
         let planner = self.local_member().ok_or_else(|| self.no_leader(GroupId::META))?.number();
         let reports = self.reports(&state).await;
         let (joining, refusal) = match change {
@@ -82,6 +84,9 @@ impl Node {
     /// longer possible.
     pub async fn apply_plan(&self, id: &str, user: &str, deadline: Instant) -> Result<()> {
         let change = Change::of_plan(id).map_err(|why| Error::new(Reason::InvalidArgument, why))?;
+        self.require_member()?;
+        self.require_cluster()?;
+        self.catch_up().await?;
         let plan = self.plan(&change, Some(id.to_string())).await?;
         if !plan.obstacles.is_empty() {
             return Err(Error::new(Reason::ClusterRefused, plan.obstacles.join("; ")));
@@ -112,35 +117,36 @@ impl Node {
             }
         }
         // Wait until this node has applied the change, so that it lists the moves. The change is made in any case.
-        let _ = timeout(APPLY_TIMEOUT, self.current_state()).await;
+        let _ = timeout(APPLY_TIMEOUT, self.catch_up()).await;
         Ok(())
     }
 
-    /// Returns the state of group 0 once this node has applied all changes that its leader has applied. Otherwise, a
-    /// follower could accept a plan that an acknowledged change has made obsolete.
-    ///
-    /// If no leader responds, this returns the state that this node has. A plan then names the missing nodes.
+    /// Waits until this node has applied all changes that the leader of group 0 has applied. Otherwise, a follower
+    /// could accept a plan that an acknowledged change has made obsolete.
     ///
     /// # Errors
-    /// Returns [`Reason::Unavailable`] if this node was removed, or does not catch up within [`CATCH_UP_TIMEOUT`].
-    async fn current_state(&self) -> Result<Arc<meta::State>> {
-        let own = self.metadata()?;
-        let local_member = self.local_member().ok_or_else(|| self.no_leader(GroupId::META))?;
-        let leader = local_member.meta.status().leader.map(|leader| leader.node());
-        let mut epoch = own.epoch;
-        if let Some(leader) = leader.filter(|leader| *leader != local_member.number())
-            && let Ok(answer) = self.describe_remote(leader, Instant::now() + DESCRIBE_TIMEOUT).await
-        {
-            epoch = epoch.max(Epoch(answer.epoch));
-        }
-        let previous = Epoch(epoch.0.saturating_sub(1));
-        timeout(CATCH_UP_TIMEOUT, self.topology_changed(previous)).await.map_err(|_| {
+    /// Fails if no leader responds, or if this node does not catch up within [`CATCH_UP_TIMEOUT`].
+    async fn catch_up(&self) -> Result<()> {
+        let no_leader = || self.no_leader(GroupId::META);
+        let local_member = self.local_member().ok_or_else(no_leader)?;
+        let leader = local_member.meta.status().leader.ok_or_else(no_leader)?.node();
+        let deadline = Instant::now() + DESCRIBE_TIMEOUT;
+        let epoch = if leader == local_member.number() {
+            // A new leader may not have applied the entries of its predecessor yet.
+            local_member.meta.read(deadline).await.map_err(|_| no_leader())?;
+            self.metadata()?.epoch.0
+        } else {
+            let answer = self.describe_remote(leader, deadline).await.ok();
+            let leads =
+                |it: &v1::DescribeResponse| it.node.as_ref().is_some_and(|node| node.is_group0_leader);
+            answer.filter(leads).ok_or_else(no_leader)?.epoch
+        };
+        timeout(CATCH_UP_TIMEOUT, self.topology_changed(Epoch(epoch.saturating_sub(1)))).await.map_err(|_| {
             let name = &self.options.name;
             let why =
                 format!("node \"{name}\" has not applied the latest changes to the cluster yet; try again");
             Error::new(Reason::Unavailable, why)
-        })?;
-        Ok(self.require_cluster()?.state.clone())
+        })
     }
 
     /// Pauses, resumes or cancels moves on behalf of the user `user`. Repeated calls have no effect.

@@ -20,7 +20,6 @@ impl Node {
     }
 
     pub(in crate::node) fn member_number(&self, name: &str) -> Result<NodeId> {
-        self.require_member()?;
         let cluster = self.require_cluster()?;
         let member = cluster.state.members.iter().find(|(_, member)| member.name == name);
         let not_found = || Error::new(Reason::NotFound, format!("the cluster has no node \"{name}\""));

@@ -75,10 +75,16 @@ impl Node {
         }
     }
 
+    /// Resolves once this node has learned that it was removed.
+    pub async fn removal(&self) {
+        // The sender is part of the node, so it outlives this call.
+        let _ = self.removed.subscribe().wait_for(|is_removed| *is_removed).await;
+    }
+
     pub(in crate::node) fn removed_message(&self) -> String {
         format!(
-            "node \"{}\" was removed from its cluster: stop it; to join again, start it with an empty \
-             data_dir (it is {} now) and list a member in its peers",
+            "node \"{}\" was removed from its cluster: stop it, and use another node; to join again, start it with an \
+             empty data_dir (it is {} now) and list a member in its peers",
             self.options.name,
             self.data_dir.path().display()
         )

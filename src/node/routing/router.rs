@@ -534,8 +534,10 @@ impl Node {
         can_reroute
     }
 
-    /// Registers a call, so that a shutdown waits for it. Returns an error if the node is already stopping.
+    /// Registers a call, so that a shutdown waits for it. Returns an error if the node is already stopping, or
+    /// was removed. A removed node must not forward calls, because it no longer learns which tokens are revoked.
     pub(in crate::node) fn enter(&self) -> Result<OwnedSemaphorePermit> {
+        self.require_member()?;
         self.calls.clone().try_acquire_owned().map_err(|_| {
             Error::new(Reason::ShuttingDown, format!("node \"{}\" is stopping", self.options.name))
         })
