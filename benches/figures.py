@@ -17,6 +17,9 @@ sys.path.insert(0, str(REPO / "tests/system"))
 from harness import Failed, poll, run
 
 CARGO = os.environ.get("CARGO", "cargo")
+# The options of `benches/peers` for its records. As in `benches/compare`, there are fewer if the values are large.
+VALUE_BYTES = int(os.environ.get("VALUE_BYTES", "128"))
+DATA = ["--keys", "100000" if VALUE_BYTES <= 128 else "20000", "--value-bytes", str(VALUE_BYTES)]
 
 
 def progress(text):
