@@ -4,9 +4,12 @@
 # test-deps` installs.
 
 CARGO ?= cargo
-# dev: builds fastest. release: optimised. dist: with link-time optimisation, which takes twice as long. pgo: like dist,
-# but guided by a profile, which takes three builds and needs Python and `rustup component add llvm-tools`.
+# release: the programs of the packages. dev: unoptimised, builds fastest. pgo: like release, but guided by a profile,
+# which takes three builds and needs Python and `rustup component add llvm-tools`.
 MODE  ?= release
+$(if $(filter release dev pgo,$(MODE)),,$(error MODE is "$(MODE)"; use release, dev or pgo))
+# Number of tests that run side by side.
+THREADS ?= $(shell nproc)
 # Keeps tools that are built from source, and the Debian root of the system tests, outside the clone.
 CACHE ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/rushkv
 
@@ -15,19 +18,17 @@ CARGO_GENERATE_RPM_VERSION := 0.21.1
 CARGO_FUZZ_VERSION         := 0.13.1
 CARGO_DENY_VERSION         := 0.19.0
 
-# Tests that are listed in Cargo.toml require the feature system-tests, and more than the toolchain. With
-# FEATURES=system-tests, the other tests are built with the feature as well, so that all share one build of the crate.
-SYSTEM_TESTS  := $(shell sed -n '/^\[\[test\]\]/{n;s/^name = "\(.*\)"/\1/p}' Cargo.toml)
-TEST_TARGETS  := --lib --bins --examples $(addprefix --test ,$(filter-out $(SYSTEM_TESTS),\
-	$(basename $(notdir $(wildcard tests/*.rs client/codegen/tests/*.rs tools/tests/*.rs)))))
-TEST_FEATURES := $(if $(FEATURES),--features $(FEATURES))
-
 BINARIES := rushkv rushkvctl rushkv-cli
 TARGET   := $(or $(CARGO_TARGET_DIR),target)
 PACKAGES := target/packages
 BUILT     = $(TARGET)/$(if $(filter dev,$(MODE)),debug,$(MODE))
-PROFILE   = $(if $(filter pgo,$(MODE)),$(error MODE=pgo builds all programs together: use make build))--profile $(MODE) $(if $(filter dist,$(MODE)),,--no-default-features)
-deb rpm stage bench-peers: MODE := dist
+
+# Cargo enables the features that tests need only if it also builds a test or an example. With the small example, a
+# development build is the same as that of `make test`, which then compiles nothing twice.
+BUILD_dev     = $(CARGO) build --locked --workspace --example quickstart $(addprefix --bin ,$(1))
+BUILD_release = $(CARGO) build --locked --release --package rushkv --package rushkv-tools $(addprefix --bin ,$(1))
+BUILD_pgo     = packaging/pgo
+
 FUZZ_TARGET := $(abspath $(TARGET))/fuzz
 
 CARGO_DEB          := $(CACHE)/tools/cargo-deb-$(CARGO_DEB_VERSION)/bin/cargo-deb
@@ -43,32 +44,32 @@ DEBS := binutils cpio debootstrap dpkg-dev iproute2 lintian mandoc nftables open
 
 .DEFAULT_GOAL := build
 .SUFFIXES:
-.PHONY: help run build server cli proto generate test test-deps test-system torture ledger bench-peers simulate fuzz lint deny fmt deb rpm stage
-.PHONY: clean
+.PHONY: help run build server cli proto generate test test-all test-deps test-system torture ledger bench-peers simulate fuzz
+.PHONY: lint deny fmt deb rpm stage clean
 
 help: ## list all commands
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1|\2/p' $(MAKEFILE_LIST) | awk -F'|' '{ printf "%-20s %s\n", $$1, $$2 }'
-	@echo "  make build MODE=dev builds without optimisation, MODE=dist as for packages, MODE=pgo guided by a profile"
+	@echo "MODE=dev builds without optimisation, MODE=release as for the packages, MODE=pgo guided by a profile."
 
-run: ## build for development and run one node on localhost:8080 with its data in ./data/node1
-	@$(MAKE) --no-print-directory build MODE=dev
+run: MODE := dev
+run: build ## build without optimisation, and run one node on localhost:8080 with its data in ./data/node1
 	@echo "Starting a node on localhost:8080 with its data in ./data/node1. It serves once it logs 'ready'. Ctrl-C stops it."
 	@echo "In another terminal: ./rushkv-cli put greeting hello && ./rushkv-cli get greeting"
 	@exec ./rushkv -id=node1 -addr=localhost -port=8080 -data=./data/node1
 
-build: ## build ./rushkv, ./rushkvctl and ./rushkv-cli
-	$(if $(filter pgo,$(MODE)),packaging/pgo,$(CARGO) build --workspace --exclude rushkv-codegen --locked $(PROFILE) --bins)
+build: ## build ./rushkv, ./rushkvctl and ./rushkv-cli as for the packages
+	$(call BUILD_$(MODE),$(BINARIES))
 	@$(call place,$(BINARIES))
 
 server: ## build only ./rushkv
-	$(CARGO) build --locked $(PROFILE) --bin rushkv
+	$(call BUILD_$(MODE),rushkv)
 	@$(call place,rushkv)
 
 cli: ## build only ./rushkv-cli
-	$(CARGO) build --locked $(PROFILE) --package rushkv-tools --bin rushkv-cli
+	$(call BUILD_$(MODE),rushkv-cli)
 	@$(call place,rushkv-cli)
 
-# Create hard links if the file system supports them, since development binaries are large.
+# Create hard links if the file system supports them, since the binaries are large.
 place = for name in $(1); do ln -f $(BUILT)/$$name ./$$name 2>/dev/null || cp -f $(BUILT)/$$name ./$$name; done
 
 proto: ## write proto/rushkv.pb, a descriptor set for grpcurl -protoset
@@ -78,20 +79,29 @@ proto: ## write proto/rushkv.pb, a descriptor set for grpcurl -protoset
 
 generate: ## update the generated gRPC code and reference pages
 	$(CARGO) run --locked --quiet --package rushkv-codegen
-	RUSHKV_GENERATE=1 $(CARGO) test --package rushkv --locked --quiet --lib reference
+	RUSHKV_GENERATE=1 $(CARGO) test --workspace --locked --quiet --lib reference
 
-test: ## run the tests that need only the toolchain
-	@status=0; say() { echo "$$*"; "$$@" || status=1; }; \
-	if $(CARGO) nextest --version >/dev/null 2>&1; then \
-		say $(CARGO) nextest run --workspace --locked $(TEST_FEATURES) $(TEST_TARGETS); \
+# Many quick tests mostly wait, so one more than there are cores can run.
+test: THREADS := $(shell echo $$(($(THREADS) + 1)))
+test: FILTER := --skip slow::
+test: ## run the quick tests: all that are not in a module named slow
+	@$(run-tests)
+
+test-all: ## run all tests that need only the toolchain
+	@$(run-tests)
+
+# nextest does not run the examples in comments. NEXTEST=no uses `cargo test` even if nextest is installed.
+run-tests = status=0; say() { echo "$$*"; "$$@" || status=1; }; \
+	if [ "$(NEXTEST)" != no ] && $(CARGO) nextest --version >/dev/null 2>&1; then \
+		say $(CARGO) nextest run --workspace --locked --test-threads=$(THREADS) -- $(FILTER); \
+		say $(CARGO) test --workspace --locked --doc; \
 	else \
-		say $(CARGO) test --workspace --locked --no-fail-fast $(TEST_FEATURES) $(TEST_TARGETS); \
-	fi; \
-	say $(CARGO) test --workspace --locked $(TEST_FEATURES) --doc; exit $$status
+		say $(CARGO) test --workspace --locked --no-fail-fast -- --test-threads=$(THREADS) $(FILTER); \
+	fi; exit $$status
 
 lint: ## check formatting and run clippy, without tolerating warnings
 	$(CARGO) fmt --all --check
-	$(CARGO) clippy --workspace --locked --all-targets --all-features -- -D warnings
+	$(CARGO) clippy --workspace --locked --all-targets --test system --all-features -- -D warnings
 
 deny: $(CARGO_DENY) ## check licences, origins and known vulnerabilities of all dependencies
 	$(CARGO_DENY) --workspace --locked check bans licenses sources
@@ -117,7 +127,8 @@ LEDGER := $(CURDIR)/target/ledger.jsonl
 
 torture: ## inject random faults under a checked load for MINUTES (10) (as root, after make test-deps)
 	RUSHKV_COMMIT=$$(git rev-parse --short HEAD) RUSHKV_TORTURE_MINUTES=$(or $(MINUTES),10) RUSHKV_LEDGER=$(LEDGER) \
-		$(CARGO) test --workspace --locked --features system-tests --test torture --test programs under_faults -- --nocapture --test-threads=2; \
+		RUSHKV_LOOP_SPEEDUP=1 $(CARGO) test --workspace --locked --test system --test programs -- --nocapture \
+		--test-threads=2 torture::responses_are_correct_under_faults; \
 		code=$$?; tests/ledger_summary.py; exit $$code
 
 ledger: ## print the results of all runs of make torture
@@ -128,7 +139,7 @@ bench-peers: build ## run benchmarks against ETCD and REDIS (paths of their bina
 
 simulate: ## run SEEDS (500) simulated clusters per scenario, starting with seed FROM (1)
 	RUSHKV_SIM_SEEDS=$(or $(SEEDS),500) RUSHKV_SIM_FROM=$(or $(FROM),1) \
-		$(CARGO) test --package rushkv --locked --profile simulate $(TEST_FEATURES) --lib -- --nocapture \
+		$(CARGO) test --package rushkv --locked --profile simulate --lib -- --nocapture \
 		simulation::tests::seeds simulation::tests::healing_seeds
 
 # Coverage needs compiler flags that a stable compiler accepts only with RUSTC_BOOTSTRAP. Sanitizers are disabled,

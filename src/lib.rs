@@ -6,6 +6,7 @@
 // Helpers for all layers.
 pub mod codec;
 pub mod crash_point;
+mod dev_build;
 pub mod disk;
 mod hint;
 pub mod proto;

@@ -7,14 +7,8 @@
 
 #![allow(clippy::unwrap_used)] // a panic fails the test
 
-mod support;
-
-#[path = "support/metrics.rs"]
-mod metrics;
-
 use std::alloc::System;
 use std::ops::RangeInclusive;
-use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -23,8 +17,9 @@ use rushkv::proto::v1::cluster_client::ClusterClient;
 use rushkv::proto::v1::kv_client::KvClient;
 use rushkv::proto::v1::{GetRequest, ListPartitionsRequest, PutRequest};
 use rushkv::storage::Kind;
+use rushkv_testkit::in_process::TestNode;
+use rushkv_testkit::metrics;
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
-use support::TestNode;
 use tonic::transport::Channel;
 
 #[global_allocator]
@@ -104,7 +99,7 @@ enum Client {
     Generated,
 }
 
-/// Environment variable that turns [`generated_clients_stay_within_bounds`] into the generated client. It contains the
+/// Environment variable that turns `generated_clients_stay_within_bounds` into the generated client. It contains the
 /// address of a node, the kind of call, and the number of calls.
 const CLIENT_CALLS: &str = "RUSHKV_TEST_CLIENT_CALLS";
 
@@ -113,7 +108,7 @@ impl Client {
         let (server, calls, keys) = (node.grpc.to_string(), calls.to_string(), KEYS.to_string());
         match self {
             Client::Cli => {
-                let program = Path::new(env!("CARGO_BIN_EXE_rushkv")).with_file_name("rushkv-cli");
+                let program = rushkv_testkit::program("rushkv-cli");
                 let mut command = Command::new(program);
                 command.args([
                     "-s", &server, "bench", work, "-n", &calls, "-d", "5m", "-c", "1", "--keys", &keys,
@@ -123,7 +118,7 @@ impl Client {
             }
             Client::Generated => {
                 let mut command = Command::new(std::env::current_exe().unwrap());
-                command.args(["--exact", "generated_clients_stay_within_bounds", "--nocapture"]);
+                command.args(["--exact", "slow::generated_clients_stay_within_bounds", "--nocapture"]);
                 command.env(CLIENT_CALLS, format!("{server} {work} {calls}"));
                 command
             }
@@ -278,29 +273,33 @@ async fn check_one_node(engine: Kind, client: Client, bound: &Bound) {
     node.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cost_per_call_stays_within_bounds() {
-    let _turn = TURN.lock().await;
-    check_one_node(Kind::Fjall, Client::Cli, &FJALL).await;
-    check_one_node(Kind::Sled, Client::Cli, &SLED).await;
-}
+mod slow {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn generated_clients_stay_within_bounds() {
-    if let Ok(description) = std::env::var(CLIENT_CALLS) {
-        return run_generated_client(&description).await;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn cost_per_call_stays_within_bounds() {
+        let _turn = TURN.lock().await;
+        check_one_node(Kind::Fjall, Client::Cli, &FJALL).await;
+        check_one_node(Kind::Sled, Client::Cli, &SLED).await;
     }
-    let _turn = TURN.lock().await;
-    check_one_node(Kind::Fjall, Client::Generated, &GENERATED).await;
 
-    let dir = tempfile::tempdir().unwrap();
-    let nodes = TestNode::start_cluster(dir.path(), Kind::Fjall).await;
-    let put = forwarded_cost(&nodes, "put").await;
-    let get = forwarded_cost(&nodes, "get").await;
-    assert!(PUT_FSYNCS_REPLICATED.contains(&put.fsyncs), "forwarded: {} fsyncs for a put", put.fsyncs);
-    is_at_most("forwarded: bytes of the logs for a put", put.wal_bytes, 3.0 * PUT_WAL_BYTES);
-    FORWARDED.check("forwarded", put, get);
-    for node in nodes {
-        node.stop().await;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn generated_clients_stay_within_bounds() {
+        if let Ok(description) = std::env::var(CLIENT_CALLS) {
+            return run_generated_client(&description).await;
+        }
+        let _turn = TURN.lock().await;
+        check_one_node(Kind::Fjall, Client::Generated, &GENERATED).await;
+
+        let dir = tempfile::tempdir().unwrap();
+        let nodes = TestNode::start_cluster(dir.path(), Kind::Fjall).await;
+        let put = forwarded_cost(&nodes, "put").await;
+        let get = forwarded_cost(&nodes, "get").await;
+        assert!(PUT_FSYNCS_REPLICATED.contains(&put.fsyncs), "forwarded: {} fsyncs for a put", put.fsyncs);
+        is_at_most("forwarded: bytes of the logs for a put", put.wal_bytes, 3.0 * PUT_WAL_BYTES);
+        FORWARDED.check("forwarded", put, get);
+        for node in nodes {
+            node.stop().await;
+        }
     }
 }

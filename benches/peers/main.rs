@@ -2,8 +2,8 @@
 //! gRPC calls. All servers are measured with the same runtime, connections, keys and values: [`load`] generates the
 //! requests, and [`target`] sends them to each kind of server.
 //!
-//! `cargo bench --bench peers` measures only the echo server. `benches/compare` starts the other servers and calls this
-//! program for each sample.
+//! `cargo run --release --bin peers` measures only the echo server. `benches/compare` starts the other servers and calls
+//! this program for each sample.
 
 mod echo;
 mod load;
@@ -21,9 +21,6 @@ pub type Result<T> = std::result::Result<T, Failure>;
 
 #[derive(Debug, Parser)]
 struct Cli {
-    /// Ignored. Cargo passes it to all benchmarks.
-    #[arg(long, hide = true)]
-    bench: bool,
     #[command(subcommand)]
     command: Option<Command>,
 }

@@ -83,8 +83,9 @@ mod tests;
 #[doc(hidden)]
 pub mod tls;
 #[cfg(not(feature = "tls"))]
-#[path = "tls_disabled.rs"]
-mod tls;
+mod tls_disabled;
+#[cfg(not(feature = "tls"))]
+use tls_disabled as tls;
 #[doc(hidden)]
 pub mod token;
 pub mod types;

@@ -421,6 +421,7 @@ impl State {
             is_reachable: true,
             group0_role: v1::ReplicaRole::Leader.into(),
             security: None,
+            is_unoptimised: false,
         }
     }
 

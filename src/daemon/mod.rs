@@ -32,7 +32,7 @@ use tracing::{Level, error, info, warn};
 use crate::config::{self, Config, LoadedConfig, Problem, Sources, keys::Reload};
 use crate::node::{self, Node, Security};
 use crate::service::server::grpc;
-use crate::{disk, error, limits, metrics};
+use crate::{dev_build, disk, error, limits, metrics};
 use admin_socket::AdminSocket;
 use args::Args;
 use lifecycle::{Exit, Lifecycle, Timing};
@@ -187,6 +187,10 @@ fn start(sources: Sources, loaded: LoadedConfig) -> ExitCode {
 
 fn log_start(loaded: &LoadedConfig) {
     let config = &loaded.config;
+    let remark = match dev_build::IS_UNOPTIMISED {
+        true => " (unoptimised build, several times slower than that of `make build`)",
+        false => "",
+    };
     info!(
         version = env!("CARGO_PKG_VERSION"),
         node = config.node_id,
@@ -194,7 +198,7 @@ fn log_start(loaded: &LoadedConfig) {
         engine = %config.engine,
         memory = config::value::show_bytes(config.memory_bytes),
         config = files_read(loaded),
-        "starting rushkv",
+        "starting rushkv{remark}",
     );
     for warning in &loaded.warnings {
         warn!("{warning}");

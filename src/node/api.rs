@@ -128,6 +128,7 @@ pub struct NodeInfo {
     pub group0_role: Option<Role>,
     /// How the node protects its connections, or `None` if it did not respond.
     pub security: Option<v1::NodeSecurity>,
+    pub is_unoptimised: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -12,7 +12,7 @@ use crate::error::{Error, Reason, Result};
 use crate::meta::Presence;
 use crate::proto::v1;
 use crate::types::{GroupId, NodeId, PartitionId, ReplicaId};
-use crate::{meta, raft};
+use crate::{dev_build, meta, raft};
 
 /// Timeout for responses from the other nodes.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -136,6 +136,7 @@ impl Node {
         let mut info = member_info(&cluster.state, number, member);
         info.is_group0_leader = local_member.meta.status().role == raft::Role::Leader;
         info.version = env!("CARGO_PKG_VERSION").to_string();
+        info.is_unoptimised = dev_build::IS_UNOPTIMISED;
         info.engine = self.store.engine().kind().to_string();
         info.started_at_unix_ms = self.started_at_unix_ms;
         info.disk_free_bytes = self.disk.free_bytes();
@@ -231,6 +232,7 @@ fn member_info(state: &meta::State, number: NodeId, member: &meta::Member) -> No
         is_reachable: false,
         group0_role: None,
         security: None,
+        is_unoptimised: false,
     }
 }
 
@@ -264,6 +266,7 @@ fn node_from(node: v1::Node) -> NodeInfo {
         engine_disk_bytes: node.engine_disk_bytes,
         wal_bytes: node.wal_bytes,
         security: node.security,
+        is_unoptimised: node.is_unoptimised,
     }
 }
 

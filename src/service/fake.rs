@@ -315,6 +315,7 @@ pub(super) fn cluster_info() -> ClusterInfo {
         is_reachable: true,
         group0_role: Some(Role::Leader),
         security: None,
+        is_unoptimised: false,
     };
     let id = ReplicaId::new(NodeId(1), 1);
     let partition = PartitionInfo {

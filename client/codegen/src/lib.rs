@@ -41,3 +41,21 @@ pub fn generate(out: &Path) -> Result<(), Box<dyn Error>> {
         .compile_fds(descriptors)?;
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_committed_code_is_current() {
+        let fresh = tempfile::tempdir().unwrap();
+        generate(fresh.path()).unwrap();
+        for file in FILES {
+            let read = |dir: &Path| std::fs::read_to_string(dir.join(file)).unwrap();
+            assert!(
+                read(fresh.path()) == read(&committed()),
+                "client/src/proto/{file} is stale; run `make generate`"
+            );
+        }
+    }
+}

@@ -1399,6 +1399,9 @@ pub struct Node {
     /// Not set if the node did not respond.
     #[prost(message, optional, tag = "19")]
     pub security: ::core::option::Option<NodeSecurity>,
+    /// Whether the node runs a development build, which is several times slower. False if the node did not respond.
+    #[prost(bool, tag = "20")]
+    pub is_unoptimised: bool,
 }
 /// How a node protects its connections.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

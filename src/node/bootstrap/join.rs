@@ -29,7 +29,7 @@ use crate::proto::v1;
 use crate::proto::v1::Member;
 use crate::transport::{Kind, PROTOCOL_MAX, PROTOCOL_MIN};
 use crate::types::NodeId;
-use crate::{crash_point, meta, transport};
+use crate::{crash_point, dev_build, meta, transport};
 
 /// Interval between rounds of `Hello` requests.
 pub(in crate::node) const HELLO_INTERVAL: Duration = Duration::from_millis(300);
@@ -57,7 +57,7 @@ pub(in crate::node) async fn run(node: Weak<Node>) {
             Err(error) => node.set_waiting_for(format!("the next attempt: {error}")),
         }
         drop(node);
-        sleep(HELLO_INTERVAL).await;
+        sleep(dev_build::pause(HELLO_INTERVAL)).await;
     }
     peer_check::run(node, channels).await;
 }

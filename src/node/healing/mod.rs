@@ -19,7 +19,7 @@ use super::{ClusterProblem, Node, PartitionInfo, ReplicaInfo, Role};
 use crate::error::{Error, Reason, Result};
 use crate::meta::{Command, Presence, Setting};
 use crate::types::{NodeId, PartitionId};
-use crate::{meta, raft};
+use crate::{dev_build, meta, raft};
 use plan::{Copies, Decision, Report, View, decide, describe};
 
 /// How often the leader of group 0 checks whether a member has returned.
@@ -62,7 +62,7 @@ pub(in crate::node) async fn run(node: Weak<Node>) {
     let mut leads_since: Option<(u64, Instant)> = None;
     let mut next_report = Instant::now();
     loop {
-        sleep(CHECK_INTERVAL).await;
+        sleep(dev_build::pause(CHECK_INTERVAL)).await;
         let Some(node) = node.upgrade() else { return };
         let Some(local_member) = node.local_member() else { continue };
         let status = local_member.meta.status();
@@ -83,7 +83,8 @@ pub(in crate::node) async fn run(node: Weak<Node>) {
         let is_moving = !state.is_paused() && (!state.waiting.is_empty() || !state.moves.is_empty());
         if Instant::now() >= next_report || is_moving || node.has_member_returned(&state) {
             let is_done = node.heal(&state, local_member.number(), &status, since.elapsed()).await;
-            next_report = Instant::now() + if is_done { REPORT_INTERVAL } else { Duration::ZERO };
+            next_report =
+                Instant::now() + if is_done { dev_build::pause(REPORT_INTERVAL) } else { Duration::ZERO };
         }
     }
 }

@@ -11,12 +11,12 @@ use tokio::time::{Instant, sleep};
 
 use super::leader_transfer::Transfers;
 use super::plan::{Confirmed, Observed, Present, Step, decide, desired_while_halted, replicas_to_close};
-use crate::meta;
 use crate::meta::MemberState;
 use crate::node::membership::local_member::{LocalMember, leads};
 use crate::node::{Node, Replica};
 use crate::raft::{Group, MembershipError, Removed, Role, Status};
 use crate::types::{GroupId, LogKey, NodeId, PartitionId, ReplicaId};
+use crate::{dev_build, meta};
 
 /// How often to look for the next step of each group.
 const CHECK_INTERVAL: Duration = Duration::from_millis(300);
@@ -48,7 +48,7 @@ pub(crate) struct ReconcileState {
 pub(in crate::node) async fn run(node: Weak<Node>) {
     let mut memory = ReconcileState::default();
     loop {
-        sleep(CHECK_INTERVAL).await;
+        sleep(dev_build::pause(CHECK_INTERVAL)).await;
         let Some(node) = node.upgrade() else { return };
         let (Some(local_member), Some(cluster)) = (node.local_member(), node.cluster()) else { continue };
         let state = &cluster.state;
@@ -133,7 +133,8 @@ impl ReconcileState {
     /// Returns whether it is time to ask the group's leader about this replica. If it is, also records the time of the
     /// query.
     pub(crate) fn is_due(&mut self, key: LogKey) -> bool {
-        let is_due = self.asked.get(&key).is_none_or(|last| last.elapsed() >= QUERY_INTERVAL);
+        let is_due =
+            self.asked.get(&key).is_none_or(|last| last.elapsed() >= dev_build::pause(QUERY_INTERVAL));
         if is_due {
             self.asked.insert(key, Instant::now());
         }

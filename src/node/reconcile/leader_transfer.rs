@@ -6,6 +6,7 @@ use std::time::Duration;
 use rushkv_client::backoff::Backoff;
 use tokio::time::Instant;
 
+use crate::dev_build;
 use crate::types::ReplicaId;
 
 /// Minimum time between leadership transfers in a group, and between an election and a transfer.
@@ -48,7 +49,7 @@ impl Transfers {
     pub(in crate::node) fn is_due(&mut self, to: ReplicaId, now: Instant) -> bool {
         let is_same = self.to == Some(to);
         let backoff = if is_same { self.backoff.clone() } else { Backoff::new(PAUSE, PAUSE_MAX) };
-        let is_due = now - self.last >= backoff.delay();
+        let is_due = now - self.last >= dev_build::pause(backoff.delay());
         if is_due {
             *self = Transfers { last: now, handed_over: Some(now), to: Some(to), backoff };
         }

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::node::Node;
 use crate::types::{LogKey, PartitionId};
-use crate::{meta, raft};
+use crate::{dev_build, meta, raft};
 
 /// How often to look for corrupted replicas on this node.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -28,7 +28,7 @@ pub(in crate::node) async fn run(node: Weak<Node>) {
 async fn replace(node: Weak<Node>) {
     let mut tried: HashMap<LogKey, Instant> = HashMap::new();
     loop {
-        sleep(CHECK_INTERVAL).await;
+        sleep(dev_build::pause(CHECK_INTERVAL)).await;
         let Some(node) = node.upgrade() else { return };
         let cleanup = node.clone();
         // A join error means that the runtime is shutting down.
@@ -37,7 +37,8 @@ async fn replace(node: Weak<Node>) {
         }
         for (partition, replica) in node.replicas() {
             let key = replica.group.key();
-            let is_due = tried.get(&key).is_none_or(|last| last.elapsed() >= RETRY_INTERVAL);
+            let is_due =
+                tried.get(&key).is_none_or(|last| last.elapsed() >= dev_build::pause(RETRY_INTERVAL));
             let is_corrupted = replica.group.damage().is_some();
             if !is_due || !(is_corrupted || replica.group.is_suspect()) {
                 continue;
@@ -56,7 +57,7 @@ async fn replace(node: Weak<Node>) {
 /// for one partition after another and would delay the transfer.
 async fn step_down(node: Weak<Node>) {
     loop {
-        sleep(CHECK_INTERVAL).await;
+        sleep(dev_build::pause(CHECK_INTERVAL)).await;
         let Some(node) = node.upgrade() else { return };
         let led = node.replicas().into_iter().filter(|(_, replica)| {
             replica.group.is_suspect() && replica.group.status().role == raft::Role::Leader

@@ -243,6 +243,7 @@ pub(in crate::service) fn node(node: NodeInfo) -> v1::Node {
         is_reachable: node.is_reachable,
         group0_role: node.group0_role.map_or(v1::ReplicaRole::Unspecified, role).into(),
         security: node.security,
+        is_unoptimised: node.is_unoptimised,
     }
 }
 

@@ -65,6 +65,7 @@ pub(super) async fn run(session: &mut Session, args: Bench) -> Outcome {
     if !args.reuse {
         check_prefix_is_unused(&client, &args).await?;
     }
+    warn_about_unoptimised_nodes(&client, printer).await;
     if args.check {
         // The check assumes that no key exists at the start.
         if args.reuse {
@@ -204,6 +205,20 @@ impl Settings {
         // Use no more keys than the calls can access. Any others would be written and deleted for nothing.
         let keys = keys.min(args.count.unwrap_or(u64::MAX).saturating_mul(records)).max(1);
         Ok(Settings { args, keys, records, batch_max })
+    }
+}
+
+/// Prints a warning if the results will understate what the cluster can do. Prints nothing if the user may not list the
+/// nodes, since the benchmark does not need this right otherwise.
+async fn warn_about_unoptimised_nodes(client: &Client, printer: &mut Printer) {
+    let nodes = client.nodes().await.unwrap_or_default();
+    let names: Vec<&str> = nodes.iter().filter(|node| node.is_unoptimised).map(|node| &*node.name).collect();
+    if !names.is_empty() {
+        printer.message(&format!(
+            "warning: the server is an unoptimised build on {}, and several times slower; to measure performance, \
+             restart it with `make run MODE=release` or `MODE=release ./run_cluster.sh`",
+            names.join(", ")
+        ));
     }
 }
 

@@ -11,6 +11,7 @@ async fn bench_prints_results_and_deletes_its_keys() {
     let words = ["bench", "mixed", "-n", "500", "--keys", "50", "--clients", "4", "--value-size", "1k"];
     let output = cli(&fake, &[&words[..], &["-o", "json"]].concat()).await;
     assert_eq!(output.exit, 0, "{output:?}");
+    assert!(!output.err.contains("warning"), "the server is optimised: {output:?}");
     let result: serde_json::Value = serde_json::from_str(&output.text()).unwrap();
     let calls: u64 =
         result["results"].as_array().unwrap().iter().map(|row| row["calls"].as_u64().unwrap()).sum();
@@ -156,15 +157,19 @@ async fn bench_checks_the_responses() {
     }
 }
 
-/// Uses the settings of the long runs: 16 clients on 10 keys.
-#[tokio::test(flavor = "multi_thread")]
-async fn check_detects_all_injected_bugs() {
-    let load = ["bench", "--check", "-c", "16", "--keys", "10", "-n", "4000"];
-    let mut detected = 0;
-    for bug in Bug::ALL {
-        let output = cli(&Fake::with_bug(bug).await, &load).await;
-        assert_eq!(output.exit, 7, "{bug:?} was not detected: {output:?}");
-        detected += 1;
+mod slow {
+    use super::*;
+
+    /// Uses the settings of the long runs: 16 clients on 10 keys.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn check_detects_all_injected_bugs() {
+        let load = ["bench", "--check", "-c", "16", "--keys", "10", "-n", "4000"];
+        let mut detected = 0;
+        for bug in Bug::ALL {
+            let output = cli(&Fake::with_bug(bug).await, &load).await;
+            assert_eq!(output.exit, 7, "{bug:?} was not detected: {output:?}");
+            detected += 1;
+        }
+        println!("{detected} of {} injected bugs were detected", Bug::ALL.len());
     }
-    println!("{detected} of {} injected bugs were detected", Bug::ALL.len());
 }

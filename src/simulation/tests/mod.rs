@@ -1,0 +1,82 @@
+//! Runs the simulation with a few seeds. `slow` has more seeds, the other scenarios and the injected bugs.
+
+mod slow;
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Instant;
+
+use super::{Summary, healing, run, simulate};
+
+fn number(name: &str) -> Option<u64> {
+    std::env::var(name).ok().map(|value| value.parse().unwrap_or_else(|_| panic!("{name}: {value}")))
+}
+
+/// A scenario with random faults, and the test that replays its seeds.
+#[derive(Clone, Copy)]
+struct Scenario {
+    test: &'static str,
+    run: fn(seed: u64, verbose: bool) -> Summary,
+}
+
+const JOIN_AND_LEAVE: Scenario = Scenario { test: "seeds", run: |seed, verbose| run(seed, None, verbose) };
+
+const HEALING: Scenario = Scenario {
+    test: "healing_seeds",
+    run: |seed, verbose| simulate(seed, None, verbose, healing::lose_nodes_during_faults(seed)),
+};
+
+/// Runs a seed. If it fails, the panic message contains the command to replay it.
+fn run_replayable(scenario: Scenario, seed: u64, verbose: bool) -> Summary {
+    let ran = catch_unwind(AssertUnwindSafe(|| (scenario.run)(seed, verbose)));
+    ran.unwrap_or_else(|violation| {
+        let text =
+            violation.downcast::<String>().map_or_else(|_| "panic without a message".into(), |text| *text);
+        panic!(
+            "seed {seed}: {text}\nTo replay it: RUSHKV_SIM_SEED={seed} cargo test --lib \
+             simulation::tests::{} -- --nocapture",
+            scenario.test
+        )
+    })
+}
+
+/// `RUSHKV_SIM_SEED` runs one seed and prints every event. `RUSHKV_SIM_SEEDS` replaces `count`, the number of seeds,
+/// starting at `RUSHKV_SIM_FROM`.
+fn run_selected_seeds(scenario: Scenario, count: u64) {
+    if let Some(seed) = number("RUSHKV_SIM_SEED") {
+        let summary = run_replayable(scenario, seed, true);
+        println!("{summary:?}");
+        return;
+    }
+    run_seeds(scenario, number("RUSHKV_SIM_FROM").unwrap_or(1), number("RUSHKV_SIM_SEEDS").unwrap_or(count));
+}
+
+#[test]
+fn seeds() {
+    run_selected_seeds(JOIN_AND_LEAVE, 2);
+}
+
+#[test]
+fn healing_seeds() {
+    run_selected_seeds(HEALING, 2);
+}
+
+fn run_seeds(scenario: Scenario, from: u64, count: u64) {
+    let started = Instant::now();
+    let mut sum = (0, 0, 0, 0, 0, 0);
+    for seed in from..from + count {
+        let summary = run_replayable(scenario, seed, false);
+        println!("{seed}: {summary:?}, {:.1} s", started.elapsed().as_secs_f64());
+        sum.0 += summary.operations;
+        sum.1 += summary.faults;
+        sum.2 += summary.steps;
+        sum.3 += summary.leaders;
+        sum.4 += summary.snapshots;
+        sum.5 += summary.compared;
+    }
+    let (operations, faults, steps, leaders, snapshots, compared) = sum;
+    println!(
+        "{count} seeds in {:.1} s: {operations} operations, {faults} faults, {steps} membership changes, {leaders} \
+         leaders, {snapshots} snapshots, {compared} states compared",
+        started.elapsed().as_secs_f64()
+    );
+}

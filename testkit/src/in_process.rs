@@ -1,0 +1,145 @@
+//! Complete nodes within the test process. They use temporary data directories and listen on loopback.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rushkv::meta::Settings;
+use rushkv::metrics::{self, Metrics};
+use rushkv::node::memory::Memory;
+use rushkv::node::{BootstrapOptions, Node, Options, Security};
+use rushkv::service::server::{grpc, http};
+use rushkv::storage;
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tonic::transport::Channel;
+
+/// Timeout for starting and stopping a node.
+const WAIT_MAX: Duration = Duration::from_secs(30);
+
+/// The persistent engines. All API tests run on both.
+pub const ENGINES: [storage::Kind; 2] = [storage::Kind::Fjall, storage::Kind::Sled];
+
+pub struct TestNode {
+    pub grpc: SocketAddr,
+    pub http: SocketAddr,
+    pub node: Arc<Node>,
+    stop: watch::Sender<bool>,
+    servers: JoinSet<()>,
+}
+
+/// The listeners for a node's gRPC and HTTP ports.
+type Listeners = (TcpListener, TcpListener);
+
+async fn bind() -> Listeners {
+    (TcpListener::bind("127.0.0.1:0").await.unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap())
+}
+
+impl TestNode {
+    /// Starts a node on `data_dir` and waits until it is ready.
+    pub async fn start(data_dir: &Path, engine: storage::Kind) -> TestNode {
+        let node = TestNode::open("node1", data_dir, engine, bind().await, &[], 4).await;
+        node.wait_until_ready().await;
+        node
+    }
+
+    /// Starts a cluster of three nodes with a single partition, and waits until all nodes are ready. Each node has a
+    /// data directory in `dir`.
+    pub async fn start_cluster(dir: &Path, engine: storage::Kind) -> Vec<TestNode> {
+        let listeners = [bind().await, bind().await, bind().await];
+        let peers: Vec<String> =
+            listeners.iter().map(|(grpc, _)| grpc.local_addr().unwrap().to_string()).collect();
+        let mut nodes = Vec::new();
+        for (number, listeners) in (1..).zip(listeners) {
+            let name = format!("node{number}");
+            nodes.push(TestNode::open(&name, &dir.join(&name), engine, listeners, &peers, 1).await);
+        }
+        for node in &nodes {
+            node.wait_until_ready().await;
+        }
+        nodes
+    }
+
+    async fn open(
+        name: &str,
+        data_dir: &Path,
+        engine: storage::Kind,
+        (grpc_listener, http_listener): Listeners,
+        peers: &[String],
+        partitions: u32,
+    ) -> TestNode {
+        let metrics = Metrics::new();
+        let grpc_metrics = metrics::Grpc::register(&metrics.registry).unwrap();
+        let (grpc, http) = (grpc_listener.local_addr().unwrap(), http_listener.local_addr().unwrap());
+
+        let options = Options {
+            name: name.into(),
+            advertise_addr: grpc.to_string(),
+            peers: peers.to_vec(),
+            data_dir: data_dir.to_path_buf(),
+            zone: String::new(),
+            weight: 1,
+            engine,
+            memory: Memory::default(),
+            bootstrap: BootstrapOptions {
+                cluster_name: "test".into(),
+                replicas: 3,
+                partitions,
+                settings: Settings::default(),
+            },
+            disk_reserve_bytes: 0,
+            security: Security::default(),
+        };
+        let node = tokio::time::timeout(WAIT_MAX, Node::open(options, &metrics.registry))
+            .await
+            .expect("the node opens in time")
+            .unwrap_or_else(|error| panic!("the node can't be opened: {error:?}"));
+
+        let (stop, stopping) = watch::channel(false);
+        let stopped = |mut stopping: watch::Receiver<bool>| async move {
+            let _ = stopping.wait_for(|stopping| *stopping).await;
+        };
+        let mut servers = JoinSet::new();
+        {
+            let (node, stopped) = (node.clone(), stopped(stopping.clone()));
+            let grpc_metrics = grpc_metrics.clone();
+            servers.spawn(async move {
+                let options = grpc::Options::default();
+                grpc::serve(grpc_listener, node, grpc_metrics, options, stopped).await.unwrap();
+            });
+        }
+        {
+            let (node, stopped) = (node.clone(), stopped(stopping));
+            servers.spawn(async move {
+                http::serve(http_listener, node, metrics.registry, grpc_metrics, false, stopped)
+                    .await
+                    .unwrap();
+            });
+        }
+        TestNode { grpc, http, node, stop, servers }
+    }
+
+    async fn wait_until_ready(&self) {
+        let started = tokio::time::Instant::now();
+        while !self.node.problems().is_empty() {
+            assert!(started.elapsed() < WAIT_MAX, "the node is not ready: {:?}", self.node.problems());
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    }
+
+    pub async fn channel(&self) -> Channel {
+        Channel::from_shared(format!("http://{}", self.grpc)).unwrap().connect().await.unwrap()
+    }
+
+    /// Stops the servers first and then the node, as the daemon does.
+    pub async fn stop(mut self) {
+        self.stop.send_replace(true);
+        let deadline = tokio::time::Instant::now() + WAIT_MAX;
+        while let Some(ended) = self.servers.join_next().await {
+            ended.unwrap();
+        }
+        self.node.shutdown(deadline).await.unwrap();
+    }
+}

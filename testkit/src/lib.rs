@@ -1,0 +1,46 @@
+//! Support code for the tests in `tests/`: nodes and clusters, loads that check every response, and faults.
+//!
+//! Most tests start with [`cluster::Cluster`] for real processes, or with [`in_process::TestNode`] for a node within the
+//! test's process. Functions panic instead of returning errors, which fails the test.
+
+#![allow(clippy::unwrap_used, missing_debug_implementations)]
+
+// Nodes and clusters.
+pub mod cluster;
+pub mod in_process;
+pub mod metrics;
+mod ports;
+pub mod process;
+pub mod time_limits;
+pub mod tools;
+
+// Loads that check every response.
+pub mod checked_writer;
+pub mod register;
+pub mod steady_load;
+
+// Faults and attacks. `clock`, `faulty_disk` and `network` need root or Debian packages.
+pub mod attack_target;
+pub mod clock;
+pub mod corruption;
+pub mod faulty_disk;
+pub mod http2;
+pub mod network;
+
+// Scenarios. Most of them run briefly in `tests/processes`, and at length in `tests/system`.
+pub mod bootstrap;
+pub mod churn;
+pub mod failover;
+pub mod kill;
+pub mod mass_expiry;
+
+use std::path::PathBuf;
+
+/// Returns the path of `rushkv`, `rushkvctl` or `rushkv-cli` from the same build as the running test.
+#[track_caller]
+pub fn program(name: &str) -> PathBuf {
+    // Cargo puts tests into `deps`, below the directory with the programs.
+    let path = std::env::current_exe().unwrap().parent().unwrap().with_file_name(name);
+    assert!(path.exists(), "{} does not exist; `make build MODE=dev` builds it", path.display());
+    path
+}

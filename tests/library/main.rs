@@ -1,0 +1,17 @@
+//! Tests that run the server's code within the test's process, and checks of the repository.
+//!
+//! None of them starts a program. Until a child process has loaded its program, it holds the file locks of all threads,
+//! and a test that reopens a data directory would find it locked.
+
+#![allow(clippy::unwrap_used)] // a panic fails the test
+
+mod api_cluster;
+mod api_kv;
+mod config_load;
+mod node;
+mod readme;
+mod storage_conformance;
+mod storage_data_dir;
+mod storage_properties;
+mod tidy;
+mod wal_fixtures;

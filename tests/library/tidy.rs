@@ -1,0 +1,507 @@
+//! Enforces the rules of the source tree: modules import only from lower layers, each large dependency is used in one
+//! place, files are short, the vocabulary is plain English, and CI knows every system test.
+//!
+//! The checks read the sources as text, so they don't see paths that macros create.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// The layers of `src/`, from the lowest to the highest. A module may import from lower layers only. `ARCHITECTURE.md`
+/// describes them.
+const LAYERS: &[&[&str]] = &[
+    &["codec", "crash_point", "dev_build", "disk", "proto", "runtime", "hint"],
+    &["access"],
+    &["wal", "storage", "placement", "metrics", "tls"],
+    &["raft"],
+    &["transport"],
+    &["kv", "meta"],
+    &["node"],
+    &["simulation"],
+    &["service"],
+    &["config"],
+    &["daemon"],
+    &["fuzzing", "reference"],
+];
+
+/// External crates and types that may be used only in certain places, with the path prefixes of these places.
+const HOMES: &[(&str, &[&str])] = &[
+    ("openraft", &["src/raft/"]),
+    ("sled", &["src/storage/sled"]),
+    ("fjall", &["src/storage/fjall"]),
+    ("lsm_tree", &["src/storage/fjall"]),
+    ("figment", &["src/config/"]),
+    ("toml", &["src/config/"]),
+    ("clap", &["src/daemon/", "src/reference/", "tools/src/"]),
+    ("clap_complete", &["src/daemon/", "tools/src/terminal/"]),
+    ("clap_mangen", &["src/daemon/", "tools/src/terminal/"]),
+    ("rustyline", &["tools/src/cli/"]),
+    ("indicatif", &["tools/src/terminal/", "tools/src/cli/"]),
+    ("base64", &["tools/src/terminal/", "tools/src/cli/"]),
+    ("tonic_health", &["src/service/"]),
+    ("tonic_reflection", &["src/service/"]),
+    ("tonic_types", &["client/src/error/", "src/service/tests/"]),
+    ("sd_notify", &["src/daemon/"]),
+    ("tracing_subscriber", &["src/daemon/"]),
+    // The hash in `partitioning.rs` decides where keys are stored, so it can never change. The others only compare
+    // data.
+    (
+        "xxhash_rust",
+        &[
+            "client/src/partitioning.rs",
+            "tools/src/cli/",
+            "src/placement/",
+            "src/service/",
+            "src/storage/",
+            "src/raft/network/client.rs",
+            "src/raft/state/engine_rebuild/",
+            "src/kv/totals.rs",
+            "src/node/recovery/",
+        ],
+    ),
+    // The system clock can jump, so it is used only for times that people read, to limit the rate of replacements, and
+    // for certificates.
+    (
+        "SystemTime",
+        &[
+            "src/metrics/process.rs",
+            "src/node/startup.rs",
+            "src/node/repair/scrub.rs",
+            "src/node/repair/replace_replica.rs",
+            "src/tls/",
+            "tools/src/ctl/health.rs",
+        ],
+    ),
+    (
+        "crc32c",
+        &[
+            "src/wal/",
+            "src/storage/",
+            "src/raft/",
+            "src/kv/",
+            "src/meta/",
+            "src/node/bootstrap/intent.rs",
+            "src/node/identity.rs",
+            "src/node/recovery/stopped.rs",
+        ],
+    ),
+    ("rand_core", &["src/runtime.rs"]),
+    // TLS and cryptography.
+    ("rustls", &["src/tls/", "client/src/tls.rs", "client/src/secret/authority.rs", "client/src/testing/"]),
+    ("tokio_rustls", &["src/tls/", "client/src/tls.rs", "client/src/testing/"]),
+    ("hkdf", &["client/src/secret/"]),
+    ("p256", &["client/src/secret/"]),
+    ("rcgen", &["client/src/secret/"]),
+    ("sha2", &["client/src/secret/", "client/src/token/"]),
+    ("subtle", &["client/src/token/"]),
+];
+
+/// Sources of time, randomness, threads and I/O. Simulated code must not use them directly, because the simulation
+/// replaces them.
+const OWNED: &[&str] = &[
+    "std::time::Instant",
+    "std::time::{Duration, Instant}",
+    "SystemTime",
+    "tokio::spawn",
+    "tokio::task::spawn",
+    "thread::",
+    "std::fs",
+    "fs::File",
+    "std::net",
+    "tokio::net",
+    "tokio::fs",
+    "env::var",
+    "getrandom",
+    "rand::",
+    "RandomState",
+];
+
+/// Modules that `src/simulation/` runs unchanged, with their exempt files and the reason for each exemption.
+const SIMULATED: &[(&str, &[(&str, &str)])] = &[
+    (
+        "wal",
+        &[
+            ("src/wal/fs.rs", "implements the interface to the disk that the simulation replaces"),
+            ("src/wal/mod.rs", "starts the writer's thread, which is a task in the simulation"),
+            ("src/wal/writer.rs", "reports that its thread panicked"),
+        ],
+    ),
+    ("access", &[]),
+    ("raft", &[]),
+    ("kv", &[]),
+    ("meta", &[]),
+    ("placement", &[]),
+    ("codec", &[]),
+    ("runtime", &[("src/runtime.rs", "provides the tasks and random numbers that the simulation replaces")]),
+];
+
+/// Modules that the simulation does not run, with the reason.
+const NOT_SIMULATED: &[(&str, &str)] = &[
+    ("fuzzing", "calls only decoders"),
+    ("reference", "writes documents"),
+    ("storage", "uses files and threads; the simulation has its own engine"),
+    ("disk", "implements an interface that the simulation replaces"),
+    ("dev_build", "affects only processes; the simulation has its own time"),
+    ("crash_point", "exits the process; simulated nodes crash differently"),
+    ("hint", "formats messages"),
+    ("proto", "only contains messages"),
+    ("metrics", "is never read by the server"),
+    ("tls", "uses sockets; the simulation has its own network"),
+    ("transport", "uses sockets; the simulation has its own network"),
+    ("node", "uses files and sockets; its decisions are pure functions that the simulation calls"),
+    ("simulation", "is the simulation"),
+    ("service", "uses HTTP/2"),
+    ("config", "reads files"),
+    ("daemon", "is the process"),
+];
+
+/// The maximum length of a file in lines. Longer files usually have more than one subject.
+const LINES_MAX: usize = 700;
+
+struct Source {
+    /// Path relative to the repository.
+    path: String,
+    /// The top-level module in its package.
+    module: String,
+    text: String,
+    /// The text without comments.
+    code: String,
+}
+
+/// Returns the sources of the server, the client and the tools, without generated code.
+fn sources() -> Vec<Source> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let mut sources = Vec::new();
+    for package in ["src", "client/src", "tools/src"] {
+        let mut files = Vec::new();
+        collect(&root.join(package), &mut files);
+        files.retain(|file| file.extension().is_some_and(|extension| extension == "rs"));
+        assert!(files.len() > 10, "the sources of {package} were not found");
+        sources.extend(files.iter().map(|file| source(root, package, file)));
+    }
+    sources.retain(|source| !source.text.starts_with("// This file is @generated"));
+    sources.sort_by(|one, other| one.path.cmp(&other.path));
+    sources
+}
+
+fn server_sources() -> impl Iterator<Item = Source> {
+    sources().into_iter().filter(|source| source.path.starts_with("src/"))
+}
+
+fn source(root: &Path, package: &str, file: &Path) -> Source {
+    let text = fs::read_to_string(file).unwrap();
+    let path = file.strip_prefix(root).unwrap().to_str().unwrap().to_string();
+    let module = path[package.len() + 1..].split('/').next().unwrap().trim_end_matches(".rs").to_string();
+    let code = text.lines().map(|line| line.split("//").next().unwrap()).collect::<Vec<_>>().join("\n");
+    Source { path, module, text, code }
+}
+
+fn collect(dir: &Path, files: &mut Vec<PathBuf>) {
+    for entry in fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
+        match path.is_dir() {
+            // Fuzzers and package managers leave these directories behind.
+            true if ["target", "node_modules", "corpus"].iter().any(|name| path.ends_with(name)) => {}
+            true => collect(&path, files),
+            false => files.push(path),
+        }
+    }
+}
+
+/// Returns the top-level modules that `code` names as `crate::module` or `crate::{module, ...}`.
+fn imports(code: &str) -> Vec<String> {
+    let mut found = Vec::new();
+    for (at, _) in code.match_indices("crate::") {
+        if code[..at].ends_with(|c: char| c.is_alphanumeric() || c == '_') {
+            continue;
+        }
+        let rest = &code[at + "crate::".len()..];
+        if let Some(group) = rest.strip_prefix('{') {
+            let mut depth = 0;
+            let mut name = String::new();
+            for c in group.chars() {
+                match c {
+                    '{' => depth += 1,
+                    '}' if depth == 0 => break,
+                    '}' => depth -= 1,
+                    ',' if depth == 0 => found.push(std::mem::take(&mut name)),
+                    c if depth == 0 => name.push(c),
+                    _ => {}
+                }
+            }
+            found.push(name);
+        } else {
+            found.push(rest.to_string());
+        }
+    }
+    let word = |text: &String| {
+        text.trim().chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect::<String>()
+    };
+    found.iter().map(word).filter(|name| !name.is_empty()).collect()
+}
+
+#[test]
+fn modules_import_from_lower_layers_only() {
+    let layer: BTreeMap<&str, usize> =
+        LAYERS.iter().enumerate().flat_map(|(at, names)| names.iter().map(move |name| (*name, at))).collect();
+    let mut wrong = Vec::new();
+    for source in server_sources() {
+        if source.module == "lib" || source.module == "bin" {
+            continue;
+        }
+        let Some(own) = layer.get(source.module.as_str()) else {
+            wrong.push(format!("{}: add the module {} to LAYERS", source.path, source.module));
+            continue;
+        };
+        for import in imports(&source.code) {
+            let Some(other) = layer.get(import.as_str()) else {
+                continue;
+            };
+            if import != source.module && other >= own {
+                wrong.push(format!("{}: {} must not import {import}", source.path, source.module));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
+fn dependencies_are_used_in_one_place() {
+    let mut wrong = Vec::new();
+    for source in sources() {
+        for (name, homes) in HOMES {
+            if homes.iter().any(|home| source.path.starts_with(home)) {
+                continue;
+            }
+            let path = format!("{name}::");
+            let is_used = source.code.match_indices(&path).any(|(at, _)| {
+                let before = source.code[..at].chars().next_back();
+                !before.is_some_and(|c| c.is_alphanumeric() || c == '_' || c == ':')
+            });
+            if is_used {
+                wrong.push(format!("{}: {name} may only be used in {}", source.path, homes.join(", ")));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+/// Returns the code without its tests, which are recognized by the names of files and modules.
+fn without_tests(source: &Source) -> &str {
+    let is_test = |part: &str| part == "tests" || part == "testing" || part.ends_with("_tests");
+    if source.path.trim_end_matches(".rs").split('/').any(is_test) {
+        return "";
+    }
+    source.code.split("#[cfg(test)]\nmod tests {").next().unwrap()
+}
+
+/// Returns the members of [`OWNED`] that `code` uses, and whether it has unbiased `select!` macros.
+fn owned_names(code: &str) -> Vec<&'static str> {
+    let is_word = |c: char| c.is_alphanumeric() || c == '_';
+    let is_start = |at: usize| !code[..at].ends_with(is_word);
+    let mut found: Vec<&str> = (OWNED.iter().copied())
+        .filter(|owned| code.match_indices(owned).any(|(at, _)| is_start(at)))
+        .collect();
+    // Without `biased`, tokio polls the branches in a random order.
+    let is_random = |(at, _): (usize, &str)| {
+        !code[at..].trim_start_matches("select! {").trim_start().starts_with("biased;")
+    };
+    if code.match_indices("select! {").any(is_random) {
+        found.push("select! without biased;");
+    }
+    found
+}
+
+#[test]
+fn simulated_code_is_deterministic() {
+    for layer in LAYERS.iter().copied().flatten() {
+        let is_simulated = SIMULATED.iter().any(|(name, _)| name == layer);
+        let is_not = NOT_SIMULATED.iter().any(|(name, _)| name == layer);
+        assert!(is_simulated != is_not, "add {layer} to SIMULATED or NOT_SIMULATED");
+    }
+    let mut wrong = Vec::new();
+    for source in server_sources() {
+        let Some((_, exempt)) = SIMULATED.iter().find(|(name, _)| *name == source.module) else { continue };
+        if exempt.iter().any(|(path, _)| *path == source.path) {
+            continue;
+        }
+        for found in owned_names(without_tests(&source)) {
+            wrong.push(format!("{}: {found}", source.path));
+        }
+    }
+    assert!(
+        wrong.is_empty(),
+        "simulated code must not use these directly (docs/decisions/0016-simulation.md):\n{}",
+        wrong.join("\n")
+    );
+}
+
+#[test]
+fn checks_find_violations() {
+    assert_eq!(
+        owned_names("tokio::spawn(x); std::time::Instant::now()"),
+        ["std::time::Instant", "tokio::spawn"]
+    );
+    assert_eq!(owned_names("select! {\n  a = b => c }"), ["select! without biased;"]);
+    assert_eq!(
+        owned_names("select! {\n  biased;\n a = b => c }; runtime::spawn(x); operand::new()"),
+        [""; 0]
+    );
+    assert_eq!(imports("use crate::{kv::{Op, Outcome}, raft};"), ["kv", "raft"]);
+    assert_eq!(imports("use crate::node::Node; crate::wal::Wal::open()"), ["node", "wal"]);
+    assert_eq!(imports("mycrate::x"), Vec::<String>::new());
+}
+
+#[test]
+fn files_are_short_and_start_with_a_description() {
+    let mut wrong = Vec::new();
+    for source in sources() {
+        let lines = source.text.lines().count();
+        if lines > LINES_MAX {
+            wrong.push(format!("{}: {lines} lines, more than {LINES_MAX}", source.path));
+        }
+        if !source.text.starts_with("//!") {
+            wrong.push(format!("{}: does not start with a `//!` comment", source.path));
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
+fn ci_knows_every_system_test() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let read = |path: &str| fs::read_to_string(root.join(path)).unwrap();
+    let list = |path: &str, start: &str, end: &str| {
+        let text = read(path);
+        let (_, rest) = text.split_once(start).unwrap();
+        rest.split_once(end).unwrap().0.to_string()
+    };
+    let mut files = Vec::new();
+    collect(&root.join("tests/system"), &mut files);
+    // Python files without a `#!` line are helpers.
+    let is_script = |file: &PathBuf| {
+        file.extension().is_some_and(|extension| extension == "py")
+            && fs::read_to_string(file).unwrap().starts_with("#!")
+    };
+    let scripts = files.iter().filter(|file| is_script(file));
+    let scripts: BTreeSet<String> =
+        scripts.map(|file| file.file_stem().unwrap().to_str().unwrap().to_string()).collect();
+    let runnable = list("tests/system/run", "SCRIPTS = {", "}");
+    let runnable: BTreeSet<String> = runnable.split('"').skip(1).step_by(2).map(str::to_string).collect();
+    assert_eq!(runnable, scripts, "SCRIPTS in tests/system/run must list the scripts in tests/system");
+
+    let main = read("tests/system/main.rs");
+    let modules = main.lines().filter_map(|line| line.strip_prefix("mod ")?.strip_suffix(';'));
+    let modules = modules.map(|name| format!("rust/{name}"));
+    let expected: BTreeSet<String> = scripts.into_iter().chain(modules).collect();
+    let in_ci = list(".ci/run", "system_tests=(", ")");
+    let in_ci: BTreeSet<String> =
+        in_ci.split_whitespace().map(|entry| entry.split(':').next().unwrap().to_string()).collect();
+    assert_eq!(in_ci, expected, "system_tests in .ci/run must list these scripts and modules");
+}
+
+/// Each file directly in `tests/` is a program of its own, and linking it adds to every run of `make test`. An included
+/// file is compiled once for each program.
+#[test]
+fn tests_share_few_programs() {
+    let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests");
+    let mut files = Vec::new();
+    collect(&tests, &mut files);
+    files.retain(|file| file.extension().is_some_and(|extension| extension == "rs"));
+    for file in files {
+        let name = file.display();
+        // `cost.rs` counts the allocations of its whole process.
+        let is_program = file.parent() == Some(&tests) && !file.ends_with("cost.rs");
+        assert!(!is_program, "{name}: make it a module of tests/library or tests/processes");
+        let has_include = fs::read_to_string(&file).unwrap().contains(concat!("#[", "path"));
+        assert!(!has_include, "{name}: move the included file to testkit/");
+    }
+}
+
+/// Operators copy examples, and a secret in an example is public.
+#[test]
+fn documents_contain_no_valid_secrets() {
+    const PREFIX: &str = "rushkv-secret-1-";
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let mut files = vec![root.join("README.md")];
+    for part in ["docs", "etc", "examples", "packaging"] {
+        collect(&root.join(part), &mut files);
+    }
+    for file in files {
+        let Ok(text) = fs::read_to_string(&file) else { continue };
+        let is_valid = |rest: &str| rest.bytes().take_while(u8::is_ascii_hexdigit).count() >= 64;
+        assert!(!text.split(PREFIX).skip(1).any(is_valid), "{} contains a secret", file.display());
+    }
+}
+
+/// Marks of unfinished work, and words that are hard to understand, with their replacements. The strings are split so
+/// that this file does not contain them.
+const BANNED: &[(&str, &str)] = &[
+    (concat!("TO", "DO"), "an issue"),
+    (concat!("FIX", "ME"), "an issue"),
+    (concat!("todo", "!("), "an implementation"),
+    (concat!("unimplemented", "!("), "an implementation"),
+    (concat!("a", "new"), "again"),
+    (concat!("m", "end"), "fix"),
+    (concat!("m", "ended"), "fixed"),
+    (concat!("way", " out"), "hint"),
+    (concat!("at", " once"), "concurrently, or immediately"),
+    (concat!("by", " itself"), "automatically, or alone"),
+    (concat!("made", " new"), "rebuilt"),
+    (concat!("to", "ld"), "reported"),
+    (concat!("in", " doubt"), "suspect"),
+    (concat!("cond", "emned"), "quarantined"),
+    (concat!("under", " way"), "in flight, or in progress"),
+    (concat!("for", " ever"), "permanently"),
+    (concat!("not", " yet there"), "missing"),
+    (concat!("what", " was written"), "the noun for the data"),
+];
+
+/// Returns whether `text` contains `banned` as whole words, and not as a part of longer ones.
+fn contains_words(text: &str, banned: &str) -> bool {
+    let is_letter =
+        |letter: Option<char>| letter.is_some_and(|letter| letter.is_alphanumeric() || letter == '_');
+    let is_separate = |at: usize| {
+        let (before, after) = (text[..at].chars().next_back(), text[at + banned.len()..].chars().next());
+        !is_letter(before) && (banned.ends_with('(') || !is_letter(after))
+    };
+    text.match_indices(banned).any(|(at, _)| is_separate(at))
+}
+
+#[test]
+fn files_contain_no_banned_words() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let mut files = Vec::new();
+    for part in [
+        "src",
+        "client",
+        "tools",
+        "tests",
+        "testkit",
+        "benches",
+        "docs",
+        "proto",
+        "etc",
+        "systemd",
+        "packaging",
+        "fuzz",
+        "examples",
+    ] {
+        collect(&root.join(part), &mut files);
+    }
+    files.extend(
+        ["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "Makefile", "Cargo.toml", ".ci/run"]
+            .map(|name| root.join(name)),
+    );
+    let mut wrong = Vec::new();
+    for file in files {
+        // Fixtures and other binary files are not text.
+        let Ok(text) = fs::read_to_string(&file) else { continue };
+        for (number, line) in text.lines().enumerate() {
+            for (banned, instead) in BANNED.iter().filter(|(banned, _)| contains_words(line, banned)) {
+                wrong.push(format!("{}:{}: {banned} (use {instead})", file.display(), number + 1));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}

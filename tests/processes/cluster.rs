@@ -1,0 +1,276 @@
+//! Tests a cluster of three real processes. Any node must serve any key. No acknowledged write may be lost when one
+//! node or all nodes are killed, or when nodes join and leave under load. `RUSHKV_KILLS` sets the number of kills per
+//! engine.
+
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use rushkv::proto::v1::cluster_client::ClusterClient;
+use rushkv::proto::v1::{InfoResponse, LeaveRequest};
+use rushkv_testkit::checked_writer::{verify_all, wait_for_progress};
+use rushkv_testkit::cluster::{Cluster, WAIT_MAX, get, info, put};
+use rushkv_testkit::failover::{
+    Load, PauseLimits, kill_all_nodes, kill_one_at_a_time, rolling_restart, writers,
+};
+use rushkv_testkit::process::Daemon;
+use tonic::transport::Channel;
+use tonic_health::pb::health_check_response::ServingStatus;
+use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
+
+fn kills(default: usize) -> usize {
+    std::env::var("RUSHKV_KILLS").map_or(default, |kills| kills.parse().expect("RUSHKV_KILLS is a number"))
+}
+
+/// Limits for a machine that is building and testing at the same time. `cluster_long.rs` checks the documented limits.
+const PAUSE_LIMITS: PauseLimits =
+    PauseLimits { median: Duration::from_secs(10), worst: Duration::from_secs(10) };
+
+async fn serve_any_key(engine: &'static str) {
+    let cluster = Cluster::start(3, engine).await;
+    let channels = cluster.channels();
+    for key in 0..40 {
+        let key = format!("k{key}");
+        put(&channels[0], &key, &format!("v-{key}")).await.unwrap();
+        for channel in &channels {
+            assert_eq!(get(channel, &key).await.unwrap(), Some(format!("v-{key}")));
+        }
+    }
+    let started = Instant::now();
+    for channel in &channels {
+        loop {
+            let response = info(channel.clone()).await;
+            let fits = |response: &InfoResponse| {
+                (response.node_count, response.partitions_with_leader, response.problems.len()) == (3, 8, 0)
+            };
+            if response.as_ref().is_ok_and(fits) {
+                break;
+            }
+            // Retry, because a peer may respond slowly or a leader may be changing.
+            assert!(started.elapsed() < WAIT_MAX, "{response:?}");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn any_node_serves_any_key_on_fjall() {
+    serve_any_key("fjall").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_is_killed_under_load_on_fjall() {
+    kill_one_at_a_time("fjall", kills(3), PAUSE_LIMITS).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn all_nodes_are_killed_simultaneously_on_sled() {
+    kill_all_nodes("sled", kills(2)).await;
+}
+
+/// Grows the cluster from 1 to 3 and 4 nodes under load, then removes the first member.
+async fn change_members_under_load(engine: &'static str) {
+    let mut cluster = Cluster::start(1, engine).await;
+    let (mut writers, acknowledged) = writers();
+    for _ in 0..3 {
+        let before = acknowledged.load(Ordering::Relaxed);
+        let load = Load::start(writers, &cluster.channels());
+        wait_for_progress(&acknowledged, before + 20).await;
+        cluster.grow().await;
+        writers = load.stop().await;
+        verify_all(&mut writers, &cluster.nodes.last().expect("the cluster has a node").channel()).await;
+    }
+    cluster.wait_for_members(3, &["node1", "node2", "node3", "node4"], |replicas| replicas == 6).await;
+
+    let before = acknowledged.load(Ordering::Relaxed);
+    let channels: Vec<Channel> = (1..4).map(|at| cluster.nodes[at].channel()).collect();
+    let load = Load::start(writers, &channels);
+    wait_for_progress(&acknowledged, before + 20).await;
+    for _ in 0..2 {
+        // Repeating the request has no effect.
+        let mut client = ClusterClient::new(cluster.nodes[1].channel());
+        client.leave(LeaveRequest { node: "node1".into(), cancel: false }).await.unwrap();
+    }
+    cluster.wait_for_members(2, &["node2", "node3", "node4"], |replicas| replicas == 8).await;
+    writers = load.stop().await;
+    assert_eq!(cluster.nodes[0].stop(), Some(0), "{}", cluster.nodes[0].log());
+    verify_all(&mut writers, &cluster.nodes[3].channel()).await;
+}
+
+/// How two of the three nodes fail.
+#[derive(Debug, Clone, Copy)]
+enum Outage {
+    Killed,
+    /// The processes are paused: their connections stay open, but they send nothing.
+    Paused,
+}
+
+/// Returns the status of `/livez` and of `/readyz`, the reason why the node is not ready, and the status that
+/// `grpc.health.v1` reports.
+async fn probes(node: &Daemon) -> (u16, u16, String, ServingStatus) {
+    let (live, _) = node.http("/livez").await;
+    let (ready, why) = node.http("/readyz").await;
+    let mut health = HealthClient::new(node.channel());
+    let answer = health.check(HealthCheckRequest { service: String::new() }).await.unwrap();
+    (live, ready, why, answer.into_inner().status())
+}
+
+/// Waits until all probes of a node report that it is ready, or not ready if `wanted` is false. The node must stay live
+/// throughout. Returns the reason why the node is not ready.
+async fn wait_for_readiness(cluster: &Cluster, at: usize, wanted: bool) -> String {
+    let node = &cluster.nodes[at];
+    let started = Instant::now();
+    let expected = if wanted { (200, ServingStatus::Serving) } else { (503, ServingStatus::NotServing) };
+    loop {
+        let (live, ready, why, health) = probes(node).await;
+        assert_eq!(
+            live,
+            200,
+            "{}: the node must stay live, since a restart would not help:\n{}",
+            node.name,
+            node.log()
+        );
+        if (ready, health) == expected {
+            println!("  {}: {ready} {health:?} after {:?}", node.name, started.elapsed());
+            return why;
+        }
+        assert!(started.elapsed() < WAIT_MAX, "{ready} {health:?} {why}\n{}", cluster.logs());
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+/// A node that can't reach the other two must reject calls in every partition, whether it was the leader or a follower,
+/// and must not serve stale data. It stays live but not ready, and reports why, until the others return.
+async fn a_node_without_a_majority(engine: &'static str, outage: Outage) {
+    println!("{engine}, {outage:?}");
+    let mut cluster = Cluster::start_with(Vec::new(), 3, engine, Daemon::with_http).await;
+    let channels = cluster.channels();
+    put(&channels[0], "k", "old").await.unwrap();
+    for at in 0..3 {
+        wait_for_readiness(&cluster, at, true).await;
+    }
+    for node in &mut cluster.nodes[1..] {
+        match outage {
+            Outage::Killed => node.kill(),
+            Outage::Paused => node.pause(),
+        }
+    }
+    // The node led some partitions and was a follower in the others. Now it must not report a leader for any of them.
+    let isolated_at = Instant::now();
+    loop {
+        let response = info(channels[0].clone()).await.unwrap();
+        if response.partitions_with_leader == 0 && response.leader.is_empty() && !response.problems.is_empty()
+        {
+            break;
+        }
+        assert!(
+            isolated_at.elapsed() < WAIT_MAX,
+            "the node does not notice that it is isolated: {response:?}"
+        );
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    println!("  isolation detected after {:?}", isolated_at.elapsed());
+    let why = wait_for_readiness(&cluster, 0, false).await;
+    for part in [
+        "GROUP0_WITHOUT_LEADER: the metadata group (group 0) has no leader",
+        "PARTITION_WITHOUT_LEADER: no leader for partition p0",
+    ] {
+        assert!(why.contains(part), "{why}");
+    }
+    // Start some reads. They wait for a leader until they time out.
+    let reads = (0..3).map(|key| {
+        let channel = channels[0].clone();
+        tokio::spawn(async move { get(&channel, &format!("k{key}")).await })
+    });
+    let reads: Vec<_> = reads.collect();
+    // The node keeps starting elections. They must not change its status.
+    let alone = Instant::now();
+    while alone.elapsed() < Duration::from_secs(3) {
+        let (live, ready, why, health) = probes(&cluster.nodes[0]).await;
+        let seen = (live, ready, health);
+        assert_eq!(seen, (200, 503, ServingStatus::NotServing), "{why}\n{}", cluster.nodes[0].log());
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    for read in reads {
+        let answer = read.await.unwrap();
+        assert!(answer.is_err(), "{answer:?}");
+    }
+    for node in &mut cluster.nodes[1..] {
+        match outage {
+            Outage::Killed => node.start(),
+            Outage::Paused => node.resume(),
+        }
+    }
+    cluster.wait_until_serving().await;
+    for at in 0..3 {
+        wait_for_readiness(&cluster, at, true).await;
+    }
+    assert_eq!(get(&channels[0], "k").await.unwrap().as_deref(), Some("old"), "{}", cluster.logs());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_configured_setting_that_differs_is_logged_with_both_values() {
+    let mut cluster = Cluster::start(1, "fjall").await;
+    let (node, warning) = (&mut cluster.nodes[0], "cluster.replicas has no effect");
+    assert_eq!(node.stop(), Some(0));
+    assert!(!node.log().contains(warning), "{}", node.log());
+    node.set("RUSHKV__CLUSTER__REPLICAS", Some("5"));
+    node.start();
+    node.wait_until_serving().await;
+    let log = node.log().replace('"', "");
+    let has_values = |line: &str| line.contains("configured=5") && line.contains("actual=3");
+    assert!(log.lines().any(|line| line.contains(warning) && has_values(line)), "{log}");
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_node_is_killed_under_load_on_sled() {
+        kill_one_at_a_time("sled", kills(3), PAUSE_LIMITS).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn nodes_join_and_leave_under_load_on_fjall() {
+        change_members_under_load("fjall").await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn any_node_serves_any_key_on_sled() {
+        serve_any_key("sled").await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn all_nodes_are_killed_simultaneously_on_fjall() {
+        kill_all_nodes("fjall", kills(2)).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn planned_stop_transfers_leaderships_on_fjall() {
+        rolling_restart("fjall", 6, PAUSE_LIMITS).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn planned_stop_transfers_leaderships_on_sled() {
+        rolling_restart("sled", 3, PAUSE_LIMITS).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn nodes_join_and_leave_under_load_on_sled() {
+        change_members_under_load("sled").await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_node_whose_majority_is_killed_is_live_and_not_ready_on_fjall() {
+        a_node_without_a_majority("fjall", Outage::Killed).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_node_whose_majority_is_killed_is_live_and_not_ready_on_sled() {
+        a_node_without_a_majority("sled", Outage::Killed).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_node_whose_majority_is_paused_is_live_and_not_ready_on_fjall() {
+        a_node_without_a_majority("fjall", Outage::Paused).await;
+    }
+}

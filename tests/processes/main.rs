@@ -1,0 +1,14 @@
+//! Tests that run the three programs as processes, on loopback: single nodes, clusters and the tools.
+
+#![allow(clippy::unwrap_used)] // a panic fails the test
+
+mod bad_input;
+mod cli_node;
+mod cluster;
+mod config_program;
+mod crash;
+mod ctl_node;
+mod daemon_process;
+mod security;
+mod slow;
+mod tutorials;

@@ -1,0 +1,162 @@
+//! Tests clusters with a secret file. Their nodes are real processes that communicate over TLS.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use rushkv::proto::v1;
+use rushkv_client::cluster_url::ClusterUrl;
+use rushkv_client::error::{Happened, Reason};
+use rushkv_client::token::Token;
+use rushkv_client::{Client, secret};
+use rushkv_testkit::bootstrap::{PEERS, wait_for_log};
+use rushkv_testkit::cluster::{Cluster, WAIT_MAX, get, info, put};
+use rushkv_testkit::process::{Daemon, SECRET_FILE};
+use tonic::transport::Endpoint;
+
+fn create_secret(dir: &tempfile::TempDir, name: &str) -> PathBuf {
+    let file = dir.path().join(name);
+    secret::create(&file).unwrap();
+    file
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_nodes_with_the_same_secret_form_a_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    let (ours, theirs) = (create_secret(&dir, "ours"), create_secret(&dir, "theirs"));
+    let cluster = Cluster::start_with(Vec::new(), 3, "fjall", |node| node.with_secret(&ours)).await;
+    let channels = cluster.channels();
+    for key in ["a", "b", "c", "d"] {
+        put(&channels[0], key, "value").await.unwrap();
+        for channel in &channels {
+            assert_eq!(get(channel, key).await.unwrap().as_deref(), Some("value"));
+        }
+    }
+    let plaintext = Endpoint::from_shared(format!("http://{}", cluster.nodes[0].address())).unwrap();
+    put(&plaintext.connect_lazy(), "a", "other").await.unwrap_err();
+
+    let mut foreign = cluster.daemon(4).env(PEERS, &cluster.nodes[0].address()).with_secret(&theirs);
+    foreign.start();
+    wait_for_log(&foreign, "the nodes probably have different cluster secrets").await;
+    let status = info(foreign.channel()).await.unwrap_err();
+    assert!(status.message().contains("has no cluster yet"), "{status:?}");
+    assert_eq!(info(channels[0].clone()).await.unwrap().node_count, 3);
+}
+
+/// Restarts a node while the other nodes receive writes for every partition. None of these writes may fail.
+async fn restart_under_load(cluster: &mut Cluster, at: usize, keys: &[String]) {
+    let stop = Arc::new(AtomicBool::new(false));
+    let others: Vec<_> =
+        (0..cluster.nodes.len()).filter(|other| *other != at).map(|at| cluster.nodes[at].channel()).collect();
+    let writers = keys.iter().zip(others.iter().cycle()).map(|(key, channel)| {
+        let (stop, key, channel) = (stop.clone(), key.clone(), channel.clone());
+        tokio::spawn(async move {
+            let mut count = 0;
+            while !stop.load(Ordering::Relaxed) {
+                put(&channel, &key, "v").await.unwrap();
+                count += 1;
+            }
+            count
+        })
+    });
+    let writers: Vec<tokio::task::JoinHandle<u64>> = writers.collect();
+    assert_eq!(cluster.nodes[at].stop(), Some(0), "{}", cluster.nodes[at].log());
+    cluster.nodes[at].start();
+    cluster.wait_until_serving().await;
+    stop.store(true, Ordering::Relaxed);
+    for writer in writers {
+        let count = writer.await.unwrap_or_else(|error| panic!("{error}\n{}", cluster.logs()));
+        assert!(count > 0, "no write while node {at} restarted");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_local_administrator_creates_users_whose_url_is_sufficient() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = create_secret(&dir, "cluster.secret");
+    let socket = dir.path().join("admin.sock");
+    let prepare = |node: Daemon| {
+        let socket = socket.with_extension(&node.name);
+        node.with_secret(&file).env("RUSHKV__SECURITY__ADMIN_SOCKET", socket.to_str().unwrap())
+    };
+    let cluster = Cluster::start_with(Vec::new(), 3, "fjall", prepare).await;
+    let admin = Client::connect(&format!("unix:{}", socket.with_extension("node1").display())).unwrap();
+    let token = Token::generate().unwrap();
+    let hash = token.hash().as_bytes().to_vec().into();
+    let request = v1::AddUserRequest {
+        name: "app".into(),
+        rules: vec!["read,write app/*".into()],
+        token: Some(v1::NewToken { hash, ttl_seconds: 0 }),
+    };
+    let added = admin.add_user(request).await.unwrap();
+    assert!(added.outdated_nodes.is_empty(), "{added:?}");
+    let url: ClusterUrl = added.cluster_url.parse().unwrap();
+    assert_eq!(url.addresses.len(), 3);
+    assert_eq!(admin.cluster_info().await.unwrap().cluster_url, added.cluster_url);
+
+    let app = Client::connect(&ClusterUrl { token: Some(token), ..url }.expose()).unwrap();
+    for key in 0..20 {
+        app.put(format!("app/{key}"), "v").await.unwrap();
+    }
+    let error = app.put("confidential", "v").await.unwrap_err();
+    assert_eq!((error.reason, error.happened()), (Reason::PermissionDenied, Happened::No), "{error}");
+    assert!(error.message.contains("--add 'write confidential*'"), "{error}");
+    assert!(admin.get("confidential").await.unwrap().is_none());
+    let log = cluster.logs();
+    assert!(
+        log.contains("the user app may not write a requested key") && !log.contains("confidential"),
+        "{log}"
+    );
+
+    admin.remove_user("app").await.unwrap();
+    for key in 0..20 {
+        let error = app.put(format!("app/{key}"), "w").await.unwrap_err();
+        assert_eq!((error.reason, error.happened()), (Reason::Unauthenticated, Happened::No), "{error}");
+    }
+    let log = admin.audit_log().await.unwrap();
+    let uid = rustix::process::geteuid().as_raw();
+    assert!(
+        log.iter().all(|entry| entry.user == format!("uid-{uid}") || entry.user.starts_with("node")),
+        "{log:?}"
+    );
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_running_cluster_changes_to_tls_without_a_failed_write() {
+        const TRANSITION: &str = "RUSHKV__SECURITY__TRANSITION";
+        let dir = tempfile::tempdir().unwrap();
+        let file = create_secret(&dir, "cluster.secret");
+        let mut cluster = Cluster::start(3, "fjall").await;
+        let keys = cluster.keys_of_all_partitions().await;
+        // Without the first step, the node would lose its connection to the others.
+        let node = &mut cluster.nodes[0];
+        assert_eq!(node.stop(), Some(0), "{}", node.log());
+        node.set(SECRET_FILE, Some(file.to_str().unwrap()));
+        node.start();
+        let code = tokio::task::block_in_place(|| node.wait_for_exit(WAIT_MAX));
+        let log = node.log();
+        assert!(code == Some(1) && log.contains("set security.transition = \"accept\""), "{code:?}: {log}");
+        node.set(TRANSITION, Some("accept"));
+        node.start();
+        cluster.wait_until_serving().await;
+        for step in ["accept", "dial", "off"] {
+            if step == "off" {
+                // Clients have to use TLS before the last step.
+                cluster.nodes.iter_mut().for_each(|node| node.connect_over_tls(&file));
+            }
+            for at in 0..3 {
+                cluster.nodes[at].set(SECRET_FILE, Some(file.to_str().unwrap()));
+                cluster.nodes[at].set(TRANSITION, Some(step));
+                restart_under_load(&mut cluster, at, &keys).await;
+            }
+        }
+        for node in &cluster.nodes {
+            let plaintext = Endpoint::from_shared(format!("http://{}", node.address())).unwrap();
+            put(&plaintext.connect_lazy(), "k", "v").await.unwrap_err();
+            assert_eq!(get(&node.channel(), &keys[0]).await.unwrap().as_deref(), Some("v"));
+        }
+    }
+}

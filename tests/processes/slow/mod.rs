@@ -1,0 +1,28 @@
+//! Tests that only `make test-all` runs, like those in any other module named `slow`.
+
+/// Turns each function into two tests, `NAME::on_fjall` and `NAME::on_sled`, which pass the name of the engine to it.
+macro_rules! on_both_engines {
+    ($($case:ident),* $(,)?) => {$(
+        mod $case {
+            #[tokio::test(flavor = "multi_thread")]
+            async fn on_fjall() {
+                super::$case("fjall").await;
+            }
+
+            #[tokio::test(flavor = "multi_thread")]
+            async fn on_sled() {
+                super::$case("sled").await;
+            }
+        }
+    )*};
+}
+
+mod bootstrap;
+mod churn;
+mod client_routing;
+mod decommission;
+mod divergence;
+mod forwarding;
+mod hostile;
+mod member_faults;
+mod secured_cluster;

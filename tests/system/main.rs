@@ -1,0 +1,17 @@
+//! The system tests that are written in Rust. They take long, or need root and the packages of `make test-deps`.
+//! `tests/system/run rust/MODULE` runs one module.
+
+#![allow(clippy::unwrap_used)] // a panic fails the test
+
+mod bootstrap_long;
+mod churn_long;
+mod cluster_long;
+mod crash_long;
+mod disk_space;
+mod partition;
+mod power_loss;
+mod power_loss_engine;
+mod snapshot_catch_up;
+mod topology_long;
+mod torture;
+mod wrong_clock;

@@ -1,0 +1,77 @@
+//! A checked load: `rushkv-cli bench --check` in a process of its own.
+
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, kill_process};
+
+/// Timeout for raising the cluster version.
+const RAISE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Timeout for the last calls and the check.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(120);
+
+pub struct Load {
+    child: Child,
+    dir: tempfile::TempDir,
+}
+
+impl Load {
+    /// Starts the load. Some of its keys expire.
+    pub fn start(servers: &str) -> Load {
+        let program = rushkv_testkit::program("rushkv-cli");
+        // The load uses expiring keys only if the cluster version already allows them. The first put with a time to
+        // live raises the version. It is rejected if a node responds too late.
+        let started = Instant::now();
+        let put = ["-s", servers, "put", "expiring", "v", "--ttl", "1s"];
+        while !Command::new(&program).args(put).output().unwrap().status.success() {
+            assert!(started.elapsed() < RAISE_TIMEOUT, "the cluster accepts no time to live");
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let file = |name| std::fs::File::create(dir.path().join(name)).unwrap();
+        let child = Command::new(program)
+            .args(["-s", servers, "--timeout", "3s", "-o", "json"])
+            .args(["bench", "--check", "-c", "16", "--keys", "10", "-d", "1h"])
+            .stdin(Stdio::null())
+            .stdout(file("out"))
+            .stderr(file("talk"))
+            .spawn()
+            .unwrap();
+        Load { child, dir }
+    }
+
+    pub fn has_exited(&mut self) -> bool {
+        self.child.try_wait().unwrap().is_some()
+    }
+
+    /// Sends SIGINT, as Ctrl-C does: the load finishes its calls and checks the history. Returns the exit code.
+    pub async fn stop(&mut self) -> Option<i32> {
+        let pid = Pid::from_raw(i32::try_from(self.child.id()).unwrap()).unwrap();
+        kill_process(pid, Signal::INT).unwrap();
+        let started = Instant::now();
+        loop {
+            if let Some(status) = self.child.try_wait().unwrap() {
+                return status.code();
+            }
+            assert!(started.elapsed() < EXIT_TIMEOUT, "the check does not finish: {}", self.talk());
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+
+    pub fn out(&self) -> String {
+        std::fs::read_to_string(self.dir.path().join("out")).unwrap()
+    }
+
+    pub fn talk(&self) -> String {
+        std::fs::read_to_string(self.dir.path().join("talk")).unwrap()
+    }
+}
+
+impl Drop for Load {
+    fn drop(&mut self) {
+        // Ignore errors, because the process may have exited already.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
