@@ -121,6 +121,12 @@ fn both_readmes_have_the_same_structure() {
 }
 
 #[test]
+fn the_page_of_benchmarks_is_short() {
+    let words = include_str!("../../docs/benchmarks.md").split_whitespace().count();
+    assert!(words <= 1500, "docs/benchmarks.md has {words} words; move details into docs/internals/");
+}
+
+#[test]
 fn the_readmes_are_short() {
     for (name, text) in [("README.md", ENGLISH), ("README.zh-CN.md", CHINESE)] {
         let lines = text.lines().count();
