@@ -1,5 +1,6 @@
 #!/bin/sh
 # Starts a cluster of three nodes on localhost:8080 to 8082 that store their data in ./data/cluster. Ctrl-C stops it.
+# The nodes are unoptimised, unless you set MODE=release.
 set -eu
 cd "$(dirname "$0")"
 make --no-print-directory build MODE="${MODE:-dev}"
@@ -48,6 +49,15 @@ while :; do
     fi
     sleep 0.5
 done
-./rushkvctl -s localhost:8080 node list
-echo "the cluster is ready; its logs are in data/cluster; press Ctrl-C to stop it" >&2
+# Write the process ids only now. A second run of this script fails earlier, and must not replace those of the first.
+n=0
+for pid in $pids; do
+    n=$((n + 1))
+    echo "$pid" >"data/cluster/node$n.pid"
+done
+trap 'rm -f data/cluster/node[123].pid' EXIT
+./rushkvctl -s "$peers" node list
+echo "To use all three nodes, run this in another terminal:" >&2
+echo "export RUSHKV_SERVER=$peers"
+echo "the cluster is ready; its logs and process ids are in data/cluster; press Ctrl-C to stop it" >&2
 wait

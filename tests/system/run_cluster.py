@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
-"""Checks that run_cluster.sh starts three nodes on ports 8080 to 8082 as one cluster, and that Ctrl-C stops them."""
+"""Checks that run_cluster.sh starts three nodes on ports 8080 to 8082 as one cluster, that the quick start survives
+the loss of any node, and that Ctrl-C stops them."""
 
 import os
 import pathlib
@@ -59,12 +60,21 @@ def main():
                 for port in PORTS[1:]:
                     if (seen := cli(port, "get", "greeting").rstrip("\n")) != "hello":
                         raise Failed(f"{port}: {seen!r}")
+            with check("with the export line, the tools work after the first node is killed by its process id"):
+                (export,) = [line for line in log.read_text(errors="replace").splitlines() if line.startswith("export ")]
+                steps = 'kill -9 "$(cat data/cluster/node1.pid)"; ./rushkv-cli put greeting again; ./rushkv-cli get greeting'
+                if not (seen := run(["sh", "-ec", f"{export}; {steps}"], cwd=scratch).stdout).endswith("again\n"):
+                    raise Failed(repr(seen))
+                if is_taken(8080):
+                    raise Failed("node1 is still running")
             with check("Ctrl-C stops the script with exit code 0 and frees the ports"):
                 # Like a terminal, send the signal to the script's process group, which does not include the nodes.
                 os.killpg(script.pid, signal.SIGINT)
                 if (code := script.wait(60)) != 0:
                     raise Failed(f"exit code {code}\n{log.read_text(errors='replace')}")
                 poll("the ports are free", lambda: not any(map(is_taken, PORTS)), 10)
+                if left := list(scratch.glob("data/cluster/*.pid")):
+                    raise Failed(f"outdated process ids remain: {left}")
         finally:
             if script.poll() is None:
                 script.terminate()
