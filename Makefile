@@ -6,8 +6,8 @@
 CARGO ?= cargo
 # release: the programs of the packages. dev: unoptimised, builds fastest. pgo: like release, but guided by a profile,
 # which takes three builds and needs Python and `rustup component add llvm-tools`.
-MODE  ?= release
-$(if $(filter release dev pgo,$(MODE)),,$(error MODE is "$(MODE)"; use release, dev or pgo))
+RUN_MODE := $(or $(MODE),dev)
+MODE     ?= release
 # Number of tests that run side by side.
 THREADS ?= $(shell nproc)
 # Keeps tools that are built from source, and the Debian root of the system tests, outside the clone.
@@ -28,6 +28,7 @@ BUILT     = $(TARGET)/$(if $(filter dev,$(MODE)),debug,$(MODE))
 BUILD_dev     = $(CARGO) build --locked --workspace --example quickstart $(addprefix --bin ,$(1))
 BUILD_release = $(CARGO) build --locked --release --package rushkv --package rushkv-tools $(addprefix --bin ,$(1))
 BUILD_pgo     = packaging/pgo
+BUILD         = $(or $(call BUILD_$(MODE),$(1)),$(error MODE is "$(MODE)"; use release, dev or pgo))
 
 FUZZ_TARGET := $(abspath $(TARGET))/fuzz
 
@@ -51,22 +52,22 @@ help: ## list all commands
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1|\2/p' $(MAKEFILE_LIST) | awk -F'|' '{ printf "%-20s %s\n", $$1, $$2 }'
 	@echo "MODE=dev builds without optimisation, MODE=release as for the packages, MODE=pgo guided by a profile."
 
-run: MODE := dev
+run: MODE := $(RUN_MODE)
 run: build ## build without optimisation, and run one node on localhost:8080 with its data in ./data/node1
 	@echo "Starting a node on localhost:8080 with its data in ./data/node1. It serves once it logs 'ready'. Ctrl-C stops it."
 	@echo "In another terminal: ./rushkv-cli put greeting hello && ./rushkv-cli get greeting"
 	@exec ./rushkv -id=node1 -addr=localhost -port=8080 -data=./data/node1
 
 build: ## build ./rushkv, ./rushkvctl and ./rushkv-cli as for the packages
-	$(call BUILD_$(MODE),$(BINARIES))
+	$(call BUILD,$(BINARIES))
 	@$(call place,$(BINARIES))
 
 server: ## build only ./rushkv
-	$(call BUILD_$(MODE),rushkv)
+	$(call BUILD,rushkv)
 	@$(call place,rushkv)
 
 cli: ## build only ./rushkv-cli
-	$(call BUILD_$(MODE),rushkv-cli)
+	$(call BUILD,rushkv-cli)
 	@$(call place,rushkv-cli)
 
 # Create hard links if the file system supports them, since the binaries are large.
@@ -87,6 +88,7 @@ test: FILTER := --skip slow::
 test: ## run the quick tests: all that are not in a module named slow
 	@$(run-tests)
 
+test-all: FILTER :=
 test-all: ## run all tests that need only the toolchain
 	@$(run-tests)
 
@@ -101,7 +103,8 @@ run-tests = status=0; say() { echo "$$*"; "$$@" || status=1; }; \
 
 lint: ## check formatting and run clippy, without tolerating warnings
 	$(CARGO) fmt --all --check
-	$(CARGO) clippy --workspace --locked --all-targets --test system --all-features -- -D warnings
+	$(CARGO) clippy --workspace --locked --all-targets --all-features -- -D warnings
+	$(CARGO) clippy --workspace --locked --test system --all-features -- -D warnings
 
 deny: $(CARGO_DENY) ## check licences, origins and known vulnerabilities of all dependencies
 	$(CARGO_DENY) --workspace --locked check bans licenses sources

@@ -94,7 +94,7 @@ def peers_binary():
     """Returns the path of the load generator `peers`: $PEERS, or a new build."""
     if given := os.environ.get("PEERS"):
         return str(pathlib.Path(given).resolve())
-    argv = [CARGO, "dev_build", "--locked", "--release", "--package", "rushkv-benches", "--message-format=json"]
+    argv = [CARGO, "build", "--locked", "--release", "--package", "rushkv-benches", "--message-format=json"]
     lines = run(argv, timeout=1800).stdout.splitlines()
     found = [json.loads(line) for line in lines if '"executable":"' in line]
     return next(line["executable"] for line in found if line["target"]["name"] == "peers")

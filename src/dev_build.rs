@@ -6,9 +6,11 @@ use std::time::Duration;
 /// Whether the program was compiled without optimisation. `build.rs` sets the variable.
 pub const IS_UNOPTIMISED: bool = matches!(env!("OPT_LEVEL").as_bytes(), b"0");
 
-/// The whole number in `RUSHKV_LOOP_SPEEDUP`. Release builds ignore the variable.
+/// The whole number in `RUSHKV_LOOP_SPEEDUP`. Release builds ignore the variable. So do unit tests, in which a seed must
+/// always replay the same simulation.
 static SPEEDUP: LazyLock<u32> = LazyLock::new(|| {
-    let variable = std::env::var("RUSHKV_LOOP_SPEEDUP").ok().filter(|_| cfg!(debug_assertions));
+    let variable =
+        std::env::var("RUSHKV_LOOP_SPEEDUP").ok().filter(|_| cfg!(all(debug_assertions, not(test))));
     variable.and_then(|factor| factor.parse().ok()).unwrap_or(1).max(1)
 });
 

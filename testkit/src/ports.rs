@@ -5,6 +5,8 @@ use std::net::TcpListener;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixListener};
 
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
 /// Ports for tests. They are below Linux's range for outgoing connections (32768 and up). Otherwise a client in another
 /// test could use the port while its server is down.
 const RANGE: std::ops::Range<u16> = 10_000..30_000;
@@ -15,6 +17,9 @@ pub const HTTP_OFFSET: u16 = 1100;
 /// Returns a free port whose HTTP port is free as well. No other test gets either of them while this process runs, even
 /// while no server listens on them.
 pub fn free_port() -> u16 {
+    // Without nextest, one process holds the claims of all tests, and some tests open thousands of connections.
+    let limit = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: limit, maximum: limit }).unwrap();
     for attempt in 0..100 {
         let drawn = RandomState::new().hash_one(attempt) % u64::from(RANGE.end - RANGE.start);
         let port = RANGE.start + u16::try_from(drawn).expect("the offset is within the range");

@@ -8,9 +8,9 @@ use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use crate::error::{Error, Reason, Result};
+use crate::meta;
 use crate::node::Node;
 use crate::types::NodeId;
-use crate::{dev_build, meta};
 
 /// Interval between checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -23,7 +23,7 @@ pub(in crate::node) async fn run(node: Weak<Node>) {
     let mut silent = 0;
     let mut had_leader = false;
     loop {
-        sleep(dev_build::pause(CHECK_INTERVAL)).await;
+        sleep(CHECK_INTERVAL).await;
         let Some(node) = node.upgrade() else { return };
         let Some(local_member) = node.local_member() else { continue };
         if local_member.meta.status().live_leader().is_some() {

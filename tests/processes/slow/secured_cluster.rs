@@ -13,7 +13,6 @@ use rushkv::proto::v1::{ListNodesRequest, ListPartitionsRequest};
 use rushkv_client::secret::{self, Authority, Secret};
 use rushkv_testkit::cluster::{Cluster, WAIT_MAX, put};
 use rushkv_testkit::process;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 use tonic::transport::Channel;
@@ -139,8 +138,6 @@ async fn terms(cluster: &Cluster) -> BTreeMap<u32, u64> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn silent_connections_disturb_neither_clients_nor_other_nodes() {
-    let limit = getrlimit(Resource::Nofile).maximum;
-    setrlimit(Resource::Nofile, Rlimit { current: limit, maximum: limit }).unwrap();
     let (mut cluster, _files, _dir) = start().await;
     // After the start, leadership moves until it is balanced.
     let mut before = terms(&cluster).await;

@@ -208,10 +208,15 @@ impl Settings {
     }
 }
 
-/// Prints a warning if the results will understate what the cluster can do. Prints nothing if the user may not list the
-/// nodes, since the benchmark does not need this right otherwise.
+/// Prints a warning if the results will understate what the cluster can do.
 async fn warn_about_unoptimised_nodes(client: &Client, printer: &mut Printer) {
-    let nodes = client.nodes().await.unwrap_or_default();
+    let nodes = match client.nodes().await {
+        Ok(nodes) => nodes,
+        // The benchmark itself does not need this call, nor the right to make it.
+        Err(error) => {
+            return printer.message(&format!("can't check whether the servers are optimised: {error}"));
+        }
+    };
     let names: Vec<&str> = nodes.iter().filter(|node| node.is_unoptimised).map(|node| &*node.name).collect();
     if !names.is_empty() {
         printer.message(&format!(
