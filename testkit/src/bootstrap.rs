@@ -40,10 +40,10 @@ pub fn logs(nodes: &[Daemon]) -> String {
     nodes.iter().map(|node| format!("--- {}\n{}", node.name, node.log())).collect()
 }
 
-/// Waits until the node has logged this text.
+/// Waits until the node has logged this text, and accepts calls. Its background loops may log before it listens.
 pub async fn wait_for_log(node: &Daemon, what: &str) {
     let started = Instant::now();
-    while !node.log().contains(what) {
+    while ![what, "listening for gRPC"].iter().all(|text| node.log().contains(text)) {
         assert!(started.elapsed() < WAIT_MAX, "{what:?} was not logged:\n{}", node.log());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
