@@ -1,6 +1,5 @@
 //! Faults that consist of several steps. Each step is checked.
 
-use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 

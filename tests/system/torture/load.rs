@@ -1,6 +1,5 @@
 //! A checked load: `rushkv-cli bench --check` in a process of its own.
 
-use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 

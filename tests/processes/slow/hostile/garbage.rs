@@ -23,7 +23,7 @@ async fn random_bytes() {
                 let mut bytes = rng.bytes(length);
                 if round % 3 == 2 {
                     // Put the bytes into well-formed frames, so that they reach later stages.
-                    let (kind, flags) = (rng.below(11) as u8, rng.next() as u8);
+                    let (kind, flags) = (rng.below(11) as u8, rng.next_u64() as u8);
                     bytes.truncate(16 * 1024);
                     bytes = [open(1, PUT), frame(kind, flags, rng.below(4) as u32, &bytes)].concat();
                 }
