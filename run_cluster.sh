@@ -14,13 +14,13 @@ for n in 1 2 3; do
     pids="$pids $!"
 done
 stop() {
-    trap - INT TERM
+    trap - HUP INT TERM
     # Stop only the processes started here. Each node transfers leadership and closes its data before it exits.
     kill $pids 2>/dev/null || true
     wait
     exit "$1"
 }
-trap 'stop 0' INT TERM
+trap 'stop 0' HUP INT TERM
 # Another process may already use one of the ports and respond there, so also check that the nodes are running.
 all_run() {
     for pid in $pids; do
