@@ -63,7 +63,7 @@ def main():
             with check("with the export line, the tools work after the first node is killed by its process id"):
                 (export,) = [line for line in log.read_text(errors="replace").splitlines() if line.startswith("export ")]
                 steps = 'kill -9 "$(cat data/cluster/node1.pid)"; ./rushkv-cli put greeting again; ./rushkv-cli get greeting'
-                if not (seen := run(["sh", "-ec", f"{export}; {steps}"], cwd=scratch).stdout).endswith("again\n"):
+                if not (seen := run(["sh", "-ec", f"{export}; {steps}"], cwd=scratch).stdout).rstrip().endswith("again"):
                     raise Failed(repr(seen))
                 if is_taken(8080):
                     raise Failed("node1 is still running")
