@@ -24,7 +24,7 @@ PACKAGES := target/packages
 BUILT     = $(TARGET)/$(if $(filter dev,$(MODE)),debug,$(MODE))
 
 # Cargo enables the features that tests need only if it also builds a test or an example. With the small example, a
-# development build is the same as that of `make test`, which then compiles nothing twice.
+# development build is the same as that of `make test`, which then reuses it.
 BUILD_dev     = $(CARGO) build --locked --workspace --example quickstart $(addprefix --bin ,$(1))
 BUILD_release = $(CARGO) build --locked --release --package rushkv --package rushkv-tools $(addprefix --bin ,$(1))
 BUILD_pgo     = packaging/pgo
