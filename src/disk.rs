@@ -5,6 +5,7 @@ use std::fmt;
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 /// File operations that a simulation can replace.
@@ -115,7 +116,9 @@ fn sync_dir_if_possible(dir: &Path) -> io::Result<()> {
 /// the new content.
 pub fn write_atomic(path: &Path, content: &[u8]) -> io::Result<()> {
     let new = path.with_added_extension("new");
-    let mut file = File::create(&new)?;
+    // An interrupted call may have left the file behind. Don't open it: it could be a link, and the process could be root.
+    let _ = fs::remove_file(&new);
+    let mut file = File::options().write(true).create_new(true).mode(0o600).open(&new)?;
     file.write_all(content)?;
     file.sync_all()?;
     drop(file);

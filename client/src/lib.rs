@@ -64,6 +64,9 @@ mod lock;
 pub mod partitioning;
 #[doc(hidden)]
 pub mod pipeline;
+#[cfg(feature = "secret")]
+#[doc(hidden)]
+pub mod private_file;
 pub mod proto;
 #[doc(hidden)]
 pub mod random;

@@ -6,12 +6,13 @@
 #[cfg(feature = "secret")]
 mod hash;
 
+use std::borrow::Cow;
 use std::fmt;
 use std::io;
 use std::str::FromStr;
 
 #[cfg(feature = "secret")]
-pub use hash::{TokenHash, is_same_header};
+pub use hash::{TokenHash, bind_request_id, is_same_header};
 
 use crate::hex::{decode, encode, random};
 
@@ -40,6 +41,21 @@ impl Token {
     pub fn expose(&self) -> &str {
         &self.0
     }
+}
+
+/// Hides the tokens and cluster secrets in a text, even incomplete ones. Programs apply it to their errors and logs,
+/// because people paste tokens into any argument by mistake.
+pub fn mask(text: &str) -> Cow<'_, str> {
+    let mut text = Cow::from(text);
+    for prefix in [PREFIX, "rushkv-secret-1-"] {
+        let Some((before, rest)) = text.split_once(prefix) else { continue };
+        let hide = |part: &str| match part.trim_start_matches(|it: char| it.is_ascii_hexdigit()) {
+            after if after.len() < part.len() => format!("{prefix}***{after}"),
+            after => format!("{prefix}{after}"),
+        };
+        text = (before.to_string() + &rest.split(prefix).map(hide).collect::<String>()).into();
+    }
+    text
 }
 
 impl FromStr for Token {
@@ -76,6 +92,16 @@ mod tests {
         for bad in ["", &text[1..], &text[..text.len() - 1], &format!("{text} ")[..], &text[PREFIX.len()..]] {
             assert_eq!(bad.parse::<Token>().unwrap_err(), Invalid, "{bad:?}");
         }
+    }
+
+    #[test]
+    fn tokens_and_secrets_are_masked() {
+        let token = Token::generate().unwrap();
+        let (whole, part) = (token.expose(), &token.expose()[..40]);
+        let text = format!("rushkv://{whole}@db1 \"{part}...\" rushkv-secret-1-00ff, \"{PREFIX}\"");
+        let masked =
+            "rushkv://rushkv-token-***@db1 \"rushkv-token-***...\" rushkv-secret-1-***, \"rushkv-token-\"";
+        assert_eq!(mask(&text), masked);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::io::{IsTerminal as _, Write as _};
 
+use rushkv_client::token::mask;
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::format::{FormatEvent, FormatFields, Writer};
@@ -29,7 +30,7 @@ impl LevelHandle {
 pub fn init(level: &str) -> Result<LevelHandle, String> {
     let (filter, handle) = reload::Layer::new(filter(level)?);
     let registry = tracing_subscriber::registry().with(filter);
-    let layer = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).log_internal_errors(false);
+    let layer = tracing_subscriber::fmt::layer().with_writer(|| MaskedStderr).log_internal_errors(false);
     let started = match is_journal() {
         true => registry.with(layer.with_ansi(false).event_format(JournalFormat)).try_init(),
         false => registry.with(layer.with_ansi(wants_colour())).try_init(),
@@ -38,6 +39,19 @@ pub fn init(level: &str) -> Result<LevelHandle, String> {
     ::log::set_logger(&LibraryLogger).map_err(|error| error.to_string())?;
     ::log::set_max_level(::log::LevelFilter::Warn);
     Ok(LevelHandle { handle })
+}
+
+/// Standard error, without any tokens in the text. Each write must consist of whole lines, as those of the logger do.
+struct MaskedStderr;
+
+impl std::io::Write for MaskedStderr {
+    fn write(&mut self, lines: &[u8]) -> std::io::Result<usize> {
+        std::io::stderr().write_all(mask(&String::from_utf8_lossy(lines)).as_bytes()).map(|()| lines.len())
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
 }
 
 /// Forwards messages that libraries log with the `log` crate. fjall reports the cause of a failed flush only in such a
@@ -73,7 +87,10 @@ fn directives(level: &str) -> String {
 }
 
 fn filter(level: &str) -> Result<Targets, String> {
-    directives(level).parse().map_err(|error| format!("log.level {level:?}: {error}"))
+    // The entries of the audit log are logged at every level, unless `level` names their target.
+    format!("audit=info,{}", directives(level))
+        .parse()
+        .map_err(|error| format!("log.level {level:?}: {error}"))
 }
 
 /// Returns whether to use colours: only on a terminal, and only if `NO_COLOR` is not set (<https://no-color.org>).
@@ -97,7 +114,7 @@ pub fn write_plain(level: Level, text: &str) {
         false => text.to_string(),
     };
     // Ignore errors: if standard error can't be written to, there is no way to report that.
-    let _ = writeln!(std::io::stderr(), "{text}");
+    let _ = MaskedStderr.write_all((text + "\n").as_bytes());
 }
 
 /// Returns the syslog priority for a log level.

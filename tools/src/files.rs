@@ -1,120 +1,134 @@
-//! Replaces files atomically: after a crash, a file has either its old or its complete new content.
+//! Opens the files that the tools write. They may contain data, and their directory may be writable for other users.
 
-use std::fs::{self, File, OpenOptions, TryLockError};
-use std::io::{self, Write as _};
+use std::fs::{self, File, Metadata};
+use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
+
+use rushkv_client::private_file::PrivateFile;
+
+/// Where output goes.
+#[derive(Debug)]
+pub enum Output {
+    /// A new file, which replaces the old one when it is complete.
+    File(PrivateFile),
+    /// A pipe or a device.
+    Stream(File),
+}
+
+impl Output {
+    /// Opens the output at `path`. If it is a symbolic link, the link is kept, and its target is written.
+    ///
+    /// # Errors
+    /// Fails if `path` is a link, a pipe or a device of another user, who could have planted it to receive the data.
+    pub fn open(path: &Path) -> io::Result<Output> {
+        let Some(entry) = fs::symlink_metadata(path).ok().filter(|entry| !entry.is_file()) else {
+            return PrivateFile::create(path).map(Output::File);
+        };
+        check_owner(&entry)?;
+        // A link such as /dev/stdout can lead to a pipe that has no path, and that belongs to the user who ran sudo.
+        if let Ok(target) = fs::canonicalize(path)
+            && entry.is_symlink()
+            && (target.is_file() || !path.starts_with("/dev"))
+        {
+            return Output::open(&target);
+        }
+        let stream = File::options().write(true).open(path)?;
+        let opened = stream.metadata()?;
+        match entry.is_symlink() || (opened.dev(), opened.ino()) == (entry.dev(), entry.ino()) {
+            true if !opened.is_file() => Ok(Output::Stream(stream)),
+            _ => Err(io::Error::other("it was replaced while it was being opened")),
+        }
+    }
+
+    pub fn file(&self) -> &File {
+        match self {
+            Output::File(new) => new.file(),
+            Output::Stream(stream) => stream,
+        }
+    }
+
+    /// Replaces the old file durably. If the output is dropped instead, the old file is unchanged.
+    pub fn commit(self) -> io::Result<()> {
+        match self {
+            Output::File(new) => new.replace(),
+            Output::Stream(_) => Ok(()),
+        }
+    }
+}
+
+fn check_owner(entry: &Metadata) -> io::Result<()> {
+    if entry.is_dir() || [0, rustix::process::geteuid().as_raw()].contains(&entry.uid()) {
+        return Ok(());
+    }
+    let message = format!(
+        "it is a link or a pipe of another user (ID {}), who would receive the data; remove it, or choose another name",
+        entry.uid()
+    );
+    Err(io::Error::new(ErrorKind::PermissionDenied, message))
+}
 
 /// Replaces the file at `path` with `content`.
 pub fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
-    let new = Replacement::create(path)?;
+    let new = Output::open(path)?;
     new.file().write_all(content)?;
     new.commit()
 }
 
-/// Makes a rename in `dir` durable, if this process may read `dir` and the file system supports it.
-fn sync_dir(dir: &Path) -> io::Result<()> {
-    match File::open(dir).and_then(|dir| dir.sync_all()) {
-        Err(error)
-            if matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidInput) =>
-        {
-            Ok(())
-        }
-        synced => synced,
-    }
-}
-
-/// Returns the directory that contains `path`. For a bare file name, this is `.`, because `Path::parent` returns an
-/// empty path.
-fn parent(path: &Path) -> &Path {
-    path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
-}
-
-/// A temporary file next to `path`, with the suffix `.partial`. [`commit`](Self::commit) renames the file to `path`. If
-/// the replacement is dropped before that, the temporary file is deleted, and the old file is unchanged.
-#[derive(Debug)]
-pub struct Replacement {
-    file: File,
-    path: PathBuf,
-    /// `None` after the rename.
-    partial: Option<PathBuf>,
-}
-
-impl Replacement {
-    /// Creates the temporary file, or truncates one that a killed process has left behind.
-    ///
-    /// # Errors
-    /// Returns `ResourceBusy` if another process is writing the file.
-    pub fn create(path: &Path) -> io::Result<Replacement> {
-        // If `path` is a symbolic link, keep the link, and replace the file that it points to.
-        let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf());
-        let partial = path.with_added_extension("partial");
-        let file = OpenOptions::new().write(true).create(true).truncate(false).open(&partial)?;
-        // Another process may have renamed the temporary file after we opened it and before we locked it. In that case,
-        // we have opened the complete new file, which must not be truncated.
-        let is_locked = !matches!(file.try_lock(), Err(TryLockError::WouldBlock));
-        if !is_locked || fs::metadata(&partial).ok().map(|named| named.ino()) != Some(file.metadata()?.ino())
-        {
-            let message = format!("another process is writing {}", partial.display());
-            return Err(io::Error::new(io::ErrorKind::ResourceBusy, message));
-        }
-        file.set_len(0)?;
-        if let Ok(old) = fs::metadata(&path) {
-            file.set_permissions(old.permissions())?;
-        }
-        Ok(Replacement { file, path, partial: Some(partial) })
-    }
-
-    pub fn file(&self) -> &File {
-        &self.file
-    }
-
-    /// Replaces the old file durably.
-    pub fn commit(mut self) -> io::Result<()> {
-        self.file.sync_all()?;
-        if let Some(partial) = &self.partial {
-            fs::rename(partial, &self.path)?;
-        }
-        self.partial = None;
-        sync_dir(parent(&self.path))
-    }
-}
-
-impl Drop for Replacement {
-    fn drop(&mut self) {
-        if let Some(partial) = &self.partial {
-            // A leftover file is harmless: the next replacement truncates it.
-            let _ = fs::remove_file(partial);
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::{PermissionsExt as _, lchown, symlink};
+
     use super::*;
 
     #[test]
-    fn a_replacement_changes_nothing_until_it_is_committed() {
+    fn a_replacement_is_private_and_changes_nothing_until_it_is_committed() {
         let root = tempfile::tempdir().unwrap();
         let (path, link) = (root.path().join("f"), root.path().join("link"));
         fs::write(&path, "old").unwrap();
-        fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o640)).unwrap();
-        std::os::unix::fs::symlink("f", &link).unwrap();
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
+        symlink("f", &link).unwrap();
         let names = || fs::read_dir(root.path()).unwrap().count();
 
-        let dropped = Replacement::create(&path).unwrap();
+        let dropped = Output::open(&path).unwrap();
         dropped.file().write_all(b"new").unwrap();
-        let busy = Replacement::create(&path).unwrap_err();
-        assert_eq!(busy.kind(), io::ErrorKind::ResourceBusy, "{busy}");
+        assert_eq!(dropped.file().metadata().unwrap().mode() & 0o777, 0o600);
         drop(dropped);
         assert_eq!((fs::read(&path).unwrap().as_slice(), names()), (&b"old"[..], 2));
 
-        fs::write(path.with_added_extension("partial"), "left by a killed process").unwrap();
-        let new = Replacement::create(&link).unwrap();
-        new.file().write_all(b"new").unwrap();
-        new.commit().unwrap();
+        replace(&link, b"new").unwrap();
         assert_eq!((fs::read(&path).unwrap().as_slice(), names()), (&b"new"[..], 2));
-        assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o640);
+        assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
         assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
+    }
+
+    #[test]
+    fn planted_links_are_not_followed() {
+        let root = tempfile::tempdir().unwrap();
+        let (victim, path) = (root.path().join("victim"), root.path().join("out"));
+        fs::write(&victim, "precious").unwrap();
+        symlink(&victim, root.path().join("out.partial")).unwrap();
+        replace(&path, b"data").unwrap();
+        let planted = root.path().join("planted");
+        symlink(&victim, &planted).unwrap();
+        // Only root can give the link to another user.
+        if rustix::process::geteuid().is_root() {
+            lchown(&planted, Some(65534), None).unwrap();
+            assert_eq!(replace(&planted, b"data").unwrap_err().kind(), ErrorKind::PermissionDenied);
+        }
+        assert_eq!(fs::read(&victim).unwrap(), b"precious");
+    }
+
+    #[test]
+    fn pipes_and_devices_are_written_directly() {
+        use std::io::Read as _;
+        use std::os::fd::AsRawFd as _;
+        let (mut reader, writer) = io::pipe().unwrap();
+        replace(Path::new(&format!("/dev/fd/{}", writer.as_raw_fd())), b"data").unwrap();
+        drop(writer);
+        let mut read = String::new();
+        reader.read_to_string(&mut read).unwrap();
+        assert_eq!(read, "data");
+        replace(Path::new("/dev/null"), b"data").unwrap();
     }
 }

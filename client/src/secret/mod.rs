@@ -8,14 +8,15 @@
 mod authority;
 
 use std::fmt;
-use std::fs::{self, File, OpenOptions, Permissions};
+use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Read as _, Write as _};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown};
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
+use std::path::Path;
 
 pub use authority::{Authority, Issued, PEER_NAME};
 
 use crate::hex::{decode, encode, random};
+use crate::private_file::{PrivateFile, directory_of};
 
 /// Start of each line that contains a secret. The number is the version of the format.
 const PREFIX: &str = "rushkv-secret-1-";
@@ -87,47 +88,19 @@ pub fn create(path: &Path) -> Result<(), Invalid> {
         invalid(format!("can't be created: {error}"), hint)
     };
     let secret = Secret::generate().map_err(failed)?;
-    let new = temporary(path);
-    let created = write_new(path, &new, &secret);
-    // Ignore an error: the next attempt deletes the file, too.
-    let _ = fs::remove_file(&new);
-    created.map_err(failed)
+    write_new(path, &secret).map_err(failed)
 }
 
-fn write_new(path: &Path, new: &Path, secret: &Secret) -> io::Result<()> {
-    let dir = dir_of(path);
-    let mut file = create_temporary(new)?;
-    if fs::metadata(dir)?.mode() & 0o2000 != 0 {
-        file.set_permissions(Permissions::from_mode(0o640))?;
+fn write_new(path: &Path, secret: &Secret) -> io::Result<()> {
+    let new = PrivateFile::create(path)?;
+    if fs::metadata(directory_of(path))?.mode() & 0o2000 != 0 {
+        new.file().set_permissions(Permissions::from_mode(0o640))?;
     }
-    write(&mut file, std::slice::from_ref(secret))?;
-    // Unlike a rename, this never replaces an existing file.
-    fs::hard_link(new, path)?;
-    // Without this, a power loss could remove the file after it was copied to the other nodes.
-    File::open(dir)?.sync_all()
+    write(new.file(), std::slice::from_ref(secret))?;
+    new.link()
 }
 
-/// Returns the temporary name that a file has while it is being written.
-fn temporary(path: &Path) -> PathBuf {
-    let mut name = path.as_os_str().to_os_string();
-    name.push(".new");
-    name.into()
-}
-
-/// Creates the temporary file. Replaces any that an interrupted attempt has left behind.
-fn create_temporary(new: &Path) -> io::Result<File> {
-    match fs::remove_file(new) {
-        Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    OpenOptions::new().write(true).create_new(true).mode(0o600).open(new)
-}
-
-fn dir_of(path: &Path) -> &Path {
-    path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
-}
-
-fn write(file: &mut File, secrets: &[Secret]) -> io::Result<()> {
+fn write(mut file: &File, secrets: &[Secret]) -> io::Result<()> {
     let mut text = "# The secret of a RushKV cluster. Whoever can read it controls the cluster.\n\
                     # Copy this file to every node, and to no other machine.\n"
         .to_string();
@@ -135,8 +108,7 @@ fn write(file: &mut File, secrets: &[Secret]) -> io::Result<()> {
         text.push_str(&encode(PREFIX, secret));
         text.push('\n');
     }
-    file.write_all(text.as_bytes())?;
-    file.sync_all()
+    file.write_all(text.as_bytes())
 }
 
 /// Replaces the secrets in the file at `path`. The file keeps its owner and its permissions. Readers find either the
@@ -146,28 +118,18 @@ fn write(file: &mut File, secrets: &[Secret]) -> io::Result<()> {
 ///
 /// Fails if the file can't be replaced, or if the replacement may not survive a power loss.
 pub fn replace(path: &Path, secrets: &[Secret]) -> Result<(), Invalid> {
-    let replaced = fs::canonicalize(path).and_then(|path| {
-        let new = temporary(&path);
-        let written = write_replacement(&path, &new, secrets);
-        if written.is_err() {
-            // Ignore an error: the next attempt deletes the file, too.
-            let _ = fs::remove_file(&new);
-        }
-        written
-    });
+    let replaced = fs::canonicalize(path).and_then(|path| write_replacement(&path, secrets));
     replaced.map_err(|error| {
         invalid(format!("can't be replaced: {error}"), "run the command as the owner of the file, or as root")
     })
 }
 
-fn write_replacement(path: &Path, new: &Path, secrets: &[Secret]) -> io::Result<()> {
-    let old = fs::metadata(path)?;
-    let mut file = create_temporary(new)?;
-    fchown(&file, Some(old.uid()), Some(old.gid()))?;
-    file.set_permissions(Permissions::from_mode(old.mode() & 0o777))?;
-    write(&mut file, secrets)?;
-    fs::rename(new, path)?;
-    File::open(dir_of(path))?.sync_all()
+fn write_replacement(path: &Path, secrets: &[Secret]) -> io::Result<()> {
+    let (old, new) = (fs::metadata(path)?, PrivateFile::create(path)?);
+    fchown(new.file(), Some(old.uid()), Some(old.gid()))?;
+    new.file().set_permissions(Permissions::from_mode(old.mode() & 0o777))?;
+    write(new.file(), secrets)?;
+    new.replace()
 }
 
 /// Reads the secrets in the file at `path`. Returns `None` if there is no such file, and otherwise at least one secret.
@@ -249,8 +211,6 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (path, other) = (dir.path().join("cluster.secret"), dir.path().join("other.secret"));
         assert!(read(&path).unwrap().is_none());
-        // An earlier attempt was interrupted.
-        fs::write(dir.path().join("cluster.secret.new"), "").unwrap();
         create(&path).unwrap();
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "no temporary file is left");
         assert_eq!(mode(&path), 0o600);
@@ -283,8 +243,6 @@ mod tests {
         create(&path).unwrap();
         fs::set_permissions(&path, Permissions::from_mode(0o640)).unwrap();
         std::os::unix::fs::symlink(&path, &link).unwrap();
-        // An earlier attempt was interrupted.
-        fs::write(dir.path().join("cluster.secret.new"), "").unwrap();
         let secrets = [Secret::generate().unwrap(), read(&path).unwrap().unwrap().remove(0)];
         replace(&link, &secrets).unwrap();
         assert_eq!(read(&path).unwrap().unwrap(), secrets);

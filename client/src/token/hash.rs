@@ -1,4 +1,4 @@
-//! The hashes of tokens, which the cluster stores instead of the tokens.
+//! The hashes that the cluster stores instead of the tokens and request ids of its users.
 
 use std::fmt;
 
@@ -64,6 +64,13 @@ impl fmt::Debug for TokenHash {
 /// Returns whether two `authorization` headers are the same. The comparison runs in constant time.
 pub fn is_same_header(one: &[u8], other: &[u8]) -> bool {
     one.ct_eq(other).into()
+}
+
+/// Returns the id under which the cluster remembers a user's request. No user can choose an id that leads to the same
+/// result as another user's.
+pub fn bind_request_id(id: &[u8; 16], user: &str) -> [u8; 16] {
+    let hash = Sha256::new().chain_update(id).chain_update(user).finalize();
+    std::array::from_fn(|at| hash[at])
 }
 
 #[cfg(test)]

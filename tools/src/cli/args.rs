@@ -125,8 +125,8 @@ pub enum Command {
     /// the whole export. If a key is written during the export, the file contains its old or its new state. If a key
     /// expires, the file contains the remaining time, which starts again with an import.
     ///
-    /// The data is written to FILE.partial, which is renamed when it is complete. If the export fails, FILE is
-    /// unchanged.
+    /// The data is written to a new file that only you can read, which is renamed to FILE when it is complete. If the
+    /// export fails, FILE is unchanged. A killed export leaves a file FILE.*.partial behind.
     Export(Export),
 }
 

@@ -1,8 +1,9 @@
 //! Implements the interactive prompt, with history, completion and hints.
 
-use std::fs::{self, File};
+use std::fs;
 use std::path::{Path, PathBuf};
 
+use rushkv_client::private_file::PrivateFile;
 use rustyline::completion::Completer;
 use rustyline::error::ReadlineError;
 use rustyline::highlight::Highlighter;
@@ -101,14 +102,11 @@ fn save(editor: &mut Editor<Prompt, FileHistory>, file: &Path) -> rustyline::Res
     if let Some(dir) = file.parent() {
         fs::create_dir_all(dir)?;
     }
-    let new = file.with_added_extension("new");
-    // A killed process may have left an incomplete file behind.
-    let _ = fs::remove_file(&new);
-    editor.save_history(&new)?;
-    // rustyline writes no file if there are no new lines.
-    if new.exists() {
-        File::open(&new)?.sync_all()?;
-        fs::rename(&new, file)?;
+    let new = PrivateFile::create(file)?;
+    editor.save_history(new.temporary_path())?;
+    // rustyline writes nothing if there are no new lines.
+    if new.file().metadata()?.len() > 0 {
+        new.replace()?;
     }
     Ok(())
 }
@@ -182,7 +180,9 @@ mod tests {
         let saved = fs::read_to_string(&file).unwrap();
         assert!(saved.ends_with("get a\n"), "{saved}");
 
-        fs::create_dir(dir.path().join("state/history.new")).unwrap();
+        // This name leaves no room for the suffix of the temporary file.
+        let (old, file) = (file, dir.path().join("h".repeat(255)));
+        fs::rename(old, &file).unwrap();
         editor.add_history_entry("get b").unwrap();
         save(&mut editor, &file).unwrap_err();
         assert_eq!(fs::read_to_string(&file).unwrap(), saved);

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use super::fault::{Fault, Outcome};
 use super::table::{self, Cell, Column};
 use rushkv_client::error::Happened;
+use rushkv_client::token::mask;
 
 /// The format of data on stdout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -145,10 +146,10 @@ impl Printer {
         self.out.flush().map_err(output_fault)
     }
 
-    /// Prints a human-readable message to stderr.
+    /// Prints a human-readable message to stderr, without any tokens that it contains.
     pub fn message(&mut self, text: &str) {
         // Ignore errors: if stderr is closed, there is no other place for messages.
-        let _ = writeln!(self.err, "{text}");
+        let _ = writeln!(self.err, "{}", mask(text));
     }
 
     /// Writes messages to stderr that another printer has buffered.
@@ -159,7 +160,7 @@ impl Printer {
     /// Shows progress by replacing the current line on stderr. Does nothing if stderr is not a terminal.
     pub fn progress(&mut self, text: &str) {
         if self.is_interactive() {
-            let _ = write!(self.err, "\r\x1b[K{text}");
+            let _ = write!(self.err, "\r\x1b[K{}", mask(text));
             let _ = self.err.flush();
         }
     }

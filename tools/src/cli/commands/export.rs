@@ -1,6 +1,6 @@
 //! Implements the command `export`, which writes records to a file as JSON lines, in key order.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{BufWriter, Write};
 use std::path::Path;
 
@@ -13,7 +13,7 @@ use super::data::bytes;
 use super::jsonl;
 use crate::cli::Session;
 use crate::cli::args::Export;
-use crate::files::Replacement;
+use crate::files::Output;
 use crate::terminal::{Fault, Format, Outcome};
 use rushkv_client::{Client, ScanOptions};
 
@@ -24,7 +24,7 @@ pub(in crate::cli) async fn run(session: &mut Session, args: Export) -> Outcome 
     if args.file == Path::new("-") {
         return to_stdout(session, args).await;
     }
-    let (mut file, replacement) = open(&args)?;
+    let output = open(&args)?;
     // The total is only known if all keys in the cluster are exported.
     let total = match args.prefix {
         None => session.client.partitions().await.ok().map(|all| all.iter().map(|p| p.key_count).sum()),
@@ -32,11 +32,10 @@ pub(in crate::cli) async fn run(session: &mut Session, args: Export) -> Outcome 
     };
     let bar = session.printer.bar(total, "{pos}/{len} keys", "{pos} keys");
     let started = Instant::now();
-    let (count, copied) = copy(&session.client, &args, &bar, &mut file).await;
+    let (count, copied) = copy(&session.client, &args, &bar, output.file()).await;
     bar.finish_and_clear();
     let result = copied.and_then(|()| {
-        let committed = replacement.map_or(Ok(()), Replacement::commit);
-        committed.map_err(|error| Fault::local(format!("writing {}", args.file.display()), error))
+        output.commit().map_err(|error| Fault::local(format!("writing {}", args.file.display()), error))
     });
     let seconds = started.elapsed().as_secs_f64();
     let rate = count as f64 / seconds.max(0.001);
@@ -68,29 +67,15 @@ fn options(args: &Export) -> ScanOptions {
 }
 
 /// Opens the output. A regular file is replaced when the export is complete; pipes and devices are written directly.
-fn open(args: &Export) -> Result<(File, Option<Replacement>), Fault> {
-    let fault = |error| Fault::local(format!("opening {}", args.file.display()), error);
-    match fs::metadata(&args.file) {
-        Ok(old) if !old.is_file() => {
-            let file = File::options().write(true).open(&args.file).map_err(fault)?;
-            return Ok((file, None));
-        }
-        Ok(_) if !args.force => {
-            return Err(Fault::Usage(format!("{} exists; use --force to replace it", args.file.display())));
-        }
-        _ => {}
+fn open(args: &Export) -> Result<Output, Fault> {
+    if args.file.is_file() && !args.force {
+        return Err(Fault::Usage(format!("{} exists; use --force to replace it", args.file.display())));
     }
-    let replacement = Replacement::create(&args.file).map_err(fault)?;
-    Ok((replacement.file().try_clone().map_err(fault)?, Some(replacement)))
+    Output::open(&args.file).map_err(|error| Fault::local(format!("opening {}", args.file.display()), error))
 }
 
 /// Writes the records, and returns their number even if an error occurs.
-async fn copy(
-    client: &Client,
-    args: &Export,
-    bar: &ProgressBar,
-    file: &mut File,
-) -> (u64, Result<(), Fault>) {
+async fn copy(client: &Client, args: &Export, bar: &ProgressBar, file: &File) -> (u64, Result<(), Fault>) {
     let mut writer = BufWriter::with_capacity(256 * 1024, file);
     let mut records = client.scan(options(args));
     let interrupted = tokio::signal::ctrl_c();
