@@ -40,6 +40,7 @@ async fn open(dir: &tempfile::TempDir, engine: Kind) -> Arc<Node> {
         weight: 1,
         engine,
         memory: Memory::default(),
+        is_newly_secured: false,
         bootstrap: BootstrapOptions {
             cluster_name: "bench".into(),
             replicas: 3,

@@ -4,6 +4,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
+use crate::error::excerpt;
 use crate::limits::HOST_BYTES_MAX;
 
 /// The port that a node listens on by default, the same as in the original Go version.
@@ -130,12 +131,12 @@ pub fn split(input: &str) -> Result<(String, Option<u16>), Invalid> {
                 return invalid("has a '[' without a ']'", HINT);
             };
             if !is_v6(inside) {
-                return invalid(format!("{inside:?} is not an IPv6 address"), HINT);
+                return invalid(format!("{:?} is not an IPv6 address", excerpt(inside)), HINT);
             }
             match after.strip_prefix(':') {
                 Some(port) => (inside, Some(port)),
                 None if after.is_empty() => (inside, None),
-                None => return invalid(format!("has {after:?} after the ']'"), HINT),
+                None => return invalid(format!("has {:?} after the ']'", excerpt(after)), HINT),
             }
         }
         None => match input.split_once(':') {
@@ -171,11 +172,14 @@ fn check_host(host: &str) -> Result<(), Invalid> {
             && label.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_'))
     };
     if !labels.clone().all(is_label) {
-        return invalid(format!("{host:?} is not a valid host name"), HINT);
+        return invalid(format!("{:?} is not a valid host name", excerpt(host)), HINT);
     }
     // The last label of a host name is never a number, so this is an invalid IPv4 address.
     if labels.clone().next_back().is_some_and(|label| label.chars().all(|c| c.is_ascii_digit())) {
-        return invalid(format!("{host:?} is not a valid IPv4 address"), "use four numbers from 0 to 255");
+        return invalid(
+            format!("{:?} is not a valid IPv4 address", excerpt(host)),
+            "use four numbers from 0 to 255",
+        );
     }
     Ok(())
 }
@@ -189,8 +193,12 @@ pub fn parse_port(input: &str) -> Result<u16, Invalid> {
     let is_number = !input.is_empty() && input.chars().all(|c| c.is_ascii_digit());
     match (is_number, input.parse()) {
         (true, Ok(port)) => Ok(port),
-        (true, Err(_)) => invalid(format!("port {input} is too large"), "use a port from 1 to 65535"),
-        (false, _) => invalid(format!("port {input:?} is not a number"), "use a port from 1 to 65535"),
+        (true, Err(_)) => {
+            invalid(format!("port {} is too large", excerpt(input)), "use a port from 1 to 65535")
+        }
+        (false, _) => {
+            invalid(format!("port {:?} is not a number", excerpt(input)), "use a port from 1 to 65535")
+        }
     }
 }
 

@@ -157,7 +157,7 @@ impl Endpoint {
             self.add_metadata(&mut metadata);
             (self.channel_at(index), metadata)
         };
-        self.pipelines[index].start(call, bytes, timeout, channel)
+        self.pipelines[index].start(call, 0, bytes, timeout, channel)
     }
 
     #[cfg(test)]

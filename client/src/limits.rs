@@ -23,8 +23,7 @@ pub const MESSAGE_BYTES_MAX: usize = 3 * 1024 * 1024;
 /// oversized batch is rejected with an error that names the limit, and not with a transport error.
 pub const DECODE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// Maximum number of operations in a batch. Each waiting operation uses about 100 bytes in addition to its key and
-/// value.
+/// Maximum number of operations in a batch. See also [`OPERATION_BYTES`].
 pub const BATCH_OPERATIONS_MAX: usize = 4096;
 
 /// Maximum number of touches in a batch. Each replica reads the touched records, and writes them again in one piece.
@@ -45,6 +44,10 @@ pub const STREAMS_PER_CONNECTION_MAX: u32 = 1024;
 /// This data does not count towards [`REQUEST_BYTES_MAX`] until the server starts the calls that it belongs to.
 pub const CONNECTION_WINDOW: u32 = 4 * 1024 * 1024;
 
+/// Flow-control window of a stream in bytes. It is large enough for a value of the maximum size, so that a client can
+/// send one without waiting for a round trip.
+pub const STREAM_WINDOW: u32 = 1024 * 1024 + 64 * 1024;
+
 /// Maximum number of open connections from clients on the gRPC port. Further connections are closed immediately.
 pub const CONNECTIONS_MAX: usize = 10_000;
 
@@ -52,6 +55,15 @@ pub const CONNECTIONS_MAX: usize = 10_000;
 /// or, on a secured node, send a valid token. If there are more, the oldest one is closed, so that strangers can't lock
 /// out clients and other nodes.
 pub const HANDSHAKES_MAX: usize = 1024;
+
+/// On a secured node, a connection without a valid token is closed after the node has read this many bytes from it.
+pub const STRANGER_BYTES_MAX: usize = 64 * 1024;
+
+/// On a secured node, a connection without a valid token is closed after this many rejected calls, at the latest.
+pub const STRANGER_REFUSALS_MAX: usize = 8;
+
+/// Maximum number of health checks in flight on a connection without a valid token: one for each service.
+pub const STRANGER_PROBES_MAX: usize = 4;
 
 /// How long a connection may take for the TLS handshake and, on the gRPC port, the HTTP/2 preface.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -123,14 +135,26 @@ pub const ENTRY_BYTES_MAX: usize = DECODE_BYTES_MAX;
 /// proposals, so the additional calls would just wait longer.
 pub const CALLS_MAX: usize = 32 * 1024;
 
-/// Maximum number of health checks and reflection calls in flight on a connection. They don't count towards
-/// [`CALLS_MAX`], so that a busy node can still report its health. Anyone may run health checks, even without a token.
+/// Maximum number of health checks in flight on a connection. They don't count towards [`CALLS_MAX`], so that a busy
+/// node can still report its health. Anyone may run health checks, even without a token.
 pub const PROBES_PER_CONNECTION_MAX: usize = 32;
 
-/// Maximum total size in bytes of the health checks and reflection requests in flight on a connection. The same limit
-/// applies to the responses that the client has not read yet. The largest response describes a service, and is smaller
-/// than 20 KiB.
-pub const PROBE_BYTES_MAX: usize = 64 * 1024;
+/// Maximum size in bytes of a request for a health check or for reflection. It contains little more than a name.
+pub const PROBE_BYTES_MAX: usize = 1024;
+
+/// The memory in bytes that a call needs in addition to its request. It counts towards [`REQUEST_BYTES_MAX`].
+pub const CALL_BYTES: usize = 8 * 1024;
+
+/// The memory in bytes that an operation or a key of a batch needs in addition to its encoded size. It counts towards
+/// [`REQUEST_BYTES_MAX`].
+pub const OPERATION_BYTES: usize = 400;
+
+/// The memory in bytes that an idle, endless stream needs.
+pub const STREAM_BYTES: usize = 16 * 1024;
+
+/// Maximum total memory in bytes of the endless streams on a gRPC port: pipelines, watches and reflection. They have a
+/// limit of their own, so that they can't crowd out short calls. The server's setting `memory` can lower this limit.
+pub const STREAM_BYTES_MAX: usize = REQUEST_BYTES_MAX / 2;
 
 /// Maximum total size in bytes of the requests in flight on a gRPC port, decoded or not. Further requests are rejected
 /// as overloaded. Without this limit, many streams with large messages could exhaust the server's memory. The server's

@@ -149,10 +149,11 @@ impl Pipeline {
     /// if the call is too large. The call then needs a stream of its own.
     ///
     /// Opens a pipeline when necessary. `channel` returns its connection and the metadata for all calls. Must be called
-    /// within a Tokio runtime.
+    /// within a Tokio runtime. `users_revision` is 0, unless a node forwards the call.
     pub fn start(
         &self,
         call: impl FnOnce() -> Call,
+        users_revision: u64,
         bytes: usize,
         timeout: Duration,
         channel: impl FnOnce() -> (GatedChannel, MetadataMap),
@@ -186,7 +187,7 @@ impl Pipeline {
         state.last_id += 1;
         let id = state.last_id;
         let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1);
-        state.queue.push_back(v1::PipelineRequest { id, timeout_ms, call: Some(call()) });
+        state.queue.push_back(v1::PipelineRequest { id, timeout_ms, call: Some(call()), users_revision });
         let (sender, result) = oneshot::channel();
         state.in_flight.insert(id, CallInFlight { result: sender, bytes, sent: Happened::No });
         state.bytes += bytes;

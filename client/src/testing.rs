@@ -4,6 +4,7 @@
 #![allow(missing_debug_implementations)]
 
 mod bugs;
+mod encoded;
 mod requests;
 mod server;
 mod sockets;
@@ -25,6 +26,7 @@ use tonic::{Request, Response, Status};
 
 pub use bugs::Bug;
 use bugs::BugState;
+pub use encoded::Encoded;
 use requests::Requests;
 pub use sockets::{closing_after, forward_from_unix, refusing, unconnectable};
 #[cfg(feature = "secret")]

@@ -1,6 +1,17 @@
-//! Maps each gRPC method to the right that its callers need. Methods without an entry are rejected.
+//! The table of all gRPC methods: who may call each of them, and which limits apply. The server rejects methods without
+//! a row, and no column has a default. A test of the server compares the table with the descriptors.
 
-use super::Action;
+/// A gRPC method.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Method {
+    /// `/service/method`.
+    pub path: &'static str,
+    pub right: Right,
+    pub effect: Effect,
+    pub response: Size,
+    pub pool: Pool,
+    pub lifetime: Lifetime,
+}
 
 /// Who may call a method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -11,137 +22,172 @@ pub enum Right {
     AnyUser,
     /// Users whose rules allow the call for all of its keys. The service checks this after it has decoded the request.
     Keys,
-    /// Users whose rules allow this action in the cluster.
-    Cluster(Action),
+    /// Users with the rule `monitor`.
+    Monitor,
+    /// Users with the rule `admin`.
+    Admin,
+    /// Like `Admin`, but the call needs a token even while the cluster moves to TLS, because its effect outlasts the move.
+    ChangeUsers,
     /// Other nodes of the cluster.
     Nodes,
 }
 
+/// Whether a call changes anything.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Effect {
+    /// If there is no memory for the response, it is replaced by an error.
+    Read,
+    /// The response is always sent, because an error would claim that the change did not happen.
+    Write,
+}
+
+/// The usual size of a response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Size {
+    Small,
+    /// The call starts only if there is memory for a message of the maximum size.
+    Large,
+}
+
+/// The pool that limits the number of concurrent calls.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Pool {
+    Calls,
+    Scans,
+    Streams,
+    /// Each connection has its own, so that a busy node still reports its health.
+    Probes,
+    /// The transport applies its own limits, because replication must continue under load.
+    Transport,
+}
+
+/// How long a call lasts. Responses of more than one message end when the caller loses its rights.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Lifetime {
+    /// One request and one response, within a deadline.
+    Unary,
+    /// One request and several responses, within a deadline.
+    Finite,
+    /// One request, and responses until the server stops.
+    Endless,
+    /// Requests and responses until the server stops.
+    Duplex,
+    /// Each request is a call of its own. The service checks and counts these calls, and ends the stream.
+    Pipelined,
+}
+
 /// All methods, sorted by path.
-pub const METHODS: [(&str, Right); 57] = {
-    use Action::{Admin, Monitor};
-    use Right::{AnyUser, Anyone, Cluster, Keys, Nodes};
-    [
-        ("/grpc.health.v1.Health/Check", Anyone),
-        ("/grpc.health.v1.Health/Watch", Anyone),
-        // A client that sends requests on such a stream and reads no responses makes the node buffer up to 4 MiB.
-        ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", AnyUser),
-        ("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", AnyUser),
-        ("/rushkv.RushKV/Delete", Keys),
-        ("/rushkv.RushKV/Get", Keys),
-        ("/rushkv.RushKV/GetClusterInfo", Cluster(Monitor)),
-        ("/rushkv.RushKV/Join", Cluster(Admin)),
-        ("/rushkv.RushKV/Leave", Cluster(Admin)),
-        ("/rushkv.RushKV/Put", Keys),
-        ("/rushkv.v1.Cluster/Info", Cluster(Monitor)),
-        ("/rushkv.v1.Cluster/Join", Cluster(Admin)),
-        ("/rushkv.v1.Cluster/Leave", Cluster(Admin)),
-        ("/rushkv.v1.Cluster/ListNodes", Cluster(Monitor)),
-        ("/rushkv.v1.Cluster/ListPartitions", Cluster(Monitor)),
+#[rustfmt::skip]
+pub const METHODS: &[Method] = {
+    use Effect::{Read, Write};
+    use Lifetime::{Duplex, Endless, Finite, Pipelined, Unary};
+    use Pool::{Calls, Probes, Scans, Streams, Transport};
+    use Right::{Admin, AnyUser, Anyone, ChangeUsers, Keys, Monitor, Nodes};
+    use Size::{Large, Small};
+    const fn row(
+        path: &'static str, right: Right, effect: Effect, response: Size, pool: Pool, lifetime: Lifetime,
+    ) -> Method {
+        Method { path, right, effect, response, pool, lifetime }
+    }
+    &[
+        row("/grpc.health.v1.Health/Check",            Anyone,      Read,  Small, Probes,    Unary),
+        row("/grpc.health.v1.Health/Watch",            Anyone,      Read,  Small, Probes,    Endless),
+        row("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
+                                                       AnyUser,     Read,  Small, Streams,   Duplex),
+        row("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
+                                                       AnyUser,     Read,  Small, Streams,   Duplex),
+        row("/rushkv.RushKV/Delete",                   Keys,        Write, Small, Calls,     Unary),
+        row("/rushkv.RushKV/Get",                      Keys,        Read,  Small, Calls,     Unary),
+        row("/rushkv.RushKV/GetClusterInfo",           Monitor,     Read,  Small, Calls,     Unary),
+        row("/rushkv.RushKV/Join",                     Admin,       Write, Small, Calls,     Unary),
+        row("/rushkv.RushKV/Leave",                    Admin,       Write, Small, Calls,     Unary),
+        row("/rushkv.RushKV/Put",                      Keys,        Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Cluster/Info",                 Monitor,     Read,  Small, Calls,     Unary),
+        row("/rushkv.v1.Cluster/Join",                 Admin,       Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Cluster/Leave",                Admin,       Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Cluster/ListNodes",            Monitor,     Read,  Small, Calls,     Unary),
+        row("/rushkv.v1.Cluster/ListPartitions",       Monitor,     Read,  Small, Calls,     Unary),
         // Clients need these two methods to find the leader for a key. Only users with the monitor right receive
         // further details.
-        ("/rushkv.v1.Cluster/LocateKey", AnyUser),
-        ("/rushkv.v1.Cluster/WatchTopology", AnyUser),
-        ("/rushkv.v1.Kv/Add", Keys),
-        ("/rushkv.v1.Kv/BatchGet", Keys),
-        ("/rushkv.v1.Kv/BatchWrite", Keys),
-        ("/rushkv.v1.Kv/Delete", Keys),
-        ("/rushkv.v1.Kv/Get", Keys),
-        ("/rushkv.v1.Kv/Pipeline", Keys),
-        ("/rushkv.v1.Kv/Put", Keys),
-        ("/rushkv.v1.Kv/Scan", Keys),
-        ("/rushkv.v1.Kv/Touch", Keys),
+        row("/rushkv.v1.Cluster/LocateKey",            AnyUser,     Read,  Small, Calls,     Unary),
+        row("/rushkv.v1.Cluster/WatchTopology",        AnyUser,     Read,  Small, Streams,   Endless),
+        row("/rushkv.v1.Kv/Add",                       Keys,        Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Kv/BatchGet",                  Keys,        Read,  Large, Calls,     Unary),
+        row("/rushkv.v1.Kv/BatchWrite",                Keys,        Write, Large, Calls,     Unary),
+        row("/rushkv.v1.Kv/Delete",                    Keys,        Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Kv/Get",                       Keys,        Read,  Small, Calls,     Unary),
+        row("/rushkv.v1.Kv/Pipeline",                  Keys,        Write, Small, Streams,   Pipelined),
+        row("/rushkv.v1.Kv/Put",                       Keys,        Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Kv/Scan",                      Keys,        Read,  Large, Scans,     Finite),
+        row("/rushkv.v1.Kv/Touch",                     Keys,        Write, Small, Calls,     Unary),
         // Some of these calls read or move a lot of data, which can slow down the cluster.
-        ("/rushkv.v1.Maintenance/ApplyPlan", Cluster(Admin)),
-        ("/rushkv.v1.Maintenance/ChangeSetting", Cluster(Admin)),
-        ("/rushkv.v1.Maintenance/CheckConsistency", Cluster(Admin)),
-        ("/rushkv.v1.Maintenance/Compact", Cluster(Admin)),
-        ("/rushkv.v1.Maintenance/ControlMoves", Cluster(Admin)),
-        ("/rushkv.v1.Maintenance/Drain", Cluster(Admin)),
-        ("/rushkv.v1.Maintenance/ListMoves", Cluster(Monitor)),
+        row("/rushkv.v1.Maintenance/ApplyPlan",        Admin,       Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Maintenance/ChangeSetting",    Admin,       Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Maintenance/CheckConsistency", Admin,       Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Maintenance/Compact",          Admin,       Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Maintenance/ControlMoves",     Admin,       Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Maintenance/Drain",            Admin,       Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Maintenance/ListMoves",        Monitor,     Read,  Small, Calls,     Unary),
         // To plan a join, the node connects to an address that the caller chooses.
-        ("/rushkv.v1.Maintenance/PlanChange", Cluster(Admin)),
-        ("/rushkv.v1.Maintenance/ReplaceNode", Cluster(Admin)),
-        ("/rushkv.v1.Maintenance/Scrub", Cluster(Admin)),
-        ("/rushkv.v1.Peer/Admit", Nodes),
-        ("/rushkv.v1.Peer/CompactHere", Nodes),
-        ("/rushkv.v1.Peer/ComparePartition", Nodes),
-        ("/rushkv.v1.Peer/Describe", Nodes),
-        ("/rushkv.v1.Peer/Dissolve", Nodes),
-        ("/rushkv.v1.Peer/HashAt", Nodes),
-        ("/rushkv.v1.Peer/Hello", Nodes),
-        ("/rushkv.v1.Peer/Membership", Nodes),
-        ("/rushkv.v1.Peer/Prepare", Nodes),
-        ("/rushkv.v1.Peer/Propose", Nodes),
-        ("/rushkv.v1.Peer/ReadKeys", Nodes),
-        ("/rushkv.v1.Peer/ReadRange", Nodes),
-        ("/rushkv.v1.Peer/ScrubHere", Nodes),
-        ("/rushkv.v1.Transport/Exchange", Nodes),
-        ("/rushkv.v1.Users/AddToken", Cluster(Admin)),
-        ("/rushkv.v1.Users/AddUser", Cluster(Admin)),
-        ("/rushkv.v1.Users/ListAuditLog", Cluster(Admin)),
-        ("/rushkv.v1.Users/ListUsers", Cluster(Admin)),
-        ("/rushkv.v1.Users/RemoveUser", Cluster(Admin)),
-        ("/rushkv.v1.Users/RevokeToken", Cluster(Admin)),
-        ("/rushkv.v1.Users/SetRules", Cluster(Admin)),
+        row("/rushkv.v1.Maintenance/PlanChange",       Admin,       Read,  Small, Calls,     Unary),
+        row("/rushkv.v1.Maintenance/ReplaceNode",      Admin,       Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Maintenance/Scrub",            Admin,       Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Peer/Admit",                   Nodes,       Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Peer/CompactHere",             Nodes,       Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Peer/ComparePartition",        Nodes,       Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Peer/Describe",                Nodes,       Read,  Small, Calls,     Unary),
+        row("/rushkv.v1.Peer/Dissolve",                Nodes,       Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Peer/HashAt",                  Nodes,       Read,  Small, Calls,     Unary),
+        row("/rushkv.v1.Peer/Hello",                   Nodes,       Read,  Small, Calls,     Unary),
+        row("/rushkv.v1.Peer/Membership",              Nodes,       Read,  Small, Calls,     Unary),
+        row("/rushkv.v1.Peer/Prepare",                 Nodes,       Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Peer/Propose",                 Nodes,       Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Peer/ReadKeys",                Nodes,       Read,  Large, Calls,     Unary),
+        row("/rushkv.v1.Peer/ReadRange",               Nodes,       Read,  Large, Calls,     Unary),
+        row("/rushkv.v1.Peer/ScrubHere",               Nodes,       Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Transport/Exchange",           Nodes,       Write, Small, Transport, Duplex),
+        row("/rushkv.v1.Users/AddToken",               ChangeUsers, Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Users/AddUser",                ChangeUsers, Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Users/ListAuditLog",           Admin,       Read,  Small, Calls,     Unary),
+        row("/rushkv.v1.Users/ListUsers",              Admin,       Read,  Small, Calls,     Unary),
+        row("/rushkv.v1.Users/RemoveUser",             ChangeUsers, Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Users/RevokeToken",            ChangeUsers, Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Users/SetRules",               ChangeUsers, Write, Small, Calls,     Unary),
     ]
 };
 
-/// Returns the right that callers of `path` (`/service/method`) need, or `None` if there is no such method.
-pub fn right(path: &str) -> Option<Right> {
-    let index = METHODS.binary_search_by(|(known, _)| (*known).cmp(path)).ok()?;
-    Some(METHODS[index].1)
+/// Returns the method at `path` (`/service/method`), or `None` if there is no such method.
+pub fn method(path: &str) -> Option<&'static Method> {
+    METHODS.binary_search_by(|method| method.path.cmp(path)).ok().map(|index| &METHODS[index])
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
-    use prost::Message as _;
-
     use super::*;
 
     #[test]
-    fn every_method_of_the_protocol_needs_a_right() {
-        let files = prost_types::FileDescriptorSet::decode(crate::proto::DESCRIPTORS).unwrap();
-        let mut paths = BTreeSet::new();
-        for file in &files.file {
-            for service in &file.service {
-                for method in &service.method {
-                    paths.insert(format!("/{}.{}/{}", file.package(), service.name(), method.name()));
-                }
-            }
-        }
-        let listed: BTreeSet<String> = (METHODS.iter().map(|(path, _)| path.to_string()))
-            .filter(|path| !path.starts_with("/grpc."))
-            .collect();
-        assert_eq!(listed, paths);
-    }
-
-    #[test]
     fn methods_are_found_by_their_exact_path() {
-        assert!(METHODS.is_sorted_by(|(path, _), (next, _)| path < next));
-        for (path, expected) in METHODS {
-            assert_eq!(right(path), Some(expected), "{path}");
+        assert!(METHODS.is_sorted_by(|one, next| one.path < next.path));
+        for expected in METHODS {
+            assert_eq!(method(expected.path), Some(expected));
         }
         for path in ["", "/", "/rushkv.v1.Kv/put", "/rushkv.v1.Kv/Put/", "rushkv.v1.Kv/Put", "/x/Put"] {
-            assert_eq!(right(path), None, "{path}");
+            assert_eq!(method(path), None, "{path}");
         }
     }
 
     #[test]
-    fn only_health_checks_need_no_token() {
-        for (path, right) in METHODS {
-            assert_eq!(right == Right::Anyone, path.starts_with("/grpc.health."), "{path}");
-        }
-    }
-
-    #[test]
-    fn calls_between_nodes_are_reserved_for_nodes() {
-        for (path, right) in METHODS {
-            let is_internal =
-                path.starts_with("/rushkv.v1.Peer/") || path.starts_with("/rushkv.v1.Transport/");
-            assert_eq!(right == Right::Nodes, is_internal, "{path}");
+    fn the_columns_of_each_row_agree() {
+        for Method { path, right, effect, pool, lifetime, .. } in METHODS {
+            let is_in = |service: &str| path.starts_with(service);
+            assert_eq!(*right == Right::Anyone, is_in("/grpc.health."), "{path}");
+            assert_eq!(*right == Right::Anyone, *pool == Pool::Probes, "{path}");
+            let is_internal = is_in("/rushkv.v1.Peer/") || is_in("/rushkv.v1.Transport/");
+            assert_eq!(*right == Right::Nodes, is_internal, "{path}");
+            let changes_users = is_in("/rushkv.v1.Users/") && *effect == Effect::Write;
+            assert_eq!(*right == Right::ChangeUsers, changes_users, "{path}");
+            let has_deadline = matches!(lifetime, Lifetime::Unary | Lifetime::Finite);
+            assert!(has_deadline || !matches!(pool, Pool::Calls | Pool::Scans), "{path}");
         }
     }
 }

@@ -7,5 +7,5 @@
 mod methods;
 mod rules;
 
-pub use methods::{METHODS, Right, right};
+pub use methods::{Effect, Lifetime, METHODS, Method, Pool, Right, Size, method};
 pub use rules::{Action, Rule, Rules, range_prefix};

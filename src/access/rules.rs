@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use rushkv_client::prefix_end;
 
+use crate::error::excerpt;
 use crate::limits::{KEY_BYTES_MAX, check_size};
 
 /// Something that a rule can allow.
@@ -78,7 +79,10 @@ impl Rule {
         for name in names.split(|byte| *byte == b',') {
             let Some((_, action)) = NAMES.iter().find(|(known, _)| known.as_bytes() == name) else {
                 let name = String::from_utf8_lossy(name);
-                return Err(format!("unknown action {name:?}; use read, write, monitor or admin"));
+                return Err(format!(
+                    "unknown action {:?}; use read, write, monitor or admin",
+                    excerpt(&name)
+                ));
             };
             actions.push(*action);
         }

@@ -77,6 +77,7 @@ impl Config {
             bootstrap: self.bootstrap.clone(),
             disk_reserve_bytes: self.disk_reserve_bytes,
             security: node::Security::default(),
+            is_newly_secured: false,
         }
     }
 }

@@ -54,13 +54,18 @@ pub fn run() -> ExitCode {
         Err(error) => {
             // clap also returns the output of --help and --version as an error, with its own exit code. Ignore errors
             // from printing, such as a closed pipe.
-            let _ = error.print();
+            match error.use_stderr() {
+                true => logging::write_plain(Level::ERROR, error.to_string().trim_end()),
+                false => drop(error.print()),
+            }
             return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(EXIT_FAILED));
         }
     };
     if let Some(kind) = args.generate {
         return exit_code(generate::write(kind, &mut io::stdout().lock()));
     }
+    // Let only the owner access the data directory and its copies, regardless of the umask that the process inherited.
+    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     if let Some(args::Command::Recover(step)) = &args.command {
         return recover::run(step);
     }
@@ -131,8 +136,6 @@ fn exit_code(result: io::Result<()>) -> ExitCode {
 fn start(sources: Sources, loaded: LoadedConfig) -> ExitCode {
     let configured = allocator::configure(loaded.config.memory_bytes);
     process::abort_on_panic();
-    // Let only the owner access the data directory, regardless of the umask that the process inherited.
-    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     let level = match logging::init(&loaded.config.log_level) {
         Ok(level) => level,
         Err(error) => {
@@ -237,13 +240,15 @@ async fn serve(
         Ok(metrics) => metrics,
         Err(error) => return failed(format!("can't register metrics: {error}")),
     };
-    let options = node::Options { security: security.clone(), ..config.node_options(port) };
+    let is_newly_secured = security::is_newly_secured(&config, &security);
+    let options = node::Options { security: security.clone(), is_newly_secured, ..config.node_options(port) };
     let grpc_ports = 1 + usize::from(config.plaintext_addr.is_some());
     let grpc_options = grpc::Options {
         connections_max,
         // `connections_max` sets aside descriptors for incomplete handshakes: one for every four connections. This
         // limit applies per gRPC port, so split those descriptors equally among the ports.
         handshakes_max: limits::HANDSHAKES_MAX.min(connections_max / 4 / grpc_ports),
+        stream_bytes_max: options.memory.request_bytes_max / 2,
         request_bytes_max: options.memory.request_bytes_max,
         response_bytes_max: options.memory.response_bytes_max,
         drain: servers::DRAIN,

@@ -25,6 +25,11 @@ each of them.
 
 Run the commands as the user that runs the node. For details, see docs/operations/lost-majority.md.";
 
+/// No report shows whether the lost nodes had applied later changes.
+const USERS_WARNING: &str = "\
+Users that were removed and tokens that were revoked may be valid again. Before clients can connect, review them with \
+rushkvctl user list, and compare rushkvctl audit with the logs of the lost nodes.";
+
 pub(super) fn run(step: &Recover) -> ExitCode {
     let result = match step {
         Recover::Inspect { dir } => block_on(inspect(dir)).and_then(|report| print(&report)),
@@ -64,7 +69,7 @@ fn apply_plan(path: &Path, dir: &Path, backup: &Path, yes: bool) -> Result<ExitC
     eprintln!(
         "The plan is applied. Partitions that continue from this node: {}. Apply the plan on all nodes before you \
          start any of them. Keep {}, the backup of the data directory, until the cluster is healthy and you have \
-         checked its data.",
+         checked its data.\n{USERS_WARNING}",
         applied.partitions,
         applied.copy.display()
     );
@@ -102,6 +107,7 @@ fn describe(plan: &Plan) -> String {
             "Partition {partition} has no usable replica: ALL ITS KEYS ARE LOST. It starts empty."
         ));
     }
+    lines.push(USERS_WARNING.into());
     lines.join("\n") + "\n"
 }
 

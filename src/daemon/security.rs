@@ -15,8 +15,8 @@ use crate::disk;
 use crate::node::{Security, has_cluster};
 use crate::tls::{Tls, Transition};
 
-/// An empty file in the data directory that marks a node as having required TLS. Such a node must not silently become
-/// open if its secret file later goes missing.
+/// A file in the data directory that marks a node as having required TLS. Such a node must not silently become open if
+/// its secret file later goes missing. The file is empty if the node required TLS when it last ran.
 const MARKER: &str = "SECURED";
 
 /// A file in the data directory that records the [`Access`] mode of the node's last run.
@@ -184,6 +184,14 @@ pub fn check_transition(config: &Config, security: &Security) -> Result<(), Stri
     }
 }
 
+/// Returns whether the node requires TLS now, but did not when it last ran.
+pub fn is_newly_secured(config: &Config, security: &Security) -> bool {
+    let was_secured = fs::read(config.data_dir.join(MARKER)).is_ok_and(|content| content.is_empty());
+    security.tls().is_some_and(|tls| tls.transition().is_none())
+        && has_cluster(&config.data_dir)
+        && !was_secured
+}
+
 /// Records in the data directory how the node protects its connections. The next start depends on it.
 ///
 /// # Errors
@@ -192,6 +200,8 @@ pub fn record(config: &Config, security: &Security) -> Result<(), String> {
     let dir = &config.data_dir;
     if security.tls().is_some_and(|tls| tls.transition().is_none()) {
         write(&dir.join(MARKER), "")?;
+    } else if dir.join(MARKER).exists() {
+        write(&dir.join(MARKER), "earlier")?;
     }
     let uses_tls = security.tls().is_some_and(|tls| tls.transition() != Some(Transition::Accept));
     let access = match uses_tls {

@@ -83,8 +83,8 @@ pub(super) fn decode_stored(key: &[u8], bytes: &Bytes) -> Result<Stored, ReadErr
     let (version, create_revision) = (fields.get_u64_le(), fields.get_u64_le());
     let (mod_revision, expiry) = (fields.get_u64_le(), fields.get_u64_le());
     let value = bytes.slice_ref(value);
-    let problem =
-        |problem: String| Malformed::new("record", format!("{problem} (key {})", key.escape_ascii()));
+    // The error reaches logs and users that may not read the key.
+    let problem = |problem: String| Malformed::new("record", problem);
     if sum != checksum(key, header, &value) {
         return Err(problem("checksum mismatch".into()).into());
     }

@@ -46,6 +46,8 @@ const CHANGE_SETTING: u8 = 19;
 const SET_WEIGHT: u8 = 20;
 const START_MOVES: u8 = 21;
 const CONTROL_MOVES: u8 = 22;
+const APPROVE: u8 = 23;
+const RECORD: u8 = 24;
 
 /// Names of the formats in error messages.
 const STATE: &str = "metadata state";
@@ -55,6 +57,7 @@ const DONE: u8 = 0;
 const NUMBER: u8 = 1;
 const REJECTED: u8 = 2;
 const USERS: u8 = 3;
+const DENIED: u8 = 4;
 
 fn start(what: &'static str, bytes: Bytes) -> Result<Reader, Malformed> {
     let mut input = Reader::new(what, bytes);
@@ -198,6 +201,8 @@ pub fn encode_command(command: &Command) -> Bytes {
             out.put_u8(CONTROL_MOVES);
             put_control(&mut out, *control);
         }
+        Command::Approve => out.put_u8(APPROVE),
+        Command::Record => out.put_u8(RECORD),
         Command::Audited { entry, command } => {
             out.put_u8(AUDITED);
             put_audit_entry(&mut out, entry);
@@ -296,6 +301,8 @@ fn take_command(kind: u8, input: &mut Reader) -> Result<Command, Malformed> {
         },
         SET_WEIGHT => Command::SetWeight { number: NodeId(input.u32()?), weight: input.u32()? },
         START_MOVES => Command::StartMoves(take_partitions(input)?),
+        APPROVE => Command::Approve,
+        RECORD => Command::Record,
         CONTROL_MOVES => Command::ControlMoves(take_control(input)?),
         other => return Err(input.error(format!("unknown kind {other}"))),
     })
@@ -465,6 +472,7 @@ pub(super) fn encode_answer(result: &Result<Answer, String>) -> Bytes {
     out.put_u8(VERSION);
     match result {
         Ok(Answer::Done) => out.put_u8(DONE),
+        Ok(Answer::Denied) => out.put_u8(DENIED),
         Ok(Answer::Number(number)) => {
             out.put_u8(NUMBER);
             out.put_u32_le(number.0);
@@ -487,6 +495,7 @@ pub fn decode_answer(bytes: &Bytes) -> Result<Answer, String> {
         let mut input = start("response of the metadata group", bytes.clone())?;
         let answer = match input.u8()? {
             DONE => Ok(Answer::Done),
+            DENIED => Ok(Answer::Denied),
             NUMBER => Ok(Answer::Number(NodeId(input.u32()?))),
             USERS => Ok(Answer::Users(input.u64()?)),
             REJECTED => Err(input.string()?),

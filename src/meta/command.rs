@@ -137,7 +137,13 @@ pub enum Command {
     StartMoves(Vec<PartitionId>),
     /// Pauses, resumes or cancels moves, or starts a rebalancing.
     ControlMoves(MoveControl),
-    /// Applies another command. If it changes the cluster or a user, adds the entry to the audit log.
+    /// Changes nothing, but has an entry in the audit log. The proposer acts once group 0 has accepted its actor. Each
+    /// repetition adds another entry.
+    Approve,
+    /// Like [`Command::Approve`], for something that has already happened. Its actor is not checked.
+    Record,
+    /// Applies another command if its actor may still administer the cluster. If the command changes the cluster or a
+    /// user, adds the entry to the audit log.
     Audited {
         entry: AuditEntry,
         command: Box<Command>,
@@ -152,6 +158,8 @@ pub enum Answer {
     Number(NodeId),
     /// The revision of the users after the change: see [`Users::revision`](super::Users::revision).
     Users(u64),
+    /// Nothing has changed, because the actor may no longer administer the cluster.
+    Denied,
 }
 
 impl State {
@@ -213,10 +221,15 @@ impl State {
             }
             Command::StartMoves(ids) => self.start_waiting(&ids)?,
             Command::ControlMoves(control) => self.control_moves(control)?,
+            Command::Approve | Command::Record => {}
             Command::Audited { entry, command } => {
+                if *command != Command::Record && !self.authorizes(&entry) {
+                    return Ok(Answer::Denied);
+                }
+                let is_note = matches!(*command, Command::Approve | Command::Record);
                 let before = (self.epoch, self.users.revision);
                 let answer = self.apply(*command)?;
-                if (self.epoch, self.users.revision) != before {
+                if is_note || (self.epoch, self.users.revision) != before {
                     self.record(entry);
                 }
                 return Ok(answer);

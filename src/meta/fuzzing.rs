@@ -8,8 +8,8 @@ use rushkv_client::token::TokenHash;
 
 use super::codec::{decode_answer, decode_command, decode_state, encode_command, encode_state};
 use super::{
-    AuditEntry, CLUSTER_VERSION, Command, CreateCluster, Join, JoinTarget, Member, MemberState, MoveControl,
-    Presence, Setting, State, Token, UserChange, number_members,
+    Actor, AuditEntry, CLUSTER_VERSION, Command, CreateCluster, Join, JoinTarget, Member, MemberState,
+    MoveControl, Presence, Setting, State, Token, UserChange, number_members,
 };
 use crate::access::{Rule, Rules};
 use crate::placement::check;
@@ -53,8 +53,11 @@ fn follows_rules(state: &State) -> bool {
 
 fn is_exception(command: &Command) -> bool {
     match command {
-        Command::Audited { command, .. } => is_exception(command),
-        Command::SetPresence { .. }
+        // An actor can take its own rights away.
+        Command::Audited { entry, command } => entry.actor.token.is_some() || is_exception(command),
+        Command::Approve
+        | Command::Record
+        | Command::SetPresence { .. }
         | Command::MoveReplica { .. }
         | Command::CancelLeave(_)
         | Command::ControlMoves(MoveControl::Cancel(_)) => true,
@@ -164,7 +167,7 @@ fn user_commands() -> Vec<Command> {
         UserChange::Remove,
     ];
     let audited = |change: UserChange| Command::Audited {
-        entry: AuditEntry::new(1, "alice", change.describe("app")),
+        entry: AuditEntry::new(1, Actor::named("alice"), &change.describe("app")),
         command: Box::new(Command::ChangeUser { name: "app".into(), change }),
     };
     changes.into_iter().map(audited).collect()

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use rushkv_client::address::canonical;
 
-use super::audit::AuditEntry;
+use super::audit::{Actor, AuditEntry};
 use super::command::{Command, CreateCluster, Join};
 use super::state::{JoinTarget, Member};
 use super::users::{ANONYMOUS, UserChange};
@@ -57,9 +57,14 @@ pub fn check_bounds(command: &Command) -> Result<(), String> {
             }
             false => Ok(()),
         },
-        Command::Audited { entry: AuditEntry { at: _, user, action }, command } => {
+        Command::Audited { entry: AuditEntry { actor, action, .. }, command } => {
             check_bounds(command)?;
-            check_name("the user name in the audit log", user)?;
+            check_name("the user name in the audit log", actor.name.trim_start_matches("node:"))?;
+            check_length(
+                "the actor in the audit log",
+                &(actor.name.clone() + &actor.address),
+                ADDRESS_BYTES_MAX,
+            )?;
             check_length("the action in the audit log", action, AUDIT_ACTION_BYTES_MAX)
         }
         Command::PartitionCreated(_)
@@ -69,6 +74,8 @@ pub fn check_bounds(command: &Command) -> Result<(), String> {
         | Command::ReplaceCorrupted { .. }
         | Command::RemoveMember(_)
         | Command::Unseal
+        | Command::Approve
+        | Command::Record
         | Command::SetVersion { .. }
         | Command::SetPresence { .. }
         | Command::MoveReplica { .. }
@@ -101,6 +108,9 @@ fn check_user_change(name: &str, change: &UserChange) -> Result<(), String> {
         UserChange::AddToken { .. } => (None, true),
         UserChange::Remove | UserChange::RevokeToken(_) => (None, false),
     };
+    if matches!(change, UserChange::Add { .. }) && Actor::is_reserved(name) {
+        return Err(format!("the name {name} is reserved for the audit log; choose another one"));
+    }
     if name == ANONYMOUS && has_token {
         return Err(format!(
             "the user {ANONYMOUS} can't have a token, because it stands for clients without one; add it with --no-token"

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::watch;
 
+use super::audit::{Actor, AuditEntry};
 use super::codec::{decode_command, decode_state, encode_answer, encode_state};
 use super::state::State;
 use crate::raft::{ApplyError, Space, Txn};
@@ -27,14 +28,27 @@ impl Machine {
         let (published, watcher) = watch::channel(Arc::new(State::default()));
         (Machine { state: State::default(), revision: 0, changed: false, published }, watcher)
     }
+
+    /// Writes the entries of the audit log after the one with the number `logged` to this node's log. Unlike the audit
+    /// log, it can't be erased through the API.
+    fn log_audit_entries(&self, logged: u64) {
+        for entry in self.state.audit_log.iter().filter(|entry| entry.number > logged) {
+            let AuditEntry { number, at, actor: Actor { name, address, .. }, action } = &**entry;
+            let token = entry.token_id();
+            tracing::info!(target: "audit", number, at_unix_ms = at, user = name, token, client = address, action);
+        }
+    }
 }
 
 impl crate::raft::Machine for Machine {
     fn load(&mut self, space: &Space, _redo: bool) -> Result<u64, ApplyError> {
+        let logged = self.state.has_cluster().then(|| self.state.last_audit_number());
         (self.state, self.revision) = match space.get(STATE)? {
             Some(bytes) => decode_state(bytes)?,
             None => (State::default(), 0),
         };
+        // At a start, the latest entry shows where the numbers continue, or that the cluster was recovered.
+        self.log_audit_entries(logged.unwrap_or(self.state.last_audit_number().saturating_sub(1)));
         self.changed = true;
         self.published(self.revision);
         self.changed = false;
@@ -50,7 +64,9 @@ impl crate::raft::Machine for Machine {
         if index <= self.revision {
             return Ok(Bytes::new());
         }
+        let logged = self.state.last_audit_number();
         let result = self.state.apply(decode_command(command).map_err(ApplyError::Unsupported)?);
+        self.log_audit_entries(logged);
         if result.is_ok() {
             self.revision = index;
             self.changed = true;

@@ -25,7 +25,7 @@ mod user_codec;
 mod users;
 mod version;
 
-pub use audit::AuditEntry;
+pub use audit::{Actor, AuditEntry};
 pub use codec::{decode_answer, decode_command, encode_command};
 pub use command::{Answer, Command, CreateCluster, Join};
 pub use limits::{check_bounds, check_id, check_member};

@@ -12,6 +12,8 @@ pub struct TokenIndex {
     users: Users,
     /// Sorted by `start`.
     entries: Vec<Entry>,
+    /// Why the node must not rely on these users, if that is so. It then serves no users.
+    pub outdated: Option<String>,
 }
 
 #[derive(Debug)]
@@ -27,6 +29,8 @@ struct Entry {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Login {
     pub user: Arc<User>,
+    /// `None` for the user `anonymous`.
+    pub token: Option<TokenHash>,
     /// When the token expires, in milliseconds since the Unix epoch. `None` if it does not expire.
     pub expires_at: Option<u64>,
 }
@@ -52,7 +56,7 @@ impl TokenIndex {
             .map(|(user, token)| Entry { start: start_of(&token.hash), token: *token, user: user.clone() })
             .collect();
         entries.sort_unstable_by_key(|entry| entry.start);
-        TokenIndex { users, entries }
+        TokenIndex { users, entries, outdated: None }
     }
 
     pub fn users(&self) -> &Users {
@@ -72,14 +76,22 @@ impl TokenIndex {
         };
         match entry.token.is_expired(now) {
             true => Err(TokenError::Expired),
-            false => Ok(Login { user: entry.user.clone(), expires_at: entry.token.expires_at }),
+            false => {
+                Ok(Login { user: entry.user.clone(), token: Some(*hash), expires_at: entry.token.expires_at })
+            }
         }
     }
 
-    /// Returns the user that stands for clients without a token, if it exists.
-    pub fn anonymous(&self) -> Option<Login> {
-        let user = self.users.by_name.get(ANONYMOUS)?;
-        Some(Login { user: user.clone(), expires_at: None })
+    /// Like [`TokenIndex::find`]. Without a token, finds the user that stands for clients without one.
+    ///
+    /// # Errors
+    /// Returns the reason why the token is not accepted.
+    pub fn log_in(&self, token: Option<&TokenHash>, now: u64) -> Result<Login, TokenError> {
+        let Some(token) = token else {
+            let user = self.users.by_name.get(ANONYMOUS).ok_or(TokenError::Unknown)?;
+            return Ok(Login { user: user.clone(), token: None, expires_at: None });
+        };
+        self.find(token, now)
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::{BufMut, BytesMut};
 use rushkv_client::token::TokenHash;
 
-use super::audit::AuditEntry;
+use super::audit::{Actor, AuditEntry};
 use super::codec::put_count;
 use super::users::{Token, User, UserChange, Users};
 use crate::access::{Rule, Rules};
@@ -98,13 +98,28 @@ pub(super) fn take_audit_log(input: &mut Reader) -> Result<VecDeque<Arc<AuditEnt
 }
 
 pub(super) fn put_audit_entry(out: &mut BytesMut, entry: &AuditEntry) {
+    out.put_u64_le(entry.number);
     out.put_u64_le(entry.at);
-    out.write_bytes(entry.user.as_bytes());
+    out.write_bytes(entry.actor.name.as_bytes());
+    put_count(out, entry.actor.token.iter().len());
+    entry.actor.token.iter().for_each(|hash| out.write_bytes(hash.as_bytes()));
+    out.write_bytes(entry.actor.address.as_bytes());
     out.write_bytes(entry.action.as_bytes());
 }
 
 pub(super) fn take_audit_entry(input: &mut Reader) -> Result<AuditEntry, Malformed> {
-    Ok(AuditEntry { at: input.u64()?, user: input.string()?, action: input.string()? })
+    let (number, at, name) = (input.u64()?, input.u64()?, input.string()?);
+    let token = match input.u32()? {
+        0 => None,
+        1 => Some(take_hash(input)?),
+        _ => return Err(input.error("an actor has several tokens")),
+    };
+    Ok(AuditEntry {
+        number,
+        at,
+        actor: Actor { name, token, address: input.string()? },
+        action: input.string()?,
+    })
 }
 
 fn put_rules(out: &mut BytesMut, Rules(rules): &Rules) {

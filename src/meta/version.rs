@@ -37,6 +37,8 @@ impl Command {
             | Command::ChangeSetting { .. }
             | Command::SetWeight { .. }
             | Command::StartMoves(_)
+            | Command::Approve
+            | Command::Record
             | Command::ControlMoves(_) => VERSION_2,
             Command::Audited { command, .. } => VERSION_2.max(command.needed_version()),
         }

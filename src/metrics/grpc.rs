@@ -76,7 +76,7 @@ impl Grpc {
         let refused = IntCounterVec::new(
             Opts::new(
                 "rushkv_grpc_connections_refused_total",
-                "Connections closed without a request: over the limit, idle, or with the wrong protocol.",
+                "Connections that the node closed: over a limit, idle, with the wrong protocol, or without a valid token.",
             ),
             &["reason"],
         )?;
@@ -111,7 +111,7 @@ impl Grpc {
         let split = |path: &'static str| path[1..].split_once('/').expect("METHODS holds /service/method");
         let methods = METHODS
             .iter()
-            .map(|(path, _)| split(path))
+            .map(|method| split(method.path))
             .chain([("unknown", "unknown")])
             .map(|(service, method)| Method {
                 service,
@@ -120,7 +120,7 @@ impl Grpc {
                 requests: [const { OnceLock::new() }; CODES],
             })
             .collect();
-        let by_path = METHODS.iter().enumerate().map(|(index, (path, _))| (*path, index)).collect();
+        let by_path = METHODS.iter().enumerate().map(|(index, method)| (method.path, index)).collect();
         Ok(Arc::new(Grpc {
             requests,
             in_flight,
@@ -150,7 +150,7 @@ impl Grpc {
         usize::try_from(self.in_flight.get()).unwrap_or(0)
     }
 
-    /// Counts a connection that was closed without a request. `reason` is one of a few fixed strings.
+    /// Counts a connection that the node has closed. `reason` is one of a few fixed strings.
     pub fn connection_refused(&self, reason: &'static str) {
         self.refused.with_label_values(&[reason]).inc();
     }

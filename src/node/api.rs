@@ -169,6 +169,11 @@ pub struct Problem {
     pub partitions: Vec<PartitionId>,
 }
 
+/// Finds the problems of the gRPC port, which only the server knows.
+pub trait ProblemSource: std::fmt::Debug + Send + Sync {
+    fn problems(&self) -> Vec<Problem>;
+}
+
 /// A problem in the cluster, with the nodes involved.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterProblem {

@@ -55,7 +55,7 @@ mod tests {
 
     use super::*;
     use crate::access::Rules;
-    use crate::meta::{AuditEntry, Token};
+    use crate::meta::{Actor, AuditEntry, Token};
 
     #[test]
     fn clocks_may_differ_by_a_minute() {
@@ -76,7 +76,7 @@ mod tests {
             expires_at: Some(expires_at),
         };
         let command = |at, change| Command::Audited {
-            entry: AuditEntry::new(at, "alice", "a change".into()),
+            entry: AuditEntry::new(at, Actor::named("alice"), "a change"),
             command: Box::new(Command::ChangeUser { name: "app".into(), change }),
         };
         let add = |token| UserChange::Add { rules: Rules::default(), token: Some(token) };

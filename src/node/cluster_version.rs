@@ -20,8 +20,8 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::membership::local_member::leads;
 use super::{Cluster, Node, unix_ms};
 use crate::error::{Error, Reason, Result};
-use crate::meta;
 use crate::types::NodeId;
+use crate::{dev_build, meta};
 
 /// Timeout for asking the members which cluster versions they support.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -164,7 +164,7 @@ impl Node {
         let asked = state.members.keys().map(|number| async move {
             if Some(*number) == me {
                 let has_run = has_run_for(uptime_min, self.started_at_unix_ms, unix_ms());
-                return has_run.then_some((*number, meta::CLUSTER_VERSION));
+                return has_run.then_some((*number, dev_build::cluster_version(meta::CLUSTER_VERSION)));
             }
             let answer = self.describe_remote(*number, deadline).await.ok()?;
             let started_at = answer.node.map_or(0, |node| node.started_at_unix_ms);

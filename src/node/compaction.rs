@@ -9,6 +9,7 @@ use tokio::time::{Instant, timeout};
 
 use super::{Deadline, Node};
 use crate::error::Result;
+use crate::meta::Actor;
 use crate::storage::{self, Sizes, Trigger};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -154,13 +155,15 @@ impl Node {
     ///
     /// # Errors
     /// Returns [`crate::error::Reason::NotFound`] if there is no such member.
-    pub async fn compact(&self, name: &str, deadline: Deadline) -> Result<()> {
+    pub async fn compact(&self, name: &str, by: Actor, deadline: Deadline) -> Result<()> {
         let _call = self.enter()?;
         let number = self.member_number(name)?;
         match self.local_member().is_some_and(|local_member| local_member.number() == number) {
             true => self.compaction_requested.notify_one(),
             false => self.compact_remote(number, deadline).await?,
         }
+        // A full disk may keep group 0 from accepting the entry until the compaction has freed space.
+        self.record(by, format!("node compact {name}"));
         Ok(())
     }
 

@@ -14,7 +14,8 @@
 //! - Start and stop: `startup`, `options`, `identity` (the file `IDENTITY`)
 //! - Memory: `memory` (divides it among caches and buffers)
 //! - Interfaces: `api` (types for the services), `peer_rpc` (requests from other nodes)
-//! - Users: `users` (publishes the tokens of all users, and changes users), `clock` (detects wrong system clocks)
+//! - Users: `users` (publishes the tokens of all users, and changes users), `users_lag` (detects outdated users),
+//!   `authorization` (checks calls again), `audit` (events for the audit log), `clock` (detects wrong system clocks)
 //! - Upgrades: `cluster_version` (raises the cluster version)
 //! - Settings of the whole cluster: `settings`
 //! - Background tasks: `maintenance` (checkpoints and periodic checks), `compaction`, `reconnection`
@@ -25,6 +26,8 @@
 //! - Tests: `fuzzing` (bootstrap decisions)
 
 mod api;
+mod audit;
+mod authorization;
 mod bootstrap;
 mod changes;
 mod clock;
@@ -53,10 +56,11 @@ mod settings;
 mod startup;
 mod status;
 mod users;
+mod users_lag;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 
 use futures_util::future::BoxFuture;
 use tokio::sync::{Notify, Semaphore, watch};
@@ -70,6 +74,7 @@ use crate::transport::Transport;
 use crate::types::{Epoch, GroupId, NodeId, PartitionId};
 use crate::{kv, meta, raft, wal};
 pub use api::*;
+pub use authorization::on_behalf_of;
 use membership::local_member::LocalMember;
 pub use options::{BootstrapOptions, Options, Security};
 pub use startup::{has_cluster, unix_ms};
@@ -150,8 +155,10 @@ pub struct Node {
     hints: Mutex<HashMap<GroupId, NodeId>>,
     /// The tokens of all users, according to this node's copy of group 0.
     tokens: watch::Sender<Arc<meta::TokenIndex>>,
+    audit_events: tokio::sync::mpsc::Sender<audit::Event>,
     disk: disk_space::Disk,
     problem_tracker: problems::Tracker,
+    port_problems: OnceLock<Arc<dyn ProblemSource>>,
     obstacles: healing::Obstacles,
     impairment: impairment::Impairment,
     copy_rate: copy_rate::CopyRate,

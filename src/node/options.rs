@@ -23,6 +23,8 @@ pub struct Options {
     /// have changed.
     pub peers: Vec<String>,
     pub data_dir: PathBuf,
+    /// Whether this node requires TLS now, but did not when it last ran.
+    pub is_newly_secured: bool,
     pub zone: String,
     pub weight: u32,
     pub engine: storage::Kind,

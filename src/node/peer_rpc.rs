@@ -9,7 +9,7 @@ use super::reconcile::plan::Confirmed;
 use super::{
     Attempt, ClusterProblem, Consistency, Deadline, Node, NodeInfo, PartitionInfo, ScanPage, ScanQuery,
 };
-use crate::error::{Error, Reason, Result};
+use crate::error::{Error, Reason, Result, excerpt};
 use crate::meta::Generations;
 use crate::proto::v1;
 use crate::raft::{Class, Inbox, Role, Route};
@@ -73,7 +73,7 @@ impl Node {
         let message = format!(
             "this address belongs to node \"{}\", not to member {}",
             self.options.name,
-            number.unwrap_or_default()
+            excerpt(number.unwrap_or_default())
         );
         Err(Error::new(Reason::Unavailable, message))
     }
@@ -221,8 +221,10 @@ impl Node {
         Err(Error::new(
             Reason::InvalidArgument,
             format!(
-                "the request is for cluster {asked}, but node \"{}\" belongs to cluster {}",
-                self.options.name, local_member.identity.cluster_id
+                "the request is for cluster {}, but node \"{}\" belongs to cluster {}",
+                excerpt(asked),
+                self.options.name,
+                local_member.identity.cluster_id
             ),
         ))
     }

@@ -4,10 +4,11 @@ mod replicas;
 mod tracker;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::startup::unix_ms;
-use super::{ClusterProblem, Node, PartitionInfo, Problem, Replica};
+use super::{ClusterProblem, Node, PartitionInfo, Problem, ProblemSource, Replica};
 use crate::meta::{self, CreationState, Desired, MemberState, Presence};
 use crate::raft::{Role, Status};
 use crate::types::{GroupId, LogKey, NodeId, PartitionId};
@@ -265,10 +266,13 @@ impl Node {
             problems.push(Problem::new("NO_CLUSTER", message));
             return problems;
         }
+        if let Some(why) = &self.tokens.borrow().outdated {
+            problems.push(Problem::new("USERS_OUTDATED", why));
+        }
         if local_member.meta.status().live_leader().is_none() {
             let mut message = "the metadata group (group 0) has no leader".to_string();
             if self.tls().is_some() {
-                message += "; until it has one, this node may accept revoked tokens";
+                message += "; if it is cut off from the other nodes, this node may accept revoked tokens";
             }
             problems.push(Problem::new("GROUP0_WITHOUT_LEADER", message));
         }
@@ -333,7 +337,13 @@ impl Node {
             ),
             partitions: vec![id],
         });
-        self.options.security.problem().into_iter().chain(indexes).collect()
+        let of_port = self.port_problems.get().map(|port| port.problems()).unwrap_or_default();
+        self.options.security.problem().into_iter().chain(indexes).chain(of_port).collect()
+    }
+
+    /// Adds the problems of the gRPC port to those that this node reports. Only the first call has an effect.
+    pub fn report_problems_of_port(&self, port: Arc<dyn ProblemSource>) {
+        self.port_problems.get_or_init(|| port);
     }
 
     /// Returns the partitions that have a replica on this node, but no live leader that this node knows of. Ignores

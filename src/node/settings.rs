@@ -8,8 +8,8 @@ use tokio::time::{Instant, timeout};
 
 use super::Node;
 use super::cluster_version::{APPLY_TIMEOUT, COMMIT_TIMEOUT};
-use crate::error::{Error, Reason, Result};
-use crate::meta::{Command, Setting, State};
+use crate::error::{Error, Reason, Result, excerpt};
+use crate::meta::{Actor, Command, Setting, State};
 use crate::proto::v1;
 
 impl Node {
@@ -47,20 +47,21 @@ impl Node {
         }
     }
 
-    /// Changes a setting on behalf of the user `user`, and records the change in the audit log.
+    /// Changes a setting on behalf of `by`, and records the change in the audit log.
     ///
     /// # Errors
     /// Returns [`Reason::InvalidArgument`] if there is no such setting, or the value is not valid.
-    pub async fn change_setting(&self, name: &str, value: &str, user: &str, deadline: Instant) -> Result<()> {
+    pub async fn change_setting(&self, name: &str, value: &str, by: &Actor, deadline: Instant) -> Result<()> {
         let _call = self.enter()?;
         let setting = Setting::ALL.into_iter().find(|setting| setting.name() == name).ok_or_else(|| {
             let known = Setting::ALL.map(Setting::name).join(", ");
             Error::new(
                 Reason::InvalidArgument,
-                format!("unknown setting \"{name}\"; the settings are {known}"),
+                format!("unknown setting \"{}\"; the settings are {known}", excerpt(name)),
             )
         })?;
         let to = setting.parse(value).map_err(|hint| {
+            let value = excerpt(value);
             Error::new(Reason::InvalidArgument, format!("\"{value}\" is not a valid value of {name}; {hint}"))
         })?;
         loop {
@@ -71,7 +72,7 @@ impl Node {
             let old = setting.show(from.unwrap_or_else(|| self.configured(setting)));
             let action = format!("cluster set {name}={} (was {old})", setting.show(to));
             let command = Command::ChangeSetting { setting, from, to };
-            let result = self.change_audited(user, action, command, deadline).await.map(drop);
+            let result = self.change_audited(by, &action, command, deadline).await.map(drop);
             let is_refused = matches!(&result, Err(error) if error.reason == Reason::ClusterRefused);
             let is_changed = result.is_ok() && from != Some(to);
             // After a change, the next call to this node must see the new value. If the command was refused, this node

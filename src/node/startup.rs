@@ -23,8 +23,9 @@ use super::membership::{addresses, removed};
 use super::reconcile::{execute, ranges, replicas};
 use super::repair::{consistency_check, rebuild_engine, replace_replica, scrub};
 use super::routing::forward_limit::ForwardLimit;
+use super::users_lag::Lag;
 use super::{
-    CALLS_MAX, Deadline, Node, Options, cluster_version, copy_rate, healing, impairment, maintenance,
+    CALLS_MAX, Deadline, Node, Options, audit, cluster_version, copy_rate, healing, impairment, maintenance,
     problems, reconnection, recovery, routing, users,
 };
 use crate::error::{Error, Reason, Result};
@@ -79,6 +80,7 @@ impl Node {
         let transport_metrics = transport::Metrics::register(metrics).map_err(register)?;
         let tls_to_peers = options.security.tls_to_peers();
         let transport = Transport::new(options.memory.transport, transport_metrics, tls_to_peers);
+        let (audit_events, events) = tokio::sync::mpsc::channel(audit::EVENTS_MAX);
         let node = Arc::new(Node {
             disk: Disk::new(data_dir.clone(), options.disk_reserve_bytes),
             options,
@@ -105,7 +107,9 @@ impl Node {
             replicas: RwLock::default(),
             hints: Mutex::default(),
             tokens: watch::Sender::default(),
+            audit_events,
             problem_tracker: problems::Tracker::default(),
+            port_problems: std::sync::OnceLock::new(),
             obstacles: healing::Obstacles::default(),
             impairment: impairment::Impairment::default(),
             copy_rate: copy_rate::CopyRate::default(),
@@ -139,8 +143,10 @@ impl Node {
         }
         replicas::catch_up(&node).await?;
         // The first calls may arrive before the task below runs.
-        node.publish_users();
-        node.spawn(users::run(Arc::downgrade(&node)));
+        let mut lag = Lag::new(Instant::now());
+        node.publish_users(&mut lag);
+        node.spawn(users::run(Arc::downgrade(&node), lag));
+        node.spawn(audit::run(Arc::downgrade(&node), events));
         node.spawn(replicas::run(Arc::downgrade(&node)));
         node.spawn(ranges::run(Arc::downgrade(&node)));
         node.spawn(join::run(Arc::downgrade(&node)));
@@ -156,6 +162,7 @@ impl Node {
         node.spawn(cluster_version::run(Arc::downgrade(&node)));
         if let Some(tls) = node.tls() {
             node.spawn(node.transport.clone().replace_connections_after(tls.removals()));
+            node.spawn(audit::watch_secrets(Arc::downgrade(&node), tls.clone()));
             node.spawn(tls::run(tls));
         }
         maintenance::start(&node, metrics)?;

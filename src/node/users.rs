@@ -1,7 +1,7 @@
 //! Publishes the tokens of all users, and changes users.
 //!
 //! Each node uses its own copy of group 0, so it accepts tokens with or without a leader. A change is complete when all
-//! reachable nodes have applied it.
+//! reachable nodes have applied it. A node whose copy is outdated serves no users: see [`super::users_lag`].
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -13,23 +13,25 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Node;
-use crate::error::{Error, Reason, Result};
+use super::users_lag::{Lag, Revisions};
+use crate::error::{Error, Reason, Result, excerpt};
 use crate::meta;
-use crate::meta::{MemberState, TokenIndex, User, UserChange};
-use crate::types::GroupId;
+use crate::meta::{Actor, MemberState, TokenIndex, User, UserChange};
+use crate::types::{GroupId, NodeId};
 
 /// How long a change waits for the nodes to apply it.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Pause before a node is asked again whether it has applied a change. Followers usually apply it after the next
-/// heartbeat.
+/// heartbeat. A node that lacks a change checks its own users at the same interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Maximum number of addresses in the URL for clients. Clients discover the remaining addresses through these nodes.
 const URL_ADDRESSES_MAX: usize = 5;
 
-/// Publishes the users again whenever they change.
-pub(in crate::node) async fn run(node: Weak<Node>) {
+/// Publishes the users again whenever they change, or become outdated or current.
+pub(in crate::node) async fn run(node: Weak<Node>, mut lag: Lag) {
+    let mut is_review_due = node.upgrade().is_some_and(|node| node.options.is_newly_secured);
     loop {
         let Some(strong) = node.upgrade() else { return };
         let mut local_members = strong.local_member.subscribe();
@@ -38,7 +40,11 @@ pub(in crate::node) async fn run(node: Weak<Node>) {
         if let Some(states) = &mut states {
             states.mark_unchanged();
         }
-        strong.publish_users();
+        let (mut reported, mut removed) =
+            (strong.transport.users_revision().newest(), strong.removed.subscribe());
+        if strong.publish_users(&mut lag) && std::mem::take(&mut is_review_due) {
+            strong.list_users_for_review();
+        }
         drop(strong);
         let state_changed = async {
             if let Some(states) = &mut states
@@ -49,10 +55,13 @@ pub(in crate::node) async fn run(node: Weak<Node>) {
             // There is no copy of group 0, or it was closed. Wait for the next one.
             std::future::pending().await
         };
+        // If a receiver fails, the node was dropped, and the loop ends.
         tokio::select! {
             () = state_changed => {}
-            // If this fails, the node was dropped, and the loop ends.
             _ = local_members.changed() => {}
+            _ = reported.changed() => {}
+            _ = removed.changed() => {}
+            () = sleep(POLL_INTERVAL), if lag.is_waiting() => {}
         }
     }
 }
@@ -83,13 +92,52 @@ impl Node {
         (!addresses.is_empty()).then(|| ClusterUrl { addresses, token: None, ca_hash: tls.ca_hash() })
     }
 
-    /// Publishes the users in this node's copy of group 0, unless they are unchanged. Concurrent calls could publish an
-    /// older state last, so only [`run`] calls this once the node has started.
-    pub(in crate::node) fn publish_users(&self) {
-        let Some(local_member) = self.local_member() else { return };
-        let state = local_member.state.borrow().clone();
-        if *self.tokens.borrow().users() != state.users {
-            self.tokens.send_replace(Arc::new(TokenIndex::new(state.users.clone())));
+    /// Publishes the users in this node's copy of group 0, unless they are unchanged. Returns whether they are current.
+    pub(in crate::node) fn publish_users(&self, lag: &mut Lag) -> bool {
+        let local_member = self.local_member();
+        let state = local_member.as_ref().map(|it| it.state.borrow().clone()).unwrap_or_default();
+        if !state.has_cluster() {
+            // A node that joins receives the whole history of the users, including those that were removed since.
+            *lag = Lag::new(Instant::now());
+        }
+        // Read this before the revisions, because a member counts as reached once its revision was reported.
+        let is_complete = local_member.is_some_and(|me| {
+            let reached = self.transport.reached().borrow().clone();
+            let has_reported = |number: &NodeId| *number == me.number() || reached.contains_key(number);
+            let is_latest = me.meta.has_caught_up() && Arc::ptr_eq(&state, &me.state.borrow());
+            is_latest && state.has_cluster() && state.members.keys().all(has_reported)
+        });
+        let (own, newest) = (state.users.revision, *self.transport.users_revision().newest().borrow());
+        let why = lag.update(Revisions { own, newest, is_complete }, Instant::now());
+        let outdated = match *self.removed.borrow() {
+            true => Some(self.removed_message()),
+            false => why.map(|why| format!("node \"{}\" serves no users: it {why}", self.name())),
+        };
+        // Open nodes don't check tokens.
+        let outdated = outdated.filter(|_| self.tls().is_some());
+        let (is_current, published) = (outdated.is_none(), self.tokens.borrow().clone());
+        if (published.users(), &published.outdated) != (&state.users, &outdated) {
+            let mut index = TokenIndex::new(state.users.clone());
+            index.outdated = outdated;
+            self.transport.users_revision().set_own(own);
+            self.tokens.send_replace(Arc::new(index));
+        }
+        is_current
+    }
+
+    /// Logs all users, when this node requires TLS for the first time. Until then, anyone could pose as a node.
+    fn list_users_for_review(&self) {
+        for User { name, rules, tokens } in self.tokens.borrow().users().by_name.values().map(|user| &**user)
+        {
+            let rules: Vec<String> =
+                rules.0.iter().map(|rule| rule.text().escape_ascii().to_string()).collect();
+            let tokens: Vec<String> = tokens.iter().map(|token| token.hash.id()).collect();
+            tracing::warn!(
+                user = name,
+                rules = rules.join("; "),
+                tokens = tokens.join(","),
+                "review this user, which was added while the cluster was not secured; remove it if you don't know it"
+            );
         }
     }
 
@@ -116,10 +164,12 @@ impl Node {
     /// Returns [`Reason::NotFound`] if there is no such user.
     pub fn user(&self, name: &str) -> Result<Arc<User>> {
         let user = self.metadata()?.users.by_name.get(name).cloned();
-        user.ok_or_else(|| Error::new(Reason::NotFound, format!("the cluster has no user \"{name}\"")))
+        user.ok_or_else(|| {
+            Error::new(Reason::NotFound, format!("the cluster has no user \"{}\"", excerpt(name)))
+        })
     }
 
-    /// Changes the user named `name`, on behalf of the user `by`. Returns the names of the nodes that have not applied
+    /// Changes the user named `name`, on behalf of `by`. Returns the names of the nodes that have not applied
     /// the change yet, because they are down or slow. Repeated calls change nothing, but removing a user again
     /// returns an error.
     ///
@@ -129,7 +179,7 @@ impl Node {
         &self,
         name: &str,
         change: UserChange,
-        by: &str,
+        by: &Actor,
         deadline: Instant,
     ) -> Result<Vec<String>> {
         let _call = self.enter()?;
@@ -141,7 +191,7 @@ impl Node {
             self.user(name)?;
         }
         self.cluster_at_version(command.needed_version(), deadline).await?;
-        let meta::Answer::Users(revision) = self.change_audited(by, action, command, deadline).await? else {
+        let meta::Answer::Users(revision) = self.change_audited(by, &action, command, deadline).await? else {
             return Err(Error::new(Reason::Internal, "group 0 did not return the revision of the users"));
         };
         Ok(self.outdated_nodes(revision, deadline).await)

@@ -11,10 +11,10 @@ use tokio::sync::watch;
 
 use crate::error::Result;
 use crate::kv;
-use crate::meta::TokenIndex;
+use crate::meta::{Actor, TokenIndex};
 use crate::node::{
-    ClusterInfo, Consistency, Deadline, Joined, Node, Problem, Routed, RoutedBatch, ScanPage, ScanQuery,
-    Write, WriteBatch,
+    ClusterInfo, Consistency, Deadline, Joined, Node, Problem, ProblemSource, Routed, RoutedBatch, ScanPage,
+    ScanQuery, Write, WriteBatch,
 };
 use crate::tls::Tls;
 use crate::types::{Epoch, PartitionId};
@@ -23,6 +23,8 @@ use crate::types::{Epoch, PartitionId};
 pub trait Backend: Send + Sync + 'static {
     fn name(&self) -> &str;
     fn problems(&self) -> Vec<Problem>;
+    /// Adds the problems of the port to the health of the cluster.
+    fn report_problems_of_port(&self, problems: Arc<dyn ProblemSource>);
     fn probe(&self) -> impl Future<Output = Result<()>> + Send;
     /// Returns whether recent reads did not have to wait for the disk.
     fn is_disk_fast(&self) -> bool {
@@ -34,6 +36,8 @@ pub trait Backend: Send + Sync + 'static {
     fn belongs_to_cluster(&self, id: &str) -> bool;
     /// Returns whether this node knows all tokens. If it doesn't, an unknown token may simply be new.
     fn knows_all_tokens(&self) -> bool;
+    /// Checks the revision of the users that another node has authorized a forwarded call with.
+    fn check_users_revision(&self, revision: u64) -> Result<()>;
     fn write(&self, write: Write, deadline: Deadline) -> impl Future<Output = Routed<kv::Outcome>> + Send;
     /// Executes or rejects a write that another node has forwarded.
     fn write_forwarded(
@@ -74,13 +78,14 @@ pub trait Backend: Send + Sync + 'static {
         &self,
         address: &str,
         name: Option<&str>,
+        by: &Actor,
         deadline: Deadline,
     ) -> impl Future<Output = Result<Joined>> + Send;
-    fn leave(&self, name: &str, user: &str, deadline: Deadline) -> impl Future<Output = Result<()>> + Send;
+    fn leave(&self, name: &str, by: &Actor, deadline: Deadline) -> impl Future<Output = Result<()>> + Send;
     fn cancel_leave(
         &self,
         name: &str,
-        user: &str,
+        by: &Actor,
         deadline: Deadline,
     ) -> impl Future<Output = Result<()>> + Send;
     /// Returns the TLS configurations of the port, or `None` if it only accepts plaintext.
@@ -102,6 +107,10 @@ impl Backend for Node {
         Node::problems(self)
     }
 
+    fn report_problems_of_port(&self, problems: Arc<dyn ProblemSource>) {
+        Node::report_problems_of_port(self, problems);
+    }
+
     fn probe(&self) -> impl Future<Output = Result<()>> + Send {
         Node::probe(self)
     }
@@ -116,6 +125,10 @@ impl Backend for Node {
 
     fn belongs_to_cluster(&self, id: &str) -> bool {
         Node::belongs_to_cluster(self, id)
+    }
+
+    fn check_users_revision(&self, revision: u64) -> Result<()> {
+        Node::check_users_revision(self, revision)
     }
 
     fn knows_all_tokens(&self) -> bool {
@@ -193,22 +206,23 @@ impl Backend for Node {
         &self,
         address: &str,
         name: Option<&str>,
+        by: &Actor,
         deadline: Deadline,
     ) -> impl Future<Output = Result<Joined>> + Send {
-        Node::join(self, address, name, deadline)
+        Node::join(self, address, name, by, deadline)
     }
 
-    fn leave(&self, name: &str, user: &str, deadline: Deadline) -> impl Future<Output = Result<()>> + Send {
-        Node::leave(self, name, user, deadline)
+    fn leave(&self, name: &str, by: &Actor, deadline: Deadline) -> impl Future<Output = Result<()>> + Send {
+        Node::leave(self, name, by, deadline)
     }
 
     fn cancel_leave(
         &self,
         name: &str,
-        user: &str,
+        by: &Actor,
         deadline: Deadline,
     ) -> impl Future<Output = Result<()>> + Send {
-        Node::cancel_leave(self, name, user, deadline)
+        Node::cancel_leave(self, name, by, deadline)
     }
 
     fn tls(&self) -> Option<Arc<Tls>> {

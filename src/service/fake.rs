@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
 use rushkv_client::token::Token;
@@ -17,7 +17,7 @@ use crate::limits::{SCAN_MESSAGE_BYTES, SCAN_MESSAGE_RECORDS};
 use crate::meta::{self, TokenIndex, User, Users};
 use crate::node::{
     ClusterInfo, ClusterProblem, Consistency, Deadline, Joined, NodeInfo, PartitionInfo, Problem,
-    ReplicaInfo, Role, Routed, RoutedBatch, ScanPage, ScanQuery, Write, WriteBatch,
+    ProblemSource, ReplicaInfo, Role, Routed, RoutedBatch, ScanPage, ScanQuery, Write, WriteBatch,
 };
 use crate::proto::v1;
 use crate::tls::Tls;
@@ -28,6 +28,7 @@ use crate::types::{Epoch, NodeId, PartitionId, ReplicaId};
 pub(super) struct Fake {
     pub records: Mutex<BTreeMap<Bytes, Record>>,
     pub problems: Mutex<Vec<Problem>>,
+    pub port_problems: OnceLock<Arc<dyn ProblemSource>>,
     /// If true, calls never return, not even after their deadline.
     pub stalled: AtomicBool,
     /// Whether the node can't reach the leader of the metadata group.
@@ -50,6 +51,7 @@ impl Default for Fake {
         Fake {
             records: Mutex::default(),
             problems: Mutex::default(),
+            port_problems: OnceLock::new(),
             stalled: AtomicBool::new(false),
             is_isolated: AtomicBool::new(false),
             write_error: Mutex::default(),
@@ -143,6 +145,10 @@ impl Backend for Fake {
         "node1"
     }
 
+    fn report_problems_of_port(&self, problems: Arc<dyn ProblemSource>) {
+        self.port_problems.set(problems).unwrap();
+    }
+
     fn problems(&self) -> Vec<Problem> {
         self.problems.lock().unwrap().clone()
     }
@@ -162,6 +168,10 @@ impl Backend for Fake {
 
     fn belongs_to_cluster(&self, id: &str) -> bool {
         id == "c1"
+    }
+
+    fn check_users_revision(&self, _revision: u64) -> Result<()> {
+        Ok(())
     }
 
     fn knows_all_tokens(&self) -> bool {
@@ -254,7 +264,13 @@ impl Backend for Fake {
         Ok((7, PartitionId(0)))
     }
 
-    async fn join(&self, address: &str, name: Option<&str>, _deadline: Deadline) -> Result<Joined> {
+    async fn join(
+        &self,
+        address: &str,
+        name: Option<&str>,
+        _by: &meta::Actor,
+        _deadline: Deadline,
+    ) -> Result<Joined> {
         match (address, name) {
             ("localhost:8080" | "[::1]:8080", name) => {
                 Ok(Joined { node: name.unwrap_or("node1").to_string(), is_member: true })
@@ -263,14 +279,14 @@ impl Backend for Fake {
         }
     }
 
-    async fn leave(&self, name: &str, _user: &str, _deadline: Deadline) -> Result<()> {
+    async fn leave(&self, name: &str, _by: &meta::Actor, _deadline: Deadline) -> Result<()> {
         match name {
             "node1" => Err(Error::new(Reason::ClusterRefused, "the last member can't leave")),
             name => Err(Error::new(Reason::NotFound, format!("the cluster has no node {name:?}"))),
         }
     }
 
-    async fn cancel_leave(&self, _name: &str, _user: &str, _deadline: Deadline) -> Result<()> {
+    async fn cancel_leave(&self, _name: &str, _by: &meta::Actor, _deadline: Deadline) -> Result<()> {
         Ok(())
     }
 

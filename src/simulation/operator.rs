@@ -12,7 +12,7 @@ use super::rng::Rng;
 use super::{INITIAL_NODES, PARTITIONS, REPLICAS, sim};
 use crate::access::{Rule, Rules};
 use crate::meta::{
-    self, Answer, AuditEntry, Command, CreateCluster, Join, Member, MemberState, Token, UserChange,
+    self, Actor, Answer, AuditEntry, Command, CreateCluster, Join, Member, MemberState, Token, UserChange,
 };
 use crate::types::NodeId;
 
@@ -92,7 +92,7 @@ async fn add_user(rng: &Rng) {
 
 /// Proposes a command on random nodes until it succeeds. It is recorded in the audit log.
 pub(super) async fn propose(rng: &Rng, command: Command) -> Answer {
-    let entry = AuditEntry::new(1, "operator", format!("{command:?}"));
+    let entry = AuditEntry::new(1, Actor::named("operator"), &format!("{command:?}"));
     let command = Command::Audited { entry, command: Box::new(command) };
     loop {
         let members = sim().members();

@@ -15,7 +15,7 @@ use crate::hint::START_OVER;
 use crate::{crash_point, disk};
 
 /// The version of the directory layout that this program writes, and the newest one that it can read.
-pub const FORMAT_VERSION: u32 = 1;
+pub const FORMAT_VERSION: u32 = 2;
 
 /// Name of the file that identifies the directory and its format.
 const VERSION: &str = "VERSION";
@@ -405,6 +405,13 @@ impl Context<'_> {
         }
         if !format.checksum_matches {
             return Err(self.corrupt("its checksum does not match"));
+        }
+        if format.version < FORMAT_VERSION {
+            return Err(self.refused(format_args!(
+                "was written by an older rushkv (format {}, this one reads {FORMAT_VERSION}); export the keys with \
+                 that version, and import them into a cluster with empty data directories",
+                format.version
+            )));
         }
         let (Some(engine), Some(disk_id)) = (format.engine, format.disk_id) else {
             return Err(self.corrupt("a line is missing"));

@@ -78,6 +78,7 @@ pub struct Tls {
     current: RwLock<Arc<Configs>>,
     /// The number of times that a secret was removed.
     removals: watch::Sender<u64>,
+    secret_changes: watch::Sender<()>,
     /// Why the last update of the certificates failed. `None` if it succeeded.
     problem: Mutex<Option<String>>,
     /// Limits the handshakes of clients on all ports.
@@ -129,6 +130,7 @@ impl Tls {
             settings,
             current,
             removals: watch::Sender::new(0),
+            secret_changes: watch::Sender::new(()),
             problem: Mutex::new(problem),
             from_clients: HandshakeLimit::new((cores / 4).max(1)),
             from_nodes: HandshakeLimit::new(1),
@@ -177,6 +179,11 @@ impl Tls {
         self.removals.subscribe()
     }
 
+    /// Returns a receiver that is notified whenever a secret is added or removed.
+    pub fn secret_changes(&self) -> watch::Receiver<()> {
+        self.secret_changes.subscribe()
+    }
+
     /// Returns the public key hash of the CA that issued the client-facing certificate. Returns `None` if the
     /// certificate comes from `tls.cert_file`.
     pub fn ca_hash(&self) -> Option<[u8; 32]> {
@@ -209,8 +216,12 @@ impl Tls {
                 Ok(new) => {
                     let is_removed = |secret| !new.inputs.secrets.contains(secret);
                     let has_removal = old.inputs.secrets.iter().any(is_removed);
+                    let has_change = new.inputs.secrets != old.inputs.secrets;
                     *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
                     tracing::info!("the TLS certificates were replaced");
+                    if has_change {
+                        self.secret_changes.send_replace(());
+                    }
                     if has_removal {
                         tracing::info!("a cluster secret was removed: replacing all connections");
                         self.removals.send_modify(|count| *count += 1);

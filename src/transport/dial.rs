@@ -21,7 +21,7 @@ use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint};
 
 use super::options::Options;
-use crate::error::{Error, Reason, Result};
+use crate::error::{Error, Reason, Result, excerpt};
 use crate::limits::{HEADER_BYTES_MAX, MEMBERS_MAX};
 use crate::tls::{PeerStream, Tls};
 
@@ -114,8 +114,9 @@ pub fn check_address(address: &str) -> Result<()> {
 }
 
 fn uri(address: &str) -> Result<Endpoint> {
-    let invalid =
-        |why: String| Error::new(Reason::InvalidArgument, format!("invalid address {address:?}: {why}"));
+    let invalid = |why: String| {
+        Error::new(Reason::InvalidArgument, format!("invalid address {:?}: {why}", excerpt(address)))
+    };
     match HostPort::parse(address, None) {
         Ok(HostPort { port: 0, .. }) => Err(invalid("port 0 can't be used to connect".to_string())),
         Ok(valid) => {

@@ -50,12 +50,18 @@ pub fn leader(input: &[u8]) -> bool {
 
 pub fn frame_seeds() -> Vec<Vec<u8>> {
     let theirs = Local { cluster_id: "c1".to_string(), number: NodeId(2) };
-    let opening =
-        |class: Class| v1::Frame { handshake: Some(offer(&theirs, NodeId(1), class)), messages: vec![] };
+    let opening = |class: Class| v1::Frame {
+        handshake: Some(offer(&theirs, NodeId(1), class)),
+        messages: vec![],
+        users_revision: 0,
+    };
     let message =
         v1::Message { request: 1, group: 2, from: 3, to: 4, body: "body".into(), refusal: "no".into() };
     let mut seeds: Vec<Vec<u8>> = CLASSES.map(|class| opening(class).encode_to_vec()).to_vec();
-    seeds.push(v1::Frame { handshake: None, messages: vec![message.clone(), message] }.encode_to_vec());
+    seeds.push(
+        v1::Frame { handshake: None, messages: vec![message.clone(), message], users_revision: 0 }
+            .encode_to_vec(),
+    );
     seeds
 }
 

@@ -6,6 +6,7 @@
 
 use std::fmt;
 
+use crate::limits::ID_BYTES_MAX;
 use crate::proto::v1::{self, MessageClass};
 use crate::raft::Class;
 use crate::types::NodeId;
@@ -15,9 +16,6 @@ use crate::types::NodeId;
 pub const PROTOCOL_MIN: u32 = 2;
 /// The newest protocol version that this program supports.
 pub const PROTOCOL_MAX: u32 = 2;
-
-/// Maximum length of a peer's cluster ID in bytes. Generated IDs are much shorter.
-const CLUSTER_ID_BYTES_MAX: usize = 256;
 
 /// The identity of this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,7 +70,7 @@ pub(super) fn check(local: &Local, theirs: &v1::Handshake) -> Result<Accepted, R
     let refuse = |reason, why| Err(Refusal { reason, why });
     let own = local.number;
     let from = NodeId(theirs.from_node);
-    if theirs.cluster_id.is_empty() || theirs.cluster_id.len() > CLUSTER_ID_BYTES_MAX {
+    if theirs.cluster_id.is_empty() || theirs.cluster_id.len() > ID_BYTES_MAX {
         return refuse(
             "malformed",
             format!("{from} sent no valid cluster id; {own} is in {}", local.cluster_id),

@@ -356,7 +356,7 @@ impl Link {
         self.metrics.frames.inc();
         self.metrics.messages.inc_by(messages.len() as u64);
         self.metrics.bytes.inc_by(bytes as u64);
-        Poll::Ready(Some(v1::Frame { handshake: None, messages }))
+        Poll::Ready(Some(v1::Frame { messages, ..v1::Frame::default() }))
     }
 
     fn forget(&self, request: u64) {
@@ -401,7 +401,9 @@ impl Stream for Requests {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<v1::Frame>> {
         match self.opening.take() {
-            Some(opening) => Poll::Ready(Some(v1::Frame { handshake: Some(opening), messages: Vec::new() })),
+            Some(opening) => {
+                Poll::Ready(Some(v1::Frame { handshake: Some(opening), ..v1::Frame::default() }))
+            }
             None => self.link.poll_frame(self.session, cx),
         }
     }

@@ -23,6 +23,7 @@
 //! | `handshake` | checks which nodes may communicate |
 //! | `dial` | connections, their settings and TLS |
 //! | `rate_limit` | limits how fast snapshots are sent and received |
+//! | `users_revision` | the revision of the users, which every frame carries |
 
 mod dial;
 #[cfg(any(test, feature = "fuzzing"))]
@@ -36,6 +37,7 @@ mod server;
 mod session;
 #[cfg(test)]
 mod tests;
+mod users_revision;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -72,6 +74,7 @@ pub use rushkv_client::rpc::{
     REQUESTED_CLUSTER, attempt, judge, late, resolve,
 };
 pub use server::{Answers, Server};
+pub use users_revision::UsersRevision;
 
 /// How long to wait after replacing the connections to one peer, before replacing those to the next. This is usually
 /// long enough to establish the new connections, so that Raft groups keep a majority.
@@ -90,6 +93,7 @@ pub struct Transport {
     reached: watch::Sender<ConnectionCounts>,
     outgoing_rate: RateLimit,
     incoming_rate: Arc<RateLimit>,
+    users_revision: Arc<UsersRevision>,
 }
 
 /// For each peer, the number of connections that have been established to it for log entries ([`Class::Append`]).
@@ -123,7 +127,12 @@ impl Transport {
             reached: watch::Sender::default(),
             outgoing_rate: RateLimit::default(),
             incoming_rate: Arc::default(),
+            users_revision: Arc::default(),
         })
+    }
+
+    pub fn users_revision(&self) -> &UsersRevision {
+        &self.users_revision
     }
 
     /// Limits how fast this node sends and receives snapshots, in bytes per second. 0 means that there is no limit.
@@ -221,6 +230,7 @@ impl Transport {
             local: self.local.subscribe(),
             refusal: LastRefusal::default(),
             reached: self.reached.clone(),
+            users_revision: self.users_revision.clone(),
         });
         let links =
             CLASSES.map(|class| Link::new(number, class, self.options, self.metrics.outgoing(number, class)));
@@ -283,6 +293,7 @@ impl Transport {
         &self,
         node: NodeId,
         call: impl FnOnce() -> Call,
+        users_revision: u64,
         bytes: usize,
         timeout: Duration,
     ) -> Option<PendingCall> {
@@ -298,7 +309,7 @@ impl Transport {
             }
             (GatedChannel(channel.clone()), metadata)
         };
-        peer.pipeline.start(call, bytes, timeout, open)
+        peer.pipeline.start(call, users_revision, bytes, timeout, open)
     }
 
     /// Returns whether the connection to this peer for votes and heartbeats is established.

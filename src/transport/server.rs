@@ -17,12 +17,13 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{Stream, StreamExt as _};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::Transport;
 use super::handshake::{self, Accepted};
 use super::link::to_wire;
 use super::metrics::Incoming;
 use super::options::Options;
 use super::rate_limit::RateLimit;
+use super::{Transport, UsersRevision};
+use crate::error::excerpt;
 use crate::limits::{PEER_FRAME_BYTES, PEER_FRAME_MESSAGES_MAX, PEER_MESSAGE_BYTES_MAX};
 use crate::proto::v1;
 use crate::raft::{Class, Inbox, Route};
@@ -62,7 +63,7 @@ impl v1::transport_server::Transport for Server {
         else {
             return refuse("malformed", Status::deadline_exceeded("the handshake did not arrive in time"));
         };
-        let Some(v1::Frame { handshake: Some(theirs), messages }) = first? else {
+        let Some(v1::Frame { handshake: Some(theirs), messages, users_revision }) = first? else {
             return refuse("malformed", Status::invalid_argument("the first frame contains no handshake"));
         };
         if !messages.is_empty() {
@@ -79,6 +80,7 @@ impl v1::transport_server::Transport for Server {
             }
         };
         let Accepted { from, class, protocol } = accepted;
+        transport.users_revision.report(users_revision);
         tracing::debug!(peer = %from, class = handshake::name(class), protocol, "accepted a connection");
         let incoming = Arc::new(IncomingStream {
             from,
@@ -87,6 +89,7 @@ impl v1::transport_server::Transport for Server {
             options: transport.options,
             metrics: transport.metrics.incoming(from, class),
             snapshot_rate: transport.incoming_rate.clone(),
+            users_revision: transport.users_revision.clone(),
             state: Mutex::new(State::Open(Box::new(Open {
                 opening: Some(handshake::offer(&local, from, class)),
                 requests: Some(requests),
@@ -161,6 +164,7 @@ pub(super) struct IncomingStream {
     options: Options,
     metrics: Incoming,
     snapshot_rate: Arc<RateLimit>,
+    users_revision: Arc<UsersRevision>,
     state: Mutex<State>,
 }
 
@@ -228,10 +232,14 @@ impl IncomingStream {
         }
     }
 
+    fn frame(&self, handshake: Option<v1::Handshake>, messages: Vec<v1::Message>) -> v1::Frame {
+        v1::Frame { handshake, messages, users_revision: self.users_revision.own() }
+    }
+
     /// Reads requests as long as there is capacity, and collects the responses that are ready.
     fn poll_open(&self, open: &mut Open, cx: &mut Context<'_>) -> Poll<Option<Result<v1::Frame, Status>>> {
         if let Some(opening) = open.opening.take() {
-            return Poll::Ready(Some(Ok(v1::Frame { handshake: Some(opening), messages: Vec::new() })));
+            return Poll::Ready(Some(Ok(self.frame(Some(opening), Vec::new()))));
         }
         let mut answers = Vec::new();
         let mut bytes = 0;
@@ -260,7 +268,7 @@ impl IncomingStream {
             }
         }
         if !answers.is_empty() {
-            return Poll::Ready(Some(Ok(v1::Frame { handshake: None, messages: answers })));
+            return Poll::Ready(Some(Ok(self.frame(None, answers))));
         }
         if open.requests.is_none() && open.pending.is_empty() {
             return Poll::Ready(None);
@@ -297,10 +305,11 @@ impl IncomingStream {
                 return Err(format!(
                     "invalid request: {} bytes, refusal {:?}",
                     message.body.len(),
-                    message.refusal
+                    excerpt(&message.refusal)
                 ));
             }
         }
+        self.users_revision.report(frame.users_revision);
         self.metrics.frames.inc();
         self.metrics.messages.inc_by(count as u64);
         let mut bytes = 0;

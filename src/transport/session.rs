@@ -4,16 +4,17 @@ use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
 use rushkv_client::backoff::{Backoff, jittered};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 use tonic::{Code, Status, Streaming};
 
-use super::ConnectionCounts;
 use super::dial::{CloseGuard, Connector, Dialer};
 use super::handshake::{self, Local, name};
 use super::link::{Link, Requests};
 use super::options::Options;
+use super::{ConnectionCounts, UsersRevision};
 use crate::limits::PEER_FRAME_BYTES_MAX;
 use crate::proto::v1;
 use crate::proto::v1::transport_client::TransportClient;
@@ -29,6 +30,7 @@ pub(super) struct Target {
     pub local: watch::Receiver<Option<Arc<Local>>>,
     pub refusal: LastRefusal,
     pub reached: watch::Sender<ConnectionCounts>,
+    pub users_revision: Arc<UsersRevision>,
 }
 
 /// Keeps `link` connected until the transport is dropped. To stop earlier, abort the task.
@@ -64,7 +66,7 @@ pub(super) async fn run(link: Arc<Link>, target: Arc<Target>) {
                 }
                 let began = Instant::now();
                 let why = tokio::select! {
-                    why = opened.run(&link) => why,
+                    why = opened.run(&link, &target.users_revision) => why,
                     changed = local.changed() => match changed {
                         Ok(()) => "this node's identity has changed".to_string(),
                         Err(_) => return,
@@ -176,19 +178,24 @@ impl Session {
             .map_err(|error| Failure::Failed(causes(&error)))?;
         let shake = async {
             let offer = handshake::offer(me, link.peer, link.class);
+            let revision = target.users_revision.clone();
+            let requests = Requests::new(link.clone(), number, offer)
+                .map(move |frame| v1::Frame { users_revision: revision.own(), ..frame });
             let mut answers = TransportClient::new(channel)
                 .max_decoding_message_size(PEER_FRAME_BYTES_MAX)
                 .max_encoding_message_size(PEER_FRAME_BYTES_MAX)
-                .exchange(Requests::new(link.clone(), number, offer))
+                .exchange(requests)
                 .await
                 .map_err(|status| failure(&status))?
                 .into_inner();
             let frame = answers.message().await.map_err(|status| failure(&status))?;
-            let theirs = frame
-                .and_then(|frame| frame.handshake)
-                .ok_or_else(|| Failure::Failed("the peer did not respond to the handshake".to_string()))?;
+            let (theirs, revision) =
+                frame.and_then(|frame| Some((frame.handshake?, frame.users_revision))).ok_or_else(|| {
+                    Failure::Failed("the peer did not respond to the handshake".to_string())
+                })?;
             handshake::check_answer(me, link.peer, link.class, &theirs)
                 .map_err(|refusal| Failure::Refused(refusal.to_string()))?;
+            target.users_revision.report(revision);
             Ok(answers)
         };
         let answers = tokio::time::timeout(options.handshake_timeout, shake)
@@ -198,13 +205,16 @@ impl Session {
     }
 
     /// Passes responses to their callers until the connection breaks. Returns the reason why it broke.
-    async fn run(mut self, link: &Link) -> String {
+    async fn run(mut self, link: &Link, users_revision: &UsersRevision) -> String {
         let mut tick = tokio::time::interval(link.stall_check());
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 frame = self.answers.message() => match frame {
-                    Ok(Some(frame)) if frame.handshake.is_none() => link.complete(self.number, frame.messages),
+                    Ok(Some(frame)) if frame.handshake.is_none() => {
+                        users_revision.report(frame.users_revision);
+                        link.complete(self.number, frame.messages);
+                    }
                     Ok(Some(_)) => return "the peer sent a second handshake".to_string(),
                     Ok(None) => return "the peer closed the connection".to_string(),
                     Err(status) => return describe(&status),

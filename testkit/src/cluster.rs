@@ -171,7 +171,12 @@ impl Cluster {
     pub async fn wait_until_applied(&self, at: usize, key: &str) {
         let channel = self.nodes[at].channel();
         let cluster_id = info(channel.clone()).await.unwrap().cluster_id;
-        let request = ReadKeysRequest { cluster_id, keys: vec![key.to_string().into()], stale: true };
+        let request = ReadKeysRequest {
+            cluster_id,
+            keys: vec![key.to_string().into()],
+            stale: true,
+            users_revision: 0,
+        };
         let started = Instant::now();
         loop {
             let answer = PeerClient::new(channel.clone()).read_keys(request.clone()).await;

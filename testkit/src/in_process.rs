@@ -83,6 +83,7 @@ impl TestNode {
             weight: 1,
             engine,
             memory: Memory::default(),
+            is_newly_secured: false,
             bootstrap: BootstrapOptions {
                 cluster_name: "test".into(),
                 replicas: 3,

@@ -6,8 +6,10 @@
 #![allow(clippy::unwrap_used)] // a panic fails the test
 
 mod api_cluster;
+mod api_input;
 mod api_kv;
 mod config_load;
+mod forwarded_users;
 mod node;
 mod readme;
 mod storage_conformance;

@@ -30,6 +30,7 @@ fn options(dir: &Path, engine: Kind) -> Options {
         weight: 1,
         engine,
         memory: Memory::default(),
+        is_newly_secured: false,
         bootstrap: BootstrapOptions {
             cluster_name: "test".into(),
             replicas: 3,
@@ -105,7 +106,7 @@ async fn a_restarted_node_knows_tokens_before_its_first_call() {
     ready(&node).await;
     let token = Some(Token { hash, created_at: 1, expires_at: None });
     let add = UserChange::Add { rules: Rules::default(), token };
-    assert_eq!(node.change_user("app", add, "admin", soon()).await, Ok(Vec::new()));
+    assert_eq!(node.change_user("app", add, &rushkv::meta::Actor::local(0), soon()).await, Ok(Vec::new()));
     node.shutdown(soon()).await.unwrap();
     drop(node);
     let node = open(dir.path(), Kind::Fjall).await;
@@ -183,7 +184,10 @@ async fn join_request_for_a_node_that_hangs_fails_at_its_deadline() {
     // The kernel accepts connections to this socket, but no process reads from them.
     let hanging = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = hanging.local_addr().unwrap().to_string();
-    let error = node.join(&address, None, Instant::now() + Duration::from_millis(100)).await.unwrap_err();
+    let error = node
+        .join(&address, None, &rushkv::meta::Actor::local(0), Instant::now() + Duration::from_millis(100))
+        .await
+        .unwrap_err();
     assert_eq!(error.reason, Reason::Unavailable, "{error}");
     assert!(error.message.contains("no response before the deadline"), "{error}");
     node.shutdown(soon()).await.unwrap();

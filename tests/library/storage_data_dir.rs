@@ -86,6 +86,17 @@ fn newer_format_is_rejected() {
     assert!(message.contains("newer rushkv (format 7"), "{message}");
 }
 
+#[test]
+fn older_format_is_rejected() {
+    let root = tempfile::tempdir().unwrap();
+    drop(DataDir::open(root.path(), Kind::Memory).unwrap());
+    let body = "format = 1\nengine = \"memory\"\ndisk_id = \"00\"\n";
+    let text = format!("{body}crc32c = \"{:08x}\"\n", crc32c::crc32c(body.as_bytes()));
+    fs::write(root.path().join("VERSION"), text).unwrap();
+    let message = refusal(root.path(), Kind::Memory);
+    assert!(message.contains("older rushkv (format 1") && message.contains("export"), "{message}");
+}
+
 /// `tests/fixtures/data-dir/README.md` describes how the fixture was created.
 #[test]
 fn development_format_is_rejected_without_changes() {

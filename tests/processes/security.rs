@@ -116,13 +116,105 @@ async fn the_local_administrator_creates_users_whose_url_is_sufficient() {
     let log = admin.audit_log().await.unwrap();
     let uid = rustix::process::geteuid().as_raw();
     assert!(
-        log.iter().all(|entry| entry.user == format!("uid-{uid}") || entry.user.starts_with("node")),
+        log.iter().all(|entry| entry.user == format!("uid-{uid}") || entry.user.starts_with("node:")),
         "{log:?}"
     );
 }
 
 mod slow {
+    use rushkv::proto::v1::peer_client::PeerClient;
+    use tokio::time::{Duration, Instant, sleep};
+
     use super::*;
+
+    /// Starts secured nodes. Returns them with a client of the first node's socket.
+    async fn start(dir: &tempfile::TempDir, count: usize) -> (Cluster, Client) {
+        let (file, socket) = (create_secret(dir, "cluster.secret"), dir.path().join("admin.sock"));
+        let prepare = |node: Daemon| {
+            let socket = socket.with_extension(&node.name);
+            node.with_secret(&file).env("RUSHKV__SECURITY__ADMIN_SOCKET", socket.to_str().unwrap())
+        };
+        let cluster = Cluster::start_with(Vec::new(), count, "fjall", prepare).await;
+        (cluster, Client::connect(&format!("unix:{}", socket.with_extension("node1").display())).unwrap())
+    }
+
+    fn administrator(name: &str, token: &Token) -> v1::AddUserRequest {
+        let token = Some(v1::NewToken { hash: token.hash().as_bytes().to_vec().into(), ttl_seconds: 0 });
+        v1::AddUserRequest { name: name.into(), rules: vec!["read,write *".into(), "admin".into()], token }
+    }
+
+    /// Adds an administrator. Returns its token, and a client that knows only `node`.
+    async fn add(root: &Client, name: &str, node: &Daemon) -> (Token, Client) {
+        let token = Token::generate().unwrap();
+        let url: ClusterUrl =
+            root.add_user(administrator(name, &token)).await.unwrap().cluster_url.parse().unwrap();
+        let addresses = url.addresses.iter().filter(|it| it.to_string() == node.address()).cloned().collect();
+        let url = ClusterUrl { token: Some(token.clone()), addresses, ..url };
+        (token, Client::connect(&url.expose()).unwrap())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_user_that_was_removed_while_a_node_was_down_stays_out() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut cluster, root) = start(&dir, 3).await;
+        root.put("k", "v").await.unwrap();
+        for _ in 0..3 {
+            let (_, former) = add(&root, "former", &cluster.nodes[2]).await;
+            assert_eq!(cluster.nodes[2].stop(), Some(0));
+            root.remove_user("former").await.unwrap();
+            cluster.nodes[2].start();
+            // The client retries until the node gives a final response.
+            let back = administrator("back", &Token::generate().unwrap());
+            let (read, added) = tokio::join!(former.get("k"), former.add_user(back));
+            read.unwrap_err();
+            added.unwrap_err();
+            cluster.wait_until_serving().await;
+        }
+        assert_eq!(root.users().await.unwrap(), []);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_node_that_keeps_lacking_a_revision_serves_only_its_socket() {
+        let dir = tempfile::tempdir().unwrap();
+        let (cluster, root) = start(&dir, 1).await;
+        let (_, app) = add(&root, "app", &cluster.nodes[0]).await;
+        let cluster_id = root.cluster_info().await.unwrap().cluster_id;
+        let forwarded = v1::ReadKeysRequest { cluster_id, users_revision: 2, ..Default::default() };
+        let reported = Instant::now();
+        PeerClient::new(cluster.nodes[0].channel()).read_keys(forwarded).await.unwrap();
+        while !root.cluster_info().await.unwrap().problems.iter().any(|it| it.reason == "USERS_OUTDATED") {
+            assert!(reported.elapsed() < WAIT_MAX);
+            sleep(Duration::from_millis(100)).await;
+        }
+        assert!(reported.elapsed() >= Duration::from_secs(10));
+        assert_eq!(app.get("k").await.unwrap_err().reason, Reason::Unavailable);
+        add(&root, "second", &cluster.nodes[0]).await;
+        app.put("k", "v").await.unwrap();
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn every_node_logs_who_changed_what() {
+        let dir = tempfile::tempdir().unwrap();
+        let (cluster, root) = start(&dir, 3).await;
+        let (token, alice) = add(&root, "alice", &cluster.nodes[1]).await;
+        alice.add_user(administrator("backdoor", &Token::generate().unwrap())).await.unwrap();
+        alice.compact("node1").await.unwrap();
+        let file = dir.path().join("cluster.secret");
+        let old = secret::read(&file).unwrap().unwrap().remove(0);
+        secret::replace(&file, &[secret::Secret::generate().unwrap(), old]).unwrap();
+        for node in &cluster.nodes {
+            // The first entry adds alice, and each node reports the secret.
+            wait_for_log(node, "number=6").await;
+            assert!(node.log().contains("user add backdoor"), "{}", node.log());
+        }
+        let log = root.audit_log().await.unwrap();
+        for action in ["user add backdoor", "node compact node1"] {
+            let entry = log.iter().find(|entry| entry.action.starts_with(action)).expect(action);
+            assert_eq!((entry.user.as_str(), &entry.token), ("alice", &token.hash().id()));
+            assert!(entry.address.starts_with("127."), "{entry:?}");
+        }
+        assert!(log.iter().any(|entry| entry.action.starts_with("secret rotate")), "{log:?}");
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_running_cluster_changes_to_tls_without_a_failed_write() {

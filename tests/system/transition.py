@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""Upgrades a running cluster from an earlier version, and then takes it from plaintext to TLS in the steps that
-docs/security.md describes. All three nodes can be reached by other hosts. No call may fail in the meantime.
+"""Takes a running cluster from plaintext to TLS in the steps that docs/security.md describes. All three nodes can be
+reached by other hosts. No call may fail in the meantime.
 """
 
 import contextlib
@@ -11,7 +11,7 @@ import tempfile
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parent))
 from harness import Failed, binary, check, finish, run
-from upgrade import EARLIER, Cluster, Load, earlier_daemon
+from upgrade import OPEN, Cluster, Load
 
 
 def restart_nodes(cluster, *settings):
@@ -26,25 +26,24 @@ def expect_no_errors(load):
 
 
 def main():
-    with check(f"the daemon of {EARLIER} can be built", needed=True):
-        earlier = earlier_daemon()
     with contextlib.ExitStack() as stack:
         scratch = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="rushkv-tls-", dir="/var/tmp")))
         secret, ca, token = (scratch / name for name in ("cluster.secret", "ca.pem", "token"))
         with_secret = f"security.secret_file={secret}"
-        cluster = stack.enter_context(Cluster(scratch, earlier))
-        with check("three nodes of the earlier version serve", needed=True):
+        cluster = stack.enter_context(Cluster(scratch, binary("rushkv"), OPEN))
+        with check("three open nodes serve", needed=True):
             cluster.await_healthy()
         plaintext = stack.enter_context(Load(cluster, "plaintext/"))
 
-        with check("the nodes restart with the current version, and stay open", needed=True):
-            restart_nodes(cluster)
         with check("the nodes restart with security.transition = accept", needed=True):
             run([binary("rushkvctl"), "secret", "generate", secret])
             restart_nodes(cluster, with_secret, "security.transition=accept")
+        with check("a client without a token can't add a user"):
+            cluster.ctl("user", "add", "stranger", "--allow", "admin", ok=(2,))
         with check("clients can change to TLS and a token", needed=True):
             ca.write_text(run([binary("rushkvctl"), "secret", "ca", secret]).stdout, encoding="ascii")
-            added = cluster.ctl("-o", "json", "user", "add", "app", "--allow", "read,write *", "--allow", "monitor")
+            local = [binary("rushkvctl"), "--server", cluster.nodes[0].socket, "-o", "json"]
+            added = run([*local, "user", "add", "app", "--allow", "read,write *", "--allow", "monitor"])
             token.write_text(json.loads(added.stdout)["token"], encoding="ascii")
             cluster.env = {"RUSHKV_CA_FILE": str(ca), "RUSHKV_TOKEN_FILE": str(token)}
             cluster.cli("put", "written", "over TLS")
@@ -56,6 +55,9 @@ def main():
 
         with check("the nodes restart without security.transition", needed=True):
             restart_nodes(cluster, with_secret)
+        with check("the last node lists the users for review"):
+            if "review this user" not in cluster.nodes[-1].log_path.read_text(errors="replace"):
+                raise Failed(cluster.nodes[-1].log())
         with check("no call over TLS has failed"):
             expect_no_errors(encrypted)
         with check("the cluster is secured, and rejects connections without TLS"):

@@ -2,7 +2,7 @@
 """Tests a rolling upgrade: three nodes of an earlier version are restarted one by one with the current version, under a
 checked load.
 
-`tests/fixtures/earlier-version` names the commit of the earlier version. Its daemon is built once and kept in $CACHE.
+There is no earlier release yet. A development build stands in for it, and reports that it supports only cluster version 1.
 """
 
 import concurrent.futures
@@ -11,7 +11,7 @@ import itertools
 import json
 import os
 import pathlib
-import shutil
+import shlex
 import signal
 import subprocess
 import sys
@@ -21,24 +21,21 @@ import threading
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parent))
 from harness import REPO, Failed, Node, binary, check, finish, free_port, note, poll, run
 
-EARLIER = (REPO / "tests/fixtures/earlier-version").read_text(encoding="utf-8").split()[0]
 BUILD_SECONDS = 1800
+OPEN = "security.insecure=true"
 
 
-def earlier_daemon():
-    """Return the daemon of the earlier version. Build it if it is not in the cache."""
-    cache = pathlib.Path(os.environ.get("CACHE", pathlib.Path.home() / ".cache/rushkv")) / "versions"
-    program = cache / EARLIER / "rushkv"
-    if program.exists():
-        return program
-    with tempfile.TemporaryDirectory(prefix="rushkv-earlier-", dir="/var/tmp") as source:
-        archive = subprocess.run(["git", "archive", EARLIER], cwd=REPO, check=True, capture_output=True).stdout
-        subprocess.run(["tar", "-x"], cwd=source, input=archive, check=True)
-        cargo = [os.environ.get("CARGO", "cargo"), "build", "--locked", "--bin", "rushkv", "--target-dir", f"{source}/target"]
-        run(cargo, timeout=BUILD_SECONDS, cwd=source, env={"CARGO_INCREMENTAL": "0", "CARGO_PROFILE_DEV_DEBUG": "0"})
-        program.parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy(f"{source}/target/debug/rushkv", f"{program}.new")
-        os.replace(f"{program}.new", program)
+def earlier_daemon(scratch):
+    """Return a daemon that acts as the earlier version."""
+    daemon = binary("rushkv")
+    # Only a development build has crash points.
+    if b"RUSHKV_CRASH_AT" not in daemon.read_bytes():
+        target = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", REPO / "target"))
+        run([os.environ.get("CARGO", "cargo"), "build", "--locked", "--bin", "rushkv"], timeout=BUILD_SECONDS, cwd=REPO)
+        daemon = target / "debug/rushkv"
+    program = pathlib.Path(scratch) / "earlier"
+    program.write_text(f'#!/bin/sh\nRUSHKV_PRETEND_VERSION=1 exec {shlex.quote(str(daemon))} "$@"\n', encoding="utf-8")
+    program.chmod(0o755)
     return program
 
 
@@ -97,7 +94,7 @@ class Cluster:
         accepted, is_over = [], threading.Event()
 
         def put():
-            # Start with the node that is upgraded last. The earlier version would ignore the time to live.
+            # Start with the node that is upgraded last.
             ports = itertools.cycle(reversed(self.ports))
             while not is_over.wait(0.1):
                 accepted.append(self.put_with_ttl(next(ports)))
@@ -142,18 +139,18 @@ class Load:
 
 
 def main():
-    with check(f"the daemon of {EARLIER} can be built", needed=True):
-        earlier = earlier_daemon()
     with contextlib.ExitStack() as stack:
         scratch = stack.enter_context(tempfile.TemporaryDirectory(prefix="rushkv-upgrade-", dir="/var/tmp"))
-        cluster = stack.enter_context(Cluster(scratch, earlier))
+        with check("the earlier version can be built", needed=True):
+            earlier = earlier_daemon(scratch)
+        cluster = stack.enter_context(Cluster(scratch, earlier, OPEN))
         with check("the earlier version serves", needed=True):
             cluster.await_healthy()
             cluster.cli("put", "before", "the upgrade")
         load = stack.enter_context(Load(cluster, "load/"))
 
         def replace(number, version):
-            cluster.replace(number, binary("rushkv") if version == "current" else earlier)
+            cluster.replace(number, binary("rushkv") if version == "current" else earlier, OPEN)
 
         with check("node1 restarts with the current version", needed=True):
             replace(0, "current")

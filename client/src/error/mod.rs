@@ -21,6 +21,7 @@
 
 mod wire;
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -356,6 +357,18 @@ impl Error {
     /// Returns whether the failed write may have happened. For reads, the result is meaningless.
     pub fn happened(&self) -> Happened {
         self.reason.row().happened
+    }
+}
+
+/// Maximum number of bytes of a client's input that an error repeats.
+pub const EXCERPT_BYTES_MAX: usize = 64;
+
+/// Shortens a client's input for an error. Errors are sent in headers, so a client that sends long names and reads no
+/// responses could otherwise fill the server's memory.
+pub fn excerpt(input: &str) -> Cow<'_, str> {
+    match input.len() > EXCERPT_BYTES_MAX {
+        true => format!("{}...", &input[..input.floor_char_boundary(EXCERPT_BYTES_MAX)]).into(),
+        false => input.into(),
     }
 }
 

@@ -169,7 +169,7 @@ fn a_dropped_pipeline_ends_after_the_last_response() {
     let shared = pipeline.shared.clone();
     (shared.lock().phase, shared.lock().session) = (Phase::Open, 1);
     let get = || Call::Get(v1::GetRequest { key: "k".into(), consistency: 0 });
-    let call = pipeline.start(get, 1, Duration::from_secs(1), || unreachable!()).unwrap();
+    let call = pipeline.start(get, 0, 1, Duration::from_secs(1), || unreachable!()).unwrap();
     let woken = Arc::new(WakeFlag(AtomicBool::new(false)));
     let waker = Waker::from(woken.clone());
     let mut requests = Requests(shared.clone(), 1);

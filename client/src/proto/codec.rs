@@ -1,11 +1,16 @@
-//! A codec for Prost messages whose buffers suit small messages.
+//! A codec for Prost messages whose buffers suit small messages, and which limits the lists in requests.
 
 use std::fmt;
 use std::marker::PhantomData;
 
+use bytes::Buf as _;
 use prost::Message;
-use tonic::codec::{BufferSettings, Codec};
+use tonic::Status;
+use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder};
 use tonic_prost::{ProstDecoder, ProstEncoder};
+
+use super::lists;
+use crate::error::to_status;
 
 /// The initial size of the buffers for a request and its response, in bytes. Most messages are smaller. With tonic's
 /// default of 8 KiB, these buffers were half of the memory that a get allocated.
@@ -39,13 +44,32 @@ where
     type Encode = T;
     type Decode = U;
     type Encoder = ProstEncoder<T>;
-    type Decoder = ProstDecoder<U>;
+    type Decoder = LimitedDecoder<U>;
 
     fn encoder(&mut self) -> ProstEncoder<T> {
         ProstEncoder::new(BufferSettings::new(BUFFER_BYTES, YIELD_BYTES))
     }
 
-    fn decoder(&mut self) -> ProstDecoder<U> {
-        ProstDecoder::new(BufferSettings::new(BUFFER_BYTES, YIELD_BYTES))
+    fn decoder(&mut self) -> LimitedDecoder<U> {
+        LimitedDecoder(ProstDecoder::new(BufferSettings::new(BUFFER_BYTES, YIELD_BYTES)))
+    }
+}
+
+/// Checks the lengths of the lists in a message before it decodes the message.
+#[derive(Debug)]
+pub struct LimitedDecoder<U>(ProstDecoder<U>);
+
+impl<U: Message + Default + 'static> Decoder for LimitedDecoder<U> {
+    type Item = U;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
+        // tonic passes each message as a single chunk.
+        lists::check::<U>(buffer.chunk()).map_err(|error| to_status(&error))?;
+        self.0.decode(buffer)
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        self.0.buffer_settings()
     }
 }

@@ -3,6 +3,7 @@
 #![allow(missing_docs, clippy::all, clippy::pedantic)]
 
 pub(crate) mod codec;
+mod lists;
 
 /// The original API of the Go version, with its six calls: `rushkv.RushKV`.
 pub mod original {

@@ -313,6 +313,9 @@ pub struct PipelineRequest {
     /// Timeout in milliseconds. If 0, the default for calls without a deadline applies.
     #[prost(uint32, tag = "2")]
     pub timeout_ms: u32,
+    /// Only for calls that a node forwards: see ProposeRequest. Ignored if a client sets it.
+    #[prost(uint64, tag = "8")]
+    pub users_revision: u64,
     #[prost(oneof = "pipeline_request::Call", tags = "3, 4, 5, 6, 7")]
     pub call: ::core::option::Option<pipeline_request::Call>,
 }
@@ -2397,6 +2400,9 @@ pub struct Frame {
     pub handshake: ::core::option::Option<Handshake>,
     #[prost(message, repeated, tag = "2")]
     pub messages: ::prost::alloc::vec::Vec<Message>,
+    /// The number of changes to users that the sender has applied.
+    #[prost(uint64, tag = "3")]
+    pub users_revision: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Handshake {
@@ -4153,13 +4159,22 @@ pub struct AuditEntry {
     /// In milliseconds since the Unix epoch.
     #[prost(uint64, tag = "1")]
     pub at_unix_ms: u64,
-    /// The user who made the change, or the node that joined the cluster. "uid-0" is the local user with the ID 0, who
-    /// used the Unix socket. "anonymous" did not need a token, and "cluster-secret" used the secret instead.
+    /// The user who made the change. These names are reserved: "uid-0" is the local user with the ID 0, "node:db1" is the
+    /// node db1 itself, "anonymous" did not need a token, and "cluster-secret" used the secret instead.
     #[prost(string, tag = "2")]
     pub user: ::prost::alloc::string::String,
     /// The change, similar to a command of rushkvctl.
     #[prost(string, tag = "3")]
     pub action: ::prost::alloc::string::String,
+    /// Entries are numbered from 1, without gaps. Each node also writes them to its log.
+    #[prost(uint64, tag = "4")]
+    pub number: u64,
+    /// The id of the user's token. Empty if there was none.
+    #[prost(string, tag = "5")]
+    pub token: ::prost::alloc::string::String,
+    /// The address of the client, as host:port. Empty if the change was made on a node itself.
+    #[prost(string, tag = "6")]
+    pub address: ::prost::alloc::string::String,
 }
 /// Generated client implementations.
 pub mod users_client {
@@ -4390,7 +4405,7 @@ pub mod users_client {
                 .insert(GrpcMethod::new("rushkv.v1.Users", "RevokeToken"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns the last 1,000 administrative changes, oldest first.
+        /// Returns the last 1,000 administrative changes, oldest first. Older ones are in the nodes' logs.
         pub async fn list_audit_log(
             &mut self,
             request: impl tonic::IntoRequest<super::ListAuditLogRequest>,
@@ -4477,7 +4492,7 @@ pub mod users_server {
             tonic::Response<super::ChangeUserResponse>,
             tonic::Status,
         >;
-        /// Returns the last 1,000 administrative changes, oldest first.
+        /// Returns the last 1,000 administrative changes, oldest first. Older ones are in the nodes' logs.
         async fn list_audit_log(
             &self,
             request: tonic::Request<super::ListAuditLogRequest>,
@@ -5074,6 +5089,10 @@ pub struct ProposeRequest {
     pub request_id: ::prost::bytes::Bytes,
     #[prost(uint64, tag = "5")]
     pub known_revision: u64,
+    /// The revision of the users with which the sender has authorized the call, or 0 if the caller needs no token. The node
+    /// rejects the call if it has a newer one.
+    #[prost(uint64, tag = "6")]
+    pub users_revision: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProposeResponse {
@@ -5088,6 +5107,9 @@ pub struct ReadKeysRequest {
     pub keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     #[prost(bool, tag = "3")]
     pub stale: bool,
+    /// As in ProposeRequest.
+    #[prost(uint64, tag = "4")]
+    pub users_revision: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReadKeysResponse {
@@ -5122,6 +5144,9 @@ pub struct ReadRangeRequest {
     pub keys_only: bool,
     #[prost(bool, tag = "8")]
     pub stale: bool,
+    /// As in ProposeRequest.
+    #[prost(uint64, tag = "9")]
+    pub users_revision: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReadRangeResponse {

@@ -112,10 +112,17 @@ impl v1::users_server::Users for State {
                 at_unix_ms,
                 user: user.into(),
                 action: action.into(),
+                ..v1::AuditEntry::default()
             };
+            let (token, address) = ("3f2a91c0".into(), "10.0.0.9:51000".into());
             let entries = vec![
-                entry(NOW, "alice", "user add app: read,write app/*"),
-                entry(NOW + 61_000, "node4", "cluster join db4:8080"),
+                v1::AuditEntry {
+                    number: 1,
+                    token,
+                    address,
+                    ..entry(NOW, "alice", "user add app: read,write app/*")
+                },
+                v1::AuditEntry { number: 2, ..entry(NOW + 61_000, "node:node4", "cluster join db4:8080") },
             ];
             Ok(v1::ListAuditLogResponse { entries })
         })

@@ -23,7 +23,7 @@ fn a_setting_changes_only_from_the_expected_value() {
     apply(&mut state, change(setting, None, 600)).unwrap();
     // Another leader may have different values in its configuration file.
     assert_rejected(&mut state, change(setting, None, 900), "at the same time");
-    let entry = AuditEntry::new(1, "alice", "cluster set replace_after=off".into());
+    let entry = AuditEntry::new(1, Actor::named("alice"), "cluster set replace_after=off");
     let audited =
         |to| Command::Audited { entry: entry.clone(), command: Box::new(change(setting, Some(600), to)) };
     apply(&mut state, audited(600)).unwrap();

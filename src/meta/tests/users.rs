@@ -144,7 +144,7 @@ fn the_sizes_of_rules_and_names_are_limited() {
 
 fn audited(at: u64, user: &str, command: Command) -> Command {
     let action = format!("{command:?}");
-    Command::Audited { entry: AuditEntry::new(at, user, action), command: Box::new(command) }
+    Command::Audited { entry: AuditEntry::new(at, Actor::named(user), &action), command: Box::new(command) }
 }
 
 #[test]
@@ -155,7 +155,7 @@ fn the_audit_log_contains_the_last_effective_changes() {
     apply(&mut state, audited(3, "alice", Command::Leave(NodeId(1)))).unwrap();
     apply(&mut state, audited(4, "bob", Command::Leave(NodeId(1)))).unwrap();
     assert_rejected(&mut state, audited(5, "bob", add("app", 2)), "exists already");
-    let log: Vec<(u64, &str)> = state.audit_log.iter().map(|entry| (entry.at, &*entry.user)).collect();
+    let log: Vec<(u64, &str)> = state.audit_log.iter().map(|entry| (entry.at, &*entry.actor.name)).collect();
     assert_eq!(log, [(1, "alice"), (2, "c"), (3, "alice")], "repeated and rejected changes are not recorded");
 
     for at in 4..=1001 {
@@ -164,11 +164,44 @@ fn the_audit_log_contains_the_last_effective_changes() {
         state.apply(audited(at, "alice", allow)).unwrap();
     }
     assert_eq!((state.audit_log.len(), state.audit_log[0].at, state.audit_log[999].at), (1000, 2, 1001));
+    assert!(state.audit_log.iter().map(|entry| entry.number).eq(2..=1001));
+}
+
+#[test]
+fn the_actor_is_checked_when_a_change_is_applied() {
+    let mut state = cluster_with_users();
+    let expiring = Some(Token { expires_at: Some(100), ..token(1, 1) });
+    apply(&mut state, change("alice", UserChange::Add { rules: rules(&["admin"]), token: expiring }))
+        .unwrap();
+    apply(&mut state, add("app", 2)).unwrap();
+    let by = |name: &str, id, at, command| {
+        let actor = Actor { token: Some(hash(id)), address: "10.0.0.9:51000".into(), ..Actor::named(name) };
+        Command::Audited { entry: AuditEntry::new(at, actor, "a change"), command: Box::new(command) }
+    };
+    let before = state.clone();
+    for (name, id, at) in [("alice", 1, 100), ("alice", 2, 1), ("app", 2, 1), ("gone", 3, 1)] {
+        for command in [add("back", 9), Command::Leave(NodeId(1)), Command::Approve] {
+            assert_eq!(state.apply(by(name, id, at, command)), Ok(Answer::Denied), "{name} {id} {at}");
+        }
+    }
+    assert_eq!(state, before);
+    apply(&mut state, by("alice", 1, 99, add("other", 9))).unwrap();
+    assert_eq!(state.apply(by("alice", 1, 99, Command::Approve)), Ok(Answer::Done));
+    assert_eq!(state.apply(by("gone", 3, 1, Command::Record)), Ok(Answer::Done), "it has already happened");
+    assert_eq!(state.audit_log.len(), 3);
+}
+
+#[test]
+fn users_can_not_pose_as_others_in_the_audit_log() {
+    for name in ["uid-0", "UID-1000", "cluster-secret", "Anonymous", "node:a"] {
+        check_bounds(&add(name, 1)).expect_err(name);
+    }
+    assert_eq!(AuditEntry::new(1, Actor::local(0), "a\n2\tb\x1b").action, r"a\n2\tb\u{1b}");
 }
 
 #[test]
 fn audit_entries_have_a_maximum_length() {
-    let entry = AuditEntry::new(1, "alice", "é".repeat(AUDIT_ACTION_BYTES_MAX));
+    let entry = AuditEntry::new(1, Actor::named("alice"), &"é".repeat(AUDIT_ACTION_BYTES_MAX));
     assert_eq!(entry.action.len(), AUDIT_ACTION_BYTES_MAX);
     let audited = |entry| Command::Audited { entry, command: Box::new(Command::Unseal) };
     assert_eq!(check_bounds(&audited(entry.clone())), Ok(()));
@@ -207,7 +240,7 @@ fn long_rules_hide_neither_an_administrator_nor_a_token_in_the_audit_log() {
     let long = format!("read {}*", "k".repeat(AUDIT_ACTION_BYTES_MAX));
     let name = "n".repeat(NAME_BYTES_MAX);
     let add = UserChange::Add { rules: rules(&[long.as_str(), "admin"]), token: Some(token(1, 1)) };
-    let AuditEntry { action, .. } = AuditEntry::new(1, "alice", add.describe(&name));
+    let AuditEntry { action, .. } = AuditEntry::new(1, Actor::named("alice"), &add.describe(&name));
     assert!(action.starts_with(&format!("user add {name}: admin; read kkk")), "{action}");
     assert!(action.ends_with("kkk...; token 00000001"), "{action}");
 }

@@ -314,7 +314,7 @@ impl Node {
         let request = v1::AdmitRequest {
             node: Some(self.own_member()),
             settings: Some(self.settings()),
-            cluster_version_max: meta::CLUSTER_VERSION,
+            cluster_version_max: dev_build::cluster_version(meta::CLUSTER_VERSION),
         };
         let answer = call_peer(channel, |mut peer| async move { peer.admit(request).await });
         let admitted = match answer.await {
@@ -370,7 +370,7 @@ impl Node {
             disk_id: member.disk_id,
             version_max,
         });
-        let answer = self.change_audited(&name, action, command, deadline).await?;
+        let answer = self.change_audited(&meta::Actor::node(&name), &action, command, deadline).await?;
         let meta::Answer::Number(number) = answer else {
             return Err(Error::new(Reason::Internal, "group 0 did not assign a number to the joining node"));
         };

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::intent::JOINING;
 use super::join::HELLO_INTERVAL;
-use crate::error::{Error, Reason, Result};
+use crate::error::{Error, Reason, Result, excerpt};
 use crate::meta::{Command, JoinTarget};
 use crate::node::membership::local_member::leads;
 use crate::node::startup::refused;
@@ -78,7 +78,8 @@ impl Node {
         if request.cluster_name != cluster.state.cluster_name {
             return refuse(format!(
                 "\"{name}\" belongs to a cluster named \"{}\", not \"{}\"",
-                cluster.state.cluster_name, request.cluster_name
+                cluster.state.cluster_name,
+                excerpt(&request.cluster_name)
             ));
         }
         // Refuse early if the cluster is in use. The partitions are checked again when they are sealed.

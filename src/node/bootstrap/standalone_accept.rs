@@ -6,7 +6,7 @@ use rushkv_client::address::canonical;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::join::HELLO_INTERVAL;
-use crate::error::{Error, Reason, Result};
+use crate::error::{Error, Reason, Result, excerpt};
 use crate::node::membership::removed::has_removed;
 use crate::node::{Deadline, Joined, Node};
 use crate::proto::v1;
@@ -56,7 +56,7 @@ fn decide(state: &meta::State, address: &str, name: Option<&str>, node: &v1::Pee
     {
         return refuse(
             Reason::InvalidArgument,
-            format!("the node at {address} is named \"{}\", not \"{name}\"", info.name),
+            format!("the node at {address} is named \"{}\", not \"{}\"", info.name, excerpt(name)),
         );
     }
     if has_removed(state, &info.disk_id) {
@@ -137,7 +137,13 @@ impl Node {
     /// # Errors
     /// Returns [`Reason::ClusterRefused`] if the node can't be added, and [`Reason::Unavailable`] if it does not
     /// respond, or if this node has no cluster yet.
-    pub async fn join(&self, address: &str, name: Option<&str>, deadline: Deadline) -> Result<Joined> {
+    pub async fn join(
+        &self,
+        address: &str,
+        name: Option<&str>,
+        by: &meta::Actor,
+        deadline: Deadline,
+    ) -> Result<Joined> {
         let _call = self.enter()?;
         transport::check_address(address)?;
         let mut joining_node = None;
@@ -162,6 +168,9 @@ impl Node {
                     Step::Dissolve if joining_node.is_some() => deadline_passed(),
                     step => {
                         if step == Step::Dissolve {
+                            // The node will ask to be admitted in its own name.
+                            let action = format!("cluster join {address}: approved");
+                            self.change_audited(by, &action, meta::Command::Approve, deadline).await?;
                             self.request_dissolution(&state, address, deadline).await?;
                         }
                         joining_node = peer_state.node.map(|node| node.name);
@@ -175,7 +184,7 @@ impl Node {
                         return Ok(Joined { node, is_member: true });
                     }
                     // The node may still be starting.
-                    let message = format!("no node responds at {address}: {}", error.message);
+                    let message = format!("no node responds at {}: {}", excerpt(address), error.message);
                     Error::new(Reason::Unavailable, message)
                 }
             };
@@ -201,7 +210,7 @@ impl Node {
             Ok(peer_state) => peer_state,
             Err(_) if offline_member(&self.members(state), address, None)?.is_some() => return Ok(None),
             Err(error) => {
-                let message = format!("no node responds at {address}: {}", error.message);
+                let message = format!("no node responds at {}: {}", excerpt(address), error.message);
                 return Err(Error::new(Reason::Unavailable, message));
             }
         };

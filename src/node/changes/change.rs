@@ -3,7 +3,10 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::limits::WEIGHT_MAX;
+use rushkv_client::address::HostPort;
+
+use crate::error::excerpt;
+use crate::limits::{NAME_BYTES_MAX, WEIGHT_MAX};
 use crate::meta::Setting;
 
 /// A change that can move replicas.
@@ -40,7 +43,14 @@ impl FromStr for Change {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Change, String> {
-        let words: Vec<&str> = text.split_whitespace().collect();
+        // No change has more than three words.
+        let words: Vec<&str> = text.split_whitespace().take(4).collect();
+        let unknown = || format!("unknown change \"{}\"; {USAGE}", excerpt(text));
+        // Errors and plans repeat the words, so only addresses may be longer than a name.
+        let is_long = |word: &&str| word.splitn(2, '=').any(|part| part.len() > NAME_BYTES_MAX);
+        if words.iter().any(|word| is_long(word) && HostPort::parse(word, None).is_err()) {
+            return Err(unknown());
+        }
         match words[..] {
             ["join", address] => Ok(Change::Join(address.into())),
             ["leave", node] => Ok(Change::Leave(node.into())),
@@ -59,11 +69,12 @@ impl FromStr for Change {
                     Err(hint) => Err(format!("the number of replicas is \"{value}\"; {hint}")),
                 },
                 Some((name, _)) => Err(format!(
-                    "{name} moves no replicas, so there is nothing to plan; use rushkvctl cluster set {assignment}"
+                    "{name} moves no replicas, so there is nothing to plan; use rushkvctl cluster set {}",
+                    excerpt(assignment)
                 )),
                 None => Err(USAGE.into()),
             },
-            _ => Err(format!("unknown change \"{text}\"; {USAGE}")),
+            _ => Err(unknown()),
         }
     }
 }
@@ -79,6 +90,7 @@ impl Change {
     pub fn of_plan(id: &str) -> Result<Change, String> {
         let change = id.rsplit_once('/').map(|(change, _)| change.replace('/', " ").parse::<Change>());
         change.and_then(Result::ok).ok_or_else(|| {
+            let id = excerpt(id);
             format!(
                 "\"{id}\" is not a plan id; use the one that rushkvctl plan shows, for example leave/node4/3f2a91c0"
             )

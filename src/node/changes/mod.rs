@@ -15,7 +15,7 @@ use super::Node;
 use super::cluster_version::APPLY_TIMEOUT;
 use super::healing::plan::Report;
 use crate::error::{Error, Reason, Result};
-use crate::meta::{self, Command, MoveControl};
+use crate::meta::{self, Actor, Command, MoveControl};
 use crate::proto::v1;
 use crate::raft::Role;
 use crate::types::{Epoch, GroupId, NodeId, PartitionId};
@@ -77,12 +77,12 @@ impl Node {
         Ok(plan)
     }
 
-    /// Applies the plan with this id on behalf of the user `user`. Repeated calls have no effect.
+    /// Applies the plan with this id on behalf of `by`. Repeated calls have no effect.
     ///
     /// # Errors
     /// Returns [`Reason::ClusterRefused`] if the cluster has changed since the plan was made, or if the change is no
     /// longer possible.
-    pub async fn apply_plan(&self, id: &str, user: &str, deadline: Instant) -> Result<()> {
+    pub async fn apply_plan(&self, id: &str, by: &Actor, deadline: Instant) -> Result<()> {
         let change = Change::of_plan(id).map_err(|why| Error::new(Reason::InvalidArgument, why))?;
         self.require_member()?;
         self.require_cluster()?;
@@ -92,28 +92,28 @@ impl Node {
             return Err(Error::new(Reason::ClusterRefused, plan.obstacles.join("; ")));
         }
         match &change {
-            Change::Join(address) => self.join(address, None, deadline).await.map(drop)?,
-            Change::Leave(node) => self.leave(node, user, deadline).await?,
+            Change::Join(address) => self.join(address, None, by, deadline).await.map(drop)?,
+            Change::Leave(node) => self.leave(node, by, deadline).await?,
             Change::Replace(node, address) => {
                 if let Some(address) = address {
                     let until = deadline.checked_sub(AFTER_JOIN).unwrap_or(deadline);
-                    self.join(address, None, until).await?;
+                    self.join(address, None, by, until).await?;
                 }
-                self.replace_node(node, user, deadline).await?;
+                self.replace_node(node, by, deadline).await?;
             }
             Change::SetReplicas(replicas) => {
                 let (name, value) = (meta::Setting::Replicas.name(), replicas.to_string());
-                self.change_setting(name, &value, user, deadline).await?;
+                self.change_setting(name, &value, by, deadline).await?;
             }
             Change::SetWeight(node, weight) => {
                 let (number, weight) = (self.member_number(node)?, *weight);
                 let old = self.require_cluster()?.state.weight_of(number);
                 let action = format!("{change} (was {old})");
-                self.change_moves(Command::SetWeight { number, weight }, action, user, deadline).await?;
+                self.change_moves(Command::SetWeight { number, weight }, action, by, deadline).await?;
             }
             Change::Rebalance => {
                 let command = Command::ControlMoves(MoveControl::Rebalance);
-                self.change_moves(command, change.to_string(), user, deadline).await?;
+                self.change_moves(command, change.to_string(), by, deadline).await?;
             }
         }
         // Wait until this node has applied the change, so that it lists the moves. The change is made in any case.
@@ -149,7 +149,7 @@ impl Node {
         })
     }
 
-    /// Pauses, resumes or cancels moves on behalf of the user `user`. Repeated calls have no effect.
+    /// Pauses, resumes or cancels moves on behalf of `by`. Repeated calls have no effect.
     ///
     /// # Errors
     /// Returns [`Reason::InvalidArgument`] if a field is missing, and [`Reason::ClusterRefused`] if the change to
@@ -157,7 +157,7 @@ impl Node {
     pub async fn control_moves(
         &self,
         request: &v1::ControlMovesRequest,
-        user: &str,
+        by: &Actor,
         deadline: Instant,
     ) -> Result<()> {
         let missing =
@@ -169,19 +169,19 @@ impl Node {
             (v1::MoveControl::Cancel, change) => (MoveControl::Cancel(Epoch(change)), "cancel"),
             (v1::MoveControl::Unspecified, _) => return missing("control"),
         };
-        self.change_moves(Command::ControlMoves(control), action.into(), user, deadline).await
+        self.change_moves(Command::ControlMoves(control), action.into(), by, deadline).await
     }
 
     async fn change_moves(
         &self,
         command: Command,
         action: String,
-        user: &str,
+        by: &Actor,
         deadline: Instant,
     ) -> Result<()> {
         let _call = self.enter()?;
         self.cluster_at_version(command.needed_version(), deadline).await?;
-        self.change_audited(user, action, command, deadline).await.map(drop)
+        self.change_audited(by, &action, command, deadline).await.map(drop)
     }
 
     /// Returns all moves, based on what the nodes report within [`DESCRIBE_TIMEOUT`].

@@ -65,7 +65,7 @@ pub fn plan(change: &Change, inputs: &Inputs<'_>) -> v1::Plan {
                     Ok(Answer::Number(number)) => {
                         reports.extend(inputs.joining.iter().map(|(_, report)| (number, report.clone())));
                     }
-                    Ok(Answer::Done | Answer::Users(_)) => {}
+                    Ok(Answer::Done | Answer::Denied | Answer::Users(_)) => {}
                     Err(why) => obstacles.push(why),
                 }
             }

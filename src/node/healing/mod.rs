@@ -17,7 +17,7 @@ use super::problems::{HALTED, Subject};
 use super::status::partition_from;
 use super::{ClusterProblem, Node, PartitionInfo, ReplicaInfo, Role};
 use crate::error::{Error, Reason, Result};
-use crate::meta::{Command, Presence, Setting};
+use crate::meta::{Actor, Command, Presence, Setting};
 use crate::types::{NodeId, PartitionId};
 use crate::{dev_build, meta, raft};
 use plan::{Copies, Decision, Report, View, decide, describe};
@@ -233,12 +233,12 @@ impl Node {
         state.absent.iter().filter_map(problem).collect()
     }
 
-    /// Moves the replicas of a member that is down to other members now, on behalf of the user `user`. Repeated calls
+    /// Moves the replicas of a member that is down to other members now, on behalf of `by`. Repeated calls
     /// have no effect.
     ///
     /// # Errors
     /// Returns [`Reason::NotFound`] if there is no such member, and [`Reason::ClusterRefused`] if it is running.
-    pub async fn replace_node(&self, name: &str, user: &str, deadline: Instant) -> Result<()> {
+    pub async fn replace_node(&self, name: &str, by: &Actor, deadline: Instant) -> Result<()> {
         let _call = self.enter()?;
         let number = self.member_number(name)?;
         let is_local = self.local_member().is_some_and(|local_member| local_member.number() == number);
@@ -250,25 +250,25 @@ impl Node {
             return Err(Error::new(Reason::ClusterRefused, message));
         }
         let action = format!("node replace {name}");
-        self.set_presence(number, None, Presence::Lost, user, action, deadline).await
+        self.set_presence(number, None, Presence::Lost, by, action, deadline).await
     }
 
-    /// Drains a member on behalf of the user `user`: other members take over its leadership until the drain is
+    /// Drains a member on behalf of `by`: other members take over its leadership until the drain is
     /// cancelled. If `cancel` is set, cancels the drain instead. Repeated calls have no effect.
     ///
     /// # Errors
     /// Returns [`Reason::NotFound`] if there is no such member, and [`Reason::ClusterRefused`] if it is away.
-    pub async fn drain(&self, name: &str, cancel: bool, user: &str, deadline: Instant) -> Result<()> {
+    pub async fn drain(&self, name: &str, cancel: bool, by: &Actor, deadline: Instant) -> Result<()> {
         let _call = self.enter()?;
         let number = self.member_number(name)?;
         let (action, from, to) = match cancel {
             true => ("undrain", Some(Presence::Drained), Presence::Present),
             false => ("drain", None, Presence::Drained),
         };
-        self.set_presence(number, from, to, user, format!("node {action} {name}"), deadline).await
+        self.set_presence(number, from, to, by, format!("node {action} {name}"), deadline).await
     }
 
-    /// Changes the presence of a member on behalf of the user `user`, and records the change in the audit log. Unlike
+    /// Changes the presence of a member on behalf of `by`, and records the change in the audit log. Unlike
     /// other changes, this does not raise the cluster version: package upgrades drain the node, but must remain
     /// reversible.
     async fn set_presence(
@@ -276,7 +276,7 @@ impl Node {
         number: NodeId,
         from: Option<Presence>,
         to: Presence,
-        user: &str,
+        by: &Actor,
         action: String,
         deadline: Instant,
     ) -> Result<()> {
@@ -285,7 +285,7 @@ impl Node {
             let hint = "the cluster reaches this version a day after the last node was upgraded";
             Error::new(error.reason, format!("{error}; {hint}"))
         })?;
-        self.change_audited(user, action, command, deadline).await.map(drop)
+        self.change_audited(by, &action, command, deadline).await.map(drop)
     }
 }
 

@@ -101,20 +101,25 @@ impl Node {
         Ok(local_member)
     }
 
-    /// Proposes an administrative command like [`Node::change`], and records it in the audit log. `user` is the user
-    /// who makes the change, and `action` describes the change.
+    /// Proposes an administrative command like [`Node::change`], and records it in the audit log. `action` describes the
+    /// change.
+    ///
+    /// # Errors
+    /// Returns [`Reason::PermissionDenied`] if group 0 no longer accepts the actor.
     pub(in crate::node) async fn change_audited(
         &self,
-        user: &str,
-        action: String,
+        actor: &meta::Actor,
+        action: &str,
         command: meta::Command,
         deadline: Instant,
     ) -> Result<meta::Answer> {
-        let entry = meta::AuditEntry::new(unix_ms(), user, action);
-        // Older cluster versions have no audit log.
-        let command = match self.require_cluster()?.state.version >= meta::VERSION_2 {
-            true => meta::Command::Audited { entry, command: Box::new(command) },
-            false => command,
+        let entry = meta::AuditEntry::new(unix_ms(), actor.clone(), action);
+        // Older cluster versions have neither users nor an audit log.
+        let has_users = actor.token.is_some() || self.require_cluster()?.state.version >= meta::VERSION_2;
+        let command = match command {
+            _ if has_users => meta::Command::Audited { entry, command: Box::new(command) },
+            meta::Command::Approve => return Ok(meta::Answer::Done),
+            _ => command,
         };
         self.change(&command, deadline).await
     }
@@ -140,8 +145,14 @@ impl Node {
             let answer = self.propose_to(GroupId::META, bytes.clone(), deadline).await;
             match answer {
                 Ok(answer) => {
-                    return meta::decode_answer(&answer)
-                        .map_err(|why| Error::new(Reason::ClusterRefused, why));
+                    return match meta::decode_answer(&answer) {
+                        // The earlier attempt may have taken the rights of its own actor away.
+                        Ok(meta::Answer::Denied) => Err(unknown.unwrap_or_else(|| {
+                            let why = "the token was revoked or has expired, or its user is no longer an administrator";
+                            Error::new(Reason::PermissionDenied, why)
+                        })),
+                        answer => answer.map_err(|why| Error::new(Reason::ClusterRefused, why)),
+                    };
                 }
                 // Retry even if the outcome is unknown: a command that was already committed has no effect the second
                 // time.

@@ -188,7 +188,17 @@ async fn become_only_voter(plan: &Plan, stopped: &StoppedNode) -> Result<(), Str
         // cluster.
         return raft::forget(meta_key, store, log, true).await.map_err(text);
     }
-    let commands = vec![meta::encode_command(&meta::Command::Recover(recovery(plan)))];
+    let actor = meta::Actor::local(rustix::process::geteuid().as_raw());
+    let action = format!(
+        "recover apply: later changes to users may be lost; old cluster ID {}; removed nodes: {}",
+        plan.old_cluster_id,
+        plan.lost_members.join(",")
+    );
+    // The entry is a command of its own, because a cluster version without an audit log rejects it.
+    let entry = meta::AuditEntry::new(crate::node::unix_ms(), actor, &action);
+    let record = meta::Command::Audited { entry, command: Box::new(meta::Command::Record) };
+    let commands =
+        [meta::Command::Recover(recovery(plan)), record].iter().map(meta::encode_command).collect();
     let (machine, state) = meta::Machine::new();
     raft::become_only_voter(meta_key, store, log, machine, metrics, plan.term, commands)
         .await

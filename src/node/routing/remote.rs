@@ -78,7 +78,10 @@ impl Node {
         deadline: Deadline,
     ) -> Result<Option<Response>> {
         let timeout = deadline.saturating_duration_since(Instant::now()).saturating_sub(MARGIN);
-        let Some(pending) = self.transport.forward(node, call, bytes, timeout) else { return Ok(None) };
+        let revision = self.authorize_again()?;
+        let Some(pending) = self.transport.forward(node, call, revision, bytes, timeout) else {
+            return Ok(None);
+        };
         let Some(result) = pending.response(kind, SEND_TIMEOUT, deadline).await else { return Ok(None) };
         let response = result.map_err(|failed| with_node(node, failed.error))?;
         let mut error = match response.outcome {
@@ -86,6 +89,7 @@ impl Node {
             Some(response) => return Ok(Some(response)),
             None => return Err(mismatched(node)),
         };
+        self.learn_users_revision(&error);
         // The other node has looked up the partition in its own routing table. If the key has moved, the partition that
         // now holds it may have a different leader, and trying the same node again would not help.
         if is_worth_repeating(&error) && self.locate(key).is_ok_and(|(_, now)| now != partition) {
@@ -119,8 +123,11 @@ impl Node {
         deadline: Deadline,
     ) -> Result<Bytes> {
         let (request_id, known_revision) = to_wire(attempt);
+        // Group 0 checks the actor of a command when it applies it.
+        let users_revision = if group == GroupId::META { 0 } else { self.authorize_again()? };
         let (cluster_id, group) = (self.cluster_id()?, group.0);
-        let request = v1::ProposeRequest { cluster_id, group, command, request_id, known_revision };
+        let request =
+            v1::ProposeRequest { cluster_id, group, command, request_id, known_revision, users_revision };
         let send = |channel, request| async move { peer(channel).propose(request).await };
         // Box this future, so that the many calls that use the pipeline don't reserve memory for it.
         let answer: v1::ProposeResponse =
@@ -148,7 +155,8 @@ impl Node {
                 None => {}
             }
         }
-        let request = v1::ReadKeysRequest { cluster_id: self.cluster_id()?, keys, stale };
+        let users_revision = self.authorize_again()?;
+        let request = v1::ReadKeysRequest { cluster_id: self.cluster_id()?, keys, stale, users_revision };
         let send = |channel, request| async move { peer(channel).read_keys(request).await };
         let answer: v1::ReadKeysResponse =
             Box::pin(self.ask_node(node, Kind::Read, request, deadline, &send)).await?;
@@ -171,6 +179,7 @@ impl Node {
             limit: u32::try_from(query.limit).unwrap_or(u32::MAX),
             keys_only: query.keys_only,
             stale: query.consistency == Consistency::Stale,
+            users_revision: self.authorize_again()?,
         };
         let send = |channel, request| async move { peer(channel).read_range(request).await };
         let answer: v1::ReadRangeResponse = self.ask_node(node, Kind::Read, request, deadline, &send).await?;
@@ -277,7 +286,8 @@ impl Node {
         let mut request = tonic::Request::new(message);
         request.metadata_mut().insert(transport::NODE, node.0.into());
         let answer = transport::attempt(kind, GatedChannel(channel), request, limit, send).await;
-        answer.map(tonic::Response::into_inner).map_err(|failed| with_node(node, failed.error))
+        let answer = answer.map(tonic::Response::into_inner).map_err(|failed| with_node(node, failed.error));
+        answer.inspect_err(|error| self.learn_users_revision(error))
     }
 }
 

@@ -477,6 +477,9 @@ impl Node {
         F: Future<Output = Result<T>>,
     {
         loop {
+            if group != GroupId::META {
+                self.authorize_again()?;
+            }
             let target = self.leader_target(group);
             *last_target = target.as_ref().ok().copied();
             if let Some(target) = last_target.filter(|_| group != GroupId::META) {

@@ -71,6 +71,7 @@ pub(in crate::node) async fn start(dir: &Path, metrics: &Registry) -> Arc<Node> 
         weight: 1,
         engine: storage::Kind::Fjall,
         memory: Memory::default(),
+        is_newly_secured: false,
         bootstrap: BootstrapOptions {
             cluster_name: "test".into(),
             replicas: 1,

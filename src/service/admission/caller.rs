@@ -16,29 +16,21 @@ use futures_util::future::BoxFuture;
 use rushkv_client::prefix_end;
 use rushkv_client::token::{TokenHash, is_same_header};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
-use tonic::codegen::http::{HeaderValue, Request, header};
+use tokio::time::{sleep, timeout};
+use tonic::codegen::http::{HeaderMap, HeaderValue, header};
 
-use super::fair_share::Connection;
-use crate::access::{Action, Right, Rule, Rules, range_prefix, right};
-use crate::error::{Error, Reason, Result};
-use crate::meta::{ANONYMOUS, Login, TokenError, TokenIndex};
+use super::connection_state::Connection;
+use super::fair_share::Share;
+use super::refusal_log;
+use super::request_body::CallGrants;
+use crate::access::{Action, Method, Right, Rule, Rules, range_prefix};
+use crate::error::{EXCERPT_BYTES_MAX, Error, Reason, Result};
+use crate::meta::{ANONYMOUS, Actor, Login, TokenError, TokenIndex};
 use crate::metrics;
 use crate::node::unix_ms;
 use crate::service::Backend;
 use crate::service::server::connection::Remote;
 use crate::transport::FORWARDED;
-
-/// The user name recorded in the audit log for changes made with the cluster secret.
-const SECRET_HOLDER: &str = "cluster-secret";
-
-/// Maximum number of bytes of a key that an error shows, or suggests as the prefix of a rule. The whole error has to
-/// fit in the response headers.
-const SHOWN_KEY_BYTES_MAX: usize = 64;
-
-/// Maximum number of refusals that are logged within [`LOG_INTERVAL`]. The others are only counted.
-const LOGGED_MAX: u32 = 100;
-const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often to check whether the token of an open connection has expired.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -48,11 +40,27 @@ const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 pub(in crate::service) struct Origin {
     pub connection: Arc<Connection>,
     pub caller: Caller,
+    /// The share of the caller on this connection.
+    pub share: Arc<Share>,
+    pub grants: Arc<CallGrants>,
 }
 
 impl Origin {
     pub fn of<T>(request: &tonic::Request<T>) -> &Origin {
         request.extensions().get().expect("the dispatcher adds the origin to every request")
+    }
+
+    /// Returns the caller as the actor of an administrative change.
+    pub fn actor(&self) -> Actor {
+        let actor = match &self.caller {
+            Caller::User(session) => {
+                Actor { token: session.login.token, ..Actor::named(&session.login.user.name) }
+            }
+            Caller::LocalAdministrator(user_id) => Actor::local(*user_id),
+            Caller::Node => Actor::secret_holder(),
+            Caller::Anyone | Caller::Unidentified => Actor::named(ANONYMOUS),
+        };
+        Actor { address: self.connection.address.map(|it| it.to_string()).unwrap_or_default(), ..actor }
     }
 }
 
@@ -77,13 +85,11 @@ impl Caller {
         Origin::of(request).caller.clone()
     }
 
-    /// Returns the name of the caller for the audit log.
-    pub fn name(&self) -> String {
+    /// Returns the user and its token, if the caller needs one.
+    pub fn login(&self) -> Option<&Login> {
         match self {
-            Caller::User(session) => session.login.user.name.clone(),
-            Caller::LocalAdministrator(id) => format!("uid-{id}"),
-            Caller::Node => SECRET_HOLDER.into(),
-            Caller::Anyone | Caller::Unidentified => ANONYMOUS.into(),
+            Caller::User(session) => Some(&session.login),
+            Caller::Anyone | Caller::Node | Caller::LocalAdministrator(_) | Caller::Unidentified => None,
         }
     }
 
@@ -129,14 +135,13 @@ impl Caller {
     /// Updates the user's rules if they have changed since the call began.
     ///
     /// # Errors
-    /// Returns an error if the token was revoked or has expired in the meantime.
+    /// Returns an error if the token was revoked or has expired in the meantime, or if the node serves no users.
     pub fn refresh(&mut self) -> Result<()> {
-        if let Caller::User(session) = self
-            && !session.is_current()
-        {
+        let Caller::User(session) = self else { return Ok(()) };
+        if !session.is_current() {
             *session = session.renew()?;
         }
-        Ok(())
+        session.check_served()
     }
 
     /// Returns a future that resolves to an error when the caller's token is no longer accepted or the user's rules
@@ -145,6 +150,29 @@ impl Caller {
         match self {
             Caller::User(session) => Some(session.clone().ended().boxed()),
             _ => None,
+        }
+    }
+
+    /// Returns a future that resolves when the caller's token is no longer accepted, regardless of the user's rules.
+    pub fn rejected(&self) -> BoxFuture<'static, ()> {
+        let Caller::User(session) = self else { return std::future::pending().boxed() };
+        let mut session = session.clone();
+        async move {
+            loop {
+                session.changed().await;
+                let Ok(new) = session.renew() else { return };
+                session = new;
+            }
+        }
+        .boxed()
+    }
+
+    /// Returns the share that the caller's calls on `connection` count towards.
+    pub fn share<'a>(&'a self, connection: &'a Connection) -> &'a Arc<Share> {
+        match self {
+            Caller::User(session) => &session.share,
+            Caller::Anyone | Caller::Node | Caller::LocalAdministrator(_) => &connection.share,
+            Caller::Unidentified => connection.probes(),
         }
     }
 
@@ -194,10 +222,11 @@ const NO_TOKEN: &str =
 /// A user who has sent a valid token.
 pub(in crate::service) struct Session {
     authenticator: Arc<Authenticator>,
-    remote: Remote,
-    /// `None` for the user `anonymous`.
-    token: Option<TokenHash>,
+    client: Option<SocketAddr>,
+    share: Arc<Share>,
     login: Login,
+    /// Why the node serves no users, if that is so.
+    outdated: Option<String>,
     /// Reports a change when `login` may be outdated.
     tokens: watch::Receiver<Arc<TokenIndex>>,
 }
@@ -217,12 +246,18 @@ impl Session {
 
     /// Looks up the token again.
     fn renew(&self) -> Result<Arc<Session>> {
-        self.authenticator.log_in(self.token, self.remote)
+        self.authenticator.log_in(self.login.token, self.client, |_| Ok(self.share.clone()))
+    }
+
+    /// Fails if the node's users are outdated, so that the token may have been revoked.
+    fn check_served(&self) -> Result<()> {
+        self.outdated.as_ref().map_or(Ok(()), |why| Err(Error::new(Reason::Unavailable, why)))
     }
 
     /// Looks up the token again, and fails if the user's rules have changed.
     fn renew_unchanged(&self) -> Result<Arc<Session>> {
         let new = self.renew()?;
+        new.check_served()?;
         match new.login.user.rules == self.login.user.rules {
             true => Ok(new),
             // The new rules may still allow the call. They are checked when the client retries it.
@@ -234,7 +269,7 @@ impl Session {
     async fn ended(self: Arc<Self>) -> Error {
         let mut session = self;
         loop {
-            session.outdated().await;
+            session.changed().await;
             match session.renew_unchanged() {
                 Ok(new) => session = new,
                 Err(error) => return error,
@@ -243,7 +278,7 @@ impl Session {
     }
 
     /// Resolves when the users have changed, or when the token has expired.
-    async fn outdated(&self) {
+    async fn changed(&self) {
         let mut tokens = self.tokens.clone();
         let expired = async {
             match self.login.expires_at {
@@ -266,7 +301,7 @@ impl Session {
             Action::Admin => format!("the user {user} may not administer the cluster"),
         };
         // Don't log the key: readers of the log may not be allowed to see it.
-        self.authenticator.record_refusal("not_allowed", self.remote.address(), &problem("a requested key"));
+        self.authenticator.record_refusal("not_allowed", self.client, &problem("a requested key"));
         let problem = problem(&keys.describe());
         let rule = quote(&Rule::new(action, shortened(keys.prefix())).text());
         let message = format!("{problem}; to allow it, run: rushkvctl user allow {user} --add {rule}");
@@ -293,7 +328,7 @@ impl<'a> Keys<'a> {
 
     /// Names the keys for an error.
     fn describe(self) -> String {
-        let show = |key: &[u8]| match key.len() > SHOWN_KEY_BYTES_MAX {
+        let show = |key: &[u8]| match key.len() > EXCERPT_BYTES_MAX {
             true => format!("{}... ({} bytes)", quote(shortened(key)), key.len()),
             false => quote(key),
         };
@@ -312,7 +347,7 @@ impl<'a> Keys<'a> {
 
 /// Returns the part of a key that fits in an error.
 fn shortened(key: &[u8]) -> &[u8] {
-    &key[..key.len().min(SHOWN_KEY_BYTES_MAX)]
+    &key[..key.len().min(EXCERPT_BYTES_MAX)]
 }
 
 /// Quotes an argument of a command for a shell.
@@ -330,10 +365,10 @@ fn quote(text: &[u8]) -> String {
 pub(in crate::service) struct LastSession(Mutex<Option<(Option<HeaderValue>, Arc<Session>)>>);
 
 impl LastSession {
-    /// Returns the token of the last user, if there was one. The user `anonymous` has none.
-    fn token(&self) -> Option<Option<TokenHash>> {
+    /// Returns the share of the last user, if there was one.
+    pub fn share(&self) -> Option<Arc<Share>> {
         let last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        last.as_ref().map(|(_, session)| session.token)
+        last.as_ref().map(|(_, session)| session.share.clone())
     }
 }
 
@@ -361,7 +396,6 @@ pub(in crate::service) struct Authenticator {
     tokens: watch::Receiver<Arc<TokenIndex>>,
     knows_all_tokens: Box<dyn Fn() -> bool + Send + Sync>,
     metrics: Arc<metrics::Grpc>,
-    log_limit: Mutex<LogLimit>,
 }
 
 impl Authenticator {
@@ -376,48 +410,64 @@ impl Authenticator {
             tokens: node.tokens(),
             knows_all_tokens: Box::new(move || node.knows_all_tokens()),
             metrics,
-            log_limit: Mutex::default(),
         })
+    }
+
+    /// Returns whether clients that connect like this are strangers until they send a valid token.
+    pub fn needs_token(&self, remote: Remote) -> bool {
+        match remote {
+            Remote::Client => self.mode == Mode::Secured,
+            Remote::Anonymous => self.mode != Mode::Open,
+            Remote::Node | Remote::Local(_) | Remote::Unknown => false,
+        }
     }
 
     /// Identifies the caller.
     ///
     /// # Errors
     /// Returns an error if the caller may not use this method.
-    pub fn identify<B>(self: &Arc<Self>, request: &Request<B>, connection: &Connection) -> Result<Caller> {
-        let remote = connection.remote;
-        match (remote, self.mode) {
-            (Remote::Node, _) => return Ok(Caller::Node),
-            (Remote::Local(user_id), Mode::Open) => return Ok(Caller::LocalAdministrator(user_id)),
-            (_, Mode::Open) => return Ok(Caller::Anyone),
-            (_, Mode::Transition | Mode::Secured) => {}
-        }
-        let (path, headers) = (request.uri().path(), request.headers());
-        let Some(right) = right(path) else {
-            return Err(Error::new(Reason::Unimplemented, format!("this server has no method {path:?}")));
-        };
+    pub fn identify(
+        self: &Arc<Self>,
+        Method { path, right, .. }: &Method,
+        headers: &HeaderMap,
+        connection: &Connection,
+    ) -> Result<Caller> {
+        let (remote, client) = (connection.remote, connection.address);
         // During a transition, nodes may connect without TLS, so they can't prove that they are nodes.
-        let may_be_node = remote == Remote::Unknown;
-        if !may_be_node && (right == Right::Nodes || headers.contains_key(FORWARDED)) {
+        let may_be_node = matches!(remote, Remote::Node | Remote::Unknown) || self.mode == Mode::Open;
+        if !may_be_node && (*right == Right::Nodes || headers.contains_key(FORWARDED)) {
             let message = format!("{path}: only other nodes may send this request");
-            return Err(self.refuse("not_a_node", remote, Reason::PermissionDenied, message));
-        }
-        if right == Right::Anyone {
-            return Ok(Caller::Unidentified);
+            return Err(self.refuse("not_a_node", client, Reason::PermissionDenied, message));
         }
         let caller = match (headers.get(header::AUTHORIZATION), remote, self.mode) {
+            _ if *right == Right::Anyone => Caller::Unidentified,
+            (_, Remote::Node, _) => Caller::Node,
+            (_, Remote::Local(user_id), Mode::Open) | (None, Remote::Local(user_id), _) => {
+                Caller::LocalAdministrator(user_id)
+            }
+            (_, _, Mode::Open) => Caller::Anyone,
             // Ignore the token: it was sent without encryption, so others may have read it.
             (_, Remote::Anonymous, _) => Caller::User(self.session(None, connection)?),
             (header @ Some(_), ..) => Caller::User(self.session(header, connection)?),
-            (None, Remote::Local(user_id), _) => Caller::LocalAdministrator(user_id),
-            (None, _, Mode::Transition) => Caller::Anyone,
+            (None, _, Mode::Transition) if *right != Right::ChangeUsers => Caller::Anyone,
+            (None, _, Mode::Transition) => {
+                let message = "this node has a secret, so a change of users needs a token; or run the command on a \
+                               node, as root and without -s";
+                return Err(self.refuse("no_token", client, Reason::Unauthenticated, message.into()));
+            }
             (None, ..) => {
-                return Err(self.refuse("no_token", remote, Reason::Unauthenticated, NO_TOKEN.into()));
+                return Err(self.refuse("no_token", client, Reason::Unauthenticated, NO_TOKEN.into()));
             }
         };
-        if let Right::Cluster(action) = right {
-            caller.check(action, |rules| rules.allow(action), Keys::Range(None, None))?;
+        if let Caller::User(session) = &caller {
+            session.check_served()?;
         }
+        let action = match right {
+            Right::Monitor => Action::Monitor,
+            Right::Admin | Right::ChangeUsers => Action::Admin,
+            Right::Anyone | Right::AnyUser | Right::Keys | Right::Nodes => return Ok(caller),
+        };
+        caller.check(action, |rules| rules.allow(action), Keys::Range(None, None))?;
         Ok(caller)
     }
 
@@ -434,56 +484,57 @@ impl Authenticator {
         let mut last = connection.last_session.0.lock().unwrap_or_else(PoisonError::into_inner);
         let token = match (last.as_ref().filter(|(known, _)| is_same(known)), header) {
             (Some((_, session)), _) if session.is_current() => return Ok(session.clone()),
-            (Some((_, session)), _) => session.token,
+            (Some((_, session)), _) => session.login.token,
             (None, Some(header)) => Some(TokenHash::from_header(header.as_bytes()).ok_or_else(|| {
                 let message = "the authorization header must have the form \"Bearer TOKEN\"".to_string();
-                self.refuse("invalid_token", connection.remote, Reason::Unauthenticated, message)
+                self.refuse("invalid_token", connection.address, Reason::Unauthenticated, message)
             })?),
             (None, None) => None,
         };
-        let session = self.log_in(token, connection.remote)?;
-        connection.keep();
+        let session = self.log_in(token, connection.address, |name| connection.share_of(name, token))?;
+        connection.trust();
         *last = Some((header.cloned(), session.clone()));
         Ok(session)
     }
 
-    /// Returns a future that resolves when the token last used on a connection is no longer accepted. At that point,
-    /// the connection is useless to the client but still counts towards the limit.
-    pub fn user_rejected(self: &Arc<Self>, connection: &Arc<Connection>) -> BoxFuture<'static, ()> {
-        match self.mode {
-            // An open node never rejects users. This future needs no memory, which matters if there are many idle
-            // connections.
-            Mode::Open => std::future::pending().boxed(),
-            Mode::Transition | Mode::Secured => self.clone().watch_user(connection.clone()).boxed(),
-        }
+    /// Returns whether a connection has to end, because tokens that were used on it are no longer accepted.
+    pub fn is_revoked(&self, connection: &Connection) -> bool {
+        let index = self.tokens.borrow().clone();
+        !connection.is_stranger() && connection.is_revoked(|token| index.log_in(token, unix_ms()).is_ok())
     }
 
-    async fn watch_user(self: Arc<Self>, connection: Arc<Connection>) {
+    /// Resolves when [`Authenticator::is_revoked`] becomes true.
+    pub async fn revoked(&self, connection: &Connection) {
         let mut tokens = self.tokens.clone();
-        loop {
-            if let Ok(Err(_)) = timeout(EXPIRY_CHECK_INTERVAL, tokens.changed()).await {
-                // The node is closing, so the users no longer change.
-                return std::future::pending().await;
-            }
-            let token = connection.last_session.token();
-            if token.is_some_and(|token| find(&tokens.borrow(), token.as_ref()).is_err()) {
-                return;
+        tokens.mark_unchanged();
+        while !self.is_revoked(connection) {
+            // An open node never rejects users. If the node is closing, the users no longer change.
+            if self.mode == Mode::Open
+                || matches!(timeout(EXPIRY_CHECK_INTERVAL, tokens.changed()).await, Ok(Err(_)))
+            {
+                std::future::pending::<()>().await;
             }
         }
     }
 
-    /// Finds the user of a token, or the user `anonymous`.
-    fn log_in(self: &Arc<Self>, token: Option<TokenHash>, remote: Remote) -> Result<Arc<Session>> {
+    /// Finds the user of a token, or the user `anonymous`. `share` returns the share of the user with a given name.
+    fn log_in(
+        self: &Arc<Self>,
+        token: Option<TokenHash>,
+        client: Option<SocketAddr>,
+        share: impl FnOnce(&str) -> Result<Arc<Share>>,
+    ) -> Result<Arc<Session>> {
         let mut tokens = self.tokens.clone();
         let index = tokens.borrow_and_update().clone();
-        let error = match find(&index, token.as_ref()) {
+        let error = match index.log_in(token.as_ref(), unix_ms()) {
             Ok(login) => {
-                let authenticator = self.clone();
-                return Ok(Arc::new(Session { authenticator, remote, token, login, tokens }));
+                let (authenticator, share) = (self.clone(), share(&login.user.name)?);
+                let outdated = index.outdated.clone();
+                return Ok(Arc::new(Session { authenticator, client, share, login, outdated, tokens }));
             }
             Err(error) => error,
         };
-        if error == TokenError::Unknown && !(self.knows_all_tokens)() {
+        if error == TokenError::Unknown && (index.outdated.is_some() || !(self.knows_all_tokens)()) {
             let message = "this node does not know the user, who may be new: the node can't reach the leader of \
                            the metadata group, or is catching up";
             return Err(Error::new(Reason::Unavailable, message));
@@ -493,7 +544,7 @@ impl Authenticator {
                 "there is no user for clients without a token; to create it, run: \
                  rushkvctl user add {ANONYMOUS} --no-token --allow RULE"
             );
-            return Err(self.refuse("no_token", remote, Reason::Unauthenticated, message));
+            return Err(self.refuse("no_token", client, Reason::Unauthenticated, message));
         };
         let (label, problem) = match error {
             TokenError::Unknown => ("invalid_token", "was revoked, or belongs to another cluster"),
@@ -504,60 +555,25 @@ impl Authenticator {
             "the token with the ID {} {problem}; to create a new one, run: rushkvctl user rotate NAME",
             token.id()
         );
-        Err(self.refuse(label, remote, Reason::Unauthenticated, message))
+        Err(self.refuse(label, client, Reason::Unauthenticated, message))
     }
 
     /// Counts and logs a rejected call, and returns the error for it.
-    fn refuse(&self, label: &'static str, remote: Remote, reason: Reason, message: String) -> Error {
-        self.record_refusal(label, remote.address(), &message);
+    fn refuse(
+        &self,
+        label: &'static str,
+        client: Option<SocketAddr>,
+        reason: Reason,
+        message: String,
+    ) -> Error {
+        self.record_refusal(label, client, &message);
         Error::new(reason, message)
     }
 
     /// Counts and logs a rejected call. `label` is one of a few fixed strings.
     pub fn record_refusal(&self, label: &'static str, client: Option<SocketAddr>, problem: &str) {
         self.metrics.access_denied(label);
-        let mut limit = self.log_limit.lock().unwrap_or_else(PoisonError::into_inner);
-        let omitted = limit.admit(Instant::now());
-        drop(limit);
-        if let Some(omitted) = omitted {
-            let client = client.map(tracing::field::display);
-            let omitted = (omitted > 0).then_some(omitted);
-            tracing::warn!(client, omitted, "call rejected: {problem}");
-        }
-    }
-}
-
-/// Finds the user of a token. Without a token, this is the user `anonymous`.
-fn find(index: &TokenIndex, token: Option<&TokenHash>) -> Result<Login, TokenError> {
-    match token {
-        Some(token) => index.find(token, unix_ms()),
-        None => index.anonymous().ok_or(TokenError::Unknown),
-    }
-}
-
-/// Limits how many refusals are logged.
-#[derive(Debug, Default)]
-struct LogLimit {
-    /// The start of the current interval.
-    since: Option<Instant>,
-    /// The number of refusals that were logged in the current interval.
-    logged: u32,
-    /// The number of refusals that were omitted since the last one that was logged.
-    omitted: u64,
-}
-
-impl LogLimit {
-    /// Returns the number of refusals that were omitted before this one, or `None` if this one must be omitted, too.
-    fn admit(&mut self, now: Instant) -> Option<u64> {
-        if self.since.is_none_or(|since| now >= since + LOG_INTERVAL) {
-            (self.since, self.logged) = (Some(now), 0);
-        }
-        if self.logged == LOGGED_MAX {
-            self.omitted += 1;
-            return None;
-        }
-        self.logged += 1;
-        Some(std::mem::take(&mut self.omitted))
+        refusal_log::access_denied(client, problem);
     }
 }
 
@@ -570,9 +586,10 @@ impl Caller {
         let rules = Rules(rules.iter().map(|rule| Rule::parse(rule.as_bytes()).unwrap()).collect());
         let user = crate::meta::User { name: "app".into(), rules, tokens: Vec::new() };
         Caller::User(Arc::new(Session {
-            remote: Remote::Unknown,
-            token: None,
-            login: Login { user: Arc::new(user), expires_at: None },
+            client: None,
+            share: super::fair_share::tests::pools(1).share(Some("app"), None),
+            outdated: None,
+            login: Login { user: Arc::new(user), token: None, expires_at: None },
             tokens: authenticator.tokens.clone(),
             authenticator,
         }))
@@ -584,20 +601,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_of_refusals_is_counted_but_not_logged() {
-        let mut limit = LogLimit::default();
-        let now = Instant::now();
-        let logged = (0..1000).filter(|_| limit.admit(now).is_some()).count();
-        assert_eq!(logged, LOGGED_MAX as usize);
-        assert_eq!(limit.admit(now + LOG_INTERVAL), Some(900));
-        assert_eq!(limit.admit(now + LOG_INTERVAL), Some(0));
-    }
-
-    #[test]
     fn errors_name_the_keys_that_were_denied() {
         assert_eq!(Keys::One(b"app/1").describe(), "the key 'app/1'");
         assert_eq!(Keys::One(b"a\n\xff").describe(), r"the key $'a\n\xff'");
-        let long = format!("the key '{}'... (4096 bytes)", "k".repeat(SHOWN_KEY_BYTES_MAX));
+        let long = format!("the key '{}'... (4096 bytes)", "k".repeat(EXCERPT_BYTES_MAX));
         assert_eq!(Keys::One(&[b'k'; 4096]).describe(), long);
         for (start, end, expected) in [
             (None, None, "all keys"),

@@ -1,6 +1,8 @@
 //! Decides who may make a call, and limits how much memory and how many concurrent calls a single client can use.
 
 pub(super) mod caller;
+pub(super) mod connection_state;
 pub(super) mod fair_share;
+pub(super) mod refusal_log;
 pub(super) mod request_body;
 pub(super) mod response;

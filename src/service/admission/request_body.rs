@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -11,54 +11,90 @@ use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::time::{Instant, Sleep};
 use tonic::Status;
+use tonic::codegen::http::HeaderMap;
 
 use super::caller::Credential;
-use super::fair_share::{Connection, Grant, QuotaExceeded};
+use super::fair_share::{Grant, Resource, Share};
+use crate::access::{Lifetime, Method, Pool};
 use crate::error::{Error, Reason, to_status};
-use crate::limits::CALL_DEADLINE_DEFAULT;
+use crate::limits::{CALL_BYTES, CALL_DEADLINE_DEFAULT, DECODE_BYTES_MAX, STREAM_BYTES, STREAM_WINDOW};
 
-/// The resources that a call holds until it ends: a call slot, and the memory for its request.
+/// The memory that a header needs in addition to its name and value, in bytes.
+const HEADER_BYTES: usize = 160;
+
+/// The size of the prefix of a gRPC message: a flag, and the length of the message.
+const PREFIX_BYTES: usize = 5;
+
+/// The resources that a call holds until it ends: its place in the pool of its method, and its memory.
 #[derive(Debug)]
 pub(in crate::service) struct CallGrants {
-    call: Grant,
-    bytes: Grant,
+    _place: Grant,
+    pub bytes: Grant,
 }
 
 impl CallGrants {
-    pub fn new(of: &Connection) -> CallGrants {
-        CallGrants { call: of.calls.empty_grant(), bytes: of.requests.empty_grant() }
-    }
-
-    /// Creates the grants for a health check or a reflection call. Everyone may make health checks, and they matter
-    /// most when the node is overloaded, so each connection has its own limits for them.
-    pub fn for_probe(of: &Connection) -> CallGrants {
-        CallGrants { call: of.probes.empty_grant(), bytes: of.probe_bytes.empty_grant() }
-    }
-
-    /// Reserves a call slot.
-    pub fn admit(&self) -> Result<(), Error> {
-        self.call.try_add(1).map_err(|QuotaExceeded { total, own, part, max }| {
-            let message = format!(
-                "{total} calls are in flight, {own} of them on this connection, whose share is currently {part}; \
-                 the total limit is {max}"
-            );
-            Error::new(Reason::Overloaded, message)
-        })
-    }
-
-    fn add(&self, bytes: usize) -> Result<(), Status> {
-        add(&self.bytes, bytes)
+    /// Reserves the resources for a call with these request headers.
+    ///
+    /// # Errors
+    /// Returns [`Reason::Overloaded`] if they exceed the share.
+    pub fn new(method: &Method, share: &Arc<Share>, headers: &HeaderMap) -> Result<CallGrants, Error> {
+        let _place = match method.pool {
+            Pool::Calls | Pool::Probes => share.reserve(Resource::Calls, 1)?,
+            Pool::Scans => share.reserve(Resource::Scans, 1)?,
+            // While the client reads no responses, the service reads no requests, which then fill the window.
+            Pool::Streams if method.lifetime == Lifetime::Duplex => {
+                share.reserve(Resource::Streams, STREAM_BYTES + STREAM_WINDOW as usize)?
+            }
+            Pool::Streams => share.reserve(Resource::Streams, STREAM_BYTES)?,
+            Pool::Transport => {
+                let [_place, bytes] = [Resource::Calls, Resource::Requests].map(|it| share.empty_grant(it));
+                return Ok(CallGrants { _place, bytes });
+            }
+        };
+        Ok(CallGrants { _place, bytes: share.reserve(Resource::Requests, CALL_BYTES + memory_of(headers))? })
     }
 }
 
-fn add(grant: &Grant, bytes: usize) -> Result<(), Status> {
-    grant.try_add(bytes).map_err(|QuotaExceeded { total, own, part, max }| {
-        let message = format!(
-            "in-flight requests hold {total} bytes, {own} of them on this connection, whose share is currently {part}; \
-             the total limit is {max}"
-        );
-        to_status(&Error::new(Reason::Overloaded, message))
-    })
+fn memory_of(headers: &HeaderMap) -> usize {
+    headers.iter().map(|(name, value)| name.as_str().len() + value.len() + HEADER_BYTES).sum()
+}
+
+/// Finds the prefixes of gRPC messages in a stream of bytes. A message is counted in full as soon as its prefix has
+/// arrived, because tonic then allocates its buffer.
+#[derive(Debug, Default)]
+struct Framing {
+    prefix: [u8; PREFIX_BYTES],
+    /// The number of bytes in `prefix`.
+    prefix_len: usize,
+    /// The size of the last message, and how many of its bytes have not arrived yet.
+    size: usize,
+    missing: usize,
+}
+
+impl Framing {
+    /// Returns the total size of the messages whose prefixes end in `data`.
+    fn announced(&mut self, mut data: &[u8]) -> usize {
+        let mut total = 0;
+        loop {
+            let skipped = self.missing.min(data.len());
+            self.missing -= skipped;
+            let Some((byte, rest)) = data[skipped..].split_first() else { return total };
+            (self.prefix[self.prefix_len], data) = (*byte, rest);
+            self.prefix_len = (self.prefix_len + 1) % PREFIX_BYTES;
+            if self.prefix_len == 0 {
+                let [_, length @ ..] = self.prefix;
+                self.missing = u32::from_be_bytes(length) as usize;
+                // tonic rejects a larger message without a buffer, and with a better error than the share would.
+                self.size = if self.missing > DECODE_BYTES_MAX { 0 } else { PREFIX_BYTES + self.missing };
+                total += self.size;
+            }
+        }
+    }
+
+    /// Returns the size of the message that has only partially arrived, or 0 if there is none.
+    fn incomplete(&self) -> usize {
+        if self.missing > 0 { self.size } else { 0 }
+    }
 }
 
 /// The body of a request. It fails if it does not arrive by the deadline, so that a client can't keep a call open by
@@ -67,6 +103,7 @@ fn add(grant: &Grant, bytes: usize) -> Result<(), Status> {
 pub(in crate::service) struct RequestBody<B = Incoming> {
     inner: B,
     bound: Bound,
+    framing: Framing,
     credential: Option<Credential>,
     /// Created when the body is first awaited, because most requests arrive immediately and don't need a timer.
     timeout: Option<Pin<Box<Sleep>>>,
@@ -86,25 +123,27 @@ enum Bound {
 /// How long a single message of a stream may take to arrive.
 const MESSAGE_TIMEOUT: Duration = CALL_DEADLINE_DEFAULT;
 
-/// Counts the bytes of a message that a stream has only partially received. Bytes that share an HTTP/2 frame with the
-/// end of the previous message are not counted.
+/// Counts the messages of a stream that the service has not decoded yet.
 #[derive(Debug)]
 pub(in crate::service) struct PartialMessage {
     bytes: Grant,
+    /// The part of `bytes` that belongs to a message that is still arriving.
+    incomplete: AtomicUsize,
     /// Whether the timeout for the awaited message must be restarted.
     is_timeout_reset: AtomicBool,
 }
 
 impl PartialMessage {
-    pub fn new(of: &Connection) -> PartialMessage {
-        PartialMessage { bytes: of.requests.empty_grant(), is_timeout_reset: AtomicBool::new(false) }
+    pub fn new(share: &Arc<Share>) -> PartialMessage {
+        let bytes = share.empty_grant(Resource::Requests);
+        PartialMessage { bytes, incomplete: AtomicUsize::new(0), is_timeout_reset: AtomicBool::new(false) }
     }
 
     /// Reports that a message was decoded. From then on, the service accounts for its bytes. Returns the number of
     /// bytes counted so far, including the bytes of other messages in the same frame.
     pub fn decoded(&self) -> usize {
         self.reset_timeout();
-        self.bytes.release()
+        self.bytes.shrink_to(self.incomplete.load(Ordering::Relaxed))
     }
 
     /// Restarts the timeout. The service calls this method when it has paused reading, because the client is not
@@ -116,18 +155,22 @@ impl PartialMessage {
 
 impl<B> RequestBody<B> {
     pub fn new(inner: B, grants: Arc<CallGrants>, deadline: Instant) -> RequestBody<B> {
-        RequestBody { inner, bound: Bound::Request(grants, deadline), credential: None, timeout: None }
+        RequestBody::with_bound(inner, Bound::Request(grants, deadline))
     }
 
     /// Creates the body for a stream of messages. The service must call [`PartialMessage::decoded`] for each message.
     pub fn messages(inner: B, partial: Arc<PartialMessage>) -> RequestBody<B> {
-        RequestBody { inner, bound: Bound::Messages(partial), credential: None, timeout: None }
+        RequestBody::with_bound(inner, Bound::Messages(partial))
     }
 
     /// Creates a body without limits. Use it for a stream whose service limits memory itself, by reading only as fast
     /// as it can process messages.
     pub fn unbounded(inner: B) -> RequestBody<B> {
-        RequestBody { inner, bound: Bound::None, credential: None, timeout: None }
+        RequestBody::with_bound(inner, Bound::None)
+    }
+
+    fn with_bound(inner: B, bound: Bound) -> RequestBody<B> {
+        RequestBody { inner, bound, framing: Framing::default(), credential: None, timeout: None }
     }
 
     /// Makes the body fail once `credential` becomes invalid. Otherwise, a client could start a call, lose its rights,
@@ -136,12 +179,19 @@ impl<B> RequestBody<B> {
         RequestBody { credential, ..self }
     }
 
-    fn count(&self, bytes: usize) -> Result<(), Status> {
-        match &self.bound {
-            Bound::Request(grants, _) => grants.add(bytes),
-            Bound::Messages(partial) => add(&partial.bytes, bytes),
-            Bound::None => Ok(()),
-        }
+    fn count(&mut self, frame: &Frame<Bytes>) -> Result<(), Status> {
+        let bytes = frame.data_ref().map_or(0, |data| self.framing.announced(data))
+            + frame.trailers_ref().map_or(0, memory_of);
+        let grant = match &self.bound {
+            Bound::Request(grants, _) => &grants.bytes,
+            Bound::Messages(partial) => {
+                partial.incomplete.store(self.framing.incomplete(), Ordering::Relaxed);
+                &partial.bytes
+            }
+            Bound::None => return Ok(()),
+        };
+        // The rest of a message that was accepted always fits.
+        if bytes == 0 { Ok(()) } else { grant.try_add(bytes).map_err(|error| to_status(&error)) }
     }
 
     /// Returns the time by which the next bytes must arrive, if there is a limit.
@@ -182,10 +232,7 @@ where
             return Poll::Ready(Some(Err(to_status(&error))));
         }
         match polled {
-            Poll::Ready(Some(Ok(frame))) => {
-                let bytes = frame.data_ref().map_or(0, Bytes::len);
-                Poll::Ready(Some(self.count(bytes).map(|()| frame)))
-            }
+            Poll::Ready(Some(Ok(frame))) => Poll::Ready(Some(self.count(&frame).map(|()| frame))),
             Poll::Ready(Some(Err(error))) => Poll::Ready(Some(Err(Status::from_error(Box::new(error))))),
             Poll::Ready(None) => Poll::Ready(None),
             Poll::Pending => {
@@ -219,10 +266,8 @@ mod tests {
     use tonic::Code;
 
     use super::*;
-    use crate::limits::REQUEST_BYTES_MAX;
-    use crate::service::admission::fair_share::Pools;
-    use crate::service::server::connection::Remote;
-    use crate::service::server::grpc::Options;
+    use crate::access::method;
+    use crate::service::admission::fair_share::tests::pools;
 
     /// Yields one chunk, then stays pending forever.
     struct OneChunk(Option<Bytes>);
@@ -247,60 +292,60 @@ mod tests {
         frame.expect("the body never ends").map(|frame| frame.data_ref().map_or(0, Bytes::len))
     }
 
-    fn connection() -> Arc<Connection> {
-        let held = prometheus::IntGauge::new("held", "Bytes of responses.").unwrap();
-        Pools::new(&Options::default(), held).connection(Remote::Unknown, None)
+    fn body(share: &Arc<Share>, chunk: &'static [u8], timeout: Duration) -> RequestBody<OneChunk> {
+        let grants = CallGrants::new(method("/rushkv.v1.Kv/Put").unwrap(), share, &HeaderMap::new()).unwrap();
+        RequestBody::new(
+            OneChunk(Some(Bytes::from_static(chunk))),
+            Arc::new(grants),
+            Instant::now() + timeout,
+        )
     }
 
     #[tokio::test]
-    async fn an_incomplete_request_fails_at_its_deadline() {
-        let connection = connection();
-        let held = Arc::new(CallGrants::new(&connection));
-        let deadline = Instant::now() + std::time::Duration::from_millis(20);
-        let mut body = RequestBody::new(OneChunk(Some(Bytes::from_static(b"half"))), held, deadline);
-        assert_eq!(frame(&mut body).await.unwrap(), 4);
-        assert_eq!(connection.requests.total(), 4);
+    async fn an_incomplete_request_is_counted_in_full_and_fails_at_its_deadline() {
+        let share = pools(1 << 20).share(None, None);
+        let mut body = body(&share, b"\0\0\0\x01\0half", Duration::from_millis(20));
+        assert_eq!(frame(&mut body).await.unwrap(), 9);
+        assert_eq!(share.own(Resource::Requests), CALL_BYTES + PREFIX_BYTES + 256);
         assert_eq!(frame(&mut body).await.unwrap_err().code(), Code::DeadlineExceeded);
         drop(body);
-        assert_eq!(connection.requests.total(), 0);
+        assert!(!share.is_in_use());
     }
 
     #[tokio::test(start_paused = true)]
     async fn an_incomplete_message_fails_and_decoded_messages_are_not_counted() {
-        let connection = connection();
-        let partial = Arc::new(PartialMessage::new(&connection));
-        let mut body = RequestBody::messages(OneChunk(Some(Bytes::from_static(b"whole"))), partial.clone());
-        assert_eq!(frame(&mut body).await.unwrap(), 5);
-        assert_eq!(partial.decoded(), 5);
+        let share = pools(1 << 20).share(None, None);
+        let partial = Arc::new(PartialMessage::new(&share));
+        let chunk = |bytes| OneChunk(Some(Bytes::from_static(bytes)));
+        let mut body = RequestBody::messages(chunk(b"\0\0\0\0\x05whole"), partial.clone());
+        frame(&mut body).await.unwrap();
+        assert_eq!(partial.decoded(), 10);
         let idle = tokio::time::timeout(10 * MESSAGE_TIMEOUT, frame(&mut body)).await;
         assert!(idle.is_err(), "no timeout applies between messages");
-        assert_eq!(connection.requests.total(), 0);
-        body.inner = OneChunk(Some(Bytes::from_static(b"half")));
-        assert_eq!(frame(&mut body).await.unwrap(), 4);
-        assert_eq!(connection.requests.total(), 4);
+        assert!(!share.is_in_use());
+        body.inner = chunk(b"\0\0\0\0\x05whole\0\0\0\0\x08half");
+        frame(&mut body).await.unwrap();
+        assert_eq!((partial.decoded(), share.own(Resource::Requests)), (10, 13));
         assert_eq!(frame(&mut body).await.unwrap_err().code(), Code::DeadlineExceeded);
         drop((body, partial));
-        assert_eq!(connection.requests.total(), 0);
+        assert!(!share.is_in_use());
     }
 
     #[tokio::test]
-    async fn requests_over_the_memory_limit_are_refused_and_release_their_memory() {
-        let connection = connection();
-        let part = REQUEST_BYTES_MAX / 5;
-        let others = connection.requests.reserve_unchecked(part - 3);
-        let deadline = Instant::now() + std::time::Duration::from_secs(60);
-        let body = |chunk: &'static [u8]| {
-            let held = Arc::new(CallGrants::new(&connection));
-            RequestBody::new(OneChunk(Some(Bytes::from_static(chunk))), held, deadline)
-        };
-        let mut fits = body(b"fits");
-        assert_eq!(frame(&mut fits).await.unwrap(), 4);
-        let status = frame(&mut body(b"x")).await.unwrap_err();
+    async fn a_request_over_the_memory_limit_is_refused_before_it_has_arrived() {
+        let share = pools(1 << 20).share(None, None);
+        let status = frame(&mut body(&share, b"\0\0\x10\0\0", MESSAGE_TIMEOUT)).await.unwrap_err();
         assert_eq!(status.code(), Code::ResourceExhausted);
-        assert_eq!(connection.requests.total(), part + 1);
-        drop(fits);
-        assert_eq!(frame(&mut body(b"x")).await.unwrap(), 1);
-        drop(others);
-        assert_eq!(connection.requests.total(), 0);
+        assert!(!share.is_in_use());
+    }
+
+    #[test]
+    fn prefixes_are_found_wherever_frames_end() {
+        let stream = b"\0\0\0\0\x02ab\0\0\0\0\0\0\0\0\0\x09cut";
+        for size in 1..=stream.len() {
+            let mut framing = Framing::default();
+            let total: usize = stream.chunks(size).map(|frame| framing.announced(frame)).sum();
+            assert_eq!((total, framing.incomplete()), (7 + 5 + 14, 14), "frames of {size} bytes");
+        }
     }
 }

@@ -8,6 +8,8 @@
 //! - *Refusal*: a read starts only if there is room for its response. If the finished response still does not fit, it
 //!   is replaced by an error. The response to a write is never replaced, because the write has already taken place. A
 //!   batch of writes may have a large response, so it is only started if there is enough room.
+//! - *Headers*: the headers and trailers of a response are counted, too, but can't be refused, because a refusal has
+//!   headers. If they alone exceed the connection's share, the connection is closed.
 //! - *Abort*: a body returns its data in pieces of [`PIECE_BYTES`]. If a piece is not sent in time, [`abort_if_unread`]
 //!   drops the stream, which resets it and frees the data queued for it. The trailers of a large response are held back
 //!   until all of its data has been sent, because the stream's future ends after the trailers. The future of a small
@@ -28,15 +30,17 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::task::AtomicWaker;
 use hyper::body::{Body, Frame, SizeHint};
-use prometheus::{IntCounter, IntGauge};
+use prometheus::IntCounter;
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep};
-use tonic::codegen::http::HeaderMap;
+use tonic::codegen::http::{HeaderMap, HeaderValue, Response};
 use tonic::{Code, Status};
 
-use super::fair_share::{Connection, Grant, QuotaExceeded, Share};
+use super::connection_state::Connection;
+use super::fair_share::{Grant, Resource, Share};
 use super::request_body::CallGrants;
-use crate::error::{Error, Reason, Result, to_status};
+use crate::access::{Effect, Method, Size};
+use crate::error::{EXCERPT_BYTES_MAX, Error, Reason, Result, to_status};
 use crate::limits::MESSAGE_BYTES_MAX;
 use crate::metrics;
 use crate::service::server::listen::stopped;
@@ -45,119 +49,25 @@ use crate::service::server::listen::stopped;
 /// the idle limit, or the response is aborted.
 const PIECE_BYTES: usize = 64 * 1024;
 
-/// Counts and limits the memory that one connection's responses use.
-#[derive(Debug, Clone)]
-pub(in crate::service) struct ResponseMemory {
-    held: IntGauge,
-    share: Share,
-}
+/// The memory that h2 needs to queue a chunk of data, in bytes.
+const CHUNK_BYTES: usize = 512;
 
-/// Reserved response memory. It is released when the lease is dropped.
-#[derive(Debug)]
-pub(in crate::service) struct Lease {
-    held: IntGauge,
-    bytes: i64,
-    _grant: Grant,
-}
+/// The memory that h2 needs to queue the headers and trailers of a response, without the text of an error, in bytes.
+const HEADERS_BYTES: usize = 2048;
 
-impl Drop for Lease {
-    fn drop(&mut self) {
-        self.held.sub(self.bytes);
-    }
-}
+/// A connection may always queue this many bytes of headers: enough for the responses that it writes together.
+const QUEUED_HEADERS_BYTES_MIN: usize = 160 * 1024;
 
-impl ResponseMemory {
-    /// Creates the accounting for one connection. `held` is the gauge for the response memory of all connections.
-    pub fn new(held: IntGauge, share: Share) -> ResponseMemory {
-        ResponseMemory { held, share }
-    }
-
-    /// Checks that `bytes` could be reserved, without reserving them.
-    ///
-    /// # Errors
-    /// Returns [`Reason::Overloaded`] if they don't fit.
-    pub fn check_room(&self, bytes: usize) -> Result<()> {
-        self.share.check_room(bytes).map_err(overloaded)
-    }
-
-    /// Reserves `bytes` regardless of the limit.
-    pub fn reserve_unchecked(&self, bytes: usize) -> Lease {
-        self.lease(self.share.reserve_unchecked(bytes), bytes)
-    }
-
-    /// Reserves `bytes` if they fit.
-    ///
-    /// # Errors
-    /// Returns [`Reason::Overloaded`] if they don't fit.
-    pub fn try_reserve(&self, bytes: usize) -> Result<Lease> {
-        Ok(self.lease(self.share.reserve(bytes).map_err(overloaded)?, bytes))
-    }
-
-    fn lease(&self, grant: Grant, bytes: usize) -> Lease {
-        let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
-        self.held.add(bytes);
-        Lease { held: self.held.clone(), bytes, _grant: grant }
-    }
-}
-
-fn overloaded(QuotaExceeded { total, own, part, max }: QuotaExceeded) -> Error {
-    let message = format!(
-        "unread responses hold {total} bytes, {own} of them on this connection, whose share is currently {part}; \
-         the total limit is {max}"
-    );
-    Error::new(Reason::Overloaded, message)
-}
-
-/// The limits that apply to the response to a call.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::service) struct Bound {
-    /// The response memory that must be free before the call starts, in bytes. `None` if the call always starts.
-    pub room: Option<usize>,
-    /// Whether the finished response may be replaced by an error.
-    pub refusable: bool,
-}
-
-/// Returns the limits for the method at `path`.
-pub(in crate::service) fn bound(path: &str) -> Bound {
-    match path {
-        "/rushkv.RushKV/Put"
-        | "/rushkv.RushKV/Delete"
-        | "/rushkv.RushKV/Join"
-        | "/rushkv.RushKV/Leave"
-        | "/rushkv.v1.Kv/Put"
-        | "/rushkv.v1.Kv/Delete"
-        | "/rushkv.v1.Kv/Touch"
-        | "/rushkv.v1.Kv/Add"
-        // A pipeline also returns the responses to writes, which must not be refused. It refuses reads itself.
-        | "/rushkv.v1.Kv/Pipeline"
-        | "/rushkv.v1.Cluster/Join"
-        | "/rushkv.v1.Cluster/Leave"
-        | "/rushkv.v1.Maintenance/ApplyPlan"
-        | "/rushkv.v1.Maintenance/ChangeSetting"
-        | "/rushkv.v1.Maintenance/ControlMoves"
-        | "/rushkv.v1.Maintenance/Drain"
-        | "/rushkv.v1.Maintenance/ReplaceNode"
-        | "/rushkv.v1.Users/AddUser"
-        | "/rushkv.v1.Users/SetRules"
-        | "/rushkv.v1.Users/RemoveUser"
-        | "/rushkv.v1.Users/AddToken"
-        | "/rushkv.v1.Users/RevokeToken"
-        | "/rushkv.v1.Peer/Propose"
-        | "/rushkv.v1.Peer/Prepare"
-        | "/rushkv.v1.Peer/Admit"
-        | "/rushkv.v1.Peer/Dissolve"
-        | "/rushkv.v1.Transport/Exchange" => Bound { room: None, refusable: false },
-        "/rushkv.v1.Kv/BatchWrite" => Bound { room: Some(MESSAGE_BYTES_MAX), refusable: false },
-        // The response may be small, so start the call even if no memory is free. An oversized response is refused once
-        // its size is known.
-        "/rushkv.RushKV/Get" | "/rushkv.v1.Kv/Get" => Bound { room: Some(0), refusable: true },
-        "/rushkv.v1.Kv/BatchGet"
-        | "/rushkv.v1.Kv/Scan"
-        | "/rushkv.v1.Peer/ReadKeys"
-        | "/rushkv.v1.Peer/ReadRange" => Bound { room: Some(MESSAGE_BYTES_MAX), refusable: true },
-        // Responses to health checks are small, and they matter most when the node is overloaded.
-        path if path.starts_with("/grpc.health.") => Bound { room: None, refusable: false },
-        _ => Bound { room: Some(0), refusable: true },
+/// Checks that there is enough response memory to start a call.
+///
+/// # Errors
+/// Returns [`Reason::Overloaded`] if there is not.
+pub(in crate::service) fn check_room(method: &Method, share: &Share) -> Result<()> {
+    match (method.response, method.effect) {
+        (Size::Large, _) => share.check_room(Resource::Responses, MESSAGE_BYTES_MAX),
+        // An oversized response is refused once its size is known.
+        (Size::Small, Effect::Read) => share.check_room(Resource::Responses, 0),
+        (Size::Small, Effect::Write) => Ok(()),
     }
 }
 
@@ -167,6 +77,8 @@ pub(in crate::service) fn bound(path: &str) -> Bound {
 pub(in crate::service) struct Lingering {
     now: AtomicUsize,
     counts: [AtomicUsize; 2],
+    /// The memory for the headers of all responses that have not left the process, in bytes.
+    header_bytes: AtomicUsize,
 }
 
 impl Lingering {
@@ -209,24 +121,49 @@ enum Counter {
     UnsentChunks(Arc<UnsentChunks>),
 }
 
-/// A chunk of response data that is sent in pieces. It is dropped when all pieces have been sent.
+/// The memory for the headers and trailers of a response.
+#[derive(Debug)]
+struct QueuedHeaders {
+    grant: Grant,
+    lingering: Arc<Lingering>,
+}
+
+impl QueuedHeaders {
+    fn new(text_bytes: usize, share: &Arc<Share>, connection: &Connection) -> QueuedHeaders {
+        let (bytes, lingering) = (HEADERS_BYTES + text_bytes, connection.lingering.clone());
+        let queued = lingering.header_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        if queued > QUEUED_HEADERS_BYTES_MIN && queued > share.part(Resource::Responses) {
+            connection.overflow.notify_one();
+        }
+        QueuedHeaders { grant: share.reserve_unchecked(Resource::Responses, bytes), lingering }
+    }
+}
+
+impl Drop for QueuedHeaders {
+    fn drop(&mut self) {
+        self.lingering.header_bytes.fetch_sub(self.grant.amount(), Ordering::Relaxed);
+    }
+}
+
+/// A chunk of response data that is sent in pieces, or the message of an error. It is dropped when it has been sent.
 struct Chunk {
     data: Bytes,
     counter: Counter,
-    _lease: Lease,
+    _grant: Option<Grant>,
+    /// Set for the first chunk of a response, and for an error.
+    _headers: Option<QueuedHeaders>,
 }
 
-impl Chunk {
-    fn new(data: Bytes, lease: Lease, lingering: &Arc<Lingering>, unsent: &Arc<UnsentChunks>) -> Chunk {
-        let counter = if data.len() > PIECE_BYTES {
-            unsent.chunks.fetch_add(1, Ordering::AcqRel);
-            Counter::UnsentChunks(unsent.clone())
-        } else {
-            let now = lingering.now.load(Ordering::Relaxed);
-            lingering.counts[now].fetch_add(1, Ordering::Relaxed);
-            Counter::Lingering(lingering.clone(), now)
-        };
-        Chunk { data, counter, _lease: lease }
+impl Counter {
+    fn lingering(lingering: &Arc<Lingering>) -> Counter {
+        let now = lingering.now.load(Ordering::Relaxed);
+        lingering.counts[now].fetch_add(1, Ordering::Relaxed);
+        Counter::Lingering(lingering.clone(), now)
+    }
+
+    fn unsent(unsent: &Arc<UnsentChunks>) -> Counter {
+        unsent.chunks.fetch_add(1, Ordering::AcqRel);
+        Counter::UnsentChunks(unsent.clone())
     }
 }
 
@@ -303,10 +240,15 @@ pub(in crate::service) async fn abort_if_unread(
     .await;
 }
 
-/// Events that end a response before the service has finished it.
-pub(in crate::service) struct End {
-    /// Set for streams without a natural end. Becomes true when the server stops.
-    pub stopping: Option<watch::Receiver<bool>>,
+/// The call that a response belongs to.
+pub(in crate::service) struct CallState {
+    pub call: metrics::Call,
+    /// `None` if the call was rejected before it started.
+    pub method: Option<&'static Method>,
+    pub connection: Arc<Connection>,
+    pub share: Arc<Share>,
+    /// The call's resources, which are released when the response ends.
+    pub _grants: Option<Arc<CallGrants>>,
     /// Resolves to an error when the caller has lost the right to receive the rest.
     pub revoked: Option<BoxFuture<'static, Error>>,
 }
@@ -315,12 +257,9 @@ pub(in crate::service) struct End {
 /// headers.
 pub(in crate::service) struct ResponseBody {
     inner: tonic::body::Body,
-    call: metrics::Call,
-    /// The call's resources, which are released when the response ends.
-    _grants: Arc<CallGrants>,
-    memory: ResponseMemory,
-    refusable: bool,
-    lingering: Arc<Lingering>,
+    state: CallState,
+    /// Whether the headers are counted. Until then, the memory of the call covers them.
+    has_chunks: bool,
     progress: Progress,
     /// The unsent rest of the current chunk.
     chunk: Bytes,
@@ -329,41 +268,73 @@ pub(in crate::service) struct ResponseBody {
     trailers: Option<Frame<Bytes>>,
     /// Set for long-lived streams. Resolves when the server stops, which ends the response.
     stopped: Option<BoxFuture<'static, ()>>,
-    revoked: Option<BoxFuture<'static, Error>>,
     ended: bool,
 }
 
 impl ResponseBody {
-    /// Creates the body of a response. Must be called while the stream is being polled, because the progress is stored
-    /// in a task-local variable.
-    pub fn new(
-        response: (&HeaderMap, tonic::body::Body),
-        mut call: metrics::Call,
-        grants: Arc<CallGrants>,
-        memory: ResponseMemory,
-        connection: &Connection,
-        refusable: bool,
-        end: End,
-    ) -> ResponseBody {
-        let (headers, inner) = response;
-        if let Some(code) = code(headers) {
-            call.answered(code);
-        }
-        ResponseBody {
+    /// Wraps the body of a response. Must be called while the stream is being polled if there is a body, because the
+    /// progress is stored in a task-local variable. `stopping` is set for streams without a natural end.
+    pub fn wrap(
+        response: Response<tonic::body::Body>,
+        state: CallState,
+        stopping: Option<watch::Receiver<bool>>,
+    ) -> Response<ResponseBody> {
+        let (mut parts, inner) = response.into_parts();
+        let mut body = ResponseBody {
             inner,
-            call,
-            _grants: grants,
-            memory,
-            refusable,
-            lingering: connection.lingering.clone(),
+            state,
+            has_chunks: false,
             progress: PROGRESS.try_with(Clone::clone).unwrap_or_default(),
             chunk: Bytes::new(),
             unsent: Arc::default(),
             trailers: None,
-            stopped: end.stopping.map(|stopping| stopped(stopping).boxed()),
-            revoked: end.revoked,
+            stopped: stopping.map(|stopping| stopped(stopping).boxed()),
             ended: false,
+        };
+        body.record_status(&mut parts.headers);
+        Response::from_parts(parts, body)
+    }
+
+    /// Records the status in `headers`, if there is one. An error is counted until h2 has written it.
+    fn record_status(&mut self, headers: &mut HeaderMap) {
+        let CallState { call, method, connection, share, .. } = &mut self.state;
+        let Some(status) = headers.get("grpc-status") else { return };
+        call.answered(Code::from_bytes(status.as_bytes()));
+        let text_bytes = headers.values().map(HeaderValue::len).sum();
+        let has_details = headers.contains_key("grpc-status-details-bin");
+        let Some(message) = headers.get_mut("grpc-message") else { return };
+        // The libraries that implement the standard services repeat any input in their errors.
+        let is_cut = !has_details && method.is_some_and(|method| method.path.starts_with("/grpc."));
+        let length = if is_cut { message.len().min(EXCERPT_BYTES_MAX) } else { message.len() };
+        let chunk = Chunk {
+            data: Bytes::copy_from_slice(&message.as_bytes()[..length]),
+            counter: Counter::lingering(&connection.lingering),
+            _grant: None,
+            _headers: Some(QueuedHeaders::new(text_bytes, share, connection)),
+        };
+        if let Ok(counted) = HeaderValue::from_maybe_shared(Bytes::from_owner(chunk)) {
+            *message = counted;
+            // Otherwise, HPACK would keep the value in its table after it has been written.
+            message.set_sensitive(true);
         }
+    }
+
+    /// Starts to send a chunk of data, if there is memory for it.
+    fn start_chunk(&mut self, data: Bytes) -> Result<()> {
+        let CallState { method, connection, share, .. } = &self.state;
+        let bytes = data.len() + CHUNK_BYTES;
+        let grant = match method.map(|method| method.effect) {
+            Some(Effect::Read) => share.reserve(Resource::Responses, bytes)?,
+            Some(Effect::Write) | None => share.reserve_unchecked(Resource::Responses, bytes),
+        };
+        let counter = match data.len() > PIECE_BYTES {
+            true => Counter::unsent(&self.unsent),
+            false => Counter::lingering(&connection.lingering),
+        };
+        let is_first = !std::mem::replace(&mut self.has_chunks, true);
+        let _headers = is_first.then(|| QueuedHeaders::new(0, share, connection));
+        self.chunk = Bytes::from_owner(Chunk { data, counter, _grant: Some(grant), _headers });
+        Ok(())
     }
 
     fn piece(&mut self) -> Poll<Option<std::result::Result<Frame<Bytes>, Status>>> {
@@ -379,11 +350,11 @@ impl ResponseBody {
             return Poll::Pending;
         }
         self.progress.set_pending(false);
-        let frame = self.trailers.take();
+        let mut frame = self.trailers.take();
         // Record the status only when the trailers are sent. An aborted response never sends them, and its call counts
         // as cancelled.
-        if let Some(code) = frame.as_ref().and_then(|frame| code(frame.trailers_ref()?)) {
-            self.call.answered(code);
+        if let Some(trailers) = frame.as_mut().and_then(Frame::trailers_mut) {
+            self.record_status(trailers);
         }
         Poll::Ready(frame.map(Ok))
     }
@@ -391,15 +362,11 @@ impl ResponseBody {
     /// Ends the response with an error.
     fn fail(&mut self, error: &Error) -> Poll<Option<std::result::Result<Frame<Bytes>, Status>>> {
         self.ended = true;
-        let status = to_status(error);
-        self.call.answered(status.code());
         let mut trailers = HeaderMap::new();
-        Poll::Ready(Some(status.add_header(&mut trailers).map(|()| Frame::trailers(trailers))))
+        let added = to_status(error).add_header(&mut trailers);
+        self.record_status(&mut trailers);
+        Poll::Ready(Some(added.map(|()| Frame::trailers(trailers))))
     }
-}
-
-fn code(headers: &HeaderMap) -> Option<Code> {
-    headers.get("grpc-status").map(|status| Code::from_bytes(status.as_bytes()))
 }
 
 impl Body for ResponseBody {
@@ -423,7 +390,7 @@ impl Body for ResponseBody {
         }
         // Check this before sending more data, which may have been read while the caller still had the right to receive
         // it.
-        if let Some(revoked) = &mut self.revoked
+        if let Some(revoked) = &mut self.state.revoked
             && let Poll::Ready(error) = revoked.as_mut().poll(cx)
         {
             return self.fail(&error);
@@ -431,28 +398,17 @@ impl Body for ResponseBody {
         match Pin::new(&mut self.inner).poll_frame(cx) {
             Poll::Ready(Some(Ok(frame))) => match frame.into_data() {
                 Ok(data) if data.is_empty() => Poll::Ready(Some(Ok(Frame::data(data)))),
-                Ok(data) => {
-                    let lease = if self.refusable {
-                        self.memory.try_reserve(data.len())
-                    } else {
-                        Ok(self.memory.reserve_unchecked(data.len()))
-                    };
-                    match lease {
-                        Ok(lease) => {
-                            let chunk = Chunk::new(data, lease, &self.lingering, &self.unsent);
-                            self.chunk = Bytes::from_owner(chunk);
-                            self.piece()
-                        }
-                        Err(error) => self.fail(&error),
-                    }
-                }
+                Ok(data) => match self.start_chunk(data) {
+                    Ok(()) => self.piece(),
+                    Err(error) => self.fail(&error),
+                },
                 Err(frame) => {
                     self.trailers = Some(frame);
                     self.trailers(cx)
                 }
             },
             Poll::Ready(Some(Err(status))) => {
-                self.call.answered(status.code());
+                self.state.call.answered(status.code());
                 Poll::Ready(Some(Err(status)))
             }
             Poll::Ready(None) => Poll::Ready(None),
@@ -476,68 +432,13 @@ impl Body for ResponseBody {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::access;
-    use crate::service::admission::fair_share::Pool;
-
-    #[test]
-    fn responses_to_writes_are_never_refused() {
-        for (path, _) in access::METHODS {
-            let call = path.rsplit('/').next().unwrap();
-            let writes = [
-                "Put",
-                "Delete",
-                "Touch",
-                "Add",
-                "BatchWrite",
-                "Join",
-                "Leave",
-                "ApplyPlan",
-                "ChangeSetting",
-                "ControlMoves",
-                "Drain",
-                "ReplaceNode",
-                "Propose",
-                "Prepare",
-                "Admit",
-                "Dissolve",
-                "Exchange",
-                "Pipeline",
-                "AddUser",
-                "SetRules",
-                "RemoveUser",
-                "AddToken",
-                "RevokeToken",
-            ]
-            .contains(&call);
-            assert!(!writes || !bound(path).refusable, "{path}");
-            assert!(writes || bound(path).refusable || path.starts_with("/grpc.health."), "{path}");
-        }
-    }
-
-    #[test]
-    fn response_memory_is_bounded_and_released() {
-        let held = IntGauge::new("held", "Bytes of responses.").unwrap();
-        let memory = ResponseMemory::new(held.clone(), Pool::new(20, 1).share());
-        let six = memory.try_reserve(6).unwrap();
-        memory.check_room(8).unwrap();
-        assert_eq!(memory.check_room(9).unwrap_err().reason, Reason::Overloaded);
-        assert_eq!(memory.try_reserve(9).unwrap_err().reason, Reason::Overloaded);
-        let write = memory.reserve_unchecked(100);
-        assert_eq!(held.get(), 106);
-        drop((six, write));
-        assert_eq!(held.get(), 0);
-    }
 
     #[test]
     fn a_response_is_stuck_after_a_whole_interval() {
         let lingering = Arc::new(Lingering::default());
-        let memory = ResponseMemory::new(
-            IntGauge::new("held", "Bytes of responses.").unwrap(),
-            Pool::new(10, 1).share(),
-        );
         let chunk = || {
-            let data = Bytes::from_static(b"small");
-            Chunk::new(data, memory.reserve_unchecked(5), &lingering, &Arc::default())
+            let counter = Counter::lingering(&lingering);
+            Chunk { data: Bytes::new(), counter, _grant: None, _headers: None }
         };
         // Responses that are sent in time are not stuck, even if there is a response at every tick.
         let mut last = chunk();

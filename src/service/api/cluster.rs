@@ -15,7 +15,7 @@ use crate::node::{ClusterInfo, ClusterProblem, Joined, NodeInfo, PartitionInfo, 
 use crate::proto::v1;
 use crate::proto::v1::cluster_server::Cluster;
 use crate::service::Backend;
-use crate::service::admission::caller::Caller;
+use crate::service::admission::caller::{Caller, Origin};
 use crate::service::server::deadline::Clock;
 use crate::types::Epoch;
 
@@ -86,19 +86,19 @@ impl<N: Backend> Cluster for Service<N> {
     }
 
     async fn join(&self, request: Request<v1::JoinRequest>) -> RpcResult<v1::JoinResponse> {
-        let limit = Clock::of(&request).unary();
+        let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
         let address = request.into_inner().address;
-        let joined = limit.write(self.node.join(&address, None, limit.node)).await;
+        let joined = limit.write(self.node.join(&address, None, &by, limit.node)).await;
         respond(joined.map(|Joined { node, is_member }| v1::JoinResponse { node, is_member }))
     }
 
     async fn leave(&self, request: Request<v1::LeaveRequest>) -> RpcResult<v1::LeaveResponse> {
         let limit = Clock::of(&request).unary();
-        let user = Caller::of(&request).name();
+        let by = Origin::of(&request).actor();
         let v1::LeaveRequest { node: name, cancel } = request.into_inner();
         let done = match cancel {
-            true => limit.write(self.node.cancel_leave(&name, &user, limit.node)).await,
-            false => limit.write(self.node.leave(&name, &user, limit.node)).await,
+            true => limit.write(self.node.cancel_leave(&name, &by, limit.node)).await,
+            false => limit.write(self.node.leave(&name, &by, limit.node)).await,
         };
         respond(done.map(|()| v1::LeaveResponse {}))
     }

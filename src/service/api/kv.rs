@@ -16,17 +16,18 @@ use super::page::Range;
 use super::pipeline::Pipeline;
 use super::request;
 use crate::access::Action;
-use crate::error::{Error, Happened, Reason, Result, to_status};
+use crate::error::{Error, Happened, Reason, Result, excerpt, to_status};
 use crate::kv;
-use crate::limits::{CALL_DEADLINE_DEFAULT, CALL_DEADLINE_MAX, MESSAGE_BYTES_MAX, SCAN_MESSAGE_RECORDS};
+use crate::limits::{
+    CALL_DEADLINE_DEFAULT, CALL_DEADLINE_MAX, MESSAGE_BYTES_MAX, OPERATION_BYTES, SCAN_MESSAGE_RECORDS,
+};
 use crate::metrics;
-use crate::node::{Consistency, Routed, RoutedBatch, ScanQuery};
+use crate::node::{Consistency, Routed, RoutedBatch, ScanQuery, on_behalf_of};
 use crate::proto::v1;
 use crate::proto::v1::kv_server::Kv;
 use crate::service::Backend;
 use crate::service::admission::caller::{Caller, Origin};
-use crate::service::admission::fair_share::{Connection, Grant, QuotaExceeded};
-use crate::service::admission::response::{Lease, ResponseMemory};
+use crate::service::admission::fair_share::{Grant, Resource, Share};
 use crate::service::server::deadline::Clock;
 use crate::transport::{CLUSTER, REQUESTED_CLUSTER};
 use crate::types::PartitionId;
@@ -44,7 +45,7 @@ pub(in crate::service) struct Service<N> {
 pub(in crate::service) fn check_cluster(node: &impl Backend, cluster: Option<&str>) -> Result<()> {
     let Some(cluster) = cluster.filter(|id| !node.belongs_to_cluster(id)) else { return Ok(()) };
     let message = "the call is addressed to a cluster that this node does not belong to";
-    Err(Error::new(Reason::Unavailable, message).with(REQUESTED_CLUSTER, cluster))
+    Err(Error::new(Reason::Unavailable, message).with(REQUESTED_CLUSTER, excerpt(cluster)))
 }
 
 impl<N: Backend> Service<N> {
@@ -60,15 +61,9 @@ impl<N> Service<N> {
     }
 }
 
-/// Reserves one of the slots for concurrent scans.
-fn reserve_scan(connection: &Connection) -> Result<Grant> {
-    connection.scans.reserve(1).map_err(|QuotaExceeded { total, own, part, max }| {
-        let message = format!(
-            "{total} scans are in flight, {own} of them on this connection, whose share is currently {part}; \
-             the total limit is {max}"
-        );
-        Error::new(Reason::Overloaded, message)
-    })
+/// Counts the memory that the operations or keys of a batch need once they are decoded.
+fn count_items<T>(request: &Request<T>, items: usize) -> Result<()> {
+    Origin::of(request).grants.bytes.try_add(items * OPERATION_BYTES)
 }
 
 type RpcResult<T> = std::result::Result<Response<T>, Status>;
@@ -158,7 +153,7 @@ impl<N: Backend> Kv for Service<N> {
         // range, and because the client can resume an interrupted scan. Each page also has its own deadline.
         let deadline = Clock::of(&request).limit(CALL_DEADLINE_MAX, CALL_DEADLINE_MAX).node;
         self.check_cluster(&request).map_err(|error| to_status(&error))?;
-        let Origin { connection, caller } = Origin::of(&request).clone();
+        let Origin { share, caller, .. } = Origin::of(&request).clone();
         let request = request.into_inner();
         let scan = || {
             let range = request::range(&request, &caller)?;
@@ -174,16 +169,15 @@ impl<N: Backend> Kv for Service<N> {
                     0 => CALL_DEADLINE_DEFAULT,
                     timeout => Duration::from_millis(timeout.into()),
                 },
-                memory: connection.response_memory.clone(),
+                share: share.clone(),
             })
         };
         let scan: Scan = scan().map_err(|error| to_status(&error))?;
-        let grant = reserve_scan(&connection).map_err(|error| to_status(&error))?;
         let (pages, stream) = mpsc::channel(SCAN_PAGES_AHEAD);
         let node = self.node.clone();
         // The task ends at the end of the range, at the deadline, or when the stream is dropped.
-        tokio::spawn(scan.run(node, pages));
-        Ok(Response::new(ScanStream { pages: stream, ended: false, _grant: grant }))
+        tokio::spawn(on_behalf_of(caller.login().cloned(), scan.run(node, pages)));
+        Ok(Response::new(ScanStream { pages: stream, ended: false }))
     }
 
     type PipelineStream = Pipeline;
@@ -199,6 +193,7 @@ impl<N: Backend> Kv for Service<N> {
         let (limit, caller) = (Clock::of(&request).unary(), Caller::of(&request));
         let written = async {
             self.check_cluster(&request)?;
+            count_items(&request, request.get_ref().operations.len())?;
             let batch = request::batch(request.into_inner(), &caller)?;
             let ops = batch.ops.clone();
             if ops.is_empty() {
@@ -219,10 +214,10 @@ impl<N: Backend> Kv for Service<N> {
 
     async fn batch_get(&self, request: Request<v1::BatchGetRequest>) -> RpcResult<v1::BatchGetResponse> {
         let (limit, caller) = (Clock::of(&request).unary(), Caller::of(&request));
-        let is_addressed_here = self.check_cluster(&request);
-        let request = request.into_inner();
         let read = async {
-            is_addressed_here?;
+            self.check_cluster(&request)?;
+            count_items(&request, request.get_ref().keys.len())?;
+            let request = request.into_inner();
             let consistency = request::consistency(request.consistency)?;
             let keys = request::batch_keys(request.keys, &caller)?;
             if keys.is_empty() {
@@ -256,11 +251,11 @@ fn precondition_failed(current_version: u64) -> Error {
 }
 
 /// Converts the outcome of a failed `operation` to an error. An outcome of a different kind of operation is an internal
-/// error.
+/// error. It is not shown, because it may contain a value.
 fn failed_outcome(operation: &str, outcome: kv::Outcome) -> Error {
     match outcome {
         kv::Outcome::PreconditionFailed { current_version } => precondition_failed(current_version),
-        _ => Error::new(Reason::Internal, format!("a {operation} returned {outcome:?}")),
+        _ => Error::new(Reason::Internal, format!("a {operation} returned the outcome of another operation")),
     }
 }
 
@@ -367,7 +362,7 @@ struct Scan {
     deadline: Instant,
     /// How long the node may take to read a page.
     page_timeout: Duration,
-    memory: ResponseMemory,
+    share: Arc<Share>,
 }
 
 /// A page that is waiting to be sent to the client.
@@ -376,7 +371,7 @@ struct BufferedPage {
     message: v1::ScanResponse,
     last: bool,
     /// Accounts for the message's memory until the response body takes over.
-    _lease: Lease,
+    _grant: Grant,
 }
 
 type Page = std::result::Result<BufferedPage, Status>;
@@ -403,7 +398,7 @@ impl Scan {
         if self.rest.is_empty() {
             return self.buffer(v1::ScanResponse::default(), true);
         }
-        self.memory.check_room(MESSAGE_BYTES_MAX)?;
+        self.share.check_room(Resource::Responses, MESSAGE_BYTES_MAX)?;
         let limit = usize::try_from(self.remaining).unwrap_or(usize::MAX).min(SCAN_MESSAGE_RECORDS);
         let query = ScanQuery {
             start: self.rest.start.clone(),
@@ -445,7 +440,8 @@ impl Scan {
     }
 
     fn buffer(&self, message: v1::ScanResponse, last: bool) -> Result<BufferedPage> {
-        Ok(BufferedPage { _lease: self.memory.try_reserve(message.encoded_len())?, message, last })
+        let bytes = message.encoded_len() + message.records.len() * size_of::<v1::Record>();
+        Ok(BufferedPage { _grant: self.share.reserve(Resource::Responses, bytes)?, message, last })
     }
 }
 
@@ -462,7 +458,6 @@ fn scan_deadline_exceeded() -> Error {
 pub(in crate::service) struct ScanStream {
     pages: mpsc::Receiver<Page>,
     ended: bool,
-    _grant: Grant,
 }
 
 impl tokio_stream::Stream for ScanStream {

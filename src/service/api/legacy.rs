@@ -9,7 +9,7 @@ use tonic::{Request, Response, Status};
 
 use super::request;
 use crate::access::Action;
-use crate::error::{Error, Reason, Result};
+use crate::error::{Error, Reason, Result, excerpt};
 use crate::kv::{Op, Outcome, Precondition};
 use crate::limits::ORIGINAL_CALL_DEADLINE;
 use crate::node::{ClusterInfo, Consistency};
@@ -20,7 +20,7 @@ use crate::proto::original::{
 };
 use crate::proto::v1;
 use crate::service::Backend;
-use crate::service::admission::caller::Caller;
+use crate::service::admission::caller::{Caller, Origin};
 use crate::service::server::deadline::{Clock, Limit};
 
 /// The original server's error text. The original clients compare errors with this text.
@@ -95,7 +95,7 @@ impl<N: Backend> RushKv for Service<N> {
             match limit.write(async { self.node.write(op.into(), limit.node).await.result }).await? {
                 Outcome::Deleted { existed: false, .. } => Err(not_found()),
                 Outcome::Deleted { existed: true, .. } => Ok(()),
-                other => Err(Error::new(Reason::Internal, format!("a delete returned {other:?}"))),
+                _ => Err(Error::new(Reason::Internal, "a delete returned the outcome of another operation")),
             }
         };
         let (success, error) = body(result.await);
@@ -103,11 +103,11 @@ impl<N: Backend> RushKv for Service<N> {
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> RpcResult<JoinResponse> {
-        let limit = limit(&request);
+        let (limit, by) = (limit(&request), Origin::of(&request).actor());
         let request = request.into_inner();
         let result = async {
             let address = join_address(&request)?;
-            limit.write(self.node.join(&address, Some(&request.node_id), limit.node)).await
+            limit.write(self.node.join(&address, Some(&request.node_id), &by, limit.node)).await
         };
         let (success, error) = body(result.await);
         Ok(Response::new(JoinResponse { success, error }))
@@ -115,9 +115,9 @@ impl<N: Backend> RushKv for Service<N> {
 
     async fn leave(&self, request: Request<LeaveRequest>) -> RpcResult<LeaveResponse> {
         let limit = limit(&request);
-        let user = Caller::of(&request).name();
+        let by = Origin::of(&request).actor();
         let request = request.into_inner();
-        let result = limit.write(self.node.leave(&request.node_id, &user, limit.node));
+        let result = limit.write(self.node.leave(&request.node_id, &by, limit.node));
         let (success, error) = body(result.await);
         Ok(Response::new(LeaveResponse { success, error }))
     }
@@ -143,7 +143,7 @@ fn body<T>(result: Result<T>) -> (bool, String) {
 fn join_address(request: &JoinRequest) -> Result<String> {
     let JoinRequest { address: host, port, .. } = request;
     if host.is_empty() || !(1..=65535).contains(port) {
-        let message = format!("\"{host}\" and {port} are not the host and port of a node");
+        let message = format!("\"{}\" and {port} are not the host and port of a node", excerpt(host));
         return Err(Error::new(Reason::InvalidArgument, message));
     }
     Ok(match host.contains(':') && !host.starts_with('[') {

@@ -8,7 +8,7 @@ use crate::error::{Result, to_status};
 use crate::node::Node;
 use crate::proto::v1;
 use crate::proto::v1::maintenance_server::Maintenance;
-use crate::service::admission::caller::Caller;
+use crate::service::admission::caller::Origin;
 use crate::service::server::deadline::Clock;
 use crate::types::PartitionId;
 
@@ -47,8 +47,8 @@ impl Maintenance for Service {
     }
 
     async fn compact(&self, request: Request<v1::CompactRequest>) -> RpcResult<v1::CompactResponse> {
-        let limit = Clock::of(&request).unary();
-        let started = limit.read(self.node.compact(&request.get_ref().node, limit.node)).await;
+        let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
+        let started = limit.read(self.node.compact(&request.get_ref().node, by, limit.node)).await;
         respond(started.map(|()| v1::CompactResponse {}))
     }
 
@@ -56,9 +56,9 @@ impl Maintenance for Service {
         &self,
         request: Request<v1::ChangeSettingRequest>,
     ) -> RpcResult<v1::ChangeSettingResponse> {
-        let (limit, user) = (Clock::of(&request).unary(), Caller::of(&request).name());
+        let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
         let v1::ChangeSettingRequest { name, value } = request.into_inner();
-        let changed = limit.write(self.node.change_setting(&name, &value, &user, limit.node)).await;
+        let changed = limit.write(self.node.change_setting(&name, &value, &by, limit.node)).await;
         respond(changed.map(|()| v1::ChangeSettingResponse {}))
     }
 
@@ -68,8 +68,8 @@ impl Maintenance for Service {
     }
 
     async fn apply_plan(&self, request: Request<v1::ApplyPlanRequest>) -> RpcResult<v1::ApplyPlanResponse> {
-        let (limit, user) = (Clock::of(&request).unary(), Caller::of(&request).name());
-        let applied = limit.write(self.node.apply_plan(&request.get_ref().id, &user, limit.node)).await;
+        let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
+        let applied = limit.write(self.node.apply_plan(&request.get_ref().id, &by, limit.node)).await;
         respond(applied.map(|()| v1::ApplyPlanResponse {}))
     }
 
@@ -82,15 +82,15 @@ impl Maintenance for Service {
         &self,
         request: Request<v1::ControlMovesRequest>,
     ) -> RpcResult<v1::ControlMovesResponse> {
-        let (limit, user) = (Clock::of(&request).unary(), Caller::of(&request).name());
-        let changed = limit.write(self.node.control_moves(request.get_ref(), &user, limit.node)).await;
+        let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
+        let changed = limit.write(self.node.control_moves(request.get_ref(), &by, limit.node)).await;
         respond(changed.map(|()| v1::ControlMovesResponse {}))
     }
 
     async fn drain(&self, request: Request<v1::DrainRequest>) -> RpcResult<v1::DrainResponse> {
-        let (limit, user) = (Clock::of(&request).unary(), Caller::of(&request).name());
+        let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
         let v1::DrainRequest { node, cancel } = request.into_inner();
-        let drained = limit.write(self.node.drain(&node, cancel, &user, limit.node)).await;
+        let drained = limit.write(self.node.drain(&node, cancel, &by, limit.node)).await;
         respond(drained.map(|()| v1::DrainResponse {}))
     }
 
@@ -98,8 +98,8 @@ impl Maintenance for Service {
         &self,
         request: Request<v1::ReplaceNodeRequest>,
     ) -> RpcResult<v1::ReplaceNodeResponse> {
-        let (limit, user) = (Clock::of(&request).unary(), Caller::of(&request).name());
-        let replaced = limit.write(self.node.replace_node(&request.get_ref().node, &user, limit.node)).await;
+        let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
+        let replaced = limit.write(self.node.replace_node(&request.get_ref().node, &by, limit.node)).await;
         respond(replaced.map(|()| v1::ReplaceNodeResponse {}))
     }
 }

@@ -74,10 +74,11 @@ impl Peer for Service {
 
     async fn propose(&self, request: Request<v1::ProposeRequest>) -> RpcResult<v1::ProposeResponse> {
         let limit = Clock::of(&request).unary();
-        let v1::ProposeRequest { cluster_id, group, command, request_id, known_revision } =
+        let v1::ProposeRequest { cluster_id, group, command, request_id, known_revision, users_revision } =
             request.into_inner();
         let proposed = async {
-            let attempt = validate::attempt(&request_id, known_revision)?;
+            self.node.check_users_revision(users_revision)?;
+            let attempt = validate::attempt(&request_id, known_revision, &Caller::Node)?;
             self.node.peer_propose(&cluster_id, GroupId(group), command, attempt, limit.node).await
         };
         respond(limit.write(proposed).await.map(|answer| v1::ProposeResponse { answer }))
@@ -85,8 +86,9 @@ impl Peer for Service {
 
     async fn read_keys(&self, request: Request<v1::ReadKeysRequest>) -> RpcResult<v1::ReadKeysResponse> {
         let limit = Clock::of(&request).unary();
-        let v1::ReadKeysRequest { cluster_id, keys, stale } = request.into_inner();
+        let v1::ReadKeysRequest { cluster_id, keys, stale, users_revision } = request.into_inner();
         let read = async {
+            self.node.check_users_revision(users_revision)?;
             let consistency = freshness(stale);
             // The node that received the call from the client has already checked the client's rights.
             let keys = validate::batch_keys(keys, &Caller::Node)?;
@@ -104,6 +106,7 @@ impl Peer for Service {
         let limit = Clock::of(&request).unary();
         let read = async {
             let request = request.into_inner();
+            self.node.check_users_revision(request.users_revision)?;
             let consistency = freshness(request.stale);
             let cluster_id = request.cluster_id.clone();
             let (partitions, query) = validate::partial_scan(request, consistency)?;
@@ -157,7 +160,7 @@ impl Peer for Service {
         let described = self.node.peer_describe(&request.get_ref().cluster_id);
         let (unreachable_ms, disk_reserve_bytes) = self.node.peer_report();
         respond(described.map(|(node, partitions, problems)| v1::DescribeResponse {
-            cluster_version_max: crate::meta::CLUSTER_VERSION,
+            cluster_version_max: crate::dev_build::cluster_version(crate::meta::CLUSTER_VERSION),
             node: Some(cluster::node(node)),
             partitions: cluster::partitions(partitions),
             problems: problems.into_iter().map(cluster::problem).collect(),

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, select};
 use futures_util::stream::FuturesUnordered;
 use futures_util::task::AtomicWaker;
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
@@ -27,18 +27,18 @@ use super::{kv, request};
 use crate::access::Action;
 use crate::error::{Error, Happened, Reason, Result, to_status};
 use crate::limits::{
-    FORWARDED_CALLS_MAX, PIPELINE_CALLS_MAX, PIPELINE_MESSAGE_BYTES_MAX, PIPELINES_PER_CONNECTION_MAX,
+    CALL_BYTES, FORWARDED_CALLS_MAX, PIPELINE_CALLS_MAX, PIPELINE_MESSAGE_BYTES_MAX,
+    PIPELINES_PER_CONNECTION_MAX, STREAM_BYTES, STREAM_WINDOW,
 };
 use crate::metrics;
-use crate::node::{Routed, Write};
+use crate::node::{Routed, Write, on_behalf_of};
 use crate::proto::v1;
 use crate::proto::v1::pipeline_request::Call;
 use crate::proto::v1::pipeline_response::Outcome;
 use crate::service::Backend;
 use crate::service::admission::caller::{Caller, Origin};
-use crate::service::admission::fair_share::{Connection, Grant, QuotaExceeded};
+use crate::service::admission::fair_share::{Grant, Resource, Share};
 use crate::service::admission::request_body::PartialMessage;
-use crate::service::admission::response::Lease;
 use crate::service::server::deadline::{Clock, Limit};
 use crate::service::server::listen::stopped;
 use crate::transport::{CLUSTER, FORWARDED, Leader};
@@ -62,7 +62,7 @@ pub struct Pipeline {
 #[derive(Debug)]
 struct BufferedResponse {
     response: Response,
-    _lease: Lease,
+    _grant: Grant,
 }
 
 impl BufferedResponse {
@@ -71,9 +71,9 @@ impl BufferedResponse {
     }
 
     /// Buffers a response regardless of the memory limit. Use this function if the call can no longer be rejected.
-    fn unchecked(response: Response, of: &Connection) -> BufferedResponse {
-        let _lease = of.response_memory.reserve_unchecked(BufferedResponse::bytes(&response));
-        BufferedResponse { response, _lease }
+    fn unchecked(response: Response, share: &Arc<Share>) -> BufferedResponse {
+        let _grant = share.reserve_unchecked(Resource::Responses, BufferedResponse::bytes(&response));
+        BufferedResponse { response, _grant }
     }
 }
 
@@ -91,7 +91,7 @@ impl Pipeline {
         metrics: Arc<metrics::Grpc>,
         request: Request<Streaming<v1::PipelineRequest>>,
     ) -> Result<Pipeline> {
-        let Origin { connection, caller } = Origin::of(&request).clone();
+        let Origin { connection, caller, share, .. } = Origin::of(&request).clone();
         let permit = connection.pipelines.clone().try_acquire_owned().map_err(|_| {
             let message = format!(
                 "this connection already has {PIPELINES_PER_CONNECTION_MAX} pipelines, which is the limit"
@@ -103,6 +103,7 @@ impl Pipeline {
             // Requests that are created by tests have no signal.
             None => std::future::pending().boxed(),
         };
+        let stopping = select(stopping, caller.rejected()).map(drop).boxed();
         let cluster_id = request.metadata().get(CLUSTER);
         let is_forwarded = request.metadata().contains_key(FORWARDED);
         let calls_max = if is_forwarded { FORWARDED_CALLS_MAX } else { PIPELINE_CALLS_MAX };
@@ -113,7 +114,9 @@ impl Pipeline {
         let worker = Worker {
             node,
             metrics,
-            connection,
+            buffers: share.empty_grant(Resource::Streams),
+            window: None,
+            share,
             caller,
             _permit: permit,
             is_forwarded,
@@ -156,7 +159,7 @@ impl Stream for Pipeline {
 struct Worker<N> {
     node: Arc<N>,
     metrics: Arc<metrics::Grpc>,
-    connection: Arc<Connection>,
+    share: Arc<Share>,
     caller: Caller,
     _permit: OwnedSemaphorePermit,
     /// Whether another node has forwarded the calls. They are not forwarded again.
@@ -168,11 +171,16 @@ struct Worker<N> {
     /// Counts the bytes of a request that has only partially arrived.
     partial: Option<Arc<PartialMessage>>,
     requests: Streaming<v1::PipelineRequest>,
+    /// Resolves when the server stops, or when the caller's token is no longer accepted.
     stopping: BoxFuture<'static, ()>,
     is_stopping: bool,
     last_id: u64,
-    /// Whether a message has exceeded [`PIPELINE_MESSAGE_BYTES_MAX`]. The stream then ends, to free its buffers.
+    /// The memory by which the stream's buffers have grown. They never shrink.
+    buffers: Grant,
+    /// Whether a message was too large for the stream to keep its buffers. The stream then ends, to free them.
     had_large: bool,
+    /// The memory for the requests that arrive while the worker does not read them.
+    window: Option<Grant>,
     in_flight: FuturesUnordered<BoxFuture<'static, BufferedResponse>>,
     responses: mpsc::Sender<Result<BufferedResponse, Status>>,
     unread: Arc<UnreadResponses>,
@@ -199,7 +207,7 @@ impl<N: Backend> Worker<N> {
         if !matches!(reason, StopReason::Read) {
             // The ID of the last request shows the client which requests were not started.
             let response = Response { id: self.last_id, outcome: Some(Outcome::Closed(true)), leader: None };
-            self.send(Ok(BufferedResponse::unchecked(response, &self.connection)));
+            self.send(Ok(BufferedResponse::unchecked(response, &self.share)));
         }
         if let StopReason::Failed(status) = reason {
             self.send(Err(status));
@@ -208,7 +216,7 @@ impl<N: Backend> Worker<N> {
 
     fn send(&mut self, response: Result<BufferedResponse, Status>) {
         if let Ok(buffered) = &response {
-            self.had_large |= buffered.response.encoded_len() > PIPELINE_MESSAGE_BYTES_MAX;
+            self.count_buffers(buffered.response.encoded_len());
         }
         self.unread.count.fetch_add(1, Ordering::Relaxed);
         // Ignore a failed send. The channel has room for every response, so a send only fails if the receiver has been
@@ -231,10 +239,10 @@ impl<N: Backend> Worker<N> {
             if !self.has_room() {
                 self.unread.task.register(cx.waker());
                 if !self.has_room() {
-                    self.partial.iter().for_each(|partial| partial.reset_timeout());
-                    return Poll::Pending;
+                    return self.pause();
                 }
             }
+            self.window = None;
             let started = match ready!(self.requests.poll_next_unpin(cx)) {
                 Some(Ok(request)) => self.start(request),
                 Some(Err(status)) => Err(status),
@@ -248,10 +256,33 @@ impl<N: Backend> Worker<N> {
         Poll::Pending
     }
 
+    /// Stops reading until calls have finished, if there is memory for the requests that arrive in the meantime.
+    fn pause(&mut self) -> Poll<StopReason> {
+        self.partial.iter().for_each(|partial| partial.reset_timeout());
+        if self.window.is_none() && !self.is_forwarded {
+            match self.share.reserve(Resource::Streams, STREAM_WINDOW as usize) {
+                Ok(window) => self.window = Some(window),
+                Err(_) => return Poll::Ready(StopReason::Closed),
+            }
+        }
+        Poll::Pending
+    }
+
+    /// Records that the buffers for requests and responses have to hold a message of this size.
+    fn count_buffers(&mut self, bytes: usize) {
+        let growth = (2 * bytes).saturating_sub(STREAM_BYTES / 2 + self.buffers.amount());
+        self.had_large |=
+            bytes > PIPELINE_MESSAGE_BYTES_MAX || (growth > 0 && self.buffers.try_add(growth).is_err());
+    }
+
     /// Returns whether to end the stream after a large message. A stream between nodes only ends while it is idle, because
     /// otherwise all forwarded calls would have to wait for the slowest one.
     fn must_free_buffers(&self) -> bool {
-        self.had_large && (!self.is_forwarded || self.in_flight.is_empty())
+        match self.is_forwarded {
+            true => self.had_large && self.in_flight.is_empty(),
+            // The responses to writes are never refused, so only the end of the stream can limit them.
+            false => self.had_large || self.share.part(Resource::Responses) == 0,
+        }
     }
 
     fn has_room(&self) -> bool {
@@ -260,7 +291,7 @@ impl<N: Backend> Worker<N> {
 
     fn start(&mut self, request: v1::PipelineRequest) -> Result<(), Status> {
         let received = self.partial.as_ref().map_or(0, |partial| partial.decoded());
-        let v1::PipelineRequest { id, timeout_ms, call } = request;
+        let v1::PipelineRequest { id, timeout_ms, call, users_revision } = request;
         if id <= self.last_id {
             let message = format!("request id {id} follows {}; ids must increase", self.last_id);
             return Err(to_status(&Error::new(Reason::InvalidArgument, message)));
@@ -282,30 +313,33 @@ impl<N: Backend> Worker<N> {
         // Count the whole buffer that the request arrived in, because the request keeps it allocated.
         let bytes = bytes.max(received);
         let is_read = matches!(call, Some(Call::Get(_)));
-        self.had_large |= bytes > PIPELINE_MESSAGE_BYTES_MAX;
+        self.count_buffers(bytes);
         let counted = self.metrics.call(path);
         let limit = Clock::with_timeout_ms(timeout_ms).unary();
         let admitted = self.admit(bytes).and_then(|grants| {
+            // The user may have lost rights since the stream was opened.
+            self.caller.refresh()?;
             if self.is_stopping {
                 return Err(Error::new(Reason::ShuttingDown, "the node is stopping"));
             }
             kv::check_cluster(&*self.node, self.cluster_id.as_deref())?;
+            if self.is_forwarded {
+                self.node.check_users_revision(users_revision)?;
+            }
             let call = call.ok_or_else(|| {
                 let message = format!("request {id} is not a put, delete, touch, add or get");
                 Error::new(Reason::InvalidArgument, message)
             })?;
-            // The user may have lost rights since the stream was opened.
-            self.caller.refresh()?;
-            Ok((Op::of(call, &self.connection, &self.caller)?, grants))
+            Ok((Op::of(call, &self.share, &self.caller)?, grants))
         });
         match admitted {
             Ok((op, grants)) => {
-                let (node, connection) = (self.node.clone(), self.connection.clone());
+                let (node, share) = (self.node.clone(), self.share.clone());
                 let is_forwarded = self.is_forwarded;
-                let work = async move {
+                let work = on_behalf_of(self.caller.login().cloned(), async move {
                     let _grants = grants;
-                    op.execute(&*node, is_forwarded, limit, &connection, (id, counted)).await
-                };
+                    op.execute(&*node, is_forwarded, limit, &share, (id, counted)).await
+                });
                 // A read from a slow disk blocks its task. The calls that another node forwards come from many clients, which
                 // must not wait for each other's reads.
                 let work = match is_read && self.is_forwarded && !self.node.is_disk_fast() {
@@ -316,8 +350,8 @@ impl<N: Backend> Worker<N> {
             }
             Err(error) => {
                 let response = response(id, Err((error, Happened::No)), None, counted);
-                match self.connection.response_memory.try_reserve(BufferedResponse::bytes(&response)) {
-                    Ok(_lease) => self.send(Ok(BufferedResponse { response, _lease })),
+                match self.share.reserve(Resource::Responses, BufferedResponse::bytes(&response)) {
+                    Ok(_grant) => self.send(Ok(BufferedResponse { response, _grant })),
                     Err(error) => {
                         self.last_id = before;
                         return Err(to_status(&error));
@@ -330,17 +364,10 @@ impl<N: Backend> Worker<N> {
 
     /// Reserves a call slot, and memory for the request.
     fn admit(&self, bytes: usize) -> Result<(Grant, Grant)> {
-        let refused = |what: &'static str| {
-            move |QuotaExceeded { total, own, part, max }: QuotaExceeded| {
-                let message = format!(
-                    "{what} in flight: {total}, {own} of them on this connection, whose share is currently {part}; the \
-                     total limit is {max}"
-                );
-                Error::new(Reason::Overloaded, message)
-            }
-        };
-        let call = self.connection.calls.reserve(1).map_err(refused("calls"))?;
-        Ok((call, self.connection.requests.reserve(bytes).map_err(refused("request bytes"))?))
+        // The number of forwarded calls has a limit of its own, and each of them stands for another client.
+        let task_bytes = if self.is_forwarded { 0 } else { CALL_BYTES / 2 };
+        let call = self.share.reserve(Resource::Calls, 1)?;
+        Ok((call, self.share.reserve(Resource::Requests, bytes + task_bytes)?))
     }
 }
 
@@ -365,14 +392,14 @@ enum Op {
 }
 
 impl Op {
-    fn of(call: Call, connection: &Connection, caller: &Caller) -> Result<Op> {
+    fn of(call: Call, share: &Arc<Share>, caller: &Caller) -> Result<Op> {
         Ok(match call {
             Call::Put(put) => Op::Put(request::put(put, caller)?),
             Call::Delete(delete) => Op::Delete(request::delete(delete, caller)?),
             Call::Touch(touch) => Op::Touch(request::touch(touch, caller)?),
             Call::Add(add) => Op::Add(request::add(add, caller)?),
             Call::Get(get) => {
-                connection.response_memory.check_room(0)?;
+                share.check_room(Resource::Responses, 0)?;
                 // Copy the key. A slice of the request would keep the whole buffer allocated until the response is
                 // read.
                 let key = bytes::Bytes::copy_from_slice(&request::key(get.key, Action::Read, caller)?);
@@ -386,7 +413,7 @@ impl Op {
         node: &impl Backend,
         is_forwarded: bool,
         limit: Limit,
-        connection: &Connection,
+        share: &Arc<Share>,
         (id, counted): (u64, metrics::Call),
     ) -> BufferedResponse {
         let (write, outcome): (_, fn(crate::kv::Outcome) -> Result<Outcome>) = match self {
@@ -407,18 +434,15 @@ impl Op {
                     let record = found.map(|found| kv::record(key, found));
                     let bytes =
                         size_of::<BufferedResponse>() + record.as_ref().map_or(0, v1::Record::encoded_len);
-                    Ok((
-                        Outcome::Get(v1::GetResponse { record }),
-                        connection.response_memory.try_reserve(bytes)?,
-                    ))
+                    Ok((Outcome::Get(v1::GetResponse { record }), share.reserve(Resource::Responses, bytes)?))
                 });
                 return match held {
-                    Ok((found, _lease)) => {
-                        BufferedResponse { response: response(id, Ok(found), leader, counted), _lease }
+                    Ok((found, _grant)) => {
+                        BufferedResponse { response: response(id, Ok(found), leader, counted), _grant }
                     }
                     Err(error) => {
                         let response = response(id, Err((error, Happened::No)), leader, counted);
-                        BufferedResponse::unchecked(response, connection)
+                        BufferedResponse::unchecked(response, share)
                     }
                 };
             }
@@ -431,7 +455,7 @@ impl Op {
         };
         let (result, leader) = split_leader(limit.write(written).await);
         let outcome = result.and_then(outcome).map_err(|error| (error.clone(), error.happened()));
-        BufferedResponse::unchecked(response(id, outcome, leader, counted), connection)
+        BufferedResponse::unchecked(response(id, outcome, leader, counted), share)
     }
 }
 

@@ -8,6 +8,7 @@ use std::mem::take;
 use bytes::Bytes;
 
 use rushkv_client::prefix_end;
+use rushkv_client::token::bind_request_id;
 
 use crate::access::Action;
 use crate::error::{Error, Reason, Result};
@@ -69,9 +70,11 @@ fn precondition(precondition: Option<v1::Precondition>) -> Result<Precondition> 
     }
 }
 
-fn request_id(id: &Bytes) -> Result<Option<RequestId>> {
+/// Validates a request id, and binds it to the caller's user. Only the node that the client has called knows the user,
+/// so a forwarded id is not bound again.
+fn request_id(id: &Bytes, caller: &Caller) -> Result<Option<RequestId>> {
     match id[..].try_into() {
-        Ok(id) => Ok(Some(id)),
+        Ok(id) => Ok(Some(caller.login().map_or(id, |login| bind_request_id(&id, &login.user.name)))),
         Err(_) if id.is_empty() => Ok(None),
         Err(_) => Err(invalid(format!(
             "the request id has {} bytes; it must have {}",
@@ -81,8 +84,8 @@ fn request_id(id: &Bytes) -> Result<Option<RequestId>> {
     }
 }
 
-pub(super) fn attempt(id: &Bytes, known_revision: u64) -> Result<Option<Attempt>> {
-    Ok(request_id(id)?.map(|id| Attempt { id, known_revision }))
+pub(super) fn attempt(id: &Bytes, known_revision: u64, caller: &Caller) -> Result<Option<Attempt>> {
+    Ok(request_id(id, caller)?.map(|id| Attempt { id, known_revision }))
 }
 
 pub(in crate::service) fn put(request: v1::PutRequest, caller: &Caller) -> Result<Write> {
@@ -92,7 +95,7 @@ pub(in crate::service) fn put(request: v1::PutRequest, caller: &Caller) -> Resul
         precondition: precondition(request.precondition)?,
         ttl_ms: request.ttl_ms,
     };
-    Ok(Write { op, attempt: attempt(&request.request_id, request.known_revision)? })
+    Ok(Write { op, attempt: attempt(&request.request_id, request.known_revision, caller)? })
 }
 
 pub(in crate::service) fn delete(request: v1::DeleteRequest, caller: &Caller) -> Result<Write> {
@@ -101,7 +104,7 @@ pub(in crate::service) fn delete(request: v1::DeleteRequest, caller: &Caller) ->
     if let Op::Delete { precondition: Precondition::Absent, .. } = op {
         return Err(invalid("a delete with absent = true would do nothing; omit the precondition"));
     }
-    Ok(Write { op, attempt: attempt(&request.request_id, request.known_revision)? })
+    Ok(Write { op, attempt: attempt(&request.request_id, request.known_revision, caller)? })
 }
 
 pub(in crate::service) fn touch(request: v1::TouchRequest, caller: &Caller) -> Result<Write> {
@@ -113,7 +116,7 @@ pub(in crate::service) fn touch(request: v1::TouchRequest, caller: &Caller) -> R
         precondition: precondition(request.precondition)?,
         ttl_ms: request.ttl_ms,
     };
-    Ok(Write { op, attempt: attempt(&request.request_id, request.known_revision)? })
+    Ok(Write { op, attempt: attempt(&request.request_id, request.known_revision, caller)? })
 }
 
 /// Also checks that the caller may read the key, because the response contains the value.
@@ -121,7 +124,7 @@ pub(in crate::service) fn add(request: v1::AddRequest, caller: &Caller) -> Resul
     let key = key(request.key, Action::Write, caller)?;
     caller.check_key(Action::Read, &key)?;
     let op = Op::Add { key, precondition: precondition(request.precondition)?, delta: request.delta };
-    Ok(Write { op, attempt: attempt(&request.request_id, request.known_revision)? })
+    Ok(Write { op, attempt: attempt(&request.request_id, request.known_revision, caller)? })
 }
 
 /// Converts a consistency level from the wire format. Returns an error for an unknown level, which a newer client may
@@ -154,7 +157,7 @@ pub(in crate::service) fn batch(mut request: v1::BatchWriteRequest, caller: &Cal
             Write { .. } => Err(invalid("only the whole batch can have a request id")),
         }
     };
-    let attempts = match request_id(&id)? {
+    let attempts = match request_id(&id, caller)? {
         None => Vec::new(),
         Some(id) if known_revisions.len() == request.operations.len() => {
             known_revisions.into_iter().map(|known_revision| Attempt { id, known_revision }).collect()
@@ -338,7 +341,7 @@ mod tests {
 
     #[test]
     fn request_ids() {
-        let of = |id: &'static [u8]| attempt(&id.into(), 7);
+        let of = |id: &'static [u8]| attempt(&id.into(), 7, &Caller::Anyone);
         assert_eq!(of(b""), Ok(None));
         let id = *b"0123456789abcdef";
         assert_eq!(of(b"0123456789abcdef"), Ok(Some(Attempt { id, known_revision: 7 })));
@@ -358,6 +361,17 @@ mod tests {
         let operations = vec![operation(v1::PutRequest { request_id: request_id.clone(), ..put_of(1, 1) })];
         let own = v1::BatchWriteRequest { operations, ..Default::default() };
         assert_eq!(reason(batch(own, &Caller::Anyone)), Some(Reason::InvalidArgument));
+    }
+
+    #[test]
+    fn request_ids_belong_to_their_user() {
+        let id = Bytes::from_static(b"0123456789abcdef");
+        let of = |caller: &Caller| attempt(&id, 7, caller).unwrap().unwrap().id;
+        let app = of(&Caller::user(&["write a*"]));
+        assert_eq!(app, of(&Caller::user(&["write b*"])), "only the name matters");
+        assert_eq!(app, bind_request_id(b"0123456789abcdef", "app"));
+        assert_ne!(app, bind_request_id(b"0123456789abcdef", "other"));
+        assert_eq!(of(&Caller::Node), id[..], "a forwarded id is bound already");
     }
 
     #[test]

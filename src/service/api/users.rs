@@ -8,13 +8,13 @@ use tonic::{Request, Response, Status};
 
 use super::request::invalid;
 use crate::access::{Rule, Rules};
-use crate::error::{Error, Reason, Result, to_status};
+use crate::error::{Error, Reason, Result, excerpt, to_status};
 use crate::limits::{RULES_BYTES_MAX, RULES_PER_USER_MAX, check_size};
 use crate::meta::{AuditEntry, Token, User, UserChange};
 use crate::node::{Node, unix_ms};
 use crate::proto::v1;
 use crate::proto::v1::users_server::Users;
-use crate::service::admission::caller::Caller;
+use crate::service::admission::caller::Origin;
 use crate::service::server::deadline::Clock;
 
 #[derive(Debug)]
@@ -40,7 +40,7 @@ impl Service {
         convert: impl FnOnce(T) -> Result<(String, UserChange)>,
     ) -> RpcResult<v1::ChangeUserResponse> {
         let limit = Clock::of(&request).unary();
-        let by = Caller::of(&request).name();
+        let by = Origin::of(&request).actor();
         let changed = match convert(request.into_inner()) {
             Ok((name, change)) => limit.write(self.node.change_user(&name, change, &by, limit.node)).await,
             Err(error) => Err(error),
@@ -114,7 +114,10 @@ impl Users for Service {
     ) -> RpcResult<v1::ListAuditLogResponse> {
         let entry = |entry: &Arc<AuditEntry>| v1::AuditEntry {
             at_unix_ms: entry.at,
-            user: entry.user.clone(),
+            number: entry.number,
+            user: entry.actor.name.clone(),
+            token: entry.token_id(),
+            address: entry.actor.address.clone(),
             action: entry.action.clone(),
         };
         let entries = self.node.metadata().map(|state| state.audit_log.iter().map(entry).collect());
@@ -126,7 +129,7 @@ fn rules(texts: &[Bytes]) -> Result<Rules> {
     check_size("the user has", texts.len(), RULES_PER_USER_MAX, "rules")?;
     let parse = |text: &Bytes| {
         check_size("the rule is", text.len(), RULES_BYTES_MAX, "bytes")?;
-        let in_rule = |why| invalid(format!("rule {:?}: {why}", String::from_utf8_lossy(text)));
+        let in_rule = |why| invalid(format!("rule {:?}: {why}", excerpt(&String::from_utf8_lossy(text))));
         Rule::parse(text).map_err(in_rule)
     };
     Ok(Rules(texts.iter().map(parse).collect::<Result<_>>()?))

@@ -9,14 +9,16 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UnixStream};
-use tokio::sync::watch;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::graceful_close::{AnyStream, LentStream, ReturnedStream, lend};
 use super::grpc::Dispatch;
 use super::listen::{self, Replaceable};
 use super::streams::Streams;
 use crate::limits;
+use crate::meta::ANONYMOUS;
+use crate::service::admission::connection_state::Connection;
 use crate::tls::{Accepted, Tls};
 
 /// The connection preface that an HTTP/2 client sends (RFC 9113, section 3.4).
@@ -29,10 +31,6 @@ const TLS_ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 70];
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The flow-control window of a stream, in bytes. It is large enough for a value of the maximum size, so that a client
-/// can send one without waiting for a round trip.
-const STREAM_WINDOW: u32 = 1024 * 1024 + 64 * 1024;
-
 /// Limits on streams that a client resets before the server accepts them (CVE-2023-44487), and on streams that the
 /// server resets because of client errors (CVE-2025-8671). If either limit is exceeded, the connection is closed.
 const PENDING_RESETS_MAX: usize = 20;
@@ -42,13 +40,17 @@ const ERROR_RESETS_MAX: usize = 1024;
 /// the GOAWAY frame.
 const LINGER_MAX: Duration = Duration::from_secs(1);
 
+/// How long a client has to finish its calls and read their errors, once its connection must end because of its token.
+/// A removed user must hold nothing after a second.
+const REJECTED_GRACE: Duration = Duration::from_millis(750);
+
 /// Who opened a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::service) enum Remote {
     /// Another node, which has proved that it has the cluster secret.
     Node,
-    /// A client that uses TLS, with its address.
-    Client(Option<SocketAddr>),
+    /// A client that uses TLS.
+    Client,
     /// A client that can't use TLS, on the port that is reserved for such clients.
     Anonymous,
     /// A program on the same machine that uses the Unix socket, with the ID of its user.
@@ -58,20 +60,11 @@ pub(in crate::service) enum Remote {
     Unknown,
 }
 
-impl Remote {
-    /// Returns the address of a client, for the log.
-    pub fn address(self) -> Option<SocketAddr> {
-        match self {
-            Remote::Client(address) => address,
-            Remote::Node | Remote::Anonymous | Remote::Local(_) | Remote::Unknown => None,
-        }
-    }
-}
-
 /// A connection that has not yet completed the TLS handshake and sent the HTTP/2 preface.
 struct Opening {
     replaceable: Replaceable,
     deadline: Instant,
+    address: Option<SocketAddr>,
 }
 
 /// Serves one connection until it closes. `plaintext` is the [`Remote`] of connections without TLS. If it is
@@ -86,7 +79,8 @@ pub(super) async fn serve(
     let open = dispatch.metrics.connections.clone();
     open.inc();
     let _open = Guard(move || open.dec());
-    let opening = Opening { replaceable, deadline: Instant::now() + dispatch.options.handshake };
+    let deadline = Instant::now() + dispatch.options.handshake;
+    let opening = Opening { replaceable, deadline, address: stream.peer_addr().ok() };
     match dispatch.tls.clone().filter(|_| plaintext != Remote::Anonymous) {
         None => serve_client(Box::new(stream), plaintext, opening, dispatch, stopping).await,
         // Box the future, so that connections without TLS don't need memory for it.
@@ -104,8 +98,8 @@ pub(super) async fn serve_local(
     let deadline = Instant::now() + dispatch.options.handshake;
     let mut stream: AnyStream = Box::new(stream);
     if has_preface(&mut stream, deadline, &dispatch, &stopping).await {
-        let stream = lend(stream, &PREFACE, None);
-        serve_http2(stream, Remote::Local(peer.uid()), None, dispatch, stopping).await;
+        let state = Connection::new(&dispatch.pools, (Remote::Local(peer.uid()), None), false, None);
+        serve_http2(lend(stream, &PREFACE, None), state, dispatch, stopping).await;
     }
 }
 
@@ -123,17 +117,17 @@ async fn wait_for_tls(
     };
     match accepted {
         Ok(Ok(Accepted::Client(stream))) => {
-            let remote = Remote::Client(stream.get_ref().0.peer_addr().ok());
-            serve_client(Box::new(stream), remote, opening, dispatch, stopping).await;
+            serve_client(Box::new(stream), Remote::Client, opening, dispatch, stopping).await;
         }
         // Don't wait for the preface of another node, because it waits for the server's first frame (see
         // [`Tls::connect`]). Other nodes are exempt from the limits on connections, because the cluster depends on
         // them.
         Ok(Ok(Accepted::Peer(stream))) => {
-            let Opening { replaceable, deadline } = opening;
+            let Opening { replaceable, deadline, address } = opening;
             drop(replaceable);
             let stream = lend(Box::new(stream), &[], Some(deadline));
-            serve_http2(stream, Remote::Node, None, dispatch, stopping).await;
+            let state = Connection::new(&dispatch.pools, (Remote::Node, address), false, None);
+            serve_http2(stream, state, dispatch, stopping).await;
         }
         Ok(Ok(Accepted::Plaintext(stream))) if tls.transition().is_some() => {
             serve_client(Box::new(stream), Remote::Unknown, opening, dispatch, stopping).await;
@@ -174,16 +168,16 @@ async fn serve_client(
     }
     // If clients need a token, the connection stays replaceable until a token arrives. Otherwise, anyone could use up
     // all connections.
-    let needs_token = matches!(remote, Remote::Client(_))
-        && dispatch.tls.as_ref().is_some_and(|tls| tls.transition().is_none());
-    let replaceable = Some(opening.replaceable).filter(|_| needs_token);
-    // Anyone can connect to the plaintext port, so half of the connections are reserved for TLS clients.
-    let reserved = if remote == Remote::Anonymous { dispatch.options.connections_max / 2 } else { 0 };
+    let is_stranger = dispatch.authenticator.needs_token(remote);
+    let replaceable = Some(opening.replaceable).filter(|_| is_stranger && remote == Remote::Client);
+    let state = Connection::new(&dispatch.pools, (remote, opening.address), is_stranger, replaceable);
+    // Anyone can connect to the plaintext port, so its connections count towards the user's share from the start.
+    let has_share = remote != Remote::Anonymous || state.share_of(ANONYMOUS, None).is_ok();
     match dispatch.clients.clone().try_acquire_owned() {
-        Ok(_permit) if dispatch.clients.available_permits() >= reserved => {
-            serve_http2(lend(stream, &PREFACE, None), remote, replaceable, dispatch, stopping).await;
+        Ok(_permit) if has_share => {
+            serve_http2(lend(stream, &PREFACE, None), state, dispatch, stopping).await
         }
-        _ => dispatch.metrics.connection_refused("limit"),
+        _ => dispatch.closed("limit", opening.address, "too many connections are open; closed a new one"),
     }
 }
 
@@ -212,15 +206,12 @@ async fn has_preface(
 
 async fn serve_http2(
     (stream, returned_stream): (LentStream, ReturnedStream),
-    remote: Remote,
-    replaceable: Option<Replaceable>,
+    state: Arc<Connection>,
     dispatch: Arc<Dispatch>,
     stopping: watch::Receiver<bool>,
 ) {
     let idle = dispatch.options.response_idle;
     let aborted = dispatch.metrics.responses_aborted.clone();
-    let resources = dispatch.pools.connection(remote, replaceable);
-    let lingering = resources.lingering.clone();
     let mut streams = Streams::new(idle, aborted.clone(), dispatch.is_disk_fast.clone());
     let mut builder = hyper::server::conn::http2::Builder::new(streams.executor());
     builder
@@ -229,23 +220,22 @@ async fn serve_http2(
         .timer(TokioTimer::new())
         .max_concurrent_streams(limits::STREAMS_PER_CONNECTION_MAX)
         .max_header_list_size(limits::HEADER_BYTES_MAX)
-        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_stream_window_size(limits::STREAM_WINDOW)
         .initial_connection_window_size(limits::CONNECTION_WINDOW)
         .keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
         .max_local_error_reset_streams(ERROR_RESETS_MAX);
     let signal = stopping.clone();
-    let user_rejected = dispatch.authenticator.user_rejected(&resources);
+    let is_rejected = Notify::new();
     let must_end = async {
         tokio::select! {
             () = listen::stopped(stopping) => {}
-            () = user_rejected => {}
+            () = is_rejected.notified() => {}
         }
     };
-    let service =
-        service_fn(move |request| dispatch.clone().call(request, resources.clone(), signal.clone()));
-    let connection = builder.serve_connection(TokioIo::new(stream), service);
+    let service = service_fn(|request| dispatch.call(request, &state, &signal));
+    let connection = builder.serve_connection(TokioIo::new(stream.charged_to(&state)), service);
     // Resolves to true after a graceful shutdown. At that point, the connection has been dropped, and has returned its
     // stream.
     let served = async {
@@ -269,9 +259,32 @@ async fn serve_http2(
             Err(error) => tracing::debug!(%error, "connection failed"),
         },
         // Wait for twice the idle limit. By then, every stream that can be reset individually has been reset.
-        count = lingering.wait_until_stuck(idle * 2) => {
+        count = state.lingering.wait_until_stuck(idle * 2) => {
             aborted.inc_by(count as u64);
-            tracing::debug!(count, "closed a connection whose client does not read its responses");
+            dispatch.closed("unread", state.address, UNREAD);
+        }
+        () = state.overflow.notified() => dispatch.closed("unread", state.address, UNREAD),
+        () = reject(&state, &dispatch, &is_rejected) => {}
+    }
+}
+
+const UNREAD: &str = "closed a connection whose client does not read its responses";
+
+/// Notifies `is_rejected` when a stranger has spent its budget, or when a token of the connection is no longer accepted.
+/// Resolves if that is still so after a grace period.
+async fn reject(state: &Connection, dispatch: &Dispatch, is_rejected: &Notify) {
+    loop {
+        tokio::select! {
+            () = state.over_budget.notified() => {
+                let problem = "closing a connection without a valid token: too many rejected calls or bytes";
+                dispatch.closed("no_token", state.address, problem);
+            }
+            () = dispatch.authenticator.revoked(state) => {}
+        }
+        is_rejected.notify_one();
+        sleep(REJECTED_GRACE).await;
+        if state.is_stranger() || dispatch.authenticator.is_revoked(state) {
+            return;
         }
     }
 }

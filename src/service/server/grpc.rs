@@ -6,11 +6,13 @@
 
 use std::collections::HashMap;
 use std::convert::Infallible;
-use std::future::Future;
+use std::future::{Future, ready};
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::Either;
 use hyper::body::Incoming;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::{Semaphore, watch};
@@ -21,9 +23,11 @@ use tonic::{Code, Status};
 use super::connection::{self, Remote};
 use super::deadline::Clock;
 use super::{listen, local_socket};
-use crate::error::{Error, Reason, to_status};
+use crate::access::{self, Lifetime, Method, Pool};
+use crate::error::{Error, Happened, Reason, excerpt, from_status, to_status};
 use crate::limits;
 use crate::metrics;
+use crate::node::on_behalf_of;
 use crate::proto::original::rush_kv_server::RushKvServer;
 use crate::proto::v1::cluster_server::ClusterServer;
 use crate::proto::v1::kv_server::KvServer;
@@ -32,10 +36,11 @@ use crate::proto::v1::peer_server::PeerServer;
 use crate::proto::v1::users_server::UsersServer;
 use crate::service::Backend;
 use crate::service::admission::caller::{Authenticator, Origin, connection_closing};
-use crate::service::admission::fair_share::{Connection, Pools};
+use crate::service::admission::connection_state::Connection;
+use crate::service::admission::fair_share::Pools;
 use crate::service::admission::request_body::{CallGrants, PartialMessage, RequestBody};
-use crate::service::admission::response;
-use crate::service::admission::response::{End, ResponseBody};
+use crate::service::admission::response::{CallState, ResponseBody};
+use crate::service::admission::{refusal_log, response};
 use crate::service::api::pipeline::ShutdownSignal;
 use crate::service::api::{cluster, health, kv, legacy, maintenance, peer, users};
 use crate::tls::Tls;
@@ -66,6 +71,8 @@ pub struct Options {
     pub handshakes_max: usize,
     pub calls_max: usize,
     pub scans_max: usize,
+    /// Maximum total memory of the endless streams, in bytes.
+    pub stream_bytes_max: usize,
     /// Maximum total size of the requests in flight, in bytes.
     pub request_bytes_max: usize,
     /// Maximum total size of the responses that clients have not read yet, in bytes.
@@ -85,6 +92,7 @@ impl Default for Options {
             handshakes_max: limits::HANDSHAKES_MAX,
             calls_max: limits::CALLS_MAX,
             scans_max: limits::SCANS_MAX,
+            stream_bytes_max: limits::STREAM_BYTES_MAX,
             request_bytes_max: limits::REQUEST_BYTES_MAX,
             response_bytes_max: limits::RESPONSE_BYTES_MAX,
             response_idle: limits::RESPONSE_IDLE_MAX,
@@ -94,26 +102,13 @@ impl Default for Options {
     }
 }
 
-/// Path of the call that carries Raft messages between two nodes, on one long-lived stream in each direction.
-const EXCHANGE: &str = "/rushkv.v1.Transport/Exchange";
-
-/// Path of the call that carries many requests on one stream. During shutdown, the stream ends when its in-flight
-/// requests have finished.
-const PIPELINE: &str = "/rushkv.v1.Kv/Pipeline";
-
-/// Calls whose response stream has no natural end. The server ends them when it stops.
-const LONG_LIVED: [&str; 5] = [
-    EXCHANGE,
-    "/rushkv.v1.Cluster/WatchTopology",
-    "/grpc.health.v1.Health/Watch",
-    "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
-    "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
+/// The descriptors of all services.
+pub(in crate::service) const DESCRIPTOR_SETS: [&[u8]; 4] = [
+    crate::proto::DESCRIPTORS,
+    tonic_health::pb::FILE_DESCRIPTOR_SET,
+    tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
+    tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,
 ];
-
-/// Calls whose response stream may outlast the caller's rights. The server ends such a stream when the caller loses
-/// these rights. Pipelines instead check the rights for each call.
-pub(in crate::service) const REVOCABLE: [&str; 2] =
-    ["/rushkv.v1.Kv/Scan", "/rushkv.v1.Cluster/WatchTopology"];
 
 /// Serves until `shutdown` resolves, then lets in-flight calls finish for up to `options.drain`.
 ///
@@ -177,7 +172,13 @@ async fn accept(
         dispatch.options.handshakes_max,
         dispatch.options.drain,
         listen::stopped(shutdown),
-        || dispatch.metrics.connection_refused("handshake_limit"),
+        || {
+            dispatch.closed(
+                "handshake_limit",
+                None,
+                "too many connections are in their handshake; closed the oldest",
+            )
+        },
         |stream, replaceable, stopping| {
             connection::serve(stream, plaintext, replaceable, dispatch.clone(), stopping)
         },
@@ -196,7 +197,7 @@ pub(super) struct Dispatch {
     pub(super) tls: Option<Arc<Tls>>,
     pub(super) is_disk_fast: Arc<dyn Fn() -> bool + Send + Sync>,
     pub(super) metrics: Arc<metrics::Grpc>,
-    pub(super) pools: Pools,
+    pub(super) pools: Arc<Pools>,
     /// One permit per connection from a client.
     pub(super) clients: Arc<Semaphore>,
     pub(super) options: Options,
@@ -218,17 +219,20 @@ impl Dispatch {
         options: Options,
     ) -> io::Result<Dispatch> {
         let reflection = || {
+            // Each version of the reflection service adds its own descriptors.
+            let [own, health, ..] = DESCRIPTOR_SETS;
             tonic_reflection::server::Builder::configure()
-                .register_encoded_file_descriptor_set(crate::proto::DESCRIPTORS)
-                .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+                .register_encoded_file_descriptor_set(own)
+                .register_encoded_file_descriptor_set(health)
         };
         let pools = Pools::new(&options, metrics.answer_bytes.clone());
+        node.report_problems_of_port(pools.clone());
         let tls = node.tls();
         let authenticator = Authenticator::new(node.clone(), metrics.clone());
         let reader = node.clone();
         let is_disk_fast = Arc::new(move || reader.is_disk_fast());
         let kv = kv::Service::new(node.clone(), metrics.clone());
-        let max = limits::DECODE_BYTES_MAX;
+        let (max, probe_max) = (limits::DECODE_BYTES_MAX, limits::PROBE_BYTES_MAX);
         let mut services: Vec<(&'static str, Handler)> = vec![
             (
                 "rushkv.RushKV",
@@ -243,14 +247,21 @@ impl Dispatch {
                     ClusterServer::new(cluster::Service::new(node.clone())).max_decoding_message_size(max)
                 ),
             ),
-            ("grpc.health.v1.Health", handler!(health.service())),
+            ("grpc.health.v1.Health", handler!(health.service().max_decoding_message_size(probe_max))),
             (
                 "grpc.reflection.v1.ServerReflection",
-                handler!(reflection().build_v1().map_err(io::Error::other)?),
+                handler!(
+                    reflection().build_v1().map_err(io::Error::other)?.max_decoding_message_size(probe_max)
+                ),
             ),
             (
                 "grpc.reflection.v1alpha.ServerReflection",
-                handler!(reflection().build_v1alpha().map_err(io::Error::other)?),
+                handler!(
+                    reflection()
+                        .build_v1alpha()
+                        .map_err(io::Error::other)?
+                        .max_decoding_message_size(probe_max)
+                ),
             ),
         ];
         if let Some(node) = node.peer() {
@@ -267,7 +278,7 @@ impl Dispatch {
                 let number = request.headers().get(crate::transport::NODE).map(|value| value.to_str());
                 match node.check_recipient(number.map(|number| number.unwrap_or_default())) {
                     Ok(()) => peers(request),
-                    Err(error) => Box::pin(std::future::ready(Ok(to_status(&error).into_http()))),
+                    Err(error) => Box::pin(ready(Ok(to_status(&error).into_http()))),
                 }
             };
             services.push(("rushkv.v1.Peer", Box::new(checked_peers)));
@@ -284,124 +295,154 @@ impl Dispatch {
         })
     }
 
+    /// Counts and logs a connection that the server closes because of a limit.
+    pub(super) fn closed(&self, limit: &'static str, client: Option<SocketAddr>, problem: &str) {
+        self.metrics.connection_refused(limit);
+        refusal_log::limit_reached(limit, client, problem);
+    }
+
     /// Handles a call. `stopping` becomes true when its connection has to end.
-    pub(super) async fn call(
-        self: Arc<Self>,
+    ///
+    /// The call is admitted or rejected immediately, not when its future is polled. Otherwise, the requests of many
+    /// connections could wait in memory without being counted.
+    pub(super) fn call(
+        self: &Arc<Self>,
         request: Request<Incoming>,
-        connection: Arc<Connection>,
-        stopping: watch::Receiver<bool>,
-    ) -> Result<Response<ResponseBody>, Infallible> {
-        let path = request.uri().path();
-        let call = self.metrics.call(path);
-        let (grants, memory) = match path.starts_with("/grpc.") {
-            true => (CallGrants::for_probe(&connection), connection.probe_memory.clone()),
-            false => (CallGrants::new(&connection), connection.response_memory.clone()),
+        connection: &Arc<Connection>,
+        stopping: &watch::Receiver<bool>,
+    ) -> impl Future<Output = Result<Response<ResponseBody>, Infallible>> + use<> {
+        let call = self.metrics.call(request.uri().path());
+        let is_grpc = |value: &header::HeaderValue| value.as_bytes().starts_with(b"application/grpc");
+        let is_grpc = request.headers().get(header::CONTENT_TYPE).is_some_and(is_grpc);
+        let admitted = match is_grpc {
+            true => self.admit(&request, connection, stopping),
+            false => Err(Error::new(Reason::InvalidArgument, "the content type must be application/grpc")),
         };
-        let grants = Arc::new(grants);
-        let (is_long_lived, is_revocable) = (LONG_LIVED.contains(&path), REVOCABLE.contains(&path));
-        let bound = response::bound(path);
+        let error = match admitted {
+            Ok((method, origin)) => {
+                return Either::Left(self.clone().respond(request, method, origin, call, stopping.clone()));
+            }
+            Err(error) => error,
+        };
+        let mut response = to_status(&error).into_http();
+        if !is_grpc {
+            // The gRPC protocol requires this status for any other content type.
+            *response.status_mut() = StatusCode::UNSUPPORTED_MEDIA_TYPE;
+        }
+        let (share, connection) = (connection.refuse(), connection.clone());
+        let state = CallState { call, method: None, connection, share, _grants: None, revoked: None };
+        Either::Right(ready(Ok(ResponseBody::wrap(response, state, None))))
+    }
+
+    /// Checks the rights of the caller, and reserves the resources for a call.
+    fn admit(
+        &self,
+        request: &Request<Incoming>,
+        connection: &Arc<Connection>,
+        stopping: &watch::Receiver<bool>,
+    ) -> Result<(&'static Method, Origin), Error> {
         // When a cluster secret is removed, connections from other nodes are closed gracefully. Someone who has the old
         // secret could keep such a connection open for a while, so reject new calls on it.
-        let is_ending = connection.remote == Remote::Node && *stopping.borrow();
-        let identified = match is_ending {
-            true => Err(connection_closing()),
-            false => self.authenticator.identify(&request, &connection),
-        };
-        let admitted = identified.and_then(|caller| {
-            bound.room.map_or(Ok(()), |room| memory.check_room(room))?;
-            Ok(Origin { connection: connection.clone(), caller })
-        });
-        let (response, revoked) = match admitted {
-            Ok(origin) => {
-                let revoked = if is_revocable { origin.caller.revoked() } else { None };
-                (self.respond(request, origin, &grants, &stopping).await, revoked)
-            }
-            Err(error) => (to_status(&error).into_http(), None),
-        };
-        let (parts, body) = response.into_parts();
-        let end = End { stopping: is_long_lived.then_some(stopping), revoked };
-        let response = (&parts.headers, body);
-        let body = ResponseBody::new(response, call, grants, memory, &connection, bound.refusable, end);
-        Ok(Response::from_parts(parts, body))
+        if connection.remote == Remote::Node && *stopping.borrow() {
+            return Err(connection_closing());
+        }
+        let path = request.uri().path();
+        let method = access::method(path).ok_or_else(|| unknown_method(path))?;
+        let caller = self.authenticator.identify(method, request.headers(), connection)?;
+        let share = caller.share(connection).clone();
+        response::check_room(method, &share)?;
+        let grants = Arc::new(CallGrants::new(method, &share, request.headers())?);
+        Ok((method, Origin { connection: connection.clone(), caller, share, grants }))
     }
 
     async fn respond(
-        &self,
+        self: Arc<Self>,
         request: Request<Incoming>,
+        method: &'static Method,
         origin: Origin,
-        grants: &Arc<CallGrants>,
-        stopping: &watch::Receiver<bool>,
-    ) -> Response<tonic::body::Body> {
-        let grpc = |value: &header::HeaderValue| value.as_bytes().starts_with(b"application/grpc");
-        if !request.headers().get(header::CONTENT_TYPE).is_some_and(grpc) {
-            // The gRPC protocol requires this status for any other content type.
-            let mut response = Response::new(tonic::body::Body::empty());
-            *response.status_mut() = StatusCode::UNSUPPORTED_MEDIA_TYPE;
-            return response;
-        }
-        let refuse = |reason, message: String| to_status(&Error::new(reason, message)).into_http();
-        let path = request.uri().path();
-        let service =
-            path.strip_prefix('/').and_then(|path| path.split_once('/')).map(|(service, _)| service);
-        let Some((service, handler)) = service.and_then(|name| self.services.get_key_value(name)) else {
-            return refuse(Reason::Unimplemented, format!("this server has no method {path:?}"));
+        call: metrics::Call,
+        stopping: watch::Receiver<bool>,
+    ) -> Result<Response<ResponseBody>, Infallible> {
+        let Origin { connection, caller, share, grants } = origin.clone();
+        let (service, _) = method.path[1..].split_once('/').expect("METHODS holds /service/method");
+        let mut response = match self.services.get(service) {
+            Some(handler) => {
+                on_behalf_of(caller.login().cloned(), handler(prepare(request, method, origin, &stopping)))
+                    .await?
+            }
+            None => to_status(&unknown_method(method.path)).into_http(),
         };
-        if path == EXCHANGE {
-            // The transport has limits of its own. Raft messages are never refused here, because replication must
-            // continue under load.
-            let credential = origin.caller.credential(stopping);
-            let request = request.map(|body| RequestBody::unbounded(body).with_credential(credential));
-            return match handler(request).await {
-                Ok(response) => response,
-                Err(never) => match never {},
-            };
+        if method.pool != Pool::Transport && !service.starts_with("grpc.") {
+            response = with_detail(response, connection.address);
         }
-        if let Err(error) = grants.admit() {
-            return to_status(&error).into_http();
+        if method.pool == Pool::Streams {
+            // The first request is gone. From now on, the pool of streams covers the memory.
+            grants.bytes.shrink_to(0);
         }
-        if path == PIPELINE {
-            let partial = Arc::new(PartialMessage::new(&origin.connection));
-            let mut request = request.map(|body| RequestBody::messages(body, partial.clone()));
-            request.extensions_mut().insert(partial);
-            request.extensions_mut().insert(origin);
-            request.extensions_mut().insert(ShutdownSignal(stopping.clone()));
-            return match handler(request).await {
-                Ok(response) => with_detail(response),
-                Err(never) => match never {},
-            };
-        }
-        let clock = Clock::start(request.headers());
-        let deadline = clock.limit(limits::CALL_DEADLINE_DEFAULT, limits::CALL_DEADLINE_MAX).client;
-        let credential = origin.caller.credential(stopping);
-        let mut request =
-            request.map(|body| RequestBody::new(body, grants.clone(), deadline).with_credential(credential));
-        request.extensions_mut().insert(clock);
-        request.extensions_mut().insert(origin);
-        match handler(request).await {
-            Ok(response) if service.starts_with("grpc.") => response,
-            Ok(response) => with_detail(response),
-            Err(never) => match never {},
-        }
+        let (revoked, stopping) = match method.lifetime {
+            Lifetime::Unary | Lifetime::Pipelined => (None, None),
+            Lifetime::Finite => (caller.revoked(), None),
+            Lifetime::Endless | Lifetime::Duplex => (caller.revoked(), Some(stopping)),
+        };
+        let state =
+            CallState { call, method: Some(method), connection, share, _grants: Some(grants), revoked };
+        Ok(ResponseBody::wrap(response, state, stopping))
     }
+}
+
+fn unknown_method(path: &str) -> Error {
+    Error::new(Reason::Unimplemented, format!("this server has no method {:?}", excerpt(path)))
+}
+
+/// Limits the body of a request, and adds the extensions that the services need.
+fn prepare(
+    mut request: Request<Incoming>,
+    method: &Method,
+    origin: Origin,
+    stopping: &watch::Receiver<bool>,
+) -> Request<RequestBody> {
+    let clock = Clock::start(request.headers());
+    let mut request = if method.lifetime == Lifetime::Pipelined {
+        let partial = Arc::new(PartialMessage::new(&origin.share));
+        request.extensions_mut().insert(partial.clone());
+        request.extensions_mut().insert(ShutdownSignal(stopping.clone()));
+        request.map(|body| RequestBody::messages(body, partial))
+    } else {
+        let body = |body| match method.pool {
+            Pool::Transport => RequestBody::unbounded(body),
+            _ => RequestBody::new(body, origin.grants.clone(), clock.unary().client),
+        };
+        request.map(body).map(|body| body.with_credential(origin.caller.credential(stopping)))
+    };
+    request.extensions_mut().insert(clock);
+    request.extensions_mut().insert(origin);
+    request
 }
 
 /// Adds an error detail to failures that have none, so that the client knows that the call had no effect. RushKV's
 /// services attach a detail to every error. An error without a detail comes from tonic and occurred before the call
-/// reached a service: the request was too large or could not be decoded.
-fn with_detail(response: Response<tonic::body::Body>) -> Response<tonic::body::Body> {
+/// reached a service: the request was too large, was compressed or could not be decoded.
+fn with_detail(
+    response: Response<tonic::body::Body>,
+    client: Option<SocketAddr>,
+) -> Response<tonic::body::Body> {
     let Some(status) = Status::from_header_map(response.headers()) else { return response };
-    if status.code() == Code::Ok || !status.details().is_empty() {
-        return response;
-    }
-    let reason = match status.code() {
-        Code::OutOfRange | Code::ResourceExhausted => Reason::TooLarge,
-        Code::Unimplemented => Reason::Unimplemented,
-        _ => Reason::InvalidArgument,
-    };
-    let message = match reason {
-        Reason::TooLarge => format!("the request is too large: {}", status.message()),
-        Reason::Unimplemented => format!("this server has no such method: {}", status.message()),
-        _ => format!("the request can't be decoded: {}", status.message()),
+    let (reason, message) = match status.code() {
+        Code::Ok => return response,
+        code if !status.details().is_empty() => {
+            if code == Code::InvalidArgument && from_status(&status, Happened::No).reason == Reason::TooLarge
+            {
+                refusal_log::limit_reached("size", client, status.message());
+            }
+            return response;
+        }
+        Code::OutOfRange | Code::ResourceExhausted => {
+            let message = format!("the request is too large: {}", status.message());
+            refusal_log::limit_reached("size", client, &message);
+            (Reason::TooLarge, message)
+        }
+        Code::Unimplemented => (Reason::Unimplemented, "this server does not support compression".into()),
+        _ => (Reason::InvalidArgument, format!("the request can't be decoded: {}", status.message())),
     };
     to_status(&Error::new(reason, message)).into_http()
 }

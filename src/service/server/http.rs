@@ -217,8 +217,13 @@ impl<N: Backend> Responder<N> {
             let label = if header.is_some() { "invalid_token" } else { "no_token" };
             return refuse(StatusCode::UNAUTHORIZED, label, message);
         };
-        let found = tokens.borrow().find(&token, unix_ms());
-        match found {
+        let index = tokens.borrow().clone();
+        match index.find(&token, unix_ms()) {
+            Ok(_) if index.outdated.is_some() => refuse(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "outdated_users",
+                "the users of this node are outdated",
+            ),
             Ok(login) if login.user.rules.allow(Action::Monitor) => Ok(()),
             Ok(login) => {
                 let message = format!("the user {} needs the rule \"monitor\"", login.user.name);

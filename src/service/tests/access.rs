@@ -1,22 +1,23 @@
 //! Tests that secured nodes reject calls without the necessary rights, and that these calls have no effect.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::{Buf as _, BufMut as _, Bytes};
+use bytes::Bytes;
 use prost::Message as _;
+use rushkv_client::testing::Encoded;
 use rushkv_client::token::Token;
 use tokio::net::UnixListener;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Response, Status};
 
 use super::{Fake, Options, Server, assert_status, put};
-use crate::access::{METHODS, Right, Rule, Rules};
+use crate::access::{Lifetime, METHODS, Method, Right, Rule, Rules};
 use crate::kv::Record;
 use crate::meta::{self, TokenIndex, User, Users};
 use crate::node::unix_ms;
@@ -24,7 +25,7 @@ use crate::proto::v1::kv_client::KvClient;
 use crate::proto::v1::pipeline_request::Call;
 use crate::proto::v1::pipeline_response::Outcome;
 use crate::proto::{original, v1};
-use crate::service::server::grpc::REVOCABLE;
+use crate::service::server::grpc::DESCRIPTOR_SETS;
 use crate::tls::testing::{client_channel, node_tls};
 use crate::tls::{Tls, Transition};
 use crate::transport::FORWARDED;
@@ -58,43 +59,6 @@ fn with_token<T>(message: T, token: &Token) -> Request<T> {
     request
 }
 
-/// Sends and receives encoded messages.
-struct Encoded;
-
-impl Codec for Encoded {
-    type Encode = Vec<u8>;
-    type Decode = Bytes;
-    type Encoder = Encoded;
-    type Decoder = Encoded;
-
-    fn encoder(&mut self) -> Encoded {
-        Encoded
-    }
-
-    fn decoder(&mut self) -> Encoded {
-        Encoded
-    }
-}
-
-impl Encoder for Encoded {
-    type Item = Vec<u8>;
-    type Error = Status;
-
-    fn encode(&mut self, message: Vec<u8>, to: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        to.put_slice(&message);
-        Ok(())
-    }
-}
-
-impl Decoder for Encoded {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(from.copy_to_bytes(from.remaining())))
-    }
-}
-
 async fn call(channel: &Channel, path: &str, request: Request<Vec<u8>>) -> Result<Bytes, Status> {
     let mut client = tonic::client::Grpc::new(channel.clone());
     client.ready().await.unwrap();
@@ -122,17 +86,22 @@ async fn calls_without_the_necessary_right_are_rejected_and_have_no_effect() {
     server.node.tokens.send_replace(index(known()));
     let channel = client_channel(&tls, server.address).await;
     let records = server.node.records.lock().unwrap().clone();
+    // A connection without a valid token would be closed after a few of the following calls.
+    let get = v1::GetRequest { key: "app/1".into(), consistency: 0 };
+    KvClient::new(channel.clone()).get(with_token(get, &reader)).await.unwrap();
 
     let with_header = |header: &str| {
         let mut request = Request::new(Vec::new());
         request.metadata_mut().insert("authorization", header.parse().unwrap());
         request
     };
-    for (path, right) in METHODS {
+    for Method { path, right, .. } in METHODS {
         let (code, reason) = match right {
             Right::Anyone => continue,
             Right::Nodes => (Code::PermissionDenied, "PERMISSION_DENIED"),
-            Right::AnyUser | Right::Keys | Right::Cluster(_) => (Code::Unauthenticated, "UNAUTHENTICATED"),
+            Right::AnyUser | Right::Keys | Right::Monitor | Right::Admin | Right::ChangeUsers => {
+                (Code::Unauthenticated, "UNAUTHENTICATED")
+            }
         };
         for (name, request) in [
             ("no token", Request::new(Vec::new())),
@@ -146,7 +115,7 @@ async fn calls_without_the_necessary_right_are_rejected_and_have_no_effect() {
             assert_status(&status, code, reason, "no");
             assert!(!status.message().contains("rushkv-token-"), "{status:?}");
         }
-        if matches!(right, Right::Nodes | Right::Cluster(_)) {
+        if !matches!(right, Right::AnyUser | Right::Keys) {
             let status = call(&channel, path, with_token(Vec::new(), &reader)).await.unwrap_err();
             assert_status(&status, Code::PermissionDenied, "PERMISSION_DENIED", "no");
         }
@@ -171,7 +140,7 @@ async fn calls_without_the_necessary_right_are_rejected_and_have_no_effect() {
         ("/rushkv.v1.Kv/Scan", beyond.encode_to_vec()),
     ];
     // Another test covers pipelines.
-    for (path, _) in METHODS.iter().filter(|(path, _)| path.starts_with("/rushkv.v1.Kv/")) {
+    for Method { path, .. } in METHODS.iter().filter(|method| method.path.starts_with("/rushkv.v1.Kv/")) {
         let is_tested = path.ends_with("/Pipeline") || calls.iter().any(|(tested, _)| tested == path);
         assert!(is_tested, "add {path} to the calls");
     }
@@ -214,6 +183,41 @@ async fn an_isolated_node_does_not_reject_tokens_that_may_be_new() {
     client.put(with_token(put("k", "v"), &known)).await.unwrap();
     let status = client.put(with_token(put("k", "v"), &new)).await.unwrap_err();
     assert_status(&status, Code::Unavailable, "UNAVAILABLE", "no");
+}
+
+#[tokio::test]
+async fn a_node_with_outdated_users_serves_none_of_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let token = Token::generate().unwrap();
+    let users = || index([user("app", &["read,write *"], &token, None)]);
+    let (server, tls) = start(dir.path(), None, users()).await;
+    let channel = client_channel(&tls, server.address).await;
+    let mut cluster = v1::cluster_client::ClusterClient::new(channel.clone());
+    let mut watch = cluster.watch_topology(with_token(v1::WatchTopologyRequest {}, &token)).await.unwrap();
+    watch.get_mut().message().await.unwrap();
+    let mut outdated = users();
+    Arc::get_mut(&mut outdated).unwrap().outdated = Some("the node is behind".into());
+    server.node.tokens.send_replace(outdated);
+    assert_status(&watch.get_mut().message().await.unwrap_err(), Code::Unavailable, "UNAVAILABLE", "no");
+    for method in METHODS.iter().filter(|method| !matches!(method.right, Right::Anyone | Right::Nodes)) {
+        let status = call(&channel, method.path, with_token(Vec::new(), &token)).await.unwrap_err();
+        assert_status(&status, Code::Unavailable, "UNAVAILABLE", "no");
+    }
+    server.node.tokens.send_replace(users());
+    KvClient::new(channel).put(with_token(put("k", "v"), &token)).await.unwrap();
+}
+
+#[tokio::test]
+async fn users_change_only_with_a_token_during_the_move_to_tls() {
+    let dir = tempfile::tempdir().unwrap();
+    let (server, tls) = start(dir.path(), Some(Transition::Accept), index([])).await;
+    for channel in [server.channel().await, client_channel(&tls, server.address).await] {
+        KvClient::new(channel.clone()).put(put("k", "v")).await.unwrap();
+        for method in METHODS.iter().filter(|method| method.right == Right::ChangeUsers) {
+            let status = call(&channel, method.path, Request::new(Vec::new())).await.unwrap_err();
+            assert_status(&status, Code::Unauthenticated, "UNAUTHENTICATED", "no");
+        }
+    }
 }
 
 #[tokio::test]
@@ -285,7 +289,10 @@ async fn an_open_pipeline_loses_rights_with_its_user() {
     let mut id = 0;
     let mut send = async |call: Call| {
         id += 1;
-        requests.send(v1::PipelineRequest { id, timeout_ms: 0, call: Some(call) }).await.unwrap();
+        requests
+            .send(v1::PipelineRequest { id, timeout_ms: 0, call: Some(call), users_revision: 0 })
+            .await
+            .unwrap();
         match responses.message().await.unwrap().unwrap().outcome.unwrap() {
             Outcome::Error(error) => Err((error.reason, error.happened)),
             _ => Ok(()),
@@ -318,10 +325,8 @@ async fn an_open_pipeline_loses_rights_with_its_user() {
     // Nothing notifies the server when a token expires.
     let expiring = user("app", &["read *"], &token, Some(unix_ms() + 100));
     server.node.tokens.send_replace(index([expiring]));
-    while send(put_key("4")).await == Err(("PERMISSION_DENIED".into(), "no".into())) {}
-    assert_eq!(send(put_key("5")).await, Err(("UNAUTHENTICATED".into(), "no".into())));
-    server.node.tokens.send_replace(index([]));
-    assert_eq!(send(put_key("6")).await, Err(("UNAUTHENTICATED".into(), "no".into())));
+    let end = tokio::time::timeout(Duration::from_secs(10), responses.message()).await.unwrap();
+    assert_eq!(end.unwrap().unwrap().outcome, Some(Outcome::Closed(true)));
     let written: Vec<Bytes> = server.node.records.lock().unwrap().keys().cloned().collect();
     assert_eq!(written, ["1", "3"]);
 }
@@ -413,27 +418,26 @@ async fn open_streams_end_when_their_token_is_revoked() {
     assert!(received < 32, "all records were sent");
 }
 
-/// Streams that are missing from `REVOCABLE` would outlast the rights of their callers.
 #[test]
-fn streams_that_need_rights_are_revocable() {
-    let files = prost_types::FileDescriptorSet::decode(crate::proto::DESCRIPTORS).unwrap();
-    let mut streams = Vec::new();
-    for file in &files.file {
-        for service in &file.service {
-            let methods = service.method.iter().filter(|method| method.server_streaming());
-            let path = |method: &prost_types::MethodDescriptorProto| {
-                format!("/{}.{}/{}", file.package(), service.name(), method.name())
-            };
-            streams.extend(methods.map(path));
+fn the_table_of_methods_matches_the_descriptors() {
+    let mut described = BTreeMap::new();
+    for set in DESCRIPTOR_SETS {
+        for file in prost_types::FileDescriptorSet::decode(set).unwrap().file {
+            for (service, method) in
+                file.service.iter().flat_map(|one| one.method.iter().map(move |it| (one.name(), it)))
+            {
+                let path = format!("/{}.{service}/{}", file.package(), method.name());
+                described.insert(path, (method.client_streaming(), method.server_streaming()));
+            }
         }
     }
-    // Pipelines check the rights for each call, and the transport is reserved for nodes.
-    streams
-        .retain(|path| !["/rushkv.v1.Kv/Pipeline", "/rushkv.v1.Transport/Exchange"].contains(&path.as_str()));
-    streams.sort();
-    let mut revocable = REVOCABLE;
-    revocable.sort();
-    assert_eq!(streams, revocable);
+    let streams = |method: &Method| match method.lifetime {
+        Lifetime::Unary => (false, false),
+        Lifetime::Finite | Lifetime::Endless => (false, true),
+        Lifetime::Duplex | Lifetime::Pipelined => (true, true),
+    };
+    let listed: BTreeMap<_, _> = METHODS.iter().map(|one| (one.path.to_string(), streams(one))).collect();
+    assert_eq!(listed, described);
 }
 
 #[tokio::test]

@@ -20,7 +20,9 @@ use crate::proto::v1::kv_client::KvClient;
 use crate::proto::v1::kv_server::Kv as _;
 use crate::proto::{original as original_proto, v1};
 use crate::service::admission::caller::{Caller, Origin};
+use crate::service::admission::connection_state::Connection;
 use crate::service::admission::fair_share::Pools;
+use crate::service::admission::request_body::CallGrants;
 use crate::service::api::{kv, legacy};
 use crate::service::server::connection::Remote;
 use crate::service::server::deadline::Clock;
@@ -257,8 +259,11 @@ fn with_short_timeout<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.extensions_mut().insert(Clock::start(&headers));
     let responses = prometheus::IntGauge::new("held", "held").unwrap();
-    let connection = Pools::new(&Options::default(), responses).connection(Remote::Unknown, None);
-    request.extensions_mut().insert(Origin { connection, caller: Caller::Anyone });
+    let connection =
+        Connection::new(&Pools::new(&Options::default(), responses), (Remote::Unknown, None), false, None);
+    let (method, share) = (crate::access::method("/rushkv.v1.Kv/Put").unwrap(), connection.share.clone());
+    let grants = Arc::new(CallGrants::new(method, &share, &headers).unwrap());
+    request.extensions_mut().insert(Origin { connection, caller: Caller::Anyone, share, grants });
     request
 }
 

@@ -2,6 +2,7 @@
 
 mod access;
 mod calls;
+mod greedy_clients;
 mod pipeline;
 mod port;
 mod slow_clients;

@@ -34,7 +34,9 @@ impl Stream {
     }
 
     fn send(&self, id: u64, call: impl Into<Option<Call>>) {
-        self.requests.try_send(v1::PipelineRequest { id, timeout_ms: 0, call: call.into() }).unwrap();
+        self.requests
+            .try_send(v1::PipelineRequest { id, timeout_ms: 0, call: call.into(), users_revision: 0 })
+            .unwrap();
     }
 
     async fn response(&mut self) -> v1::PipelineResponse {

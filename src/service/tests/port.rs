@@ -343,7 +343,7 @@ async fn health_checks_are_limited_on_each_connection() {
     let mut other = HealthClient::new(server.channel().await);
     other.check(HealthCheckRequest::default()).await.unwrap();
     let large = HealthCheckRequest { service: "s".repeat(2 * PROBE_BYTES_MAX) };
-    assert_eq!(other.check(large).await.unwrap_err().code(), Code::ResourceExhausted);
+    assert_eq!(other.check(large).await.unwrap_err().code(), Code::OutOfRange);
 }
 
 #[tokio::test]

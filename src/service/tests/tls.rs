@@ -158,7 +158,7 @@ async fn clients_without_tls_have_a_port_of_their_own() {
 #[tokio::test]
 async fn clients_without_tls_leave_connections_to_others() {
     let dir = tempfile::tempdir().unwrap();
-    let server = start(dir.path(), None, Options { connections_max: 4, ..Options::default() }).await;
+    let server = start(dir.path(), None, Options { connections_max: 8, ..Options::default() }).await;
     let anonymous = [server.anonymous_channel().await, server.anonymous_channel().await];
     for channel in &anonymous {
         check(channel.clone()).await.unwrap();

@@ -31,7 +31,7 @@ fn handshake(class: Class) -> v1::Handshake {
 }
 
 fn opening(handshake: v1::Handshake) -> v1::Frame {
-    v1::Frame { handshake: Some(handshake), messages: Vec::new() }
+    v1::Frame { handshake: Some(handshake), messages: Vec::new(), users_revision: 0 }
 }
 
 fn message(request: u64) -> v1::Message {
@@ -46,7 +46,7 @@ fn message(request: u64) -> v1::Message {
 }
 
 fn frame(messages: Vec<v1::Message>) -> v1::Frame {
-    v1::Frame { handshake: None, messages }
+    v1::Frame { handshake: None, messages, users_revision: 0 }
 }
 
 async fn exchange(

@@ -251,7 +251,12 @@ async fn calls_are_forwarded_only_once() {
         let proposed = peer
             .propose(ProposeRequest { cluster_id: cluster_id.clone(), group, command, ..Default::default() })
             .await;
-        let read = ReadKeysRequest { cluster_id: cluster_id.clone(), keys: vec!["k".into()], stale: false };
+        let read = ReadKeysRequest {
+            cluster_id: cluster_id.clone(),
+            keys: vec!["k".into()],
+            stale: false,
+            users_revision: 0,
+        };
         let read = peer.read_keys(read).await;
         for status in [proposed.map(drop).unwrap_err(), read.map(drop).unwrap_err()] {
             let error = from_status(&status, Happened::Unknown);

@@ -115,7 +115,8 @@ pub enum Command {
     User(User),
     /// Show the last 1,000 administrative changes, and who made them
     ///
-    /// The log contains changes to users, nodes and settings.
+    /// The log contains changes to users, nodes, settings and the secret, and compactions and recoveries. Each node also
+    /// writes the entries to its own log, which keeps older ones.
     Audit,
 }
 

@@ -154,9 +154,19 @@ fn expiry(token: &v1::Token) -> Option<String> {
 
 /// Prints the audit log, starting with the oldest change.
 pub(super) async fn audit(client: &Client, printer: &mut Printer) -> Outcome {
-    let columns = [column("TIME", "time"), column("USER", "user"), column("CHANGE", "change")];
-    let row =
-        |entry: v1::AuditEntry| vec![time(entry.at_unix_ms).into(), entry.user.into(), entry.action.into()];
+    let columns = [
+        column("NUMBER", "number"),
+        column("TIME", "time"),
+        column("USER", "user"),
+        column("TOKEN", "token"),
+        column("CLIENT", "client"),
+        column("CHANGE", "change"),
+    ];
+    let optional = |text: String| if text.is_empty() { Cell::Missing } else { text.into() };
+    let row = |v1::AuditEntry { number, at_unix_ms, user, token, address, action }| {
+        let (token, address) = (optional(token), optional(address));
+        vec![Cell::Number(number), time(at_unix_ms).into(), user.into(), token, address, action.into()]
+    };
     let rows: Vec<Vec<Cell>> = client.audit_log().await?.into_iter().map(row).collect();
     printer.rows(&columns, &rows)?;
     Ok(0)
@@ -261,10 +271,22 @@ mod tests {
     async fn the_audit_log_shows_who_made_which_change() {
         let fake = Fake::start().await;
         let expected = "\
-2023-11-14T22:13:20Z\talice\tuser add app: read,write app/*
-2023-11-14T22:14:21Z\tnode4\tcluster join db4:8080
+1\t2023-11-14T22:13:20Z\talice\t3f2a91c0\t10.0.0.9:51000\tuser add app: read,write app/*
+2\t2023-11-14T22:14:21Z\tnode:node4\t\t\tcluster join db4:8080
 ";
         assert_eq!(ok(&fake, &["audit"]).await, expected);
+    }
+
+    #[tokio::test]
+    async fn errors_do_not_show_a_misplaced_token() {
+        let fake = Fake::start().await;
+        let token = rushkv_client::token::Token::generate().unwrap();
+        let text = token.expose();
+        for words in [&[text][..], &["user", "remove", text], &["-o", "json", "secret", "ca", text]] {
+            let output = ctl(&fake, words).await;
+            assert!(output.exit != 0 && output.err.contains("rushkv-token-***"), "{output:?}");
+            assert!(!output.err.contains(&text[20..40]), "{output:?}");
+        }
     }
 
     #[tokio::test]

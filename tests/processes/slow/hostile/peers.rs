@@ -31,7 +31,7 @@ fn handshake(cluster_id: &str, from: u32, class: i32) -> v1::Frame {
         protocol_min: 1,
         protocol_max: 1,
     };
-    v1::Frame { handshake: Some(handshake), messages: Vec::new() }
+    v1::Frame { handshake: Some(handshake), messages: Vec::new(), users_revision: 0 }
 }
 
 fn data(stream: u32, frame_of_messages: &v1::Frame) -> Vec<u8> {
@@ -68,7 +68,10 @@ async fn invalid_messages_after_a_valid_handshake() {
                 let length = rng.below(100) as usize;
                 body.extend(rng.bytes(length));
                 let messages = vec![to_replica(request, rng.below(7) as u32, from, body)];
-                if connection.send(&data(1, &v1::Frame { handshake: None, messages })).is_err() {
+                if connection
+                    .send(&data(1, &v1::Frame { handshake: None, messages, users_revision: 0 }))
+                    .is_err()
+                {
                     break;
                 }
             }
@@ -116,7 +119,8 @@ async fn peer_that_never_reads() {
             // Send messages until the server stops reading or the time is up.
             for request in 0..4000 {
                 let messages = vec![to_replica(request, 1, 2, vec![7; 64 * 1024])];
-                let sent = connection.send(&data(1, &v1::Frame { handshake: None, messages }));
+                let sent =
+                    connection.send(&data(1, &v1::Frame { handshake: None, messages, users_revision: 0 }));
                 if sent.is_err() || Instant::now() > end {
                     break;
                 }
@@ -264,6 +268,7 @@ async fn oversized_requests_are_rejected() {
             cluster_id: cluster_id.clone(),
             keys: keys.into_iter().map(Into::into).collect(),
             stale,
+            users_revision: 0,
         };
         for (asked, reason) in [
             (vec![vec![b'k'; 70_000]], Reason::TooLarge),

@@ -1,0 +1,103 @@
+//! The limits on the repeated fields of requests. They are checked before a request is decoded, because an item of two
+//! bytes can need a hundred times as much memory afterwards.
+//!
+//! A test of the server sends each repeated field in the descriptors with too many items.
+
+use std::any::TypeId;
+
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+
+use super::v1;
+use crate::error::Result;
+use crate::limits::{
+    BATCH_OPERATIONS_MAX, MEMBERS_MAX, PARTITIONS_MAX, PEER_FRAME_MESSAGES_MAX, RULES_PER_USER_MAX,
+    check_size,
+};
+
+/// What a list contains.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Items {
+    /// Messages, strings or bytes: each occurrence of the field is an item.
+    Records,
+    /// Integers, which may be packed into one occurrence.
+    Numbers,
+}
+
+/// Checks the lists in an encoded message of type `M`.
+pub(super) fn check<M: 'static>(message: &[u8]) -> Result<()> {
+    use Items::{Numbers, Records};
+    let partitions_max = PARTITIONS_MAX as usize;
+    // `path` contains the numbers of the fields that lead to the list.
+    let list = |of: TypeId, path: &[u32], items, subject, max, unit| match of == TypeId::of::<M>() {
+        true => check_size(subject, count(message, path, items).unwrap_or_else(|so_far| so_far), max, unit),
+        false => Ok(()),
+    };
+    let batch = TypeId::of::<v1::BatchWriteRequest>();
+    list(batch, &[1], Records, "the batch has", BATCH_OPERATIONS_MAX, "operations")?;
+    list(batch, &[3], Numbers, "the batch has", BATCH_OPERATIONS_MAX, "known revisions")?;
+    list(TypeId::of::<v1::BatchGetRequest>(), &[1], Records, "the batch has", BATCH_OPERATIONS_MAX, "keys")?;
+    list(TypeId::of::<v1::ReadKeysRequest>(), &[2], Records, "the batch has", BATCH_OPERATIONS_MAX, "keys")?;
+    list(TypeId::of::<v1::ScanRequest>(), &[9], Numbers, "the scan skips", partitions_max, "partitions")?;
+    list(TypeId::of::<v1::ReadRangeRequest>(), &[2], Records, "the scan has", partitions_max, "partitions")?;
+    let check = TypeId::of::<v1::CheckConsistencyRequest>();
+    list(check, &[1], Numbers, "the check has", partitions_max, "partitions")?;
+    list(TypeId::of::<v1::AddUserRequest>(), &[2], Records, "the user has", RULES_PER_USER_MAX, "rules")?;
+    list(TypeId::of::<v1::SetRulesRequest>(), &[2], Records, "the user has", RULES_PER_USER_MAX, "rules")?;
+    // A node lists itself, and each of its peers.
+    list(TypeId::of::<v1::HelloRequest>(), &[1, 3], Records, "the node has", 2 * MEMBERS_MAX, "peers")?;
+    list(TypeId::of::<v1::HelloRequest>(), &[1, 7], Records, "the cluster has", MEMBERS_MAX, "members")?;
+    list(TypeId::of::<v1::PrepareRequest>(), &[1, 3], Records, "the cluster has", MEMBERS_MAX, "members")?;
+    list(TypeId::of::<v1::DissolveRequest>(), &[3], Records, "the cluster has", MEMBERS_MAX, "addresses")?;
+    list(TypeId::of::<v1::Frame>(), &[2], Records, "the frame has", PEER_FRAME_MESSAGES_MAX, "messages")
+}
+
+/// Counts the items of the list at `path`. If the message is malformed, the error contains the number of items before
+/// the fault, which prost would decode, too.
+fn count(mut rest: &[u8], path: &[u32], items: Items) -> Result<usize, usize> {
+    let mut total = 0;
+    while !rest.is_empty() {
+        let (number, wire_type) = decode_key(&mut rest).map_err(|_| total)?;
+        let mut content = rest;
+        skip_field(wire_type, number, &mut rest, DecodeContext::default()).map_err(|_| total)?;
+        content = &content[..content.len() - rest.len()];
+        let has_length = wire_type == WireType::LengthDelimited && decode_varint(&mut content).is_ok();
+        total += match path {
+            [list] if *list == number && has_length && items == Items::Numbers => {
+                // Only the last byte of a number is below 0x80.
+                content.iter().filter(|byte| **byte < 0x80).count()
+            }
+            [list] if *list == number => 1,
+            [outer, inner @ ..] if *outer == number && has_length => {
+                count(content, inner, items).map_err(|so_far| total + so_far)?
+            }
+            _ => 0,
+        };
+    }
+    Ok(total)
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+
+    use super::*;
+
+    #[test]
+    fn items_are_counted_however_they_are_encoded() {
+        let packed = v1::BatchWriteRequest { known_revisions: vec![1, 300, u64::MAX], ..Default::default() };
+        let both = [&packed.encode_to_vec()[..], b"\x18\x07"].concat();
+        assert_eq!(count(&both, &[3], Items::Numbers), Ok(4));
+        // Protobuf merges the occurrences of a message, and concatenates their lists.
+        let from = v1::PeerState { seen: vec!["a".into(); 2], ..Default::default() };
+        let hello = v1::HelloRequest { from: Some(from) }.encode_to_vec();
+        assert_eq!(count(&hello.repeat(3), &[1, 3], Items::Records), Ok(6));
+    }
+
+    #[test]
+    fn a_malformed_end_does_not_hide_the_items_before_it() {
+        let batch = |count| [&b"\x0a\x00".repeat(count)[..], b"\x0a\x7f"].concat();
+        assert_eq!(check::<v1::BatchWriteRequest>(&batch(BATCH_OPERATIONS_MAX)), Ok(()));
+        let error = check::<v1::BatchWriteRequest>(&batch(BATCH_OPERATIONS_MAX + 1)).unwrap_err();
+        assert_eq!(error.message, "the batch has 4097 operations; the limit is 4096");
+    }
+}

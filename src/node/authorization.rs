@@ -1,0 +1,68 @@
+//! Keeps the authorization of a user's call current while the call waits, and when another node executes it.
+//!
+//! The node that receives a call authorizes it with its own copy of the users. Before each attempt, it checks that copy
+//! again, and sends its revision with the call. A node with a newer revision rejects the call, so the sender retries it
+//! until it has caught up. Calls that need no token have the revision 0, which every node accepts.
+
+use super::{Node, unix_ms};
+use crate::error::{Error, Reason, Result};
+use crate::meta::Login;
+
+/// Error metadata key that holds the revision of the node that has rejected a call.
+const USERS_REVISION: &str = "users_revision";
+
+tokio::task_local! {
+    /// The user whose call is being executed.
+    static LOGIN: Option<Login>;
+}
+
+/// Runs a call on behalf of a user, or of a caller that needs no token. This does not extend to tasks that it spawns.
+pub fn on_behalf_of<F: Future>(login: Option<Login>, call: F) -> impl Future<Output = F::Output> {
+    LOGIN.scope(login, call)
+}
+
+impl Node {
+    /// Checks that the user of the current call still has the rights that the call was authorized with. Returns the
+    /// revision of the users that confirms this, or 0 if the caller needs no token.
+    pub(super) fn authorize_again(&self) -> Result<u64> {
+        let check = |login: &Option<Login>| {
+            let Some(Login { user, token, .. }) = login else { return Ok(0) };
+            let index = self.tokens.borrow();
+            let Ok(current) = index.log_in(token.as_ref(), unix_ms()) else {
+                let message = format!("the access of the user {} was revoked, or has expired", user.name);
+                return Err(Error::new(Reason::Unauthenticated, message));
+            };
+            let (old, new) = (&user.rules.0, &current.user.rules.0);
+            match std::sync::Arc::ptr_eq(user, &current.user) || old.iter().all(|rule| new.contains(rule)) {
+                true => Ok(index.users().revision),
+                // The new rules may still allow the call. They are checked when the client retries it.
+                false => {
+                    Err(Error::new(Reason::Unavailable, "the rules of the user have changed; try again"))
+                }
+            }
+        };
+        LOGIN.try_with(check).unwrap_or(Ok(0))
+    }
+
+    /// Checks the revision of the users that another node has authorized a forwarded call with.
+    ///
+    /// # Errors
+    /// Returns [`Reason::Unavailable`] if this node has a newer one.
+    pub fn check_users_revision(&self, theirs: u64) -> Result<()> {
+        let revisions = self.transport.users_revision();
+        revisions.report(theirs);
+        let own = revisions.own();
+        if theirs == 0 || theirs >= own {
+            return Ok(());
+        }
+        let message = "the node that received the call lacks changes to the users; try another node";
+        Err(Error::new(Reason::Unavailable, message).with(USERS_REVISION, own))
+    }
+
+    /// Records the revision in another node's error, if it has rejected a call because of outdated users.
+    pub(super) fn learn_users_revision(&self, error: &Error) {
+        if let Some(Ok(revision)) = error.metadata.get(USERS_REVISION).map(|text| text.parse()) {
+            self.transport.users_revision().report(revision);
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! Tests that a call does not take effect with the authorization of outdated users.
+
+use std::time::Duration;
+
+use rushkv::access::{Rule, Rules};
+use rushkv::error::{Reason, Result};
+use rushkv::kv::{Op, Precondition};
+use rushkv::meta::{Actor, Token, UserChange};
+use rushkv::node::{Consistency, Node, ScanQuery, on_behalf_of, unix_ms};
+use rushkv::storage::Kind;
+use rushkv_client::token::TokenHash;
+use rushkv_testkit::in_process::TestNode;
+use tokio::time::Instant;
+
+fn after(millis: u64) -> Instant {
+    Instant::now() + Duration::from_millis(millis)
+}
+
+fn put() -> Op {
+    Op::Put { key: "k".into(), value: "v".into(), precondition: Precondition::None, ttl_ms: 0 }
+}
+
+/// Makes a call of each kind that is forwarded in its own way.
+async fn calls(node: &Node, millis: u64) -> [Result<()>; 5] {
+    let (consistency, deadline, skip) = (Consistency::Linearizable, after(millis), [].into());
+    let query =
+        ScanQuery { start: None, end: None, reverse: false, limit: 1, keys_only: false, consistency, skip };
+    let (write, mut batch, get, mut gets, scan) = tokio::join!(
+        node.write(put(), deadline),
+        node.write_batch(vec![put()], deadline),
+        node.get("k".into(), consistency, deadline),
+        node.get_batch(vec!["k".into(), "l".into()], consistency, deadline),
+        node.scan(query, deadline),
+    );
+    [write.map(drop), batch.remove(0).map(drop), get.map(drop), gets.remove(0).map(drop), scan.map(drop)]
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn newer_users_on_the_leader_and_in_group_0_decide() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = TestNode::start_cluster(dir.path(), Kind::Fjall).await;
+    let (hash, root) = (TokenHash::from_bytes([7; 32]), Actor::local(0));
+    let rules = || Rules(vec![Rule::parse(b"admin").unwrap()]);
+    let add =
+        UserChange::Add { rules: rules(), token: Some(Token { hash, created_at: 1, expires_at: None }) };
+    nodes[0].node.change_user("alice", add, &root, after(30_000)).await.unwrap();
+    let leader = nodes[0].node.cluster_info().await.unwrap().partitions[0].leader.clone().unwrap();
+    let sender = &nodes.iter().find(|one| one.node.name() != leader).unwrap().node;
+    let login =
+        sender.tokens().wait_for(|it| it.users().revision == 1).await.unwrap().find(&hash, unix_ms()).ok();
+    // After these calls, those for single keys use the pipeline.
+    for _ in 0..10 {
+        assert_eq!(on_behalf_of(login.clone(), calls(sender, 30_000)).await, [const { Ok(()) }; 5]);
+    }
+
+    // Both other nodes act as if they had applied another change.
+    let others = nodes.iter().filter(|one| one.node.name() != sender.name());
+    others.for_each(|other| other.node.transport().users_revision().set_own(2));
+    for result in on_behalf_of(login.clone(), calls(sender, 300)).await {
+        result.unwrap_err();
+    }
+    assert_eq!(*sender.transport().users_revision().newest().borrow(), 2);
+    assert_eq!(calls(sender, 30_000).await, [const { Ok(()) }; 5], "these calls need no token");
+
+    let remove = sender.change_user("alice", UserChange::Remove, &root, after(30_000));
+    let (waiting, removed) = tokio::join!(on_behalf_of(login, calls(sender, 30_000)), remove);
+    removed.unwrap();
+    assert_eq!(waiting.map(|result| result.unwrap_err().reason), [Reason::Unauthenticated; 5]);
+
+    let alice = Actor { token: Some(hash), ..Actor::named("alice") };
+    let back = UserChange::Add { rules: rules(), token: None };
+    let denied = sender.change_user("back", back, &alice, after(30_000)).await.unwrap_err();
+    assert_eq!(denied.reason, Reason::PermissionDenied, "{denied}");
+    for node in nodes {
+        node.stop().await;
+    }
+}

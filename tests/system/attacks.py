@@ -1,0 +1,222 @@
+#!/usr/bin/env python3
+"""Attacks a secured node with the smallest `memory` from 200 connections. During each attack, the node must stay below
+256 MiB and serve another user.
+
+    tests/system/attacks.py [ATTACK...]
+
+RUSHKV_ATTACK_SECONDS sets the duration of each attack (default: 60), and RUSHKV_ATTACK_CONNECTIONS the number of
+connections. Use the programs of `make build`: 200 connections keep a development build too busy to accept others.
+"""
+
+import contextlib
+import json
+import os
+import pathlib
+import socket
+import ssl
+import struct
+import sys
+import tempfile
+import threading
+import time
+
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().parent))
+from harness import Failed, binary, check, finish, free_port, live_node, note, run
+
+SECONDS = float(os.environ.get("RUSHKV_ATTACK_SECONDS", "60"))
+CONNECTIONS = int(os.environ.get("RUSHKV_ATTACK_CONNECTIONS", "200"))
+MIB_MAX = 256
+DATA, HEADERS, SETTINGS, WINDOW_UPDATE = 0, 1, 4, 8
+END_STREAM, END_HEADERS = 1, 4
+FRAME_BYTES_MAX = 16384
+
+
+def frame(kind, flags, stream, payload=b""):
+    return len(payload).to_bytes(3, "big") + struct.pack(">BBI", kind, flags, stream) + payload
+
+
+def varint(number):
+    return bytes([number]) if number < 128 else bytes([number % 128 + 128]) + varint(number // 128)
+
+
+def text(value):
+    """Encode a string for HPACK, without compression (RFC 7541, section 5.2)."""
+    return (bytes([len(value)]) if len(value) < 127 else b"\x7f" + varint(len(value) - 127)) + value
+
+
+def field(number, content):
+    """Encode a field of a protobuf message."""
+    return varint(number * 8 + 2) + varint(len(content)) + content
+
+
+class Attacker:
+    """One connection. It repeats an attack, and connects again whenever the node closes it."""
+
+    def __init__(self, port, token, is_over):
+        self.port, self.token, self.is_over = port, token, is_over
+        self.socket, self.stream, self.window = None, -1, 0
+
+    def run(self, attack):
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        while not self.is_over.is_set():
+            with contextlib.suppress(OSError), socket.socket() as plain:
+                # A small buffer makes unread responses stay in the node.
+                plain.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+                plain.settimeout(5)
+                plain.connect(("127.0.0.1", self.port))
+                with plain if self.token == "anonymous" else context.wrap_socket(plain) as self.socket:
+                    self.stream, self.window = -1, 65535
+                    self.socket.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(SETTINGS, 0, 0))
+                    self.socket.sendall(frame(SETTINGS, 1, 0) + frame(WINDOW_UPDATE, 0, 0, struct.pack(">I", 1 << 30)))
+                    attack(self)
+            self.is_over.wait(1)
+
+    def open(self, path, more=b""):
+        """Return the frame that starts a call. `more` contains further encoded headers."""
+        fields = {b":method": b"POST", b":scheme": b"https", b":path": path, b"content-type": b"application/grpc"}
+        if self.token:
+            fields[b"authorization"] = b"Bearer " + self.token.encode()
+        self.stream += 2
+        block = b"".join(b"\0" + text(name) + text(value) for name, value in fields.items())
+        return frame(HEADERS, END_HEADERS, self.stream, block + more)
+
+    def data(self, message, flags=END_STREAM):
+        return frame(DATA, flags, self.stream, struct.pack(">BI", 0, len(message)) + message)
+
+    def repeat(self, frames, count=1000):
+        """Send the result of `frames` again and again, and read nothing."""
+        while not self.is_over.is_set():
+            self.socket.sendall(b"".join(frames() for _ in range(count)))
+            self.is_over.wait(2)
+
+    def receive(self, count):
+        received = b""
+        while len(received) < count:
+            if not (more := self.socket.recv(count - len(received))):
+                raise ConnectionError
+            received += more
+        return received
+
+    def upload(self, path, message):
+        """Send a large request within the flow-control windows, and wait for the response."""
+        self.socket.sendall(self.open(path))
+        rest, window = memoryview(struct.pack(">BI", 0, len(message)) + message), 1 << 20
+        while not self.is_over.is_set():
+            if rest and min(window, self.window) >= FRAME_BYTES_MAX:
+                piece, rest = bytes(rest[:FRAME_BYTES_MAX]), rest[FRAME_BYTES_MAX:]
+                self.socket.sendall(frame(DATA, 0 if rest else END_STREAM, self.stream, piece))
+                window, self.window = window - len(piece), self.window - len(piece)
+                continue
+            head = self.receive(9)
+            payload, stream = self.receive(int.from_bytes(head[:3], "big")), int.from_bytes(head[5:], "big")
+            if head[3] == WINDOW_UPDATE:
+                self.window += int.from_bytes(payload, "big") * (stream == 0)
+                window += int.from_bytes(payload, "big") * (stream == self.stream)
+            elif head[3] == HEADERS and stream == self.stream:
+                return
+
+
+def long_methods(attacker):
+    attacker.repeat(lambda: attacker.open(b"/" + b'"' * 15000), 100)
+
+
+def short_methods(attacker):
+    attacker.repeat(lambda: attacker.open(b"/x"))
+
+
+def many_headers(attacker):
+    # Each byte refers to "accept-encoding: gzip, deflate" in the static table of HPACK. No request follows.
+    attacker.repeat(lambda: attacker.open(b"/rushkv.v1.Kv/Get", b"\x90" * 250))
+
+
+def empty_operations(attacker):
+    while not attacker.is_over.wait(0.5):
+        attacker.upload(b"/rushkv.v1.Kv/BatchWrite", b"\x0a\x00" * (2 * 1024 * 1024 - 8))
+
+
+def tiny_keys(attacker):
+    keys = field(1, b"public/") * 1800
+    attacker.repeat(lambda: attacker.open(b"/rushkv.v1.Kv/BatchGet") + attacker.data(keys), 2)
+
+
+def idle_watches(attacker):
+    attacker.socket.sendall(b"".join(attacker.open(b"/rushkv.v1.Cluster/WatchTopology") + attacker.data(b"") for _ in range(100)))
+    while not attacker.is_over.is_set():
+        with contextlib.suppress(TimeoutError):
+            attacker.receive(1024)
+
+
+def unread_values(attacker):
+    attacker.repeat(lambda: attacker.open(b"/rushkv.v1.Kv/Get") + attacker.data(field(1, b"public/large")), 100)
+
+
+def unread_pipelines(attacker):
+    attacker.socket.sendall(attacker.open(b"/rushkv.v1.Kv/Pipeline"))
+    ids = iter(range(1, 1 << 30))
+    attacker.repeat(lambda: attacker.data(b"\x08" + varint(next(ids)) + field(5, field(1, b"public/" + b"k" * 200)), 0))
+
+
+# For each attack, who makes it: a stranger, the user "anonymous", or the user "guest" with a token.
+ATTACKS = [
+    (long_methods, None), (long_methods, "guest"), (short_methods, "guest"), (many_headers, "guest"),
+    (empty_operations, "guest"), (tiny_keys, "guest"), (idle_watches, "guest"), (idle_watches, "anonymous"),
+    (unread_values, "guest"), (unread_pipelines, "guest"),
+]
+
+
+def peak_mib(node):
+    status = pathlib.Path(f"/proc/{node.process.pid}/status").read_text(encoding="ascii")
+    return int(status.split("VmHWM:")[1].split()[0]) // 1024
+
+
+def survive(secret, attack, who):
+    plaintext = free_port()
+    settings = [f"security.secret_file={secret}", f"security.plaintext_addr=127.0.0.1:{plaintext}", "memory=128MiB"]
+    with live_node(*(word for setting in settings for word in ("--set", setting))) as node:
+
+        def add(name, rule, *flags):
+            ctl = [binary("rushkvctl"), "--server", node.socket, "-o", "json"]
+            return json.loads(run([*ctl, "user", "add", name, "--allow", rule, *flags]).stdout)
+
+        def as_app(*words):
+            run([binary("rushkv-cli"), *words], env={"RUSHKV_URL": url})
+
+        url = add("app", "read,write *")["url"]
+        add("anonymous", "read public/*", "--no-token")
+        token = {None: None, "anonymous": "anonymous", "guest": add("guest", "read public/*")["token"]}[who]
+        as_app("put", "public/large", "v" * 100_000)
+        idle, is_over = peak_mib(node), threading.Event()
+        attackers = [Attacker(plaintext if who == "anonymous" else node.port, token, is_over) for _ in range(CONNECTIONS)]
+        threads = [threading.Thread(target=attacker.run, args=(attack,)) for attacker in attackers]
+        calls, slowest = 0, 0
+        try:
+            for thread in threads:
+                thread.start()
+            end = time.monotonic() + SECONDS
+            while time.monotonic() < end:
+                for words in (("put", "app/k", "v"), ("get", "app/k"), ("scan", "app/")):
+                    started = time.monotonic()
+                    as_app("--timeout", "20s", *words)
+                    calls, slowest = calls + 1, max(slowest, time.monotonic() - started)
+        finally:
+            is_over.set()
+            for thread in threads:
+                thread.join()
+        note(f"{idle} MiB before, at most {peak_mib(node)} MiB; {calls} commands, the slowest took {slowest:.1f} s")
+        if peak_mib(node) >= MIB_MAX:
+            raise Failed(f"the node has used {peak_mib(node)} MiB")
+
+
+def main():
+    with tempfile.TemporaryDirectory(prefix="rushkv-attacks-", dir="/var/tmp") as scratch:
+        secret = pathlib.Path(scratch) / "cluster.secret"
+        run([binary("rushkvctl"), "secret", "generate", secret])
+        for attack, who in ATTACKS:
+            if attack.__name__ in (sys.argv[1:] or [attack.__name__]):
+                with check(f"{attack.__name__} by {who or 'a stranger'}"):
+                    survive(secret, attack, who)
+
+
+if __name__ == "__main__":
+    finish(main)
