@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use rushkv_client::token::TokenHash;
 use tokio::sync::{Notify, Semaphore};
+use tokio::time::Instant;
 
 use super::caller::LastSession;
 use super::fair_share::{Grant, Pools, Resource, Share};
@@ -33,6 +34,7 @@ pub(in crate::service) struct Connection {
     budget: AtomicUsize,
     /// How many more bytes are read in small steps, because a call was rejected.
     slow_bytes: AtomicUsize,
+    paused_until: Mutex<Option<Instant>>,
     /// `None` once the client has sent a valid token, or if it needs none.
     replaceable: Mutex<Option<Replaceable>>,
     pub last_session: LastSession,
@@ -74,6 +76,7 @@ impl Connection {
             is_stranger: AtomicBool::new(is_stranger),
             budget: AtomicUsize::new(STRANGER_BYTES_MAX),
             slow_bytes: AtomicUsize::new(0),
+            paused_until: Mutex::default(),
             replaceable: Mutex::new(replaceable),
             last_session: LastSession::default(),
             users: Mutex::default(),
@@ -103,6 +106,11 @@ impl Connection {
         self.is_stranger() || self.slow_bytes.load(Relaxed) > 0
     }
 
+    /// Returns until when the server reads nothing, if calls were rejected since this was last called.
+    pub fn take_pause(&self) -> Option<Instant> {
+        self.paused_until.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+
     /// Records that the server has read `bytes` slowly, and charges a stranger for them.
     pub fn spend(&self, bytes: usize) {
         self.slow_bytes.store(self.slow_bytes.load(Relaxed).saturating_sub(bytes), Relaxed);
@@ -118,7 +126,9 @@ impl Connection {
     pub fn refuse(&self) -> Arc<Share> {
         if !self.is_stranger() {
             self.slow_bytes.store(HEADER_BYTES_MAX as usize, Relaxed);
-            return self.last_session.share().unwrap_or_else(|| self.share.clone());
+            let share = self.last_session.share().unwrap_or_else(|| self.share.clone());
+            *self.paused_until.lock().unwrap_or_else(PoisonError::into_inner) = share.pause_after_refusal();
+            return share;
         }
         self.spend(STRANGER_BYTES_MAX / STRANGER_REFUSALS_MAX);
         self.probes().clone()

@@ -14,14 +14,21 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use prometheus::IntGauge;
+use tokio::time::Instant;
 
 use super::refusal_log;
 use crate::error::{Error, Reason, Result};
 use crate::meta::ANONYMOUS;
 use crate::node::{Problem, ProblemSource};
 use crate::service::server::grpc::Options;
+
+/// The pause for each rejected call of a user, and the longest pause. Parsing and rejecting a call with many headers takes
+/// a tenth of the former.
+const REFUSAL_PAUSE: Duration = Duration::from_micros(300);
+const REFUSAL_PAUSE_MAX: Duration = Duration::from_millis(250);
 
 /// Something that all connections of a port share. Each resource has a pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,6 +90,8 @@ pub(in crate::service) struct Pools {
 struct User {
     name: String,
     held: Held,
+    /// The time at which the user's rejected calls will have been paid for. See [`Share::pause_after_refusal`].
+    paused_until: Mutex<Instant>,
 }
 
 impl Pools {
@@ -104,7 +113,13 @@ impl Pools {
         let user = user.map(|name| {
             let mut users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
             users.retain(|_, user| Arc::strong_count(user) > 1);
-            let new = || Arc::new(User { name: name.into(), held: Held::default() });
+            let new = || {
+                Arc::new(User {
+                    name: name.into(),
+                    held: Held::default(),
+                    paused_until: Mutex::new(Instant::now()),
+                })
+            };
             users.entry(name.into()).or_insert_with(new).clone()
         });
         Arc::new(Share { pools: self.clone(), user, client, own: Held::default() })
@@ -198,6 +213,15 @@ impl Share {
     /// Returns whether the connection holds anything for calls or their responses.
     pub fn is_in_use(&self) -> bool {
         RESOURCES.into_iter().any(|resource| resource != Resource::Connections && self.own(resource) > 0)
+    }
+
+    /// Records a rejected call. Returns until when the server reads nothing from the connection, if it has a user. The
+    /// pauses of all connections of a user add up, so that more connections don't get more CPU time.
+    pub fn pause_after_refusal(&self) -> Option<Instant> {
+        let mut until = self.user.as_ref()?.paused_until.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = Instant::now();
+        *until = (now.max(*until) + REFUSAL_PAUSE).min(now + REFUSAL_PAUSE_MAX);
+        Some(*until)
     }
 
     /// Checks that the connection may reserve `more` units, without reserving them.
@@ -409,6 +433,16 @@ pub(super) mod tests {
             (0..100).map(|user| fill(&pools, Some(&user.to_string()), 10, Calls, 1)).collect();
         pools.share(Some("late"), None).reserve(Calls, 1).unwrap_err();
         pools.share(None, None).reserve(Calls, 60).unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_pauses_of_a_user_add_up_and_delay_no_other_user() {
+        let (pools, now) = (pools(10), Instant::now());
+        let shares: Vec<_> = (0..1000).map(|_| pools.share(Some("guest"), None)).collect();
+        let pauses: Vec<_> = shares.iter().map(|share| share.pause_after_refusal().unwrap() - now).collect();
+        assert_eq!((pauses[9], pauses[999]), (10 * REFUSAL_PAUSE, REFUSAL_PAUSE_MAX));
+        assert_eq!(pools.share(Some("app"), None).pause_after_refusal(), Some(now + REFUSAL_PAUSE));
+        assert_eq!(pools.share(None, None).pause_after_refusal(), None);
     }
 
     #[test]

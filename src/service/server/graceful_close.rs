@@ -45,6 +45,7 @@ pub(super) struct LentStream {
     connection: Option<Arc<Connection>>,
     /// Whether the server must handle the last input before it reads more.
     must_yield: bool,
+    pause: Option<Pin<Box<Sleep>>>,
 }
 
 /// Receives the underlying stream when the corresponding [`LentStream`] is dropped.
@@ -60,7 +61,15 @@ pub(super) fn lend(
     let (back, returned) = oneshot::channel();
     let first_input = deadline.map(|deadline| Box::pin(sleep_until(deadline)));
     let (stream, back) = (Some(stream), Some(back));
-    let lent = LentStream { stream, back, read_before, first_input, connection: None, must_yield: false };
+    let lent = LentStream {
+        stream,
+        back,
+        read_before,
+        first_input,
+        connection: None,
+        must_yield: false,
+        pause: None,
+    };
     (lent, ReturnedStream(returned))
 }
 
@@ -94,6 +103,13 @@ impl LentStream {
         if std::mem::take(&mut self.must_yield) {
             cx.waker().wake_by_ref();
             return Poll::Pending;
+        }
+        if let Some(until) = self.connection.as_ref().and_then(|connection| connection.take_pause()) {
+            self.pause = Some(Box::pin(sleep_until(until)));
+        }
+        if let Some(pause) = &mut self.pause {
+            ready!(pause.as_mut().poll(cx));
+            self.pause = None;
         }
         let mut bytes = [0; SLOW_READ_BYTES];
         let mut part = ReadBuf::new(&mut bytes[..buf.remaining().min(SLOW_READ_BYTES)]);
