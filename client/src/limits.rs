@@ -170,8 +170,8 @@ pub const RESPONSE_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// survive a short network outage, and much longer than a busy client would pause.
 pub const RESPONSE_IDLE_MAX: Duration = Duration::from_secs(30);
 
-/// Maximum number of scans in flight on a gRPC port. Further scans are rejected as overloaded. Reading a page occupies
-/// one of the runtime's 512 blocking threads, so this leaves half of them for everything else.
+/// Maximum number of scans in flight on a gRPC port. Further scans are rejected as overloaded. Each holds the pages that
+/// it has received from other nodes until it has merged them.
 pub const SCANS_MAX: usize = 256;
 
 /// Maximum size in bytes of a message between replicas. There is room for one entry of the maximum size, and for the

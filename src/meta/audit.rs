@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use rushkv_client::token::TokenHash;
+use rushkv_client::token::{TokenHash, mask};
 
 use super::state::State;
 use super::users::ANONYMOUS;
@@ -69,10 +69,16 @@ pub struct AuditEntry {
 }
 
 impl AuditEntry {
-    /// Creates an entry. Truncates `action`, and escapes its control characters, with which it could forge a line.
+    /// Creates an entry. Truncates `action`, masks its tokens, and escapes its control characters, with which it could forge a line.
     pub fn new(at: u64, actor: Actor, action: &str) -> AuditEntry {
-        let escape = |it: char| if it.is_control() { it.escape_default().collect() } else { it.to_string() };
-        let mut action: String = action.chars().take(AUDIT_ACTION_BYTES_MAX).map(escape).collect();
+        let escape = |it: char| {
+            if it.is_control() || (!it.is_ascii() && it.escape_debug().len() > 1) {
+                it.escape_debug().collect()
+            } else {
+                it.to_string()
+            }
+        };
+        let mut action: String = mask(action).chars().take(AUDIT_ACTION_BYTES_MAX).map(escape).collect();
         action.truncate(action.floor_char_boundary(AUDIT_ACTION_BYTES_MAX));
         AuditEntry { number: 0, at, actor, action }
     }

@@ -158,12 +158,12 @@ impl Node {
     pub async fn compact(&self, name: &str, by: Actor, deadline: Deadline) -> Result<()> {
         let _call = self.enter()?;
         let number = self.member_number(name)?;
+        // Don't wait for the entry: a full disk may keep group 0 from accepting it until the compaction has freed space.
+        self.record(by, format!("node compact {name}"));
         match self.local_member().is_some_and(|local_member| local_member.number() == number) {
             true => self.compaction_requested.notify_one(),
             false => self.compact_remote(number, deadline).await?,
         }
-        // A full disk may keep group 0 from accepting the entry until the compaction has freed space.
-        self.record(by, format!("node compact {name}"));
         Ok(())
     }
 

@@ -77,6 +77,7 @@ pub use api::*;
 pub use authorization::on_behalf_of;
 use membership::local_member::LocalMember;
 pub use options::{BootstrapOptions, Options, Security};
+pub use routing::read_budget::within_budget;
 pub use startup::{has_cluster, unix_ms};
 
 /// Maximum number of concurrent calls. Each call holds a permit, so that a shutdown can wait until all calls have
@@ -126,6 +127,9 @@ pub struct Node {
     store: Arc<raft::Store>,
     raft_metrics: raft::Metrics,
     routing_metrics: routing::metrics::Metrics,
+    /// One permit for each thread that may read keys, and for each that may read a page of a scan.
+    key_readers: Arc<Semaphore>,
+    page_readers: Arc<Semaphore>,
     forward_limit: routing::forward_limit::ForwardLimit,
     transport: Arc<Transport>,
     announcements: membership::addresses::Announcements,

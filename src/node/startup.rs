@@ -82,6 +82,8 @@ impl Node {
         let transport = Transport::new(options.memory.transport, transport_metrics, tls_to_peers);
         let (audit_events, events) = tokio::sync::mpsc::channel(audit::EVENTS_MAX);
         let node = Arc::new(Node {
+            key_readers: Arc::new(Semaphore::new(options.memory.key_readers_max)),
+            page_readers: Arc::new(Semaphore::new(options.memory.page_readers_max)),
             disk: Disk::new(data_dir.clone(), options.disk_reserve_bytes),
             options,
             started_at_unix_ms: unix_ms(),

@@ -26,6 +26,7 @@ from harness import Failed, binary, check, finish, free_port, live_node, note, r
 SECONDS = float(os.environ.get("RUSHKV_ATTACK_SECONDS", "60"))
 CONNECTIONS = int(os.environ.get("RUSHKV_ATTACK_CONNECTIONS", "200"))
 MIB_MAX = 256
+LARGE_VALUES = 24
 DATA, HEADERS, SETTINGS, WINDOW_UPDATE = 0, 1, 4, 8
 END_STREAM, END_HEADERS = 1, 4
 FRAME_BYTES_MAX = 16384
@@ -140,6 +141,24 @@ def tiny_keys(attacker):
     attacker.repeat(lambda: attacker.open(b"/rushkv.v1.Kv/BatchGet") + attacker.data(keys), 2)
 
 
+def large_batches(attacker):
+    keys = b"".join(field(1, b"public/%d" % number) for number in range(LARGE_VALUES))
+    attacker.repeat(lambda: attacker.open(b"/rushkv.v1.Kv/BatchGet") + attacker.data(keys), 5)
+
+
+def large_scans(attacker):
+    attacker.repeat(lambda: attacker.open(b"/rushkv.v1.Kv/Scan") + attacker.data(field(1, b"public/")), 2)
+
+
+def tiny_frames(attacker):
+    attacker.socket.sendall(attacker.open(b"/rushkv.v1.Kv/Get") + frame(DATA, 0, 1, b"\0\0\1\0\0") + frame(DATA, 0, 1, b"x") * 8000)
+    attacker.is_over.wait(5)
+
+
+def trailers(attacker):
+    attacker.repeat(lambda: attacker.open(b"/rushkv.v1.Kv/Get") + frame(HEADERS, END_HEADERS | END_STREAM, attacker.stream, b"\x90" * 250), 300)
+
+
 def idle_watches(attacker):
     attacker.socket.sendall(b"".join(attacker.open(b"/rushkv.v1.Cluster/WatchTopology") + attacker.data(b"") for _ in range(100)))
     while not attacker.is_over.is_set():
@@ -148,7 +167,7 @@ def idle_watches(attacker):
 
 
 def unread_values(attacker):
-    attacker.repeat(lambda: attacker.open(b"/rushkv.v1.Kv/Get") + attacker.data(field(1, b"public/large")), 100)
+    attacker.repeat(lambda: attacker.open(b"/rushkv.v1.Kv/Get") + attacker.data(field(1, b"public/%d" % (attacker.stream // 2 % LARGE_VALUES))), 50)
 
 
 def unread_pipelines(attacker):
@@ -161,7 +180,8 @@ def unread_pipelines(attacker):
 ATTACKS = [
     (long_methods, None), (long_methods, "guest"), (short_methods, "guest"), (many_headers, "guest"),
     (empty_operations, "guest"), (tiny_keys, "guest"), (idle_watches, "guest"), (idle_watches, "anonymous"),
-    (unread_values, "guest"), (unread_pipelines, "guest"),
+    (unread_values, "guest"), (unread_pipelines, "guest"), (large_batches, "guest"), (large_scans, "guest"),
+    (tiny_frames, "anonymous"), (trailers, "guest"),
 ]
 
 
@@ -185,7 +205,10 @@ def survive(secret, attack, who):
         url = add("app", "read,write *")["url"]
         add("anonymous", "read public/*", "--no-token")
         token = {None: None, "anonymous": "anonymous", "guest": add("guest", "read public/*")["token"]}[who]
-        as_app("put", "public/large", "v" * 100_000)
+        values = (json.dumps({"key": f"public/{number}", "value": "v" * 1_000_000}) for number in range(LARGE_VALUES))
+        records = secret.with_name("records.jsonl")
+        records.write_text("\n".join(values) + "\n", encoding="ascii")
+        run([binary("rushkv-cli"), "--server", node.socket, "import", records])
         idle, is_over = peak_mib(node), threading.Event()
         attackers = [Attacker(plaintext if who == "anonymous" else node.port, token, is_over) for _ in range(CONNECTIONS)]
         threads = [threading.Thread(target=attacker.run, args=(attack,)) for attacker in attackers]

@@ -7,6 +7,9 @@ use std::path::Path;
 
 use rushkv_client::private_file::PrivateFile;
 
+/// How many links to follow in a row. A loop of links would never end.
+const LINKS_MAX: usize = 8;
+
 /// Where output goes.
 #[derive(Debug)]
 pub enum Output {
@@ -22,6 +25,7 @@ impl Output {
     /// # Errors
     /// Fails if `path` is a link, a pipe or a device of another user, who could have planted it to receive the data.
     pub fn open(path: &Path) -> io::Result<Output> {
+        check_links(path, LINKS_MAX)?;
         let Some(entry) = fs::symlink_metadata(path).ok().filter(|entry| !entry.is_file()) else {
             return PrivateFile::create(path).map(Output::File);
         };
@@ -57,12 +61,33 @@ impl Output {
     }
 }
 
+/// Checks the owner of every link that leads to `path`.
+fn check_links(path: &Path, links_max: usize) -> io::Result<()> {
+    for link in path.ancestors() {
+        let (Ok(target), Some(dir)) = (fs::read_link(link), link.parent()) else { continue };
+        let left = links_max.checked_sub(1).ok_or_else(|| io::Error::other("too many links lead to it"))?;
+        check_owner(&fs::symlink_metadata(link)?)?;
+        check_links(&dir.join(target), left)?;
+    }
+    Ok(())
+}
+
+/// Reads a file that the tools have written.
+///
+/// # Errors
+/// Fails if it is not a regular file, or belongs to another user.
+pub fn read_own(path: &Path) -> io::Result<Vec<u8>> {
+    let entry = fs::symlink_metadata(path)?;
+    check_owner(&entry)?;
+    if entry.is_file() { fs::read(path) } else { Err(io::Error::other("it is not a regular file")) }
+}
+
 fn check_owner(entry: &Metadata) -> io::Result<()> {
     if entry.is_dir() || [0, rustix::process::geteuid().as_raw()].contains(&entry.uid()) {
         return Ok(());
     }
     let message = format!(
-        "it is a link or a pipe of another user (ID {}), who would receive the data; remove it, or choose another name",
+        "it, or a link on the way to it, belongs to another user (ID {}); remove that, or choose another path",
         entry.uid()
     );
     Err(io::Error::new(ErrorKind::PermissionDenied, message))
@@ -115,6 +140,11 @@ mod tests {
         if rustix::process::geteuid().is_root() {
             lchown(&planted, Some(65534), None).unwrap();
             assert_eq!(replace(&planted, b"data").unwrap_err().kind(), ErrorKind::PermissionDenied);
+            symlink(&planted, root.path().join("own")).unwrap();
+            replace(&root.path().join("own"), b"data").unwrap_err();
+            symlink(root.path(), root.path().join("dir")).unwrap();
+            lchown(root.path().join("dir"), Some(65534), None).unwrap();
+            replace(&root.path().join("dir/victim"), b"data").unwrap_err();
         }
         assert_eq!(fs::read(&victim).unwrap(), b"precious");
     }

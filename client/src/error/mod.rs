@@ -39,7 +39,7 @@ pub enum Reason {
     TooLarge,
     /// The node requires a token, but the call has none, or the node does not accept it.
     Unauthenticated,
-    /// The user may not make this call. The message contains the command that allows it.
+    /// The user may not make this call. The message says how to allow it.
     PermissionDenied,
     /// The key, node or partition does not exist. `get` and `delete` do not return this error.
     NotFound,

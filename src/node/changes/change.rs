@@ -48,7 +48,9 @@ impl FromStr for Change {
         let unknown = || format!("unknown change \"{}\"; {USAGE}", excerpt(text));
         // Errors and plans repeat the words, so only addresses may be longer than a name.
         let is_long = |word: &&str| word.splitn(2, '=').any(|part| part.len() > NAME_BYTES_MAX);
-        if words.iter().any(|word| is_long(word) && HostPort::parse(word, None).is_err()) {
+        let is_address = |word| HostPort::parse(word, None).is_ok();
+        let has_address = matches!(words[..], ["join", last] | ["replace", _, last] if is_address(last));
+        if words[..words.len() - usize::from(has_address)].iter().any(is_long) {
             return Err(unknown());
         }
         match words[..] {

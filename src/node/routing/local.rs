@@ -1,9 +1,13 @@
 //! Makes one attempt at a call, using this node's replicas.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
-use tokio::time::Instant;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, timeout_at};
 
 use super::leader::LEADER;
+use super::read_budget;
 use super::router::PARTITION;
 use crate::codec::Malformed;
 use crate::error::{Error, Reason, Result};
@@ -160,17 +164,26 @@ impl Node {
         deadline: Deadline,
     ) -> Result<Vec<Result<Option<kv::Record>>>> {
         let (replica, space) = self.readable_replica(partition, consistency, deadline).await?;
+        let reserve = read_budget::current();
         if let [key] = &keys[..] {
+            // A read from a slow disk takes a thread of its own.
+            let _permit = match self.is_disk_fast() {
+                true => None,
+                false => Some(wait_to_read(&self.key_readers, deadline).await?),
+            };
             let base = replica.totals.revision_base();
             let record = kv::get(&space, key, base).map_err(|error| self.read_error(partition, &error));
             self.check_key_range(partition, &replica, &keys)?;
+            reserve(record.iter().flatten().map(|record| record.value.len()).sum())?;
             return Ok(vec![record]);
         }
         let (asked, base) = (keys.clone(), replica.totals.revision_base());
-        let read = tokio::task::spawn_blocking(move || read_keys(&space, &asked, base)).await;
+        let permit = wait_to_read(&self.key_readers, deadline).await?;
+        let read =
+            tokio::task::spawn_blocking(move || (read_keys(&space, &asked, base, reserve), permit).0).await;
         let read =
             read.map_err(|error| Error::new(Reason::Internal, format!("the read was aborted: {error}")))?;
-        let records = read.map_err(|error| self.read_error(partition, &error))?;
+        let records = read.map_err(|error| self.read_error(partition, &error))??;
         self.check_key_range(partition, &replica, &keys)?;
         let checked = |record: Found| record.map_err(|error| self.read_error(partition, &error));
         Ok(records.into_iter().map(checked).collect())
@@ -276,6 +289,16 @@ impl Node {
     }
 }
 
+/// Waits until another thread may read from the engine.
+pub(super) async fn wait_to_read(
+    readers: &Arc<Semaphore>,
+    deadline: Deadline,
+) -> Result<OwnedSemaphorePermit> {
+    // The semaphore is never closed.
+    let permit = timeout_at(deadline, readers.clone().acquire_owned()).await.ok().and_then(Result::ok);
+    permit.ok_or_else(|| Error::new(Reason::Overloaded, "too many reads are waiting for the disk"))
+}
+
 fn convert_read_error(partition: PartitionId, error: &kv::ReadError) -> Error {
     let reason = match error {
         kv::ReadError::Storage(storage::Error::ViewExpired { .. }) => {
@@ -293,7 +316,14 @@ fn convert_read_error(partition: PartitionId, error: &kv::ReadError) -> Error {
 
 type Found = std::result::Result<Option<kv::Record>, kv::ReadError>;
 
-fn read_keys(space: &Space, keys: &[Bytes], base: u64) -> std::result::Result<Vec<Found>, kv::ReadError> {
+/// Reads records until they fill a message, or until `reserve` fails. The inner result is an error if it fails for the
+/// first record.
+fn read_keys(
+    space: &Space,
+    keys: &[Bytes],
+    base: u64,
+    reserve: impl Fn(usize) -> Result<()>,
+) -> std::result::Result<Result<Vec<Found>>, kv::ReadError> {
     let view = space.view()?;
     let mut results = Vec::with_capacity(keys.len());
     let mut bytes = 0;
@@ -304,10 +334,15 @@ fn read_keys(space: &Space, keys: &[Bytes], base: u64) -> std::result::Result<Ve
         let record = kv::get_in(&view, key, base);
         if let Ok(Some(record)) = &record {
             bytes += key.len() + record.value.len();
+            match reserve(record.value.len()) {
+                Err(error) if results.is_empty() => return Ok(Err(error)),
+                Err(_) => break,
+                Ok(()) => {}
+            }
         }
         results.push(record);
     }
-    Ok(results)
+    Ok(Ok(results))
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ pub(super) mod forward_limit;
 mod leader;
 pub(super) mod local;
 pub(super) mod metrics;
+pub(super) mod read_budget;
 pub(super) mod remote;
 pub(super) mod router;
 pub(super) mod scan;

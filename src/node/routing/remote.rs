@@ -150,7 +150,7 @@ impl Node {
             let consistency = if stale { v1::Consistency::Stale } else { v1::Consistency::Linearizable };
             let call = || Call::Get(v1::GetRequest { key: key.clone(), consistency: consistency.into() });
             match self.forward(node, (partition, key), Kind::Read, call, key.len(), deadline).await? {
-                Some(Response::Get(found)) => return Ok(vec![Ok(found.record.map(|one| record(one).1))]),
+                Some(Response::Get(found)) => return counted(vec![found.record]),
                 Some(_) => return Err(mismatched(node)),
                 None => {}
             }
@@ -160,7 +160,7 @@ impl Node {
         let send = |channel, request| async move { peer(channel).read_keys(request).await };
         let answer: v1::ReadKeysResponse =
             Box::pin(self.ask_node(node, Kind::Read, request, deadline, &send)).await?;
-        Ok(answer.records.into_iter().map(|found| Ok(found.record.map(|one| record(one).1))).collect())
+        counted(answer.records.into_iter().map(|found| found.record).collect())
     }
 
     pub(super) async fn scan_remote(
@@ -344,6 +344,12 @@ fn peer(channel: GatedChannel) -> Peer {
     PeerClient::new(channel)
         .max_decoding_message_size(DECODE_BYTES_MAX)
         .max_encoding_message_size(DECODE_BYTES_MAX)
+}
+
+/// Converts the records that another node has returned, if the budget of the call has room for them.
+fn counted(records: Vec<Option<v1::Record>>) -> Result<Vec<Result<Option<kv::Record>>>> {
+    super::read_budget::current()(records.iter().flatten().map(|one| one.value.len()).sum())?;
+    Ok(records.into_iter().map(|found| Ok(found.map(|one| record(one).1))).collect())
 }
 
 fn record(one: v1::Record) -> (Bytes, kv::Record) {

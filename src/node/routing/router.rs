@@ -608,7 +608,9 @@ fn results_that_fit(
     for (key, found) in keys.iter().zip(found) {
         // Stop at the first missing result: if a partition's records filled a message, its later keys have no results.
         let Some(found) = found else { break };
-        if bytes >= MESSAGE_BYTES_MAX {
+        // The records of this very call may have used up the memory. The client then asks for the rest.
+        let is_refused = found.as_ref().is_err_and(|error| error.reason == Reason::Overloaded);
+        if bytes >= MESSAGE_BYTES_MAX || (is_refused && bytes > 0) {
             break;
         }
         if let Ok(Some(record)) = &found {

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
 use tokio::time::Instant;
 
+use super::local::wait_to_read;
 use super::router::{PARTITION, Target, is_worth_repeating};
 use crate::error::{Error, Reason, Result};
 use crate::limits::{SCAN_MESSAGE_BYTES, SCAN_MESSAGE_RECORDS};
@@ -130,7 +131,8 @@ impl Node {
             });
             let (spaces, replicas): (Vec<_>, Vec<_>) = try_join_all(reads).await?.into_iter().unzip();
             let asked = query.clone();
-            let page = tokio::task::spawn_blocking(move || scan_page(&spaces, &asked))
+            let permit = wait_to_read(&self.page_readers, deadline).await?;
+            let page = tokio::task::spawn_blocking(move || (scan_page(&spaces, &asked), permit).0)
                 .await
                 .map_err(|error| Error::new(Reason::Internal, error.to_string()))?;
             match page {

@@ -20,14 +20,14 @@ use tokio::time::{sleep, timeout};
 use tonic::codegen::http::{HeaderMap, HeaderValue, header};
 
 use super::connection_state::Connection;
-use super::fair_share::Share;
+use super::fair_share::{Resource, Share};
 use super::refusal_log;
 use super::request_body::CallGrants;
 use crate::access::{Action, Method, Right, Rule, Rules, range_prefix};
 use crate::error::{EXCERPT_BYTES_MAX, Error, Reason, Result};
 use crate::meta::{ANONYMOUS, Actor, Login, TokenError, TokenIndex};
 use crate::metrics;
-use crate::node::unix_ms;
+use crate::node::{unix_ms, within_budget};
 use crate::service::Backend;
 use crate::service::server::connection::Remote;
 use crate::transport::FORWARDED;
@@ -48,6 +48,12 @@ pub(in crate::service) struct Origin {
 impl Origin {
     pub fn of<T>(request: &tonic::Request<T>) -> &Origin {
         request.extensions().get().expect("the dispatcher adds the origin to every request")
+    }
+
+    /// Runs a read whose records count as response memory until it returns.
+    pub fn count_records<F: Future>(&self, read: F) -> impl Future<Output = F::Output> + use<F> {
+        let grant = self.share.empty_grant(Resource::Responses);
+        within_budget(Arc::new(move |bytes| grant.try_add(bytes)), read)
     }
 
     /// Returns the caller as the actor of an administrative change.
@@ -303,6 +309,12 @@ impl Session {
         // Don't log the key: readers of the log may not be allowed to see it.
         self.authenticator.record_refusal("not_allowed", self.client, &problem("a requested key"));
         let problem = problem(&keys.describe());
+        if action == Action::Admin {
+            // An operator has probably used the URL of an application, which must not become an administrator.
+            let message =
+                format!("{problem}; use the token of an administrator, or on a node, unset RUSHKV_URL");
+            return Error::new(Reason::PermissionDenied, message);
+        }
         let rule = quote(&Rule::new(action, shortened(keys.prefix())).text());
         let message = format!("{problem}; to allow it, run: rushkvctl user allow {user} --add {rule}");
         Error::new(Reason::PermissionDenied, message)
@@ -422,6 +434,13 @@ impl Authenticator {
         }
     }
 
+    /// Counts a new connection to the plaintext port towards the share of the user `anonymous`, if this user exists.
+    /// Returns false if the share is used up.
+    pub fn admit_anonymous(self: &Arc<Self>, connection: &Connection) -> bool {
+        let has_user = self.tokens.borrow().log_in(None, 0).is_ok();
+        !has_user || self.session(None, connection).is_ok()
+    }
+
     /// Identifies the caller.
     ///
     /// # Errors
@@ -500,7 +519,7 @@ impl Authenticator {
     /// Returns whether a connection has to end, because tokens that were used on it are no longer accepted.
     pub fn is_revoked(&self, connection: &Connection) -> bool {
         let index = self.tokens.borrow().clone();
-        !connection.is_stranger() && connection.is_revoked(|token| index.log_in(token, unix_ms()).is_ok())
+        connection.is_revoked(|token| index.log_in(token, unix_ms()).is_ok())
     }
 
     /// Resolves when [`Authenticator::is_revoked`] becomes true.
@@ -547,12 +566,15 @@ impl Authenticator {
             return Err(self.refuse("no_token", client, Reason::Unauthenticated, message));
         };
         let (label, problem) = match error {
-            TokenError::Unknown => ("invalid_token", "was revoked, or belongs to another cluster"),
+            TokenError::Unknown => {
+                ("invalid_token", "is mistyped, was revoked, or belongs to another cluster")
+            }
             TokenError::Expired => ("expired_token", "has expired"),
         };
         // The ID helps to find the token in the audit log.
         let message = format!(
-            "the token with the ID {} {problem}; to create a new one, run: rushkvctl user rotate NAME",
+            "the token with the ID {} {problem}; use a current token of the user, or create one with: \
+             rushkvctl user rotate NAME --keep",
             token.id()
         );
         Err(self.refuse(label, client, Reason::Unauthenticated, message))

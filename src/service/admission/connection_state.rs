@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use rushkv_client::token::TokenHash;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::Instant;
 
 use super::caller::LastSession;
@@ -22,6 +22,8 @@ use crate::limits::{
 use crate::service::server::connection::Remote;
 use crate::service::server::listen::Replaceable;
 
+const READ_STEP_BYTES: usize = 256 * 1024;
+
 /// Who opened a connection, and the resources that it holds.
 #[derive(Debug)]
 pub(in crate::service) struct Connection {
@@ -30,7 +32,7 @@ pub(in crate::service) struct Connection {
     pub address: Option<SocketAddr>,
     pools: Arc<Pools>,
     is_stranger: AtomicBool,
-    /// What is left of a stranger's budget. See [`Connection::spend`].
+    /// What is left of a stranger's budget. Input and rejected calls use it up.
     budget: AtomicUsize,
     /// How many more bytes are read in small steps, because a call was rejected.
     slow_bytes: AtomicUsize,
@@ -45,6 +47,8 @@ pub(in crate::service) struct Connection {
     pub lingering: Arc<Lingering>,
     /// One permit per pipeline.
     pub pipelines: Arc<Semaphore>,
+    /// The number of bytes that were read. Receivers are only notified once per [`READ_STEP_BYTES`].
+    pub read_bytes: watch::Sender<usize>,
     /// Notified when a stranger has spent its budget.
     pub over_budget: Notify,
     /// Notified when so many response headers are queued that the connection must be closed immediately.
@@ -84,6 +88,7 @@ impl Connection {
             probes: OnceLock::new(),
             lingering: Arc::default(),
             pipelines: Arc::new(Semaphore::new(PIPELINES_PER_CONNECTION_MAX)),
+            read_bytes: watch::Sender::new(0),
             over_budget: Notify::new(),
             overflow: Notify::new(),
         })
@@ -111,9 +116,17 @@ impl Connection {
         self.paused_until.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
-    /// Records that the server has read `bytes` slowly, and charges a stranger for them.
-    pub fn spend(&self, bytes: usize) {
+    /// Records that the server has read `bytes`.
+    pub fn count_input(&self, bytes: usize) {
         self.slow_bytes.store(self.slow_bytes.load(Relaxed).saturating_sub(bytes), Relaxed);
+        self.read_bytes.send_if_modified(|total| {
+            std::mem::replace(total, *total + bytes) / READ_STEP_BYTES != *total / READ_STEP_BYTES
+        });
+        self.spend(bytes);
+    }
+
+    /// Charges a stranger's budget.
+    fn spend(&self, bytes: usize) {
         let rest = |budget: usize| Some(budget.saturating_sub(bytes)).filter(|_| budget > 0);
         if self.is_stranger()
             && self.budget.fetch_update(Relaxed, Relaxed, rest).is_ok_and(|had| had <= bytes)
@@ -125,13 +138,18 @@ impl Connection {
     /// Records a rejected call, and returns the share that the error counts towards.
     pub fn refuse(&self) -> Arc<Share> {
         if !self.is_stranger() {
-            self.slow_bytes.store(HEADER_BYTES_MAX as usize, Relaxed);
             let share = self.last_session.share().unwrap_or_else(|| self.share.clone());
-            *self.paused_until.lock().unwrap_or_else(PoisonError::into_inner) = share.pause_after_refusal();
+            self.slow_down(&share);
             return share;
         }
         self.spend(STRANGER_BYTES_MAX / STRANGER_REFUSALS_MAX);
         self.probes().clone()
+    }
+
+    /// Reads the next calls slowly, because one of `share` was rejected.
+    pub fn slow_down(&self, share: &Share) {
+        self.slow_bytes.store(HEADER_BYTES_MAX as usize, Relaxed);
+        *self.paused_until.lock().unwrap_or_else(PoisonError::into_inner) = share.pause_after_refusal();
     }
 
     /// Returns the share for health checks.

@@ -90,6 +90,8 @@ pub(in crate::service) struct Pools {
 struct User {
     name: String,
     held: Held,
+    /// The part of `held` that the pool does not count. Only responses can't be refused.
+    overdraft: AtomicUsize,
     /// The time at which the user's rejected calls will have been paid for. See [`Share::pause_after_refusal`].
     paused_until: Mutex<Instant>,
 }
@@ -117,6 +119,7 @@ impl Pools {
                 Arc::new(User {
                     name: name.into(),
                     held: Held::default(),
+                    overdraft: AtomicUsize::new(0),
                     paused_until: Mutex::new(Instant::now()),
                 })
             };
@@ -259,18 +262,27 @@ impl Share {
         grant.try_add(amount).map(|()| grant)
     }
 
-    /// Reserves `amount` regardless of the limit.
+    /// Reserves `amount` regardless of the limit. Beyond the share of the user, this takes nothing from other users.
     pub fn reserve_unchecked(self: &Arc<Self>, resource: Resource, amount: usize) -> Grant {
-        let grant = self.empty_grant(resource);
+        let mut grant = self.empty_grant(resource);
+        grant.is_overdraft = self.user.is_some() && amount > self.part(resource);
         self.own[resource as usize].fetch_add(amount, Relaxed);
-        self.pools.total[resource as usize].fetch_add(amount, Relaxed);
+        grant.total().fetch_add(amount, Relaxed);
         grant.record(amount);
         grant
     }
 
+    /// Returns whether the responses that could not be refused exceed the user's share by much.
+    pub fn is_overdrawn(&self) -> bool {
+        let overdraft = |user: &Arc<User>| user.overdraft.load(Relaxed);
+        self.user
+            .as_ref()
+            .is_some_and(|user| overdraft(user) > self.pools.max[Resource::Responses as usize] / 16)
+    }
+
     /// Creates an empty grant, which can be extended later.
     pub fn empty_grant(self: &Arc<Self>, resource: Resource) -> Grant {
-        Grant { share: self.clone(), resource, amount: AtomicUsize::new(0) }
+        Grant { share: self.clone(), resource, amount: AtomicUsize::new(0), is_overdraft: false }
     }
 }
 
@@ -280,6 +292,7 @@ pub(in crate::service) struct Grant {
     share: Arc<Share>,
     resource: Resource,
     amount: AtomicUsize,
+    is_overdraft: bool,
 }
 
 impl Grant {
@@ -306,6 +319,14 @@ impl Grant {
         Ok(())
     }
 
+    /// Returns the total that the grant is part of.
+    fn total(&self) -> &AtomicUsize {
+        match &self.share.user {
+            Some(user) if self.is_overdraft => &user.overdraft,
+            _ => &self.share.pools.total[self.resource as usize],
+        }
+    }
+
     /// Completes a reservation that the connection and the pool already count.
     fn record(&self, amount: usize) {
         self.amount.fetch_add(amount, Relaxed);
@@ -321,7 +342,8 @@ impl Grant {
     pub fn shrink_to(&self, kept: usize) -> usize {
         let amount = self.amount.fetch_min(kept, Relaxed).saturating_sub(kept);
         let Share { pools, user, own, .. } = &*self.share;
-        for held in [own, &pools.total].into_iter().chain(user.as_ref().map(|user| &user.held)) {
+        self.total().fetch_sub(amount, Relaxed);
+        for held in [own].into_iter().chain(user.as_ref().map(|user| &user.held)) {
             held[self.resource as usize].fetch_sub(amount, Relaxed);
         }
         if self.resource == Resource::Responses {
@@ -403,6 +425,19 @@ pub(super) mod tests {
                 assert_eq!(pools.problems(), []);
             }
         }
+    }
+
+    #[test]
+    fn responses_beyond_the_share_of_a_user_take_nothing_from_others() {
+        let pools = pools(100_000);
+        let (_held, guest) =
+            (fill(&pools, Some("guest"), 200, Responses, 10), pools.share(Some("guest"), None));
+        let unchecked: Vec<Grant> = (0..100).map(|_| guest.reserve_unchecked(Responses, 1000)).collect();
+        let app = pools.share(Some("app"), None);
+        app.reserve(Responses, 4000).unwrap();
+        assert_eq!((guest.is_overdrawn(), guest.part(Responses), app.is_overdrawn()), (true, 0, false));
+        drop(unchecked);
+        assert!(!guest.is_overdrawn());
     }
 
     #[test]

@@ -9,15 +9,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep};
 use tonic::Status;
 use tonic::codegen::http::HeaderMap;
 
 use super::caller::Credential;
 use super::fair_share::{Grant, Resource, Share};
-use crate::access::{Lifetime, Method, Pool};
+use crate::access::{Method, Pool};
 use crate::error::{Error, Reason, to_status};
-use crate::limits::{CALL_BYTES, CALL_DEADLINE_DEFAULT, DECODE_BYTES_MAX, STREAM_BYTES, STREAM_WINDOW};
+use crate::limits::{CALL_BYTES, CALL_DEADLINE_DEFAULT, DECODE_BYTES_MAX, STREAM_BYTES};
 
 /// The memory that a header needs in addition to its name and value, in bytes.
 const HEADER_BYTES: usize = 160;
@@ -41,10 +42,6 @@ impl CallGrants {
         let _place = match method.pool {
             Pool::Calls | Pool::Probes => share.reserve(Resource::Calls, 1)?,
             Pool::Scans => share.reserve(Resource::Scans, 1)?,
-            // While the client reads no responses, the service reads no requests, which then fill the window.
-            Pool::Streams if method.lifetime == Lifetime::Duplex => {
-                share.reserve(Resource::Streams, STREAM_BYTES + STREAM_WINDOW as usize)?
-            }
             Pool::Streams => share.reserve(Resource::Streams, STREAM_BYTES)?,
             Pool::Transport => {
                 let [_place, bytes] = [Resource::Calls, Resource::Requests].map(|it| share.empty_grant(it));
@@ -258,6 +255,45 @@ where
 
     fn size_hint(&self) -> SizeHint {
         self.inner.size_hint()
+    }
+}
+
+/// A body that is read even while its service waits for the client to read responses. Otherwise, its frames would wait in
+/// h2, where they are not counted.
+pub(in crate::service) struct DrainedBody(mpsc::Receiver<Result<Frame<Bytes>, Status>>);
+
+impl DrainedBody {
+    /// Starts to read `body`. It ends early if the service lags far behind.
+    pub fn new(mut body: RequestBody) -> DrainedBody {
+        let (frames, received) = mpsc::channel(256);
+        tokio::spawn(async move {
+            loop {
+                let frame = tokio::select! {
+                    frame = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)) => frame,
+                    () = frames.closed() => return,
+                };
+                let Some(frame) = frame else { return };
+                // A slice would keep the connection's whole buffer allocated.
+                let copy = frame.map(|frame| frame.map_data(|data| Bytes::copy_from_slice(&data)));
+                let is_last = copy.is_err();
+                if frames.try_send(copy).is_err() || is_last {
+                    return;
+                }
+            }
+        });
+        DrainedBody(received)
+    }
+}
+
+impl Body for DrainedBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        self.0.poll_recv(cx)
     }
 }
 

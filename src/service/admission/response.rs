@@ -16,7 +16,7 @@
 //!   response may end while the response is still queued. If such a response is stuck, the whole connection is closed
 //!   ([`Lingering`]).
 //!
-//! A read's result is not counted until it has been encoded, which happens as soon as the runtime polls the call.
+//! The result of a get is not counted until it has been encoded, which happens as soon as the runtime polls the call.
 
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
@@ -55,7 +55,8 @@ const CHUNK_BYTES: usize = 512;
 /// The memory that h2 needs to queue the headers and trailers of a response, without the text of an error, in bytes.
 const HEADERS_BYTES: usize = 2048;
 
-/// A connection may always queue this many bytes of headers: enough for the responses that it writes together.
+/// Unless its user is overdrawn, a connection may queue this many bytes of headers: enough for the responses that it
+/// writes together.
 const QUEUED_HEADERS_BYTES_MIN: usize = 160 * 1024;
 
 /// Checks that there is enough response memory to start a call.
@@ -132,7 +133,9 @@ impl QueuedHeaders {
     fn new(text_bytes: usize, share: &Arc<Share>, connection: &Connection) -> QueuedHeaders {
         let (bytes, lingering) = (HEADERS_BYTES + text_bytes, connection.lingering.clone());
         let queued = lingering.header_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        if queued > QUEUED_HEADERS_BYTES_MIN && queued > share.part(Resource::Responses) {
+        let is_excessive = |allowed| queued > allowed && queued > share.part(Resource::Responses);
+        if is_excessive(QUEUED_HEADERS_BYTES_MIN) || (is_excessive(4 * HEADERS_BYTES) && share.is_overdrawn())
+        {
             connection.overflow.notify_one();
         }
         QueuedHeaders { grant: share.reserve_unchecked(Resource::Responses, bytes), lingering }
@@ -299,7 +302,11 @@ impl ResponseBody {
     fn record_status(&mut self, headers: &mut HeaderMap) {
         let CallState { call, method, connection, share, .. } = &mut self.state;
         let Some(status) = headers.get("grpc-status") else { return };
-        call.answered(Code::from_bytes(status.as_bytes()));
+        let code = Code::from_bytes(status.as_bytes());
+        call.answered(code);
+        if code == Code::ResourceExhausted && method.is_some() {
+            connection.slow_down(share);
+        }
         let text_bytes = headers.values().map(HeaderValue::len).sum();
         let has_details = headers.contains_key("grpc-status-details-bin");
         let Some(message) = headers.get_mut("grpc-message") else { return };

@@ -133,7 +133,7 @@ impl<N: Backend> Kv for Service<N> {
 
     async fn get(&self, request: Request<v1::GetRequest>) -> RpcResult<v1::GetResponse> {
         let (limit, caller) = (Clock::of(&request).unary(), Caller::of(&request));
-        let is_addressed_here = self.check_cluster(&request);
+        let (is_addressed_here, share) = (self.check_cluster(&request), Origin::of(&request).share.clone());
         let request = request.into_inner();
         let read = async {
             is_addressed_here?;
@@ -142,6 +142,8 @@ impl<N: Backend> Kv for Service<N> {
             limit.read(async { Ok(self.node.get(key, consistency, limit.node).await) }).await
         };
         respond_with_leader(read.await, |found| {
+            // Don't copy a value that would be refused.
+            share.check_room(Resource::Responses, found.as_ref().map_or(0, |found| found.value.len()))?;
             Ok(v1::GetResponse { record: found.map(|found| record(request.key, found)) })
         })
     }
@@ -217,14 +219,14 @@ impl<N: Backend> Kv for Service<N> {
         let read = async {
             self.check_cluster(&request)?;
             count_items(&request, request.get_ref().keys.len())?;
-            let request = request.into_inner();
+            let (origin, request) = (Origin::of(&request).clone(), request.into_inner());
             let consistency = request::consistency(request.consistency)?;
             let keys = request::batch_keys(request.keys, &caller)?;
             if keys.is_empty() {
                 return Ok(Routed { result: Ok(v1::BatchGetResponse::default()), leader: None });
             }
             let read = async { Ok(self.node.get_batch(keys.clone(), consistency, limit.node).await) };
-            let RoutedBatch { results, leader } = limit.read(read).await?;
+            let RoutedBatch { results, leader } = limit.read(origin.count_records(read)).await?;
             Ok(Routed { result: Ok(v1::BatchGetResponse { results: fill(keys, results) }), leader })
         };
         respond_with_leader(read.await, Ok)

@@ -9,7 +9,7 @@ use crate::error::{Error, Reason, Result, to_status};
 use crate::node::{Consistency, Node, unix_ms};
 use crate::proto::v1;
 use crate::proto::v1::peer_server::Peer;
-use crate::service::admission::caller::Caller;
+use crate::service::admission::caller::{Caller, Origin};
 use crate::service::server::deadline::Clock;
 use crate::types::{GroupId, PartitionId};
 
@@ -85,7 +85,7 @@ impl Peer for Service {
     }
 
     async fn read_keys(&self, request: Request<v1::ReadKeysRequest>) -> RpcResult<v1::ReadKeysResponse> {
-        let limit = Clock::of(&request).unary();
+        let (limit, origin) = (Clock::of(&request).unary(), Origin::of(&request).clone());
         let v1::ReadKeysRequest { cluster_id, keys, stale, users_revision } = request.into_inner();
         let read = async {
             self.node.check_users_revision(users_revision)?;
@@ -99,7 +99,7 @@ impl Peer for Service {
                 .map(|(key, found)| v1::FoundRecord { record: found.map(|record| kv::record(key, record)) });
             Ok(v1::ReadKeysResponse { records: records.collect() })
         };
-        respond(limit.read(read).await)
+        respond(limit.read(origin.count_records(read)).await)
     }
 
     async fn read_range(&self, request: Request<v1::ReadRangeRequest>) -> RpcResult<v1::ReadRangeResponse> {

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 
 use futures_util::future::{BoxFuture, select};
-use futures_util::stream::FuturesUnordered;
+use futures_util::stream::{self, BoxStream, FuturesUnordered};
 use futures_util::task::AtomicWaker;
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use prost::Message as _;
@@ -115,7 +115,8 @@ impl Pipeline {
             node,
             metrics,
             buffers: share.empty_grant(Resource::Streams),
-            window: None,
+            backlog: None,
+            read_bytes: connection.read_bytes.subscribe(),
             share,
             caller,
             _permit: permit,
@@ -123,7 +124,7 @@ impl Pipeline {
             calls_max,
             cluster_id: cluster_id.map(|id| String::from_utf8_lossy(id.as_bytes()).into_owned()),
             partial: request.extensions().get::<Arc<PartialMessage>>().cloned(),
-            requests: request.into_inner(),
+            requests: request.into_inner().boxed(),
             stopping,
             is_stopping: false,
             last_id: 0,
@@ -170,7 +171,7 @@ struct Worker<N> {
     cluster_id: Option<String>,
     /// Counts the bytes of a request that has only partially arrived.
     partial: Option<Arc<PartialMessage>>,
-    requests: Streaming<v1::PipelineRequest>,
+    requests: BoxStream<'static, Result<v1::PipelineRequest, Status>>,
     /// Resolves when the server stops, or when the caller's token is no longer accepted.
     stopping: BoxFuture<'static, ()>,
     is_stopping: bool,
@@ -179,12 +180,28 @@ struct Worker<N> {
     buffers: Grant,
     /// Whether a message was too large for the stream to keep its buffers. The stream then ends, to free them.
     had_large: bool,
-    /// The memory for the requests that arrive while the worker does not read them.
-    window: Option<Grant>,
+    /// Set from a pause until the worker has read all requests that have arrived.
+    backlog: Option<Backlog>,
+    /// The number of bytes that the server has read from the connection.
+    read_bytes: watch::Receiver<usize>,
     in_flight: FuturesUnordered<BoxFuture<'static, BufferedResponse>>,
     responses: mpsc::Sender<Result<BufferedResponse, Status>>,
     unread: Arc<UnreadResponses>,
 }
+
+/// The requests that wait in h2. Each of their frames keeps the buffer that it arrived in, together with any other input,
+/// so all input of the connection counts.
+struct Backlog {
+    /// The stream ends when the server has read more from the connection. Each started request raises this limit.
+    read_bytes_max: usize,
+    exceeded: BoxFuture<'static, ()>,
+    _grant: Grant,
+}
+
+const BACKLOG_BYTES_MAX: usize = 2 * STREAM_WINDOW as usize;
+
+/// The size of the header of an HTTP/2 frame.
+const FRAME_BYTES: usize = 9;
 
 /// Why the worker stopped reading requests.
 enum StopReason {
@@ -201,6 +218,8 @@ const REQUESTS_PER_POLL: usize = 64;
 impl<N: Backend> Worker<N> {
     async fn run(mut self) {
         let reason = poll_fn(|cx| self.poll_work(cx)).await;
+        // Free the requests that will not be read.
+        self.requests = stream::empty().boxed();
         while let Some(response) = self.in_flight.next().await {
             self.send(Ok(response));
         }
@@ -239,11 +258,14 @@ impl<N: Backend> Worker<N> {
             if !self.has_room() {
                 self.unread.task.register(cx.waker());
                 if !self.has_room() {
-                    return self.pause();
+                    return self.pause(cx);
                 }
             }
-            self.window = None;
-            let started = match ready!(self.requests.poll_next_unpin(cx)) {
+            let Poll::Ready(request) = self.requests.poll_next_unpin(cx) else {
+                self.backlog = None;
+                return Poll::Pending;
+            };
+            let started = match request {
                 Some(Ok(request)) => self.start(request),
                 Some(Err(status)) => Err(status),
                 None => return Poll::Ready(StopReason::Read),
@@ -257,15 +279,24 @@ impl<N: Backend> Worker<N> {
     }
 
     /// Stops reading until calls have finished, if there is memory for the requests that arrive in the meantime.
-    fn pause(&mut self) -> Poll<StopReason> {
+    fn pause(&mut self, cx: &mut Context<'_>) -> Poll<StopReason> {
         self.partial.iter().for_each(|partial| partial.reset_timeout());
-        if self.window.is_none() && !self.is_forwarded {
-            match self.share.reserve(Resource::Streams, STREAM_WINDOW as usize) {
-                Ok(window) => self.window = Some(window),
-                Err(_) => return Poll::Ready(StopReason::Closed),
-            }
+        if self.is_forwarded {
+            return Poll::Pending;
         }
-        Poll::Pending
+        let backlog = match &mut self.backlog {
+            Some(backlog) => backlog,
+            none => {
+                let Ok(_grant) = self.share.reserve(Resource::Streams, BACKLOG_BYTES_MAX) else {
+                    return Poll::Ready(StopReason::Closed);
+                };
+                let read_bytes_max = *self.read_bytes.borrow() + BACKLOG_BYTES_MAX;
+                none.insert(Backlog { read_bytes_max, exceeded: std::future::pending().boxed(), _grant })
+            }
+        };
+        let (mut read_bytes, max) = (self.read_bytes.clone(), backlog.read_bytes_max);
+        backlog.exceeded = async move { drop(read_bytes.wait_for(|bytes| *bytes > max).await) }.boxed();
+        backlog.exceeded.poll_unpin(cx).map(|()| StopReason::Closed)
     }
 
     /// Records that the buffers for requests and responses have to hold a message of this size.
@@ -291,6 +322,9 @@ impl<N: Backend> Worker<N> {
 
     fn start(&mut self, request: v1::PipelineRequest) -> Result<(), Status> {
         let received = self.partial.as_ref().map_or(0, |partial| partial.decoded());
+        if let Some(backlog) = &mut self.backlog {
+            backlog.read_bytes_max += received + FRAME_BYTES;
+        }
         let v1::PipelineRequest { id, timeout_ms, call, users_revision } = request;
         if id <= self.last_id {
             let message = format!("request id {id} follows {}; ids must increase", self.last_id);

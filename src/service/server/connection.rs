@@ -14,10 +14,10 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::graceful_close::{AnyStream, LentStream, ReturnedStream, lend};
 use super::grpc::Dispatch;
+use super::input_pacing::Pacing;
 use super::listen::{self, Replaceable};
 use super::streams::Streams;
 use crate::limits;
-use crate::meta::ANONYMOUS;
 use crate::service::admission::connection_state::Connection;
 use crate::tls::{Accepted, Tls};
 
@@ -169,10 +169,9 @@ async fn serve_client(
     // If clients need a token, the connection stays replaceable until a token arrives. Otherwise, anyone could use up
     // all connections.
     let is_stranger = dispatch.authenticator.needs_token(remote);
-    let replaceable = Some(opening.replaceable).filter(|_| is_stranger && remote == Remote::Client);
+    let replaceable = Some(opening.replaceable).filter(|_| is_stranger);
     let state = Connection::new(&dispatch.pools, (remote, opening.address), is_stranger, replaceable);
-    // Anyone can connect to the plaintext port, so its connections count towards the user's share from the start.
-    let has_share = remote != Remote::Anonymous || state.share_of(ANONYMOUS, None).is_ok();
+    let has_share = remote != Remote::Anonymous || dispatch.authenticator.admit_anonymous(&state);
     match dispatch.clients.clone().try_acquire_owned() {
         Ok(_permit) if has_share => {
             serve_http2(lend(stream, &PREFACE, None), state, dispatch, stopping).await
@@ -205,11 +204,12 @@ async fn has_preface(
 }
 
 async fn serve_http2(
-    (stream, returned_stream): (LentStream, ReturnedStream),
+    (mut stream, returned_stream): (LentStream, ReturnedStream),
     state: Arc<Connection>,
     dispatch: Arc<Dispatch>,
     stopping: watch::Receiver<bool>,
 ) {
+    stream.pacing = (state.remote != Remote::Node).then(|| Pacing::new(state.clone()));
     let idle = dispatch.options.response_idle;
     let aborted = dispatch.metrics.responses_aborted.clone();
     let mut streams = Streams::new(idle, aborted.clone(), dispatch.is_disk_fast.clone());
@@ -235,7 +235,7 @@ async fn serve_http2(
         }
     };
     let service = service_fn(|request| dispatch.call(request, &state, &signal));
-    let connection = builder.serve_connection(TokioIo::new(stream.charged_to(&state)), service);
+    let connection = builder.serve_connection(TokioIo::new(stream), service);
     // Resolves to true after a graceful shutdown. At that point, the connection has been dropped, and has returned its
     // stream.
     let served = async {

@@ -6,11 +6,10 @@
 //! client closes the connection, too, as RFC 9112, section 9.6 describes for HTTP/1.
 //!
 //! Only hyper knows when a connection has ended, and it then drops the stream. [`lend`] makes sure that the server gets
-//! the stream back. The lent stream also limits how fast the server reads.
+//! the stream back.
 
 use std::io::{self, ErrorKind, IoSlice};
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -18,11 +17,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use crate::service::admission::connection_state::Connection;
-
-/// How many bytes are read at a time from a connection that is read slowly. h2 parses all available frames before the server sees the first
-/// call, and a few bytes can refer to a large header.
-const SLOW_READ_BYTES: usize = 1024;
+use super::input_pacing::Pacing;
 
 /// A TCP connection or a Unix socket, with or without TLS. They share one type, because the compiler would otherwise
 /// generate a copy of the HTTP/2 server for each stream type.
@@ -41,11 +36,8 @@ pub(super) struct LentStream {
     read_before: &'static [u8],
     /// Limits the time until the first input arrives. `None` if it has arrived, or if there is no limit.
     first_input: Option<Pin<Box<Sleep>>>,
-    /// Decides how fast the stream is read. `None` if there is no limit.
-    connection: Option<Arc<Connection>>,
-    /// Whether the server must handle the last input before it reads more.
-    must_yield: bool,
-    pause: Option<Pin<Box<Sleep>>>,
+    /// Set for clients. It starts after `read_before`.
+    pub pacing: Option<Pacing>,
 }
 
 /// Receives the underlying stream when the corresponding [`LentStream`] is dropped.
@@ -60,16 +52,7 @@ pub(super) fn lend(
 ) -> (LentStream, ReturnedStream) {
     let (back, returned) = oneshot::channel();
     let first_input = deadline.map(|deadline| Box::pin(sleep_until(deadline)));
-    let (stream, back) = (Some(stream), Some(back));
-    let lent = LentStream {
-        stream,
-        back,
-        read_before,
-        first_input,
-        connection: None,
-        must_yield: false,
-        pause: None,
-    };
+    let lent = LentStream { stream: Some(stream), back: Some(back), read_before, first_input, pacing: None };
     (lent, ReturnedStream(returned))
 }
 
@@ -89,37 +72,6 @@ impl ReturnedStream {
 }
 
 impl LentStream {
-    /// Reads the stream only as fast as the connection allows, and charges the input to its budget.
-    pub fn charged_to(mut self, connection: &Arc<Connection>) -> LentStream {
-        self.connection = Some(connection.clone());
-        self
-    }
-
-    fn poll_read_slowly(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        if std::mem::take(&mut self.must_yield) {
-            cx.waker().wake_by_ref();
-            return Poll::Pending;
-        }
-        if let Some(until) = self.connection.as_ref().and_then(|connection| connection.take_pause()) {
-            self.pause = Some(Box::pin(sleep_until(until)));
-        }
-        if let Some(pause) = &mut self.pause {
-            ready!(pause.as_mut().poll(cx));
-            self.pause = None;
-        }
-        let mut bytes = [0; SLOW_READ_BYTES];
-        let mut part = ReadBuf::new(&mut bytes[..buf.remaining().min(SLOW_READ_BYTES)]);
-        ready!(self.as_mut().stream()?.poll_read(cx, &mut part))?;
-        buf.put_slice(part.filled());
-        self.connection.iter().for_each(|connection| connection.spend(part.filled().len()));
-        self.must_yield = true;
-        Poll::Ready(Ok(()))
-    }
-
     fn stream(self: Pin<&mut Self>) -> io::Result<Pin<&mut AnyStream>> {
         // The error is unreachable: only `drop` takes the stream.
         self.get_mut().stream.as_mut().map(Pin::new).ok_or_else(|| ErrorKind::NotConnected.into())
@@ -139,8 +91,8 @@ impl AsyncRead for LentStream {
             self.read_before = later;
             return Poll::Ready(Ok(()));
         }
-        if self.connection.as_ref().is_some_and(|connection| connection.is_read_slowly()) {
-            return self.poll_read_slowly(cx, buf);
+        if let LentStream { stream: Some(stream), pacing: Some(pacing), .. } = &mut *self {
+            return pacing.poll_read(Pin::new(stream), cx, buf);
         }
         let read = self.as_mut().stream()?.poll_read(cx, buf);
         if let Some(deadline) = &mut self.first_input {

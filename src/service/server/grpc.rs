@@ -38,7 +38,7 @@ use crate::service::Backend;
 use crate::service::admission::caller::{Authenticator, Origin, connection_closing};
 use crate::service::admission::connection_state::Connection;
 use crate::service::admission::fair_share::Pools;
-use crate::service::admission::request_body::{CallGrants, PartialMessage, RequestBody};
+use crate::service::admission::request_body::{CallGrants, DrainedBody, PartialMessage, RequestBody};
 use crate::service::admission::response::{CallState, ResponseBody};
 use crate::service::admission::{refusal_log, response};
 use crate::service::api::pipeline::ShutdownSignal;
@@ -205,9 +205,13 @@ pub(super) struct Dispatch {
 
 /// Wraps a service in a [`Handler`].
 macro_rules! handler {
-    ($server:expr) => {{
+    ($server:expr) => {
+        handler!($server, std::convert::identity)
+    };
+    ($server:expr, $convert_body:expr) => {{
         let server = $server;
-        Box::new(move |request: Request<RequestBody>| server.clone().call(request)) as Handler
+        Box::new(move |request: Request<RequestBody>| server.clone().call(request.map($convert_body)))
+            as Handler
     }};
 }
 
@@ -251,7 +255,8 @@ impl Dispatch {
             (
                 "grpc.reflection.v1.ServerReflection",
                 handler!(
-                    reflection().build_v1().map_err(io::Error::other)?.max_decoding_message_size(probe_max)
+                    reflection().build_v1().map_err(io::Error::other)?.max_decoding_message_size(probe_max),
+                    DrainedBody::new
                 ),
             ),
             (
@@ -260,7 +265,8 @@ impl Dispatch {
                     reflection()
                         .build_v1alpha()
                         .map_err(io::Error::other)?
-                        .max_decoding_message_size(probe_max)
+                        .max_decoding_message_size(probe_max),
+                    DrainedBody::new
                 ),
             ),
         ];

@@ -5,6 +5,7 @@ pub(super) mod deadline;
 mod graceful_close;
 pub mod grpc;
 pub mod http;
+mod input_pacing;
 pub(super) mod listen;
 mod local_socket;
 mod streams;

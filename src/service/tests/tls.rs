@@ -159,6 +159,7 @@ async fn clients_without_tls_have_a_port_of_their_own() {
 async fn clients_without_tls_leave_connections_to_others() {
     let dir = tempfile::tempdir().unwrap();
     let server = start(dir.path(), None, Options { connections_max: 8, ..Options::default() }).await;
+    server.node.set_users(&[(ANONYMOUS, "write *", None)]);
     let anonymous = [server.anonymous_channel().await, server.anonymous_channel().await];
     for channel in &anonymous {
         check(channel.clone()).await.unwrap();
@@ -167,6 +168,8 @@ async fn clients_without_tls_leave_connections_to_others() {
     refused.write_all(PREFACE).await.unwrap();
     assert_eq!(closed(refused).await, b"");
     check(client_channel(server.tls(), server.address).await).await.unwrap();
+    server.node.set_users(&[]);
+    server.eventually(&["rushkv_grpc_connections "], 0.0).await;
 }
 
 #[tokio::test]

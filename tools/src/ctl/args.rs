@@ -367,7 +367,8 @@ pub enum User {
     Revoke {
         /// Name of the user
         name: String,
-        /// ID of the token, which `rushkvctl user list` shows
+        /// ID of the token, which `rushkvctl user list` shows; or the token itself
+        #[arg(value_name = "TOKEN_ID")]
         token: String,
     },
     /// Remove a user, and revoke all its tokens

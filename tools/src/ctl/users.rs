@@ -43,6 +43,7 @@ pub(super) async fn run(command: User, client: &Client, printer: &mut Printer) -
             print_token(&token, &changed, printer)
         }
         User::Revoke { name, token } => {
+            let token = token.parse::<Token>().map_or(token, |whole| whole.hash().id());
             report(&client.revoke_token(&name, &token).await?, printer);
             let text = format!("the token {token} of {name} is revoked");
             print(printer, &text, json!({ "user": name, "token": token, "revoked": true }))

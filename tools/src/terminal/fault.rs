@@ -76,9 +76,9 @@ impl Fault {
                 | Reason::PreconditionFailed
                 | Reason::ClusterRefused => None,
                 _ if error.metadata.contains_key(HAS_HINT) => None,
-                _ if error.metadata.contains_key(UNREACHED) && error.happened() == Happened::No => {
-                    Some("check that rushkv is running there, or use another node (-s or RUSHKV_SERVER)")
-                }
+                _ if error.metadata.contains_key(UNREACHED) && error.happened() == Happened::No => Some(
+                    "check that rushkv is running there, or use another node (-s or RUSHKV_SERVER); a secured node needs RUSHKV_URL",
+                ),
                 reason => Some(reason.row().hint),
             },
             _ => None,

@@ -21,7 +21,8 @@ use rushkv_client::{Client, ScanOptions};
 const BAR_EVERY: u64 = 1024;
 
 pub(in crate::cli) async fn run(session: &mut Session, args: Export) -> Outcome {
-    if args.file == Path::new("-") {
+    // If stdout is a file, the shell may have opened it to append to it.
+    if ["-", "/dev/stdout"].map(Path::new).contains(&args.file.as_path()) {
         return to_stdout(session, args).await;
     }
     let output = open(&args)?;
@@ -68,10 +69,12 @@ fn options(args: &Export) -> ScanOptions {
 
 /// Opens the output. A regular file is replaced when the export is complete; pipes and devices are written directly.
 fn open(args: &Export) -> Result<Output, Fault> {
-    if args.file.is_file() && !args.force {
-        return Err(Fault::Usage(format!("{} exists; use --force to replace it", args.file.display())));
+    let name = args.file.display();
+    let output = Output::open(&args.file).map_err(|error| Fault::local(format!("opening {name}"), error))?;
+    match args.file.is_file() && !args.force {
+        true => Err(Fault::Usage(format!("{name} exists; use --force to replace it"))),
+        false => Ok(output),
     }
-    Output::open(&args.file).map_err(|error| Fault::local(format!("opening {}", args.file.display()), error))
 }
 
 /// Writes the records, and returns their number even if an error occurs.

@@ -128,7 +128,7 @@ impl ProgressFile {
     /// Fails if the progress belongs to a different input or cluster.
     pub(in crate::cli) fn load(&self) -> Result<Option<Position>, Fault> {
         let reading = |path: &Path| format!("reading {}", path.display());
-        let text = match std::fs::read(&self.path) {
+        let text = match files::read_own(&self.path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(Fault::local(reading(&self.path), error)),
