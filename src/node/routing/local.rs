@@ -167,12 +167,16 @@ impl Node {
         let reserve = read_budget::current();
         if let [key] = &keys[..] {
             // A read from a slow disk takes a thread of its own.
-            let _permit = match self.is_disk_fast() {
+            let permit = match self.is_disk_fast() {
                 true => None,
                 false => Some(wait_to_read(&self.key_readers, deadline).await?),
             };
             let base = replica.totals.revision_base();
             let record = kv::get(&space, key, base).map_err(|error| self.read_error(partition, &error));
+            if permit.is_some() {
+                // The task keeps that thread until it yields, so the permit has to last as long.
+                tokio::task::yield_now().await;
+            }
             self.check_key_range(partition, &replica, &keys)?;
             reserve(record.iter().flatten().map(|record| record.value.len()).sum())?;
             return Ok(vec![record]);
