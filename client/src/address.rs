@@ -78,7 +78,7 @@ impl HostPort {
 }
 
 /// Returns whether a host name stands for the loopback interface (RFC 6761).
-pub(crate) fn is_localhost(host: &str) -> bool {
+pub fn is_localhost(host: &str) -> bool {
     let host = host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase();
     host == "localhost" || host.ends_with(".localhost")
 }

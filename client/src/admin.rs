@@ -10,7 +10,10 @@ use crate::proto::v1;
 use crate::proto::v1::maintenance_client::MaintenanceClient;
 use crate::proto::v1::users_client::UsersClient;
 use crate::rpc::{GatedChannel, Kind};
-use crate::{Client, limits};
+use crate::{Client, cluster_client, limits};
+
+/// The metadata key that is set on an error if the cluster has changed since a plan was made.
+pub const OUTDATED_PLAN: &str = "outdated_plan";
 
 impl Client {
     /// Compares the replicas of the given partitions, or of all partitions if the list is empty.
@@ -69,31 +72,23 @@ impl Client {
         Ok(())
     }
 
-    /// Moves the replicas of the node named `node`, which must be down, to other nodes. The node stays a member and can
-    /// return.
+    /// Lets the node named `node` serve clients again after it has reported `NODE_FENCED`. Returns whether it was fenced.
     ///
     /// # Errors
     ///
-    /// - [`NotFound`](crate::error::Reason::NotFound): the cluster has no node with this name.
-    /// - [`ClusterRefused`](crate::error::Reason::ClusterRefused): the node is running.
-    pub async fn replace_node(&self, node: &str) -> Result<()> {
-        let send = |channel, request| async move { maintenance_client(channel).replace_node(request).await };
-        let request = v1::ReplaceNodeRequest { node: node.to_string() };
-        let v1::ReplaceNodeResponse {} = self.query(request, send).await?;
-        Ok(())
+    /// [`InvalidArgument`](crate::error::Reason::InvalidArgument): the client is connected to another node.
+    pub async fn unfence(&self, node: &str) -> Result<bool> {
+        let send = |channel, request| async move { maintenance_client(channel).unfence(request).await };
+        let answer: v1::UnfenceResponse =
+            self.query(v1::UnfenceRequest { node: node.to_string() }, send).await?;
+        Ok(answer.changed)
     }
 
-    /// Changes a setting of the cluster. `value` has the same format as in the configuration file.
-    ///
-    /// # Errors
-    ///
-    /// [`InvalidArgument`](crate::error::Reason::InvalidArgument): there is no such setting, or the value is not valid.
-    pub async fn change_setting(&self, name: &str, value: &str) -> Result<()> {
-        let send =
-            |channel, request| async move { maintenance_client(channel).change_setting(request).await };
-        let request = v1::ChangeSettingRequest { name: name.to_string(), value: value.to_string() };
-        let v1::ChangeSettingResponse {} = self.query(request, send).await?;
-        Ok(())
+    /// Returns the id of the cluster. Unlike [`cluster_info`](Client::cluster_info), this needs no rule.
+    pub async fn cluster_id(&self) -> Result<String> {
+        let send = |channel, request| async move { cluster_client(channel).identify(request).await };
+        let answer: v1::IdentifyResponse = self.query(v1::IdentifyRequest {}, send).await?;
+        Ok(answer.cluster_id)
     }
 
     /// Returns the plan for a change to the cluster, such as `leave node4`, without applying it.
@@ -113,10 +108,9 @@ impl Client {
     ///
     /// [`ClusterRefused`](crate::error::Reason::ClusterRefused): the cluster has changed since the plan was made, or
     /// the change is not possible.
-    pub async fn apply_plan(&self, id: &str) -> Result<()> {
+    pub async fn apply_plan(&self, id: &str) -> Result<v1::ApplyPlanResponse> {
         let send = |channel, request| async move { maintenance_client(channel).apply_plan(request).await };
-        let v1::ApplyPlanResponse {} = self.query(v1::ApplyPlanRequest { id: id.to_string() }, send).await?;
-        Ok(())
+        self.query(v1::ApplyPlanRequest { id: id.to_string() }, send).await
     }
 
     /// Returns the partitions whose replicas are moving or waiting to move.

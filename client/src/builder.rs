@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::cluster_url::{ClusterUrl, SCHEME};
+use crate::discovery::Discovery;
 use crate::endpoints::Pool;
 use crate::error::{Error, Reason, Result};
 use crate::routes::Routes;
@@ -188,7 +189,14 @@ impl Builder {
         let pool = Pool::new(&self)?;
         let timeout = self.timeout;
         let (routes, revisions) = (Routes::default(), Revisions::default());
-        let inner = Inner { pool, routes, revisions, request_ids: RequestIds::new()?, settings: self };
+        let inner = Inner {
+            pool,
+            discovery: Discovery::default(),
+            routes,
+            revisions,
+            request_ids: RequestIds::new()?,
+            settings: self,
+        };
         Ok(Client { inner: Arc::new(inner), timeout })
     }
 }

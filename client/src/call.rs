@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 
 use super::endpoints::{Endpoint, Pool};
-use super::{Inner, routes};
+use super::{Inner, discovery, routes};
 use crate::backoff::{Backoff, jittered};
 use crate::error::{Error, Reason, Result};
 use crate::rpc;
@@ -39,6 +39,9 @@ const SEND_TIMEOUT_WITH_ALTERNATIVES: Duration = Duration::from_secs(1);
 /// The minimum time for each attempt of a read when the remaining time is divided among the endpoints. An endpoint that
 /// does not respond within this time is skipped for a while.
 const ATTEMPT_MIN: Duration = Duration::from_millis(500);
+
+/// The maximum time for an attempt at a single key while other endpoints are left. A node that takes longer may hang.
+const ATTEMPT_MAX: Duration = Duration::from_secs(2);
 
 /// The metadata key that is set on an error if no node responded to any attempt.
 pub const UNREACHED: &str = "unreachable";
@@ -156,6 +159,9 @@ impl Caller<'_> {
             let endpoint = rounds.next(leader, deadline).await?;
             let attempt_deadline = match kind {
                 Kind::Write => deadline,
+                Kind::Read if hashes.len() == 1 => {
+                    limit_attempt(divide_deadline(deadline, rounds.untried()), deadline)
+                }
                 Kind::Read => divide_deadline(deadline, rounds.untried()),
             };
             let left = attempt_deadline.saturating_duration_since(Instant::now());
@@ -173,6 +179,9 @@ impl Caller<'_> {
             };
             let (answer, failures) = check_batch_status(kind, &endpoint, answer, &inspect);
             self.update_routes(hashes, &endpoint, &answer, &failures);
+            if endpoint.cluster.is_none() && answer.is_ok() && !hashes.is_empty() {
+                discovery::learn_cluster(self.inner, &endpoint);
+            }
             let failed = match answer {
                 Ok(response) => return Ok((response.into_inner(), endpoint.name.clone())),
                 Err(failed) => failed,
@@ -228,7 +237,7 @@ impl Caller<'_> {
     pub(super) async fn attempt<M, R, S, F>(
         self,
         kind: Kind,
-        endpoint: &Endpoint,
+        endpoint: &Arc<Endpoint>,
         message: &M,
         grpc_timeout: Duration,
         deadline: Instant,
@@ -252,20 +261,20 @@ impl Caller<'_> {
     /// Returns how long a request may wait to be sent.
     fn send_timeout(self) -> Duration {
         let timeout = self.inner.settings.connect_timeout + QUEUE_TIMEOUT;
-        if self.inner.pool.all().len() > 1 { timeout.min(SEND_TIMEOUT_WITH_ALTERNATIVES) } else { timeout }
+        if self.inner.pool.usable(&[]) > 1 { timeout.min(SEND_TIMEOUT_WITH_ALTERNATIVES) } else { timeout }
     }
 }
 
 /// Updates the health of an endpoint after an attempt.
-fn update_health<R>(endpoint: &Endpoint, started: Instant, result: &Result<Response<R>, Failed>) {
+fn update_health<R>(endpoint: &Arc<Endpoint>, started: Instant, result: &Result<Response<R>, Failed>) {
     match result {
         Err(failed) if is_unusable(&failed.error) => endpoint.mark_unhealthy(),
         Err(failed) if failed.responded => endpoint.mark_healthy(),
-        // If a call with a very short deadline expires, this says nothing about the server's health.
         Err(failed) if failed.error.reason == Reason::Unavailable || started.elapsed() >= ATTEMPT_MIN => {
             endpoint.mark_unhealthy();
         }
-        Err(_) => {}
+        // A very short deadline can expire even though the server is healthy.
+        Err(_) => endpoint.check(),
         Ok(_) => endpoint.mark_healthy(),
     }
 }
@@ -273,7 +282,7 @@ fn update_health<R>(endpoint: &Endpoint, started: Instant, result: &Result<Respo
 /// Chooses the endpoint for each attempt of a call. Each round starts with the leader and continues with all other
 /// healthy endpoints. There is a pause between rounds.
 pub(super) struct Rounds<'a> {
-    inner: &'a Inner,
+    inner: &'a Arc<Inner>,
     started: Instant,
     /// The endpoints that have been tried in this round.
     tried: Vec<Arc<Endpoint>>,
@@ -284,7 +293,7 @@ pub(super) struct Rounds<'a> {
 }
 
 impl<'a> Rounds<'a> {
-    pub(super) fn new(inner: &'a Inner) -> Rounds<'a> {
+    pub(super) fn new(inner: &'a Arc<Inner>) -> Rounds<'a> {
         Rounds {
             inner,
             started: Instant::now(),
@@ -306,13 +315,17 @@ impl<'a> Rounds<'a> {
         deadline: Instant,
     ) -> Result<Arc<Endpoint>> {
         let pool: &Pool = &self.inner.pool;
+        if !self.inner.discovery.is_done() && self.last_error.is_none() {
+            // The future is boxed, because every call would otherwise need memory for it.
+            Box::pin(discovery::discover(self.inner, deadline)).await?;
+        }
         let leader = leader.filter(|one| !self.tried.contains(one) && one.should_try());
         if let Some(endpoint) = leader.or_else(|| pool.pick(&self.tried)) {
             return Ok(endpoint);
         }
         if self.last_error.is_none() {
             // All endpoints are unhealthy, but the call needs at least one attempt.
-            return Ok(pool.current());
+            return Ok(pool.fallback());
         }
         let pause = jittered(self.backoff.fail());
         let is_unreachable =
@@ -323,12 +336,18 @@ impl<'a> Rounds<'a> {
         }
         sleep(pause).await;
         self.tried.clear();
-        Ok(pool.pick(&[]).unwrap_or_else(|| pool.current()))
+        // No endpoint has served the call, so the cluster may be gone, or have new addresses.
+        match Box::pin(discovery::discover(self.inner, deadline)).await {
+            Err(error) if error.reason == Reason::InvalidArgument => return Err(error),
+            // If there is no time left, the next attempt fails with the previous error.
+            Ok(()) | Err(_) => {}
+        }
+        Ok(pool.pick(&[]).unwrap_or_else(|| pool.fallback()))
     }
 
-    /// Returns the number of endpoints that have not failed in this round, including the one that is being tried.
+    /// Returns the number of healthy endpoints that have not failed in this round, including the one that is being tried.
     fn untried(&self) -> usize {
-        self.inner.pool.all().len().saturating_sub(self.tried.len())
+        self.inner.pool.usable(&self.tried)
     }
 
     pub(super) fn record_failure(&mut self, endpoint: Arc<Endpoint>, failed: Failed) {
@@ -421,6 +440,11 @@ pub(super) fn divide_deadline(deadline: Instant, parts: usize) -> Instant {
     let parts = u32::try_from(parts.max(1)).unwrap_or(u32::MAX);
     let part = deadline.saturating_duration_since(now) / parts;
     deadline.min(now + part.max(ATTEMPT_MIN))
+}
+
+/// Shortens the deadline of an attempt at a single key, unless it is the last one.
+pub(super) fn limit_attempt(until: Instant, deadline: Instant) -> Instant {
+    if until < deadline { until.min(Instant::now() + ATTEMPT_MAX) } else { until }
 }
 
 /// Returns whether a failed call can safely be retried, and may then succeed.

@@ -1,13 +1,13 @@
 //! A client's endpoints, with their connections and their health.
 //!
 //! Some endpoints are configured, and others are learned from leader hints. The size of the pool is limited, and
-//! learned endpoints are removed when they are no longer part of the cluster. An endpoint that can't be reached is
-//! skipped for a while, and then a single call tries it again. With each consecutive failure, the endpoint is skipped
-//! for twice as long.
+//! learned endpoints are removed when they are no longer part of the cluster. Calls skip an endpoint that was just
+//! learned or has failed, until it has responded to a check in the background. With each consecutive failure, the pause
+//! before the next check doubles.
 
-use std::collections::BTreeSet;
 use std::fmt;
-use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -16,14 +16,15 @@ use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 use tonic::transport::{Channel, Endpoint as ConnectOptions};
 
 use super::pipeline::{PendingCall, Pipeline};
-use crate::Builder;
 use crate::address::{HostPort, PORT_DEFAULT};
 use crate::backoff::jittered;
 use crate::error::{Error, Reason, Result};
 use crate::limits;
+use crate::proto::v1;
 use crate::proto::v1::pipeline_request::Call;
-use crate::rpc::{CLUSTER, GatedChannel, connect_lazy};
+use crate::rpc::{self, CLUSTER, GatedChannel, Kind, Limit, dns};
 use crate::tls::Tls;
+use crate::{Builder, cluster_client};
 
 /// The host to use for an endpoint that consists only of a port, such as `:8080`.
 const HOST_DEFAULT: &str = "localhost";
@@ -45,7 +46,7 @@ const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// there is room.
 const CONNECTION_QUEUE: usize = 256;
 
-/// The initial and the maximum time for which an endpoint is skipped after a failure. The time doubles with each
+/// The initial and the maximum time until an endpoint is checked after a failure. The time doubles with each
 /// consecutive failure. The initial time is shorter than an election, and the maximum is shorter than a node's restart.
 const SKIP_FIRST: Duration = Duration::from_millis(250);
 const SKIP_MAX: Duration = Duration::from_secs(4);
@@ -55,8 +56,13 @@ const SKIP_MAX: Duration = Duration::from_secs(4);
 pub(super) struct Endpoint {
     /// The address as `host:port`, or a socket as `unix:/path`, as it appears in errors.
     pub(super) name: String,
-    /// The id of the cluster whose nodes reported the address. `None` if the endpoint is configured.
+    /// The id of the client's cluster, which every call contains. `None` until the client knows it.
     pub(super) cluster: Option<MetadataValue<Ascii>>,
+    /// Whether a node has reported the address. Otherwise, it is configured.
+    pub(super) is_learned: bool,
+    /// The address to connect to, if the host name has several.
+    ip: Option<IpAddr>,
+    connect_timeout: Duration,
     /// The header that contains the token. `None` if there is no token.
     authorization: Option<MetadataValue<Ascii>>,
     /// `None` for connections without TLS.
@@ -106,6 +112,9 @@ impl Endpoint {
         Ok(Endpoint {
             name,
             cluster,
+            is_learned: false,
+            ip: None,
+            connect_timeout,
             authorization,
             tls,
             connect_options,
@@ -114,6 +123,58 @@ impl Endpoint {
             calls,
             health,
         })
+    }
+
+    /// Returns an endpoint with the same connections, whose calls are for `cluster`.
+    fn for_cluster(self: &Arc<Self>, cluster: &MetadataValue<Ascii>) -> Arc<Endpoint> {
+        if self.cluster.as_ref() == Some(cluster) {
+            return self.clone();
+        }
+        let health = Health::new();
+        if !self.is_healthy() {
+            health.mark_unproven();
+        }
+        Arc::new(Endpoint {
+            name: self.name.clone(),
+            cluster: Some(cluster.clone()),
+            authorization: self.authorization.clone(),
+            tls: self.tls.clone(),
+            connect_options: self.connect_options.clone(),
+            channels: self.channels.clone(),
+            // An open pipeline keeps the cluster that it was opened for.
+            pipelines: self.channels.iter().map(|_| Pipeline::default()).collect(),
+            calls: AtomicUsize::new(0),
+            health,
+            ..**self
+        })
+    }
+
+    /// Asks the node which cluster it serves. Returns `None` if it serves none, or does not respond in time.
+    pub(super) async fn identify(&self) -> Option<String> {
+        let mut request = tonic::Request::new(v1::IdentifyRequest {});
+        self.add_metadata(request.metadata_mut());
+        request.metadata_mut().remove(CLUSTER);
+        let timeout = self.connect_timeout;
+        let limit =
+            Limit { grpc_timeout: timeout, send_timeout: timeout, deadline: Instant::now() + timeout };
+        let send = |channel, request| async move { cluster_client(channel).identify(request).await };
+        let answer = rpc::attempt(Kind::Read, self.channel_at(0), request, limit, &send).await;
+        answer.ok().map(|response| response.into_inner().cluster_id)
+    }
+
+    /// Finds out in the background whether the node serves the client's cluster. Does nothing if a check is in flight.
+    pub(super) fn check(self: &Arc<Self>) {
+        if self.health.is_checked.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let endpoint = self.clone();
+        tokio::spawn(async move {
+            match endpoint.identify().await {
+                Some(id) if endpoint.cluster.as_ref().is_none_or(|own| *own == id) => endpoint.mark_healthy(),
+                _ => endpoint.mark_unhealthy(),
+            }
+            endpoint.health.is_checked.store(false, Ordering::Relaxed);
+        });
     }
 
     /// Returns the next connection. Must be called within a Tokio runtime, which then runs the connection's task.
@@ -127,9 +188,11 @@ impl Endpoint {
 
     fn channel_at(&self, index: usize) -> GatedChannel {
         let connect = || match &self.tls {
-            Some(tls) => tls.connect_lazy(&self.connect_options),
+            Some(tls) => tls.connect_lazy_to(&self.connect_options, self.ip),
             None if self.name.starts_with(SOCKET) => self.connect_options.connect_lazy(),
-            None => connect_lazy(&self.connect_options),
+            None => self
+                .connect_options
+                .connect_with_connector_lazy(dns::connector(&self.connect_options, self.ip)),
         };
         GatedChannel(self.channels[index].get_or_init(connect).clone())
     }
@@ -161,6 +224,11 @@ impl Endpoint {
     }
 
     #[cfg(test)]
+    pub(super) fn has_been_checked(self: &Arc<Self>) -> bool {
+        self.should_try() || self.health.failures.load(Ordering::Relaxed) > 0
+    }
+
+    #[cfg(test)]
     pub(super) fn has_pipeline(&self) -> bool {
         self.pipelines.iter().any(Pipeline::is_open)
     }
@@ -170,10 +238,21 @@ impl Endpoint {
         self.pipelines.iter().map(Pipeline::calls_in_flight).sum()
     }
 
-    /// Returns whether the caller should try the endpoint now. After a failure, the endpoint is skipped for a while,
-    /// and then only one caller tries it.
-    pub(super) fn should_try(&self) -> bool {
-        self.health.should_try(Instant::now())
+    /// Returns whether a call should use the endpoint now. If not, this starts a check when one is due.
+    pub(super) fn should_try(self: &Arc<Self>) -> bool {
+        if !self.is_healthy() && self.health.is_due(Instant::now()) {
+            self.check();
+        }
+        self.is_healthy()
+    }
+
+    pub(super) fn is_healthy(&self) -> bool {
+        self.health.skip_until.load(Ordering::Relaxed) == 0
+    }
+
+    /// Makes calls skip the endpoint until it has responded to a check.
+    pub(super) fn mark_unproven(&self) {
+        self.health.mark_unproven();
     }
 
     /// Records that the server responded.
@@ -194,19 +273,26 @@ impl PartialEq for Endpoint {
     }
 }
 
-/// Tracks the failures of an endpoint, and decides when to try it again.
+/// Tracks the failures of an endpoint, and decides when to check it again.
 #[derive(Debug)]
 struct Health {
     created: Instant,
-    /// When to try the endpoint again, in milliseconds since `created`. 0 if it is healthy.
+    /// When to check the endpoint again, in milliseconds since `created`. 0 if it is healthy.
     skip_until: AtomicU64,
     /// The number of consecutive failures.
     failures: AtomicU32,
+    /// Whether a check is in flight.
+    is_checked: AtomicBool,
 }
 
 impl Health {
     fn new() -> Health {
-        Health { created: Instant::now(), skip_until: AtomicU64::new(0), failures: AtomicU32::new(0) }
+        Health {
+            created: Instant::now(),
+            skip_until: AtomicU64::new(0),
+            failures: AtomicU32::new(0),
+            is_checked: AtomicBool::new(false),
+        }
     }
 
     /// Converts a time to milliseconds since `created`. Returns at least 1, because 0 means that the endpoint is
@@ -215,17 +301,13 @@ impl Health {
         u64::try_from(at.saturating_duration_since(self.created).as_millis()).unwrap_or(u64::MAX).max(1)
     }
 
-    fn should_try(&self, now: Instant) -> bool {
-        let until = self.skip_until.load(Ordering::Relaxed);
-        if until == 0 {
-            return true;
-        }
-        if self.millis(now) < until {
-            return false;
-        }
-        // The first caller tries the endpoint. All others skip it until the result is known.
-        let next = self.millis(now + SKIP_MAX);
-        self.skip_until.compare_exchange(until, next, Ordering::Relaxed, Ordering::Relaxed).is_ok()
+    /// Returns whether an endpoint that is skipped should be checked.
+    fn is_due(&self, now: Instant) -> bool {
+        self.millis(now) >= self.skip_until.load(Ordering::Relaxed)
+    }
+
+    fn mark_unproven(&self) {
+        self.skip_until.store(1, Ordering::Relaxed);
     }
 
     fn mark_healthy(&self) {
@@ -273,14 +355,17 @@ impl Settings {
 /// All endpoints of a client. Calls that any node can answer use the same endpoint until it fails.
 pub(super) struct Pool {
     settings: Settings,
-    /// The number of configured endpoints. They come first in `endpoints`, followed by the learned ones.
-    configured: usize,
+    /// The configured addresses.
+    pub(super) names: Vec<String>,
     /// Whether the client connects to the addresses that nodes report. A client with a Unix socket does not, because
     /// the socket may give it more rights than a connection over the network.
     pub(super) follows_hints: bool,
+    /// The configured endpoints, followed by the learned ones.
     endpoints: RwLock<Arc<[Arc<Endpoint>]>>,
     /// The index of the endpoint for calls that any node can answer.
     current: AtomicUsize,
+    /// How often no endpoint was healthy.
+    fallbacks: AtomicUsize,
 }
 
 impl Pool {
@@ -301,25 +386,52 @@ impl Pool {
             })
             .map(|endpoint| endpoint.map(Arc::new))
             .collect::<Result<Arc<[_]>>>()?;
-        let configured = endpoints.len();
+        let names = endpoints.iter().map(|endpoint| endpoint.name.clone()).collect();
         let follows_hints = !endpoints.iter().any(|endpoint| endpoint.name.starts_with(SOCKET));
         let (endpoints, current) = (RwLock::new(endpoints), AtomicUsize::new(0));
-        Ok(Pool { settings, configured, follows_hints, endpoints, current })
+        Ok(Pool { settings, names, follows_hints, endpoints, current, fallbacks: AtomicUsize::new(0) })
     }
 
     pub(super) fn all(&self) -> Arc<[Arc<Endpoint>]> {
         self.endpoints.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Returns the configured endpoints.
-    pub(super) fn configured(&self) -> Vec<Arc<Endpoint>> {
-        self.all()[..self.configured].to_vec()
+    /// Returns the id of the client's cluster, if it knows one.
+    pub(super) fn cluster(&self) -> Option<String> {
+        Some(self.all().first()?.cluster.as_ref()?.to_str().ok()?.to_string())
     }
 
-    /// Returns the endpoint for calls that any node can answer.
-    pub(super) fn current(&self) -> Arc<Endpoint> {
+    /// Returns the number of healthy endpoints that are not in `tried`.
+    pub(super) fn usable(&self, tried: &[Arc<Endpoint>]) -> usize {
+        self.all().iter().filter(|one| one.is_healthy() && !tried.contains(one)).count()
+    }
+
+    /// Returns the endpoint to try if none is healthy. It is a configured one, because the client may have no route to
+    /// the others.
+    pub(super) fn fallback(&self) -> Arc<Endpoint> {
         let endpoints = self.all();
-        endpoints[self.current.load(Ordering::Relaxed) % endpoints.len()].clone()
+        let configured = endpoints.iter().filter(|one| !one.is_learned).count();
+        endpoints[self.fallbacks.fetch_add(1, Ordering::Relaxed) % configured].clone()
+    }
+
+    /// Resolves the configured names again, so that each address behind them has an endpoint.
+    pub(super) async fn resolve(&self) {
+        let found = futures_util::future::join_all(self.names.iter().map(|name| dns::several(name))).await;
+        let mut endpoints = self.endpoints.write().unwrap_or_else(PoisonError::into_inner);
+        let endpoint = |host: &String, address: Option<SocketAddr>| {
+            let name = address.map_or_else(|| host.clone(), |address| address.to_string());
+            let known = endpoints.iter().find(|one| !one.is_learned && one.name == name).cloned();
+            known.or_else(|| {
+                let new = Endpoint::new(host.clone(), endpoints[0].cluster.clone(), &self.settings).ok()?;
+                Some(Arc::new(Endpoint { name, ip: address.map(|address| address.ip()), ..new }))
+            })
+        };
+        let configured = self.names.iter().zip(found).flat_map(|(host, several)| match several.is_empty() {
+            true => vec![endpoint(host, None)],
+            false => several.into_iter().map(|address| endpoint(host, Some(address))).collect(),
+        });
+        *endpoints =
+            configured.flatten().chain(endpoints.iter().filter(|one| one.is_learned).cloned()).collect();
     }
 
     /// Returns the next healthy endpoint that is not in `tried`, starting with the current one.
@@ -352,29 +464,27 @@ impl Pool {
             return Some(known);
         }
         let new = Endpoint::new(normalise(address).ok()?, Some(cluster.parse().ok()?), &self.settings);
-        let new = Arc::new(new.ok()?);
+        let new = Arc::new(Endpoint { is_learned: true, ..new.ok()? });
+        new.mark_unproven();
         let mut endpoints = self.endpoints.write().unwrap_or_else(PoisonError::into_inner);
         // Another caller may have added the endpoint in the meantime.
         if let Some(known) = find(&endpoints) {
             return Some(known);
         }
-        if endpoints.len() - self.configured >= limits::MEMBERS_MAX {
+        if endpoints.iter().filter(|one| one.is_learned).count() >= limits::MEMBERS_MAX {
             return None;
         }
         *endpoints = endpoints.iter().cloned().chain([new.clone()]).collect();
+        new.check();
         Some(new)
     }
 
-    /// Removes all learned endpoints, except for those in `cluster` with one of these addresses.
-    pub(super) fn retain_learned(&self, addresses: &BTreeSet<&str>, cluster: &str) {
+    /// Makes all further calls name `cluster`, and removes the learned endpoints that `is_member` rejects.
+    pub(super) fn adopt(&self, cluster: &str, is_member: impl Fn(&str) -> bool) {
+        let Ok(cluster) = cluster.parse() else { return };
         let mut endpoints = self.endpoints.write().unwrap_or_else(PoisonError::into_inner);
-        let stays = |one: &Endpoint| match &one.cluster {
-            None => true,
-            Some(id) => id.as_bytes() == cluster.as_bytes() && addresses.contains(one.name.as_str()),
-        };
-        if !endpoints.iter().all(|one| stays(one)) {
-            *endpoints = endpoints.iter().filter(|one| stays(one)).cloned().collect();
-        }
+        let stays = |one: &&Arc<Endpoint>| !one.is_learned || is_member(&one.name);
+        *endpoints = endpoints.iter().filter(stays).map(|one| one.for_cluster(&cluster)).collect();
     }
 }
 
@@ -466,15 +576,15 @@ mod tests {
     #[test]
     fn only_the_first_caller_switches_from_a_failed_endpoint() {
         let pool = pool(&["a:1", "b:1"]);
-        let endpoint = pool.current();
+        let endpoint = pool.pick(&[]).unwrap();
         assert_eq!(endpoint.name, "a:1");
         pool.switch_from(&endpoint);
         pool.switch_from(&endpoint);
-        assert_eq!(pool.current().name, "b:1", "the second call has no effect");
+        assert_eq!(pool.pick(&[]).unwrap().name, "b:1", "the second call has no effect");
     }
 
-    #[test]
-    fn unhealthy_endpoints_are_not_picked() {
+    #[tokio::test]
+    async fn unhealthy_endpoints_are_not_picked() {
         let pool = pool(&["a:1", "b:1"]);
         let a = pool.pick(&[]).unwrap();
         assert_eq!(a.name, "a:1");
@@ -485,44 +595,36 @@ mod tests {
     }
 
     #[test]
-    fn failed_endpoints_are_skipped_and_then_tried_by_one_caller() {
+    fn the_pause_before_a_check_doubles_with_each_failure() {
         let health = Health::new();
         let mut now = health.created + Duration::from_secs(1);
-        assert!(health.should_try(now) && health.should_try(now));
         let mut skipped = SKIP_FIRST;
         for _ in 0..8 {
             health.mark_unhealthy(now);
-            assert!(!health.should_try(now + skipped / 2 - Duration::from_millis(1)), "{skipped:?}");
+            assert!(!health.is_due(now + skipped / 2 - Duration::from_millis(1)), "{skipped:?}");
             now += skipped + Duration::from_millis(1);
-            assert!(health.should_try(now), "{skipped:?}");
-            assert!(!health.should_try(now), "only one caller tries it");
+            assert!(health.is_due(now), "{skipped:?}");
             skipped = (skipped * 2).min(SKIP_MAX);
         }
         health.mark_healthy();
-        assert!(health.should_try(now) && health.should_try(now));
         health.mark_unhealthy(now);
-        assert!(health.should_try(now + SKIP_FIRST + Duration::from_millis(1)), "success resets the backoff");
+        assert!(health.is_due(now + SKIP_FIRST + Duration::from_millis(1)), "success resets the backoff");
     }
 
-    #[test]
-    fn learned_endpoints_are_limited_and_removed_with_their_cluster() {
+    #[tokio::test]
+    async fn learned_endpoints_are_limited_and_removed_with_their_cluster() {
         let pool = pool(&["a:1"]);
-        assert_eq!(pool.learn("a:1", "c1").unwrap(), pool.current(), "the configured endpoint is reused");
+        assert_eq!(pool.learn("a:1", "c1").unwrap(), pool.fallback(), "the configured endpoint is reused");
         let b = pool.learn("b:1", "c1").unwrap();
         assert_eq!(pool.learn("b:1", "c1").unwrap(), b);
+        assert!(!b.should_try() && pool.fallback() != b, "it has not responded yet");
         assert!(pool.learn("not an address", "c1").is_none());
-        assert_ne!(
-            pool.learn("b:1", "c2").unwrap(),
-            b,
-            "the same address in another cluster can be another node"
-        );
-        assert_eq!(names(&pool), ["a:1", "b:1", "b:1"]);
-        pool.retain_learned(&BTreeSet::from(["b:1"]), "c1");
-        assert_eq!(pool.all()[1..], [b]);
-        pool.retain_learned(&BTreeSet::new(), "c1");
+        pool.adopt("c1", |address| address == "b:1");
+        assert_eq!((&pool.all()[1..], pool.cluster()), (&[b][..], Some("c1".into())));
+        pool.adopt("c2", |_| false);
         assert_eq!(names(&pool), ["a:1"], "configured endpoints stay");
         for port in 1..=limits::MEMBERS_MAX + 10 {
-            pool.learn(&format!("n:{port}"), "c1");
+            pool.learn(&format!("127.0.0.1:{port}"), "c2");
         }
         assert_eq!(pool.all().len(), 1 + limits::MEMBERS_MAX);
     }

@@ -46,7 +46,11 @@
 //!
 //! Any node accepts any call and forwards it to the leader of the key's partition. The client learns the leaders from
 //! the responses and then contacts them directly. It splits batches by leader, and sends the parts concurrently. Scans
-//! can go to any node.
+//! can go to any node. An address that is new or has failed is checked in the background, so calls don't wait for it.
+//!
+//! A host name stands for all nodes behind it. The client stays with one cluster until no endpoint serves that cluster.
+//! If the endpoints of a new client serve different clusters, its calls fail with
+//! [`InvalidArgument`](error::Reason::InvalidArgument).
 
 pub mod address;
 mod admin;
@@ -56,9 +60,12 @@ mod builder;
 mod call;
 #[doc(hidden)]
 pub mod cluster_url;
+mod discovery;
 mod endpoints;
 pub mod error;
 mod hex;
+#[doc(hidden)]
+pub mod input;
 pub mod limits;
 mod lock;
 pub mod partitioning;
@@ -92,6 +99,8 @@ use tls_disabled as tls;
 #[doc(hidden)]
 pub mod token;
 pub mod types;
+#[doc(hidden)]
+pub mod units;
 mod values;
 mod writes;
 
@@ -104,6 +113,7 @@ use futures_util::Stream;
 use tokio::time::Instant;
 
 pub use address::PORT_DEFAULT;
+pub use admin::OUTDATED_PLAN;
 pub use builder::Builder;
 pub use call::UNREACHED;
 use call::{Caller, Kind};
@@ -112,8 +122,8 @@ pub use lock::{Lock, LockOptions};
 use routes::Routes;
 pub use scan::{MISSING_PARTITIONS, missing_partitions};
 pub use values::{
-    Added, Deleted, Precondition, PutOptions, Record, ScanOptions, Touched, WriteOp, WriteOutcome, Written,
-    check, prefix_end, removed,
+    Added, Deleted, Etag, Precondition, PutOptions, Record, ScanOptions, Touched, WriteOp, WriteOutcome,
+    Written, check, prefix_end, removed,
 };
 use writes::{RequestIds, Revisions};
 
@@ -140,6 +150,7 @@ pub const CONNECTIONS_DEFAULT: usize = 2;
 
 struct Inner {
     pool: Pool,
+    discovery: discovery::Discovery,
     routes: Routes,
     revisions: Revisions,
     request_ids: RequestIds,
@@ -225,7 +236,7 @@ impl Client {
 
     /// Returns the configured endpoints as `host:port`, in the same form as in errors.
     pub fn endpoints(&self) -> Vec<String> {
-        self.inner.pool.configured().iter().map(|endpoint| endpoint.name.clone()).collect()
+        self.inner.pool.names.clone()
     }
 
     /// Sets a key to a value, whether or not the key exists.
@@ -259,7 +270,7 @@ impl Client {
     ///
     /// # async fn example(client: rushkv_client::Client) -> rushkv_client::error::Result<()> {
     /// let precondition = match client.get("config").await? {
-    ///     Some(record) => Precondition::Version(record.version),
+    ///     Some(record) => Precondition::Etag(record.etag()),
     ///     None => Precondition::Absent,
     /// };
     /// match client.put_if("config", "new value", precondition).await {
@@ -288,7 +299,8 @@ impl Client {
     /// Sets a key to a value, with a precondition or a time to live.
     ///
     /// Once the time to live is over, the key no longer exists. A key never expires early, but it may remain readable
-    /// for up to a second longer, or until its partition has a leader again. [`touch`](Client::touch) extends the time:
+    /// for up to a second longer. Time in which its partition has no leader is added to the time to live.
+    /// [`touch`](Client::touch) extends the time:
     ///
     /// ```no_run
     /// # use std::time::Duration;
@@ -504,9 +516,9 @@ impl Client {
 
     /// Writes several keys, and returns one outcome per operation, in the same order.
     ///
-    /// Operations on keys in the same partition are applied atomically and in order. Operations on different partitions
-    /// are not. Keys with the same text in braces, such as `{user:1}:name` and `{user:1}:email`, share a partition. If
-    /// the precondition of an operation fails, the others are still applied.
+    /// A batch is not all-or-nothing: if the precondition of an operation fails, the others are still applied. Only
+    /// operations on keys with the same tag, such as `{user:1}:name` and `{user:1}:email`, are promised to be applied
+    /// together and in order.
     ///
     /// ```no_run
     /// use rushkv_client::WriteOp;
@@ -538,7 +550,7 @@ impl Client {
 
     /// Reads several keys, and returns one result per key, in the same order. The result for a missing key is `None`.
     ///
-    /// Keys in the same partition are read from one consistent view, unless the response would exceed about 3 MiB. In
+    /// Keys with the same tag are read from one consistent view, unless the response would exceed about 3 MiB. In
     /// that case, the client requests the remaining keys separately, and they are read from a newer view.
     ///
     /// # Errors
@@ -552,7 +564,7 @@ impl Client {
 
     /// Returns a summary of the cluster, as seen by the responding node.
     ///
-    /// If that node has been removed from the cluster, the client returns the response from a current member instead,
+    /// If that node was removed or is fenced, the client returns the response from a current member instead,
     /// if it can reach one.
     pub async fn cluster_info(&self) -> Result<v1::InfoResponse> {
         let send = |channel, request| async move { cluster_client(channel).info(request).await };
@@ -616,7 +628,8 @@ impl Client {
         Ok(self.caller().call(Kind::Write, &request, self.deadline(), send).await?.0)
     }
 
-    /// Removes the node named `node` from the cluster.
+    /// Removes the node named `node` from the cluster, even if fewer failures will be tolerated. To check this first, use
+    /// [`plan_change`](Client::plan_change).
     ///
     /// The method returns once the cluster has durably recorded the request. The node's replicas then move to other
     /// nodes in the background, and the node is removed after the last replica has moved. Repeating the call has no
@@ -627,22 +640,9 @@ impl Client {
     /// - [`NotFound`](error::Reason::NotFound): the cluster has no node with this name.
     /// - [`ClusterRefused`](error::Reason::ClusterRefused): the node can't be removed.
     pub async fn leave(&self, node: &str) -> Result<()> {
-        self.send_leave(v1::LeaveRequest { node: node.to_string(), cancel: false }).await
-    }
-
-    /// Cancels the removal of a node that is still leaving. Repeating the call has no effect.
-    ///
-    /// # Errors
-    ///
-    /// [`NotFound`](error::Reason::NotFound): the cluster has no node with this name, or has already removed it.
-    pub async fn cancel_leave(&self, node: &str) -> Result<()> {
-        self.send_leave(v1::LeaveRequest { node: node.to_string(), cancel: true }).await
-    }
-
-    async fn send_leave(&self, request: v1::LeaveRequest) -> Result<()> {
+        let request = v1::LeaveRequest { node: node.to_string() };
         let send = |channel, request| async move { cluster_client(channel).leave(request).await };
-        self.caller().call(Kind::Write, &request, self.deadline(), send).await?;
-        Ok(())
+        self.caller().call(Kind::Write, &request, self.deadline(), send).await.map(drop)
     }
 
     async fn query<M, R, S, F>(&self, message: M, send: S) -> Result<R>

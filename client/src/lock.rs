@@ -32,6 +32,9 @@ const EARLY_RENEWALS_MAX: u32 = 3;
 /// not count that time.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
+/// Maximum number of bytes of the holder's value in an error.
+const HOLDER_BYTES_MAX: usize = 128;
+
 /// A clock that continues while the machine is suspended.
 #[cfg(target_os = "linux")]
 const CLOCK: ClockId = ClockId::Boottime;
@@ -46,9 +49,11 @@ fn now() -> Duration {
 /// The options of [`lock_with`](Client::lock_with).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LockOptions {
-    /// The value of the key while the lock is held, such as the address of the leader. By default, this is a random id.
+    /// The value of the key while the lock is held, such as the address of the leader. By default, this is
+    /// `HOST:PID:ID`, with a random id.
     pub value: Option<Bytes>,
-    /// How long to wait while someone else holds the lock. `None` means no limit, and zero means a single attempt.
+    /// How long to wait while someone else holds the lock, or the cluster is unavailable. `None` means no limit, and
+    /// zero means a single attempt.
     pub wait: Option<Duration>,
 }
 
@@ -80,9 +85,9 @@ impl Client {
     /// # Errors
     ///
     /// - [`ClusterRefused`](Reason::ClusterRefused): some nodes run an older version without locks.
-    /// - [`Unavailable`](Reason::Unavailable): several writes in a row took longer than a third of `ttl`.
-    /// - All errors that [`get`](Client::get) and [`put_with`](Client::put_with) can return. Once this method has found
-    ///   that the lock is taken, it retries temporary errors.
+    /// - [`ClusterRefused`](Reason::ClusterRefused): several writes in a row took longer than a third of `ttl`.
+    /// - All errors that [`get`](Client::get) and [`put_with`](Client::put_with) can return, except for temporary
+    ///   ones, which are retried.
     pub async fn lock(&self, name: impl Into<Bytes>, ttl: Duration) -> Result<Lock> {
         self.lock_with(name, ttl, LockOptions::default()).await
     }
@@ -112,40 +117,49 @@ impl Client {
         ttl: Duration,
         options: LockOptions,
     ) -> Result<Lock> {
+        self.lock_reporting(name.into(), ttl, options, |_| {}).await
+    }
+
+    /// Acquires a lock like [`lock_with`](Client::lock_with), and passes the reason for each wait to `on_wait`.
+    #[doc(hidden)]
+    pub async fn lock_reporting(
+        &self,
+        name: Bytes,
+        ttl: Duration,
+        options: LockOptions,
+        mut on_wait: impl FnMut(&Error),
+    ) -> Result<Lock> {
         let LockOptions { value, wait } = options;
         let give_up = wait.and_then(|wait| Instant::now().checked_add(wait));
         let has_id = value.is_none();
         let value = match value {
             Some(value) => value,
-            None => random_id()?,
+            None => holder_id()?,
         };
-        let contender = Contender { client: self, name: name.into(), ttl, value, has_id };
-        let mut is_waiting = false;
+        let contender = Contender { client: self, name, ttl, value, has_id };
         loop {
             let error = match contender.attempt().await {
-                Ok(Some(lock)) => return Ok(lock),
-                Ok(None) => {
-                    let message = format!("someone else holds the lock {}", contender.name.escape_ascii());
-                    Error::new(Reason::PreconditionFailed, message)
-                }
+                Ok(lock) => return Ok(lock),
+                Err(error) if error.reason == Reason::PreconditionFailed => error,
                 // The next attempt will show whether this one acquired the lock.
                 Err(error) if error.reason == Reason::OutcomeUnknown => error,
-                Err(error) if is_waiting && may_retry(Kind::Read, &error) => error,
+                Err(error) if may_retry(Kind::Read, &error) => error,
                 Err(error) => return Err(error),
             };
-            is_waiting = true;
             let pause = jittered(ATTEMPT_PAUSE);
             if give_up.is_some_and(|give_up| Instant::now() + pause >= give_up) {
                 return Err(error);
             }
+            on_wait(&error);
             sleep(pause).await;
         }
     }
 }
 
-fn random_id() -> Result<Bytes> {
+fn holder_id() -> Result<Bytes> {
     let id = hex::random().map_err(|error| Error::new(Reason::Internal, error.to_string()))?;
-    Ok(hex::encode("", &id).into())
+    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    Ok(format!("{host}:{}:{}", std::process::id(), &hex::encode("", &id)[..32]).into())
 }
 
 /// Tries to acquire a lock.
@@ -154,26 +168,33 @@ struct Contender<'a> {
     name: Bytes,
     ttl: Duration,
     value: Bytes,
-    /// Whether the value is a random id, which nobody else uses.
+    /// Whether the value contains a random id, which nobody else uses.
     has_id: bool,
 }
 
 impl Contender<'_> {
-    /// Makes one attempt. Returns `None` if someone else holds the lock.
-    async fn attempt(&self) -> Result<Option<Lock>> {
+    /// Makes one attempt. Fails with [`Reason::PreconditionFailed`] if someone else holds the lock.
+    async fn attempt(&self) -> Result<Lock> {
+        let taken = |holder: String| {
+            let message = format!("someone else holds the lock {}{holder}", self.name.escape_ascii());
+            Error::new(Reason::PreconditionFailed, message)
+        };
         let acquired = match self.client.get(self.name.clone()).await? {
             None => self.create().await,
             // An earlier attempt had an unknown outcome, but acquired the lock. Renew it to find out how long it lasts.
             Some(record) if self.has_id && record.value == self.value => {
                 self.confirm(record.create_revision).await
             }
-            Some(_) => return Ok(None),
+            Some(record) => {
+                return Err(taken(format!(
+                    ": {}",
+                    record.value[..record.value.len().min(HOLDER_BYTES_MAX)].escape_ascii()
+                )));
+            }
         };
-        match acquired {
-            Ok(lock) => Ok(Some(lock)),
-            Err(error) if error.reason == Reason::PreconditionFailed => Ok(None),
-            Err(error) => Err(error),
-        }
+        acquired.map_err(|error| {
+            if error.reason == Reason::PreconditionFailed { taken(String::new()) } else { error }
+        })
     }
 
     /// Creates the key of the lock.
@@ -205,7 +226,7 @@ impl Contender<'_> {
             self.name.escape_ascii(),
             self.ttl
         );
-        Err(Error::new(Reason::Unavailable, message))
+        Err(Error::new(Reason::ClusterRefused, message))
     }
 
     /// Returns whether a write that was sent at this time leaves at least two thirds of the time to live.
@@ -258,6 +279,11 @@ impl Lock {
     /// Returns whether the lock is still held.
     pub fn is_held(&self) -> bool {
         !self.time_left().is_zero()
+    }
+
+    /// Returns whether a renewal has found that the key was deleted, or belongs to someone else.
+    pub fn was_taken_away(&self) -> bool {
+        self.held_until.borrow().is_zero()
     }
 
     /// Waits until the lock is lost, because it could not be renewed or because someone has deleted the key.

@@ -67,6 +67,11 @@ impl Routes {
         table.leaders.get(&table.routing.partition_of(hash)).cloned()
     }
 
+    /// Forgets the table, because the client has moved to another cluster.
+    pub(super) fn clear(&self) {
+        *self.table.write().unwrap_or_else(PoisonError::into_inner) = None;
+    }
+
     /// Groups hashes by the leader of their partition, and returns the positions of the hashes in each group. All
     /// hashes in a partition are in the same group. Hashes without a known leader form one group.
     pub(super) fn group_by_leader(&self, hashes: impl ExactSizeIterator<Item = u64>) -> Vec<Vec<usize>> {
@@ -85,7 +90,8 @@ impl Routes {
 
     /// Records that `endpoint` leads the partition of a hash, because it responded without forwarding the call.
     pub(super) fn set_leader(&self, hash: u64, endpoint: &Arc<Endpoint>) {
-        if self.leader_of(hash).as_ref() != Some(endpoint) {
+        // A call may have started before the client knew its cluster. Later calls must name it.
+        if endpoint.cluster.is_some() && self.leader_of(hash).as_ref() != Some(endpoint) {
             self.update(hash, |leaders, partition| {
                 leaders.insert(partition, endpoint.clone());
             });
@@ -127,9 +133,12 @@ impl Routes {
     }
 
     fn replace(&self, topology: v1::Topology, pool: &Pool) -> Result<(), String> {
-        let new = Table::from_wire(&topology, pool)?;
+        if pool.cluster().is_some_and(|own| own != topology.cluster_id) {
+            return Err("the client has moved to another cluster".into());
+        }
         let addresses: BTreeSet<&str> = topology.nodes.iter().map(|node| node.address.as_str()).collect();
-        pool.retain_learned(&addresses, &new.cluster_id);
+        pool.adopt(&topology.cluster_id, |address| addresses.contains(address));
+        let new = Table::from_wire(&topology, pool)?;
         let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
         let is_older = |old: &Table| old.cluster_id == new.cluster_id && old.epoch > new.epoch;
         if !table.as_ref().is_some_and(is_older) {
@@ -208,7 +217,7 @@ pub(super) fn fetch(inner: &Arc<Inner>, from: Arc<Endpoint>) {
     });
 }
 
-async fn request_topology(inner: &Arc<Inner>, from: &Endpoint) -> Result<v1::Topology> {
+async fn request_topology(inner: &Arc<Inner>, from: &Arc<Endpoint>) -> Result<v1::Topology> {
     let deadline = Instant::now() + FETCH_TIMEOUT;
     let send = |channel, request| async move { cluster_client(channel).watch_topology(request).await };
     let caller = Caller { inner };
@@ -276,19 +285,19 @@ mod tests {
         }
     }
 
-    #[test]
-    fn the_first_hint_requests_a_table() {
+    #[tokio::test]
+    async fn the_first_hint_requests_a_table() {
         let client = Fixture::new();
         assert_eq!(client.leader(0), None);
-        client.routes.set_leader(0, &client.pool.current());
+        client.routes.set_leader(0, &client.pool.fallback());
         assert_eq!(client.leader(0), None, "the partitions are unknown without a table");
         assert!(client.routes.apply_hint(0, &leader(1, 0, "b:1"), &client.pool));
         client.routes.replace(topology(1, ["b", ""]), &client.pool).unwrap();
         assert_eq!((client.leader(HALF).as_deref(), client.leader(HALF + 1)), (Some("b:1"), None));
     }
 
-    #[test]
-    fn a_hint_updates_one_entry() {
+    #[tokio::test]
+    async fn a_hint_updates_one_entry() {
         let client = Fixture::new();
         client.routes.replace(topology(5, ["a", "b"]), &client.pool).unwrap();
         assert!(!client.routes.apply_hint(0, &leader(5, 0, "c:1"), &client.pool));
@@ -311,8 +320,8 @@ mod tests {
         assert_eq!(client.leader(0).as_deref(), Some("d:1"));
     }
 
-    #[test]
-    fn a_failed_leader_is_removed_unless_it_was_replaced() {
+    #[tokio::test]
+    async fn a_failed_leader_is_removed_unless_it_was_replaced() {
         let client = Fixture::new();
         client.routes.replace(topology(5, ["a", "b"]), &client.pool).unwrap();
         let (a, b) = (client.routes.leader_of(0).unwrap(), client.routes.leader_of(u64::MAX).unwrap());
@@ -324,17 +333,21 @@ mod tests {
         assert_eq!(client.leader(0).as_deref(), Some("b:1"));
     }
 
-    #[test]
-    fn another_cluster_at_the_same_address_replaces_the_table() {
+    #[tokio::test]
+    async fn only_a_discovery_lets_another_cluster_replace_the_table() {
         let client = Fixture::new();
         client.routes.replace(topology(5, ["a", "b"]), &client.pool).unwrap();
         let old = client.routes.leader_of(u64::MAX).unwrap();
         let other = Leader { cluster_id: "c2".into(), ..leader(1, 0, "b:1") };
         assert!(client.routes.apply_hint(0, &other, &client.pool));
         let other = v1::Topology { cluster_id: "c2".into(), ..topology(1, ["b", "b"]) };
+        client.routes.replace(other.clone(), &client.pool).unwrap_err();
+        assert_eq!(client.routes.leader_of(u64::MAX).unwrap(), old);
+        client.pool.adopt("c2", |_| false);
         client.routes.replace(other, &client.pool).unwrap();
         assert_ne!(client.routes.leader_of(u64::MAX).unwrap(), old);
         assert!(!client.pool.all().contains(&old));
+        client.pool.adopt("c1", |_| false);
         client.routes.replace(topology(1, ["a", "a"]), &client.pool).unwrap();
         client.routes.replace(topology(3, ["b", "a"]), &client.pool).unwrap();
         client.routes.replace(topology(2, ["c", "c"]), &client.pool).unwrap();

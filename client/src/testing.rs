@@ -81,6 +81,8 @@ pub struct State {
     pub has_pipelines: AtomicBool,
     /// Whether the node reports that it was removed from the cluster.
     pub is_removed: AtomicBool,
+    /// The cluster that the node claims to serve, if it is not [`CLUSTER_ID`].
+    pub other_cluster: Mutex<Option<String>>,
     /// Whether every operation of a batch fails temporarily, as on a node that is disconnected from the others.
     pub is_disconnected: AtomicBool,
     /// The server closes a pipeline before it reads the request with this id.
@@ -147,6 +149,7 @@ impl Fake {
             own: own.clone(),
             plan,
             has_pipelines: AtomicBool::new(false),
+            other_cluster: Mutex::default(),
             is_removed: AtomicBool::new(false),
             is_disconnected: AtomicBool::new(false),
             closed_before: AtomicU64::new(u64::MAX),
@@ -253,6 +256,9 @@ fn check(precondition: Option<&v1::Precondition>, record: Option<&v1::Record>) -
     let holds = match precondition.and_then(|p| p.condition) {
         None => true,
         Some(Condition::Version(version)) => version == current,
+        Some(Condition::Etag(etag)) => {
+            record.is_some_and(|it| (it.create_revision, it.version) == (etag.create_revision, etag.version))
+        }
         Some(Condition::Absent(_)) => current == 0,
         Some(Condition::CreateRevision(revision)) => {
             record.is_some_and(|record| record.create_revision == revision)

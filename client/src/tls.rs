@@ -4,8 +4,8 @@
 //! accepting a CA that it no longer trusts.
 
 use std::error::Error as StdError;
-use std::fs;
 use std::io;
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -85,9 +85,14 @@ impl Tls {
     /// Returns a channel that connects on first use, and reconnects when necessary. Must be called within a Tokio
     /// runtime. The endpoint's URI must start with `http://`, because tonic would otherwise add its own TLS.
     pub fn connect_lazy(&self, endpoint: &Endpoint) -> Channel {
+        self.connect_lazy_to(endpoint, None)
+    }
+
+    /// Like [`Tls::connect_lazy`]. If `ip` is set, the host name is only used to verify the certificate.
+    pub(crate) fn connect_lazy_to(&self, endpoint: &Endpoint, ip: Option<IpAddr>) -> Channel {
         // The connect timeout of the endpoint includes the handshake.
         let tls = TlsConnector::from(self.0.clone());
-        endpoint.connect_with_connector_lazy(Connector { tcp: connector(endpoint), tls })
+        endpoint.connect_with_connector_lazy(Connector { tcp: connector(endpoint, ip), tls })
     }
 }
 
@@ -96,8 +101,11 @@ fn read_cas(path: &Path) -> Result<RootCertStore> {
         let message = format!("can't use the CA file {}: {problem}", path.display());
         Error::new(Reason::InvalidArgument, message)
     };
-    let pem = fs::read(path).map_err(|error| failed(&error.to_string()))?;
-    let certificates: Result<Vec<CertificateDer>, _> = CertificateDer::pem_slice_iter(&pem).collect();
+    let pem = crate::input::open(path)
+        .and_then(std::io::read_to_string)
+        .map_err(|error| failed(&error.to_string()))?;
+    let certificates: Result<Vec<CertificateDer>, _> =
+        CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
     let mut cas = RootCertStore::empty();
     // System trust stores contain certificates that rustls does not support.
     cas.add_parsable_certificates(certificates.map_err(|error| failed(&error.to_string()))?);

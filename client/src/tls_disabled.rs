@@ -15,7 +15,7 @@ impl Tls {
         Err(Error::new(Reason::InvalidArgument, message))
     }
 
-    pub(crate) fn connect_lazy(&self, _: &Endpoint) -> Channel {
+    pub(crate) fn connect_lazy_to(&self, _: &Endpoint, _: Option<std::net::IpAddr>) -> Channel {
         match *self {}
     }
 }

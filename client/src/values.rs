@@ -1,5 +1,7 @@
 //! The parameters and results of the client's methods, and their conversion to and from gRPC messages.
 
+use std::fmt;
+use std::str::FromStr;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,13 +17,50 @@ pub enum Precondition {
     /// Always write.
     #[default]
     None,
-    /// The key exists and has this [version](Record::version). Versions start at 1, so 0 is invalid.
+    /// The key exists and has this [version](Record::version). Versions start at 1, so 0 is invalid. They start
+    /// again after a delete or an expiry, so use [`Precondition::Etag`] to protect a value that you have read.
     Version(u64),
     /// The key does not exist. Not valid for deletes.
     Absent,
     /// The key exists and has this [create revision](Record::create_revision). If the key is deleted and created again,
     /// it can have the same version as before, but never the same create revision.
     CreateRevision(u64),
+    /// The key exists and has this [ETag](Record::etag), so its value has not changed since it was read.
+    Etag(Etag),
+}
+
+/// Identifies one value of a key. It changes with every put and addition, but not with a touch, and a key never has the
+/// same one twice. Its text form is `CREATE_REVISION-VERSION`, such as `42-3`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Etag {
+    /// See [`Record::create_revision`].
+    pub create_revision: u64,
+    /// See [`Record::version`].
+    pub version: u64,
+}
+
+impl fmt::Display for Etag {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}", self.create_revision, self.version)
+    }
+}
+
+impl FromStr for Etag {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Etag> {
+        let parsed = text.split_once('-').and_then(|(create_revision, version)| {
+            Some(Etag { create_revision: create_revision.parse().ok()?, version: version.parse().ok()? })
+        });
+        let hint = "expected an ETag such as 42-3; rushkv-cli -o json get KEY prints it";
+        parsed.ok_or_else(|| Error::new(Reason::InvalidArgument, hint))
+    }
+}
+
+impl From<Etag> for v1::Etag {
+    fn from(Etag { create_revision, version }: Etag) -> v1::Etag {
+        v1::Etag { create_revision, version }
+    }
 }
 
 impl Precondition {
@@ -32,6 +71,7 @@ impl Precondition {
             Precondition::Version(version) => Condition::Version(version),
             Precondition::Absent => Condition::Absent(true),
             Precondition::CreateRevision(revision) => Condition::CreateRevision(revision),
+            Precondition::Etag(etag) => Condition::Etag(etag.into()),
         };
         Some(v1::Precondition { condition: Some(condition) })
     }
@@ -70,6 +110,13 @@ pub struct Record {
     pub mod_revision: u64,
     /// The time until the key expires. `None` if it does not expire.
     pub ttl: Option<Duration>,
+}
+
+impl Record {
+    /// Returns the token for [`Precondition::Etag`].
+    pub fn etag(&self) -> Etag {
+        Etag { create_revision: self.create_revision, version: self.version }
+    }
 }
 
 impl From<v1::Record> for Record {
@@ -303,10 +350,12 @@ pub fn prefix_end(prefix: &[u8]) -> Option<Bytes> {
     Some(end.into())
 }
 
-/// Returns the problem `NODE_REMOVED` if the responding node has been removed from its cluster.
+/// Returns the problem `NODE_REMOVED` or `NODE_FENCED` if the responding node serves no clients.
 pub fn removed(info: &v1::InfoResponse) -> Option<&v1::Problem> {
     let name = &info.answered_by.as_ref()?.name;
-    info.problems.iter().find(|problem| problem.reason == "NODE_REMOVED" && problem.nodes.contains(name))
+    info.problems.iter().find(|problem| {
+        ["NODE_REMOVED", "NODE_FENCED"].contains(&&*problem.reason) && problem.nodes.contains(name)
+    })
 }
 
 /// Checks an operation against the server's limits. The client does this before it sends a request.

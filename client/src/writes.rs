@@ -14,7 +14,7 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 
-use super::call::{Caller, Kind, Pipelined, UNREACHED, backoff, divide_deadline, may_retry};
+use super::call::{Caller, Kind, Pipelined, UNREACHED, backoff, divide_deadline, limit_attempt, may_retry};
 use super::{Precondition, kv_client};
 use crate::backoff::{Backoff, jittered};
 use crate::error::{Error, Reason, Result};
@@ -67,6 +67,10 @@ impl Revisions {
             Some((_, known)) if known.first_hash <= hash => known.revision.max(1),
             _ => u64::from(!partitions.is_empty()),
         }
+    }
+
+    pub fn clear(&self) {
+        self.lock().clear();
     }
 
     /// Updates the revision after a successful write to a key with this hash.
@@ -217,7 +221,7 @@ impl Caller<'_> {
         let mut backoff = backoff();
         loop {
             message.set_known_revision(progress.known_revision);
-            let until = self.attempt_deadline(&progress, deadline);
+            let until = limit_attempt(self.attempt_deadline(&progress, deadline), deadline);
             let error = match self.call_leader(Kind::Write, hash, &message, until, &send).await {
                 Ok(answer) => {
                     revisions.advance(hash, M::revision(&answer));
@@ -275,7 +279,7 @@ impl Caller<'_> {
     pub(super) fn attempt_deadline(self, progress: &Progress, deadline: Instant) -> Instant {
         match progress.is_repeatable() {
             true => {
-                divide_deadline(deadline, self.inner.pool.all().len().saturating_sub(progress.unanswered))
+                divide_deadline(deadline, self.inner.pool.usable(&[]).saturating_sub(progress.unanswered))
             }
             false => deadline,
         }

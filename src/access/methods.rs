@@ -102,6 +102,7 @@ pub const METHODS: &[Method] = {
         row("/rushkv.RushKV/Join",                     Admin,       Write, Small, Calls,     Unary),
         row("/rushkv.RushKV/Leave",                    Admin,       Write, Small, Calls,     Unary),
         row("/rushkv.RushKV/Put",                      Keys,        Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Cluster/Identify",             AnyUser,     Read,  Small, Calls,     Unary),
         row("/rushkv.v1.Cluster/Info",                 Monitor,     Read,  Small, Calls,     Unary),
         row("/rushkv.v1.Cluster/Join",                 Admin,       Write, Small, Calls,     Unary),
         row("/rushkv.v1.Cluster/Leave",                Admin,       Write, Small, Calls,     Unary),
@@ -122,7 +123,6 @@ pub const METHODS: &[Method] = {
         row("/rushkv.v1.Kv/Touch",                     Keys,        Write, Small, Calls,     Unary),
         // Some of these calls read or move a lot of data, which can slow down the cluster.
         row("/rushkv.v1.Maintenance/ApplyPlan",        Admin,       Write, Small, Calls,     Unary),
-        row("/rushkv.v1.Maintenance/ChangeSetting",    Admin,       Write, Small, Calls,     Unary),
         row("/rushkv.v1.Maintenance/CheckConsistency", Admin,       Write, Small, Calls,     Unary),
         row("/rushkv.v1.Maintenance/Compact",          Admin,       Write, Small, Calls,     Unary),
         row("/rushkv.v1.Maintenance/ControlMoves",     Admin,       Write, Small, Calls,     Unary),
@@ -130,8 +130,8 @@ pub const METHODS: &[Method] = {
         row("/rushkv.v1.Maintenance/ListMoves",        Monitor,     Read,  Small, Calls,     Unary),
         // To plan a join, the node connects to an address that the caller chooses.
         row("/rushkv.v1.Maintenance/PlanChange",       Admin,       Read,  Small, Calls,     Unary),
-        row("/rushkv.v1.Maintenance/ReplaceNode",      Admin,       Write, Small, Calls,     Unary),
         row("/rushkv.v1.Maintenance/Scrub",            Admin,       Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Maintenance/Unfence",          Admin,       Write, Small, Calls,     Unary),
         row("/rushkv.v1.Peer/Admit",                   Nodes,       Write, Small, Calls,     Unary),
         row("/rushkv.v1.Peer/CompactHere",             Nodes,       Write, Small, Calls,     Unary),
         row("/rushkv.v1.Peer/ComparePartition",        Nodes,       Write, Small, Calls,     Unary),

@@ -135,8 +135,9 @@ pub static KEYS: [Key; 27] = [
         kind: Kind::AddrList,
         default: "[]",
         doc: "Addresses of the nodes of the cluster, with or without this one. A new node joins their cluster, or \
-              bootstraps one with them. If the list is empty, it bootstraps a cluster of its own. Members use the list \
-              to find each other after their addresses have changed.",
+              bootstraps one with them. A host name stands for all nodes behind it. If the list is empty, the node \
+              bootstraps a cluster of its own. Members use the list to find each other after their addresses have \
+              changed.",
         reload: Reload::Restart,
     },
     Key {

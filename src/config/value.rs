@@ -3,6 +3,8 @@
 use std::fmt;
 
 use rushkv_client::address::{self, HostPort, PORT_DEFAULT};
+use rushkv_client::units;
+pub use rushkv_client::units::show_size as show_bytes;
 
 use super::keys::Kind;
 use super::problem::suggest;
@@ -40,6 +42,12 @@ pub struct ValueError {
 
 impl From<address::Invalid> for ValueError {
     fn from(invalid: address::Invalid) -> ValueError {
+        ValueError { message: invalid.message, hint: invalid.hint.to_string() }
+    }
+}
+
+impl From<units::Invalid> for ValueError {
+    fn from(invalid: units::Invalid) -> ValueError {
         ValueError { message: invalid.message, hint: invalid.hint.to_string() }
     }
 }
@@ -298,39 +306,14 @@ fn power_of_two(raw: &RawValue, max: u64) -> Result<u64, ValueError> {
     }
 }
 
-/// Size units: decimal ones, as used for disks, and binary ones, as used for memory.
-const UNITS: [(&str, u64); 9] = [
-    ("B", 1),
-    ("KB", 1000),
-    ("MB", 1000 * 1000),
-    ("GB", 1000 * 1000 * 1000),
-    ("TB", 1000 * 1000 * 1000 * 1000),
-    ("KiB", 1 << 10),
-    ("MiB", 1 << 20),
-    ("GiB", 1 << 30),
-    ("TiB", 1 << 40),
-];
-
 fn bytes(raw: &RawValue, min: u64) -> Result<u64, ValueError> {
     const HINT: &str = "use a number of bytes, or a string such as \"128MiB\" or \"1GiB\"";
     let size = match raw {
         RawValue::Integer(number) => u64::try_from(*number).ok(),
-        RawValue::Text(text) | RawValue::Untyped(text) => {
-            let text = text.trim();
-            let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-            let (count, unit) = (&text[..digits], text[digits..].trim());
-            let factor = match unit {
-                "" => 1,
-                unit => match UNITS.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit)) {
-                    Some((_, factor)) => *factor,
-                    None => return invalid(format!("has the unknown unit {unit:?}"), HINT),
-                },
-            };
-            if count.is_empty() {
-                return invalid("does not start with a number", HINT);
-            }
-            count.parse::<u64>().ok().and_then(|count| count.checked_mul(factor))
-        }
+        RawValue::Text(text) | RawValue::Untyped(text) => match units::size(text) {
+            Ok(size) => Some(size),
+            Err(invalid) => return Err(invalid.into()),
+        },
         RawValue::List(_) => return invalid("expected a size, found a list", HINT),
         RawValue::Other(kind, _) => return invalid(format!("expected a size, found a {kind}"), HINT),
     };
@@ -361,16 +344,6 @@ pub fn memory(raw: &RawValue) -> Result<Amount, ValueError> {
         }
     }
     bytes(raw, TOTAL_BYTES_MIN).map(Amount::Bytes)
-}
-
-/// Formats a size in the largest binary unit that divides it evenly.
-pub fn show_bytes(size: u64) -> String {
-    for (unit, factor) in UNITS.iter().rev().filter(|(unit, _)| unit.ends_with("iB")) {
-        if size > 0 && size.is_multiple_of(*factor) {
-            return format!("{}{unit}", size / factor);
-        }
-    }
-    format!("{size}B")
 }
 
 fn choice(input: &str, words: &[&'static str]) -> Result<String, ValueError> {

@@ -32,11 +32,14 @@ pub enum Command {
 /// The steps of a recovery, in this order.
 #[derive(Debug, Clone, PartialEq, Eq, clap::Subcommand)]
 pub enum Recover {
-    /// Print a report about the data of a stopped node, as JSON
+    /// Print a report about the data of a stopped node, as JSON, without changing it
     Inspect {
         /// The node's data directory
         #[arg(value_name = "DATA_DIR")]
         dir: PathBuf,
+        /// Directory with room for a temporary copy of the data directory
+        #[arg(long, value_name = "DIR", default_value = "/var/tmp")]
+        temp_dir: PathBuf,
     },
     /// Print a recovery plan as JSON, without changing anything
     Plan {
@@ -66,6 +69,7 @@ pub enum Recover {
 const EXAMPLES: &str = "\
 Examples:
   rushkv -id=node1 -addr=localhost -port=8080 -data=./data/node1
+  rushkv -id=node2 -port=8081 -data=./data/node2 --set 'peers=[\"localhost:8080\"]'
   rushkv --config /etc/rushkv/rushkv.toml --check-config
   rushkv -port=9090 --set storage.engine=sled --print-config
   rushkv --generate config > rushkv.toml
@@ -75,6 +79,9 @@ Configuration sources, in ascending precedence: defaults, the configuration file
 beside it in lexical order, RUSHKV__SECTION__KEY variables, flags. Without --config, the file is
 /etc/rushkv/rushkv.toml, unless -id, -addr, -port or -data is set. Without a file, the node is
 called node1 and stores its data in ./data.
+
+A new node joins the cluster of the nodes in the setting peers, or bootstraps one with them. Without
+peers, it creates a cluster of its own.
 
 Signals: SIGTERM and SIGINT finish in-flight requests and stop the node; a second signal stops it
 immediately. SIGHUP reloads the configuration.

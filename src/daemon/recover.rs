@@ -1,6 +1,5 @@
 //! Implements `rushkv recover`. Reports and plans are printed as JSON to standard output, messages to standard error.
 
-use std::fs;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -20,10 +19,13 @@ each of them.
 
   on each node    rushkv recover inspect /var/lib/rushkv > kv2.json
   on one node     rushkv recover plan kv2.json kv3.json --lost kv1,kv4,kv5 > plan.json
-  on each node    rushkv recover apply plan.json /var/lib/rushkv --backup /backup/kv2 --yes
+  on each node    install -d -o rushkv /backup
+                  sudo -u rushkv rushkv recover apply - /var/lib/rushkv \\
+                      --backup /backup/kv2 --yes < plan.json
   then            start all nodes
 
-Run the commands as the user that runs the node. For details, see docs/operations/lost-majority.md.";
+These are the commands for root, if the user rushkv owns the data directory. For details,
+see docs/operations/lost-majority.md.";
 
 /// No report shows whether the lost nodes had applied later changes.
 const USERS_WARNING: &str = "\
@@ -32,7 +34,9 @@ rushkvctl user list, and compare rushkvctl audit with the logs of the lost nodes
 
 pub(super) fn run(step: &Recover) -> ExitCode {
     let result = match step {
-        Recover::Inspect { dir } => block_on(inspect(dir)).and_then(|report| print(&report)),
+        Recover::Inspect { dir, temp_dir } => {
+            block_on(inspect(dir, temp_dir)).and_then(|report| print(&report))
+        }
         Recover::Plan { reports, lost } => make_plan(reports, lost),
         Recover::Apply { plan, dir, backup, yes } => {
             let backup = backup.clone().unwrap_or_else(|| dir.with_added_extension("before-recovery"));
@@ -88,7 +92,7 @@ fn describe(plan: &Plan) -> String {
     ];
     if !plan.lost_members.is_empty() {
         let lost = plan.lost_members.join(", ");
-        lines.push(format!("Removed nodes, which can only rejoin with an empty data directory: {lost}."));
+        lines.push(format!("Removed nodes, which can only rejoin with a new data directory: {lost}."));
     }
     for (group, choice) in &plan.chosen {
         let name =
@@ -112,7 +116,9 @@ fn describe(plan: &Plan) -> String {
 }
 
 fn read<T: DeserializeOwned>(path: &Path) -> Result<T, String> {
-    let text = fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?;
+    let text = rushkv_client::input::open(path)
+        .and_then(io::read_to_string)
+        .map_err(|error| format!("{}: {error}", path.display()))?;
     if text.trim().is_empty() {
         return Err(format!(
             "{} is empty; the command that should have written it probably failed",

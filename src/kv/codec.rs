@@ -1,6 +1,7 @@
 //! Encoding of records, commands and responses. `docs/internals/formats/engine.md` describes the layout.
 
 use bytes::{Buf as _, BufMut, Bytes, BytesMut};
+use rushkv_client::Etag;
 
 use super::read::ReadError;
 use super::{Answer, Assignment, Command, Expired, Mark, Op, Outcome, Precondition, Record, Verdict};
@@ -191,6 +192,11 @@ pub fn encode_command(ops: &[Op]) -> Bytes {
                 out.put_u8(3);
                 out.put_u64_le(revision);
             }
+            Precondition::Etag(Etag { create_revision, version }) => {
+                out.put_u8(4);
+                out.put_u64_le(create_revision);
+                out.put_u64_le(version);
+            }
         }
         out.write_bytes(op.key());
         if let Op::Put { value, .. } = op {
@@ -227,7 +233,8 @@ fn op_bytes(op: &Op) -> usize {
         Op::Add { .. } => 8,
     };
     let ttl = if op.sets_expiry() { 8 } else { 0 };
-    18 + ttl + op.key().len() + value
+    let etag = if matches!(op.precondition(), Precondition::Etag(_)) { 8 } else { 0 };
+    18 + etag + ttl + op.key().len() + value
 }
 
 /// Encodes the command that seals the partition, so that it rejects later writes.
@@ -321,6 +328,7 @@ fn take_ops(input: &mut Reader) -> Result<Vec<Op>, Malformed> {
             1 => Precondition::Version(input.u64()?),
             2 => Precondition::Absent,
             3 => Precondition::CreateRevision(input.u64()?),
+            4 => Precondition::Etag(Etag { create_revision: input.u64()?, version: input.u64()? }),
             other => return Err(input.error(format!("unknown precondition {other}"))),
         };
         let key = take_key(input)?;
@@ -510,6 +518,8 @@ mod tests {
             any::<u64>().prop_map(Precondition::Version),
             Just(Precondition::Absent),
             any::<u64>().prop_map(Precondition::CreateRevision),
+            any::<(u64, u64)>()
+                .prop_map(|(create_revision, version)| Precondition::Etag(Etag { create_revision, version })),
         ];
         (any_bytes(), proptest::option::of(any_bytes()), precondition, 0u64..4).prop_map(
             |(key, value, precondition, ttl_ms)| match (value, ttl_ms) {

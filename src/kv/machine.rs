@@ -181,12 +181,14 @@ impl Machine {
         let current = stored.as_ref().filter(|record| !record.has_expired(now));
         let current_version = current.map_or(0, |record| record.version);
         let base = self.assignments.revision_base();
+        let create_revision = current.map(|record| record.create_revision.wrapping_add(base));
         let holds = match op.precondition() {
             Precondition::None => true,
             Precondition::Version(version) => current_version == version,
             Precondition::Absent => current_version == 0,
-            Precondition::CreateRevision(revision) => {
-                current.is_some_and(|record| record.create_revision.wrapping_add(base) == revision)
+            Precondition::CreateRevision(revision) => create_revision == Some(revision),
+            Precondition::Etag(etag) => {
+                create_revision == Some(etag.create_revision) && current_version == etag.version
             }
         };
         if !holds {

@@ -48,6 +48,8 @@ pub enum Precondition {
     Absent,
     /// The key must exist and have this [create revision](Record::create_revision).
     CreateRevision(u64),
+    /// The key exists with this create revision and this version.
+    Etag(rushkv_client::Etag),
 }
 
 /// A write to one key.
@@ -99,7 +101,7 @@ impl Op {
     pub fn needed_version(&self) -> u32 {
         let for_precondition = match self.precondition() {
             Precondition::None | Precondition::Version(_) | Precondition::Absent => 1,
-            Precondition::CreateRevision(_) => COUNTER_VERSION,
+            Precondition::CreateRevision(_) | Precondition::Etag(_) => COUNTER_VERSION,
         };
         match self {
             Op::Put { key: _, value: _, precondition: _, ttl_ms: 0 }

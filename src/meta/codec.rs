@@ -48,6 +48,7 @@ const START_MOVES: u8 = 21;
 const CONTROL_MOVES: u8 = 22;
 const APPROVE: u8 = 23;
 const RECORD: u8 = 24;
+const PLANNED: u8 = 25;
 
 /// Names of the formats in error messages.
 const STATE: &str = "metadata state";
@@ -89,6 +90,7 @@ pub fn encode_command(command: &Command) -> Bytes {
             out.put_u8(CREATE_CLUSTER);
             out.write_bytes(form.cluster_id.as_bytes());
             out.write_bytes(form.cluster_name.as_bytes());
+            out.put_u32_le(form.version);
             out.put_u32_le(form.replicas);
             out.put_u32_le(form.partitions);
             put_members(&mut out, &form.members);
@@ -203,6 +205,11 @@ pub fn encode_command(command: &Command) -> Bytes {
         }
         Command::Approve => out.put_u8(APPROVE),
         Command::Record => out.put_u8(RECORD),
+        Command::Planned { basis, command } => {
+            out.put_u8(PLANNED);
+            out.put_u32_le(*basis);
+            out.write_bytes(&encode_command(command));
+        }
         Command::Audited { entry, command } => {
             out.put_u8(AUDITED);
             put_audit_entry(&mut out, entry);
@@ -217,15 +224,19 @@ pub fn encode_command(command: &Command) -> Bytes {
 /// # Errors
 /// Returns an error if the bytes are not a command that this version knows.
 pub fn decode_command(bytes: Bytes) -> Result<Command, Malformed> {
+    decode_nested(bytes, &[AUDITED, PLANNED])
+}
+
+/// Decodes a command that may be wrapped by `wrappers`, in this order. Unlimited nesting could exhaust the stack.
+fn decode_nested(bytes: Bytes, wrappers: &[u8]) -> Result<Command, Malformed> {
     let mut input = start(COMMAND, bytes)?;
     let command = match input.u8()? {
-        AUDITED => {
+        AUDITED if wrappers.contains(&AUDITED) => {
             let entry = take_audit_entry(&mut input)?;
-            let mut inner = start(COMMAND, input.bytes()?)?;
-            let kind = inner.u8()?;
-            let command = Box::new(take_command(kind, &mut inner)?);
-            inner.end()?;
-            Command::Audited { entry, command }
+            Command::Audited { entry, command: Box::new(decode_nested(input.bytes()?, &[PLANNED])?) }
+        }
+        PLANNED if wrappers.contains(&PLANNED) => {
+            Command::Planned { basis: input.u32()?, command: Box::new(decode_nested(input.bytes()?, &[])?) }
         }
         kind => take_command(kind, &mut input)?,
     };
@@ -233,12 +244,13 @@ pub fn decode_command(bytes: Bytes) -> Result<Command, Malformed> {
     Ok(command)
 }
 
-/// Reads the fields of a command. [`AUDITED`] is not accepted here, so that nested commands can't exhaust the stack.
+/// Reads the fields of a command that wraps no other one.
 fn take_command(kind: u8, input: &mut Reader) -> Result<Command, Malformed> {
     Ok(match kind {
         CREATE_CLUSTER => Command::CreateCluster(CreateCluster {
             cluster_id: input.string()?,
             cluster_name: input.string()?,
+            version: cluster_version(input)?,
             replicas: input.u32()?,
             partitions: input.u32()?,
             members: take_members(input)?,
@@ -551,7 +563,7 @@ fn take_members(input: &mut Reader) -> Result<BTreeMap<NodeId, Member>, Malforme
 /// The code for a [`Command::SetPresence`] that accepts any current presence.
 const ANY_PRESENCE: u8 = 255;
 
-fn presence_code(presence: Presence) -> u8 {
+pub(super) fn presence_code(presence: Presence) -> u8 {
     match presence {
         Presence::Present => 0,
         Presence::Away => 1,

@@ -27,6 +27,8 @@ use crate::types::{Epoch, GroupId, NodeId, PartitionId, ReplicaId};
 pub struct CreateCluster {
     pub cluster_id: String,
     pub cluster_name: String,
+    /// The newest cluster version that all initial members support.
+    pub version: u32,
     pub replicas: u32,
     /// Must be a power of two.
     pub partitions: u32,
@@ -142,6 +144,11 @@ pub enum Command {
     Approve,
     /// Like [`Command::Approve`], for something that has already happened. Its actor is not checked.
     Record,
+    /// Applies another command if the state still has the [basis](State::basis) that the command was planned on.
+    Planned {
+        basis: u32,
+        command: Box<Command>,
+    },
     /// Applies another command if its actor may still administer the cluster. If the command changes the cluster or a
     /// user, adds the entry to the audit log.
     Audited {
@@ -222,6 +229,15 @@ impl State {
             Command::StartMoves(ids) => self.start_waiting(&ids)?,
             Command::ControlMoves(control) => self.control_moves(control)?,
             Command::Approve | Command::Record => {}
+            Command::Planned { basis, command } if basis == self.basis() => return self.apply(*command),
+            Command::Planned { command, .. } => {
+                // A repeated command has changed the basis itself.
+                let mut after = self.clone();
+                let answer = after.apply(*command)?;
+                return (after == *self)
+                    .then_some(answer)
+                    .ok_or("the cluster has changed since the plan was made".into());
+            }
             Command::Audited { entry, command } => {
                 if *command != Command::Record && !self.authorizes(&entry) {
                     return Ok(Answer::Denied);
@@ -251,7 +267,7 @@ impl State {
         let count = u32::try_from(form.members.len()).expect("a cluster has at most MEMBERS_MAX members");
         self.cluster_id = form.cluster_id;
         self.cluster_name = form.cluster_name;
-        self.version = FIRST_VERSION;
+        self.version = form.version.max(FIRST_VERSION);
         self.replicas = form.replicas;
         self.members = form.members;
         self.next_number = NodeId(count + 1);
@@ -307,43 +323,39 @@ impl State {
                 target.addresses.join(" or ")
             ));
         }
-        if let Some((number, tombstone)) = self.removed.iter().find(|(_, was)| was.disk_id == disk_id) {
+        if let Some(tombstone) = self.removed.values().find(|was| was.disk_id == disk_id) {
             return Err(format!(
-                "this data directory belonged to {} (member {number}), which was removed from the cluster; \
-                 start with an empty data directory",
+                "this data directory belonged to {}, which was removed from the cluster; start with a new data_dir",
                 tombstone.name
             ));
         }
         if let Some((number, member)) = self.members.iter().find(|(_, member)| member.disk_id == disk_id) {
             return match (member.name == name, member.state) {
                 (true, MemberState::Active) => Ok(*number),
-                (true, MemberState::Leaving) => Err(format!(
-                    "{name} (member {number}) is leaving the cluster; start it with an empty data directory \
-                     afterwards"
-                )),
-                (false, _) => {
-                    Err(format!("the data directory of {name} belongs to {} (member {number})", member.name))
+                (true, MemberState::Leaving) => {
+                    Err(format!("{name} is leaving the cluster; start it with a new data_dir afterwards"))
                 }
+                (false, _) => Err(format!("the data directory of {name} belongs to {}", member.name)),
             };
         }
-        if let Some((number, member)) = self.members.iter().find(|(_, member)| member.name == name) {
+        if let Some(member) = self.members.values().find(|member| member.name == name) {
             if member.state == MemberState::Leaving {
                 return Err(format!(
-                    "{name} (member {number}) has another data directory and is still leaving the cluster; \
+                    "{name} has another data directory and is still leaving the cluster; \
                      start this node again once rushkvctl node list, on another node, no longer shows it"
                 ));
             }
             return Err(format!(
-                "{name} is member {number} with another data directory; if its disk was lost or replaced, \
+                "{name} is a member with another data directory; if that is not mounted, mount it; if its disk was lost, \
                  remove that member first (rushkvctl cluster leave {name} --yes), otherwise choose another \
                  node_id"
             ));
         }
         let compared = comparable(self.version, &address);
         let has_address = |member: &Member| comparable(self.version, &member.address) == compared;
-        if let Some((number, member)) = self.members.iter().find(|(_, member)| has_address(member)) {
+        if let Some(member) = self.members.values().find(|member| has_address(member)) {
             return Err(format!(
-                "{address} is the address of {} (member {number}); give this node another address or, if \
+                "{address} is the address of {}; give this node another address or, if \
                  that member is permanently lost, remove it first (rushkvctl cluster leave {} --yes) and \
                  start this node once rushkvctl node list no longer shows it",
                 member.name, member.name
@@ -426,7 +438,7 @@ impl State {
     fn cancel_leave(&mut self, number: NodeId) -> Result<(), String> {
         if let Some(was) = self.removed.get(&number) {
             return Err(format!(
-                "{} has left the cluster; start it with an empty data directory to join again",
+                "{} has left the cluster; start it with a new data_dir to join again",
                 was.name
             ));
         }

@@ -110,7 +110,14 @@ fn member(name: &str) -> Member {
 
 fn form(names: &[&str]) -> CreateCluster {
     let members = number_members(names.iter().map(|name| member(name)));
-    CreateCluster { cluster_id: "id".into(), cluster_name: "n".into(), replicas: 2, partitions: 4, members }
+    CreateCluster {
+        cluster_id: "id".into(),
+        cluster_name: "n".into(),
+        version: 1,
+        replicas: 2,
+        partitions: 4,
+        members,
+    }
 }
 
 pub fn history_seeds() -> Vec<Vec<u8>> {

@@ -57,6 +57,7 @@ pub fn check_bounds(command: &Command) -> Result<(), String> {
             }
             false => Ok(()),
         },
+        Command::Planned { command, .. } => check_bounds(command),
         Command::Audited { entry: AuditEntry { actor, action, .. }, command } => {
             check_bounds(command)?;
             check_name("the user name in the audit log", actor.name.trim_start_matches("node:"))?;

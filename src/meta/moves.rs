@@ -69,13 +69,19 @@ impl State {
         self.undo.as_ref().map(|undo| undo.epoch)
     }
 
-    /// Returns a digest of `change` and everything that determines where replicas should be. The progress of moves does
-    /// not affect the digest. Other releases may return a different digest, so it must not be stored.
-    pub fn digest(&self, change: &str) -> u32 {
-        let absent: Vec<NodeId> =
-            self.active().map(|(number, _)| number).filter(|number| !self.is_candidate(*number)).collect();
-        let inputs = (change, self.replicas, self.candidates(), absent, self.placement());
-        crc32c::crc32c(format!("{inputs:?}").as_bytes())
+    /// Returns a digest of everything that a plan assumes about this state. The progress of moves does not affect it.
+    /// Every release must compute the same digest, because [`Command::Planned`](super::Command::Planned) depends on it.
+    pub fn basis(&self) -> u32 {
+        let mut text = format!("{} {}", self.replicas, self.paused);
+        for (number, member) in self.active() {
+            let presence = super::codec::presence_code(self.presence(number));
+            text += &format!(";{} {} {} {presence}", number.0, member.zone, self.weight_of(number));
+        }
+        for (id, partition) in &self.partitions {
+            text += &format!(";{}", id.0);
+            text.extend(partition.replicas.iter().map(|replica| format!(" {}", replica.node().0)));
+        }
+        crc32c::crc32c(text.as_bytes())
     }
 
     /// Sets the nodes that should hold each partition. A partition that has to copy data waits until
@@ -125,7 +131,7 @@ impl State {
 
     pub(super) fn check_not_paused(&self) -> Result<(), String> {
         match self.is_paused() {
-            true => Err("all moves are paused; to continue, use rushkvctl resume".into()),
+            true => Err("all moves are paused; to continue, use rushkvctl moves resume".into()),
             false => Ok(()),
         }
     }

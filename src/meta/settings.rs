@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use rushkv_client::units;
+
 use super::command::check_replicas;
 use super::state::State;
 use crate::limits::REPLICAS_MAX;
@@ -24,16 +26,20 @@ pub type Settings = BTreeMap<Setting, u64>;
 
 /// The text form of a value.
 struct Format {
-    /// The units, starting with the largest.
-    units: &'static [(&'static str, u64)],
+    unit: Unit,
     min: u64,
     max: u64,
     /// The word for 0, if 0 is a valid value.
     zero: Option<&'static str>,
 }
 
-const PERIODS: &[(&str, u64)] = &[("d", 86_400), ("h", 3600), ("m", 60), ("s", 1)];
-const SIZES: &[(&str, u64)] = &[("GiB", 1 << 30), ("MiB", 1 << 20)];
+#[derive(Clone, Copy)]
+enum Unit {
+    Count,
+    Seconds,
+    Bytes,
+}
+
 const YEAR: u64 = 365 * 86_400;
 
 impl Setting {
@@ -52,10 +58,12 @@ impl Setting {
 
     fn format(self) -> Format {
         match self {
-            Setting::Replicas => Format { units: &[("", 1)], min: 1, max: REPLICAS_MAX.into(), zero: None },
-            Setting::ReplaceAfter => Format { units: PERIODS, min: 1, max: YEAR, zero: Some("off") },
-            Setting::ScrubInterval => Format { units: PERIODS, min: 3600, max: YEAR, zero: Some("off") },
-            Setting::MoveRate => Format { units: SIZES, min: 1 << 20, max: 1 << 40, zero: Some("unlimited") },
+            Setting::Replicas => Format { unit: Unit::Count, min: 1, max: REPLICAS_MAX.into(), zero: None },
+            Setting::ReplaceAfter => Format { unit: Unit::Seconds, min: 1, max: YEAR, zero: Some("off") },
+            Setting::ScrubInterval => Format { unit: Unit::Seconds, min: 3600, max: YEAR, zero: Some("off") },
+            Setting::MoveRate => {
+                Format { unit: Unit::Bytes, min: 1 << 20, max: 1 << 40, zero: Some("unlimited") }
+            }
         }
     }
 
@@ -90,25 +98,28 @@ impl Setting {
     /// # Errors
     /// Returns a hint that describes valid values.
     pub fn parse(self, text: &str) -> Result<u64, String> {
-        let Format { units, zero, .. } = self.format();
+        let Format { unit, zero, .. } = self.format();
         if zero == Some(text) {
             return Ok(0);
         }
-        let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-        let (number, unit) = text.split_at(digits);
-        let factor = units.iter().find(|(name, _)| *name == unit).map(|(_, factor)| factor);
-        let number = number.parse::<u64>().ok();
-        let value = factor.zip(number).and_then(|(factor, number)| number.checked_mul(*factor));
+        let value = match unit {
+            Unit::Count => text.parse().ok(),
+            Unit::Seconds => {
+                units::duration(text).ok().filter(|it| it.subsec_nanos() == 0).map(|it| it.as_secs())
+            }
+            Unit::Bytes => units::size(text).ok(),
+        };
         self.check(value.ok_or_else(|| self.hint())?)
     }
 
     /// Formats a value in the largest unit that divides it evenly.
     pub fn show(self, value: u64) -> String {
-        let Format { units, zero, .. } = self.format();
-        match (units.iter().find(|(_, factor)| value.is_multiple_of(*factor)), zero) {
+        let Format { unit, zero, .. } = self.format();
+        match (unit, zero) {
             (_, Some(zero)) if value == 0 => zero.into(),
-            (Some((unit, factor)), _) => format!("{}{unit}", value / factor),
-            (None, _) => value.to_string(),
+            (Unit::Count, _) => value.to_string(),
+            (Unit::Seconds, _) => units::show_seconds(value),
+            (Unit::Bytes, _) => units::show_size(value),
         }
     }
 }
@@ -173,14 +184,14 @@ mod tests {
             assert_eq!(setting.show(value), shown);
             assert_eq!(setting.parse(shown), Ok(value));
         }
-        for invalid in ["", "m", "10", "-1m", "10 m", "1.5h", "10w", "18446744073709551615d", "366d", "OFF"] {
+        for invalid in ["", "m", "-1m", "10w", "18446744073709551615d", "366d", "OFF"] {
             let hint = Setting::ReplaceAfter.parse(invalid).unwrap_err();
             assert!(hint.starts_with("use a value"), "{invalid}: {hint}");
         }
         assert_eq!(Setting::Replicas.parse("0").unwrap_err(), "use a value from 1 to 7");
         assert_eq!(
             Setting::MoveRate.parse("1KiB").unwrap_err(),
-            "use a value from 1MiB to 1024GiB, or \"unlimited\""
+            "use a value from 1MiB to 1TiB, or \"unlimited\""
         );
     }
 }

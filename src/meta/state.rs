@@ -16,8 +16,7 @@ use crate::types::{Epoch, GroupId, NodeId, PartitionId, ReplicaId};
 /// be used.
 pub const CLUSTER_VERSION: u32 = 2;
 
-/// The initial version of every new cluster, regardless of the program that creates it. All nodes must apply a command
-/// in the same way, so newer versions are only reached by raising the version later.
+/// The oldest cluster version.
 pub(super) const FIRST_VERSION: u32 = 1;
 
 /// Maximum number of voters in the metadata group. With five voters, the group tolerates two failures, and a change to

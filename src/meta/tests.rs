@@ -33,6 +33,7 @@ fn form(cluster_id: &str, names: &[&str]) -> CreateCluster {
     CreateCluster {
         cluster_id: cluster_id.into(),
         cluster_name: "rushkv".into(),
+        version: 1,
         replicas: 3,
         partitions: 16,
         members: number_members(names.iter().map(|name| member(name))),

@@ -40,6 +40,7 @@ impl Command {
             | Command::Approve
             | Command::Record
             | Command::ControlMoves(_) => VERSION_2,
+            Command::Planned { command, .. } => command.needed_version(),
             Command::Audited { command, .. } => VERSION_2.max(command.needed_version()),
         }
     }
@@ -140,6 +141,7 @@ mod tests {
         let form = CreateCluster {
             cluster_id: "c".into(),
             cluster_name: "rushkv".into(),
+            version: 1,
             replicas: 3,
             partitions: 4,
             members: number_members(["a", "b", "c"].map(member)),

@@ -199,7 +199,12 @@ impl Problem {
     pub fn blocks_startup(&self) -> bool {
         !matches!(
             self.reason,
-            "DISK_LOW" | "DISK_STALLED" | "REPLICA_QUARANTINED" | "REPLICA_SUSPECT" | "PARTITION_HALTED"
+            NODE_FENCED
+                | "DISK_LOW"
+                | "DISK_STALLED"
+                | "REPLICA_QUARANTINED"
+                | "REPLICA_SUSPECT"
+                | "PARTITION_HALTED"
         )
     }
 }
@@ -223,23 +228,28 @@ pub struct ClusterInfo {
 }
 
 impl ClusterInfo {
-    /// Returns the information unless the node that responded was removed from the cluster. Such a node still lists
-    /// the members from before its removal.
+    /// Returns the information unless the node that responded was removed or is fenced. Such a node does not know the
+    /// current members.
     ///
     /// # Errors
     /// Returns [`Reason::Unavailable`], so that clients ask another node.
     pub fn of_member(self) -> Result<ClusterInfo> {
-        let is_removal =
-            |it: &&ClusterProblem| it.reason == NODE_REMOVED && it.nodes.contains(&self.answered_by);
+        let is_removal = |it: &&ClusterProblem| {
+            [NODE_REMOVED, NODE_FENCED].contains(&it.reason.as_str()) && it.nodes.contains(&self.answered_by)
+        };
         match self.problems.iter().find(is_removal) {
-            Some(problem) => Err(Error::new(Reason::Unavailable, problem.message.clone())),
+            Some(problem) => {
+                Err(Error::new(Reason::Unavailable, &problem.message)
+                    .with(rushkv_client::rpc::HAS_HINT, true))
+            }
             None => Ok(self),
         }
     }
 }
 
-/// The reason of the problem that a removed node reports about itself.
+/// The reasons of the problems that a removed and a fenced node report about themselves.
 pub(super) const NODE_REMOVED: &str = "NODE_REMOVED";
+pub(super) const NODE_FENCED: &str = "NODE_FENCED";
 
 /// The result of a join request.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,5 +1,5 @@
 //! Raises the cluster version. Once it is raised, nodes with an older release can no longer start:
-//! - A new cluster gets the newest version that all its initial members support.
+//! - A new cluster is created with the newest version that all its initial members support.
 //! - After an upgrade, the first command that needs a newer version raises it.
 //! - If there is no such command, the version is raised once all nodes have been running for a day.
 //!
@@ -10,7 +10,6 @@
 //! remain reversible.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -52,27 +51,18 @@ pub(super) struct Refusal {
     error: Error,
 }
 
-/// Raises the cluster version: immediately for a new cluster, and after a day for an upgraded one.
+/// Raises the cluster version a day after an upgrade.
 pub(super) async fn run(node: Weak<Node>) {
-    let mut next_check = Instant::now();
     loop {
-        sleep(Duration::from_secs(1)).await;
+        sleep(CHECK_INTERVAL).await;
         let Some(node) = node.upgrade() else { return };
         let cluster = node.cluster().filter(|cluster| cluster.check_version(meta::CLUSTER_VERSION).is_err());
-        let Some(cluster) = cluster else { continue };
-        let is_new = node.has_created_cluster.load(Ordering::Relaxed);
         let is_leader = node.local_member().is_some_and(|local_member| leads(&local_member.meta));
-        if !is_new && (!is_leader || Instant::now() < next_check) {
-            continue;
-        }
-        next_check = Instant::now() + CHECK_INTERVAL;
-        let uptime_min = if is_new { Duration::ZERO } else { UPTIME_MIN };
-        let known = node.supported_versions(&cluster.state, uptime_min).await;
+        let Some(cluster) = cluster.filter(|_| is_leader) else { continue };
+        let known = node.supported_versions(&cluster.state, UPTIME_MIN).await;
         let Some(newest) = cluster.state.common_version(&known) else { continue };
-        match node.cluster_at_version(newest, Instant::now() + COMMIT_TIMEOUT).await {
-            // The cluster is no longer new. If its members support a newer version later, they have been upgraded.
-            Ok(_) => node.has_created_cluster.store(false, Ordering::Relaxed),
-            Err(error) => tracing::debug!(%error, "failed to raise the cluster version, retrying"),
+        if let Err(error) = node.cluster_at_version(newest, Instant::now() + COMMIT_TIMEOUT).await {
+            tracing::debug!(%error, "failed to raise the cluster version, retrying");
         }
     }
 }

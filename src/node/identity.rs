@@ -18,6 +18,8 @@ pub(crate) struct Identity {
     /// Whether the node created a single-node cluster. If it crashed before it initialized group 0, it does so at the
     /// next start.
     pub bootstrapped_alone: bool,
+    /// The clusters that recoveries have replaced with this one.
+    pub former_cluster_ids: Vec<String>,
 }
 
 const FILE: &str = "IDENTITY";
@@ -43,8 +45,14 @@ impl Identity {
     pub(crate) fn write(&self, dir: &Path) -> Result<(), String> {
         let path = dir.join(FILE);
         let body = format!(
-            "cluster_id = {}\nnumber = {}\nname = {}\ndisk_id = {}\nbootstrapped_alone = {}\n",
-            self.cluster_id, self.number.0, self.name, self.disk_id, self.bootstrapped_alone
+            "cluster_id = {}\nnumber = {}\nname = {}\ndisk_id = {}\nbootstrapped_alone = {}\n\
+             former_cluster_ids = {}\n",
+            self.cluster_id,
+            self.number.0,
+            self.name,
+            self.disk_id,
+            self.bootstrapped_alone,
+            self.former_cluster_ids.join(" ")
         );
         let text = format!("{body}{}", checksum_line(&body));
         disk::write_atomic(&path, text.as_bytes()).map_err(|error| format!("{}: {error}", path.display()))
@@ -57,8 +65,8 @@ impl Identity {
         if self.name != name {
             return Err(format!(
                 "the data directory {dir} belongs to node \"{0}\", but node_id is \"{name}\" (if empty, the host \
-                 name): if the host was renamed, set node_id = \"{0}\"; if the directory is a copy, start with an \
-                 empty data_dir",
+                 name): if the host was renamed, set node_id = \"{0}\"; if the directory is a copy, start with a \
+                 new data_dir",
                 self.name
             ));
         }
@@ -100,6 +108,7 @@ fn parse(text: &str) -> Result<Identity, String> {
         name: field("name")?,
         disk_id: field("disk_id")?,
         bootstrapped_alone: field("bootstrapped_alone")? == "true",
+        former_cluster_ids: field("former_cluster_ids")?.split_whitespace().map(String::from).collect(),
     })
 }
 
@@ -117,13 +126,14 @@ mod tests {
             name: "node1".into(),
             disk_id: "d".into(),
             bootstrapped_alone: true,
+            former_cluster_ids: vec!["a".into(), "b".into()],
         };
         identity.write(dir.path()).unwrap();
         assert_eq!(Identity::read(dir.path()).unwrap(), Some(identity.clone()));
         identity.check(dir.path(), "node1", "d").unwrap();
         let error = identity.check(dir.path(), "node2", "d").unwrap_err();
         assert!(error.contains("if the host was renamed, set node_id = \"node1\""), "{error}");
-        assert!(error.contains("if the directory is a copy, start with an empty data_dir"), "{error}");
+        assert!(error.contains("if the directory is a copy, start with a new data_dir"), "{error}");
         identity.check(dir.path(), "node1", "e").unwrap_err();
         let path = dir.path().join(FILE);
         let written = std::fs::read(&path).unwrap();

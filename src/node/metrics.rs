@@ -191,7 +191,7 @@ impl Gauges {
         let (cluster, local_member) = (node.cluster(), node.local_member());
         let state = cluster.as_ref().map(|cluster| &*cluster.state);
         let identity = local_member.as_ref().map(|local_member| &local_member.identity);
-        export_identity(&self.info, identity, state, *node.removed.borrow());
+        export_identity(&self.info, identity, state, node.is_removed());
         let (members, epoch) = state.map_or((0, 0), |state| (state.members.len() as u64, state.epoch.0));
         set(&self.members, members);
         set(&self.epoch, epoch);
@@ -340,6 +340,7 @@ mod tests {
             name: "kv3".into(),
             disk_id: "d3".into(),
             bootstrapped_alone: false,
+            former_cluster_ids: vec!["a".into(), "b".into()],
         };
         let member = meta::Member {
             name: "kv3".into(),

@@ -2,12 +2,12 @@
 //!
 //! Folders:
 //! - `bootstrap`: creates a cluster with the peers, or joins an existing one
-//! - `membership`: this node's own membership, the addresses of the other members, and decommissioning
+//! - `membership`: this node's own membership, whether it may serve, and the addresses of the other members
 //! - `reconcile`: makes replicas, leaders and key ranges match the state of group 0
 //! - `routing`: executes requests on local replicas, or forwards them to the leader
 //! - `repair`: consistency checks, scrubs, and the replacement of corrupted replicas and engines
 //! - `healing`: replaces the replicas of nodes that are away, and starts all moves
-//! - `changes`: plans changes to the cluster, and describes the moves that follow
+//! - `changes`: plans and makes all changes to the cluster, and describes the moves that follow
 //! - `recovery`: implements `rushkv recover`, for clusters that have permanently lost a majority
 //!
 //! Files:
@@ -22,7 +22,7 @@
 //! - Disk: `disk_space` (rejects writes when disk space is low), `impairment` (moves leadership away from nodes with
 //!   slow disks)
 //! - Clients: `copy_rate` (copies replicas more slowly if clients would have to wait)
-//! - Monitoring: `status` (cluster information), `problems` (health), `metrics`
+//! - Monitoring: `status` (cluster information), `problems` (health), `readiness` (for load balancers), `metrics`
 //! - Tests: `fuzzing` (bootstrap decisions)
 
 mod api;
@@ -47,6 +47,7 @@ pub(crate) mod metrics;
 mod options;
 mod peer_rpc;
 mod problems;
+mod readiness;
 pub(crate) mod reconcile;
 mod reconnection;
 pub mod recovery;
@@ -148,8 +149,9 @@ pub struct Node {
     bootstrap_lock: tokio::sync::Mutex<()>,
     /// Held while the node applies the state of group 0 to its replicas.
     state_lock: tokio::sync::Mutex<()>,
-    /// Whether this process created the cluster but has not yet raised the cluster version.
-    has_created_cluster: AtomicBool,
+    /// Whether the node has finished its start, and whether it is about to stop.
+    has_started: AtomicBool,
+    is_stopping: AtomicBool,
     /// The last failed attempt to raise the cluster version. Locked during each attempt.
     version_refusal: tokio::sync::Mutex<Option<cluster_version::Refusal>>,
     /// Describes what the node is waiting for before it can become a member of a cluster.
@@ -170,8 +172,10 @@ pub struct Node {
     /// Has one permit per concurrent call. Closed during a shutdown.
     calls: Arc<Semaphore>,
     failure: watch::Sender<Option<String>>,
-    /// Whether this node was removed from its cluster.
-    removed: watch::Sender<bool>,
+    /// Why this node serves no clients, if it was removed or is fenced.
+    exclusion: watch::Sender<Option<Problem>>,
+    /// The contents of the file `FENCE`. Locked while the file is written.
+    fence: tokio::sync::Mutex<crate::proto::v1::Fence>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
     check_metrics: repair::consistency_check::Metrics,
     scrub_requests: repair::scrub::Asked,

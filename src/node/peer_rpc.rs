@@ -52,12 +52,14 @@ impl Node {
         &self.transport
     }
 
-    pub fn peer_hello(&self, request: v1::HelloRequest) -> v1::HelloResponse {
-        if let Some(from) = &request.from {
-            self.learn_addresses(from);
-        }
-        let disk_id = request.from.and_then(|from| from.node).unwrap_or_default().disk_id;
-        v1::HelloResponse { peer_state: Some(self.peer_state()), removed: self.has_removed(&disk_id) }
+    pub async fn peer_hello(&self, request: v1::HelloRequest) -> v1::HelloResponse {
+        let from = request.from.unwrap_or_default();
+        self.learn_addresses(&from);
+        self.check_caller(&from).await;
+        let replaced =
+            self.local_member().is_some_and(|me| me.identity.former_cluster_ids.contains(&from.cluster_id));
+        let removed = self.has_removed(&from.node.unwrap_or_default().disk_id);
+        v1::HelloResponse { peer_state: Some(self.peer_state()), removed, replaced }
     }
 
     /// Checks that a request from another node is meant for this node. `number` is the member number in the request, if
@@ -70,11 +72,8 @@ impl Node {
         if number.is_none() || number == own.as_deref() {
             return Ok(());
         }
-        let message = format!(
-            "this address belongs to node \"{}\", not to member {}",
-            self.options.name,
-            excerpt(number.unwrap_or_default())
-        );
+        self.require_member()?;
+        let message = format!("this address now belongs to another node, \"{}\"", self.options.name);
         Err(Error::new(Reason::Unavailable, message))
     }
 
@@ -93,17 +92,6 @@ impl Node {
             let _ = sender.send(node.accept_bootstrap(bootstrap, &replaces).await);
         });
         receiver.await.unwrap_or_else(|_| Err(Error::new(Reason::ShuttingDown, "the node is stopping")))
-    }
-
-    /// # Errors
-    /// Returns [`Reason::ClusterRefused`] if the cluster does not admit the node.
-    pub async fn peer_admit(
-        &self,
-        node: v1::Member,
-        version_max: u32,
-        deadline: Deadline,
-    ) -> Result<v1::AdmitResponse> {
-        self.admit(node, version_max, deadline).await
     }
 
     /// # Errors
@@ -218,8 +206,11 @@ impl Node {
         if local_member.identity.cluster_id == asked {
             return Ok(());
         }
+        // This tells the other cluster why its member is missing.
+        self.require_member()?;
+        // The caller may pass this error on to a client, whose request is valid.
         Err(Error::new(
-            Reason::InvalidArgument,
+            Reason::Unavailable,
             format!(
                 "the request is for cluster {}, but node \"{}\" belongs to cluster {}",
                 excerpt(asked),

@@ -148,7 +148,7 @@ impl Node {
             partitions,
         });
         let mut problems: Vec<ClusterProblem> = own.collect();
-        let Some(cluster) = self.cluster().filter(|_| !*self.removed.borrow()) else {
+        let Some(cluster) = self.cluster().filter(|_| self.exclusion().is_none()) else {
             return problems;
         };
         for (number, name) in leaving_members(&cluster.state) {
@@ -164,7 +164,7 @@ impl Node {
         if cluster.state.is_paused() {
             problems.push(ClusterProblem {
                 reason: "MOVES_PAUSED".into(),
-                message: "all moves are paused, and failed nodes are not replaced; to continue, use rushkvctl resume"
+                message: "all moves are paused, and failed nodes are not replaced; to continue, use rushkvctl moves resume"
                     .into(),
                 nodes: Vec::new(),
                 since_unix_ms: self.problem_tracker.since(Subject::Paused),
@@ -241,7 +241,7 @@ impl Node {
         })
     }
 
-    /// Returns the problems that keep this node from serving all its partitions. The node is ready if there are none.
+    /// Returns the problems that keep this node from serving all its partitions.
     pub fn problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
         if let Some(failure) = self.failure.borrow().clone() {
@@ -250,9 +250,9 @@ impl Node {
         if self.calls.is_closed() {
             problems.push(Problem::new("SHUTTING_DOWN", "the node is stopping"));
         }
-        if *self.removed.borrow() {
+        if let Some(exclusion) = self.exclusion() {
             // All other problems are consequences of this one.
-            problems.push(Problem::new(super::api::NODE_REMOVED, self.removed_message()));
+            problems.push(exclusion);
             return problems;
         }
         let Some(local_member) = self.local_member() else {

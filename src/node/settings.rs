@@ -4,12 +4,11 @@
 //! The first leader of group 0 seeds them from its configuration. After that, the values in the configuration have no
 //! effect.
 
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use super::Node;
-use super::cluster_version::{APPLY_TIMEOUT, COMMIT_TIMEOUT};
-use crate::error::{Error, Reason, Result, excerpt};
-use crate::meta::{Actor, Command, Setting, State};
+use super::cluster_version::COMMIT_TIMEOUT;
+use crate::meta::{Command, Setting, State};
 use crate::proto::v1;
 
 impl Node {
@@ -47,44 +46,6 @@ impl Node {
         }
     }
 
-    /// Changes a setting on behalf of `by`, and records the change in the audit log.
-    ///
-    /// # Errors
-    /// Returns [`Reason::InvalidArgument`] if there is no such setting, or the value is not valid.
-    pub async fn change_setting(&self, name: &str, value: &str, by: &Actor, deadline: Instant) -> Result<()> {
-        let _call = self.enter()?;
-        let setting = Setting::ALL.into_iter().find(|setting| setting.name() == name).ok_or_else(|| {
-            let known = Setting::ALL.map(Setting::name).join(", ");
-            Error::new(
-                Reason::InvalidArgument,
-                format!("unknown setting \"{}\"; the settings are {known}", excerpt(name)),
-            )
-        })?;
-        let to = setting.parse(value).map_err(|hint| {
-            let value = excerpt(value);
-            Error::new(Reason::InvalidArgument, format!("\"{value}\" is not a valid value of {name}; {hint}"))
-        })?;
-        loop {
-            let needed = Command::ChangeSetting { setting, from: None, to }.needed_version();
-            let state = self.cluster_at_version(needed, deadline).await?.state.clone();
-            let from = state.setting(setting);
-            // Without a value in group 0, each node uses the one in its configuration.
-            let old = setting.show(from.unwrap_or_else(|| self.configured(setting)));
-            let action = format!("cluster set {name}={} (was {old})", setting.show(to));
-            let command = Command::ChangeSetting { setting, from, to };
-            let result = self.change_audited(by, &action, command, deadline).await.map(drop);
-            let is_refused = matches!(&result, Err(error) if error.reason == Reason::ClusterRefused);
-            let is_changed = result.is_ok() && from != Some(to);
-            // After a change, the next call to this node must see the new value. If the command was refused, this node
-            // may not have applied an earlier change yet.
-            let is_newer = (is_changed || is_refused)
-                && timeout(APPLY_TIMEOUT, self.topology_changed(state.epoch)).await.is_ok();
-            if !is_refused || !is_newer {
-                return result;
-            }
-        }
-    }
-
     /// Logs a warning for each setting in `[cluster]` that differs from the existing cluster's value.
     pub(super) fn warn_of_ignored_settings(&self, state: &State) {
         let wanted = &self.options.bootstrap;
@@ -109,7 +70,7 @@ impl Node {
             tracing::warn!(
                 configured = self.options.weight,
                 actual,
-                "weight has no effect: an operator has set another one; to change it, use rushkvctl plan set weight \
+                "weight has no effect: an operator has set another one; to change it, use rushkvctl cluster set weight \
                  NODE=VALUE"
             );
         }

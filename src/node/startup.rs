@@ -5,7 +5,7 @@
 //! the bootstrap. If it is empty, the node creates a single-node cluster, or contacts its peers ([`join`]).
 
 use std::path::Path;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -13,13 +13,13 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
-use super::bootstrap::intent::{BOOTSTRAP, JOINING};
+use super::bootstrap::intent::{BOOTSTRAP, FENCE, JOINING};
 use super::bootstrap::standalone::Dissolution;
 use super::bootstrap::{join, standalone};
 use super::disk_space::Disk;
 use super::identity::Identity;
 use super::membership::local_member::Group0Origin;
-use super::membership::{addresses, removed};
+use super::membership::{addresses, standing};
 use super::reconcile::{execute, ranges, replicas};
 use super::repair::{consistency_check, rebuild_engine, replace_replica, scrub};
 use super::routing::forward_limit::ForwardLimit;
@@ -30,7 +30,7 @@ use super::{
 };
 use crate::error::{Error, Reason, Result};
 use crate::hint::START_OVER;
-use crate::proto::v1::{Bootstrap, JoinIntent};
+use crate::proto::v1::{Bootstrap, Fence, JoinIntent};
 use crate::storage::DataDir;
 use crate::transport::Transport;
 use crate::types::{GroupId, LogKey, NodeId};
@@ -81,6 +81,9 @@ impl Node {
         let tls_to_peers = options.security.tls_to_peers();
         let transport = Transport::new(options.memory.transport, transport_metrics, tls_to_peers);
         let (audit_events, events) = tokio::sync::mpsc::channel(audit::EVENTS_MAX);
+        let is_current =
+            |fence: &Fence| identity.as_ref().is_some_and(|it| it.cluster_id == fence.cluster_id);
+        let fence = FENCE.read(data_dir.path()).map_err(refused)?.filter(is_current).unwrap_or_default();
         let node = Arc::new(Node {
             key_readers: Arc::new(Semaphore::new(options.memory.key_readers_max)),
             page_readers: Arc::new(Semaphore::new(options.memory.page_readers_max)),
@@ -99,11 +102,12 @@ impl Node {
             local_member: watch::Sender::new(None),
             cluster: watch::Sender::new(None),
             seen: watch::Sender::new(Vec::new()),
-            join_intent,
+            join_intent: join_intent.filter(|_| identity.is_none()),
             dissolution: watch::Sender::new(Dissolution::Undecided),
             bootstrap_lock: tokio::sync::Mutex::default(),
             state_lock: tokio::sync::Mutex::default(),
-            has_created_cluster: AtomicBool::new(false),
+            has_started: AtomicBool::new(false),
+            is_stopping: AtomicBool::new(false),
             version_refusal: tokio::sync::Mutex::default(),
             waiting_for: watch::Sender::new("the node to start".to_string()),
             replicas: RwLock::default(),
@@ -118,7 +122,8 @@ impl Node {
             removal_turns: kv::RemovalTurns::default(),
             calls: Arc::new(Semaphore::new(CALLS_MAX as usize)),
             failure: watch::Sender::new(None),
-            removed: watch::Sender::new(false),
+            exclusion: watch::Sender::new(standing::fence_problem(&fence)),
+            fence: tokio::sync::Mutex::new(fence),
             tasks: Mutex::new(Vec::new()),
             check_metrics,
             scrub_requests: scrub::Asked::default(),
@@ -127,7 +132,6 @@ impl Node {
         match (identity, bootstrap) {
             (Some(identity), _) => {
                 BOOTSTRAP.remove(node.data_dir.path()).map_err(refused)?;
-                JOINING.remove(node.data_dir.path()).map_err(refused)?;
                 let origin = match identity.bootstrapped_alone {
                     true => Group0Origin::Initialize,
                     false => Group0Origin::Existing,
@@ -155,7 +159,7 @@ impl Node {
         node.spawn(addresses::run(Arc::downgrade(&node)));
         node.spawn(execute::run(Arc::downgrade(&node)));
         node.spawn(standalone::run(Arc::downgrade(&node)));
-        node.spawn(removed::run(Arc::downgrade(&node)));
+        node.spawn(standing::run(Arc::downgrade(&node)));
         node.spawn(reconnection::run(Arc::downgrade(&node)));
         node.spawn(consistency_check::run(Arc::downgrade(&node)));
         node.spawn(scrub::run(Arc::downgrade(&node), scrub_metrics));
@@ -174,6 +178,7 @@ impl Node {
     /// Transfers the leadership of every group that this node leads (invariant 12). Only voters that have caught up can
     /// take over. After that, this node can stop without making clients wait for an election.
     pub async fn transfer_leaderships(&self, deadline: Deadline) {
+        self.is_stopping.store(true, Ordering::Relaxed);
         let local_member = self.local_member();
         let replicas = self.replicas();
         let meta = async {
@@ -306,7 +311,7 @@ fn recover(options: &Options, wal_metrics: wal::Metrics) -> Result<RecoveredStat
         return Err(refused(format!(
             "the data directory {} takes part in a bootstrap as \"{2}\", but node_id is \"{1}\" (if empty, the \
              host name): if the host was renamed, set node_id = \"{2}\"; if the directory is a copy, start with \
-             an empty data_dir",
+             a new data_dir",
             options.data_dir.display(),
             options.name,
             me.name
@@ -345,6 +350,7 @@ fn bootstrap_alone(data_dir: &DataDir, options: &Options) -> Result<Identity> {
         name: options.name.clone(),
         disk_id: data_dir.disk_id().to_string(),
         bootstrapped_alone: true,
+        former_cluster_ids: Vec::new(),
     };
     identity.write(data_dir.path()).map_err(refused)?;
     tracing::info!(cluster_id = identity.cluster_id, "creating a single-node cluster");

@@ -62,7 +62,7 @@ impl Node {
                 }
                 Err(error) => {
                     let name = name_of(state, number).unwrap_or_default();
-                    let message = unreachable_message(&name, number, &error);
+                    let message = unreachable_message(&name, &error);
                     let since_unix_ms = self.problem_tracker.since(Subject::Unreachable(number));
                     let reason = "NODE_UNREACHABLE".to_string();
                     let (nodes, partitions) = (vec![name], Vec::new());
@@ -86,10 +86,10 @@ impl Node {
                 info
             })
             .collect();
-        // A removed node has no current information about the partitions.
-        let is_removed = *self.removed.borrow();
+        // An excluded node has no current information about the partitions.
+        let is_excluded = self.exclusion().is_some();
         let partitions: Vec<PartitionInfo> = (cluster.routing.routes().iter())
-            .filter(|_| !is_removed)
+            .filter(|_| !is_excluded)
             .map(|route| {
                 let by_leader = led.remove(&route.partition);
                 by_leader
@@ -203,10 +203,9 @@ impl Node {
     }
 }
 
-/// Describes a member that does not respond. The error of a remote call starts with the member's number, which the name
-/// replaces.
-fn unreachable_message(name: &str, number: NodeId, error: &Error) -> String {
-    let why = error.message.strip_prefix(&format!("{number}: ")).unwrap_or(&error.message);
+/// Describes a member that does not respond. The error of a remote call starts with the member's name.
+fn unreachable_message(name: &str, error: &Error) -> String {
+    let why = error.message.strip_prefix(&format!("{name}: ")).unwrap_or(&error.message);
     format!("{name} does not respond: {why}")
 }
 
@@ -357,9 +356,9 @@ mod tests {
 
     #[test]
     fn an_unreachable_node_is_identified_only_by_its_name() {
-        for message in ["n3: timed out", "timed out"] {
+        for message in ["kv3: timed out", "timed out"] {
             let error = Error::new(Reason::Unavailable, message);
-            assert_eq!(unreachable_message("kv3", NodeId(3), &error), "kv3 does not respond: timed out");
+            assert_eq!(unreachable_message("kv3", &error), "kv3 does not respond: timed out");
         }
     }
 

@@ -41,7 +41,7 @@ pub(in crate::node) async fn run(node: Weak<Node>, mut lag: Lag) {
             states.mark_unchanged();
         }
         let (mut reported, mut removed) =
-            (strong.transport.users_revision().newest(), strong.removed.subscribe());
+            (strong.transport.users_revision().newest(), strong.exclusion.subscribe());
         if strong.publish_users(&mut lag) && std::mem::take(&mut is_review_due) {
             strong.list_users_for_review();
         }
@@ -109,7 +109,7 @@ impl Node {
         });
         let (own, newest) = (state.users.revision, *self.transport.users_revision().newest().borrow());
         let why = lag.update(Revisions { own, newest, is_complete }, Instant::now());
-        let outdated = match *self.removed.borrow() {
+        let outdated = match self.is_removed() {
             true => Some(self.removed_message()),
             false => why.map(|why| format!("node \"{}\" serves no users: it {why}", self.name())),
         };

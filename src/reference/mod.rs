@@ -100,7 +100,8 @@ fn errors() -> String {
          reasons below. Reasons are stable; messages are not.\n\n\
          The column *happened* applies to writes, and is also in the metadata `happened` of the `ErrorInfo`. After `no`, \
          the write did not happen and will not happen later, so it is safe to retry if the cause is temporary. After \
-         `unknown`, it may have happened or may still happen: read the key before you retry.\n\n\
+         `unknown`, it may have happened or may still happen: read the key before you retry. An error without \
+         this `ErrorInfo` comes from a proxy or the connection, and means `unknown`.\n\n\
          `rushkv-cli` and `rushkvctl` exit with the code in the column *exit*.\n\n\
          | reason | gRPC status | happened | exit | meaning | hint |\n|---|---|---|---|---|---|\n",
         crate::error::DOMAIN
@@ -120,6 +121,7 @@ fn errors() -> String {
          the node leads the metadata group. |\n\
          | `requested_cluster_id` | `UNAVAILABLE` | Id of the cluster that the request is for. The node belongs to a \
          different one. |\n\
+         | `outdated_plan` | `CLUSTER_REFUSED` | Set if the cluster has changed since the plan was made. |\n\
          | `size`, `limit` | `TOO_LARGE` | Actual size and its limit, in the unit that the message names. |\n\
          | `index` | `INVALID_ARGUMENT`, `TOO_LARGE` | Position of the invalid operation or key in the batch, starting \
          at 0. |\n\n\

@@ -22,7 +22,8 @@ use crate::types::{Epoch, PartitionId};
 /// The part of [`Node`]'s API that the services use. See [`Node`] for the contract of each method.
 pub trait Backend: Send + Sync + 'static {
     fn name(&self) -> &str;
-    fn problems(&self) -> Vec<Problem>;
+    fn unready(&self) -> Vec<Problem>;
+    fn served_cluster(&self) -> Result<String>;
     /// Adds the problems of the port to the health of the cluster.
     fn report_problems_of_port(&self, problems: Arc<dyn ProblemSource>);
     fn probe(&self) -> impl Future<Output = Result<()>> + Send;
@@ -82,12 +83,6 @@ pub trait Backend: Send + Sync + 'static {
         deadline: Deadline,
     ) -> impl Future<Output = Result<Joined>> + Send;
     fn leave(&self, name: &str, by: &Actor, deadline: Deadline) -> impl Future<Output = Result<()>> + Send;
-    fn cancel_leave(
-        &self,
-        name: &str,
-        by: &Actor,
-        deadline: Deadline,
-    ) -> impl Future<Output = Result<()>> + Send;
     /// Returns the TLS configurations of the port, or `None` if it only accepts plaintext.
     fn tls(&self) -> Option<Arc<Tls>> {
         None
@@ -103,8 +98,12 @@ impl Backend for Node {
         Node::name(self)
     }
 
-    fn problems(&self) -> Vec<Problem> {
-        Node::problems(self)
+    fn unready(&self) -> Vec<Problem> {
+        Node::unready(self)
+    }
+
+    fn served_cluster(&self) -> Result<String> {
+        Node::served_cluster(self)
     }
 
     fn report_problems_of_port(&self, problems: Arc<dyn ProblemSource>) {
@@ -195,10 +194,10 @@ impl Backend for Node {
     }
 
     async fn topology_changed(&self, seen: Epoch) {
-        // The epoch of a removed node never rises again, so its watches have to end.
+        // The watches of a removed or fenced node have to end, although its epoch does not rise.
         tokio::select! {
             () = Node::topology_changed(self, seen) => {}
-            () = self.removal() => {}
+            () = self.excluded() => {}
         }
     }
 
@@ -214,15 +213,6 @@ impl Backend for Node {
 
     fn leave(&self, name: &str, by: &Actor, deadline: Deadline) -> impl Future<Output = Result<()>> + Send {
         Node::leave(self, name, by, deadline)
-    }
-
-    fn cancel_leave(
-        &self,
-        name: &str,
-        by: &Actor,
-        deadline: Deadline,
-    ) -> impl Future<Output = Result<()>> + Send {
-        Node::cancel_leave(self, name, by, deadline)
     }
 
     fn tls(&self) -> Option<Arc<Tls>> {

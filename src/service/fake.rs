@@ -96,6 +96,7 @@ impl Fake {
             Precondition::None => true,
             Precondition::Absent => current == 0,
             Precondition::Version(version) => current == version,
+            Precondition::Etag(etag) => current == etag.version,
             Precondition::CreateRevision(revision) => {
                 records.get(op.key()).is_some_and(|record| record.create_revision == revision)
             }
@@ -149,7 +150,11 @@ impl Backend for Fake {
         self.port_problems.set(problems).unwrap();
     }
 
-    fn problems(&self) -> Vec<Problem> {
+    fn served_cluster(&self) -> Result<String> {
+        Ok("c1".into())
+    }
+
+    fn unready(&self) -> Vec<Problem> {
         self.problems.lock().unwrap().clone()
     }
 
@@ -286,10 +291,6 @@ impl Backend for Fake {
         }
     }
 
-    async fn cancel_leave(&self, _name: &str, _by: &meta::Actor, _deadline: Deadline) -> Result<()> {
-        Ok(())
-    }
-
     async fn topology_changed(&self, seen: Epoch) {
         let mut epoch = self.epoch.subscribe();
         let _ = epoch.wait_for(|epoch| *epoch > seen.0).await;
@@ -305,7 +306,7 @@ impl Fake {
             since_unix_ms: 1,
             partitions: problem.partitions,
         };
-        self.problems().into_iter().map(in_cluster).collect()
+        self.unready().into_iter().map(in_cluster).collect()
     }
 }
 

@@ -45,6 +45,7 @@ pub(super) async fn bootstrap_with(nodes: u32, replicas: u32, partitions: u32) {
     let form = CreateCluster {
         cluster_id: "simulated".into(),
         cluster_name: "simulated".into(),
+        version: 1,
         replicas,
         partitions,
         members,

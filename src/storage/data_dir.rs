@@ -15,7 +15,7 @@ use crate::hint::START_OVER;
 use crate::{crash_point, disk};
 
 /// The version of the directory layout that this program writes, and the newest one that it can read.
-pub const FORMAT_VERSION: u32 = 2;
+pub const FORMAT_VERSION: u32 = 3;
 
 /// Name of the file that identifies the directory and its format.
 const VERSION: &str = "VERSION";
@@ -86,6 +86,29 @@ impl DataDir {
         DataDir::open(path, engine.unwrap_or(Kind::Fjall))
     }
 
+    /// Keeps nodes from opening a data directory until the result is dropped. Writes nothing.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] if this is not a data directory, or if a process is using it.
+    pub fn lock_to_read(path: &Path) -> Result<File> {
+        let context = Context { path, engine: Kind::Fjall };
+        let version = File::open(path.join(VERSION)).map_err(|error| match error.kind() {
+            std::io::ErrorKind::NotFound => {
+                context.refused("is not a data directory: it has no file VERSION")
+            }
+            _ => context.io("reading VERSION", error),
+        })?;
+        // A copy may lack this file, but then no process is using the copy.
+        let Ok(file) = File::open(path.join(LOCK)) else { return Ok(version) };
+        match flock(&file, FlockOperation::NonBlockingLockShared) {
+            Ok(()) => Ok(file),
+            Err(rustix::io::Errno::WOULDBLOCK) => {
+                Err(context.refused("is in use by another process; stop the node"))
+            }
+            Err(errno) => Err(context.io("locking LOCK", errno.into())),
+        }
+    }
+
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -116,8 +139,8 @@ impl DataDir {
         if self.has_old_engine() {
             return Err(self.context().refused(format_args!(
                 "has a corrupted engine again, and the previous one is still kept in {ENGINE_OLD} because it may \
-                 hold the only copy of some records; remove {ENGINE_OLD} to continue without it, or give this \
-                 node an empty data_dir"
+                 hold the only copy of some records; move {ENGINE_OLD} out of the data directory to continue \
+                 without it"
             )));
         }
         let dir = self.path.join(ENGINE_NEW);
@@ -419,7 +442,7 @@ impl Context<'_> {
         if engine != self.engine.to_string() {
             return Err(self.refused(format_args!(
                 "was written with {engine}, but storage.engine is {}; set storage.engine = \"{engine}\", or give \
-                 this node an empty data_dir",
+                 this node a new data_dir",
                 self.engine
             )));
         }
@@ -427,7 +450,7 @@ impl Context<'_> {
         if self.engine != Kind::Memory && !self.path.join(ENGINE).is_dir() {
             return Err(self.refused(format_args!(
                 "has lost its {ENGINE} folder, which contains this node's data; restore the folder, or give this \
-                 node an empty data_dir"
+                 node a new data_dir"
             )));
         }
         // `CREATING` still exists if the creation was interrupted in its last step.
@@ -538,7 +561,7 @@ mod tests {
         assert_eq!(engine_in_place(root.path()), ["is-new"]);
 
         let refused = open().create_new_engine().unwrap_err().to_string();
-        assert!(refused.contains("remove engine.old"), "{refused}");
+        assert!(refused.contains("move engine.old out of"), "{refused}");
         open().remove_old_engine().unwrap();
         begin().replace_engine().unwrap();
         assert_eq!(engine_in_place(root.path()), ["is-new"]);

@@ -223,3 +223,26 @@ pub async fn crash_while_joining(engine: Engine, step: &str) {
     restart_after_crash(&mut nodes[1], step);
     wait_until_one_cluster(&mut nodes, &format!("{engine}: it crashed at {step}, {response:?}")).await;
 }
+
+/// Runs rushkvctl until it succeeds and `is_done` accepts its output.
+pub async fn ctl_until(at: &Daemon, args: &[&str], is_done: impl Fn(&str) -> bool) -> String {
+    ctl_until_status(at, args, true, is_done).await
+}
+
+/// Runs rushkvctl until it succeeds (or fails, if `succeeds` is false) and `is_done` accepts its output.
+pub async fn ctl_until_status(
+    at: &Daemon,
+    args: &[&str],
+    succeeds: bool,
+    is_done: impl Fn(&str) -> bool,
+) -> String {
+    let started = Instant::now();
+    loop {
+        let (is_ok, output) = ctl(at, args);
+        if is_ok == succeeds && is_done(&output) {
+            return output;
+        }
+        assert!(started.elapsed() < WAIT_MAX, "{args:?}: {output}\n{}", at.log());
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+}

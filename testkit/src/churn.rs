@@ -60,7 +60,7 @@ impl Churn {
     async fn shrink(&mut self, load: &RegisterLoad) {
         self.channels.send_replace(self.cluster.channels().split_off(1));
         let mut client = ClusterClient::new(self.cluster.nodes[1].channel());
-        client.leave(LeaveRequest { node: "node1".into(), cancel: false }).await.unwrap();
+        client.leave(LeaveRequest { node: "node1".into() }).await.unwrap();
         self.kill_one().await;
         load.advance(20).await;
     }

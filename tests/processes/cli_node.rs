@@ -25,8 +25,18 @@ fn exit_codes_distinguish_errors() {
     let exit = |node: &Node, words: &[&str]| parts(cli(node, words)).0;
     assert_eq!(exit(&node, &["put", "k", "1", "--if-absent"]), 0);
     assert_eq!(exit(&node, &["put", "k", "2", "--if-absent"]), 4);
-    assert_eq!(exit(&node, &["put", "k", "2", "--if-version", "9"]), 4);
-    assert_eq!(exit(&node, &["put", "k", "2", "--if-version", "1"]), 0);
+    let etag = || {
+        let record: serde_json::Value =
+            serde_json::from_str(&ok(cli(&node, &["get", "k", "-ojson"]))).unwrap();
+        record["etag"].as_str().unwrap().to_string()
+    };
+    let old = etag();
+    ok(cli(&node, &["-commands=delete k; put k 1"]));
+    assert_eq!(exit(&node, &["put", "k", "2", "--if-match", &old]), 4, "the version is 1 again");
+    let current = etag();
+    ok(cli(&node, &["touch", "k", "1h"]));
+    assert_eq!(exit(&node, &["put", "k", "2", "--if-match", &current]), 0);
+    assert_eq!(exit(&node, &["delete", "k", "--if-match", &current]), 4);
     assert_eq!(exit(&node, &["exists", "k"]), 0);
     assert_eq!(exit(&node, &["exists", "other"]), 3);
     assert_eq!(exit(&node, &["get", "other"]), 3);
@@ -171,7 +181,8 @@ fn killed_import_can_be_resumed() {
     let output = node.dir().join("out.jsonl");
     ok(cli(&node, &["export", output.to_str().unwrap()]));
     let exported = std::fs::read_to_string(&output).unwrap();
-    assert!(exported == lines, "{} of {count} lines were exported", exported.lines().count());
+    let records: String = exported.split_inclusive('\n').filter(|it| !it.contains("rushkv_export")).collect();
+    assert!(records == lines, "{} of {count} lines were exported", records.lines().count());
 }
 
 #[test]

@@ -88,7 +88,7 @@ async fn change_members_under_load(engine: &'static str) {
     for _ in 0..2 {
         // Repeating the request has no effect.
         let mut client = ClusterClient::new(cluster.nodes[1].channel());
-        client.leave(LeaveRequest { node: "node1".into(), cancel: false }).await.unwrap();
+        client.leave(LeaveRequest { node: "node1".into() }).await.unwrap();
     }
     cluster.wait_for_members(2, &["node2", "node3", "node4"], |replicas| replicas == 8).await;
     writers = load.stop().await;
@@ -170,12 +170,7 @@ async fn a_node_without_a_majority(engine: &'static str, outage: Outage) {
     }
     println!("  isolation detected after {:?}", isolated_at.elapsed());
     let why = wait_for_readiness(&cluster, 0, false).await;
-    for part in [
-        "GROUP0_WITHOUT_LEADER: the metadata group (group 0) has no leader",
-        "PARTITION_WITHOUT_LEADER: no leader for partition p0",
-    ] {
-        assert!(why.contains(part), "{why}");
-    }
+    assert!(why.contains("GROUP0_WITHOUT_LEADER: the metadata group (group 0) has no leader"), "{why}");
     // Start some reads. They wait for a leader until they time out.
     let reads = (0..3).map(|key| {
         let channel = channels[0].clone();

@@ -104,7 +104,7 @@ fn a_drained_node_is_healthy() {
     // No other node can take over the partitions, so the node must not be restarted.
     let (exit, out, err) = parts(ctl(&node, &["node", "drain", "node1"]));
     assert!(exit == 5 && out.contains("still leads"), "{exit}: {out}{err}");
-    let (exit, out, _) = parts(ctl(&node, &["cluster", "upgrade-check"]));
+    let (exit, out, _) = parts(ctl(&node, &["cluster", "restart-check"]));
     assert!(exit == 5 && out.contains("node1 must keep running"), "{exit}: {out}");
     while !ctl(&node, &["cluster", "health"]).status.success() && started.elapsed() < START_TIMEOUT {}
     let health = ok(ctl(&node, &["cluster", "health", "-o", "plain"]));

@@ -198,7 +198,7 @@ impl Scenario<'_> {
         loop {
             let why = match self.client.plan_change(change).await {
                 Ok(plan) if plan.obstacles.is_empty() => match self.client.apply_plan(&plan.id).await {
-                    Ok(()) => return println!("{change}: {} partitions move", plan.moves.len()),
+                    Ok(_) => return println!("{change}: {} partitions move", plan.moves.len()),
                     Err(error) => error.to_string(),
                 },
                 Ok(plan) => plan.obstacles.join("; "),
@@ -260,17 +260,21 @@ impl Scenario<'_> {
         Ok(degraded.map(|partition| format!("{partition:?}")).or(incomplete))
     }
 
-    /// Removes a node while all moves are paused, and then cancels the removal. No replica may move.
+    /// Removes a node, pauses all moves, and then cancels the removal. No move may start during the pause.
     async fn pause_and_cancel(&mut self) {
         let before = voters(&self.client).await.unwrap();
+        self.change("leave node3").await;
         self.client.control_moves(v1::MoveControl::Pause).await.unwrap();
-        self.client.leave("node3").await.unwrap();
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let waiting = |listed: &v1::ListMovesResponse| {
+            listed.moves.iter().filter(|it| it.state() == v1::MoveState::Waiting).count()
+        };
+        let paused = waiting(&self.client.moves().await.unwrap());
         self.inject_fault().await;
         tokio::time::sleep(Duration::from_secs(3)).await;
         let listed = self.client.moves().await.unwrap();
-        let is_waiting = |it: &v1::Move| it.state() == v1::MoveState::Waiting;
         assert!(listed.paused && listed.change > 0 && !listed.moves.is_empty(), "{listed:?}");
-        assert!(listed.moves.iter().all(is_waiting), "{listed:?}\n{}", self.cluster.logs());
+        assert!(waiting(&listed) >= paused, "{listed:?}\n{}", self.cluster.logs());
         self.cancel_and_resume(listed.change, &before).await;
     }
 
@@ -278,7 +282,7 @@ impl Scenario<'_> {
     async fn cancel_during_copies(&mut self) {
         let before = voters(&self.client).await.unwrap();
         // At this rate, even a small replica takes some seconds.
-        self.client.change_setting("move_rate", "1MiB").await.unwrap();
+        self.set("move_rate=1MiB").await;
         // The nodes apply a new rate once a second.
         tokio::time::sleep(Duration::from_secs(2)).await;
         self.change("set replicas=5").await;
@@ -293,7 +297,12 @@ impl Scenario<'_> {
         };
         self.client.control_moves(v1::MoveControl::Pause).await.unwrap();
         self.cancel_and_resume(change, &before).await;
-        self.client.change_setting("move_rate", "unlimited").await.unwrap();
+        self.set("move_rate=unlimited").await;
+    }
+
+    async fn set(&self, setting: &str) {
+        let plan = self.client.plan_change(&format!("set {setting}")).await.unwrap();
+        self.client.apply_plan(&plan.id).await.unwrap();
     }
 
     /// Cancels a paused change, and waits until all groups have the voters that they had before it.

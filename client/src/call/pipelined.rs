@@ -1,5 +1,6 @@
 //! Sends calls through a [pipeline](crate::pipeline). Defines which calls support this, and converts their responses.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -23,7 +24,7 @@ impl Caller<'_> {
     pub(super) async fn await_pipelined<R>(
         self,
         kind: Kind,
-        endpoint: &Endpoint,
+        endpoint: &Arc<Endpoint>,
         call: PipelinedCall<R>,
         deadline: Instant,
     ) -> Option<Result<Response<R>, Failed>> {

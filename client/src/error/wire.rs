@@ -23,8 +23,7 @@ pub fn to_status(error: &Error) -> Status {
 /// Converts a status that a client received to an error.
 ///
 /// A status without RushKV's details comes from a proxy, the transport or a different server. In this case, `sent` says
-/// whether a write may have reached the server. If so, its outcome is unknown, unless the status code rules out that
-/// the write happened.
+/// whether a write may have reached the server. If so, its outcome is unknown, whatever the status code is.
 pub fn from_status(status: &Status, sent: Happened) -> Error {
     if let Some(info) = status.get_details_error_info()
         && info.domain == DOMAIN
@@ -36,20 +35,16 @@ pub fn from_status(status: &Status, sent: Happened) -> Error {
     }
     let text = |what: &str| format!("{what}: {}", status.message());
     match status.code() {
+        _ if sent == Happened::Unknown => {
+            Error::new(Reason::OutcomeUnknown, text("the call failed after the write was sent"))
+        }
         Code::InvalidArgument | Code::OutOfRange => Error::new(Reason::InvalidArgument, status.message()),
         Code::Unimplemented => {
             Error::new(Reason::Unimplemented, text("the server does not support this call"))
         }
-        Code::ResourceExhausted if sent == Happened::No => Error::new(Reason::Overloaded, status.message()),
-        Code::Unauthenticated if sent == Happened::No => {
-            Error::new(Reason::Unauthenticated, status.message())
-        }
-        Code::PermissionDenied if sent == Happened::No => {
-            Error::new(Reason::PermissionDenied, status.message())
-        }
-        _ if sent == Happened::Unknown => {
-            Error::new(Reason::OutcomeUnknown, text("the connection failed after the write was sent"))
-        }
+        Code::ResourceExhausted => Error::new(Reason::Overloaded, status.message()),
+        Code::Unauthenticated => Error::new(Reason::Unauthenticated, status.message()),
+        Code::PermissionDenied => Error::new(Reason::PermissionDenied, status.message()),
         Code::DeadlineExceeded | Code::Cancelled => {
             Error::new(Reason::DeadlineExceeded, text("no response before the deadline"))
         }

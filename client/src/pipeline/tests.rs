@@ -35,6 +35,14 @@ async fn client_with_pipeline(fake: &Fake) -> Client {
 }
 
 async fn open_pipeline(client: &Client, fake: &Fake) {
+    // A pipeline names its cluster, so the calls only count once the client knows it.
+    client.get("warm").await.unwrap();
+    let is_known = async {
+        while client.inner.pool.cluster().is_none() {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(20), is_known).await.expect("the client learns its cluster");
     for _ in 0..=CALLS_BEFORE_PIPELINE {
         client.get("warm").await.unwrap();
     }

@@ -2,14 +2,15 @@
 /// A condition for a write. If the condition is not met, the write fails with FAILED_PRECONDITION and has no effect.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Precondition {
-    #[prost(oneof = "precondition::Condition", tags = "1, 2, 3")]
+    #[prost(oneof = "precondition::Condition", tags = "1, 2, 3, 4")]
     pub condition: ::core::option::Option<precondition::Condition>,
 }
 /// Nested message and enum types in `Precondition`.
 pub mod precondition {
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Condition {
-        /// The key exists and has this version. Must not be 0.
+        /// The key exists and has this version. Must not be 0. Versions start again at 1 after a delete or an expiry, so use
+        /// etag to change a key only if nobody else has changed it.
         #[prost(uint64, tag = "1")]
         Version(u64),
         /// The key does not exist. The value must be true.
@@ -19,7 +20,18 @@ pub mod precondition {
         /// the same version as before, but never the same create_revision.
         #[prost(uint64, tag = "3")]
         CreateRevision(u64),
+        /// The key exists and has this create_revision and this version, so its value has not changed since it was read.
+        #[prost(message, tag = "4")]
+        Etag(super::Etag),
     }
+}
+/// Identifies one value of a key. The tools show it as CREATE_REVISION-VERSION, such as 42-3. Neither may be 0.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Etag {
+    #[prost(uint64, tag = "1")]
+    pub create_revision: u64,
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Record {
@@ -50,7 +62,8 @@ pub struct PutRequest {
     #[prost(message, optional, tag = "3")]
     pub precondition: ::core::option::Option<Precondition>,
     /// Time until the key expires, in milliseconds. If 0, the key does not expire, even if it did before. A key never
-    /// expires early, but it may remain readable for up to a second longer, or until its partition has a leader again.
+    /// expires early, but it may remain readable for up to a second longer. Time in which its partition has no leader is
+    /// added to the time to live.
     #[prost(uint64, tag = "4")]
     pub ttl_ms: u64,
     /// Identifies repeated attempts, as described above. Empty if the write will not be repeated.
@@ -90,7 +103,7 @@ pub struct DeleteResponse {
 pub struct TouchRequest {
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
-    /// Time until the key expires, in milliseconds. Must not be 0.
+    /// Time until the key expires, in milliseconds, as in PutRequest. Must not be 0.
     #[prost(uint64, tag = "2")]
     pub ttl_ms: u64,
     #[prost(message, optional, tag = "3")]
@@ -599,8 +612,8 @@ pub mod kv_client {
             self.inner.unary(req, path, codec).await
         }
         /// Streams the records of a range in key order. To resume an interrupted stream, pass the page_token of the last
-        /// message. Within a message, all records of a partition come from the same consistent view. Different messages and
-        /// different partitions use different views.
+        /// message. A scan is not a snapshot: only the records of one partition within one message come from the same
+        /// consistent view.
         pub async fn scan(
             &mut self,
             request: impl tonic::IntoRequest<super::ScanRequest>,
@@ -622,8 +635,9 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Kv", "Scan"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Writes many keys. The operations on one partition are applied atomically and in order. There is no atomicity across
-        /// partitions. Every operation has its own outcome.
+        /// Writes many keys. A batch is not all-or-nothing: every operation has its own outcome, and if the precondition of
+        /// one fails, the others still take effect. Only operations on keys with the same tag, such as {user:1}, are promised
+        /// to be applied together and in order.
         pub async fn batch_write(
             &mut self,
             request: impl tonic::IntoRequest<super::BatchWriteRequest>,
@@ -645,7 +659,7 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Kv", "BatchWrite"));
             self.inner.unary(req, path, codec).await
         }
-        /// Reads many keys, with one consistent view per partition.
+        /// Reads many keys. Keys with the same tag are read from one consistent view.
         pub async fn batch_get(
             &mut self,
             request: impl tonic::IntoRequest<super::BatchGetRequest>,
@@ -743,14 +757,15 @@ pub mod kv_server {
             + std::marker::Send
             + 'static;
         /// Streams the records of a range in key order. To resume an interrupted stream, pass the page_token of the last
-        /// message. Within a message, all records of a partition come from the same consistent view. Different messages and
-        /// different partitions use different views.
+        /// message. A scan is not a snapshot: only the records of one partition within one message come from the same
+        /// consistent view.
         async fn scan(
             &self,
             request: tonic::Request<super::ScanRequest>,
         ) -> std::result::Result<tonic::Response<Self::ScanStream>, tonic::Status>;
-        /// Writes many keys. The operations on one partition are applied atomically and in order. There is no atomicity across
-        /// partitions. Every operation has its own outcome.
+        /// Writes many keys. A batch is not all-or-nothing: every operation has its own outcome, and if the precondition of
+        /// one fails, the others still take effect. Only operations on keys with the same tag, such as {user:1}, are promised
+        /// to be applied together and in order.
         async fn batch_write(
             &self,
             request: tonic::Request<super::BatchWriteRequest>,
@@ -758,7 +773,7 @@ pub mod kv_server {
             tonic::Response<super::BatchWriteResponse>,
             tonic::Status,
         >;
-        /// Reads many keys, with one consistent view per partition.
+        /// Reads many keys. Keys with the same tag are read from one consistent view.
         async fn batch_get(
             &self,
             request: tonic::Request<super::BatchGetRequest>,
@@ -1289,6 +1304,16 @@ pub mod kv_server {
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct IdentifyRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct IdentifyResponse {
+    #[prost(string, tag = "1")]
+    pub cluster_id: ::prost::alloc::string::String,
+    /// The name of the node.
+    #[prost(string, tag = "2")]
+    pub node: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct InfoRequest {}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct InfoResponse {
@@ -1516,9 +1541,6 @@ pub struct LeaveRequest {
     /// The name of the node.
     #[prost(string, tag = "1")]
     pub node: ::prost::alloc::string::String,
-    /// Cancel the removal, if the node has not left yet.
-    #[prost(bool, tag = "2")]
-    pub cancel: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeaveResponse {}
@@ -1738,8 +1760,8 @@ pub mod cluster_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Returns a summary of the cluster, as the responding node knows it. A node that was removed from the cluster reports
-        /// the problem NODE_REMOVED here, and fails all other calls with UNAVAILABLE.
+        /// Returns a summary of the cluster, as the responding node knows it. A node that was removed or is fenced reports
+        /// the problem NODE_REMOVED or NODE_FENCED here, and fails all other calls with UNAVAILABLE.
         pub async fn info(
             &mut self,
             request: impl tonic::IntoRequest<super::InfoRequest>,
@@ -1756,6 +1778,31 @@ pub mod cluster_client {
             let path = http::uri::PathAndQuery::from_static("/rushkv.v1.Cluster/Info");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Cluster", "Info"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the cluster that the node serves, without contacting other nodes. Clients use it to check an address.
+        pub async fn identify(
+            &mut self,
+            request: impl tonic::IntoRequest<super::IdentifyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::IdentifyResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::codec::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/rushkv.v1.Cluster/Identify",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("rushkv.v1.Cluster", "Identify"));
             self.inner.unary(req, path, codec).await
         }
         pub async fn list_nodes(
@@ -1859,7 +1906,7 @@ pub mod cluster_client {
             self.inner.server_streaming(req, path, codec).await
         }
         /// Adds the node of a single-node cluster that has never accepted a write. Responds once the decision is durable. The
-        /// node then joins in the background. Repeating the call has no effect.
+        /// node then joins in the background. If it is a member that is leaving, it stays. Repeating the call has no effect.
         pub async fn join(
             &mut self,
             request: impl tonic::IntoRequest<super::JoinRequest>,
@@ -1879,7 +1926,8 @@ pub mod cluster_client {
             self.inner.unary(req, path, codec).await
         }
         /// Moves all replicas away from a node and then removes the node from the cluster. Responds once the decision is
-        /// durable. The rest happens in the background. Repeating the call has no effect.
+        /// durable. The rest happens in the background. Repeating the call has no effect. Like Join, this plans the change and
+        /// applies the plan, even if fewer failures will be tolerated. To check that first, use Maintenance.PlanChange.
         pub async fn leave(
             &mut self,
             request: impl tonic::IntoRequest<super::LeaveRequest>,
@@ -1914,12 +1962,20 @@ pub mod cluster_server {
     /// Generated trait containing gRPC methods that should be implemented for use with ClusterServer.
     #[async_trait]
     pub trait Cluster: std::marker::Send + std::marker::Sync + 'static {
-        /// Returns a summary of the cluster, as the responding node knows it. A node that was removed from the cluster reports
-        /// the problem NODE_REMOVED here, and fails all other calls with UNAVAILABLE.
+        /// Returns a summary of the cluster, as the responding node knows it. A node that was removed or is fenced reports
+        /// the problem NODE_REMOVED or NODE_FENCED here, and fails all other calls with UNAVAILABLE.
         async fn info(
             &self,
             request: tonic::Request<super::InfoRequest>,
         ) -> std::result::Result<tonic::Response<super::InfoResponse>, tonic::Status>;
+        /// Returns the cluster that the node serves, without contacting other nodes. Clients use it to check an address.
+        async fn identify(
+            &self,
+            request: tonic::Request<super::IdentifyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::IdentifyResponse>,
+            tonic::Status,
+        >;
         async fn list_nodes(
             &self,
             request: tonic::Request<super::ListNodesRequest>,
@@ -1959,13 +2015,14 @@ pub mod cluster_server {
             tonic::Status,
         >;
         /// Adds the node of a single-node cluster that has never accepted a write. Responds once the decision is durable. The
-        /// node then joins in the background. Repeating the call has no effect.
+        /// node then joins in the background. If it is a member that is leaving, it stays. Repeating the call has no effect.
         async fn join(
             &self,
             request: tonic::Request<super::JoinRequest>,
         ) -> std::result::Result<tonic::Response<super::JoinResponse>, tonic::Status>;
         /// Moves all replicas away from a node and then removes the node from the cluster. Responds once the decision is
-        /// durable. The rest happens in the background. Repeating the call has no effect.
+        /// durable. The rest happens in the background. Repeating the call has no effect. Like Join, this plans the change and
+        /// applies the plan, even if fewer failures will be tolerated. To check that first, use Maintenance.PlanChange.
         async fn leave(
             &self,
             request: tonic::Request<super::LeaveRequest>,
@@ -2075,6 +2132,49 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = InfoSvc(inner);
+                        let codec = crate::proto::codec::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/rushkv.v1.Cluster/Identify" => {
+                    #[allow(non_camel_case_types)]
+                    struct IdentifySvc<T: Cluster>(pub Arc<T>);
+                    impl<T: Cluster> tonic::server::UnaryService<super::IdentifyRequest>
+                    for IdentifySvc<T> {
+                        type Response = super::IdentifyResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::IdentifyRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::identify(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = IdentifySvc(inner);
                         let codec = crate::proto::codec::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -2843,27 +2943,20 @@ pub struct DrainRequest {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DrainResponse {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReplaceNodeRequest {
-    /// The name of the node.
+pub struct UnfenceRequest {
+    /// The name of the node. The call fails if it reaches another one.
     #[prost(string, tag = "1")]
     pub node: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReplaceNodeResponse {}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ChangeSettingRequest {
-    /// The name of its key in the section \[cluster\] of the configuration file.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// The new value in the same format as in the configuration file.
-    #[prost(string, tag = "2")]
-    pub value: ::prost::alloc::string::String,
+pub struct UnfenceResponse {
+    /// Whether the node was fenced.
+    #[prost(bool, tag = "1")]
+    pub changed: bool,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ChangeSettingResponse {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PlanChangeRequest {
-    /// "join HOST:PORT", "leave NODE", "replace NODE \[HOST:PORT\]", "set replicas=5", "set weight NODE=2" or
+    /// "join HOST:PORT", "leave NODE", "replace NODE \[HOST:PORT\]", "set SETTING=VALUE", "set weight NODE=2" or
     /// "rebalance".
     #[prost(string, tag = "1")]
     pub change: ::prost::alloc::string::String,
@@ -2891,14 +2984,27 @@ pub struct Plan {
     /// Why the change can't be made. Empty if it can.
     #[prost(string, repeated, tag = "8")]
     pub obstacles: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Why the moves will have to wait, although the change can be made.
+    #[prost(string, repeated, tag = "9")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Says how many failures the cluster would tolerate, if these are fewer than now. Empty otherwise.
+    #[prost(string, tag = "10")]
+    pub risk: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ApplyPlanRequest {
     #[prost(string, tag = "1")]
     pub id: ::prost::alloc::string::String,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ApplyPlanResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ApplyPlanResponse {
+    /// The name of the node that joins. Empty if the change adds none.
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    /// Whether this node is already a member.
+    #[prost(bool, tag = "2")]
+    pub is_member: bool,
+}
 /// A partition whose replicas move.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Move {
@@ -3251,13 +3357,12 @@ pub mod maintenance_client {
                 .insert(GrpcMethod::new("rushkv.v1.Maintenance", "Drain"));
             self.inner.unary(req, path, codec).await
         }
-        /// Moves the replicas of a node that is down to other nodes, without waiting for cluster.replace_after. The node stays
-        /// a member, and can return. Responds once the decision is durable. Repeating the call has no effect.
-        pub async fn replace_node(
+        /// Lets the called node serve clients again after it has reported NODE_FENCED. Repeating the call has no effect.
+        pub async fn unfence(
             &mut self,
-            request: impl tonic::IntoRequest<super::ReplaceNodeRequest>,
+            request: impl tonic::IntoRequest<super::UnfenceRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::ReplaceNodeResponse>,
+            tonic::Response<super::UnfenceResponse>,
             tonic::Status,
         > {
             self.inner
@@ -3270,36 +3375,11 @@ pub mod maintenance_client {
                 })?;
             let codec = crate::proto::codec::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/rushkv.v1.Maintenance/ReplaceNode",
+                "/rushkv.v1.Maintenance/Unfence",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("rushkv.v1.Maintenance", "ReplaceNode"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Changes a cluster setting. Responds once the decision is durable. Repeating the call has no effect.
-        pub async fn change_setting(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ChangeSettingRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ChangeSettingResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::proto::codec::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/rushkv.v1.Maintenance/ChangeSetting",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("rushkv.v1.Maintenance", "ChangeSetting"));
+                .insert(GrpcMethod::new("rushkv.v1.Maintenance", "Unfence"));
             self.inner.unary(req, path, codec).await
         }
         /// Returns the plan for a change to the cluster, without applying it.
@@ -3324,8 +3404,8 @@ pub mod maintenance_client {
                 .insert(GrpcMethod::new("rushkv.v1.Maintenance", "PlanChange"));
             self.inner.unary(req, path, codec).await
         }
-        /// Applies a plan, unless the cluster has changed since it was made. Responds once the decision is durable. The
-        /// replicas move in the background. Repeating the call has no effect.
+        /// Applies a plan. Responds once the decision is durable. The replicas move in the background. Repeating the call has
+        /// no effect. If the cluster has changed since the plan was made, the error has the metadata outdated_plan.
         pub async fn apply_plan(
             &mut self,
             request: impl tonic::IntoRequest<super::ApplyPlanRequest>,
@@ -3443,30 +3523,18 @@ pub mod maintenance_server {
             &self,
             request: tonic::Request<super::DrainRequest>,
         ) -> std::result::Result<tonic::Response<super::DrainResponse>, tonic::Status>;
-        /// Moves the replicas of a node that is down to other nodes, without waiting for cluster.replace_after. The node stays
-        /// a member, and can return. Responds once the decision is durable. Repeating the call has no effect.
-        async fn replace_node(
+        /// Lets the called node serve clients again after it has reported NODE_FENCED. Repeating the call has no effect.
+        async fn unfence(
             &self,
-            request: tonic::Request<super::ReplaceNodeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ReplaceNodeResponse>,
-            tonic::Status,
-        >;
-        /// Changes a cluster setting. Responds once the decision is durable. Repeating the call has no effect.
-        async fn change_setting(
-            &self,
-            request: tonic::Request<super::ChangeSettingRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ChangeSettingResponse>,
-            tonic::Status,
-        >;
+            request: tonic::Request<super::UnfenceRequest>,
+        ) -> std::result::Result<tonic::Response<super::UnfenceResponse>, tonic::Status>;
         /// Returns the plan for a change to the cluster, without applying it.
         async fn plan_change(
             &self,
             request: tonic::Request<super::PlanChangeRequest>,
         ) -> std::result::Result<tonic::Response<super::Plan>, tonic::Status>;
-        /// Applies a plan, unless the cluster has changed since it was made. Responds once the decision is durable. The
-        /// replicas move in the background. Repeating the call has no effect.
+        /// Applies a plan. Responds once the decision is durable. The replicas move in the background. Repeating the call has
+        /// no effect. If the cluster has changed since the plan was made, the error has the metadata outdated_plan.
         async fn apply_plan(
             &self,
             request: tonic::Request<super::ApplyPlanRequest>,
@@ -3743,25 +3811,25 @@ pub mod maintenance_server {
                     };
                     Box::pin(fut)
                 }
-                "/rushkv.v1.Maintenance/ReplaceNode" => {
+                "/rushkv.v1.Maintenance/Unfence" => {
                     #[allow(non_camel_case_types)]
-                    struct ReplaceNodeSvc<T: Maintenance>(pub Arc<T>);
+                    struct UnfenceSvc<T: Maintenance>(pub Arc<T>);
                     impl<
                         T: Maintenance,
-                    > tonic::server::UnaryService<super::ReplaceNodeRequest>
-                    for ReplaceNodeSvc<T> {
-                        type Response = super::ReplaceNodeResponse;
+                    > tonic::server::UnaryService<super::UnfenceRequest>
+                    for UnfenceSvc<T> {
+                        type Response = super::UnfenceResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::ReplaceNodeRequest>,
+                            request: tonic::Request<super::UnfenceRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as Maintenance>::replace_node(&inner, request).await
+                                <T as Maintenance>::unfence(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -3772,52 +3840,7 @@ pub mod maintenance_server {
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
                     let fut = async move {
-                        let method = ReplaceNodeSvc(inner);
-                        let codec = crate::proto::codec::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/rushkv.v1.Maintenance/ChangeSetting" => {
-                    #[allow(non_camel_case_types)]
-                    struct ChangeSettingSvc<T: Maintenance>(pub Arc<T>);
-                    impl<
-                        T: Maintenance,
-                    > tonic::server::UnaryService<super::ChangeSettingRequest>
-                    for ChangeSettingSvc<T> {
-                        type Response = super::ChangeSettingResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ChangeSettingRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Maintenance>::change_setting(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ChangeSettingSvc(inner);
+                        let method = UnfenceSvc(inner);
                         let codec = crate::proto::codec::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -4955,6 +4978,9 @@ pub struct Member {
     /// do not become leaders.
     #[prost(uint32, tag = "8")]
     pub impairment: u32,
+    /// The highest cluster version that the node's program supports. Only set where a node describes itself.
+    #[prost(uint32, tag = "9")]
+    pub cluster_version_max: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct HelloRequest {
@@ -4968,6 +4994,9 @@ pub struct HelloResponse {
     /// Whether the calling node, identified by its disk id, was removed from this cluster.
     #[prost(bool, tag = "2")]
     pub removed: bool,
+    /// Whether a recovery has replaced the cluster of the calling node with this one.
+    #[prost(bool, tag = "3")]
+    pub replaced: bool,
 }
 /// The state of a node, which it exchanges with its peers while it bootstraps or joins.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -5013,6 +5042,12 @@ pub struct PeerState {
     /// Free disk space below which the node rejects puts.
     #[prost(uint64, tag = "15")]
     pub disk_reserve_bytes: u64,
+    /// Whether the node is in contact with a leader of group 0.
+    #[prost(bool, tag = "16")]
+    pub has_leader: bool,
+    /// Whether the node was removed or is fenced, and therefore does not speak for its cluster.
+    #[prost(bool, tag = "17")]
+    pub is_excluded: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Bootstrap {
@@ -5039,9 +5074,6 @@ pub struct AdmitRequest {
     pub node: ::core::option::Option<Member>,
     #[prost(message, optional, tag = "2")]
     pub settings: ::core::option::Option<ClusterSettings>,
-    /// The highest cluster version that the node's program supports.
-    #[prost(uint32, tag = "3")]
-    pub cluster_version_max: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AdmitResponse {
@@ -5065,6 +5097,22 @@ pub struct DissolveRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DissolveResponse {}
+/// The contents of the FENCE file.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Fence {
+    /// The node's own cluster. The file has no effect once the node belongs to another one.
+    #[prost(string, tag = "1")]
+    pub cluster_id: ::prost::alloc::string::String,
+    /// The cluster because of which the node serves no clients. Empty if it serves them.
+    #[prost(string, tag = "2")]
+    pub other_cluster_id: ::prost::alloc::string::String,
+    /// What has happened, and what the operator can do.
+    #[prost(string, tag = "3")]
+    pub message: ::prost::alloc::string::String,
+    /// The other clusters for which an operator has lifted the fence.
+    #[prost(string, repeated, tag = "4")]
+    pub lifted: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
 /// The contents of the JOINING file.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JoinIntent {
@@ -5073,6 +5121,7 @@ pub struct JoinIntent {
     #[prost(string, repeated, tag = "2")]
     pub addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The disk id of the data directory that the node abandons. The directory gets a new id when it is emptied.
+    /// Empty if the node is a member already, and only waits for its replica of group 0.
     #[prost(string, tag = "3")]
     pub left_disk_id: ::prost::alloc::string::String,
 }

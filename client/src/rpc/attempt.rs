@@ -150,13 +150,6 @@ pub fn judge(kind: Kind, status: &Status, sent: Happened, is_late: bool) -> Erro
         let error = Error::new(Reason::Unavailable, format!("the node can't be reached: {cause}"));
         return if has_hint { error.with(HAS_HINT, true) } else { error };
     }
-    // tonic returns OUT_OF_RANGE if a response is too large to decode. The write itself may have succeeded.
-    if kind == Kind::Write && sent == Happened::Unknown && status.code() == Code::OutOfRange {
-        return Error::new(
-            Reason::OutcomeUnknown,
-            format!("the response can't be decoded: {}", status.message()),
-        );
-    }
     let mut error =
         error::from_status(status, if is_safe_to_retry { Happened::No } else { Happened::Unknown });
     if from_transport {

@@ -1,6 +1,7 @@
 //! Resolves host names. `localhost` always resolves to the loopback address (RFC 6761). No resolver is used for it,
 //! because containers and minimal systems often lack one that knows the name.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::task::{Context, Poll};
@@ -13,6 +14,7 @@ use tonic::codegen::Service;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::address::{HostPort, is_localhost};
+use crate::limits::MEMBERS_MAX;
 
 /// Returns the addresses for a host name or an IP address. IPv4 addresses come first, because users who configure
 /// `localhost` expect 127.0.0.1.
@@ -30,6 +32,30 @@ pub async fn resolve(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     Ok(found)
 }
 
+/// Returns the addresses behind a `host:port` if there are several, because they may belong to different nodes. Returns
+/// nothing if there is one, or if the name can't be resolved.
+pub(crate) async fn several(address: &str) -> Vec<SocketAddr> {
+    let Some(HostPort { host, port }) =
+        HostPort::parse(address, None).ok().filter(|it| !is_localhost(&it.host))
+    else {
+        return Vec::new();
+    };
+    let mut found = resolve(&host, port).await.unwrap_or_default();
+    // Keep the resolver's order, with which it spreads the load.
+    let mut seen = BTreeSet::new();
+    found.retain(|address| seen.insert(*address));
+    found.truncate(if found.len() > 1 { MEMBERS_MAX } else { 0 });
+    found
+}
+
+/// Returns all addresses that a `host:port` stands for. This is the address itself, unless its name has several.
+pub async fn addresses(address: &str) -> Vec<String> {
+    match &several(address).await[..] {
+        [] => vec![address.to_string()],
+        several => several.iter().map(ToString::to_string).collect(),
+    }
+}
+
 /// Connects to an address of the form `host:port`.
 ///
 /// # Errors
@@ -44,12 +70,12 @@ pub async fn connect(address: &str) -> io::Result<TcpStream> {
 
 /// Returns a channel that connects on first use, and reconnects when necessary. Must be called within a Tokio runtime.
 pub fn connect_lazy(endpoint: &Endpoint) -> Channel {
-    endpoint.connect_with_connector_lazy(connector(endpoint))
+    endpoint.connect_with_connector_lazy(connector(endpoint, None))
 }
 
-/// Returns the connector for the TCP connections of an endpoint.
-pub(crate) fn connector(endpoint: &Endpoint) -> HttpConnector<Resolver> {
-    let mut connector = HttpConnector::new_with_resolver(Resolver);
+/// Returns the connector for the TCP connections of an endpoint. If `ip` is set, the host name is not resolved.
+pub(crate) fn connector(endpoint: &Endpoint, ip: Option<IpAddr>) -> HttpConnector<Resolver> {
+    let mut connector = HttpConnector::new_with_resolver(Resolver(ip));
     connector.enforce_http(false);
     connector.set_nodelay(true);
     // If a name has several addresses, the connector divides this timeout among them.
@@ -59,7 +85,7 @@ pub(crate) fn connector(endpoint: &Endpoint) -> HttpConnector<Resolver> {
 
 /// Makes hyper's connector use [`resolve`].
 #[derive(Debug, Clone)]
-pub(crate) struct Resolver;
+pub(crate) struct Resolver(Option<IpAddr>);
 
 impl Service<Name> for Resolver {
     type Response = std::vec::IntoIter<SocketAddr>;
@@ -72,7 +98,8 @@ impl Service<Name> for Resolver {
 
     fn call(&mut self, name: Name) -> Self::Future {
         // The connector sets the port.
-        Box::pin(async move { Ok(resolve(name.as_str(), 0).await?.into_iter()) })
+        let host = self.0.map_or_else(|| name.to_string(), |ip| ip.to_string());
+        Box::pin(async move { Ok(resolve(&host, 0).await?.into_iter()) })
     }
 }
 

@@ -139,7 +139,7 @@ fn write_replacement(path: &Path, secrets: &[Secret]) -> io::Result<()> {
 /// Fails if the file exists but can't be used. In that case, the caller must not fall back to connections without TLS.
 pub fn read(path: &Path) -> Result<Option<Vec<Secret>>, Invalid> {
     let failed = |error: io::Error| unreadable(path, &error);
-    let file = match File::open(path) {
+    let file = match crate::input::open(path) {
         Ok(file) => file,
         // A link to a missing file shows that a secret is expected, so it is an error.
         Err(error) if error.kind() == ErrorKind::NotFound && path.symlink_metadata().is_err() => {

@@ -290,6 +290,14 @@ impl v1::cluster_server::Cluster for State {
         .await
     }
 
+    async fn identify(
+        &self,
+        _: Request<v1::IdentifyRequest>,
+    ) -> Result<Response<v1::IdentifyResponse>, Status> {
+        let cluster_id = self.other_cluster.lock().unwrap().clone().unwrap_or(CLUSTER_ID.into());
+        Ok(Response::new(v1::IdentifyResponse { cluster_id, node: "node1".into() }))
+    }
+
     async fn list_nodes(
         &self,
         _: Request<v1::ListNodesRequest>,
@@ -339,9 +347,8 @@ impl v1::cluster_server::Cluster for State {
     }
 
     async fn leave(&self, request: Request<v1::LeaveRequest>) -> Result<Response<v1::LeaveResponse>, Status> {
-        let v1::LeaveRequest { node: name, cancel } = request.into_inner();
-        let state = if cancel { v1::NodeState::Active } else { v1::NodeState::Leaving };
-        self.set_node_state("leave", &name, state, v1::LeaveResponse {}).await
+        self.set_node_state("leave", &request.into_inner().node, v1::NodeState::Leaving, v1::LeaveResponse {})
+            .await
     }
 }
 
@@ -379,20 +386,8 @@ impl v1::maintenance_server::Maintenance for State {
         self.set_node_state("drain", &name, state, v1::DrainResponse {}).await
     }
 
-    async fn change_setting(
-        &self,
-        request: Request<v1::ChangeSettingRequest>,
-    ) -> Result<Response<v1::ChangeSettingResponse>, Status> {
-        let v1::ChangeSettingRequest { name, value } = request.into_inner();
-        self.act("change_setting", |state| {
-            state.settings.lock().unwrap().insert(name, value);
-            Ok(v1::ChangeSettingResponse {})
-        })
-        .await
-    }
-
     /// Returns a plan to move partition 0 from `node1` to `node2`. Some changes have special results: changes to the
-    /// node `other` are impossible, no node takes over the replica of the node `last`, and with `set replicas=1`, the
+    /// node `other` are impossible, and with `set replicas=1`, the
     /// cluster no longer tolerates a failure.
     async fn plan_change(
         &self,
@@ -401,20 +396,22 @@ impl v1::maintenance_server::Maintenance for State {
         let change = request.into_inner().change;
         let obstacle = change.ends_with("other").then(|| "the cluster has no node \"other\"".to_string());
         let after = if change == "set replicas=1" { 0 } else { 1 };
-        let mut planned = State::planned_move();
-        if change.ends_with("last") {
-            planned.to.clear();
-        }
         self.act("plan_change", |_| {
             Ok(v1::Plan {
                 id: format!("{}/3f2a91c0", change.replace(' ', "/")),
-                moves: vec![planned],
+                moves: vec![State::planned_move()],
                 bytes: 1 << 30,
                 seconds: 90,
                 tolerated_before: 1,
                 tolerated_during: after,
                 tolerated_after: after,
                 obstacles: obstacle.into_iter().collect(),
+                warnings: Vec::new(),
+                risk: if after == 0 {
+                    "the cluster would tolerate fewer failures".into()
+                } else {
+                    String::new()
+                },
             })
         })
         .await
@@ -422,13 +419,15 @@ impl v1::maintenance_server::Maintenance for State {
 
     async fn apply_plan(
         &self,
-        _: Request<v1::ApplyPlanRequest>,
+        request: Request<v1::ApplyPlanRequest>,
     ) -> Result<Response<v1::ApplyPlanResponse>, Status> {
+        let id = request.into_inner().id;
+        let node = if id.contains(':') { "node2".into() } else { String::new() };
         self.act("apply_plan", |state| {
             let mut moves = state.moves.lock().unwrap();
             moves.moves.push(State::planned_move());
             moves.change = 7;
-            Ok(v1::ApplyPlanResponse {})
+            Ok(v1::ApplyPlanResponse { node, is_member: !id.contains("alone") })
         })
         .await
     }
@@ -459,11 +458,7 @@ impl v1::maintenance_server::Maintenance for State {
         .await
     }
 
-    async fn replace_node(
-        &self,
-        request: Request<v1::ReplaceNodeRequest>,
-    ) -> Result<Response<v1::ReplaceNodeResponse>, Status> {
-        let v1::ReplaceNodeRequest { node: name } = request.into_inner();
-        self.set_node_state("replace_node", &name, v1::NodeState::Away, v1::ReplaceNodeResponse {}).await
+    async fn unfence(&self, _: Request<v1::UnfenceRequest>) -> Result<Response<v1::UnfenceResponse>, Status> {
+        Err(Status::unimplemented("unfence"))
     }
 }

@@ -46,7 +46,11 @@ async fn a_batch_get_requests_missing_keys_again() {
 async fn client_with_table(server: &Fake) -> (Client, Vec<WriteOp>) {
     let client = client(&server.address);
     let since = Instant::now();
-    while client.inner.routes.group_by_leader([0, u64::MAX].into_iter()).len() < 2 {
+    let routes = &client.inner.routes;
+    let is_checked = |hash| routes.leader_of(hash).is_some_and(|leader| leader.has_been_checked());
+    while routes.group_by_leader([0, u64::MAX].into_iter()).len() < 2
+        || ![0, u64::MAX].into_iter().all(is_checked)
+    {
         assert!(since.elapsed() < Duration::from_secs(10), "the client did not fetch the routing table");
         // The slot of this key, 12706, belongs to the second leader.
         client.get("k1").await.unwrap();

@@ -121,7 +121,7 @@ async fn a_lock_is_not_acquired_if_all_writes_are_too_slow() {
     }))
     .await;
     let error = client(&fake.address).lock("lock", Duration::from_millis(3)).await.unwrap_err();
-    assert_eq!(error.reason, Reason::Unavailable, "{error}");
+    assert_eq!(error.reason, Reason::ClusterRefused, "{error}");
     assert!(fake.state.records.lock().unwrap().is_empty(), "the lock is released");
 }
 
@@ -139,8 +139,11 @@ async fn an_unknown_outcome_does_not_leave_a_lock_without_a_holder() {
 }
 
 #[tokio::test]
-async fn a_wrong_address_is_reported_immediately() {
-    let address = refusing();
-    let error = client(&address).lock("lock", LONG).await.unwrap_err();
-    assert_eq!(error.reason, Reason::Unavailable);
+async fn a_waiter_reports_that_no_node_responds_and_gives_up_in_time() {
+    let options = crate::LockOptions { value: None, wait: Some(Duration::from_secs(2)) };
+    let client = Client::builder().endpoint(&refusing()).timeout(Duration::from_millis(50)).build().unwrap();
+    let mut reasons = Vec::new();
+    let report = |why: &Error| reasons.push(why.reason);
+    let error = client.lock_reporting("lock".into(), LONG, options, report).await.unwrap_err();
+    assert_eq!((error.reason, reasons.first()), (Reason::Unavailable, Some(&Reason::Unavailable)));
 }

@@ -28,7 +28,7 @@ async fn a_url_is_sufficient_for_all_calls() {
     fake.state.has_pipelines.store(true, Ordering::SeqCst);
     let client = client(&url(&forward_from_tls(&ca, &fake.address).await, &ca));
     let since = Instant::now();
-    while !client.inner.pool.current().has_pipeline() {
+    while !client.inner.pool.fallback().has_pipeline() {
         assert!(since.elapsed() < Duration::from_secs(10), "the client does not open a pipeline");
         client.put("k", "v").await.unwrap();
     }

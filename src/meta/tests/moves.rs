@@ -205,11 +205,11 @@ fn no_move_starts_while_all_are_paused() {
     assert_eq!(decode_state(encode_state(&state, 9)).unwrap(), (state.clone(), 9));
     let waiting: Vec<PartitionId> = state.waiting.keys().copied().collect();
     assert!(!waiting.is_empty());
-    assert_rejected(&mut state, Command::StartMoves(waiting.clone()), "rushkvctl resume");
+    assert_rejected(&mut state, Command::StartMoves(waiting.clone()), "rushkvctl moves resume");
     let (id, partition) = state.partitions.iter().find(|(_, partition)| partition.wants(NodeId(1))).unwrap();
     let to = (2..=5).map(NodeId).find(|node| !partition.wants(*node)).unwrap();
     let lost = Command::MoveReplica { partition: *id, from: NodeId(1), to };
-    assert_rejected(&mut state, lost.clone(), "rushkvctl resume");
+    assert_rejected(&mut state, lost.clone(), "rushkvctl moves resume");
     control(&mut state, MoveControl::Resume);
     apply(&mut state, lost).unwrap();
     apply(&mut state, Command::StartMoves(waiting)).unwrap();
@@ -254,17 +254,30 @@ fn the_weight_of_an_operator_takes_precedence() {
 }
 
 #[test]
-fn the_digest_changes_with_the_goal_and_not_with_the_progress() {
+fn the_basis_changes_with_the_goal_and_not_with_the_progress() {
     let mut state = cluster(&["a", "b", "c", "d"], 3);
-    let before = state.digest("rebalance");
-    assert_ne!(before, state.digest("leave a"));
+    let before = state.basis();
     apply(&mut state, Command::Join(join("e"))).unwrap();
-    let joined = state.digest("rebalance");
+    let joined = state.basis();
     assert_ne!(before, joined);
     reconcile_all(&mut state);
-    assert_eq!(state.digest("rebalance"), joined);
+    assert_eq!(state.basis(), joined);
     apply(&mut state, Command::SetPresence { number: NodeId(3), from: None, to: Presence::Away }).unwrap();
-    assert_ne!(state.digest("rebalance"), joined);
+    assert_ne!(state.basis(), joined);
+}
+
+#[test]
+fn only_the_first_of_two_changes_with_the_same_basis_takes_effect() {
+    let mut state = cluster(&["a", "b", "c", "d"], 3);
+    let basis = state.basis();
+    let leave = |number| Command::Planned { basis, command: Box::new(Command::Leave(NodeId(number))) };
+    apply(&mut state, leave(4)).unwrap();
+    assert_rejected(&mut state, leave(3), "has changed since the plan");
+    let before = state.clone();
+    assert_eq!((state.apply(leave(4)), &state), (Ok(Answer::Done), &before), "a repetition has no effect");
+    let nested = Command::Planned { basis, command: Box::new(leave(4)) };
+    assert_eq!(decode_command(encode_command(&leave(4))), Ok(leave(4)));
+    decode_command(encode_command(&nested)).unwrap_err();
 }
 
 #[test]

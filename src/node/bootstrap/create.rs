@@ -110,7 +110,7 @@ impl Node {
                 Ok(Ok(_)) => Ok(()),
                 Ok(Err(_)) | Err(_) => refuse(format!(
                     "\"{}\" takes part in bootstrap {id}, which may have completed, and \"{}\" ({}) does not \
-                     respond: start that node; if it is lost, start this one with an empty data_dir",
+                     respond: start that node; if it is lost, start this one with a new data_dir",
                     self.options.name, one.name, now.address
                 )),
             }
@@ -179,6 +179,7 @@ impl Node {
             name: self.options.name.clone(),
             disk_id: me.to_string(),
             bootstrapped_alone: false,
+            former_cluster_ids: Vec::new(),
         };
         let known = bootstrap.initial_members.clone();
         self.set_local_member(identity, Some(bootstrap), Group0Origin::Existing, &known).await?;

@@ -1,9 +1,9 @@
-//! The files `BOOTSTRAP` and `JOINING`. They record what a node has agreed to do, so that it continues after a crash.
+//! The files `BOOTSTRAP`, `JOINING` and `FENCE`. They record what a node has decided, so that it continues after a crash.
 //!
 //! `BOOTSTRAP` contains the bootstrap that the node takes part in. It exists from the first node's `Prepare` until the
-//! cluster is created. `JOINING` names the cluster to join. It exists from the moment a node dissolves its own
-//! single-node cluster until it is a member of the other one. A node that has one of these files does not take part in
-//! any other cluster.
+//! cluster is created. `JOINING` names the cluster to join, and its addresses. It exists from the moment a node dissolves
+//! its own single-node cluster, is admitted or is recovered, until its replica of group 0 lists it as a member. A node
+//! that has one of these two files does not take part in any other cluster. For `FENCE`, see `membership/standing.rs`.
 
 use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
@@ -14,6 +14,7 @@ use crate::proto::v1;
 
 pub(in crate::node) const BOOTSTRAP: IntentFile<v1::Bootstrap> = IntentFile::new("BOOTSTRAP", b"RKVBOOT1");
 pub(in crate::node) const JOINING: IntentFile<v1::JoinIntent> = IntentFile::new("JOINING", b"RKVJOIN1");
+pub(in crate::node) const FENCE: IntentFile<v1::Fence> = IntentFile::new("FENCE", b"RKVFENC1");
 
 /// One of these files. It contains a magic number with the format version, a protobuf message and a checksum.
 #[derive(Debug)]

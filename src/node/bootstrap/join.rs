@@ -10,7 +10,6 @@
 //! 4. Each node that has applied `CreateCluster` writes its identity and deletes the bootstrap.
 
 use std::collections::HashMap;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -19,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::intent::{BOOTSTRAP, JOINING};
 use super::peer_check;
-use super::plan::{PeerResponse, Step, decide, decide_after_dissolution};
+use super::plan::{PeerResponse, Step, decide, decide_after_dissolution, nodes_behind};
 use crate::error::{Error, Reason, Result};
 use crate::node::identity::Identity;
 use crate::node::membership::local_member::{Group0Origin, LocalMember, leads};
@@ -36,6 +35,9 @@ pub(in crate::node) const HELLO_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Timeout for a request to a peer during a bootstrap.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Timeout for an admission, for which the cluster contacts this node and all its members.
+const ADMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timeout for a command to group 0.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
@@ -85,6 +87,7 @@ impl Node {
             weight: self.options.weight,
             impairment: self.impairment.level(),
             disk_id: self.data_dir.disk_id().to_string(),
+            cluster_version_max: dev_build::cluster_version(meta::CLUSTER_VERSION),
         }
     }
 
@@ -122,10 +125,17 @@ impl Node {
             peer_state.prepared_id = bootstrap.cluster_id.clone();
         }
         let state = local_member.state.borrow().clone();
-        if state.has_cluster() {
+        // A member belongs to its cluster even before it has received group 0.
+        if state.has_cluster()
+            || (local_member.bootstrap.is_none() && !local_member.identity.bootstrapped_alone)
+        {
             peer_state.cluster_id = local_member.identity.cluster_id.clone();
-            peer_state.sealed = state.sealed.is_some();
             peer_state.node = Some(self.own_announcement(&state));
+        }
+        if state.has_cluster() {
+            peer_state.has_leader = local_member.meta.status().live_leader().is_some();
+            peer_state.is_excluded = self.exclusion().is_some();
+            peer_state.sealed = state.sealed.is_some();
             peer_state.members = self.members(&state);
             if let Some(settings) = &mut peer_state.settings {
                 settings.cluster_name = state.cluster_name.clone();
@@ -157,18 +167,18 @@ impl Node {
         let peer_state = self.peer_state();
         let addresses =
             self.join_intent.as_ref().map_or(&self.options.peers, |join_intent| &join_intent.addresses);
-        let asked = addresses.iter().map(|address| {
-            let channel = self.channel(channels, address);
+        let behind = join_all(addresses.iter().map(|name| rushkv_client::rpc::addresses(name))).await;
+        let mut ask = |address: String| {
+            let channel = self.channel(channels, &address);
             let request = v1::HelloRequest { from: Some(peer_state.clone()) };
             async move {
-                let answer = call_peer(channel, |mut peer| async move { peer.hello(request).await });
-                PeerResponse {
-                    address: address.clone(),
-                    peer_state: answer.await.ok().and_then(|hello| hello.peer_state),
-                }
+                let answer = call_peer(channel, |mut peer| async move { peer.hello(request).await }).await;
+                PeerResponse { address, peer_state: answer.ok().and_then(|hello| hello.peer_state) }
             }
-        });
-        let responses: Vec<PeerResponse> = join_all(asked.collect::<Vec<_>>()).await;
+        };
+        let asked: Vec<_> = behind.into_iter().map(|all| join_all(all.into_iter().map(&mut ask))).collect();
+        let answers = addresses.iter().zip(join_all(asked).await);
+        let responses: Vec<PeerResponse> = answers.flat_map(|(name, all)| nodes_behind(name, all)).collect();
         // A peer that does not respond is listed with its address, so that no node bootstraps a cluster without it.
         let seen = responses.iter().map(|one| {
             match one.peer_state.as_ref().and_then(|peer_state| peer_state.node.as_ref()) {
@@ -215,7 +225,6 @@ impl Node {
             let form = self.create_cluster_command(local_member);
             self.set_waiting_for("group 0 to commit the bootstrap".into());
             self.change(&meta::Command::CreateCluster(form), Instant::now() + COMMAND_TIMEOUT).await?;
-            self.has_created_cluster.store(true, Ordering::Relaxed);
             crash_point::reached("bootstrap.create-committed");
             return Ok(false);
         }
@@ -248,10 +257,12 @@ impl Node {
             None => (None, vec![self.own_member()]),
         };
         let settings = settings.unwrap_or_else(|| self.settings());
+        let version = members.iter().map(|one| one.cluster_version_max).min().unwrap_or(1);
         let members = members.into_iter().map(|one| (NodeId(one.number), member(one)));
         meta::CreateCluster {
             cluster_id: local_member.identity.cluster_id.clone(),
             cluster_name: settings.cluster_name,
+            version,
             replicas: settings.replicas,
             partitions: settings.partitions,
             members: members.collect(),
@@ -311,12 +322,9 @@ impl Node {
     async fn request_admission(self: &Arc<Node>, address: &str, channels: &mut Channels) -> Result<()> {
         self.set_waiting_for(format!("{address} to admit this node"));
         let channel = self.channel(channels, address);
-        let request = v1::AdmitRequest {
-            node: Some(self.own_member()),
-            settings: Some(self.settings()),
-            cluster_version_max: dev_build::cluster_version(meta::CLUSTER_VERSION),
-        };
-        let answer = call_peer(channel, |mut peer| async move { peer.admit(request).await });
+        let request = v1::AdmitRequest { node: Some(self.own_member()), settings: Some(self.settings()) };
+        let answer =
+            call_within(channel?, ADMIT_TIMEOUT, |mut peer| async move { peer.admit(request).await });
         let admitted = match answer.await {
             Ok(admitted) => admitted,
             Err(error) if error.reason == Reason::ClusterRefused => {
@@ -335,13 +343,19 @@ impl Node {
             name: self.options.name.clone(),
             disk_id: self.data_dir.disk_id().to_string(),
             bootstrapped_alone: false,
+            former_cluster_ids: Vec::new(),
         };
         crash_point::reached("joining.admitted");
         let (dir, content) = (self.data_dir.path().to_path_buf(), identity.clone());
+        let addresses = admitted.members.iter().map(|member| member.address.clone()).collect();
+        let intent = v1::JoinIntent {
+            cluster_id: identity.cluster_id.clone(),
+            addresses,
+            left_disk_id: String::new(),
+        };
         let written = tokio::task::spawn_blocking(move || {
-            content.write(&dir)?;
-            crash_point::reached("joining.identity-written");
-            JOINING.remove(&dir)
+            JOINING.write(&dir, &intent)?;
+            content.write(&dir).inspect(|()| crash_point::reached("joining.identity-written"))
         });
         let written = written.await.map_err(|error| Error::new(Reason::Internal, error.to_string()))?;
         written.map_err(refused)?;
@@ -350,39 +364,6 @@ impl Node {
         Ok(())
     }
 
-    /// Handles an `Admit` request: admits a node to this cluster.
-    pub(in crate::node) async fn admit(
-        &self,
-        node: Member,
-        version_max: u32,
-        deadline: Instant,
-    ) -> Result<v1::AdmitResponse> {
-        let cluster = self.require_cluster()?;
-        // Older programs, which support only version 1, do not send this field.
-        let version_max = version_max.max(1);
-        let member = member(node);
-        let (name, action) = (member.name.clone(), format!("cluster join {}", member.address));
-        let command = meta::Command::Join(meta::Join {
-            name: member.name,
-            address: member.address,
-            zone: member.zone,
-            weight: member.weight,
-            disk_id: member.disk_id,
-            version_max,
-        });
-        let answer = self.change_audited(&meta::Actor::node(&name), &action, command, deadline).await?;
-        let meta::Answer::Number(number) = answer else {
-            return Err(Error::new(Reason::Internal, "group 0 did not assign a number to the joining node"));
-        };
-        Ok(v1::AdmitResponse {
-            cluster_id: cluster.state.cluster_id.clone(),
-            number: number.0,
-            members: self.members(&cluster.state),
-        })
-    }
-}
-
-impl Node {
     /// Returns the state of the node at this address.
     pub(in crate::node) async fn hello(&self, address: &str) -> Result<v1::PeerState> {
         let answer = self.hello_response(address).await?;

@@ -49,13 +49,13 @@ impl Node {
         reported: &mut PeerCheck,
     ) -> Result<usize> {
         let mut responses = self.contact_peers(channels).await;
-        // Ignore members that were removed, even if a recovery has removed them. They can't return with their old data
-        // directories, so there is no conflict.
+        let me = self.peer_state();
+        // A recovery or a removal is no conflict: the node that has missed it stops serving. See `standing.rs`.
+        let state = self.require_cluster()?.state.clone();
         responses.retain(|one| {
             let node = one.peer_state.as_ref().and_then(|peer_state| peer_state.node.as_ref());
-            node.is_none_or(|node| !self.has_removed(&node.disk_id))
+            node.is_none_or(|node| state.number_of_disk(&node.disk_id).is_none())
         });
-        let me = self.peer_state();
         let check = compare_clusters(&me, &responses);
         let is_news = *reported != check;
         reported.clone_from(&check);
@@ -112,7 +112,9 @@ impl Node {
         }
         // If no node responds at the recorded address, this node's address has changed.
         let Ok(there) = self.hello(&known.address).await else { return Ok(()) };
+        // A copy that was recovered is a member of another cluster.
         let is_copy = there.process_id != self.process_id
+            && there.cluster_id == local_member.identity.cluster_id
             && there.node.is_some_and(|node| node.disk_id == self.data_dir.disk_id());
         if !is_copy {
             return Ok(());
@@ -121,7 +123,7 @@ impl Node {
             Reason::ClusterRefused,
             format!(
                 "a node runs at {} on a copy of this data directory, {}, as the same member: stop one of the \
-                 two, and start it with an empty data_dir and a node_id of its own",
+                 two, and start it with a new data_dir and a node_id of its own",
                 known.address,
                 self.data_dir.path().display()
             ),

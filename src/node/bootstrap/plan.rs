@@ -6,8 +6,9 @@
 //! first in alphabetical order generates the bootstrap. No other node may do so (`docs/decisions/0009`).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
-use rushkv_client::address::canonical;
+use rushkv_client::address::{HostPort, canonical, is_localhost};
 
 use crate::proto::v1;
 
@@ -37,13 +38,37 @@ fn member_of(peer_state: &v1::PeerState) -> v1::Member {
     peer_state.node.clone().unwrap_or_default()
 }
 
+/// Returns whether a node belongs to a cluster, and knows its members.
+fn speaks_for_cluster(node: &v1::PeerState) -> bool {
+    !node.cluster_id.is_empty() && !node.members.is_empty() && !node.is_excluded
+}
+
+/// Returns one response per node, given the responses from all addresses of a host name in `peers`. A silent address
+/// counts as a node, unless it probably is a second address of a node that has responded.
+pub(in crate::node) fn nodes_behind(name: &str, mut responses: Vec<PeerResponse>) -> Vec<PeerResponse> {
+    let has_name = |one: &PeerResponse| {
+        one.peer_state.as_ref().is_some_and(|it| canonical(&member_of(it).address) == canonical(name))
+    };
+    let (v6, v4): (Vec<_>, Vec<_>) = responses.iter().partition(|one| one.address.starts_with('['));
+    let is_complete = |family: &[&PeerResponse], other: &[&PeerResponse]| {
+        !family.is_empty() && family.len() >= other.len() && family.iter().all(|one| one.peer_state.is_some())
+    };
+    if responses.iter().any(has_name) || is_complete(&v4, &v6) || is_complete(&v6, &v4) {
+        responses.retain(|one| one.peer_state.is_some());
+    }
+    if let [only] = &mut responses[..] {
+        only.address = name.to_string();
+    }
+    responses
+}
+
 /// Decides on the next step, based on this node's own state and its peers' responses.
 pub(in crate::node) fn decide(me: &v1::PeerState, responses: &[PeerResponse]) -> Step {
     let my = member_of(me);
     let mut others: BTreeMap<String, (&str, &v1::PeerState)> = BTreeMap::new();
     let mut silent = Vec::new();
     for PeerResponse { address, peer_state } in responses {
-        let Some(peer_state) = peer_state else {
+        let Some(peer_state) = peer_state.as_ref().filter(|it| !it.is_excluded) else {
             silent.push(address.as_str());
             continue;
         };
@@ -52,7 +77,7 @@ pub(in crate::node) fn decide(me: &v1::PeerState, responses: &[PeerResponse]) ->
             if canonical(&node.address) != canonical(&my.address) || node.name != my.name {
                 return Step::Refuse(format!(
                     "\"{}\" at {} runs on a copy of this node's data directory: stop one of the two, and \
-                     start it with an empty data_dir",
+                     start it with a new data_dir",
                     node.name, node.address
                 ));
             }
@@ -63,8 +88,8 @@ pub(in crate::node) fn decide(me: &v1::PeerState, responses: &[PeerResponse]) ->
             && canonical(&member_of(twin).address) != canonical(&node.address)
         {
             return Step::Refuse(format!(
-                "{} and {} run on copies of one data directory: stop one of the two, and start it with an \
-                 empty data_dir",
+                "{} and {} run on copies of one data directory: stop one of the two, and start it with a \
+                 new data_dir",
                 member_of(twin).address,
                 node.address
             ));
@@ -85,7 +110,9 @@ pub(in crate::node) fn decide(me: &v1::PeerState, responses: &[PeerResponse]) ->
         if *cluster == me.prepared_id {
             return Step::Bootstrapped;
         }
-        let member = others.values().find(|(_, one)| one.cluster_id == *cluster);
+        let members =
+            others.values().filter(|(_, one)| one.cluster_id == *cluster && speaks_for_cluster(one));
+        let member = members.min_by_key(|(_, one)| !one.has_leader);
         return match member {
             Some((_, one)) if cluster_name(one) != cluster_name(me) => Step::Refuse(format!(
                 "\"{}\" is a member of a cluster named \"{}\", but cluster.name is \"{}\" here: list peers \
@@ -123,6 +150,18 @@ pub(in crate::node) fn decide(me: &v1::PeerState, responses: &[PeerResponse]) ->
     }
     if responses.is_empty() {
         return Step::Wait("peers: none are configured".into());
+    }
+    // A name may lead to more nodes later, or to another node with each connection.
+    let is_own = |address: &str| {
+        let is_local =
+            |it: HostPort| is_localhost(&it.host) || it.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        canonical(address) == canonical(&my.address) || HostPort::parse(address, None).is_ok_and(is_local)
+    };
+    if let Some(one) = responses.iter().find(|one| others.is_empty() && !is_own(&one.address)) {
+        return Step::Wait(format!(
+            "another node at {}; to run this node alone, set peers = []",
+            one.address
+        ));
     }
     for peer_state in peer_states() {
         if let Some(problem) = differing_settings(me, peer_state) {
@@ -163,8 +202,8 @@ pub(in crate::node) fn decide(me: &v1::PeerState, responses: &[PeerResponse]) ->
     // A node with a log may have taken part in a bootstrap that completed.
     if let Some(peer_state) = peer_states().find(|one| one.has_log) {
         return Step::Refuse(format!(
-            "\"{}\" has a log from another bootstrap ({}): start the nodes that took part in it, or empty \
-             its data_dir",
+            "\"{}\" has a log from another bootstrap ({}): start the nodes that took part in it, or start \
+             it with a new data_dir",
             member_of(peer_state).name,
             peer_state.prepared_id
         ));
@@ -194,7 +233,7 @@ pub(in crate::node) enum PeerCheck {
 pub(in crate::node) fn compare_clusters(me: &v1::PeerState, responses: &[PeerResponse]) -> PeerCheck {
     let is_spare = |one: &v1::PeerState| one.members.len() == 1 && !one.written;
     let answers = responses.iter().filter_map(|one| Some((&one.address, one.peer_state.as_ref()?)));
-    let mut others = answers.filter(|(_, one)| !one.cluster_id.is_empty() && one.cluster_id != me.cluster_id);
+    let mut others = answers.filter(|(_, one)| speaks_for_cluster(one) && one.cluster_id != me.cluster_id);
     let Some((address, other)) = others.next() else { return PeerCheck::SameCluster };
     if other.sealed {
         return PeerCheck::WillJoinUs(address.clone());
@@ -211,8 +250,7 @@ pub(in crate::node) fn compare_clusters(me: &v1::PeerState, responses: &[PeerRes
         (_, true) => PeerCheck::WillJoinUs(address.clone()),
         (false, false) => PeerCheck::Conflict(format!(
             "peers: {address} belongs to cluster {} (\"{}\"), this node belongs to cluster {} (\"{}\"), and \
-             neither cluster can join the other: remove {address} from peers, or let one of the two nodes \
-             leave its cluster and start it with an empty data_dir",
+             neither cluster can join the other: remove {address} from peers",
             other.cluster_id,
             cluster_name(other),
             me.cluster_id,
@@ -231,8 +269,10 @@ pub(in crate::node) fn decide_after_dissolution(
 ) -> Step {
     let answers =
         || responses.iter().filter_map(|one| Some((one.address.as_str(), one.peer_state.as_ref()?)));
-    let members = || answers().filter(|(_, one)| !one.cluster_id.is_empty() && !one.sealed);
-    let there = members().find(|(_, one)| one.cluster_id == join_intent.cluster_id);
+    let members = || answers().filter(|(_, one)| speaks_for_cluster(one) && !one.sealed);
+    let there = members()
+        .filter(|(_, one)| one.cluster_id == join_intent.cluster_id)
+        .min_by_key(|(_, one)| !one.has_leader);
     // If no member of that cluster responds, it may have dissolved, too.
     let Some((address, one)) = there.or_else(|| members().next()) else {
         return Step::Wait(format!("a member of cluster {} to respond", join_intent.cluster_id));
@@ -240,7 +280,7 @@ pub(in crate::node) fn decide_after_dissolution(
     if cluster_name(one) != cluster_name(me) {
         return Step::Refuse(format!(
             "{address} belongs to a cluster named \"{}\", but cluster.name is \"{}\" here: use the same \
-             name, or start this node with an empty data_dir to create its own cluster",
+             name, or start this node with a new data_dir to create its own cluster",
             cluster_name(one),
             cluster_name(me)
         ));
@@ -283,6 +323,7 @@ mod tests {
                 update_number: 0,
                 impairment: 0,
                 number: 0,
+                cluster_version_max: 1,
                 name: name.into(),
                 address: format!("{name}:8080"),
                 zone: "default".into(),
@@ -295,6 +336,7 @@ mod tests {
                 partitions: 16,
             }),
             seen: seen.iter().map(|name| format!("disk-{name}")).collect(),
+            members: vec![v1::Member::default()],
             protocol_min: 1,
             protocol_max: 1,
             ..v1::PeerState::default()
@@ -380,6 +422,35 @@ mod tests {
         let silent = PeerResponse { address: "b:8080".into(), peer_state: None };
         assert!(wait(decide(&me, &[itself, silent])).contains("b:8080"));
         assert!(wait(decide(&me, &[])).contains("none are configured"));
+    }
+
+    #[test]
+    fn a_shared_name_that_leads_only_to_the_node_itself_creates_no_cluster() {
+        let itself = PeerResponse { address: "all:8080".into(), ..response(peer_state("a", &["a"])) };
+        assert!(wait(decide(&peer_state("a", &["a"]), &[itself])).contains("another node at all:8080"));
+    }
+
+    #[test]
+    fn a_silent_address_of_a_name_is_a_node_unless_it_is_a_second_address() {
+        let silent = |name: &str, addresses: &[(&str, bool)]| {
+            let one = |(address, responds): &(&str, bool)| PeerResponse {
+                address: address.to_string(),
+                peer_state: responds.then(|| peer_state("a", &[])),
+            };
+            let responses = nodes_behind(name, addresses.iter().map(one).collect());
+            responses.iter().filter(|one| one.peer_state.is_none()).count()
+        };
+        let two = [("10.0.0.1:8080", true), ("10.0.0.2:8080", false)];
+        assert_eq!(silent("all:8080", &two), 1);
+        assert_eq!(silent("a:8080", &two), 0, "the node advertises this name");
+        assert_eq!(silent("all:8080", &[two[0], ("[fd00::1]:8080", false)]), 0);
+        assert_eq!(silent("all:8080", &[two[0], two[1], ("[fd00::1]:8080", true)]), 1);
+    }
+
+    #[test]
+    fn a_fenced_peer_is_neither_joined_nor_part_of_a_new_cluster() {
+        let fenced = |one: &mut v1::PeerState| (one.cluster_id, one.is_excluded) = ("old".into(), true);
+        assert!(wait(decide_with("a", fenced)).contains("to respond"));
     }
 
     #[test]

@@ -71,7 +71,7 @@ impl Node {
         request: v1::DissolveRequest,
         deadline: Deadline,
     ) -> Result<()> {
-        let _call = self.enter()?;
+        // A fenced node may join the cluster that it was mistaken for.
         let cluster = self.require_cluster()?;
         let refuse = |why: String| Err(Error::new(Reason::ClusterRefused, why));
         let name = &self.options.name;
@@ -84,7 +84,7 @@ impl Node {
         }
         // Refuse early if the cluster is in use. The partitions are checked again when they are sealed.
         if self.replicas().iter().any(|(_, replica)| replica.totals.is_written()) {
-            return refuse(self.in_use_message());
+            return refuse(in_use_message(self.name()));
         }
         self.dissolution.send_if_modified(|state| {
             let again = matches!(state, Dissolution::Cancelled(_));
@@ -120,15 +120,6 @@ impl Node {
         }
     }
 
-    fn in_use_message(&self) -> String {
-        format!(
-            "\"{}\" has accepted writes in its own cluster, and they would be lost: let the other node join \
-             this one, or export the data, start the node with an empty data_dir, and import the data \
-             afterwards",
-            self.options.name
-        )
-    }
-
     /// Continues the dissolution if group 0 is sealed. Returns whether the decision to leave is durable.
     async fn continue_dissolution(&self) -> Result<bool> {
         let Some(local_member) = self.local_member() else { return Ok(false) };
@@ -158,7 +149,7 @@ impl Node {
         }
         crash_point::reached("dissolve.partitions-sealed");
         let refusal = match is_written {
-            true => Some(self.in_use_message()),
+            true => Some(in_use_message(self.name())),
             false => self.target_refusal(target).await,
         };
         if let Some(why) = refusal {
@@ -235,6 +226,14 @@ impl Node {
     }
 }
 
+/// Explains why a node can't dissolve its cluster.
+pub(super) fn in_use_message(name: &str) -> String {
+    format!(
+        "\"{name}\" has accepted writes in its own cluster, and they would be lost: export them (rushkv-cli export), \
+         start the node with a new data_dir, and import them after it has joined"
+    )
+}
+
 /// Returns whether this state requires the node with this disk id to dissolve its cluster. A node that joins a cluster
 /// applies the whole log of group 0, and must ignore an old seal that was meant for another node.
 fn must_dissolve(state: &meta::State, disk_id: &str) -> bool {
@@ -267,6 +266,7 @@ mod tests {
         let form = meta::CreateCluster {
             cluster_id: "c".into(),
             cluster_name: "rushkv".into(),
+            version: 1,
             replicas: 3,
             partitions: 4,
             members: meta::number_members([member("a")]),

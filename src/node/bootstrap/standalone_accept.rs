@@ -3,11 +3,13 @@
 //! decides whether the node may join, and waits until it has.
 
 use rushkv_client::address::canonical;
+use rushkv_client::rpc::HAS_HINT;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::join::HELLO_INTERVAL;
+use super::standalone::in_use_message;
 use crate::error::{Error, Reason, Result, excerpt};
-use crate::node::membership::removed::has_removed;
+use crate::node::membership::standing::has_removed;
 use crate::node::{Deadline, Joined, Node};
 use crate::proto::v1;
 use crate::proto::v1::peer_client::PeerClient;
@@ -61,7 +63,7 @@ fn decide(state: &meta::State, address: &str, name: Option<&str>, node: &v1::Pee
     }
     if has_removed(state, &info.disk_id) {
         let why = format!(
-            "\"{}\" was removed from this cluster: stop it, start it with an empty data_dir, and repeat the \
+            "\"{}\" was removed from this cluster: stop it, start it with a new data_dir, and repeat the \
              request",
             info.name
         );
@@ -85,15 +87,16 @@ fn decide(state: &meta::State, address: &str, name: Option<&str>, node: &v1::Pee
     }
     if node.members.len() > 1 {
         return refuse(format!(
-            "\"{}\" belongs to a cluster of {} nodes: let it leave that cluster first, and start it with an \
-             empty data_dir",
+            "\"{}\" belongs to a cluster of {} nodes: let it leave that cluster first, and start it with a \
+             new data_dir",
             info.name,
             node.members.len()
         ));
     }
     if state.members.values().any(|member| member.name == info.name) {
         return refuse(format!(
-            "this cluster already has a member \"{}\": give the node another node_id",
+            "this cluster already has a member \"{0}\": give the node another node_id or, if the member's disk is \
+             lost, remove the member first (rushkvctl cluster leave {0} --yes --wait)",
             info.name
         ));
     }
@@ -126,103 +129,100 @@ fn no_cluster(node: &str) -> Error {
     Error::new(Reason::ClusterRefused, message)
 }
 
-fn deadline_passed() -> Error {
-    Error::new(Reason::DeadlineExceeded, "the deadline passed before the node joined")
-}
-
 impl Node {
-    /// Adds the node at `address` to this cluster. If `name` is given, the node must have that name. Returns once the
-    /// node is a member, or shortly before the deadline if it is certain to become one. Repeated calls have no effect.
+    /// Returns the state of the node at `address`, which must be able to join or be a member. If `name` is given, the
+    /// node must have that name. Waits until the deadline for a node that is still starting.
     ///
     /// # Errors
     /// Returns [`Reason::ClusterRefused`] if the node can't be added, and [`Reason::Unavailable`] if it does not
     /// respond, or if this node has no cluster yet.
-    pub async fn join(
+    pub(in crate::node) async fn joining_node(
         &self,
         address: &str,
         name: Option<&str>,
-        by: &meta::Actor,
         deadline: Deadline,
-    ) -> Result<Joined> {
-        let _call = self.enter()?;
+    ) -> Result<v1::PeerState> {
         transport::check_address(address)?;
-        let mut joining_node = None;
         loop {
-            let state = match self.require_cluster() {
-                Ok(cluster) => cluster.state.clone(),
-                Err(error) if Instant::now() + HELLO_INTERVAL >= deadline => return Err(error),
-                // This node is still starting, and may become a member before the deadline.
-                Err(_) => {
-                    sleep(HELLO_INTERVAL).await;
-                    continue;
-                }
-            };
-            // If this request outlasted the deadline, the caller would have to assume that the node may still join.
-            let answer = timeout_at(deadline, self.hello(address)).await;
-            let late = |_| Err(Error::new(Reason::DeadlineExceeded, "no response before the deadline"));
-            let missing = match answer.unwrap_or_else(late) {
-                Ok(peer_state) => match decide(&state, address, name, &peer_state)? {
-                    Step::Member(node) => return Ok(Joined { node, is_member: true }),
+            let missing = match (self.require_cluster(), self.hello_until(address, deadline).await) {
+                (Err(error), _) => error,
+                (Ok(cluster), Ok(peer_state)) => match decide(&cluster.state, address, name, &peer_state)? {
                     Step::NoCluster(node) => no_cluster(&node),
-                    // The node was asked to dissolve its cluster, but may not have started to shut down yet.
-                    Step::Dissolve if joining_node.is_some() => deadline_passed(),
-                    step => {
-                        if step == Step::Dissolve {
-                            // The node will ask to be admitted in its own name.
-                            let action = format!("cluster join {address}: approved");
-                            self.change_audited(by, &action, meta::Command::Approve, deadline).await?;
-                            self.request_dissolution(&state, address, deadline).await?;
-                        }
-                        joining_node = peer_state.node.map(|node| node.name);
-                        deadline_passed()
+                    Step::Member(_) | Step::Joining => return Ok(peer_state),
+                    Step::Dissolve if peer_state.written => {
+                        let name = peer_state.node.unwrap_or_default().name;
+                        return refuse(Reason::ClusterRefused, in_use_message(&name));
+                    }
+                    Step::Dissolve => {
+                        return self.reach(&peer_state.node.unwrap_or_default(), deadline).await;
                     }
                 },
-                // The node is restarting in order to join.
-                Err(_) if joining_node.is_some() => deadline_passed(),
-                Err(error) => {
-                    if let Some(node) = offline_member(&self.members(&state), address, name)? {
-                        return Ok(Joined { node, is_member: true });
+                (Ok(cluster), Err(error)) => {
+                    let members = self.members(&cluster.state);
+                    if let Some(name) = offline_member(&members, address, name)? {
+                        let node = members.into_iter().find(|member| member.name == name);
+                        return Ok(v1::PeerState { node, ..v1::PeerState::default() });
                     }
-                    // The node may still be starting.
-                    let message = format!("no node responds at {}: {}", excerpt(address), error.message);
-                    Error::new(Reason::Unavailable, message)
+                    Error::new(
+                        Reason::Unavailable,
+                        format!("no node responds at {}: {error}", excerpt(address)),
+                    )
                 }
             };
             if Instant::now() + HELLO_INTERVAL >= deadline {
-                return joining_node.map(|node| Joined { node, is_member: false }).ok_or(missing);
+                return Err(missing);
             }
             sleep(HELLO_INTERVAL).await;
         }
     }
 
-    /// Returns the node at `address` if [`Node::join`] would add it, or `None` if it is a member or about to become
-    /// one.
-    ///
-    /// # Errors
-    /// Returns the reason if the node can't be added.
-    pub(in crate::node) async fn joining_node(
+    /// Returns the state of a node, as it responds at the address that it advertises. If it were admitted with a wrong
+    /// address, it would receive nothing.
+    pub(in crate::node) async fn reach(
         &self,
-        state: &meta::State,
-        address: &str,
-    ) -> Result<Option<v1::PeerState>> {
-        transport::check_address(address)?;
-        let peer_state = match self.hello(address).await {
-            Ok(peer_state) => peer_state,
-            Err(_) if offline_member(&self.members(state), address, None)?.is_some() => return Ok(None),
-            Err(error) => {
-                let message = format!("no node responds at {}: {}", excerpt(address), error.message);
-                return Err(Error::new(Reason::Unavailable, message));
+        node: &v1::Member,
+        deadline: Deadline,
+    ) -> Result<v1::PeerState> {
+        let why = match self.hello_until(&node.address, deadline).await {
+            Ok(there) if there.node.as_ref().is_some_and(|it| it.disk_id == node.disk_id) => {
+                return Ok(there);
             }
+            Ok(_) => "another node responds there".to_string(),
+            Err(error) => error.message,
         };
-        match decide(state, address, None, &peer_state)? {
-            Step::Member(_) | Step::Joining => Ok(None),
-            Step::NoCluster(node) => Err(no_cluster(&node)),
-            Step::Dissolve if peer_state.written => {
-                let why = "the node has accepted writes in its own cluster, and they would be lost: export its data, \
-                           and start it with an empty data_dir";
-                refuse(Reason::ClusterRefused, why.into())
+        let (name, address) = (excerpt(&node.name), excerpt(&node.address));
+        let message = format!(
+            "{} can't reach {name} at {address}: {why}; correct advertise_addr (or addr) of {name}, or open this port",
+            self.name()
+        );
+        Err(Error::new(Reason::Unavailable, message).with(HAS_HINT, true))
+    }
+
+    async fn hello_until(&self, address: &str, deadline: Deadline) -> Result<v1::PeerState> {
+        let late = |_| Err(Error::new(Reason::DeadlineExceeded, "no response before the deadline"));
+        timeout_at(deadline, self.hello(address)).await.unwrap_or_else(late)
+    }
+
+    /// Makes the node at `address` join, after the change was approved. `node` comes from [`Node::joining_node`]. Returns
+    /// once the node is a member, or shortly before the deadline if it is certain to become one.
+    pub(in crate::node) async fn complete_join(
+        &self,
+        address: &str,
+        node: v1::PeerState,
+        deadline: Deadline,
+    ) -> Result<Joined> {
+        let state = self.require_cluster()?.state.clone();
+        let info = node.node.clone().unwrap_or_default();
+        if decide(&state, address, None, &node)? == Step::Dissolve {
+            self.request_dissolution(&state, address, deadline).await?;
+        }
+        loop {
+            // The node restarts with another disk id.
+            let is_member = self.member_number(&info.name).is_ok();
+            if is_member || Instant::now() + HELLO_INTERVAL >= deadline {
+                return Ok(Joined { node: info.name, is_member });
             }
-            Step::Dissolve => Ok(Some(peer_state)),
+            sleep(HELLO_INTERVAL).await;
         }
     }
 
@@ -268,6 +268,7 @@ mod tests {
         let form = meta::CreateCluster {
             cluster_id: "c".into(),
             cluster_name: "rushkv".into(),
+            version: 1,
             replicas: 3,
             partitions: 4,
             members: meta::number_members(members),

@@ -9,7 +9,7 @@ use crate::error::excerpt;
 use crate::limits::{NAME_BYTES_MAX, WEIGHT_MAX};
 use crate::meta::Setting;
 
-/// A change that can move replicas.
+/// A change to the members, the weights or the settings of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
     /// Adds the node at this address.
@@ -17,7 +17,7 @@ pub enum Change {
     Leave(String),
     /// Moves the replicas of a node that is down. If an address is given, the node at that address joins first.
     Replace(String, Option<String>),
-    SetReplicas(u64),
+    Set(Setting, u64),
     SetWeight(String, u32),
     Rebalance,
 }
@@ -32,7 +32,7 @@ impl fmt::Display for Change {
             Change::Leave(node) => write!(f, "leave {node}"),
             Change::Replace(node, None) => write!(f, "replace {node}"),
             Change::Replace(node, Some(address)) => write!(f, "replace {node} {address}"),
-            Change::SetReplicas(replicas) => write!(f, "set replicas={replicas}"),
+            Change::Set(setting, value) => write!(f, "set {}={}", setting.name(), setting.show(*value)),
             Change::SetWeight(node, weight) => write!(f, "set weight {node}={weight}"),
             Change::Rebalance => f.write_str("rebalance"),
         }
@@ -43,8 +43,9 @@ impl FromStr for Change {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Change, String> {
-        // No change has more than three words.
-        let words: Vec<&str> = text.split_whitespace().take(4).collect();
+        // No change has more than three words, but a value such as "10 MiB" may contain spaces.
+        let joined = text.split_once('=').map(|(name, value)| format!("{name}={}", value.replace(' ', "")));
+        let words: Vec<&str> = joined.as_deref().unwrap_or(text).split_whitespace().take(4).collect();
         let unknown = || format!("unknown change \"{}\"; {USAGE}", excerpt(text));
         // Errors and plans repeat the words, so only addresses may be longer than a name.
         let is_long = |word: &&str| word.splitn(2, '=').any(|part| part.len() > NAME_BYTES_MAX);
@@ -65,23 +66,34 @@ impl FromStr for Change {
                 let invalid = || format!("the weight is \"{value}\"; use a number from 1 to {WEIGHT_MAX}");
                 Ok(Change::SetWeight(node.into(), weight.ok_or_else(invalid)?))
             }
-            ["set", assignment] => match assignment.split_once('=') {
-                Some(("replicas", value)) => match Setting::Replicas.parse(value) {
-                    Ok(replicas) => Ok(Change::SetReplicas(replicas)),
-                    Err(hint) => Err(format!("the number of replicas is \"{value}\"; {hint}")),
-                },
-                Some((name, _)) => Err(format!(
-                    "{name} moves no replicas, so there is nothing to plan; use rushkvctl cluster set {}",
-                    excerpt(assignment)
-                )),
-                None => Err(USAGE.into()),
-            },
+            ["set", assignment] => {
+                let (name, value) = assignment.split_once('=').ok_or(USAGE)?;
+                let setting = Setting::ALL.into_iter().find(|it| it.name() == name).ok_or_else(|| {
+                    let known = Setting::ALL.map(Setting::name).join(", ");
+                    format!("unknown setting \"{name}\"; the settings are {known}; for a weight, use set weight NODE=2")
+                })?;
+                let invalid = |hint| format!("\"{value}\" is not a valid value of {name}; {hint}");
+                Ok(Change::Set(setting, setting.parse(value).map_err(invalid)?))
+            }
             _ => Err(unknown()),
         }
     }
 }
 
 impl Change {
+    /// Returns the command of `rushkvctl` that makes this change.
+    pub fn command(&self) -> String {
+        format!("{} {self}", if matches!(self, Change::Replace(..)) { "node" } else { "cluster" })
+    }
+
+    /// Returns the address of the node that joins.
+    pub fn address(&self) -> Option<&str> {
+        match self {
+            Change::Join(address) | Change::Replace(_, Some(address)) => Some(address),
+            _ => None,
+        }
+    }
+
     /// Returns the id of a plan for this change. `digest` identifies the state of the cluster that the plan is based
     /// on.
     pub fn plan_id(&self, digest: u32) -> String {
@@ -94,7 +106,7 @@ impl Change {
         change.and_then(Result::ok).ok_or_else(|| {
             let id = excerpt(id);
             format!(
-                "\"{id}\" is not a plan id; use the one that rushkvctl plan shows, for example leave/node4/3f2a91c0"
+                "\"{id}\" is not a plan id; use the one that --dry-run prints, for example leave/node4/3f2a91c0"
             )
         })
     }
@@ -113,6 +125,7 @@ mod tests {
             "replace node4",
             "replace node4 db5:8080",
             "set replicas=5",
+            "set replace_after=90m",
             "set weight node4=2",
             "rebalance",
         ] {
@@ -130,8 +143,8 @@ mod tests {
             ("leave", "use \"join HOST:PORT\""),
             ("set replicas=9", "use a value from 1 to 7"),
             ("set weight node4=0", "use a number from 1 to 1000"),
-            ("set weight=2", "weight moves no replicas"),
-            ("set replace_after=1h", "use rushkvctl cluster set replace_after=1h"),
+            ("set weight=2", "set weight NODE=2"),
+            ("set replace_after=1x", "use a value from 1s"),
         ] {
             let error = text.parse::<Change>().unwrap_err();
             assert!(error.contains(hint), "{text}: {error}");

@@ -6,24 +6,23 @@ mod plan;
 mod progress;
 
 use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::time::{Instant, timeout};
+use rushkv_client::OUTDATED_PLAN;
+use tokio::time::{Instant, sleep, timeout};
 
-use super::Node;
 use super::cluster_version::APPLY_TIMEOUT;
 use super::healing::plan::Report;
-use crate::error::{Error, Reason, Result};
+use super::{Joined, Node};
+use crate::error::{Error, Reason, Result, excerpt};
 use crate::meta::{self, Actor, Command, MoveControl};
 use crate::proto::v1;
 use crate::raft::Role;
 use crate::types::{Epoch, GroupId, NodeId, PartitionId};
 use change::Change;
-use plan::{Inputs, is_applied, plan};
-
-/// When a node joins as part of a change, this much of the timeout is reserved for the rest of the change.
-const AFTER_JOIN: Duration = Duration::from_secs(1);
+use plan::{Inputs, plan, remaining_commands};
 
 /// How long to wait for other nodes to describe themselves.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -31,94 +30,246 @@ const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a plan waits for this node to apply the changes that the leader of group 0 has applied.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How long a plan waits for elections and new connections before it reports them as obstacles.
+const SETTLE_TIMEOUT: Duration = Duration::from_millis(2500);
+
+/// Pause before a change is planned again.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// A plan, with what is needed to apply it.
+struct Planned {
+    plan: v1::Plan,
+    /// The state that the plan is based on.
+    state: Arc<meta::State>,
+    commands: Vec<Command>,
+}
+
+/// The node that a change adds.
+#[derive(Clone, Copy)]
+enum Joining<'a> {
+    None,
+    /// An operator adds the node, which will then ask for admission.
+    Invited(&'a v1::PeerState),
+    /// The node asks for admission.
+    Asking(&'a v1::PeerState),
+}
+
 impl Node {
     /// Returns the plan for a change, such as `leave node4`, without applying it.
     ///
     /// # Errors
-    /// Returns [`Reason::InvalidArgument`] if the change is not valid.
-    pub async fn plan_change(&self, change: &str) -> Result<v1::Plan> {
+    /// Returns [`Reason::InvalidArgument`] if the change is not valid, and [`Reason::NotFound`] if it names an unknown
+    /// node.
+    pub async fn plan_change(&self, change: &str, deadline: Instant) -> Result<v1::Plan> {
         let change = change.parse::<Change>().map_err(|why| Error::new(Reason::InvalidArgument, why))?;
-        self.require_member()?;
+        let node = self.node_of(&change, None, deadline).await?;
         // Without a leader, the plan is still useful: it names the nodes that do not respond.
         let _ = self.catch_up().await;
-        self.plan(&change, None).await
+        Ok(self.plan(&change, node.as_ref(), deadline).await?.plan)
     }
 
-    /// Returns the current plan for a change. Fails if `id` refers to an outdated plan that has not been applied.
-    async fn plan(&self, change: &Change, id: Option<String>) -> Result<v1::Plan> {
-        let state = self.require_cluster()?.state.clone();
-        let planner = self.local_member().ok_or_else(|| self.no_leader(GroupId::META))?.number();
-        let reports = self.reports(&state).await;
-        let (joining, refusal) = match change {
-            Change::Join(address) | Change::Replace(_, Some(address)) => {
-                match self.joining_node(&state, address).await {
-                    Ok(node) => (node.map(joining), None),
-                    Err(error) => (None, Some(error.message)),
-                }
-            }
-            _ => (None, None),
-        };
-        let (change, bytes_per_second) = (change.clone(), self.copy_rate());
-        // Computing the placement of thousands of partitions takes a second.
-        let planned = tokio::task::spawn_blocking(move || {
-            let inputs = Inputs { state: &state, planner, reports: &reports, joining, bytes_per_second };
-            let current = plan(&change, &inputs);
-            if id.is_some_and(|id| id != current.id) && !is_applied(&change, &inputs) {
-                let why = format!(
-                    "the plan id is wrong, or the cluster has changed since this plan was made; make a new one with \
-                     rushkvctl plan {change}"
-                );
-                return Err(Error::new(Reason::ClusterRefused, why));
-            }
-            Ok(current)
-        });
-        let mut plan = planned.await.map_err(|error| Error::new(Reason::Internal, error.to_string()))??;
-        plan.obstacles.extend(refusal);
-        Ok(plan)
-    }
-
-    /// Applies the plan with this id on behalf of `by`. Repeated calls have no effect.
+    /// Applies the plan with this id on behalf of `by`. Returns the node that joins, if there is one. Repeated calls have
+    /// no effect.
     ///
     /// # Errors
-    /// Returns [`Reason::ClusterRefused`] if the cluster has changed since the plan was made, or if the change is no
-    /// longer possible.
-    pub async fn apply_plan(&self, id: &str, by: &Actor, deadline: Instant) -> Result<()> {
+    /// Returns [`Reason::ClusterRefused`] if the cluster has changed since the plan was made, or if the change is not
+    /// possible.
+    pub async fn apply_plan(&self, id: &str, by: &Actor, deadline: Instant) -> Result<Option<Joined>> {
         let change = Change::of_plan(id).map_err(|why| Error::new(Reason::InvalidArgument, why))?;
-        self.require_member()?;
+        self.apply_change(&change, Some(id), None, by, deadline).await
+    }
+
+    /// Adds the node at `address`, whatever the plan for this is. If `name` is given, the node must have that name.
+    pub async fn join(
+        &self,
+        address: &str,
+        name: Option<&str>,
+        by: &Actor,
+        deadline: Instant,
+    ) -> Result<Joined> {
+        let joined = self.apply_change(&Change::Join(address.into()), None, name, by, deadline).await?;
+        Ok(joined.expect("the change has an address"))
+    }
+
+    /// Starts to remove a member, even if the cluster will tolerate fewer failures.
+    pub async fn leave(&self, name: &str, by: &Actor, deadline: Instant) -> Result<()> {
+        self.apply_change(&Change::Leave(name.into()), None, None, by, deadline).await.map(drop)
+    }
+
+    /// Admits a node that asks for it.
+    ///
+    /// # Errors
+    /// Returns [`Reason::ClusterRefused`] only if the node should not ask again.
+    pub async fn peer_admit(&self, node: v1::Member, deadline: Instant) -> Result<v1::AdmitResponse> {
         self.require_cluster()?;
-        self.catch_up().await?;
-        let plan = self.plan(&change, Some(id.to_string())).await?;
-        if !plan.obstacles.is_empty() {
-            return Err(Error::new(Reason::ClusterRefused, plan.obstacles.join("; ")));
+        let claimed = v1::PeerState { node: Some(node.clone()), ..v1::PeerState::default() };
+        meta::check_bounds(&Command::Join(joining(&claimed).0))
+            .map_err(|why| Error::new(Reason::InvalidArgument, why))?;
+        let reached = self.reach(&node, deadline).await?;
+        let (change, by) = (Change::Join(node.address.clone()), Actor::node(&node.name));
+        let made = self.propose_change(&change, None, Joining::Asking(&reached), &by, deadline).await;
+        // This fails for a node that can never join. For a member, it returns the number.
+        let state = self.metadata()?;
+        let answer = meta::State::clone(&state).apply(Command::Join(joining(&reached).0));
+        let answer = answer.map_err(|why| Error::new(Reason::ClusterRefused, why))?;
+        made.map_err(|error| Error::new(Reason::Unavailable, error.message))?;
+        match answer {
+            meta::Answer::Number(number) if state.members.contains_key(&number) => Ok(v1::AdmitResponse {
+                cluster_id: state.cluster_id.clone(),
+                number: number.0,
+                members: self.members(&state),
+            }),
+            _ => Err(Error::new(Reason::Unavailable, "the admission has not been applied on this node yet")),
         }
-        match &change {
-            Change::Join(address) => self.join(address, None, by, deadline).await.map(drop)?,
-            Change::Leave(node) => self.leave(node, by, deadline).await?,
-            Change::Replace(node, address) => {
-                if let Some(address) = address {
-                    let until = deadline.checked_sub(AFTER_JOIN).unwrap_or(deadline);
-                    self.join(address, None, by, until).await?;
+    }
+
+    /// Returns the state of the node that a change adds.
+    async fn node_of(
+        &self,
+        change: &Change,
+        name: Option<&str>,
+        deadline: Instant,
+    ) -> Result<Option<v1::PeerState>> {
+        self.require_member()?;
+        match change.address() {
+            Some(address) => self.joining_node(address, name, deadline).await.map(Some),
+            None => self.require_cluster().map(|_| None),
+        }
+    }
+
+    /// Makes an operator's change. Returns the node that joins, if there is one.
+    async fn apply_change(
+        &self,
+        change: &Change,
+        id: Option<&str>,
+        name: Option<&str>,
+        by: &Actor,
+        deadline: Instant,
+    ) -> Result<Option<Joined>> {
+        let node = self.node_of(change, name, deadline).await?;
+        self.propose_change(change, id, node.as_ref().map_or(Joining::None, Joining::Invited), by, deadline)
+            .await?;
+        match change.address().zip(node) {
+            Some((address, node)) => self.complete_join(address, node, deadline).await.map(Some),
+            None => Ok(None),
+        }
+    }
+
+    /// Plans a change and proposes its commands. Every change takes this path. Group 0 rejects a command if the state is no
+    /// longer the one in the plan. Without `id`, any plan counts as confirmed, so the change is then planned again.
+    async fn propose_change(
+        &self,
+        change: &Change,
+        id: Option<&str>,
+        joining: Joining<'_>,
+        by: &Actor,
+        deadline: Instant,
+    ) -> Result<()> {
+        let _call = self.enter()?;
+        let node = match joining {
+            Joining::None => None,
+            Joining::Invited(node) | Joining::Asking(node) => Some(node),
+        };
+        'plan: loop {
+            while let Err(error) = self.catch_up().await {
+                if Instant::now() + DESCRIBE_TIMEOUT >= deadline {
+                    return Err(error);
                 }
-                self.replace_node(node, by, deadline).await?;
+                sleep(PAUSE).await;
             }
-            Change::SetReplicas(replicas) => {
-                let (name, value) = (meta::Setting::Replicas.name(), replicas.to_string());
-                self.change_setting(name, &value, by, deadline).await?;
+            let Planned { plan, state, commands } = self.plan(change, node, deadline).await?;
+            if commands.is_empty() {
+                return Ok(());
             }
-            Change::SetWeight(node, weight) => {
-                let (number, weight) = (self.member_number(node)?, *weight);
-                let old = self.require_cluster()?.state.weight_of(number);
-                let action = format!("{change} (was {old})");
-                self.change_moves(Command::SetWeight { number, weight }, action, by, deadline).await?;
+            if id.is_some_and(|id| id != plan.id) {
+                let why = format!(
+                    "the plan id is wrong, or the cluster has changed since this plan was made; make a new one with \
+                     rushkvctl {} --dry-run",
+                    change.command()
+                );
+                return Err(Error::new(Reason::ClusterRefused, why).with(OUTDATED_PLAN, true));
             }
-            Change::Rebalance => {
-                let command = Command::ControlMoves(MoveControl::Rebalance);
-                self.change_moves(command, change.to_string(), by, deadline).await?;
+            if !plan.obstacles.is_empty() {
+                return Err(Error::new(Reason::ClusterRefused, plan.obstacles.join("; ")));
             }
+            for command in commands {
+                let action = change.command() + &self.audit_detail(&command, &state);
+                let (command, action) = match (command, joining) {
+                    // The admission is a change of its own, which the node requests in its own name.
+                    (Command::Join(_), Joining::Invited(_)) => (Command::Approve, action + ": approved"),
+                    (command, _) => {
+                        self.cluster_at_version(command.needed_version(), deadline).await?;
+                        (Command::Planned { basis: state.basis(), command: Box::new(command) }, action)
+                    }
+                };
+                match self.change_audited(by, &action, command, deadline).await {
+                    Err(error)
+                        if error.reason == Reason::ClusterRefused && Instant::now() + PAUSE < deadline =>
+                    {
+                        timeout(APPLY_TIMEOUT, self.topology_changed(state.epoch))
+                            .await
+                            .map_err(|_| error)?;
+                        continue 'plan;
+                    }
+                    result => result?,
+                };
+            }
+            // Wait until this node has applied the change, so that it lists the moves. The change is made in any case.
+            let _ = timeout(APPLY_TIMEOUT, self.catch_up()).await;
+            return Ok(());
         }
-        // Wait until this node has applied the change, so that it lists the moves. The change is made in any case.
-        let _ = timeout(APPLY_TIMEOUT, self.catch_up()).await;
-        Ok(())
+    }
+
+    /// Returns the old value that a command replaces, for the audit log.
+    fn audit_detail(&self, command: &Command, state: &meta::State) -> String {
+        match command {
+            Command::ChangeSetting { setting, .. } => {
+                format!(" (was {})", setting.show(self.setting(*setting)))
+            }
+            Command::SetWeight { number, .. } => format!(" (was {})", state.weight_of(*number)),
+            _ => String::new(),
+        }
+    }
+
+    /// Returns the current plan for a change. `node` is the node that it adds.
+    async fn plan(
+        &self,
+        change: &Change,
+        node: Option<&v1::PeerState>,
+        deadline: Instant,
+    ) -> Result<Planned> {
+        let settled_by = (Instant::now() + SETTLE_TIMEOUT).min(deadline - 2 * DESCRIBE_TIMEOUT);
+        loop {
+            if let Change::Leave(name) | Change::Replace(name, _) | Change::SetWeight(name, _) = change {
+                self.member_number(name)?;
+            }
+            let state = self.require_cluster()?.state.clone();
+            let planner = self.local_member().ok_or_else(|| self.no_leader(GroupId::META))?.number();
+            let reports = self.reports(&state).await;
+            let led: usize = reports.values().map(|report| report.led.len()).sum();
+            let is_settled = reports.len() == state.members.len() && led >= state.partitions.len();
+            let (change, joining, bytes_per_second) = (change.clone(), node.map(joining), self.copy_rate());
+            // Computing the placement of thousands of partitions takes a second.
+            let planned = tokio::task::spawn_blocking(move || {
+                let inputs = Inputs { state: &state, planner, reports: &reports, joining, bytes_per_second };
+                let (plan, commands) = (plan(&change, &inputs), remaining_commands(&change, &inputs));
+                // If there are no commands for the change, the plan contains the reason.
+                Planned { plan, commands: commands.unwrap_or(vec![Command::Approve]), state }
+            });
+            let planned = planned.await.map_err(|error| Error::new(Reason::Internal, error.to_string()))?;
+            if is_settled || planned.plan.obstacles.is_empty() || Instant::now() >= settled_by {
+                return Ok(planned);
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    pub(in crate::node) fn member_number(&self, name: &str) -> Result<NodeId> {
+        let cluster = self.require_cluster()?;
+        let member = cluster.state.members.iter().find(|(_, member)| member.name == name);
+        let not_found =
+            || Error::new(Reason::NotFound, format!("the cluster has no node \"{}\"", excerpt(name)));
+        member.map(|(number, _)| *number).ok_or_else(not_found)
     }
 
     /// Waits until this node has applied all changes that the leader of group 0 has applied. Otherwise, a follower
@@ -169,19 +320,9 @@ impl Node {
             (v1::MoveControl::Cancel, change) => (MoveControl::Cancel(Epoch(change)), "cancel"),
             (v1::MoveControl::Unspecified, _) => return missing("control"),
         };
-        self.change_moves(Command::ControlMoves(control), action.into(), by, deadline).await
-    }
-
-    async fn change_moves(
-        &self,
-        command: Command,
-        action: String,
-        by: &Actor,
-        deadline: Instant,
-    ) -> Result<()> {
-        let _call = self.enter()?;
+        let (_call, command) = (self.enter()?, Command::ControlMoves(control));
         self.cluster_at_version(command.needed_version(), deadline).await?;
-        self.change_audited(by, &action, command, deadline).await.map(drop)
+        self.change_audited(by, &format!("moves {action}"), command, deadline).await.map(drop)
     }
 
     /// Returns all moves, based on what the nodes report within [`DESCRIBE_TIMEOUT`].
@@ -254,14 +395,14 @@ impl Node {
     }
 }
 
-/// Returns the join request and the report of a node that is not a member yet.
-fn joining(node: v1::PeerState) -> (meta::Join, Report) {
+/// Returns the join request and the report of a node.
+fn joining(node: &v1::PeerState) -> (meta::Join, Report) {
     let report = Report {
         disk_free_bytes: node.disk_free_bytes,
         disk_reserve_bytes: node.disk_reserve_bytes,
         ..Report::default()
     };
-    let v1::Member { name, address, zone, weight, disk_id, .. } = node.node.unwrap_or_default();
-    let version_max = meta::CLUSTER_VERSION;
+    let v1::Member { name, address, zone, weight, disk_id, cluster_version_max: version_max, .. } =
+        node.node.clone().unwrap_or_default();
     (meta::Join { name, address, zone, weight, disk_id, version_max }, report)
 }

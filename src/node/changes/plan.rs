@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::change::Change;
+use crate::hint::START_OR_RECOVER;
 use crate::meta::{
     Answer, Command, Desired, Join, MemberState, MoveControl, Presence, Setting, State, VERSION_2,
     group0_voters,
@@ -25,7 +26,7 @@ pub struct Inputs<'a> {
     pub planner: NodeId,
     /// The reports of all members that responded, including the planner.
     pub reports: &'a BTreeMap<NodeId, Report>,
-    /// The node that would join, and its report. `None` if it is a member already.
+    /// The node at the address in the change, and its report.
     pub joining: Option<(Join, Report)>,
     /// The rate at which a node copies replicas.
     pub bytes_per_second: u64,
@@ -65,7 +66,7 @@ pub fn plan(change: &Change, inputs: &Inputs<'_>) -> v1::Plan {
                     Ok(Answer::Number(number)) => {
                         reports.extend(inputs.joining.iter().map(|(_, report)| (number, report.clone())));
                     }
-                    Ok(Answer::Done | Answer::Denied | Answer::Users(_)) => {}
+                    Ok(_) => {}
                     Err(why) => obstacles.push(why),
                 }
             }
@@ -76,7 +77,7 @@ pub fn plan(change: &Change, inputs: &Inputs<'_>) -> v1::Plan {
         let is_it = |number: &NodeId| state.members.get(number).is_some_and(|member| member.name == *name);
         match inputs.reports.keys().any(is_it) {
             true => obstacles.push(format!(
-                "{name} is running; to move its replicas and remove it, use rushkvctl plan leave {name}"
+                "{name} is running; to move its replicas and remove it, use rushkvctl cluster leave {name}"
             )),
             false => obstacles.extend(replace_lost(&mut after, &reports, inputs.planner)),
         }
@@ -85,11 +86,14 @@ pub fn plan(change: &Change, inputs: &Inputs<'_>) -> v1::Plan {
     for (number, report) in inputs.reports {
         leaders.extend(report.led.iter().map(|(id, copies)| (*id, (*number, copies))));
     }
-    for why in check(&moves(state, &after, &leaders), &after, &leaders, &reports) {
-        if !obstacles.contains(&why) {
-            obstacles.push(why);
-        }
+    let (mut warnings, lacks_space) = check(&moves(state, &after, &leaders), &after, &leaders, &reports);
+    // A new member is useful even if its replicas have to wait. It may be the replacement of the node that they wait for.
+    if !matches!(change, Change::Join(_)) {
+        obstacles.append(&mut warnings);
     }
+    obstacles.extend(lacks_space);
+    let mut seen = BTreeSet::new();
+    obstacles.retain(|why| seen.insert(why.clone()));
     // The change may allow lost replicas to move. The plan shows these moves, but they never prevent the change.
     if after.absent.iter().any(|(number, it)| *it == Presence::Lost && after.has_replicas(*number)) {
         replace_lost(&mut after, &reports, inputs.planner);
@@ -97,7 +101,7 @@ pub fn plan(change: &Change, inputs: &Inputs<'_>) -> v1::Plan {
     let moves = moves(state, &after, &leaders);
     let voters = group0_voters(state);
     if voters.iter().filter(|number| inputs.reports.contains_key(*number)).count() * 2 <= voters.len() {
-        obstacles.push("most voters of the metadata group do not respond; start their nodes".into());
+        obstacles.push(format!("most voters of the metadata group do not respond; {START_OR_RECOVER}"));
     }
     // Ask the leaders instead of using the desired voters: the old replicas vote until the new ones are complete.
     let current = |id: PartitionId| -> Vec<NodeId> {
@@ -116,8 +120,10 @@ pub fn plan(change: &Change, inputs: &Inputs<'_>) -> v1::Plan {
     };
     let tolerated_after = tolerated(&after, &reports, planned, |_, node| reports.contains_key(&node));
     let joining = inputs.joining.as_ref().map(|(join, _)| (&join.name, &join.zone, join.weight));
+    let risk = risk(state, &after, (tolerated_before, tolerated_after));
+    let assumptions = format!("{} {change} {joining:?} {risk}", state.basis());
     v1::Plan {
-        id: change.plan_id(state.digest(&format!("{change} {joining:?}"))),
+        id: change.plan_id(crc32c::crc32c(assumptions.as_bytes())),
         bytes: moves.iter().map(Moved::total_bytes).sum(),
         seconds: seconds(&moves, &leaders, inputs.bytes_per_second),
         moves: moves.iter().map(|it| it.describe(&after)).collect(),
@@ -126,27 +132,36 @@ pub fn plan(change: &Change, inputs: &Inputs<'_>) -> v1::Plan {
         tolerated_during: tolerated_before.min(tolerated_after),
         tolerated_after,
         obstacles,
+        warnings,
+        risk,
     }
 }
 
-/// Returns whether the change may have been made already. This would explain why the current plan's id differs from the
-/// id being applied.
-pub fn is_applied(change: &Change, inputs: &Inputs<'_>) -> bool {
-    let state = inputs.state;
-    if inputs.joining.is_some() {
-        return false;
-    }
-    if let Change::Replace(name, _) = change {
-        return (state.members.iter())
-            .any(|(number, member)| member.name == *name && state.presence(*number) == Presence::Lost);
-    }
-    let mut after = state.clone();
+/// Returns the commands that are still needed for a change. There are none if it has been made already.
+pub fn remaining_commands(change: &Change, inputs: &Inputs<'_>) -> Result<Vec<Command>, String> {
+    let mut after = inputs.state.clone();
     after.version = after.version.max(VERSION_2);
-    for command in commands(change, inputs).unwrap_or_default() {
-        // If the command is rejected, the plan contains the reason.
-        let _ = after.apply(command);
+    let mut commands = commands(change, inputs)?;
+    commands.retain(|command| {
+        let before = after.epoch;
+        after.apply(command.clone()).is_err() || after.epoch != before
+    });
+    Ok(commands)
+}
+
+/// Says how many failures the cluster would tolerate after a change, if these are fewer. While a node is down, the
+/// cluster may tolerate none either way, so this also compares the numbers for the time when all members run.
+fn risk(before: &State, after: &State, now: (u32, u32)) -> String {
+    let at_best = |state: &State| {
+        let active = state.members.values().filter(|member| member.state == MemberState::Active).count();
+        state.replicas.min(u32::try_from(active).unwrap_or(u32::MAX)).saturating_sub(1) / 2
+    };
+    match [now, (at_best(before), at_best(after))].into_iter().find(|(before, after)| after < before) {
+        Some((before, after)) => {
+            format!("the cluster would tolerate the failure of {after} instead of {before} nodes")
+        }
+        None => String::new(),
     }
-    moves(state, &after, &Leaders::new()).is_empty()
 }
 
 /// Checks whether the cluster has the version that a change needs, or can be raised to it. Raising the version requires
@@ -161,7 +176,7 @@ fn check_version(change: &Change, inputs: &Inputs<'_>) -> Result<(), String> {
              the new node, if there is one, and then use rushkvctl cluster leave {name}",
             state.version
         )),
-        Change::SetReplicas(_) | Change::SetWeight(..) | Change::Rebalance => {
+        Change::Set(..) | Change::SetWeight(..) | Change::Rebalance => {
             // Reports don't include versions. A member running an older release is detected later, but before anything
             // changes.
             let known = inputs.reports.keys().map(|number| (*number, VERSION_2)).collect();
@@ -170,30 +185,41 @@ fn check_version(change: &Change, inputs: &Inputs<'_>) -> Result<(), String> {
     }
 }
 
-/// Returns the commands that make a change. A node that is already a member does not have to join.
+/// Returns the commands that make a change. If a leaving member joins, it stays.
 fn commands(change: &Change, inputs: &Inputs<'_>) -> Result<Vec<Command>, String> {
     let state = inputs.state;
     let number = |name: &String| {
         let member = state.members.iter().find(|(_, member)| member.name == *name);
         member.map(|(number, _)| *number).ok_or_else(|| format!("the cluster has no node \"{name}\""))
     };
-    let join = inputs.joining.iter().map(|(join, _)| Command::Join(join.clone()));
+    let join = inputs.joining.iter().map(|(join, _)| match state.number_of_disk(&join.disk_id) {
+        Some(number) => Command::CancelLeave(number),
+        None => Command::Join(join.clone()),
+    });
     let command = match change {
         Change::Join(_) => return Ok(join.collect()),
         Change::Replace(name, _) => {
+            if let Some((join, _)) = &inputs.joining
+                && join.name == *name
+            {
+                return Err(format!(
+                    "{} is the address of {name} itself; to reuse it, run rushkvctl cluster leave {name} --wait, start \
+                     the new node, and run rushkvctl cluster join {0}",
+                    join.address
+                ));
+            }
             let lose = Command::SetPresence { number: number(name)?, from: None, to: Presence::Lost };
-            return Ok(join.chain([lose]).collect());
+            return Ok([lose].into_iter().chain(join).collect());
         }
         Change::Leave(name) => Command::Leave(number(name)?),
-        Change::SetReplicas(to) => {
+        Change::Set(setting, to) => {
             let nodes = state.members.values().filter(|member| member.state == MemberState::Active).count();
-            if *to > u64::from(state.replicas).max(nodes as u64) {
+            if *setting == Setting::Replicas && *to > u64::from(state.replicas).max(nodes as u64) {
                 return Err(format!(
                     "{to} copies need {to} nodes, but the cluster has {nodes}; add nodes first"
                 ));
             }
-            let setting = Setting::Replicas;
-            Command::ChangeSetting { setting, from: state.setting(setting), to: *to }
+            Command::ChangeSetting { setting: *setting, from: state.setting(*setting), to: *to }
         }
         Change::SetWeight(name, weight) => Command::SetWeight { number: number(name)?, weight: *weight },
         Change::Rebalance => Command::ControlMoves(MoveControl::Rebalance),
@@ -263,19 +289,20 @@ fn moves(before: &State, after: &State, leaders: &Leaders<'_>) -> Vec<Moved> {
     moved.filter(|it| !(it.from.is_empty() && it.to.is_empty())).collect()
 }
 
-/// Returns the reasons why replicas can't move as planned.
+/// Returns the reasons why replicas can't move as planned: those that end when a node starts or moves are resumed, and
+/// the lack of disk space.
 fn check(
     moves: &[Moved],
     after: &State,
     leaders: &Leaders<'_>,
     reports: &BTreeMap<NodeId, Report>,
-) -> Vec<String> {
-    let mut reasons = Vec::new();
+) -> (Vec<String>, Vec<String>) {
+    let (mut reasons, mut lacks_space) = (Vec::new(), Vec::new());
     let is_leaderless = |it: &&Moved| !leaders.contains_key(&it.id);
     let leaderless: Vec<String> = moves.iter().filter(is_leaderless).map(|it| it.id.0.to_string()).collect();
     if !leaderless.is_empty() {
         let ids = leaderless.join(", ");
-        reasons.push(format!("most replicas of partition {ids} do not respond; start their nodes"));
+        reasons.push(format!("most replicas of partition {ids} do not respond; {START_OR_RECOVER}"));
     }
     // How much data each node receives, and how much it can delete.
     let mut sizes: BTreeMap<NodeId, (u64, u64)> = BTreeMap::new();
@@ -287,7 +314,7 @@ fn check(
     for number in targets {
         let name = after.members.get(number).map_or("", |member| &member.name);
         let Some(report) = reports.get(number) else {
-            reasons.push(format!("{name} does not respond; start it"));
+            reasons.push(does_not_respond(name));
             continue;
         };
         let (received, deleted) = sizes[number];
@@ -295,7 +322,7 @@ fn check(
         let needed = received.saturating_add(report.disk_reserve_bytes.saturating_mul(2));
         let missing = needed.saturating_sub(report.disk_free_bytes.saturating_add(deleted));
         if missing > 0 {
-            reasons.push(format!(
+            lacks_space.push(format!(
                 "{name} has too little disk space: it needs {} MiB more",
                 missing.div_ceil(MIB)
             ));
@@ -303,18 +330,26 @@ fn check(
     }
     // An old replica stays until all others are complete. Lost replicas move regardless: see `can_remove` in
     // `reconcile/plan.rs`.
-    let is_needed = |node: &NodeId| after.presence(*node) != Presence::Lost;
+    // A leaving member that is down counts as lost once it is away.
+    let is_leaving =
+        |node: &NodeId| after.members.get(node).is_some_and(|it| it.state == MemberState::Leaving);
+    let is_needed =
+        |node: &NodeId| !after.is_gone(*node) && (!is_leaving(node) || reports.contains_key(node));
     let removing = moves.iter().filter(|it| it.from.iter().any(is_needed));
     let remaining = removing.flat_map(|it| &after.partitions[&it.id].replicas).map(|replica| replica.node());
     let silent: BTreeSet<NodeId> =
         remaining.filter(|node| is_needed(node) && !reports.contains_key(node)).collect();
     for member in silent.iter().filter_map(|number| after.members.get(number)) {
-        reasons.push(format!("{} does not respond; start it", member.name));
+        reasons.push(does_not_respond(&member.name));
     }
     if after.is_paused() && moves.iter().any(|it| !it.copies.is_empty()) {
         reasons.push(PAUSED.into());
     }
-    reasons
+    (reasons, lacks_space)
+}
+
+fn does_not_respond(name: &str) -> String {
+    format!("{name} does not respond; start it or, if it is lost, replace or remove it first")
 }
 
 /// Estimates how long the moves take. Each node copies one replica after another.

@@ -163,6 +163,7 @@ mod tests {
         let form = CreateCluster {
             cluster_id: "c".into(),
             cluster_name: "c".into(),
+            version: 1,
             replicas: 3,
             partitions: 1,
             members: number_members(["a", "b", "c", "d"].map(member)),

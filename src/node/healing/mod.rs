@@ -126,9 +126,13 @@ impl Node {
         });
         let commands = std::mem::take(&mut decision.commands);
         self.obstacles.set(decision);
+        let mut expected = state.clone();
         for command in &commands {
+            let planned = Command::Planned { basis: expected.basis(), command: Box::new(command.clone()) };
+            // If the copy rejects the command, so does group 0.
+            let _ = expected.apply(command.clone());
             // If this fails, the next decision takes the current state into account.
-            match self.change(command, Instant::now() + COMMAND_TIMEOUT).await {
+            match self.change(&planned, Instant::now() + COMMAND_TIMEOUT).await {
                 Ok(_) => self.log_change(command),
                 Err(error) => {
                     tracing::debug!(%error, ?command, "failed to heal the cluster, retrying");
@@ -233,26 +237,6 @@ impl Node {
         state.absent.iter().filter_map(problem).collect()
     }
 
-    /// Moves the replicas of a member that is down to other members now, on behalf of `by`. Repeated calls
-    /// have no effect.
-    ///
-    /// # Errors
-    /// Returns [`Reason::NotFound`] if there is no such member, and [`Reason::ClusterRefused`] if it is running.
-    pub async fn replace_node(&self, name: &str, by: &Actor, deadline: Instant) -> Result<()> {
-        let _call = self.enter()?;
-        let number = self.member_number(name)?;
-        let is_local = self.local_member().is_some_and(|local_member| local_member.number() == number);
-        if is_local || self.transport.is_connected(number) {
-            let message = format!(
-                "{name} is running; to move its replicas to other nodes and remove it, use rushkvctl cluster \
-                 leave {name}"
-            );
-            return Err(Error::new(Reason::ClusterRefused, message));
-        }
-        let action = format!("node replace {name}");
-        self.set_presence(number, None, Presence::Lost, by, action, deadline).await
-    }
-
     /// Drains a member on behalf of `by`: other members take over its leadership until the drain is
     /// cancelled. If `cancel` is set, cancels the drain instead. Repeated calls have no effect.
     ///
@@ -265,27 +249,14 @@ impl Node {
             true => ("undrain", Some(Presence::Drained), Presence::Present),
             false => ("drain", None, Presence::Drained),
         };
-        self.set_presence(number, from, to, by, format!("node {action} {name}"), deadline).await
-    }
-
-    /// Changes the presence of a member on behalf of `by`, and records the change in the audit log. Unlike
-    /// other changes, this does not raise the cluster version: package upgrades drain the node, but must remain
-    /// reversible.
-    async fn set_presence(
-        &self,
-        number: NodeId,
-        from: Option<Presence>,
-        to: Presence,
-        by: &Actor,
-        action: String,
-        deadline: Instant,
-    ) -> Result<()> {
+        // Unlike other changes, this does not raise the cluster version: package upgrades drain the node, but must
+        // remain reversible.
         let command = Command::SetPresence { number, from, to };
         self.require_cluster()?.check_version(command.needed_version()).map_err(|error| {
             let hint = "the cluster reaches this version a day after the last node was upgraded";
             Error::new(error.reason, format!("{error}; {hint}"))
         })?;
-        self.change_audited(by, &action, command, deadline).await.map(drop)
+        self.change_audited(by, &format!("node {action} {name}"), command, deadline).await.map(drop)
     }
 }
 

@@ -8,6 +8,7 @@ mod load;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crate::hint::START_OR_RECOVER;
 use crate::meta::{Command, MemberState, Move, Presence, State};
 use crate::placement::{Candidate, substitute};
 #[cfg(test)]
@@ -275,7 +276,8 @@ impl View<'_> {
                     // If the target of a move has failed, report the obstacle for the member that originally had the
                     // replica.
                     let lost = self.state.moves.get(&id).map_or(from, |it| it.from);
-                    decision.obstacles.insert(lost, why.clone());
+                    // The first partition has the fewest copies, so its obstacle matters most.
+                    decision.obstacles.entry(lost).or_insert_with(|| why.clone());
                     decision.stuck.insert(id, why);
                 }
             }
@@ -307,7 +309,16 @@ impl View<'_> {
         };
         let spare: Vec<&Candidate> = candidates.iter().filter(is_spare).collect();
         if spare.is_empty() {
-            return Err("every other node already has a replica; add a node, or start the missing one".into());
+            let other = candidates.iter().find(|it| !partition.wants(it.number) && it.number != from);
+            return Err(match other.map(|it| (&it.name, self.state.presence(it.number))) {
+                Some((name, Presence::Drained)) => format!(
+                    "{name} could take over replicas, but is drained; use rushkvctl node undrain {name}, or add a node"
+                ),
+                Some((name, _)) => {
+                    format!("{name} could take over replicas, but does not respond; start it, or add a node")
+                }
+                None => "every other node already has a replica; add a node, or start the missing one".into(),
+            });
         }
         // A node outside the partition may still have a replica: it replaced the lost node earlier, and the lost node
         // then came back for a while but did not receive all the data.
@@ -434,7 +445,7 @@ impl View<'_> {
 }
 
 /// The reason why no replica moves while an operator has paused all moves.
-pub const PAUSED: &str = "all moves are paused; to continue, use rushkvctl resume";
+pub const PAUSED: &str = "all moves are paused; to continue, use rushkvctl moves resume";
 
 /// Returns the number of complete copies of a partition, or 0 if it has no majority.
 fn complete_copies(leaders: &Leaders<'_>, id: PartitionId) -> usize {
@@ -446,7 +457,7 @@ fn complete_copies(leaders: &Leaders<'_>, id: PartitionId) -> usize {
 }
 
 fn without_majority(id: PartitionId) -> String {
-    format!("most replicas of partition {} do not respond; start their nodes", id.0)
+    format!("most replicas of partition {} do not respond; {START_OR_RECOVER}", id.0)
 }
 
 #[cfg(test)]

@@ -82,7 +82,10 @@ impl Node {
     /// Sends `Hello` to all known addresses. Returns whether this node learned a new address.
     async fn exchange_addresses(&self, state: &meta::State, channels: &mut Channels) -> bool {
         let members = self.members(state);
-        let known = members.iter().map(|member| &member.address).chain(&self.options.peers);
+        let peers = join_all(self.options.peers.iter().map(|name| rushkv_client::rpc::addresses(name)))
+            .await
+            .concat();
+        let known = members.iter().map(|member| &member.address).chain(&peers);
         let own = canonical(&self.options.advertise_addr);
         let addresses: BTreeSet<&String> =
             known.filter(|address| !address.is_empty() && canonical(address) != own).collect();
@@ -101,8 +104,21 @@ impl Node {
     /// Adopts newer announcements from another member's state: its own, and those of other members that it knows.
     /// Returns whether there were any.
     pub(in crate::node) fn learn_addresses(&self, peer_state: &v1::PeerState) -> bool {
-        let Some(state) = self.cluster_state() else { return false };
-        if peer_state.cluster_id != state.cluster_id {
+        let Some(me) = self.local_member().filter(|me| me.identity.cluster_id == peer_state.cluster_id)
+        else {
+            return false;
+        };
+        let state = me.state.borrow().clone();
+        if !me.is_listed_in(&state) {
+            // Only the others know this member's last announcement, which its next one has to exceed.
+            let own = peer_state.members.iter().find(|one| one.disk_id == me.identity.disk_id);
+            let mut announcements = self.announcements.lock();
+            let known = announcements.get(&me.number()).map(|one| one.update_number);
+            announcements.extend(
+                own.filter(|one| Some(one.update_number) > known).map(|one| (me.number(), one.clone())),
+            );
+        }
+        if !state.has_cluster() {
             return false;
         }
         let mut is_any = false;
@@ -150,8 +166,9 @@ impl Node {
 
     /// Connects to the members at their newest addresses, and drops the announcements that group 0 has recorded.
     pub(in crate::node) fn connect_members(&self, state: &meta::State) {
-        let is_news = |number: &NodeId, one: &mut Member| {
-            state.members.get(number).is_some_and(|known| known.update_number < one.update_number)
+        let is_news = |number: &NodeId, one: &mut Member| match state.members.get(number) {
+            Some(known) => known.update_number < one.update_number,
+            None => one.disk_id == self.data_dir.disk_id(),
         };
         self.announcements.lock().retain(is_news);
         let members = self.members(state).into_iter().filter(|one| !one.address.is_empty());
@@ -201,6 +218,7 @@ fn recorded_announcement(number: NodeId, member: &meta::Member) -> Member {
         weight: member.weight,
         impairment: member.impairment,
         disk_id: member.disk_id.clone(),
+        cluster_version_max: 0,
     }
 }
 

@@ -32,6 +32,12 @@ impl LocalMember {
     pub fn number(&self) -> NodeId {
         self.identity.number
     }
+
+    /// Returns whether a state of group 0 lists this member. After an admission or a recovery, it takes a while until
+    /// the node has such a state.
+    pub fn is_listed_in(&self, state: &meta::State) -> bool {
+        state.cluster_id == self.identity.cluster_id && state.members.contains_key(&self.number())
+    }
 }
 
 /// Where this node gets its log of group 0 from.

@@ -7,9 +7,11 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
-use super::stopped::{StoppedNode, inspect};
+use super::stopped::{StoppedNode, check_owner, inspect};
 use super::{Plan, VERSION, copy};
+use crate::node::bootstrap::intent::{FENCE, JOINING};
 use crate::node::identity::Identity;
+use crate::proto::v1::JoinIntent;
 use crate::types::{GroupId, LogKey, NodeId, PartitionId, ReplicaId};
 use crate::{disk, kv, meta, raft};
 
@@ -21,6 +23,8 @@ const MARKER: &str = "RECOVERY";
 struct Marker {
     /// The new cluster id from the plan.
     new_cluster_id: String,
+    /// The term in which the groups on this node start.
+    term: u64,
     copy: PathBuf,
     /// Whether the copy is complete. Until then, nothing else in the directory has changed.
     is_copied: bool,
@@ -85,6 +89,7 @@ pub async fn apply(plan: &Plan, dir: &Path, copy: &Path) -> Result<Applied, Stri
             plan.version
         ));
     }
+    check_owner(dir)?;
     let here = dir.display();
     let identity =
         Identity::read(dir)?.ok_or_else(|| format!("{here} is not the data directory of a member"))?;
@@ -116,16 +121,23 @@ pub async fn apply(plan: &Plan, dir: &Path, copy: &Path) -> Result<Applied, Stri
             ));
         }
         None => {
-            if inspect(dir).await? != *report {
+            copy::check(dir, copy)?;
+            let now = super::Report { id: report.id.clone(), ..inspect(dir, copy::parent(copy)).await? };
+            // If the recovered cluster is already running, it is too late for a new plan.
+            let is_late = FENCE.read(dir)?.is_some_and(|fence| fence.other_cluster_id == plan.new_cluster_id);
+            if now != *report && !is_late {
                 return Err(format!(
-                    "{} has changed since its report: inspect all nodes again, keep them stopped, and create \
-                     a new plan",
+                    "{} has changed since its report; if the plan is applied on another node, start both nodes until \
+                     this one reports NODE_FENCED, and try again; otherwise, inspect all nodes again, keep them \
+                     stopped, and create a new plan",
                     identity.name
                 ));
             }
-            copy::check(dir, copy)?;
+            // A replica that is kept is the only one in its group, so it may have a higher term than planned.
+            let terms = now.replicas.iter().map(|replica| replica.term.max(replica.last_term) + 1);
+            let term = terms.fold(plan.term, u64::max);
             let copy = std::path::absolute(copy).map_err(|error| format!("{}: {error}", copy.display()))?;
-            let marker = Marker { new_cluster_id: plan.new_cluster_id.clone(), copy, is_copied: false };
+            let marker = Marker { new_cluster_id: plan.new_cluster_id.clone(), term, copy, is_copied: false };
             marker.write(dir)?;
             marker
         }
@@ -146,10 +158,18 @@ pub async fn apply(plan: &Plan, dir: &Path, copy: &Path) -> Result<Applied, Stri
         ));
     }
     let stopped = StoppedNode::open(dir).await?;
-    become_only_voter(plan, &stopped).await?;
+    become_only_voter(plan, marker.term, &stopped).await?;
     stopped.close()?;
     let partitions = chosen_here(plan, &identity).count();
-    Identity { cluster_id: plan.new_cluster_id.clone(), bootstrapped_alone: false, ..identity }.write(dir)?;
+    let cluster_id = plan.new_cluster_id.clone();
+    let clusters = plan.reports.iter().filter_map(|report| report.cluster.as_ref());
+    let addresses =
+        clusters.flat_map(|cluster| cluster.addresses.clone()).collect::<BTreeSet<_>>().into_iter().collect();
+    JOINING
+        .write(dir, &JoinIntent { cluster_id: cluster_id.clone(), addresses, left_disk_id: String::new() })?;
+    let former_cluster_ids =
+        [&identity.former_cluster_ids[..], std::slice::from_ref(&identity.cluster_id)].concat();
+    Identity { cluster_id, bootstrapped_alone: false, former_cluster_ids, ..identity }.write(dir)?;
     Marker::remove(dir)?;
     Ok(Applied { partitions, copy: marker.copy })
 }
@@ -161,7 +181,7 @@ fn chosen_here(plan: &Plan, identity: &Identity) -> impl Iterator<Item = LogKey>
     chosen.map(|(group, choice)| LogKey { group: GroupId(*group), replica: ReplicaId(choice.replica) })
 }
 
-async fn become_only_voter(plan: &Plan, stopped: &StoppedNode) -> Result<(), String> {
+async fn become_only_voter(plan: &Plan, term: u64, stopped: &StoppedNode) -> Result<(), String> {
     let StoppedNode { identity, wal, store, metrics, .. } = stopped;
     let text = |error: raft::OpenError| error.to_string();
     let leads_meta =
@@ -178,7 +198,7 @@ async fn become_only_voter(plan: &Plan, stopped: &StoppedNode) -> Result<(), Str
     for key in chosen {
         let machine = kv::Machine::new(store.engine().recovers_prefix());
         let log = wal.log(key);
-        raft::become_only_voter(key, store.clone(), log, machine, metrics, plan.term, Vec::new())
+        raft::become_only_voter(key, store.clone(), log, machine, metrics, term, Vec::new())
             .await
             .map_err(text)?;
     }
@@ -200,9 +220,7 @@ async fn become_only_voter(plan: &Plan, stopped: &StoppedNode) -> Result<(), Str
     let commands =
         [meta::Command::Recover(recovery(plan)), record].iter().map(meta::encode_command).collect();
     let (machine, state) = meta::Machine::new();
-    raft::become_only_voter(meta_key, store, log, machine, metrics, plan.term, commands)
-        .await
-        .map_err(text)?;
+    raft::become_only_voter(meta_key, store, log, machine, metrics, term, commands).await.map_err(text)?;
     match state.borrow().cluster_id == plan.new_cluster_id {
         true => Ok(()),
         false => {

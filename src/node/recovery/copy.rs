@@ -1,4 +1,4 @@
-//! Creates a durable copy of a data directory.
+//! Creates a durable or a temporary copy of a data directory.
 
 use std::fs::{self, File};
 use std::io;
@@ -60,7 +60,42 @@ pub(super) fn copy(dir: &Path, copy: &Path, without: &str) -> Result<(), String>
     })
 }
 
-fn parent(path: &Path) -> &Path {
+/// A copy of a stopped node's data directory, which is deleted when this is dropped.
+pub(super) struct Temporary(PathBuf);
+
+impl Temporary {
+    /// Copies `dir` to a new directory in `scratch`, without writing to `dir`.
+    pub fn new(dir: &Path, scratch: &Path) -> Result<Temporary, String> {
+        let _held = storage::DataDir::lock_to_read(dir).map_err(|error| error.to_string())?;
+        let needed = tree_bytes(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
+        let id = crate::node::startup::random_id().map_err(|error| error.message)?;
+        let copy = Temporary(scratch.join(format!("rushkv-inspect-{id}")));
+        let copied = storage::free_bytes(scratch).and_then(|free| match free < needed {
+            true => Err(io::ErrorKind::StorageFull.into()),
+            false => copy_tree(dir, &copy.0, ""),
+        });
+        copied.map(|()| copy).map_err(|error| {
+            let (dir, scratch, mib) = (dir.display(), scratch.display(), needed.div_ceil(1 << 20));
+            format!(
+                "can't copy {dir} ({mib} MiB) to {scratch}: {error}; choose another directory with --temp-dir"
+            )
+        })
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+}
+
+impl Drop for Temporary {
+    fn drop(&mut self) {
+        if let Err(error) = remove(&self.0) {
+            eprintln!("can't delete the temporary copy {}: {error}", self.0.display());
+        }
+    }
+}
+
+pub(super) fn parent(path: &Path) -> &Path {
     path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 

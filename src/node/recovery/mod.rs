@@ -27,6 +27,8 @@ const VERSION: u32 = 1;
 #[serde(deny_unknown_fields)]
 pub struct Report {
     pub version: u32,
+    /// A random id. It makes the recovery of a copy differ from that of the original, so that they get different cluster ids.
+    pub id: String,
     pub cluster_id: String,
     pub node: String,
     pub number: u32,
@@ -59,6 +61,9 @@ pub struct Replica {
 pub struct Cluster {
     /// Names of the members by node number.
     pub members: BTreeMap<u32, String>,
+    /// The addresses of the members, with which survivors find each other.
+    #[serde(default)]
+    pub addresses: Vec<String>,
     /// Replica ids by partition.
     pub partitions: BTreeMap<u32, Vec<u64>>,
 }

@@ -23,7 +23,7 @@ pub fn plan(mut reports: Vec<Report>, lost: &[String]) -> Result<Plan, String> {
     let Some(cluster) = cluster.and_then(|report| report.cluster.clone()) else {
         return Err(format!("{} can't read its replica of the metadata group", meta.node));
     };
-    let Cluster { members, partitions } = cluster;
+    let Cluster { members, partitions, .. } = cluster;
     if let Some(former) = reports.iter().find(|report| members.get(&report.number) != Some(&report.node)) {
         return Err(format!("{} is no longer a member: omit its report", former.node));
     }
@@ -146,12 +146,13 @@ mod tests {
         let partitions = (0..2).map(|partition| (partition, vec![1, 2, 3])).collect();
         Report {
             version: VERSION,
+            id: "1".into(),
             cluster_id: "old".into(),
             node: format!("node{number}"),
             number,
             disk_id: format!("disk{number}"),
             replicas,
-            cluster: Some(Cluster { members, partitions }),
+            cluster: Some(Cluster { members, addresses: Vec::new(), partitions }),
         }
     }
 
@@ -238,6 +239,12 @@ mod tests {
             let error = plan(one(), &lost).unwrap_err();
             assert!(error.contains("--lost node2,node3"), "{error}");
         }
+    }
+
+    #[test]
+    fn the_reports_on_a_copy_give_another_cluster_id() {
+        let one = survivor(1, [(1, 1); 3]);
+        assert_ne!(cluster_id(&[Report { id: "copy".into(), ..one.clone() }]), cluster_id(&[one]));
     }
 
     #[test]

@@ -82,6 +82,7 @@ impl StoppedNode {
         }
         Ok(Report {
             version: VERSION,
+            id: crate::node::startup::random_id().map_err(|error| error.message)?,
             cluster_id: self.identity.cluster_id.clone(),
             node: self.identity.name.clone(),
             number: self.identity.number.0,
@@ -105,13 +106,14 @@ impl StoppedNode {
             let named = partition.replicas.iter().chain(&partition.holders.replicas);
             (id.0, named.map(|replica| replica.0).collect())
         });
-        Ok(Cluster { members: members.collect(), partitions: partitions.collect() })
+        let addresses = state.members.values().map(|member| member.address.clone()).collect();
+        Ok(Cluster { members: members.collect(), addresses, partitions: partitions.collect() })
     }
 }
 
 /// Checks that this process runs as the owner of the directory. Otherwise the node could not access the files that this
 /// process creates.
-fn check_owner(dir: &Path) -> Result<(), String> {
+pub(super) fn check_owner(dir: &Path) -> Result<(), String> {
     let owner = std::fs::metadata(dir).map_err(|error| format!("{}: {error}", dir.display()))?.uid();
     let here = rustix::process::geteuid().as_raw();
     match owner == here {
@@ -124,16 +126,21 @@ fn check_owner(dir: &Path) -> Result<(), String> {
     }
 }
 
-/// Returns a report on the stopped node with this data directory.
+/// Returns a report on the stopped node with this data directory. The directory does not change: the log and the engines
+/// write when they are opened, so this opens a temporary copy in `scratch`.
 ///
 /// # Errors
 /// Returns an error if the directory is in use, can't be read, or was written by a newer version.
-pub async fn inspect(dir: &Path) -> Result<Report, String> {
+pub async fn inspect(dir: &Path, scratch: &Path) -> Result<Report, String> {
     super::apply::refuse_interrupted(dir)?;
-    let stopped = StoppedNode::open(dir).await?;
-    let report = stopped.report().await;
-    stopped.close()?;
-    report
+    let copy = super::copy::Temporary::new(dir, scratch)?;
+    let report = async {
+        let stopped = StoppedNode::open(copy.path()).await?;
+        let report = stopped.report().await;
+        stopped.close()?;
+        report
+    };
+    report.await.map_err(|why: String| why.replace(&*copy.path().to_string_lossy(), &dir.to_string_lossy()))
 }
 
 #[cfg(test)]
@@ -179,7 +186,14 @@ mod tests {
         let dir = root.path();
         let disk_id = DataDir::open(dir, Kind::Fjall).unwrap().disk_id().to_string();
         let (cluster_id, name) = ("c0ffee".to_string(), "node1".to_string());
-        let identity = Identity { cluster_id, number: NodeId(1), name, disk_id, bootstrapped_alone: true };
+        let identity = Identity {
+            cluster_id,
+            number: NodeId(1),
+            name,
+            disk_id,
+            bootstrapped_alone: true,
+            former_cluster_ids: Vec::new(),
+        };
         identity.write(dir).unwrap();
         let node = StoppedNode::open(dir).await.unwrap();
         let key = LogKey { group: GroupId(1), replica: ReplicaId(1) };
@@ -194,7 +208,7 @@ mod tests {
         drop(group);
         node.close().unwrap();
 
-        let error = inspect(dir).await.unwrap_err();
+        let error = inspect(dir, &std::env::temp_dir()).await.unwrap_err();
         assert!(error.contains("start the newer version"), "{error}");
         let node = StoppedNode::open(dir).await.unwrap();
         assert!(!node.store.has_damage().unwrap());

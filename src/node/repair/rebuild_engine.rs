@@ -80,7 +80,7 @@ fn obstacle(data_dir: &DataDir, engine: &dyn Engine) -> Result<Option<String>> {
             Ok(false) => data_dir.remove_old_engine().map_err(refused)?,
             Ok(true) => {
                 let why = "engine.old still exists from the last rebuild and may hold the only copy of some data; \
-                           remove it, or let this node leave the cluster and join again with an empty data_dir";
+                           move it out of the data directory, or let this node leave the cluster and join again with a new data_dir";
                 return Ok(Some(why.into()));
             }
             Err(error) => return Ok(Some(error.to_string())),
@@ -116,7 +116,7 @@ fn rebuild(data_dir: &DataDir, options: &Options, old: &dyn Engine, why: &str) -
             tracing::error!(
                 obstacle,
                 "failed to rebuild the corrupted storage engine; the process may crash; let this node leave the \
-                 cluster and join again with an empty data_dir"
+                 cluster and join again with a new data_dir"
             );
             data_dir.discard_new_engine().map_err(refused)?;
             return Ok(false);

@@ -70,7 +70,7 @@ impl ForwardLimit {
         let limit = kind.calls_max().saturating_sub(calls.total).max(CALLS_MIN);
         if own >= limit {
             let message = format!(
-                "{own} calls to partition {partition} are waiting for {node}; the limit is currently {limit}"
+                "{own} calls to partition {partition} are waiting for its leader; the limit is currently {limit}"
             );
             return Err(Error::new(Reason::Overloaded, message));
         }

@@ -56,7 +56,7 @@ impl Node {
             Some(Response::Add(v1::AddResponse { value, version, revision })) => {
                 Ok(Ok(Outcome::Added { value, version, revision }))
             }
-            Some(_) => Err(mismatched(node)),
+            Some(_) => Err(mismatched(&self.member_name(node))),
             None => {
                 let command = kv::encode_command(std::slice::from_ref(op));
                 let group = partition.group();
@@ -83,11 +83,11 @@ impl Node {
             return Ok(None);
         };
         let Some(result) = pending.response(kind, SEND_TIMEOUT, deadline).await else { return Ok(None) };
-        let response = result.map_err(|failed| with_node(node, failed.error))?;
+        let response = result.map_err(|failed| with_node(&self.member_name(node), failed.error))?;
         let mut error = match response.outcome {
             Some(Response::Error(error)) => from_operation(error),
             Some(response) => return Ok(Some(response)),
-            None => return Err(mismatched(node)),
+            None => return Err(mismatched(&self.member_name(node))),
         };
         self.learn_users_revision(&error);
         // The other node has looked up the partition in its own routing table. If the key has moved, the partition that
@@ -96,7 +96,7 @@ impl Node {
             return Err(self.moved_error(partition, std::iter::once(key)));
         }
         error.metadata.remove(REQUESTED_CLUSTER);
-        Err(with_node(node, error))
+        Err(with_node(&self.member_name(node), error))
     }
 
     pub(super) async fn propose_remote(
@@ -151,7 +151,7 @@ impl Node {
             let call = || Call::Get(v1::GetRequest { key: key.clone(), consistency: consistency.into() });
             match self.forward(node, (partition, key), Kind::Read, call, key.len(), deadline).await? {
                 Some(Response::Get(found)) => return counted(vec![found.record]),
-                Some(_) => return Err(mismatched(node)),
+                Some(_) => return Err(mismatched(&self.member_name(node))),
                 None => {}
             }
         }
@@ -277,22 +277,23 @@ impl Node {
         S: Fn(GatedChannel, tonic::Request<M>) -> F,
         F: Future<Output = std::result::Result<tonic::Response<R>, tonic::Status>>,
     {
-        let channel = self
-            .transport
-            .channel(node)
-            .ok_or_else(|| Error::new(Reason::Unavailable, format!("the address of {node} is unknown")))?;
+        let channel = self.transport.channel(node).ok_or_else(|| {
+            Error::new(Reason::Unavailable, format!("the address of {} is unknown", self.member_name(node)))
+        })?;
         let left = deadline.saturating_duration_since(Instant::now());
         let limit = Limit { grpc_timeout: left.saturating_sub(MARGIN), send_timeout: SEND_TIMEOUT, deadline };
         let mut request = tonic::Request::new(message);
         request.metadata_mut().insert(transport::NODE, node.0.into());
         let answer = transport::attempt(kind, GatedChannel(channel), request, limit, send).await;
-        let answer = answer.map(tonic::Response::into_inner).map_err(|failed| with_node(node, failed.error));
+        let answer = answer
+            .map(tonic::Response::into_inner)
+            .map_err(|failed| with_node(&self.member_name(node), failed.error));
         answer.inspect_err(|error| self.learn_users_revision(error))
     }
 }
 
 /// Names the node in the error message, unless the error would be the same on any other node.
-fn with_node(node: NodeId, mut error: Error) -> Error {
+fn with_node(node: &str, mut error: Error) -> Error {
     if !matches!(error.reason, Reason::PreconditionFailed | Reason::Moved | Reason::PartitionHalted) {
         error.message = format!("{node}: {}", error.message);
     }
@@ -301,7 +302,7 @@ fn with_node(node: NodeId, mut error: Error) -> Error {
 
 /// Returns the error for a response that belongs to a different kind of call. If the call was a write, it may have
 /// taken effect.
-fn mismatched(node: NodeId) -> Error {
+fn mismatched(node: &str) -> Error {
     Error::new(Reason::Internal, format!("{node}: the response does not match the request"))
 }
 
@@ -317,6 +318,7 @@ fn call(op: &Op, attempt: Option<Attempt>) -> Call {
         Precondition::Absent => Some(Condition::Absent(true)),
         Precondition::Version(version) => Some(Condition::Version(version)),
         Precondition::CreateRevision(revision) => Some(Condition::CreateRevision(revision)),
+        Precondition::Etag(etag) => Some(Condition::Etag(etag.into())),
     };
     let precondition = condition.map(|condition| v1::Precondition { condition: Some(condition) });
     let (request_id, known_revision) = to_wire(attempt);

@@ -47,6 +47,11 @@ impl<N: Backend> Cluster for Service<N> {
         respond(Clock::of(&request).unary().read(self.node.cluster_info()).await.map(info))
     }
 
+    async fn identify(&self, _: Request<v1::IdentifyRequest>) -> RpcResult<v1::IdentifyResponse> {
+        let node = self.node.name().to_string();
+        respond(self.node.served_cluster().map(|cluster_id| v1::IdentifyResponse { cluster_id, node }))
+    }
+
     async fn list_nodes(&self, request: Request<v1::ListNodesRequest>) -> RpcResult<v1::ListNodesResponse> {
         respond(self.info_for(&request).await.map(|info| v1::ListNodesResponse { nodes: nodes(info.nodes) }))
     }
@@ -95,11 +100,7 @@ impl<N: Backend> Cluster for Service<N> {
     async fn leave(&self, request: Request<v1::LeaveRequest>) -> RpcResult<v1::LeaveResponse> {
         let limit = Clock::of(&request).unary();
         let by = Origin::of(&request).actor();
-        let v1::LeaveRequest { node: name, cancel } = request.into_inner();
-        let done = match cancel {
-            true => limit.write(self.node.cancel_leave(&name, &by, limit.node)).await,
-            false => limit.write(self.node.leave(&name, &by, limit.node)).await,
-        };
+        let done = limit.write(self.node.leave(&request.get_ref().node, &by, limit.node)).await;
         respond(done.map(|()| v1::LeaveResponse {}))
     }
 

@@ -1,9 +1,8 @@
-//! The `grpc.health.v1` service: reports SERVING while the node has no problems, and NOT_SERVING otherwise and during
+//! The `grpc.health.v1` service: reports SERVING while the node is ready, and NOT_SERVING otherwise and during
 //! shutdown.
 //!
 //! `Check` reads the node's current state, so that its result agrees with `/readyz`. `Watch` reports a change within
-//! [`INTERVAL`]. The service manager may be notified that the node is ready before this service reports SERVING,
-//! because some problems, such as low disk space, do not prevent a node from starting.
+//! [`INTERVAL`]. A node that is drained or fenced reports NOT_SERVING, although its start has succeeded.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -71,7 +70,7 @@ impl<N: Backend> Health<N> {
 
     async fn refresh(&self) {
         let mut reported = self.reported.lock().await;
-        let now = match self.node.problems().is_empty() {
+        let now = match self.node.unready().is_empty() {
             true => ServingStatus::Serving,
             false => ServingStatus::NotServing,
         };

@@ -29,7 +29,7 @@ use crate::service::Backend;
 use crate::service::admission::caller::{Caller, Origin};
 use crate::service::admission::fair_share::{Grant, Resource, Share};
 use crate::service::server::deadline::Clock;
-use crate::transport::{CLUSTER, REQUESTED_CLUSTER};
+use crate::transport::REQUESTED_CLUSTER;
 use crate::types::PartitionId;
 
 /// Number of pages that a scan reads ahead, so that the next page is read while the current one is sent to the client.
@@ -46,13 +46,6 @@ pub(in crate::service) fn check_cluster(node: &impl Backend, cluster: Option<&st
     let Some(cluster) = cluster.filter(|id| !node.belongs_to_cluster(id)) else { return Ok(()) };
     let message = "the call is addressed to a cluster that this node does not belong to";
     Err(Error::new(Reason::Unavailable, message).with(REQUESTED_CLUSTER, excerpt(cluster)))
-}
-
-impl<N: Backend> Service<N> {
-    fn check_cluster<T>(&self, request: &Request<T>) -> Result<()> {
-        let cluster = request.metadata().get(CLUSTER);
-        check_cluster(&*self.node, cluster.map(|id| String::from_utf8_lossy(id.as_bytes())).as_deref())
-    }
 }
 
 impl<N> Service<N> {
@@ -94,7 +87,6 @@ impl<N: Backend> Kv for Service<N> {
     async fn put(&self, request: Request<v1::PutRequest>) -> RpcResult<v1::PutResponse> {
         let (limit, caller) = (Clock::of(&request).unary(), Caller::of(&request));
         let written = async {
-            self.check_cluster(&request)?;
             let write = request::put(request.into_inner(), &caller)?;
             limit.write(async { Ok(self.node.write(write, limit.node).await) }).await
         };
@@ -104,7 +96,6 @@ impl<N: Backend> Kv for Service<N> {
     async fn delete(&self, request: Request<v1::DeleteRequest>) -> RpcResult<v1::DeleteResponse> {
         let (limit, caller) = (Clock::of(&request).unary(), Caller::of(&request));
         let written = async {
-            self.check_cluster(&request)?;
             let write = request::delete(request.into_inner(), &caller)?;
             limit.write(async { Ok(self.node.write(write, limit.node).await) }).await
         };
@@ -114,7 +105,6 @@ impl<N: Backend> Kv for Service<N> {
     async fn touch(&self, request: Request<v1::TouchRequest>) -> RpcResult<v1::TouchResponse> {
         let (limit, caller) = (Clock::of(&request).unary(), Caller::of(&request));
         let written = async {
-            self.check_cluster(&request)?;
             let write = request::touch(request.into_inner(), &caller)?;
             limit.write(async { Ok(self.node.write(write, limit.node).await) }).await
         };
@@ -124,7 +114,6 @@ impl<N: Backend> Kv for Service<N> {
     async fn add(&self, request: Request<v1::AddRequest>) -> RpcResult<v1::AddResponse> {
         let (limit, caller) = (Clock::of(&request).unary(), Caller::of(&request));
         let written = async {
-            self.check_cluster(&request)?;
             let write = request::add(request.into_inner(), &caller)?;
             limit.write(async { Ok(self.node.write(write, limit.node).await) }).await
         };
@@ -133,10 +122,9 @@ impl<N: Backend> Kv for Service<N> {
 
     async fn get(&self, request: Request<v1::GetRequest>) -> RpcResult<v1::GetResponse> {
         let (limit, caller) = (Clock::of(&request).unary(), Caller::of(&request));
-        let (is_addressed_here, share) = (self.check_cluster(&request), Origin::of(&request).share.clone());
+        let share = Origin::of(&request).share.clone();
         let request = request.into_inner();
         let read = async {
-            is_addressed_here?;
             let key = request::key(request.key.clone(), Action::Read, &caller)?;
             let consistency = request::consistency(request.consistency)?;
             limit.read(async { Ok(self.node.get(key, consistency, limit.node).await) }).await
@@ -154,7 +142,6 @@ impl<N: Backend> Kv for Service<N> {
         // If the client sets no timeout, use the longest one, because the duration of a scan depends on the size of its
         // range, and because the client can resume an interrupted scan. Each page also has its own deadline.
         let deadline = Clock::of(&request).limit(CALL_DEADLINE_MAX, CALL_DEADLINE_MAX).node;
-        self.check_cluster(&request).map_err(|error| to_status(&error))?;
         let Origin { share, caller, .. } = Origin::of(&request).clone();
         let request = request.into_inner();
         let scan = || {
@@ -194,7 +181,6 @@ impl<N: Backend> Kv for Service<N> {
     ) -> RpcResult<v1::BatchWriteResponse> {
         let (limit, caller) = (Clock::of(&request).unary(), Caller::of(&request));
         let written = async {
-            self.check_cluster(&request)?;
             count_items(&request, request.get_ref().operations.len())?;
             let batch = request::batch(request.into_inner(), &caller)?;
             let ops = batch.ops.clone();
@@ -217,7 +203,6 @@ impl<N: Backend> Kv for Service<N> {
     async fn batch_get(&self, request: Request<v1::BatchGetRequest>) -> RpcResult<v1::BatchGetResponse> {
         let (limit, caller) = (Clock::of(&request).unary(), Caller::of(&request));
         let read = async {
-            self.check_cluster(&request)?;
             count_items(&request, request.get_ref().keys.len())?;
             let (origin, request) = (Origin::of(&request).clone(), request.into_inner());
             let consistency = request::consistency(request.consistency)?;

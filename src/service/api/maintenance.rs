@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
 use crate::error::{Result, to_status};
-use crate::node::Node;
+use crate::node::{Joined, Node};
 use crate::proto::v1;
 use crate::proto::v1::maintenance_server::Maintenance;
 use crate::service::admission::caller::Origin;
@@ -52,25 +52,16 @@ impl Maintenance for Service {
         respond(started.map(|()| v1::CompactResponse {}))
     }
 
-    async fn change_setting(
-        &self,
-        request: Request<v1::ChangeSettingRequest>,
-    ) -> RpcResult<v1::ChangeSettingResponse> {
-        let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
-        let v1::ChangeSettingRequest { name, value } = request.into_inner();
-        let changed = limit.write(self.node.change_setting(&name, &value, &by, limit.node)).await;
-        respond(changed.map(|()| v1::ChangeSettingResponse {}))
-    }
-
     async fn plan_change(&self, request: Request<v1::PlanChangeRequest>) -> RpcResult<v1::Plan> {
         let limit = Clock::of(&request).unary();
-        respond(limit.read(self.node.plan_change(&request.get_ref().change)).await)
+        respond(limit.read(self.node.plan_change(&request.get_ref().change, limit.node)).await)
     }
 
     async fn apply_plan(&self, request: Request<v1::ApplyPlanRequest>) -> RpcResult<v1::ApplyPlanResponse> {
         let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
         let applied = limit.write(self.node.apply_plan(&request.get_ref().id, &by, limit.node)).await;
-        respond(applied.map(|()| v1::ApplyPlanResponse {}))
+        let response = |Joined { node, is_member }| v1::ApplyPlanResponse { node, is_member };
+        respond(applied.map(|joined| joined.map(response).unwrap_or_default()))
     }
 
     async fn list_moves(&self, request: Request<v1::ListMovesRequest>) -> RpcResult<v1::ListMovesResponse> {
@@ -94,12 +85,9 @@ impl Maintenance for Service {
         respond(drained.map(|()| v1::DrainResponse {}))
     }
 
-    async fn replace_node(
-        &self,
-        request: Request<v1::ReplaceNodeRequest>,
-    ) -> RpcResult<v1::ReplaceNodeResponse> {
+    async fn unfence(&self, request: Request<v1::UnfenceRequest>) -> RpcResult<v1::UnfenceResponse> {
         let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
-        let replaced = limit.write(self.node.replace_node(&request.get_ref().node, &by, limit.node)).await;
-        respond(replaced.map(|()| v1::ReplaceNodeResponse {}))
+        let changed = limit.write(self.node.unfence(&request.get_ref().node, &by)).await;
+        respond(changed.map(|changed| v1::UnfenceResponse { changed }))
     }
 }

@@ -44,7 +44,7 @@ fn missing(what: &str) -> Error {
 #[tonic::async_trait]
 impl Peer for Service {
     async fn hello(&self, request: Request<v1::HelloRequest>) -> RpcResult<v1::HelloResponse> {
-        Ok(Response::new(self.node.peer_hello(request.into_inner())))
+        Ok(Response::new(self.node.peer_hello(request.into_inner()).await))
     }
 
     async fn prepare(&self, request: Request<v1::PrepareRequest>) -> RpcResult<v1::PrepareResponse> {
@@ -61,7 +61,7 @@ impl Peer for Service {
         let admitted = async {
             let request = request.into_inner();
             let node = request.node.ok_or_else(|| missing("node"))?;
-            self.node.peer_admit(node, request.cluster_version_max, limit.node).await
+            self.node.peer_admit(node, limit.node).await
         };
         respond(limit.write(admitted).await)
     }

@@ -53,7 +53,7 @@ fn precondition(precondition: Option<v1::Precondition>) -> Result<Precondition> 
     let Some(precondition) = precondition else { return Ok(Precondition::None) };
     match precondition.condition {
         None => {
-            Err(invalid("the precondition is empty; set version or absent = true, or omit the precondition"))
+            Err(invalid("the precondition is empty; set etag or absent = true, or omit the precondition"))
         }
         Some(Condition::Version(0)) => {
             Err(invalid("the precondition requires version 0, which no key has; use absent = true instead"))
@@ -61,12 +61,18 @@ fn precondition(precondition: Option<v1::Precondition>) -> Result<Precondition> 
         Some(Condition::Version(version)) => Ok(Precondition::Version(version)),
         Some(Condition::Absent(true)) => Ok(Precondition::Absent),
         Some(Condition::Absent(false)) => {
-            Err(invalid("the precondition has absent = false; set version, or omit the precondition"))
+            Err(invalid("the precondition has absent = false; set etag, or omit the precondition"))
         }
         Some(Condition::CreateRevision(0)) => {
             Err(invalid("the precondition requires create_revision 0, which no key has; use absent = true"))
         }
         Some(Condition::CreateRevision(revision)) => Ok(Precondition::CreateRevision(revision)),
+        Some(Condition::Etag(v1::Etag { create_revision: 0, .. } | v1::Etag { version: 0, .. })) => {
+            Err(invalid("the etag of the precondition contains 0, which no key has; use absent = true"))
+        }
+        Some(Condition::Etag(v1::Etag { create_revision, version })) => {
+            Ok(Precondition::Etag(rushkv_client::Etag { create_revision, version }))
+        }
     }
 }
 

@@ -44,6 +44,7 @@ use crate::service::admission::{refusal_log, response};
 use crate::service::api::pipeline::ShutdownSignal;
 use crate::service::api::{cluster, health, kv, legacy, maintenance, peer, users};
 use crate::tls::Tls;
+use crate::transport::CLUSTER;
 
 /// The sockets that the server accepts connections on.
 #[derive(Debug)]
@@ -189,6 +190,9 @@ async fn accept(
 type Handler =
     Box<dyn Fn(Request<RequestBody>) -> BoxFuture<Response<tonic::body::Body>, Infallible> + Send + Sync>;
 
+/// Fails unless the node belongs to the cluster with this id.
+type ClusterCheck = Box<dyn Fn(&str) -> Result<(), Error> + Send + Sync>;
+
 /// Dispatches calls to services by name, and holds the state that all calls share.
 pub(super) struct Dispatch {
     services: HashMap<&'static str, Handler>,
@@ -196,6 +200,7 @@ pub(super) struct Dispatch {
     /// `None` if the port only accepts plaintext.
     pub(super) tls: Option<Arc<Tls>>,
     pub(super) is_disk_fast: Arc<dyn Fn() -> bool + Send + Sync>,
+    check_cluster: ClusterCheck,
     pub(super) metrics: Arc<metrics::Grpc>,
     pub(super) pools: Arc<Pools>,
     /// One permit per connection from a client.
@@ -235,6 +240,8 @@ impl Dispatch {
         let authenticator = Authenticator::new(node.clone(), metrics.clone());
         let reader = node.clone();
         let is_disk_fast = Arc::new(move || reader.is_disk_fast());
+        let member = node.clone();
+        let check_cluster = Box::new(move |id: &str| kv::check_cluster(&*member, Some(id)));
         let kv = kv::Service::new(node.clone(), metrics.clone());
         let (max, probe_max) = (limits::DECODE_BYTES_MAX, limits::PROBE_BYTES_MAX);
         let mut services: Vec<(&'static str, Handler)> = vec![
@@ -294,6 +301,7 @@ impl Dispatch {
             authenticator,
             tls,
             is_disk_fast,
+            check_cluster,
             metrics,
             pools,
             clients: Arc::new(Semaphore::new(options.connections_max)),
@@ -354,6 +362,13 @@ impl Dispatch {
         }
         let path = request.uri().path();
         let method = access::method(path).ok_or_else(|| unknown_method(path))?;
+        // Check this first, because another cluster would reject the token, and the client would not try the next node. A
+        // pipeline checks each of its calls instead.
+        if let Some(cluster) =
+            request.headers().get(CLUSTER).filter(|_| method.lifetime != Lifetime::Pipelined)
+        {
+            (self.check_cluster)(&String::from_utf8_lossy(cluster.as_bytes()))?;
+        }
         let caller = self.authenticator.identify(method, request.headers(), connection)?;
         let share = caller.share(connection).clone();
         response::check_room(method, &share)?;

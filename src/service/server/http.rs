@@ -1,7 +1,7 @@
 //! The HTTP server: `/metrics` for Prometheus, `/livez` and `/readyz` for supervisors and load balancers.
 //!
 //! A node is live while all of its event loops respond. A node that is not live should be restarted. A node is ready
-//! while it has no problems. A node that is not ready either recovers after some time or needs an operator.
+//! unless another node would serve clients better: see `node/readiness.rs`.
 //!
 //! Anyone may check whether the node is live and ready. To read the metrics or the details of problems, clients need
 //! TLS and the token of a user with the rule `monitor`. Neither is needed if the node is not secured, if only the local
@@ -169,7 +169,7 @@ impl<N: Backend> Responder<N> {
                 self.respond_to_probe(request, client, &problem)
             }
             "/readyz" => {
-                let problems = self.node.problems();
+                let problems = self.node.unready();
                 let lines =
                     problems.iter().map(|problem| format!("{}: {}\n", problem.reason, problem.message));
                 self.respond_to_probe(request, client, &lines.collect::<String>())

@@ -116,10 +116,7 @@ async fn prepared_node_does_not_create_another_cluster(engine: Engine) {
     away.start();
     expect_startup_error(
         &mut away,
-        &[
-            "takes part in a bootstrap as \"node3\", but node_id is \"renamed\"",
-            "start with an empty data_dir",
-        ],
+        &["takes part in a bootstrap as \"node3\", but node_id is \"renamed\"", "start with a new data_dir"],
     );
     let mut away = away.with_name("node3");
     let mut foreign = daemon(&dir, "node0", engine).env(PEERS, &away.address());
@@ -243,10 +240,7 @@ async fn cluster_with_data_does_not_dissolve(engine: Engine) {
     let mut client = KvClient::new(nodes[1].channel());
     client.delete(DeleteRequest { key: "k".into(), ..Default::default() }).await.unwrap();
     let (joined, why) = join(&nodes[0], &nodes[1]).await;
-    assert!(
-        !joined && why.contains("has accepted writes") && why.contains("let the other node join"),
-        "{why}"
-    );
+    assert!(!joined && why.contains("has accepted writes") && why.contains("rushkv-cli export"), "{why}");
     let response = ctl(&nodes[0], &["cluster", "join", &nodes[1].address()]);
     assert!(!response.0 && response.1.contains("has accepted writes"), "{response:?}");
     put(&nodes[1].channel(), "k", "still").await.unwrap();
@@ -353,7 +347,7 @@ async fn copied_data_directory_of_a_member_is_rejected(engine: Engine) {
     nodes[2].start();
     wait_until_one_cluster(&mut nodes, "after a node was stopped and copied").await;
     copy.start();
-    expect_startup_error(&mut copy, &["on a copy of this data directory", "start it with an empty data_dir"]);
+    expect_startup_error(&mut copy, &["on a copy of this data directory", "start it with a new data_dir"]);
     assert_eq!(wait_until_one_cluster(&mut nodes, "after the copy was rejected").await, id);
 }
 
@@ -377,7 +371,7 @@ async fn copied_data_directories_do_not_bootstrap(engine: Engine) {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let refused = if copy.has_exited() { &mut copy } else { &mut nodes[1] };
-    expect_startup_error(refused, &["runs on a copy of this node's data directory", "empty data_dir"]);
+    expect_startup_error(refused, &["runs on a copy of this node's data directory", "new data_dir"]);
 }
 
 fn copy_dir(from: &std::path::Path, to: &std::path::Path) {
@@ -401,7 +395,7 @@ async fn member_with_a_wiped_disk_must_be_removed_first(engine: Engine) {
     nodes[2].kill();
     std::fs::remove_dir_all(&nodes[2].data_dir).unwrap();
     nodes[2].start();
-    let why = ["node3 is member n3 with another data directory", "(rushkvctl cluster leave node3 --yes)"];
+    let why = ["node3 is a member with another data directory", "(rushkvctl cluster leave node3 --yes)"];
     expect_startup_error(&mut nodes[2], &why);
     // Follow the hint in the error: once the member has left, its name must be usable again.
     let response = ctl(&nodes[0], &["cluster", "leave", "node3", "--yes"]);

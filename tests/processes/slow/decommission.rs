@@ -31,7 +31,7 @@ async fn removed_node_reports_its_removal() {
     let left = cluster.nodes[2].channel();
     let mut watch =
         ClusterClient::new(left.clone()).watch_topology(WatchTopologyRequest {}).await.unwrap().into_inner();
-    client.leave(LeaveRequest { node: "node3".into(), cancel: false }).await.unwrap();
+    client.leave(LeaveRequest { node: "node3".into() }).await.unwrap();
     cluster.wait_for_members(0, &["node1", "node2"], |replicas| replicas == 8).await;
     let started = Instant::now();
     loop {
@@ -39,7 +39,7 @@ async fn removed_node_reports_its_removal() {
         if let [problem] = &response.problems[..]
             && problem.reason == "NODE_REMOVED"
         {
-            assert!(problem.message.contains("empty data_dir"), "{problem:?}");
+            assert!(problem.message.contains("new data_dir"), "{problem:?}");
             assert_eq!(response.partition_count, 0, "the node has no partitions any more");
             break;
         }
@@ -91,10 +91,9 @@ async fn removed_node_reports_its_removal() {
     cluster.wait_for_members(0, &["node1", "node2", "node3"], |replicas| replicas == 8).await;
 }
 
-/// A node forwards a Leave request to the leader, but the connection breaks before the response arrives. The client
-/// must get an unknown outcome, even though the request can't be sent to another node.
+/// A change can't be planned without a leader of group 0. It must not take effect when the leader returns.
 #[tokio::test(flavor = "multi_thread")]
-async fn interrupted_leave_has_an_unknown_outcome() {
+async fn a_leave_without_a_leader_does_not_happen() {
     let mut cluster = Cluster::start(3, "fjall").await;
     cluster.wait_for_members(0, &["node1", "node2", "node3"], |replicas| replicas == 8).await;
     let leader = info(cluster.nodes[0].channel()).await.unwrap().leader;
@@ -105,7 +104,7 @@ async fn interrupted_leave_has_an_unknown_outcome() {
     cluster.nodes[leader].pause();
     cluster.nodes[other].pause();
     let mut client = ClusterClient::new(cluster.nodes[asked].channel());
-    let request = LeaveRequest { node: format!("node{}", other + 1), cancel: false };
+    let request = LeaveRequest { node: format!("node{}", other + 1) };
     let mut leaving = tokio::spawn(async move { client.leave(request).await });
     // The call waits for the leader, since the remaining node can't elect another one.
     let early = tokio::time::timeout(Duration::from_secs(1), &mut leaving).await;
@@ -113,10 +112,11 @@ async fn interrupted_leave_has_an_unknown_outcome() {
     cluster.nodes[leader].kill();
     let status = leaving.await.unwrap().unwrap_err();
     cluster.nodes[other].resume();
-    let error = from_status(&status, Happened::No);
-    assert_eq!((error.reason, error.happened()), (Reason::OutcomeUnknown, Happened::Unknown), "{error}");
+    let error = from_status(&status, Happened::Unknown);
+    assert_eq!((error.reason, error.happened()), (Reason::Unavailable, Happened::No), "{error}");
     cluster.nodes[leader].start();
     cluster.wait_until_serving().await;
+    cluster.wait_for_members(0, &["node1", "node2", "node3"], |replicas| replicas == 8).await;
 }
 
 /// While a node is down, its replicas move to another node. They move back later, with new ids. The node must destroy
@@ -187,13 +187,13 @@ async fn a_cancelled_leave_keeps_the_node_and_its_replicas() {
     let cluster = Cluster::start(4, "fjall").await;
     let client = Client::connect(&cluster.nodes[0].address()).unwrap().with_timeout(WAIT_MAX);
     wait_for_node4(&client, NodeState::Active, 0).await;
-    // Without the pause, the node could be removed before the cancellation arrives.
     client.control_moves(MoveControl::Pause).await.unwrap();
-    client.leave("node4").await.unwrap();
-    wait_for_node4(&client, NodeState::Leaving, 6).await;
-    client.cancel_leave("node4").await.unwrap();
-    wait_for_node4(&client, NodeState::Active, 0).await;
+    assert!(client.leave("node4").await.unwrap_err().message.contains("paused"));
     client.control_moves(MoveControl::Resume).await.unwrap();
+    // The removal takes many steps, each of which waits for a background loop.
+    client.leave("node4").await.unwrap();
+    assert!(client.join(&cluster.nodes[3].address()).await.unwrap().is_member);
+    wait_for_node4(&client, NodeState::Active, 0).await;
     cluster.wait_for_members(0, &MEMBERS, |replicas| replicas == 6).await;
 }
 
@@ -255,8 +255,10 @@ async fn add_node_while_another_is_down(engine: &'static str) -> Cluster {
 }
 
 async fn remove_added_node(cluster: &mut Cluster) {
-    let mut client = ClusterClient::new(cluster.nodes[0].channel());
-    client.leave(LeaveRequest { node: "node5".into(), cancel: false }).await.unwrap();
+    let client = Client::connect(&cluster.nodes[0].address()).unwrap().with_timeout(WAIT_MAX);
+    // The replicas can't move back while node4 is down, so only the join can be undone.
+    assert!(client.leave("node5").await.unwrap_err().message.contains("node4 does not respond"));
+    client.cancel_change(client.moves().await.unwrap().change).await.unwrap();
     cluster.nodes[3].start();
     cluster.wait_for_members(0, &MEMBERS, |replicas| replicas == 6).await;
 }

@@ -15,7 +15,8 @@ use rushkv::proto::v1::cluster_client::ClusterClient;
 use rushkv::proto::v1::kv_client::KvClient;
 use rushkv::proto::v1::{Consistency, GetRequest, JoinRequest};
 use rushkv_testkit::bootstrap::{
-    Engine, PEERS, ctl, daemon, logs, new_nodes, wait_for_log, wait_until_one_cluster,
+    Engine, PEERS, ctl, ctl_until, ctl_until_status, daemon, logs, new_nodes, wait_for_log,
+    wait_until_one_cluster,
 };
 use rushkv_testkit::cluster::{Cluster, WAIT_MAX, get, info, put};
 use rushkv_testkit::process::{Daemon, free_port};
@@ -39,29 +40,6 @@ async fn read_all_keys(node: &Daemon) {
             "key{number}: {read:?}\n{}",
             node.log()
         );
-    }
-}
-
-/// Runs rushkvctl until it succeeds and `is_done` accepts its output.
-async fn ctl_until(at: &Daemon, args: &[&str], is_done: impl Fn(&str) -> bool) -> String {
-    ctl_until_status(at, args, true, is_done).await
-}
-
-/// Runs rushkvctl until it succeeds (or fails, if `succeeds` is false) and `is_done` accepts its output.
-async fn ctl_until_status(
-    at: &Daemon,
-    args: &[&str],
-    succeeds: bool,
-    is_done: impl Fn(&str) -> bool,
-) -> String {
-    let started = Instant::now();
-    loop {
-        let (is_ok, output) = ctl(at, args);
-        if is_ok == succeeds && is_done(&output) {
-            return output;
-        }
-        assert!(started.elapsed() < WAIT_MAX, "{args:?}: {output}\n{}", at.log());
-        tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }
 

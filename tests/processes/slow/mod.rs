@@ -18,6 +18,7 @@ macro_rules! on_both_engines {
 }
 
 mod bootstrap;
+mod changes;
 mod churn;
 mod client_routing;
 mod decommission;
@@ -25,4 +26,5 @@ mod divergence;
 mod forwarding;
 mod hostile;
 mod member_faults;
+mod second_cluster;
 mod secured_cluster;

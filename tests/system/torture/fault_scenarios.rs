@@ -9,6 +9,7 @@ use rushkv::proto::v1::{ListNodesRequest, ListPartitionsRequest, ReplicaRole};
 
 use super::faults::expect_exit;
 use super::testbed::{DISK_RESERVE, DISK_RESERVE_MIB, NODES, Testbed};
+use rushkv_testkit::bootstrap::{PEERS, ctl_until_status};
 use rushkv_testkit::cluster::{WAIT_MAX, put};
 use rushkv_testkit::process::Daemon;
 
@@ -197,6 +198,50 @@ pub async fn replace_node(testbed: &mut Testbed<'_>, node: usize) {
     let stay: Vec<&str> = stay.iter().map(String::as_str).collect();
     testbed.cluster.wait_for_members(other, &stay, |_| true).await;
     testbed.cluster.nodes[node].start();
+}
+
+/// Starts a member without its data and without peers. The load must not use the cluster that it creates.
+pub async fn start_on_empty_disk(testbed: &mut Testbed<'_>, node: usize) {
+    let peers: Vec<String> = testbed.cluster.nodes.iter().map(Daemon::address).collect();
+    let victim = &mut testbed.cluster.nodes[node];
+    victim.kill();
+    let unmounted = victim.data_dir.with_extension("unmounted");
+    std::fs::rename(&victim.data_dir, &unmounted).unwrap();
+    victim.set(PEERS, None);
+    victim.start();
+    ctl_until_status(victim, &["cluster", "health"], false, |output| output.contains("NODE_FENCED")).await;
+    tokio::time::sleep(FAULT_DURATION).await;
+    victim.kill();
+    std::fs::remove_dir_all(&victim.data_dir).unwrap();
+    std::fs::rename(&unmounted, &victim.data_dir).unwrap();
+    victim.set(PEERS, Some(&peers.join(",")));
+    victim.start();
+}
+
+/// Applies two plans that were made for the same state, through different nodes. Exactly one may take effect.
+pub async fn two_changes(testbed: &mut Testbed<'_>, node: usize) {
+    let nodes = &testbed.cluster.nodes;
+    let client = |at: usize| rushkv::Client::connect(&nodes[at].address()).unwrap().with_timeout(WAIT_MAX);
+    let plan = async |at: usize| client(at).plan_change(&format!("leave {}", nodes[at].name)).await.unwrap();
+    let (next, third) = ((node + 1) % NODES, (node + 2) % NODES);
+    let started = Instant::now();
+    let leaving = loop {
+        let (first, second) = (plan(node).await, plan(next).await);
+        let (one, other) = (client(third), client(node));
+        match tokio::join!(one.apply_plan(&first.id), other.apply_plan(&second.id)) {
+            (Ok(_), Ok(_)) => panic!("both plans were applied\n{}", testbed.cluster.logs()),
+            (Ok(_), Err(_)) => break node,
+            (Err(_), Ok(_)) => break next,
+            // An election has made both plans impossible.
+            refused => assert!(started.elapsed() < WAIT_MAX, "{refused:?}"),
+        }
+    };
+    let stay: Vec<&str> = (0..NODES).filter(|at| *at != leaving).map(|at| nodes[at].name.as_str()).collect();
+    testbed.cluster.wait_for_members(third, &stay, |_| true).await;
+    let removed = &mut testbed.cluster.nodes[leaving];
+    removed.kill();
+    std::fs::remove_dir_all(&removed.data_dir).unwrap();
+    removed.start();
 }
 
 /// Waits until every group has three voters again after [`wipe`]. Until then, there may be only a single healthy copy

@@ -96,6 +96,14 @@ pub enum Fault {
     NewNodeAtOldAddress {
         node: usize,
     },
+    /// A member without peers starts on an empty disk, and creates a second cluster. Then its disk returns.
+    EmptyDisk {
+        node: usize,
+    },
+    /// Two operators remove this node and the next one at the same moment. The one that leaves joins again.
+    TwoChanges {
+        node: usize,
+    },
     /// A bit flips in a file of this kind while the node is down.
     FlippedBit {
         node: usize,
@@ -132,6 +140,8 @@ impl Fault {
             Fault::LongOutage { .. } => "killed while it receives a snapshot".into(),
             Fault::MoveAll => "all members move to new addresses".into(),
             Fault::NewNodeAtOldAddress { .. } => "new node at a dead member's address".into(),
+            Fault::EmptyDisk { .. } => "member starts on an empty disk".into(),
+            Fault::TwoChanges { .. } => "two changes at the same moment".into(),
             Fault::FlippedBit { kind, .. } => format!("flipped bit: {kind}"),
         }
     }
@@ -155,6 +165,8 @@ impl Fault {
             Fault::LongOutage { node: 0 },
             Fault::MoveAll,
             Fault::NewNodeAtOldAddress { node: 1 },
+            Fault::EmptyDisk { node: 0 },
+            Fault::TwoChanges { node: 1 },
         ]
     }
 
@@ -211,7 +223,7 @@ impl Rng {
 
     pub fn fault(&mut self) -> Fault {
         let node = self.pick(&[0, 1, 2]);
-        match self.below(43) {
+        match self.below(47) {
             0..=13 => Fault::Kill { node, away_ms: self.pick(&[0, 300, 2000]) },
             14 | 15 => Fault::KillAll,
             16..=19 => Fault::Pause { node, seconds: self.pick(&[1, 5, 15]) },
@@ -243,6 +255,8 @@ impl Rng {
             }
             40 => Fault::LongOutage { node },
             41 => Fault::MoveAll,
+            42 | 43 => Fault::EmptyDisk { node },
+            44 | 45 => Fault::TwoChanges { node },
             _ => Fault::NewNodeAtOldAddress { node },
         }
     }
@@ -322,6 +336,8 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed<'_>) -> (String, Instant
             bit_flips::flip_and_restart(testbed, node, kind, seed).await
         }
         Fault::LongOutage { node } => fault_scenarios::long_outage(testbed, node).await,
+        Fault::EmptyDisk { node } => fault_scenarios::start_on_empty_disk(testbed, node).await,
+        Fault::TwoChanges { node } => fault_scenarios::two_changes(testbed, node).await,
         Fault::MoveAll => fault_scenarios::move_all(testbed).await,
         Fault::NewNodeAtOldAddress { node } => fault_scenarios::start_at_old_address(testbed, node).await,
     }
@@ -333,7 +349,9 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed<'_>) -> (String, Instant
 pub async fn wait_for_recovery(fault: Fault, testbed: &mut Testbed<'_>) {
     testbed.cluster.wait_until_serving().await;
     match fault {
-        Fault::DataLoss { .. } => fault_scenarios::wait_for_all_voters(testbed).await,
+        Fault::DataLoss { .. } | Fault::TwoChanges { .. } => {
+            fault_scenarios::wait_for_all_voters(testbed).await
+        }
         Fault::LongOutage { node } => fault_scenarios::wait_for_snapshot(testbed, node).await,
         Fault::FlippedBit { node, .. } => bit_flips::wait_until_repaired(testbed, node).await,
         Fault::LowDisk { node, .. } => testbed.cluster.wait_until_caught_up(node).await,

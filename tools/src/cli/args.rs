@@ -9,7 +9,23 @@ use clap::{Args as ClapArgs, Parser, Subcommand, ValueEnum};
 
 use crate::terminal;
 use crate::terminal::{Common, text};
-use rushkv_client::Precondition;
+use rushkv_client::{Etag, Precondition, input, units};
+
+/// See [`terminal::Synonyms`].
+pub const SYNONYMS: &terminal::Synonyms = &[
+    ("set", "put KEY VALUE"),
+    ("setex", "put --ttl TIME KEY VALUE"),
+    ("setnx", "put --if-absent KEY VALUE"),
+    ("expire", "touch KEY TIME"),
+    ("keys", "scan --keys-only PREFIX"),
+    ("ls", "scan PREFIX"),
+    ("rm", "delete KEY"),
+    ("incrby", "incr KEY N"),
+    ("decr", "incr KEY -1"),
+    ("cas", "put --if-match ETAG KEY VALUE; get -o json prints the ETag"),
+    ("snapshot", "export FILE"),
+    ("--if-version", "--if-match ETAG; get -o json prints the ETag"),
+];
 
 const EXAMPLES: &str = r#"Examples:
   rushkv-cli put user:1 '{"name":"Alice","age":30}'
@@ -32,7 +48,8 @@ Long flags may start with a single dash, as in Go programs.
 In a batch, `;` separates commands, except inside balanced double quotes. Commands accept the same
 flags as on the command line. The value of a put is the rest of the command, including quotes, so
 write flags before the key. Quote a key that contains spaces: get "my key". Write -- before a key
-that starts with a dash: get -- -key. The exit code is that of the first command that failed."#;
+that starts with a dash: get -- -key. A line that starts with # is a comment. The exit code is that
+of the first command that failed."#;
 
 /// Read and write data in a RushKV cluster; import, export and benchmark it
 #[derive(Debug, Clone, Parser)]
@@ -72,7 +89,8 @@ pub enum Command {
     Get(Get),
     /// Delete a key, or all keys with a prefix; exits with 3 if there is no such key
     ///
-    /// With --prefix, the keys are counted first. Keys that are written after the count are kept.
+    /// With --prefix, the keys are counted first. Keys that are written after the count are kept, and
+    /// the exit code is then 4. A touch does not count as a write.
     #[command(visible_alias = "del")]
     Delete(Delete),
     /// Check whether a key exists: exits with 0 (yes), 3 (no) or another code (error)
@@ -89,10 +107,10 @@ pub enum Command {
     /// name. $RUSHKV_FENCING_TOKEN contains the fencing token for the command.
     ///
     /// If the lock can't be renewed, the command receives SIGTERM when a third of --ttl is left, and SIGKILL shortly
-    /// before the end. The exit code is then 5. The signals also reach the processes that the command has started,
-    /// unless it runs on a terminal.
+    /// before the end. It is ended in the same way if someone deletes the key. The exit code is then 5.
     ///
-    /// If these processes outlive the command, they receive SIGTERM, and SIGKILL after --ttl.
+    /// These signals, and those that this program receives, reach all processes that the command has started. If they
+    /// outlive the command, they receive SIGTERM, and SIGKILL after --ttl. Ctrl-Z has no effect while the lock is held.
     Lock(Lock),
     /// List keys and values in key order
     Scan(Scan),
@@ -112,6 +130,9 @@ pub enum Command {
     /// "value_base64". A key with "ttl_ms" expires after this time. Other fields are ignored. If a key occurs twice,
     /// the last value is kept.
     ///
+    /// The import fails if an export is incomplete or was changed. A file is checked before anything is written, and a
+    /// pipe at its end. The age of an export is subtracted from each time to live.
+    ///
     /// Failed batches are retried, even if their outcome is unknown, because writing the same value twice changes only
     /// the version of the key. A retry may overwrite newer values from other clients, so do not import keys that others
     /// write at the same time.
@@ -123,11 +144,23 @@ pub enum Command {
     ///
     /// Writes JSON lines in key order, in the format that import reads. The file contains every key that exists during
     /// the whole export. If a key is written during the export, the file contains its old or its new state. If a key
-    /// expires, the file contains the remaining time, which starts again with an import.
+    /// expires, the file contains its remaining time. The first line contains the time of the export, and the last one the
+    /// number of keys and a checksum.
     ///
     /// The data is written to a new file that only you can read, which is renamed to FILE when it is complete. If the
     /// export fails, FILE is unchanged. A killed export leaves a file FILE.*.partial behind.
     Export(Export),
+}
+
+impl Command {
+    /// Returns whether the command reads a value or records from stdin.
+    pub fn reads_stdin(&self) -> bool {
+        match self {
+            Command::Put(put) => put.value_file.as_deref().is_some_and(input::is_stdin),
+            Command::Import(import) => input::is_stdin(&import.file),
+            _ => false,
+        }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, ClapArgs)]
@@ -144,7 +177,7 @@ pub struct Put {
     #[arg(long, value_name = "FILE", conflicts_with_all = ["value", "text"])]
     pub value_file: Option<PathBuf>,
     /// Time until the key expires: 500ms, 30s, 12h, 90d [default: never]
-    #[arg(long, value_name = "TIME", value_parser = text::ttl)]
+    #[arg(long, value_name = "TIME", value_parser = text::duration)]
     pub ttl: Option<Duration>,
     #[command(flatten)]
     pub condition: PutCondition,
@@ -155,9 +188,9 @@ pub struct Put {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, ClapArgs)]
 pub struct PutCondition {
-    /// Write only if the key has this version
-    #[arg(long, value_name = "VERSION", conflicts_with = "if_absent")]
-    pub if_version: Option<u64>,
+    /// Write only if the key has not changed since `get -o json` printed this ETag
+    #[arg(long, value_name = "ETAG", conflicts_with = "if_absent")]
+    pub if_match: Option<Etag>,
     /// Write only if the key does not exist
     #[arg(long)]
     pub if_absent: bool,
@@ -165,8 +198,8 @@ pub struct PutCondition {
 
 impl PutCondition {
     pub fn precondition(self) -> Precondition {
-        match (self.if_version, self.if_absent) {
-            (Some(version), _) => Precondition::Version(version),
+        match (self.if_match, self.if_absent) {
+            (Some(etag), _) => Precondition::Etag(etag),
             (None, true) => Precondition::Absent,
             (None, false) => Precondition::None,
         }
@@ -187,11 +220,11 @@ pub struct Delete {
     /// The key
     #[arg(required_unless_present = "prefix")]
     pub key: Option<OsString>,
-    /// Delete only if the key has this version
-    #[arg(long, value_name = "VERSION")]
-    pub if_version: Option<u64>,
+    /// Delete only if the key has not changed since `get -o json` printed this ETag
+    #[arg(long, value_name = "ETAG")]
+    pub if_match: Option<Etag>,
     /// Delete all keys with this prefix, and print their number
-    #[arg(long, value_name = "PREFIX", conflicts_with_all = ["key", "if_version"])]
+    #[arg(long, value_name = "PREFIX", conflicts_with_all = ["key", "if_match"])]
     pub prefix: Option<OsString>,
     /// Delete a prefix without confirmation; required in batches and without a terminal
     #[arg(long)]
@@ -209,7 +242,7 @@ pub struct Touch {
     /// The key
     pub key: OsString,
     /// Time until the key expires: 500ms, 30s, 12h, 90d
-    #[arg(value_name = "TIME", value_parser = text::ttl)]
+    #[arg(value_name = "TIME", value_parser = text::duration)]
     pub ttl: Duration,
 }
 
@@ -238,10 +271,10 @@ pub struct Lock {
     /// How long the lock is held if it can't be renewed
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = text::duration)]
     pub ttl: Duration,
-    /// Value of the key while the lock is held, such as the address of a leader [default: a random id]
+    /// Value of the key while the lock is held, such as the address of a leader [default: HOST:PID:ID]
     #[arg(long, value_name = "TEXT")]
     pub value: Option<OsString>,
-    /// Maximum time to wait for the lock: 0, 30s, 12h [default: no limit]
+    /// Maximum time to wait for the lock, or for the cluster: 0, 30s, 12h [default: no limit]
     #[arg(long, value_name = "TIME", value_parser = text::period)]
     pub wait: Option<Duration>,
 }
@@ -343,7 +376,7 @@ pub struct Bench {
 }
 
 fn value_size(text: &str) -> Result<u64, String> {
-    let bytes = text::bytes(text)?;
+    let bytes = units::size(text).map_err(|invalid| invalid.to_string())?;
     let limit = rushkv_client::limits::VALUE_BYTES_MAX as u64;
     if bytes > limit {
         return Err(format!("value size is {bytes} bytes; the limit is {limit}"));
@@ -353,11 +386,14 @@ fn value_size(text: &str) -> Result<u64, String> {
 
 #[derive(Debug, Clone, PartialEq, ClapArgs)]
 pub struct Import {
-    /// The file to read; `-` is stdin
+    /// The file or pipe to read; `-` is stdin
     pub file: PathBuf,
     /// Continue an interrupted import of the same file
     #[arg(long)]
     pub resume: bool,
+    /// Keep the times to live in the file, instead of subtracting the age of the export
+    #[arg(long)]
+    pub keep_ttl: bool,
     /// Number of concurrent batches
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u8).range(1..=64))]
     pub in_flight: u8,

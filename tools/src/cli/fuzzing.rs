@@ -25,9 +25,9 @@ pub fn line(input: &[u8]) -> bool {
 /// change nothing.
 pub fn flags(input: &[u8]) -> bool {
     let words = || input.split(|byte| *byte == 0).map(|word| OsString::from_vec(word.to_vec()));
-    let once = go_flags::normalise(words(), &["server", "batch", "if-version"]);
+    let once = go_flags::normalise(words(), &["server", "batch", "if-match"]);
     assert_eq!(once.len(), words().count());
-    assert_eq!(go_flags::normalise(once.clone(), &["server", "batch", "if-version"]), once);
+    assert_eq!(go_flags::normalise(once.clone(), &["server", "batch", "if-match"]), once);
     true
 }
 
@@ -43,7 +43,7 @@ pub fn record(input: &[u8]) -> bool {
 pub fn line_seeds() -> Vec<Vec<u8>> {
     let lines = [
         "put k v; get k; delete k; exists k",
-        "put --if-version 3 k \"a;b\"; put --if-absent -- -k \\\"",
+        "put --if-match 3-1 k \"a;b\"; put --if-absent -- -k \\\"",
         "put \"a b\" v; put --value='' 'a b'; scan --prefix=\"a\\nb\"",
         "scan p --limit 3 --keys-only --reverse; scan --start a --end b",
         "get --help; cluster; stats; help; q; bench -c 2 -d 1s; import f.jsonl; export -",

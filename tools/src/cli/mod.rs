@@ -19,7 +19,7 @@ use std::process::ExitCode;
 
 use clap::CommandFactory as _;
 
-use super::terminal::{Fault, Outcome, Printer};
+use super::terminal::{Fault, Outcome, Printer, signals};
 use args::{Args, Command, Delete};
 use batch::line::Line;
 use rushkv_client::Client;
@@ -31,12 +31,13 @@ pub fn command() -> clap::Command {
 
 /// Runs the program with the arguments of the process.
 pub fn main() -> ExitCode {
+    signals::init();
     ExitCode::from(run(std::env::args_os().collect(), Printer::stdio()))
 }
 
 /// Runs one command line and returns its exit code.
 pub fn run(args: Vec<OsString>, mut printer: Printer) -> u8 {
-    let args: Args = match super::terminal::parse(args, &mut printer) {
+    let args: Args = match super::terminal::parse(args, args::SYNONYMS, &mut printer) {
         Ok(args) => args,
         Err(exit) => return exit,
     };
@@ -55,7 +56,8 @@ pub fn run(args: Vec<OsString>, mut printer: Printer) -> u8 {
         Err(fault) => return fail(&mut printer, &fault),
     };
     let stop_on_error = args.stop_on_error;
-    let mut session = Session { client, printer, is_alone: false, is_batch: false, stop_on_error };
+    let mut session =
+        Session { client, printer, is_alone: false, is_batch: false, stop_on_error, is_stdin_batch: false };
     let in_flight = args.in_flight.map(usize::from);
     let result = super::terminal::block_on(async {
         session.is_batch = args.command.is_none();
@@ -85,12 +87,16 @@ pub fn run(args: Vec<OsString>, mut printer: Printer) -> u8 {
                 session.is_batch = false;
                 prompt::run(&mut session).await
             }
-            (None, is_batch, None) => match in_flight {
-                Some(count) => {
-                    batch::concurrent::run(&mut session, batch::concurrent::read_stdin(is_batch), count).await
+            (None, is_batch, None) => {
+                session.is_stdin_batch = true;
+                match in_flight {
+                    Some(count) => {
+                        batch::concurrent::run(&mut session, batch::concurrent::read_stdin(is_batch), count)
+                            .await
+                    }
+                    None => session.stdin(is_batch).await,
                 }
-                None => session.stdin(is_batch).await,
-            },
+            }
         }
     });
     match result.and_then(|outcome| outcome).and_then(|exit| session.printer.finish(exit)) {
@@ -115,6 +121,8 @@ struct Session {
     is_batch: bool,
     /// Whether a batch stops at the first command whose exit code is not 0.
     stop_on_error: bool,
+    /// Whether stdin contains the batch. A command that read it would swallow the following ones.
+    is_stdin_batch: bool,
 }
 
 /// Returns a short name for a command, for error messages in a batch. It consists of the first two words of the
@@ -126,6 +134,9 @@ fn short_name(command: &str) -> String {
 
 impl Session {
     async fn run(&mut self, command: Command) -> Outcome {
+        if self.is_stdin_batch && command.reads_stdin() {
+            return Err(Fault::Usage("stdin contains the commands of the batch; use a file".into()));
+        }
         let exit = match command {
             Command::Put(args) => commands::data::put(self, args).await?,
             Command::Get(args) => commands::data::get(self, args).await?,
@@ -169,7 +180,6 @@ impl Session {
         let mut line = String::new();
         for number in 1.. {
             line.clear();
-            // Don't keep stdin locked, because a command may read it, too.
             let read = std::io::stdin().read_line(&mut line);
             if read.map_err(|error| Fault::local("reading stdin", error))? == 0 {
                 break;
@@ -204,7 +214,7 @@ impl Session {
     }
 
     /// Runs a command in text form. Returns its exit code, or `None` for `exit`. Errors are printed, and only affect
-    /// the exit code. An error is returned only if stdout was closed.
+    /// the exit code. An error is returned only if stdout was closed, or if a signal ends the batch.
     async fn line(&mut self, text: &str) -> Result<Option<u8>, Fault> {
         let outcome = match batch::line::parse(text) {
             Ok(None) => Ok(0),
@@ -215,15 +225,22 @@ impl Session {
             Err(fault) => Err(fault),
         };
         self.printer.flush()?;
-        match outcome {
-            Ok(exit) => Ok(Some(exit)),
-            Err(Fault::Pipe) => Err(Fault::Pipe),
+        let exit = match outcome {
+            Ok(exit) => exit,
+            Err(Fault::Pipe) => return Err(Fault::Pipe),
             Err(fault) => {
                 self.printer.set_command(self.is_batch.then(|| short_name(text)));
                 let exit = fail(&mut self.printer, &fault);
                 self.printer.set_command(None);
-                Ok(Some(exit))
+                exit
             }
+        };
+        match signals::take_received() {
+            // At the prompt, Ctrl-C only ends the command.
+            Some(number) if self.is_batch || number != signal_hook::consts::SIGINT => {
+                Err(Fault::Signal(number))
+            }
+            _ => Ok(Some(exit)),
         }
     }
 }

@@ -13,6 +13,7 @@ use rustyline::validate::Validator;
 use rustyline::{Config, Context, Editor, Helper};
 
 use super::Session;
+use crate::terminal::signals::{self, Listener};
 use crate::terminal::{Fault, Outcome};
 
 const PROMPT: &str = "rushkv> ";
@@ -77,12 +78,17 @@ pub(super) async fn run(session: &mut Session) -> Outcome {
         if !line.trim().is_empty() && line.len() <= HISTORY_LINE_BYTES_MAX {
             let _ = editor.add_history_entry(line.trim());
         }
+        let mut interrupts = Listener::interrupts();
         let exit = tokio::select! {
-            exit = session.line(&line) => exit?,
-            _ = tokio::signal::ctrl_c() => {
+            biased;
+            number = interrupts.next() => {
+                if signals::take_received() != Some(signal_hook::consts::SIGINT) {
+                    return Err(Fault::Signal(number));
+                }
                 session.printer.message("interrupted; the outcome of a write is unknown");
                 Some(0)
             }
+            exit = session.line(&line) => exit?,
         };
         if exit.is_none() {
             break;

@@ -10,15 +10,16 @@ use crate::terminal;
 use crate::terminal::{Common, text};
 
 const EXAMPLES: &str = "Examples:
-  rushkvctl cluster info
+  rushkvctl status
   rushkvctl cluster health && echo healthy
-  rushkvctl cluster upgrade-check && ssh node2 systemctl restart rushkv
+  rushkvctl cluster restart-check node2 && ssh node2 systemctl restart rushkv
   rushkvctl --server db1:8080,db2:8080 node list
   rushkvctl partition list -o json
   rushkvctl partition show user:1
-  rushkvctl plan leave node4
-  rushkvctl apply leave/node4/3f2a91c0
-  rushkvctl plan set replicas=5 --now
+  rushkvctl cluster join 10.0.0.4:8080 --wait
+  rushkvctl node replace node3 10.0.0.5:8080
+  rushkvctl cluster leave node4 --dry-run
+  rushkvctl cluster set replicas=5
   rushkvctl moves --watch
   rushkvctl node drain node2
   rushkvctl node compact node2
@@ -28,6 +29,52 @@ const EXAMPLES: &str = "Examples:
   rushkvctl user add app --allow 'read,write app/*'
 
 `cluster health` exits with 0 if the cluster is healthy, and with 5 otherwise.";
+
+/// See [`terminal::Synonyms`]. The first match counts.
+pub const SYNONYMS: &terminal::Synonyms = &[
+    ("node add", JOIN),
+    ("node join", JOIN),
+    ("member add", JOIN),
+    ("add", JOIN),
+    ("add-node", JOIN),
+    ("node remove", LEAVE),
+    ("node leave", LEAVE),
+    ("node delete", LEAVE),
+    ("node decommission", LEAVE),
+    (
+        "member remove",
+        "rushkvctl cluster leave NODE or, for a dead node, rushkvctl node replace NODE HOST:PORT",
+    ),
+    ("node restart", "rushkvctl cluster restart-check NODE, and then systemctl restart rushkv on the node"),
+    ("cluster remove", LEAVE),
+    ("del-node", LEAVE),
+    ("remove", "rushkvctl cluster leave NODE, or rushkvctl user remove NAME"),
+    ("replace", "rushkvctl node replace NODE [HOST:PORT]"),
+    ("member list", "rushkvctl node list"),
+    ("member", "rushkvctl node list"),
+    ("members", "rushkvctl node list"),
+    ("nodes", "rushkvctl node list"),
+    ("endpoint health", "rushkvctl cluster health"),
+    ("health", "rushkvctl cluster health"),
+    ("info", "rushkvctl cluster info"),
+    ("cluster status", "rushkvctl status"),
+    ("node status", "rushkvctl status"),
+    ("endpoint", "rushkvctl status"),
+    ("drain", "rushkvctl node drain NODE"),
+    ("cordon", "rushkvctl node drain NODE"),
+    ("uncordon", "rushkvctl node undrain NODE"),
+    ("rebalance", "rushkvctl cluster rebalance"),
+    ("plan", "the command for the change with --dry-run, such as rushkvctl cluster leave NODE --dry-run"),
+    ("apply", "the command for the change with --plan, such as rushkvctl cluster leave NODE --plan ID"),
+    ("pause", "rushkvctl moves pause"),
+    ("resume", "rushkvctl moves resume"),
+    ("cancel", "rushkvctl moves cancel"),
+    ("--cancel", "rushkvctl moves cancel, or rushkvctl cluster join with the address of the leaving node"),
+    ("upgrade-check", "rushkvctl cluster restart-check"),
+    ("--for-restart", "rushkvctl cluster restart-check NODE"),
+];
+const JOIN: &str = "rushkvctl cluster join HOST:PORT";
+const LEAVE: &str = "rushkvctl cluster leave NODE";
 
 const USER_EXAMPLES: &str = "Examples:
   rushkvctl user add app --allow 'read,write app/*'
@@ -66,6 +113,8 @@ pub struct Args {
 
 #[derive(Debug, Clone, PartialEq, Subcommand)]
 pub enum Command {
+    /// Show health, nodes, moves and problems on one screen
+    Status,
     /// Show the state of the cluster, and add or remove nodes
     #[command(subcommand)]
     Cluster(Cluster),
@@ -75,35 +124,18 @@ pub enum Command {
     /// List partitions, and compare their replicas
     #[command(subcommand)]
     Partition(Partition),
-    /// Preview a change to the cluster
-    ///
-    /// The plan shows which replicas would move, the size of their data, how many failures the cluster would tolerate,
-    /// and every reason why the change is impossible. To apply the plan, use `rushkvctl apply`, or add --now.
-    Plan(Plan),
-    /// Apply a plan
-    ///
-    /// Fails if the cluster has changed since the plan was made.
-    Apply {
-        /// ID of the plan, which `rushkvctl plan` prints
-        plan: String,
-    },
-    /// List the replicas that are moving or waiting to move
+    /// Add a node; short for `cluster join`
+    Join(Join),
+    /// Remove a node; short for `cluster leave`
+    Leave(Leave),
+    /// List the replicas that are moving; pause, resume or cancel moves
     Moves {
         /// Show the progress until all replicas have moved
         #[arg(long)]
         watch: bool,
+        #[command(subcommand)]
+        control: Option<Moves>,
     },
-    /// Pause all moves, for example during a peak in load
-    ///
-    /// Copies in progress are completed. Until `rushkvctl resume`, the cluster does not replace a node that fails.
-    Pause,
-    /// Resume moves after a pause
-    Resume,
-    /// Undo the last change that moved replicas
-    ///
-    /// This restores the members, the weights, the number of replicas and the placement. A node that has joined leaves
-    /// again. A change can't be cancelled once all replicas have moved, or a node has failed or left.
-    Cancel,
     /// Create or replace the secret of a cluster, and print its certificate authority
     #[command(subcommand)]
     Secret(Secret),
@@ -120,45 +152,53 @@ pub enum Command {
     Audit,
 }
 
-#[derive(Debug, Clone, PartialEq, clap::Args)]
-pub struct Plan {
-    #[command(subcommand)]
-    pub change: PlannedChange,
-
-    /// Apply the plan immediately, unless the cluster would tolerate fewer failures or keep fewer copies of the data
-    #[arg(long, global = true)]
-    pub now: bool,
+#[derive(Debug, Clone, PartialEq, Subcommand)]
+pub enum Moves {
+    /// Pause all moves, for example during a peak in load
+    ///
+    /// Copies in progress are completed. Until `rushkvctl moves resume`, the cluster does not replace a node that fails.
+    Pause,
+    /// Resume moves after a pause
+    Resume,
+    /// Undo the last change that moved replicas
+    ///
+    /// This restores the members, the weights, the number of replicas and the placement. A node that has joined leaves
+    /// again. A change can't be cancelled once all replicas have moved, or a node has failed or left.
+    Cancel,
 }
 
-#[derive(Debug, Clone, PartialEq, Subcommand)]
-pub enum PlannedChange {
-    /// Add a node, which must be a single-node cluster that has never accepted writes
-    Join {
-        /// Address of the node (host:port)
-        address: String,
-    },
-    /// Move all replicas off a node, then remove it from the cluster
-    Leave {
-        /// Name of the node
-        node: String,
-    },
-    /// Move the replicas of a node that is down to other nodes
-    ///
-    /// The node stays a member, and can return. To remove it afterwards, use `rushkvctl cluster leave`.
-    Replace {
-        /// Name of the node
-        node: String,
-        /// Address (host:port) of a new node that joins and takes over the replicas
-        address: Option<String>,
-    },
-    /// Change the number of replicas, or the weight of a node
-    Set {
-        /// replicas=5, or weight NODE=2
-        #[arg(required = true, num_args = 1..=2)]
-        change: Vec<String>,
-    },
-    /// Distribute the replicas according to the weights of the nodes
-    Rebalance,
+/// The flags of all commands that print a plan and carry it out.
+#[derive(Debug, Clone, PartialEq, clap::Args)]
+pub struct PlanFlags {
+    /// Print the plan and its ID, and change nothing
+    #[arg(long, conflicts_with_all = ["plan", "wait"])]
+    pub dry_run: bool,
+    /// Carry out exactly this plan from --dry-run; fails if the cluster has changed since
+    #[arg(long, value_name = "ID")]
+    pub plan: Option<String>,
+    /// Do not ask for confirmation if the cluster will tolerate fewer failures
+    #[arg(long, short = 'y')]
+    pub yes: bool,
+    /// Show the progress until all replicas have moved
+    #[arg(long)]
+    pub wait: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, clap::Args)]
+pub struct Join {
+    /// Address of the node
+    #[arg(value_name = "HOST:PORT")]
+    pub address: String,
+    #[command(flatten)]
+    pub flags: PlanFlags,
+}
+
+#[derive(Debug, Clone, PartialEq, clap::Args)]
+pub struct Leave {
+    /// Name of the node
+    pub node: String,
+    #[command(flatten)]
+    pub flags: PlanFlags,
 }
 
 #[derive(Debug, Clone, PartialEq, Subcommand)]
@@ -170,47 +210,41 @@ pub enum Cluster {
     /// A cluster is healthy if every partition has a leader and all its replicas, no node is missing, and no disk is
     /// low. The number of replicas is limited by the number of nodes, so a single node can be healthy, too.
     /// Problems that don't affect availability, such as a drained node, don't change the exit code.
-    Health {
-        /// Check whether this node can be restarted without an outage; exits with 0 if so, and with 5 otherwise
-        ///
-        /// Also exits with 5 if the node does not respond and no leader can confirm that it is down. If it is down,
-        /// start it.
-        #[arg(long, value_name = "NODE")]
-        for_restart: Option<String>,
-    },
-    /// Check whether the next node can be upgraded; exits with 0 if so, and with 5 otherwise
+    Health,
+    /// Check whether a node can be restarted without an outage; exits with 0 if so, and with 5 otherwise
     ///
-    /// An upgrade restarts the node. The check succeeds if every partition keeps a majority while any one of the
-    /// running nodes restarts.
-    UpgradeCheck,
-    /// Add a node, which must be a single-node cluster that has never accepted writes
-    Join {
-        /// Address of the node (host:port)
-        address: String,
+    /// The check succeeds if every partition keeps a majority without this node and the drained ones. It also fails if
+    /// the node does not respond and no leader can confirm that it is down.
+    RestartCheck {
+        /// Name of the node [default: any one of the running nodes]
+        node: Option<String>,
     },
+    /// Add a node, and move a share of the replicas to it
+    ///
+    /// First start the node with a new data directory, a name of its own and no peers, for example: rushkv -id=node4
+    /// -addr=10.0.0.4 -port=8080 -data=./node4. On a secured cluster, it needs the secret, too. A node that lists a member
+    /// in its peers joins without this command.
+    ///
+    /// If the node is a member that is leaving, it stays.
+    Join(Join),
     /// Move all replicas off a node, then remove it from the cluster
-    Leave {
-        /// Name of the node
-        node: String,
-        /// Remove the node even if the cluster will tolerate fewer failures, or if other nodes can't be reached
-        #[arg(long)]
-        yes: bool,
-        /// Cancel the removal, and keep a node that is still leaving
-        #[arg(long, conflicts_with = "yes")]
-        cancel: bool,
-    },
+    ///
+    /// Keep the node running until it is removed; --wait returns at that point. To put a new node in the place of a failed
+    /// one, use `rushkvctl node replace` first.
+    Leave(Leave),
+    /// Distribute the replicas according to the weights of the nodes
+    Rebalance(PlanFlags),
     /// List the settings that can change while the cluster is running
     ///
     /// `rushkvctl audit` shows who has changed them, and their old values.
     Settings,
-    /// Change a cluster setting
+    /// Change a cluster setting, or the weight of a node
     Set {
-        /// The setting and its new value: replicas=5, replace_after=30m
-        #[arg(value_name = "NAME=VALUE", value_parser = assignment)]
-        setting: (String, String),
-        /// Change the setting even if the cluster will tolerate fewer failures
-        #[arg(long)]
-        yes: bool,
+        /// The setting and its new value: replicas=5, replace_after=30m, or weight NODE=2
+        #[arg(value_name = "NAME=VALUE", required = true, num_args = 1..=2)]
+        setting: Vec<String>,
+        #[command(flatten)]
+        flags: PlanFlags,
     },
     /// Start a scrub on every node
     ///
@@ -248,14 +282,27 @@ pub enum Node {
         /// Name of the node
         node: String,
     },
-    /// Move the replicas of a failed node to other nodes now
+    /// Move the replicas of a failed node to other nodes now, or to a new one
     ///
     /// The cluster does this automatically for a node that does not respond for `cluster.replace_after`, unless too
     /// many nodes are down. The node stays a member. If it returns, it receives replicas again. To remove it, use
     /// `rushkvctl cluster leave`.
     Replace {
-        /// Name of the node
+        /// Name of the failed node
         node: String,
+        /// Address of a new node, which joins as with `rushkvctl cluster join`
+        #[arg(value_name = "HOST:PORT")]
+        address: Option<String>,
+        #[command(flatten)]
+        flags: PlanFlags,
+    },
+    /// Let a node that reports NODE_FENCED serve clients again
+    ///
+    /// A node is fenced if it belongs to a second cluster, because it has started on an empty disk or has missed a
+    /// recovery. After this command, it serves that second cluster. Connect to the node itself.
+    Unfence {
+        /// Name of the node [default: the node on this machine, if rushkvctl connects to its socket]
+        node: Option<String>,
     },
 }
 
@@ -330,7 +377,7 @@ pub enum User {
         #[arg(long, value_name = "RULE", required = true)]
         allow: Vec<OsString>,
         /// Lifetime of the token: 12h, 90d [default: unlimited]
-        #[arg(long, value_name = "TIME", value_parser = lifetime)]
+        #[arg(long, value_name = "TIME", value_parser = text::duration)]
         expires_in: Option<Duration>,
         /// Do not create a token; for the user "anonymous", which stands for clients that can't send one
         #[arg(long, conflicts_with = "expires_in")]
@@ -360,7 +407,7 @@ pub enum User {
         #[arg(long, conflicts_with = "grace")]
         keep: bool,
         /// Lifetime of the new token: 12h, 90d [default: unlimited]
-        #[arg(long, value_name = "TIME", value_parser = lifetime)]
+        #[arg(long, value_name = "TIME", value_parser = text::duration)]
         expires_in: Option<Duration>,
     },
     /// Revoke a token
@@ -376,20 +423,6 @@ pub enum User {
         /// Name of the user
         name: String,
     },
-}
-
-/// Parses a setting and its value.
-fn assignment(text: &str) -> Result<(String, String), String> {
-    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE, such as replicas=5")?;
-    Ok((name.into(), value.into()))
-}
-
-/// Parses the time after which a token expires.
-fn lifetime(text: &str) -> Result<Duration, String> {
-    match text::period(text)? {
-        Duration::ZERO => Err("must be greater than 0".into()),
-        lifetime => Ok(lifetime),
-    }
 }
 
 /// Parses the number of a partition: `1`, or `p1` as in log messages.

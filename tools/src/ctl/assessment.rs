@@ -81,12 +81,6 @@ pub(super) fn health(partition: &v1::Partition) -> Health {
     }
 }
 
-/// Returns how many nodes can fail before some keys can't be written. Each partition has the largest odd number of
-/// voters that the replication factor and the number of nodes allow.
-pub(super) fn tolerated_failures(replicas: u32, nodes: usize) -> usize {
-    (replicas as usize).min(nodes).saturating_sub(1) / 2
-}
-
 /// Returns whether a partition accepts writes while these nodes are down, without waiting for a replica to catch up.
 pub(super) fn serves_without(partition: &v1::Partition, nodes: &[&str]) -> bool {
     // A majority of all voters may not be a majority of the old ones, or of the new ones.

@@ -1,14 +1,11 @@
-//! Implements `rushkvctl cluster info`, `join` and `leave`.
-
-use serde_json::json;
+//! Implements `rushkvctl cluster info`.
 
 use super::assessment;
 use super::assessment::Health;
 use crate::terminal::table;
 use crate::terminal::table::{Column, column};
-use crate::terminal::{Cell, Fault, Format, Outcome, Printer};
+use crate::terminal::{Cell, Format, Outcome, Printer};
 use rushkv_client::Client;
-use rushkv_client::error::Reason;
 use rushkv_client::proto::v1;
 
 /// Prints the properties of the cluster, followed by its nodes. In plain output, each node is a line that starts with
@@ -101,100 +98,6 @@ fn member(node: &v1::Node, partitions: &[v1::Partition]) -> Vec<Cell> {
         Cell::name(role),
         Cell::Number(led as u64),
         Cell::Number(held as u64),
-        Cell::Number(assessment::lag(partitions, Some(&node.name))),
+        Cell::Number(assessment::lag(partitions, Some(&node.name))).known(node.is_reachable),
     ]
-}
-
-/// Adds a node to the cluster.
-pub(super) async fn join(address: &str, client: &Client, printer: &mut Printer) -> Outcome {
-    let v1::JoinResponse { node, is_member } = client.join(address).await?;
-    match printer.format() {
-        Format::Json => printer.json(&json!({ "node": node, "is_member": is_member }))?,
-        Format::Table | Format::Plain if is_member => printer.line(&format!("{node} is a member"))?,
-        Format::Table | Format::Plain => printer.line(&format!(
-            "{node} is joining: it has dissolved its own cluster; rushkvctl node list shows it once it is a member"
-        ))?,
-    }
-    Ok(0)
-}
-
-/// Cancels the removal of a node.
-pub(super) async fn cancel_leave(node: &str, client: &Client, printer: &mut Printer) -> Outcome {
-    let is_leaving = |one: &v1::Node| one.name == node && one.state() == v1::NodeState::Leaving;
-    let was_leaving = client.nodes().await?.iter().any(is_leaving);
-    client.cancel_leave(node).await?;
-    match printer.format() {
-        Format::Json => printer.json(&json!({ "node": node, "leaving": false }))?,
-        Format::Table | Format::Plain => {
-            printer.line(&match was_leaving {
-                true => format!("{node} stays a member, and replicas move back to it"),
-                false => format!("{node} was not leaving; nothing has changed"),
-            })?;
-        }
-    }
-    Ok(0)
-}
-
-/// Removes a node, and reports how many failures the cluster tolerates without it. Requires `--yes` if this number
-/// decreases or another node is down. Nodes that are already leaving are not counted.
-pub(super) async fn leave(node: &str, yes: bool, client: &Client, printer: &mut Printer) -> Outcome {
-    let replicas = client.cluster_info().await?.replicas;
-    let mut members = client.nodes().await?;
-    members.retain(|member| member.state() != v1::NodeState::Leaving);
-    let before = assessment::tolerated_failures(replicas, members.len());
-    members.retain(|member| member.name != node);
-    let after = assessment::tolerated_failures(replicas, members.len());
-    let down = |member: &&v1::Node| !member.is_reachable;
-    let down: Vec<&str> = members.iter().filter(down).map(|member| &*member.name).collect();
-    let count = members.len();
-    if !yes && !down.is_empty() {
-        return Err(Fault::Usage(format!(
-            "{} can't be reached: without {node}, only {} of {count} nodes are running, and at most {after} may be \
-             down; start the missing nodes first, or confirm with --yes",
-            down.join(", "),
-            count - down.len()
-        )));
-    }
-    if !yes && after < before {
-        return Err(Fault::Usage(format!(
-            "with {count} nodes, the cluster tolerates the failure of {after} instead of {before}; confirm with --yes"
-        )));
-    }
-    client.leave(node).await?;
-    if members.iter().any(has_secret) {
-        remind_of_secret(node, printer);
-    }
-    match printer.format() {
-        Format::Json => {
-            printer.json(&json!({ "node": node, "leaving": true, "tolerated_failures": after }))?;
-        }
-        Format::Table | Format::Plain => printer.line(&format!(
-            "{node} is leaving: its replicas, if any, move to other nodes; without it, the cluster tolerates the \
-             failure of {after} node{}; rushkvctl node list shows it until it is removed",
-            if after == 1 { "" } else { "s" }
-        ))?,
-    }
-    Ok(0)
-}
-
-fn has_secret(node: &v1::Node) -> bool {
-    node.security.as_ref().is_some_and(|security| !security.ca_hashes.is_empty())
-}
-
-/// Returns whether the cluster is known to have a secret. Never fails, because administrators may change the cluster
-/// without the right to list its nodes.
-pub(super) async fn is_secured(client: &Client) -> bool {
-    match client.nodes().await {
-        Ok(nodes) => nodes.iter().any(has_secret),
-        // Only a secured cluster checks rights.
-        Err(error) => error.reason == Reason::PermissionDenied,
-    }
-}
-
-/// Reminds the operator that a removed or replaced node still has the secret.
-pub(super) fn remind_of_secret(node: &str, printer: &mut Printer) {
-    printer.message(&format!(
-        "{node} still has the cluster secret; if its machine is passed on or was stolen, replace the secret: \
-         rushkvctl secret rotate FILE"
-    ));
 }

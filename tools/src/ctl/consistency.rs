@@ -16,7 +16,6 @@ pub(super) async fn check(partitions: Vec<u32>, client: &Client, printer: &mut P
         column("LOG INDEX", "log_index"),
         column("AGREEMENT", "agreement"),
         column("NODE", "node"),
-        column("REPLICA", "replica"),
         column("HASH", "hash"),
     ];
     let rows: Vec<Vec<Cell>> = comparisons.iter().flat_map(rows).collect();
@@ -47,23 +46,14 @@ fn agreement(comparison: &v1::Comparison) -> &'static str {
 }
 
 fn rows(comparison: &v1::Comparison) -> Vec<Vec<Cell>> {
-    let row = |node: Cell, replica: Cell, hash: Cell| {
+    let row = |node: Cell, hash: Cell| {
         let log_index =
-            if comparison.log_index == 0 { Cell::Missing } else { Cell::Number(comparison.log_index) };
-        vec![
-            Cell::Number(comparison.partition.into()),
-            log_index,
-            agreement(comparison).into(),
-            node,
-            replica,
-            hash,
-        ]
+            if comparison.log_index == 0 { Cell::Unknown } else { Cell::Number(comparison.log_index) };
+        vec![Cell::Number(comparison.partition.into()), log_index, agreement(comparison).into(), node, hash]
     };
-    let known = |replica: &v1::ReplicaHash| {
-        row(Cell::name(&replica.node), Cell::Text(replica.replica.to_string()), Cell::name(&replica.hash))
-    };
+    let known = |replica: &v1::ReplicaHash| row(Cell::name(&replica.node), Cell::name(&replica.hash));
     match comparison.replicas.is_empty() {
-        true => vec![row(Cell::Missing, Cell::Missing, Cell::Missing)],
+        true => vec![row(Cell::Missing, Cell::Missing)],
         false => comparison.replicas.iter().map(known).collect(),
     }
 }

@@ -70,7 +70,7 @@ pub(super) async fn undrain(node: Option<String>, client: &Client, printer: &mut
 }
 
 /// Returns the name of the node to change. If it is not specified, this is the node on this machine.
-async fn name(node: Option<String>, client: &Client) -> Result<String, Fault> {
+pub(super) async fn name(node: Option<String>, client: &Client) -> Result<String, Fault> {
     if let Some(node) = node {
         return Ok(node);
     }

@@ -1,4 +1,4 @@
-//! Implements `rushkvctl cluster health`, which lists problems, and `upgrade-check`, which checks whether nodes can be
+//! Implements `rushkvctl cluster health`, which lists problems, and `restart-check`, which checks whether nodes can be
 //! restarted.
 
 use std::collections::BTreeSet;
@@ -8,6 +8,7 @@ use serde_json::json;
 
 use super::assessment;
 use crate::terminal::table::column;
+use crate::terminal::text::rounded;
 use crate::terminal::{Cell, Format, Outcome, Printer};
 use rushkv_client::Client;
 use rushkv_client::error::{Error, Reason};
@@ -22,7 +23,7 @@ pub(super) fn exit(is_positive: bool) -> u8 {
 const HARMLESS: [&str; 4] = ["CLOCKS_DIFFER", "NODE_DRAINED", "NOT_SECURED", "TLS_NOT_UPDATED"];
 
 /// Returns whether the cluster is fully available.
-fn is_available(problems: &[v1::Problem]) -> bool {
+pub(super) fn is_available(problems: &[v1::Problem]) -> bool {
     problems.iter().all(|problem| HARMLESS.contains(&problem.reason.as_str()))
 }
 
@@ -88,9 +89,10 @@ const NODE_STATES: [&str; 3] = ["NODE_AWAY", "REPLICAS_MOVING", "NODE_DRAINED"];
 const CONSEQUENCES: [&str; 2] = ["GROUP0_DEGRADED", "PARTITION_DEGRADED"];
 
 /// Returns one problem for each node that does not respond, followed by the problems that have other causes.
-fn combined(problems: Vec<v1::Problem>) -> Vec<v1::Problem> {
+pub(super) fn combined(problems: Vec<v1::Problem>) -> Vec<v1::Problem> {
     let (mut rows, mut others): (Vec<v1::Problem>, Vec<v1::Problem>) =
         problems.into_iter().partition(|problem| problem.reason == "NODE_UNREACHABLE");
+    let has_majority = !others.iter().any(|problem| problem.reason.ends_with("_WITHOUT_LEADER"));
     for row in &mut rows {
         let is_related = |problem: &v1::Problem| {
             let reason = problem.reason.as_str();
@@ -98,14 +100,14 @@ fn combined(problems: Vec<v1::Problem>) -> Vec<v1::Problem> {
         };
         let related: Vec<v1::Problem>;
         (related, others) = others.into_iter().partition(is_related);
-        absorb(row, &related);
+        absorb(row, &related, has_majority);
     }
     rows.extend(others);
     rows
 }
 
 /// Extends the problem of a node that does not respond with the impact, and with what happens next or what to do.
-fn absorb(row: &mut v1::Problem, related: &[v1::Problem]) {
+fn absorb(row: &mut v1::Problem, related: &[v1::Problem], has_majority: bool) {
     let find = |reason: &str| related.iter().find(|problem| problem.reason == reason);
     let partitions: BTreeSet<&u32> = related.iter().flat_map(|problem| &problem.partitions).collect();
     let impact = match (partitions.len(), find("GROUP0_DEGRADED").is_some()) {
@@ -118,7 +120,15 @@ fn absorb(row: &mut v1::Problem, related: &[v1::Problem]) {
     };
     let hint = match NODE_STATES.into_iter().find_map(find) {
         Some(state) => state.message.clone(),
-        None => format!("start it, or use rushkvctl plan replace {} if it is lost", row.nodes.concat()),
+        None if !has_majority => "start it or, if its disk is lost, see rushkv recover --help".into(),
+        // A node that has just been admitted responds, but not as a member.
+        None if row.message.contains("no cluster yet") => {
+            "it is starting; if this lasts, read its log".into()
+        }
+        None => format!(
+            "start it, or use rushkvctl node replace {} if it is lost, with the address of a new node if you have one",
+            row.nodes.concat()
+        ),
     };
     row.message = format!("{}{impact}; {hint}", row.message);
     if let Some(away) = find("NODE_AWAY") {
@@ -133,69 +143,36 @@ pub(super) fn now() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
-/// Formats a duration in its largest unit: 42s, 12m, 5h, 3d.
-pub(super) fn rounded(duration: Duration) -> String {
-    match duration.as_secs() {
-        seconds @ ..60 => format!("{seconds}s"),
-        seconds @ ..3600 => format!("{}m", seconds / 60),
-        seconds @ ..86_400 => format!("{}h", seconds / 3600),
-        seconds => format!("{}d", seconds / 86_400),
+/// Prints whether every partition would still accept writes if a node were down. Without a name, this checks each of the
+/// running nodes.
+pub(super) async fn restart_check(name: Option<String>, client: &Client, printer: &mut Printer) -> Outcome {
+    let (nodes, partitions) = (client.nodes().await?, client.partitions().await?);
+    let is_asked = |node: &&v1::Node| name.as_ref().map_or(node.is_reachable, |name| node.name == *name);
+    let asked: Vec<&v1::Node> = nodes.iter().filter(is_asked).collect();
+    let subject = name.as_deref().unwrap_or("any node");
+    if asked.is_empty() {
+        return Err(Error::new(Reason::NotFound, format!("the cluster has no node \"{subject}\"")).into());
     }
-}
-
-/// Prints whether every partition would still accept writes if the node were down.
-pub(super) async fn for_restart(node: &str, client: &Client, printer: &mut Printer) -> Outcome {
-    let nodes = client.nodes().await?;
-    let Some(asked) = nodes.iter().find(|one| one.name == node) else {
-        return Err(Error::new(Reason::NotFound, format!("the cluster has no node \"{node}\"")).into());
-    };
-    let partitions = client.partitions().await?;
-    let blockers = blockers(asked, &nodes, &partitions);
-    let may_restart = blockers.is_empty();
+    let mut reasons = Vec::new();
+    for node in &asked {
+        let prefix =
+            if node.is_reachable { format!("{} must keep running: ", node.name) } else { String::new() };
+        reasons
+            .extend(blockers(node, &nodes, &partitions).iter().map(|blocker| format!("{prefix}{blocker}")));
+    }
     match printer.format() {
         Format::Json => {
-            printer.json(&json!({ "node": node, "may_restart": may_restart, "blockers": blockers }))?;
+            printer.json(&json!({ "node": name, "may_restart": reasons.is_empty(), "blockers": reasons }))?
         }
-        Format::Table | Format::Plain if assessment::is_down(asked, &nodes, &partitions) => {
-            printer.line(&format!("{node} is not responding; start it"))?
+        _ if assessment::is_down(asked[0], &nodes, &partitions) => {
+            printer.line(&format!("{subject} is not responding; start it"))?
         }
-        Format::Table | Format::Plain if may_restart => {
-            printer.line(&format!("{node} can be restarted: every partition keeps a majority"))?;
+        _ if reasons.is_empty() => {
+            printer.line(&format!("{subject} can be restarted: every partition keeps a majority"))?
         }
-        Format::Table | Format::Plain => {
-            for blocker in blockers {
-                match asked.is_reachable {
-                    true => printer.line(&format!("{node} must keep running: {blocker}"))?,
-                    false => printer.line(&blocker)?,
-                }
-            }
-        }
+        _ => reasons.iter().try_for_each(|reason| printer.line(reason))?,
     }
-    Ok(exit(may_restart))
-}
-
-/// Prints whether every partition would still accept writes if any one of the running nodes were down.
-pub(super) async fn upgrade_check(client: &Client, printer: &mut Printer) -> Outcome {
-    let (nodes, partitions) = (client.nodes().await?, client.partitions().await?);
-    let running = nodes.iter().filter(|node| node.is_reachable);
-    let of_node = |node: &v1::Node| {
-        let blockers = blockers(node, &nodes, &partitions).into_iter();
-        blockers.map(|blocker| format!("{} must keep running: {blocker}", node.name)).collect::<Vec<_>>()
-    };
-    let blockers: Vec<String> = running.flat_map(of_node).collect();
-    let may_restart = blockers.is_empty();
-    match printer.format() {
-        Format::Json => printer.json(&json!({ "may_restart": may_restart, "blockers": blockers }))?,
-        Format::Table | Format::Plain if may_restart => {
-            printer.line("any node can be restarted: every partition keeps a majority")?;
-        }
-        Format::Table | Format::Plain => {
-            for blocker in blockers {
-                printer.line(&blocker)?;
-            }
-        }
-    }
-    Ok(exit(may_restart))
+    Ok(exit(reasons.is_empty()))
 }
 
 /// Returns the reasons why the node must keep running. A node that is known to be down has none, because restarting it
@@ -210,17 +187,17 @@ pub(super) fn blockers(node: &v1::Node, nodes: &[v1::Node], partitions: &[v1::Pa
         blockers.push("the responding node does not know the state of the partitions".into());
     }
     let voters: Vec<&v1::Node> = nodes.iter().filter(|one| assessment::votes_in_group0(one)).collect();
-    let others = voters.iter().filter(|one| one.name != node.name && one.is_reachable).count();
+    // Another operator may stop a drained node at any moment.
+    let is_drained = |one: &v1::Node| one.name != node.name && one.state() == v1::NodeState::Drained;
+    let stays = |one: &v1::Node| one.name != node.name && one.is_reachable && !is_drained(one);
+    let others = voters.iter().filter(|one| stays(one)).count();
     if others <= voters.len() / 2 && voters.iter().any(|voter| voter.name == node.name) {
         blockers.push(format!(
             "the metadata group would have only {others} of {} voters, which is not a majority",
             voters.len()
         ));
     }
-    let without: Vec<&str> = (nodes.iter())
-        .filter(|one| one.name == node.name || !one.is_reachable)
-        .map(|one| one.name.as_str())
-        .collect();
+    let without: Vec<&str> = (nodes.iter()).filter(|one| !stays(one)).map(|one| one.name.as_str()).collect();
     let lost: Vec<String> = partitions
         .iter()
         .filter(|one| !assessment::serves_without(one, &without))
@@ -228,6 +205,12 @@ pub(super) fn blockers(node: &v1::Node, nodes: &[v1::Node], partitions: &[v1::Pa
         .collect();
     if !lost.is_empty() {
         blockers.push(format!("no majority would remain in partition {}", lost.join(", ")));
+    }
+    if let Some(drained) = nodes.iter().find(|one| is_drained(one)).filter(|_| !blockers.is_empty()) {
+        blockers.push(format!(
+            "{0} is drained, and counts as down until you run rushkvctl node undrain {0}",
+            drained.name
+        ));
     }
     if !node.is_reachable && !blockers.is_empty() {
         let name = &node.name;
@@ -290,8 +273,10 @@ mod tests {
             let impact = "3 partitions and the metadata group lack a replica";
             problem(reason, "kv3", &format!("kv3 does not respond; {impact}; {hint}"), &[])
         };
-        let unreachable =
-            row("NODE_UNREACHABLE", "start it, or use rushkvctl plan replace kv3 if it is lost");
+        let unreachable = row(
+            "NODE_UNREACHABLE",
+            "start it, or use rushkvctl node replace kv3 if it is lost, with the address of a new node if you have one",
+        );
         assert_eq!(combined(problems.clone()), [unreachable, lagging.clone()]);
         let hint = "kv3 is away: add a node";
         problems.push(v1::Problem { since_unix_ms: 5, ..problem("NODE_AWAY", "kv3", hint, &[]) });
@@ -310,6 +295,14 @@ mod tests {
         );
         assert_eq!(blockers(&all[0], &all[..1], &[partition(1)]).len(), 2, "the only node");
         assert_eq!(blockers(&all[1], &all, &[]).len(), 1, "the partitions are unknown");
+    }
+
+    #[test]
+    fn a_drained_node_counts_as_down() {
+        let drained = v1::Node { state: v1::NodeState::Drained.into(), ..node(3, true) };
+        let nodes = [node(1, true), node(2, true), drained];
+        assert!(blockers(&nodes[1], &nodes, &[partition(3)]).last().unwrap().contains("undrain node3"));
+        assert!(blockers(&nodes[2], &nodes, &[partition(3)]).is_empty());
     }
 
     #[test]

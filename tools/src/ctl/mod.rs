@@ -2,6 +2,7 @@
 
 mod args;
 mod assessment;
+mod change;
 mod cluster;
 mod consistency;
 mod drain;
@@ -9,10 +10,10 @@ mod health;
 mod moves;
 mod node;
 mod partition;
-mod plan;
 mod secret;
 mod security;
 mod settings;
+mod status;
 #[cfg(test)]
 mod tests;
 mod users;
@@ -24,7 +25,8 @@ use clap::CommandFactory as _;
 
 use super::terminal::{Fault, Outcome, Printer};
 use crate::terminal;
-use args::{Args, Cluster, Command, Node, Partition, Secret, Security};
+use args::{Args, Cluster, Command, Moves, Node, Partition, Secret, Security};
+use change::Change;
 use rushkv_client::Client;
 
 /// Returns the definition of the command line, for generated documentation.
@@ -34,12 +36,13 @@ pub fn command() -> clap::Command {
 
 /// Runs the program with the arguments of the process.
 pub fn main() -> ExitCode {
+    terminal::signals::init();
     ExitCode::from(run(std::env::args_os().collect(), Printer::stdio()))
 }
 
 /// Runs one command line and returns its exit code.
 pub fn run(args: Vec<OsString>, mut printer: Printer) -> u8 {
-    let args: Args = match terminal::parse(args, &mut printer) {
+    let args: Args = match terminal::parse(args, args::SYNONYMS, &mut printer) {
         Ok(args) => args,
         Err(exit) => return exit,
     };
@@ -66,7 +69,7 @@ fn execute(args: Args, printer: &mut Printer) -> Outcome {
         Command::Secret(Secret::Ca { file }) => return secret::ca(&file, printer),
         // Operators add nodes while they set up a cluster, so the server may still be starting. Retry until the
         // timeout.
-        Command::Cluster(Cluster::Join { .. }) => args.common.client_builder()?.build()?,
+        Command::Join(_) | Command::Cluster(Cluster::Join(_)) => args.common.client_builder()?.build()?,
         _ => args.common.client()?,
     };
     terminal::block_on(run_command(command, &client, printer))?
@@ -75,32 +78,35 @@ fn execute(args: Args, printer: &mut Printer) -> Outcome {
 async fn run_command(command: Command, client: &Client, printer: &mut Printer) -> Outcome {
     match command {
         Command::Cluster(Cluster::Info) => cluster::info(client, printer).await,
-        Command::Cluster(Cluster::Health { for_restart: Some(node) }) => {
-            health::for_restart(&node, client, printer).await
+        Command::Status => status::show(client, printer).await,
+        Command::Cluster(Cluster::Health) => health::health(client, printer).await,
+        Command::Cluster(Cluster::RestartCheck { node }) => {
+            health::restart_check(node, client, printer).await
         }
-        Command::Cluster(Cluster::Health { for_restart: None }) => health::health(client, printer).await,
         Command::Cluster(Cluster::Settings) => settings::list(client, printer).await,
-        Command::Cluster(Cluster::Set { setting, yes }) => settings::set(setting, yes, client, printer).await,
-        Command::Cluster(Cluster::UpgradeCheck) => health::upgrade_check(client, printer).await,
-        Command::Cluster(Cluster::Join { address }) => cluster::join(&address, client, printer).await,
-        Command::Cluster(Cluster::Leave { node, cancel: true, .. }) => {
-            cluster::cancel_leave(&node, client, printer).await
+        Command::Cluster(Cluster::Set { setting, flags }) => {
+            Change::Set(setting.join(" ")).make(&flags, client, printer).await
         }
-        Command::Cluster(Cluster::Leave { node, yes, .. }) => {
-            cluster::leave(&node, yes, client, printer).await
+        Command::Cluster(Cluster::Rebalance(flags)) => Change::Rebalance.make(&flags, client, printer).await,
+        Command::Join(join) | Command::Cluster(Cluster::Join(join)) => {
+            Change::Join(join.address).make(&join.flags, client, printer).await
+        }
+        Command::Leave(leave) | Command::Cluster(Cluster::Leave(leave)) => {
+            Change::Leave(leave.node).make(&leave.flags, client, printer).await
         }
         Command::Node(Node::List) => node::list(client, printer).await,
         Command::Node(Node::Compact { node }) => node::compact(&node, client, printer).await,
         Command::Node(Node::Drain { node }) => drain::drain(node, client, printer).await,
         Command::Node(Node::Undrain { node }) => drain::undrain(node, client, printer).await,
-        Command::Node(Node::Replace { node }) => node::replace(&node, client, printer).await,
-        Command::Plan(args) => plan::plan(&args, client, printer).await,
-        Command::Apply { plan } => plan::apply(&plan, client, printer).await,
-        Command::Moves { watch: true } => moves::watch(client, printer).await,
-        Command::Moves { watch: false } => moves::list(client, printer).await,
-        Command::Pause => moves::pause(client, printer).await,
-        Command::Resume => moves::resume(client, printer).await,
-        Command::Cancel => moves::cancel(client, printer).await,
+        Command::Node(Node::Replace { node, address, flags }) => {
+            Change::Replace(node, address).make(&flags, client, printer).await
+        }
+        Command::Node(Node::Unfence { node }) => node::unfence(node, client, printer).await,
+        Command::Moves { control: Some(Moves::Pause), .. } => moves::pause(client, printer).await,
+        Command::Moves { control: Some(Moves::Resume), .. } => moves::resume(client, printer).await,
+        Command::Moves { control: Some(Moves::Cancel), .. } => moves::cancel(client, printer).await,
+        Command::Moves { watch: true, .. } => moves::watch(client, printer).await,
+        Command::Moves { watch: false, .. } => moves::list(client, printer).await,
         Command::Cluster(Cluster::Scrub) => consistency::scrub(client, printer).await,
         Command::Partition(Partition::Check { partitions }) => {
             consistency::check(partitions, client, printer).await

@@ -1,19 +1,19 @@
-//! Implements `rushkvctl moves`, `pause`, `resume` and `cancel`.
+//! Implements `rushkvctl moves` and its commands `pause`, `resume` and `cancel`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use super::health::rounded;
 use crate::terminal::table::{Column, column};
-use crate::terminal::{Cell, Format, Outcome, Printer};
+use crate::terminal::text::rounded;
+use crate::terminal::{Cell, Fault, Format, Outcome, Printer};
 use rushkv_client::Client;
 use rushkv_client::error::{Error, Reason};
 use rushkv_client::proto::v1;
 
 /// The pause between two requests for the progress.
-const INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a problem has to last before `--watch` prints it. Leader transfers and the restart of a joining node take
 /// less time, and the leader of group 0 updates its reasons only every five seconds.
@@ -47,13 +47,13 @@ pub(super) async fn list(client: &Client, printer: &mut Printer) -> Outcome {
     Ok(0)
 }
 
-const PAUSED: &str = "all moves are paused; to continue, use rushkvctl resume";
+const PAUSED: &str = "all moves are paused; to continue, use rushkvctl moves resume";
 
 fn row(it: &v1::Move, format: Format) -> Vec<Cell> {
     let left = it.total_bytes.saturating_sub(it.copied_bytes);
     let seconds = left.checked_div(it.bytes_per_second);
     let time_left = match (seconds, format) {
-        (None, _) => Cell::Missing,
+        (None, _) => Cell::Unknown,
         (Some(seconds), Format::Table) => rounded(Duration::from_secs(seconds)).into(),
         (Some(seconds), Format::Json | Format::Plain) => Cell::Number(seconds),
     };
@@ -69,7 +69,7 @@ fn row(it: &v1::Move, format: Format) -> Vec<Cell> {
         state.into(),
         Cell::Size(it.copied_bytes),
         Cell::Size(it.total_bytes),
-        Cell::Size(it.bytes_per_second),
+        Cell::Size(it.bytes_per_second).known(it.bytes_per_second > 0),
         time_left,
         Cell::name(&it.problem),
     ]
@@ -95,9 +95,18 @@ impl Problems {
     }
 }
 
+pub(super) async fn watch(client: &Client, printer: &mut Printer) -> Outcome {
+    wait(client, printer).await?;
+    match printer.format() {
+        Format::Json => printer.json(&json!({ "moves": 0 }))?,
+        Format::Table | Format::Plain => printer.line("all replicas have moved")?,
+    }
+    Ok(0)
+}
+
 /// Shows the progress until all replicas have moved. On a terminal, this is a progress bar. Each problem that lasts is
 /// printed on a line of its own.
-pub(super) async fn watch(client: &Client, printer: &mut Printer) -> Outcome {
+pub(super) async fn wait(client: &Client, printer: &mut Printer) -> Result<(), Fault> {
     let bar = printer.bar(Some(0), "{bytes}/{total_bytes}", "{bytes}");
     let mut total = 0;
     let mut problems = Problems::default();
@@ -117,11 +126,7 @@ pub(super) async fn watch(client: &Client, printer: &mut Printer) -> Outcome {
         }
         if listed.moves.is_empty() {
             bar.finish_and_clear();
-            match printer.format() {
-                Format::Json => printer.json(&json!({ "moves": 0 }))?,
-                Format::Table | Format::Plain => printer.line("all replicas have moved")?,
-            }
-            return Ok(0);
+            return Ok(());
         }
         tokio::time::sleep(INTERVAL).await;
     }
@@ -130,7 +135,7 @@ pub(super) async fn watch(client: &Client, printer: &mut Printer) -> Outcome {
 pub(super) async fn pause(client: &Client, printer: &mut Printer) -> Outcome {
     client.control_moves(v1::MoveControl::Pause).await?;
     let text = "all moves are paused, and failed nodes are not replaced; copies in progress are completed; to \
-                continue, use rushkvctl resume";
+                continue, use rushkvctl moves resume";
     report(text, "paused", true, printer)
 }
 
@@ -144,7 +149,7 @@ pub(super) async fn cancel(client: &Client, printer: &mut Printer) -> Outcome {
     let change = client.moves().await?.change;
     if change == 0 {
         let why = "no change can be cancelled: all replicas have moved, or the cluster has changed since the last \
-                   change, for example because a node has failed or left; plan the opposite change instead";
+                   change, for example because a node has failed or left; make the opposite change instead";
         return Err(Error::new(Reason::ClusterRefused, why).into());
     }
     client.cancel_change(change).await?;

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::{assessment, cluster};
+use super::{assessment, drain};
 use crate::terminal::table::column;
 use crate::terminal::{Cell, Format, Outcome, Printer};
 use rushkv_client::Client;
@@ -12,7 +12,6 @@ pub(super) async fn list(client: &Client, printer: &mut Printer) -> Outcome {
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
     let columns = [
         column("NODE", "node"),
-        column("NUMBER", "number"),
         column("ADDRESS", "address"),
         column("STATE", "state"),
         column("ZONE", "zone"),
@@ -32,19 +31,18 @@ pub(super) async fn list(client: &Client, printer: &mut Printer) -> Outcome {
         .map(|node| {
             vec![
                 Cell::name(&node.name),
-                Cell::Number(node.number),
                 Cell::name(&node.address),
                 assessment::state(&node).into(),
                 Cell::name(&node.zone),
                 Cell::Number(u64::from(node.weight)),
                 Cell::Flag(node.is_group0_leader),
-                Cell::Number(u64::from(node.replica_count)),
-                Cell::Number(u64::from(node.leader_count)),
+                Cell::Number(u64::from(node.replica_count)).known(node.is_reachable),
+                Cell::Number(u64::from(node.leader_count)).known(node.is_reachable),
                 Cell::name(&node.engine),
-                Cell::Size(node.engine_disk_bytes),
-                Cell::Size(node.wal_bytes),
-                Cell::Size(node.disk_free_bytes),
-                Cell::Size(node.disk_total_bytes),
+                Cell::Size(node.engine_disk_bytes).known(node.is_reachable),
+                Cell::Size(node.wal_bytes).known(node.is_reachable),
+                Cell::Size(node.disk_free_bytes).known(node.is_reachable),
+                Cell::Size(node.disk_total_bytes).known(node.is_reachable),
                 Cell::name(&node.version),
             ]
         })
@@ -63,18 +61,18 @@ pub(super) async fn compact(node: &str, client: &Client, printer: &mut Printer) 
     Ok(0)
 }
 
-/// Moves the replicas of a node that is down to other nodes.
-pub(super) async fn replace(node: &str, client: &Client, printer: &mut Printer) -> Outcome {
-    let is_secured = cluster::is_secured(client).await;
-    client.replace_node(node).await?;
-    if is_secured {
-        cluster::remind_of_secret(node, printer);
-    }
+/// Lets a fenced node serve clients again.
+pub(super) async fn unfence(node: Option<String>, client: &Client, printer: &mut Printer) -> Outcome {
+    let node = drain::name(node, client).await?;
+    let changed = client.unfence(&node).await?;
     match printer.format() {
-        Format::Json => printer.json(&json!({ "node": node, "replacing": true }))?,
-        Format::Table | Format::Plain => printer.line(&format!(
-            "the replicas of {node} move to other nodes; rushkvctl moves --watch shows the progress"
-        ))?,
+        Format::Json => printer.json(&json!({ "node": node, "fenced": false, "changed": changed }))?,
+        Format::Table | Format::Plain if changed => {
+            printer.line(&format!("{node} serves its own cluster again"))?
+        }
+        Format::Table | Format::Plain => {
+            printer.line(&format!("{node} was not fenced; nothing has changed"))?
+        }
     }
     Ok(0)
 }

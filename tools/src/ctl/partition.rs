@@ -38,11 +38,11 @@ pub(super) async fn list(client: &Client, printer: &mut Printer) -> Outcome {
                 Cell::Text(hash(partition.first_hash)),
                 Cell::name(&partition.leader),
                 Cell::List(partition.replicas.iter().map(|replica| replica.node.clone()).collect()),
-                Cell::Number(partition.term),
-                Cell::Number(partition.commit_index),
-                Cell::Number(partition.applied_index),
-                Cell::Number(partition.key_count),
-                Cell::Size(partition.data_bytes),
+                Cell::Number(partition.term).known(is_known(&partition)),
+                Cell::Number(partition.commit_index).known(is_known(&partition)),
+                Cell::Number(partition.applied_index).known(is_known(&partition)),
+                Cell::Number(partition.key_count).known(is_known(&partition)),
+                Cell::Size(partition.data_bytes).known(is_known(&partition)),
             ]
         })
         .collect();
@@ -75,14 +75,25 @@ pub(super) async fn show(key: OsString, client: &Client, printer: &mut Printer) 
         (column("First hash", "first_hash"), Cell::Text(hash(partition.first_hash))),
         (column("Last hash", "last_hash"), Cell::Text(hash(partition.last_hash))),
         (column("Leader", "leader"), Cell::name(&partition.leader)),
-        (column("Term", "term"), Cell::Number(partition.term)),
-        (column("Commit index", "commit_index"), Cell::Number(partition.commit_index)),
-        (column("Applied index", "applied_index"), Cell::Number(partition.applied_index)),
-        (column("Keys", "key_count"), Cell::Number(partition.key_count)),
-        (column("Data", "data_bytes"), Cell::Size(partition.data_bytes)),
+        (column("Term", "term"), Cell::Number(partition.term).known(is_known(&partition))),
+        (
+            column("Commit index", "commit_index"),
+            Cell::Number(partition.commit_index).known(is_known(&partition)),
+        ),
+        (
+            column("Applied index", "applied_index"),
+            Cell::Number(partition.applied_index).known(is_known(&partition)),
+        ),
+        (column("Keys", "key_count"), Cell::Number(partition.key_count).known(is_known(&partition))),
+        (column("Data", "data_bytes"), Cell::Size(partition.data_bytes).known(is_known(&partition))),
         (column("Replicas", "replicas"), Cell::List(partition.replicas.iter().map(replica_text).collect())),
     ])?;
     Ok(0)
+}
+
+/// Returns whether a replica has reported the figures of a partition. Terms start at 1.
+fn is_known(partition: &v1::Partition) -> bool {
+    partition.term > 0
 }
 
 /// Formats a hash as a hexadecimal string of fixed length, so that the strings sort in the same order as the numbers.
@@ -111,7 +122,6 @@ fn partition_json(partition: &v1::Partition) -> serde_json::Value {
         .iter()
         .map(|replica| {
             json!({
-                "id": replica.id.to_string(),
                 "node": replica.node,
                 "role": role(replica),
                 "match_index": replica.match_index,
@@ -123,11 +133,11 @@ fn partition_json(partition: &v1::Partition) -> serde_json::Value {
         "first_hash": hash(partition.first_hash),
         "last_hash": hash(partition.last_hash),
         "leader": if partition.leader.is_empty() { None } else { Some(&partition.leader) },
-        "term": partition.term,
-        "commit_index": partition.commit_index,
-        "applied_index": partition.applied_index,
-        "key_count": partition.key_count,
-        "data_bytes": partition.data_bytes,
+        "term": is_known(partition).then_some(partition.term),
+        "commit_index": is_known(partition).then_some(partition.commit_index),
+        "applied_index": is_known(partition).then_some(partition.applied_index),
+        "key_count": is_known(partition).then_some(partition.key_count),
+        "data_bytes": is_known(partition).then_some(partition.data_bytes),
         "replicas": replicas,
     })
 }

@@ -13,6 +13,7 @@ use rushkv_client::secret;
 use rushkv_client::secret::{Authority, Invalid, Secret};
 
 pub(super) fn generate(file: &Path, printer: &mut Printer) -> Outcome {
+    require_file(file)?;
     secret::create(file).map_err(|invalid| fault(file, &invalid))?;
     let name = file.display().to_string();
     match printer.format() {
@@ -22,6 +23,15 @@ pub(super) fn generate(file: &Path, printer: &mut Printer) -> Outcome {
         }
     }
     Ok(0)
+}
+
+fn require_file(file: &Path) -> Result<(), Fault> {
+    match rushkv_client::input::is_stdin(file) {
+        true => Err(Fault::Usage(
+            "this command writes the secret file, so it needs a path instead of stdin".into(),
+        )),
+        false => Ok(()),
+    }
 }
 
 /// Prints the certificates for all secrets in the file, because clients have to trust all of them while a secret is
@@ -47,6 +57,7 @@ pub(super) fn hex(bytes: &[u8]) -> String {
 
 /// Performs the next step of a secret rotation: adds a new secret, or removes the old one.
 pub(super) async fn rotate(file: &Path, client: &Client, printer: &mut Printer) -> Outcome {
+    require_file(file)?;
     let secrets = read(file)?;
     check_nodes(file, &secrets, &client.nodes().await?)?;
     let name = file.display().to_string();

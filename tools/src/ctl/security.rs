@@ -102,8 +102,8 @@ node3\tunknown\t\t\t
         for words in [
             &["cluster", "leave", "node4"][..],
             &["node", "replace", "node4"],
-            &["apply", "leave/node4/3f2a91c0"],
-            &["apply", "replace/node4/db5:8080/3f2a91c0"],
+            &["leave", "node4"],
+            &["node", "replace", "node4", "db5:8080"],
         ] {
             for is_secured in [false, true] {
                 let fake = Fake::start().await;

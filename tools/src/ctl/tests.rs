@@ -35,6 +35,7 @@ async fn commands_support_all_formats() {
     for (name, words) in [
         ("cluster_info", &["cluster", "info"][..]),
         ("cluster_health", &["cluster", "health"]),
+        ("cluster_settings", &["cluster", "settings"]),
         ("node_list", &["node", "list"]),
         ("partition_list", &["partition", "list"]),
         ("partition_show", &["partition", "show", "user:1"]),
@@ -67,7 +68,7 @@ async fn join_supports_all_formats() {
             insta::assert_snapshot!(format!("{name}_{format}"), output.text());
         }
     }
-    assert_eq!(fake.count("join"), 6);
+    assert_eq!(fake.count("apply_plan"), 6);
 }
 
 /// The server may still be starting. Other commands fail within a second.
@@ -90,22 +91,6 @@ async fn compact_supports_all_formats() {
         insta::assert_snapshot!(format!("compact_{format}"), output.text());
     }
     let output = ctl(&fake, &["node", "compact", "other"]).await;
-    assert!(output.exit == 3 && output.err.contains("has no node \"other\""), "{output:?}");
-}
-
-#[tokio::test]
-async fn a_node_that_is_down_can_be_replaced() {
-    let fake = Fake::start().await;
-    fake.set_node_count(4);
-    let output = ctl(&fake, &["node", "replace", "node2", "-o", "json"]).await;
-    assert_eq!(
-        (output.exit, output.text().as_str()),
-        (0, "{\"node\":\"node2\",\"replacing\":true}\n"),
-        "{output:?}"
-    );
-    let output = ctl(&fake, &["node", "list", "-o", "plain"]).await;
-    assert!(output.text().lines().any(|line| line.contains("node2") && line.contains("away")), "{output:?}");
-    let output = ctl(&fake, &["node", "replace", "other"]).await;
     assert!(output.exit == 3 && output.err.contains("has no node \"other\""), "{output:?}");
 }
 
@@ -140,81 +125,96 @@ async fn a_drain_warns_if_the_node_must_keep_running() {
 }
 
 #[tokio::test]
-async fn settings_can_change() {
+async fn a_dry_run_prints_a_plan_that_can_be_carried_out() {
     let fake = Fake::start().await;
-    fake.set_node_count(5);
-    for (words, expected) in [
-        (&["cluster", "settings"][..], "replicas\t3\n"),
-        (&["cluster", "set", "replicas=5"], "replicas is now 5\n"),
-        (&["cluster", "set", "replicas=3", "--yes"], "replicas is now 3\n"),
-    ] {
-        let output = ctl(&fake, &[words, &["-o", "plain"]].concat()).await;
-        assert_eq!((output.exit, output.text().as_str()), (0, expected), "{output:?}");
-    }
-    let output = ctl(&fake, &["cluster", "set", "replicas=1"]).await;
-    let why =
-        "with replicas=1, the cluster tolerates the failure of 0 instead of 1 nodes; confirm with --yes";
-    assert!(output.exit == 2 && output.err.contains(why), "{output:?}");
-    let output = ctl(&fake, &["cluster", "set", "replicas"]).await;
-    assert!(output.exit == 2 && output.err.contains("expected NAME=VALUE"), "{output:?}");
-}
-
-#[tokio::test]
-async fn a_change_is_planned_and_then_applied() {
-    let fake = Fake::start().await;
-    let output = ctl(&fake, &["plan", "leave", "node1", "-o", "plain"]).await;
+    let output = ctl(&fake, &["cluster", "leave", "node1", "--dry-run", "-o", "plain"]).await;
     let expected = "plan\tleave/node1/3f2a91c0\npartitions\t1\nbytes\t1073741824\nseconds\t90\n\
                     tolerated_before\t1\ntolerated_during\t1\ntolerated_after\t1\n\
                     move\t0\tnode1\tnode2\t1073741824\n";
     assert_eq!((output.exit, output.text().as_str()), (0, expected), "{output:?}");
-    assert!(output.err.contains("rushkvctl apply leave/node1/3f2a91c0"), "{output:?}");
+    assert!(output.err.contains("--plan leave/node1/3f2a91c0"), "{output:?}");
+    let output = ctl(&fake, &["cluster", "leave", "node2", "--plan", "leave/node1/3f2a91c0"]).await;
+    assert!(output.exit == 2 && output.err.contains("not a plan for this command"), "{output:?}");
     assert_eq!(fake.count("apply_plan"), 0);
-    let output = ctl(&fake, &["apply", "leave/node1/3f2a91c0", "-o", "json"]).await;
-    let expected = "{\"applied\":true,\"plan\":\"leave/node1/3f2a91c0\"}\n";
-    assert_eq!((output.exit, output.text().as_str()), (0, expected), "{output:?}");
-    let replace = &["replace", "node1", "db2:8080"];
-    for words in [&["set", "weight", "node1=2"][..], &["join", "db2:8080"], &["rebalance"], replace] {
-        let output = ctl(&fake, &[&["plan", "--now"][..], words].concat()).await;
-        let id = format!("plan\t{}/3f2a91c0\n", words.join("/"));
-        assert!(output.exit == 0 && output.text().starts_with(&id), "{output:?}");
-    }
-    assert_eq!(fake.count("apply_plan"), 5);
+    let output = ctl(&fake, &["leave", "node1", "--plan", "leave/node1/3f2a91c0", "-o", "json"]).await;
+    insta::assert_snapshot!("leave_json", output.text());
+    assert_eq!((output.exit, fake.count("apply_plan")), (0, 1), "{output:?}");
 }
 
 #[tokio::test]
-async fn impossible_changes_are_explained_and_not_made() {
+async fn every_change_prints_its_plan_and_carries_it_out() {
     let fake = Fake::start().await;
-    let output = ctl(&fake, &["plan", "leave", "other", "--now", "-o", "table"]).await;
+    for change in [
+        "cluster set weight node1=2",
+        "cluster rebalance",
+        "node replace node1 db2:8080",
+        "cluster leave node1",
+    ] {
+        let words: Vec<&str> = change.split(' ').collect();
+        let output = ctl(&fake, &words).await;
+        let id = format!("plan\t{}/3f2a91c0\n", words[1..].join("/"));
+        assert!(output.exit == 0 && output.text().starts_with(&id), "{output:?}");
+    }
+    assert_eq!(fake.count("apply_plan"), 4);
+}
+
+#[tokio::test]
+async fn impossible_and_unconfirmed_changes_are_not_made() {
+    let fake = Fake::start().await;
+    let output = ctl(&fake, &["leave", "other", "--dry-run", "-o", "table"]).await;
     let why = "This change is impossible:\n- the cluster has no node \"other\"\n";
     assert!(output.exit == 4 && output.text() == why, "{output:?}");
-    let output = ctl(&fake, &["plan", "set", "replicas=1", "--now"]).await;
-    let why = "the failure of 0 instead of 1 nodes; confirm with rushkvctl apply set/replicas=1/3f2a91c0";
-    assert!(output.exit == 2 && output.err.contains(why), "{output:?}");
-    let output = ctl(&fake, &["plan", "leave", "last", "--now"]).await;
-    assert!(output.exit == 2 && output.err.contains("fewer copies of some partitions"), "{output:?}");
+    assert_eq!(ctl(&fake, &["leave", "other", "--yes"]).await.exit, 4);
+    let output = ctl(&fake, &["cluster", "set", "replicas=1"]).await;
+    assert!(output.exit == 2 && output.err.contains("fewer failures; confirm with --yes"), "{output:?}");
     assert_eq!(fake.count("apply_plan"), 0);
+    assert_eq!(ctl(&fake, &["cluster", "set", "replicas=1", "--yes"]).await.exit, 0);
+}
+
+#[tokio::test]
+async fn words_from_other_tools_name_the_right_command() {
+    for (words, right) in [
+        ("node add db4:8080", "cluster join"),
+        ("node remove node4", "cluster leave"),
+        ("member list", "node list"),
+        ("health", "cluster health"),
+        ("cluster health --for-restart=node1", "cluster restart-check"),
+    ] {
+        let output = run_program(super::run, &refusing(), &words.split(' ').collect::<Vec<_>>()).await;
+        assert!(output.exit == 2 && output.err.contains(&format!("use rushkvctl {right}")), "{output:?}");
+    }
+}
+
+#[tokio::test]
+async fn the_status_of_a_large_cluster_fits_on_one_screen() {
+    let fake = Fake::start().await;
+    fake.set_node_count(30);
+    fake.put("sick", "");
+    let text = ctl(&fake, &["status"]).await.text();
+    assert!(text.lines().count() <= 24 && text.lines().all(|line| line.len() <= 100), "{text}");
+    insta::assert_snapshot!("status", text);
 }
 
 #[tokio::test]
 async fn moves_can_be_paused_and_cancelled() {
     let fake = Fake::start().await;
-    let output = ctl(&fake, &["cancel"]).await;
+    let output = ctl(&fake, &["moves", "cancel"]).await;
     assert!(output.exit == 4 && output.err.contains("no change can be cancelled"), "{output:?}");
-    assert_eq!(ctl(&fake, &["apply", "rebalance/3f2a91c0"]).await.exit, 0);
-    assert_eq!(ctl(&fake, &["pause"]).await.exit, 0);
+    assert_eq!(ctl(&fake, &["cluster", "rebalance"]).await.exit, 0);
+    assert_eq!(ctl(&fake, &["moves", "pause"]).await.exit, 0);
     let output = ctl(&fake, &["moves", "-o", "plain"]).await;
     let expected = "0\tnode1\tnode2\tcopying\t268435456\t1073741824\t67108864\t12\t\n";
     assert_eq!(output.text(), expected, "{output:?}");
-    assert!(output.err.contains("rushkvctl resume"), "{output:?}");
-    assert_eq!(ctl(&fake, &["resume", "-o", "json"]).await.text(), "{\"paused\":false}\n");
-    assert_eq!(ctl(&fake, &["cancel", "-o", "json"]).await.text(), "{\"cancelled\":true}\n");
+    assert!(output.err.contains("rushkvctl moves resume"), "{output:?}");
+    assert_eq!(ctl(&fake, &["moves", "resume", "-o", "json"]).await.text(), "{\"paused\":false}\n");
+    assert_eq!(ctl(&fake, &["moves", "cancel", "-o", "json"]).await.text(), "{\"cancelled\":true}\n");
     assert_eq!(ctl(&fake, &["moves", "-o", "table"]).await.text(), "no replicas are moving\n");
 }
 
 #[tokio::test]
 async fn the_progress_ends_when_all_replicas_have_moved() {
     let fake = Fake::start().await;
-    assert_eq!(ctl(&fake, &["apply", "rebalance/3f2a91c0"]).await.exit, 0);
+    assert_eq!(ctl(&fake, &["cluster", "rebalance"]).await.exit, 0);
     let finish = async {
         while fake.count("list_moves") < 2 {
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -228,74 +228,25 @@ async fn the_progress_ends_when_all_replicas_have_moved() {
 }
 
 #[tokio::test]
-async fn upgrade_check_lists_the_nodes_that_must_keep_running() {
+async fn restart_check_lists_the_nodes_that_must_keep_running() {
     let fake = Fake::start().await;
-    let output = ctl(&fake, &["cluster", "upgrade-check"]).await;
+    let output = ctl(&fake, &["cluster", "restart-check"]).await;
     assert!(output.exit == 5 && output.text().contains("node1 must keep running"), "{output:?}");
 }
 
 #[tokio::test]
-async fn health_for_restart_reports_whether_a_node_may_go_down() {
+async fn restart_check_reports_whether_a_node_may_go_down() {
     let fake = Fake::start().await;
     // node1 has the only replica of each partition.
     fake.set_node_count(3);
-    let output = ctl(&fake, &["cluster", "health", "--for-restart", "node1"]).await;
+    let output = ctl(&fake, &["cluster", "restart-check", "node1"]).await;
     let expected = "node1 must keep running: no majority would remain in partition 0, 1\n";
     assert_eq!((output.exit, output.text().as_str()), (5, expected), "{output:?}");
-    let output = ctl(&fake, &["cluster", "health", "--for-restart", "node2", "-o", "json"]).await;
+    let output = ctl(&fake, &["cluster", "restart-check", "node2", "-o", "json"]).await;
     let expected = "{\"blockers\":[],\"may_restart\":true,\"node\":\"node2\"}\n";
     assert_eq!((output.exit, output.text().as_str()), (0, expected), "{output:?}");
-    let output = ctl(&fake, &["cluster", "health", "--for-restart", "other"]).await;
+    let output = ctl(&fake, &["cluster", "restart-check", "other"]).await;
     assert!(output.exit == 3 && output.err.contains("has no node \"other\""), "{output:?}");
-}
-
-#[tokio::test]
-async fn leave_needs_confirmation_if_fewer_failures_are_tolerated() {
-    let fake = Fake::start().await;
-    for format in ["table", "plain", "json"] {
-        fake.set_node_count(3);
-        let words = ["cluster", "leave", "node3", "-o", format];
-        let refused = ctl(&fake, &words).await;
-        assert_eq!((refused.exit, refused.text().as_str()), (2, ""), "{refused:?}");
-        let why = "with 2 nodes, the cluster tolerates the failure of 0 instead of 1; confirm with --yes";
-        assert!(refused.err.contains(why), "{refused:?}");
-        let output = ctl(&fake, &[&words[..], &["--yes"]].concat()).await;
-        assert_eq!((output.exit, output.err.as_str()), (0, ""));
-        insta::assert_snapshot!(format!("leave_{format}"), output.text());
-        // The node is already leaving, so the same command needs no confirmation.
-        let again = ctl(&fake, &words).await;
-        assert_eq!((again.exit, again.text()), (0, output.text()), "{again:?}");
-    }
-    assert_eq!(fake.count("leave"), 6, "a refused command sends no request");
-}
-
-#[tokio::test]
-async fn leave_can_be_cancelled() {
-    let fake = Fake::start().await;
-    fake.set_node_count(4);
-    assert_eq!(ctl(&fake, &["cluster", "leave", "node4"]).await.exit, 0);
-    let output = ctl(&fake, &["cluster", "leave", "node4", "--cancel", "-o", "json"]).await;
-    assert_eq!(
-        (output.exit, output.text().as_str()),
-        (0, "{\"leaving\":false,\"node\":\"node4\"}\n"),
-        "{output:?}"
-    );
-    let output = ctl(&fake, &["node", "list"]).await;
-    assert!(!output.text().contains("leaving"), "{output:?}");
-}
-
-#[tokio::test]
-async fn leave_needs_no_confirmation_if_as_many_failures_are_tolerated() {
-    let fake = Fake::start().await;
-    fake.set_node_count(4);
-    let output = ctl(&fake, &["cluster", "leave", "node4", "-o", "json"]).await;
-    let expected = "{\"leaving\":true,\"node\":\"node4\",\"tolerated_failures\":1}\n";
-    assert_eq!((output.exit, output.text().as_str()), (0, expected), "{output:?}");
-    // node4 is leaving and no longer counts.
-    let output = ctl(&fake, &["cluster", "leave", "node3"]).await;
-    assert!(output.exit == 2 && output.err.contains("with 2 nodes"), "{output:?}");
-    let output = ctl(&fake, &["cluster", "leave", "other"]).await;
-    assert!(output.exit != 0 && output.err.contains("has no node \"other\""), "{output:?}");
 }
 
 #[tokio::test]

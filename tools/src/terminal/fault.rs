@@ -14,7 +14,7 @@ pub const EXIT_CHECK_FAILED: u8 = 7;
 /// Exit code for a local error, such as an unreadable file.
 pub const EXIT_LOCAL: u8 = 1;
 
-/// Exit code of a batch that stopped early because its output was closed. Shells report the same code for a program
+/// Exit code of a batch or an export that stopped early because its output was closed. Shells report the same code for a program
 /// that was killed by SIGPIPE.
 pub const EXIT_PIPE: u8 = 128 + 13;
 
@@ -29,6 +29,8 @@ pub enum Fault {
     Local(String),
     /// Stdout was closed, for example by `head`. This is not reported as an error.
     Pipe,
+    /// This signal has ended a batch.
+    Signal(i32),
 }
 
 /// The exit code of a command that has completed. It is not always 0: `exists` returns 3 if there is no such key.
@@ -50,6 +52,7 @@ impl Fault {
             Fault::Usage(_) => EXIT_USAGE,
             Fault::Local(_) => EXIT_LOCAL,
             Fault::Pipe => 0,
+            Fault::Signal(number) => u8::try_from(128 + number).unwrap_or(u8::MAX),
         }
     }
 
@@ -60,6 +63,7 @@ impl Fault {
             Fault::Usage(_) => Reason::InvalidArgument.row().name,
             Fault::Local(_) => "LOCAL",
             Fault::Pipe => "PIPE",
+            Fault::Signal(_) => "SIGNAL",
         }
     }
 
@@ -92,6 +96,9 @@ impl fmt::Display for Fault {
             Fault::Call(error) => write!(f, "{error}"),
             Fault::Usage(message) | Fault::Local(message) => f.write_str(message),
             Fault::Pipe => f.write_str("stdout was closed"),
+            Fault::Signal(number) => {
+                write!(f, "received signal {number}; the remaining commands did not run")
+            }
         }
     }
 }
@@ -111,9 +118,8 @@ pub fn exit_code_help() -> String {
         lines.push(format!("  {code}  {}", names.join(", ")));
     }
     lines.push(format!("  {EXIT_CHECK_FAILED}  rushkv-cli bench --check found a wrong response"));
-    lines.push(format!(
-        "  {EXIT_PIPE}  the output of a rushkv-cli batch was closed; the remaining commands did not run"
-    ));
+    lines
+        .push(format!("  {EXIT_PIPE}  the output of a rushkv-cli batch or export was closed before the end"));
     lines.join("\n")
 }
 

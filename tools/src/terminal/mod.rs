@@ -1,10 +1,11 @@
-//! Code that both tools share: common flags, output, errors, manual pages and shell completions.
+//! Code that both tools share: common flags, output, errors, signals, manual pages and shell completions.
 
 pub mod fault;
 pub mod generate;
 pub mod go_flags;
 pub mod options;
 pub mod printer;
+pub mod signals;
 pub mod table;
 #[cfg(test)]
 pub(crate) mod testing;
@@ -17,6 +18,11 @@ pub use table::{Cell, Column};
 
 use std::ffi::OsString;
 
+use clap::error::ErrorKind;
+
+/// Words that users know from other tools, each with the command to use instead.
+pub type Synonyms = [(&'static str, &'static str)];
+
 /// Parses a command line, which may contain Go-style flags.
 ///
 /// # Errors
@@ -24,15 +30,40 @@ use std::ffi::OsString;
 /// and 2 for an invalid command line.
 pub fn parse<A: clap::Parser>(
     args: impl IntoIterator<Item = OsString>,
+    synonyms: &Synonyms,
     printer: &mut Printer,
 ) -> Result<A, u8> {
     let command = A::command();
-    A::try_parse_from(go_flags::normalise(args, &long_flags(&command))).map_err(|error| {
+    let args = go_flags::normalise(args, &long_flags(&command));
+    A::try_parse_from(&args).map_err(|error| {
+        if let Some(fault) = synonym(&error, &args, synonyms) {
+            printer.fault(&fault);
+            return fault.exit();
+        }
         let is_error = error.use_stderr();
         // Ignore a failure to print, because there is no other way to report it.
         let _ = printer.clap_text(&error.render(), is_error);
         u8::from(is_error) * fault::EXIT_USAGE
     })
+}
+
+/// Returns an error that names the right command, if the unknown word in a command line has a synonym.
+pub fn synonym(error: &clap::Error, args: &[OsString], synonyms: &Synonyms) -> Option<Fault> {
+    use clap::error::ContextKind::{InvalidArg, InvalidSubcommand};
+    if !matches!(
+        error.kind(),
+        ErrorKind::InvalidSubcommand | ErrorKind::UnknownArgument | ErrorKind::ArgumentConflict
+    ) {
+        return None;
+    }
+    let unknown = error.get(InvalidSubcommand).or(error.get(InvalidArg))?.to_string();
+    let args: Vec<&str> =
+        args.iter().map(|arg| arg.to_str().and_then(|it| it.split('=').next()).unwrap_or("")).collect();
+    let (words, right) = synonyms.iter().find(|(words, _)| {
+        let words: Vec<&str> = words.split(' ').collect();
+        words.contains(&&*unknown) && args.windows(words.len()).any(|window| window == words)
+    })?;
+    Some(Fault::Usage(format!("there is no \"{words}\"; use {right}")))
 }
 
 /// Returns the long flags of `command` and of all its subcommands.

@@ -1,6 +1,5 @@
 //! Defines the flags that both tools share.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -128,7 +127,9 @@ fn may_open(socket: &Path) -> bool {
 
 fn read_token(path: &Path) -> Result<String, Fault> {
     let action = || format!("reading the token file {}", path.display());
-    let text = fs::read_to_string(path).map_err(|error| Fault::local(action(), error))?;
+    let text = rushkv_client::input::open(path)
+        .and_then(std::io::read_to_string)
+        .map_err(|error| Fault::local(action(), error))?;
     match text.trim().parse::<Token>() {
         Ok(_) => Ok(text),
         Err(invalid) => Err(Fault::Local(format!("{}: {invalid}", action()))),
@@ -137,6 +138,8 @@ fn read_token(path: &Path) -> Result<String, Fault> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use clap::Parser as _;
 
     use super::*;

@@ -165,6 +165,17 @@ impl Printer {
         }
     }
 
+    /// Asks a question on the terminal. Returns whether the answer is yes, or `None` if there is no terminal.
+    pub fn confirm(&mut self, question: &str) -> Result<Option<bool>, Fault> {
+        if !self.is_interactive() || !io::stdin().is_terminal() {
+            return Ok(None);
+        }
+        self.progress(&format!("{question} [y/N] "));
+        let mut answer = String::new();
+        io::stdin().read_line(&mut answer).map_err(|error| Fault::local("reading the answer", error))?;
+        Ok(Some(["y", "yes"].contains(&&*answer.trim().to_ascii_lowercase())))
+    }
+
     /// Creates a progress bar on stderr, which is hidden if stderr is not a terminal. `known` is the template for the
     /// position if there is a total, and `open` is the template if there is none.
     pub fn bar(&self, total: Option<u64>, known: &str, open: &str) -> ProgressBar {

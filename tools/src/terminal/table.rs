@@ -27,6 +27,8 @@ pub enum Cell {
     Flag(bool),
     List(Vec<String>),
     Missing,
+    /// A figure that no node has reported.
+    Unknown,
 }
 
 impl From<&str> for Cell {
@@ -47,6 +49,12 @@ impl Cell {
         if text.is_empty() { Cell::Missing } else { Cell::Text(text.into()) }
     }
 
+    /// Returns this cell, or an unknown figure unless `is_known` is set.
+    #[must_use]
+    pub fn known(self, is_known: bool) -> Cell {
+        if is_known { self } else { Cell::Unknown }
+    }
+
     fn for_table(&self) -> String {
         match self {
             Cell::Text(text) => text::escape(text.as_bytes()),
@@ -55,7 +63,7 @@ impl Cell {
             Cell::Decimal(number) => format!("{number:.2}"),
             Cell::Flag(flag) => if *flag { "yes" } else { "no" }.into(),
             Cell::List(items) if !items.is_empty() => text::escape(items.join(",").as_bytes()),
-            Cell::List(_) | Cell::Missing => "-".into(),
+            Cell::List(_) | Cell::Missing | Cell::Unknown => "-".into(),
         }
     }
 
@@ -76,12 +84,12 @@ impl Cell {
             Cell::Decimal(number) => ((number * 1000.0).round() / 1000.0).into(),
             Cell::Flag(flag) => (*flag).into(),
             Cell::List(items) => items.clone().into(),
-            Cell::Missing => Value::Null,
+            Cell::Missing | Cell::Unknown => Value::Null,
         }
     }
 
     fn is_right_aligned(&self) -> bool {
-        matches!(self, Cell::Number(_) | Cell::Size(_) | Cell::Decimal(_))
+        matches!(self, Cell::Number(_) | Cell::Size(_) | Cell::Decimal(_) | Cell::Unknown)
     }
 }
 

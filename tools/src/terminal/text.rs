@@ -1,9 +1,10 @@
 //! Formats and parses human-readable bytes, sizes and durations.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use rushkv_client::units;
 use serde_json::{Map, Value};
 
 /// Escapes control characters and invalid UTF-8, so that a key can't move the cursor or break a line.
@@ -51,59 +52,40 @@ pub fn size(bytes: u64) -> String {
     format!("{value:.1} {}", UNITS[unit])
 }
 
-/// Parses a duration in Go's format, such as `5s`, `500ms`, `2m`, `1h` or `1.5s`. A number without a unit means
-/// seconds.
-pub fn duration(text: &str) -> Result<Duration, String> {
-    let digits = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    let factor = match unit {
-        "ms" => 0.001,
-        "s" | "" => 1.0,
-        "m" => 60.0,
-        "h" => 3600.0,
-        _ => return Err(format!("unknown unit {unit:?}; use ms, s, m or h")),
-    };
-    let seconds =
-        number.parse::<f64>().map_err(|_| "expected a number and a unit, such as 5s".to_string())? * factor;
-    match Duration::try_from_secs_f64(seconds) {
-        Ok(duration) if !duration.is_zero() && duration <= Duration::from_secs(86_400) => Ok(duration),
-        _ => Err("must be greater than 0 and at most 24h".to_string()),
-    }
-}
-
-/// Parses a long period, such as `90d`, `12h` or `0`. A number without a unit means seconds.
+/// Parses a duration that may be 0.
 pub fn period(text: &str) -> Result<Duration, String> {
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    let factor = match unit {
-        "s" | "" => 1,
-        "m" => 60,
-        "h" => 3600,
-        "d" => 86_400,
-        _ => return Err(format!("unknown unit {unit:?}; use s, m, h or d")),
-    };
-    let number =
-        number.parse::<u64>().map_err(|_| "expected a number and a unit, such as 90d".to_string())?;
-    match number.checked_mul(factor) {
-        Some(seconds) if seconds <= 3650 * 86_400 => Ok(Duration::from_secs(seconds)),
+    match units::duration(text).map_err(|invalid| invalid.to_string())? {
+        period if period.as_secs() <= 3650 * 86_400 => Ok(period),
         _ => Err("must be at most 3650d".to_string()),
     }
 }
 
-/// Parses the time until a key expires, such as `500ms`, `30s` or `90d`.
-pub fn ttl(text: &str) -> Result<Duration, String> {
-    match duration(text).or_else(|_| period(text))? {
-        ttl if ttl.is_zero() => Err("must be greater than 0".to_string()),
-        ttl => Ok(ttl),
-    }
+/// Parses a duration that must not be 0.
+pub fn duration(text: &str) -> Result<Duration, String> {
+    Some(period(text)?).filter(|it| !it.is_zero()).ok_or_else(|| "must be at least 1ms".to_string())
 }
 
-/// Formats the time until a key expires in a form that [`ttl`] accepts.
+/// Formats the time until a key expires in a form that [`duration`] accepts.
 pub fn format_ttl(ttl: Duration) -> String {
     match ttl.as_secs() {
         0..10 => format!("{}ms", ttl.as_millis()),
         seconds => format!("{seconds}s"),
     }
+}
+
+/// Formats a duration in its largest unit: 42s, 12m, 5h, 3d.
+pub fn rounded(duration: Duration) -> String {
+    match duration.as_secs() {
+        seconds @ ..60 => format!("{seconds}s"),
+        seconds @ ..3600 => format!("{}m", seconds / 60),
+        seconds @ ..86_400 => format!("{}h", seconds / 3600),
+        seconds => format!("{}d", seconds / 86_400),
+    }
+}
+
+/// Returns the current time in milliseconds since the Unix epoch.
+pub fn unix_ms() -> u64 {
+    u64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Formats a time in UTC, as in RFC 3339. `unix_ms` is in milliseconds since the Unix epoch.
@@ -120,22 +102,6 @@ pub fn time(unix_ms: u64) -> String {
     let year = 400 * era + year_of_era + u64::from(month <= 2);
     let (hour, minute, second) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
-}
-
-/// Parses a number of bytes, such as `128`, `4k`, `1m` or `1MiB`.
-pub fn bytes(text: &str) -> Result<u64, String> {
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    let factor: u64 = match unit.to_ascii_lowercase().as_str() {
-        "" | "b" => 1,
-        "k" | "kib" => 1 << 10,
-        "m" | "mib" => 1 << 20,
-        "g" | "gib" => 1 << 30,
-        _ => return Err(format!("unknown unit {unit:?}; use k, m or g")),
-    };
-    let number =
-        number.parse::<u64>().map_err(|_| "expected a number of bytes, such as 128 or 4k".to_string())?;
-    number.checked_mul(factor).ok_or_else(|| "the number is too large".to_string())
 }
 
 #[cfg(test)]
@@ -171,29 +137,12 @@ mod tests {
     }
 
     #[test]
-    fn durations_and_sizes_are_parsed() {
-        for (text, ms) in [("5s", 5000), ("500ms", 500), ("2m", 120_000), ("3", 3000), ("1.5s", 1500)] {
-            assert_eq!(duration(text), Ok(Duration::from_millis(ms)), "{text}");
+    fn durations_are_limited() {
+        assert_eq!(period("0"), Ok(Duration::ZERO));
+        assert_eq!(duration("3650d"), Ok(Duration::from_secs(315_360_000)));
+        assert!(duration("0").is_err() && duration("0.1ms").is_err() && period("3651d").is_err());
+        for ms in [500, 1500, 30_000, 7_776_000_000] {
+            assert_eq!(duration(&format_ttl(Duration::from_millis(ms))), Ok(Duration::from_millis(ms)));
         }
-        for text in ["", "s", "0s", "-1s", "5 s", "5d", "99h", "1.2.3s"] {
-            assert!(duration(text).is_err(), "{text}");
-        }
-        for (text, seconds) in
-            [("90d", 7_776_000), ("12h", 43_200), ("5m", 300), ("0", 0), ("3650d", 315_360_000)]
-        {
-            assert_eq!(period(text), Ok(Duration::from_secs(seconds)), "{text}");
-        }
-        for text in ["", "d", "-1d", "1.5d", "1w", "3651d", "99999999999999999999d"] {
-            assert!(period(text).is_err(), "{text}");
-        }
-        for (text, ms) in [("500ms", 500), ("1.5s", 1500), ("30", 30_000), ("90d", 7_776_000_000)] {
-            assert_eq!(ttl(text), Ok(Duration::from_millis(ms)), "{text}");
-            assert_eq!(ttl(&format_ttl(Duration::from_millis(ms))), ttl(text));
-        }
-        assert!(ttl("0").is_err() && ttl("0ms").is_err() && ttl("5w").is_err());
-        assert_eq!(bytes("4k"), Ok(4096));
-        assert_eq!(bytes("1MiB"), Ok(1 << 20));
-        assert!(bytes("k").is_err() && bytes("1x").is_err() && bytes("99999999999999999999g").is_err());
-        assert!(bytes("18446744073709551615k").is_err());
     }
 }

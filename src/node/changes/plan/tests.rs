@@ -29,6 +29,7 @@ fn cluster(names: &[&str]) -> State {
     let form = CreateCluster {
         cluster_id: "c".into(),
         cluster_name: "c".into(),
+        version: 1,
         replicas: 3,
         partitions: 16,
         members: number_members(names.iter().map(|name| member(name))),
@@ -73,6 +74,10 @@ fn plan_with(state: &State, reports: &BTreeMap<NodeId, Report>, change: &str) ->
     let planner = *reports.keys().next().unwrap();
     let inputs = Inputs { state, planner, reports, joining: None, bytes_per_second: 100 * MIB };
     plan(&change.parse().unwrap(), &inputs)
+}
+
+fn is_applied(change: &Change, inputs: &Inputs<'_>) -> bool {
+    remaining_commands(change, inputs).unwrap().is_empty()
 }
 
 fn tolerated_failures(plan: &v1::Plan) -> [u32; 3] {
@@ -152,9 +157,9 @@ fn a_plan_contains_every_reason_why_it_is_impossible() {
     full.values_mut().for_each(|report| report.disk_free_bytes = 5 * GIB);
     full.remove(&NodeId(3));
     let expected = [
+        &does_not_respond("c"),
         "a has too little disk space: it needs 1024 MiB more",
         "b has too little disk space: it needs 1024 MiB more",
-        "c does not respond; start it",
     ];
     assert_eq!(plan_with(&state, &full, "leave d").obstacles, expected);
     let without_majority = plan_with(&state, &reports(&state, &[1, 2]), "leave d").obstacles;
@@ -304,7 +309,40 @@ fn copies_are_removed_only_if_the_remaining_ones_respond() {
     state.apply(Command::StartMoves(waiting)).unwrap();
     settle(&mut state);
     let obstacles = |state: &State| plan_with(state, &reports(state, &[5]), "set replicas=3").obstacles;
-    assert_eq!(obstacles(&state), ["e does not respond; start it"]);
+    assert_eq!(obstacles(&state), [does_not_respond("e")]);
     state.apply(Command::SetPresence { number: NodeId(5), from: None, to: Presence::Lost }).unwrap();
     assert_eq!(obstacles(&state), [""; 0], "its replicas are removed first");
+}
+
+#[test]
+fn only_a_change_that_tolerates_fewer_failures_is_a_risk() {
+    let risk = |names: &[&str], down: &[u32], change: &str| {
+        let state = cluster(names);
+        plan_with(&state, &reports(&state, down), change).risk
+    };
+    let (three, four) = (["a", "b", "c"], ["a", "b", "c", "d"]);
+    assert_eq!(
+        [risk(&four, &[], "leave d"), risk(&four, &[4], "leave d"), risk(&three, &[3], "rebalance")],
+        [""; 3]
+    );
+    for (down, change) in [(&[][..], "leave c"), (&[3], "leave c"), (&[3], "set replicas=1")] {
+        assert!(risk(&three, down, change).contains("of 0 instead of 1"), "{down:?} {change}");
+    }
+}
+
+#[test]
+fn a_node_can_join_while_another_is_down_and_a_leaving_one_stays() {
+    let mut state = cluster(&["a", "b", "c", "d"]);
+    let reports = reports(&state, &[3]);
+    let plan_join = |state: &State, name: &str| {
+        let joining = Some((join(name), Report { disk_free_bytes: 100 * GIB, ..Report::default() }));
+        let inputs = Inputs { state, planner: NodeId(1), reports: &reports, joining, bytes_per_second: GIB };
+        let change = Change::Join(format!("{name}:1"));
+        (plan(&change, &inputs), remaining_commands(&change, &inputs).unwrap())
+    };
+    let (plan, _) = plan_join(&state, "e");
+    assert_eq!((plan.obstacles, plan.warnings), (vec![], vec![does_not_respond("c")]));
+    assert_eq!(plan_join(&state, "d").1, []);
+    state.apply(Command::Leave(NodeId(4))).unwrap();
+    assert_eq!(plan_join(&state, "d").1, [Command::CancelLeave(NodeId(4))]);
 }

@@ -53,6 +53,7 @@ impl Model {
         let form = CreateCluster {
             cluster_id: "c".into(),
             cluster_name: "c".into(),
+            version: 1,
             replicas: 3,
             partitions,
             members: number_members(members),

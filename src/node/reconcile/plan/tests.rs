@@ -153,7 +153,7 @@ fn state(names: &[&str]) -> State {
     let mut state = State::default();
     let members = number_members(names.iter().map(member));
     let (cluster_id, cluster_name) = ("c".into(), "rushkv".into());
-    let form = CreateCluster { cluster_id, cluster_name, replicas: 3, partitions: 4, members };
+    let form = CreateCluster { cluster_id, cluster_name, version: 1, replicas: 3, partitions: 4, members };
     state.apply(Command::CreateCluster(form)).unwrap();
     state
 }

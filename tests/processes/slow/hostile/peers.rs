@@ -251,6 +251,7 @@ async fn oversized_requests_are_rejected() {
     // Long names must be rejected, because every node stores the members in group 0 and sends them in a single message.
     let long = "n".repeat(3 << 20);
     let node = v1::Member {
+        cluster_version_max: 2,
         update_number: 0,
         impairment: 0,
         number: 0,

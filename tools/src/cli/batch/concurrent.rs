@@ -5,7 +5,6 @@
 //! commands to finish, and later commands wait for it.
 
 use std::io::Write;
-use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use futures_util::stream::FuturesOrdered;
@@ -76,17 +75,6 @@ fn is_single(command: &Command) -> bool {
     }
 }
 
-/// Returns whether the command reads stdin. Such commands are rejected, because the reader of the batch may already
-/// have consumed their input.
-fn reads_stdin(command: &Command) -> bool {
-    let is_stdin = |file: &Path| file == Path::new("-");
-    match command {
-        Command::Put(put) => put.value_file.as_deref().is_some_and(is_stdin),
-        Command::Import(import) => is_stdin(&import.file),
-        _ => false,
-    }
-}
-
 /// Runs up to `limit` commands concurrently. Returns the exit code of the first one that failed.
 pub(in crate::cli) async fn run(session: &mut Session, mut commands: Commands, limit: usize) -> Outcome {
     let mut in_flight: FuturesOrdered<LocalBoxFuture<'static, CommandResult>> = FuturesOrdered::new();
@@ -110,7 +98,7 @@ pub(in crate::cli) async fn run(session: &mut Session, mut commands: Commands, l
                 let name = command.as_deref().map(crate::cli::short_name).ok();
                 match parsed {
                     Ok(Ok(None)) => continue,
-                    Ok(Ok(Some(Line::Run(single)))) if is_single(&single) && !reads_stdin(&single) => {
+                    Ok(Ok(Some(Line::Run(single)))) if is_single(&single) && !single.reads_stdin() => {
                         in_flight.push_back(run_buffered(session, *single, name).boxed_local());
                         continue;
                     }
@@ -118,14 +106,6 @@ pub(in crate::cli) async fn run(session: &mut Session, mut commands: Commands, l
                 }
                 while let Some(result) = in_flight.next().await {
                     note(result.print(session)?);
-                }
-                match parsed {
-                    Ok(Ok(Some(Line::Run(reader)))) if reads_stdin(&reader) => {
-                        let why = "commands can't read stdin with --in-flight; use a file";
-                        note(crate::cli::fail(&mut session.printer, &Fault::Usage(why.into())));
-                        continue;
-                    }
-                    _ => {}
                 }
                 match session.line(&command?).await? {
                     Some(exit) => note(exit),
@@ -174,6 +154,7 @@ fn run_buffered(
         is_alone: false,
         is_batch: true,
         stop_on_error: false,
+        is_stdin_batch: false,
     };
     async move {
         let outcome = session.run(command).await;

@@ -9,9 +9,9 @@ use std::sync::{LazyLock, Mutex, PoisonError};
 use clap::error::ErrorKind;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 
-use crate::cli::args::Command;
+use crate::cli::args::{Command, SYNONYMS};
 use crate::terminal::go_flags;
-use crate::terminal::{Fault, long_flags};
+use crate::terminal::{Fault, long_flags, synonym};
 
 /// A parsed line.
 #[derive(Debug, Clone, PartialEq)]
@@ -26,16 +26,27 @@ pub enum Line {
 /// Splits a batch line into its commands, and skips empty ones.
 ///
 /// A `;` inside double quotes does not separate commands. Inside quotes, a backslash escapes the next character, as in
-/// JSON. A quote that is never closed is an ordinary character.
+/// JSON. A quote that is never closed, or that is part of a word such as `3.5"`, is an ordinary character. A command that
+/// starts with `#` is a comment, which extends to the end of the line.
 pub fn split(line: &str) -> Vec<&str> {
     let bytes = line.as_bytes();
     let mut segments = Vec::new();
     let mut start = 0;
     let mut at = 0;
     let mut may_close = true;
+    // Whether the current command consists of white space so far.
+    let mut is_blank = true;
+    let is_word =
+        |at: usize| bytes.get(at).is_some_and(|byte| byte.is_ascii_alphanumeric() || *byte == b'\\');
     while at < bytes.len() {
         match bytes[at] {
-            b'"' if may_close => match closing_quote(bytes, at + 1) {
+            b'#' if is_blank => {
+                at = line[at..].find('\n').map_or(bytes.len(), |length| at + length);
+                start = at;
+                continue;
+            }
+            b'"' if may_close && !is_word(at.wrapping_sub(1)) => match closing_quote(bytes, at + 1) {
+                Some(close) if is_word(close + 1) => {}
                 Some(close) => at = close,
                 // Later quotes are not closed either, so don't search again. Repeated searches would take quadratic
                 // time.
@@ -47,6 +58,7 @@ pub fn split(line: &str) -> Vec<&str> {
             }
             _ => {}
         }
+        is_blank = bytes[at] == b';' || (is_blank && bytes[at].is_ascii_whitespace());
         at += 1;
     }
     segments.push(&line[start..]);
@@ -89,8 +101,11 @@ static DEFINITION: LazyLock<Definition> = LazyLock::new(|| {
     Definition { flags: long_flags(&command), put_flags: put_flags.collect(), command: Mutex::new(command) }
 });
 
-/// Parses one command. Returns `None` if the line is empty.
+/// Parses one command. Returns `None` if the line is empty or a comment.
 pub fn parse(line: &str) -> Result<Option<Line>, Fault> {
+    if line.trim_start().starts_with('#') {
+        return Ok(None);
+    }
     let Some((word, rest)) = next_word(line.trim())? else { return Ok(None) };
     let word = word.to_ascii_lowercase();
     match word.as_str() {
@@ -100,9 +115,11 @@ pub fn parse(line: &str) -> Result<Option<Line>, Fault> {
     }
     let mut definition = DEFINITION.command.lock().unwrap_or_else(PoisonError::into_inner);
     if definition.find_subcommand(&word).is_none() {
-        let hint = match similar_command(&definition, &word) {
-            Some(name) => format!("did you mean {name:?}?"),
-            None => "help lists the commands".into(),
+        let synonym = SYNONYMS.iter().find(|(known, _)| *known == word);
+        let hint = match (synonym, similar_command(&definition, &word)) {
+            (Some((_, right)), _) => format!("use {right}"),
+            (None, Some(name)) => format!("did you mean {name:?}?"),
+            (None, None) => "help lists the commands".into(),
         };
         return Err(Fault::Usage(format!("unknown command {word:?}; {hint}")));
     }
@@ -110,7 +127,7 @@ pub fn parse(line: &str) -> Result<Option<Line>, Fault> {
     // `normalise` expects the name of the program as the first argument. Pass the command name in its place.
     let words = std::iter::once(word).chain(words).map(OsString::from);
     let words = go_flags::normalise(words, &DEFINITION.flags);
-    let parsed = definition.try_get_matches_from_mut(words);
+    let parsed = definition.try_get_matches_from_mut(&words);
     match parsed.and_then(|matches| Words::from_arg_matches(&matches)) {
         Ok(Words { mut command }) => {
             if let Command::Put(put) = &mut command {
@@ -120,6 +137,9 @@ pub fn parse(line: &str) -> Result<Option<Line>, Fault> {
         }
         Err(error) if error.kind() == ErrorKind::DisplayHelp => Ok(Some(Line::Text(error.to_string()))),
         Err(error) => {
+            if let Some(fault) = synonym(&error, &words, SYNONYMS) {
+                return Err(fault);
+            }
             let text = error.to_string();
             let text = text.strip_prefix("error: ").unwrap_or(&text);
             let text = text.split("\n\nFor more information").next().unwrap_or(text);
@@ -231,14 +251,14 @@ fn put_flag(word: &str) -> Option<bool> {
     DEFINITION.put_flags.iter().find(|(flag, _)| flag == name).map(|(_, takes_value)| *takes_value)
 }
 
-/// Returns whether a word is probably meant to be `--if-absent` or `--if-version`. Without its condition, a `put` could
+/// Returns whether a word is probably meant to be a condition such as `--if-absent`. Without its condition, a `put` could
 /// overwrite a value that it must not change. Flags of other programs, such as `--ip-version` and `--if-present`, are
 /// ordinary parts of a value.
 fn is_misspelt_condition(word: &str) -> bool {
     let name = word.trim_start_matches('-').split('=').next().unwrap_or_default();
     word.starts_with('-')
         && name.starts_with("if")
-        && ["if-absent", "if-version"].iter().any(|flag| strsim::osa_distance(name, flag) <= 2)
+        && ["if-absent", "if-match", "if-version"].iter().any(|flag| strsim::osa_distance(name, flag) <= 2)
 }
 
 /// Returns whether a word is probably meant to be `--ttl`, given the word after it. Without the flag, the key would
@@ -257,10 +277,10 @@ fn is_misspelt_ttl(word: &str, next: Option<&str>) -> bool {
 pub const HELP: &str = "\
 Commands:
   put KEY VALUE        set a key; the value is the rest of the command, quotes included
-                       flags go before KEY     (--ttl TIME, --if-absent, --if-version N, --value TEXT,
+                       flags go before KEY     (--ttl TIME, --if-absent, --if-match ETAG, --value TEXT,
                                                 --value-file FILE)
   get KEY              print the value         (--stale)
-  delete KEY, del KEY  delete a key            (--if-version N, --prefix PREFIX)
+  delete KEY, del KEY  delete a key            (--if-match ETAG, --prefix PREFIX)
   exists KEY           check whether a key exists
   touch KEY TIME       make a key expire after a time, such as 30s
   ttl KEY              print the time until a key expires

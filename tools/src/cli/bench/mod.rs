@@ -382,7 +382,7 @@ async fn collect(
     let mut measurements = Measurements::default();
     let mut tick = tokio::time::interval(Duration::from_secs(1));
     let mut last = 0;
-    let mut stop = std::pin::pin!(stop_signal());
+    let mut interrupts = crate::terminal::signals::Listener::interrupts();
     loop {
         tokio::select! {
             client = clients.join_next() => match client {
@@ -397,27 +397,13 @@ async fn collect(
                 printer.progress(&format!("{seconds:>4} s  {:>8} calls/s  {failed} failed", done - last));
                 last = done;
             },
-            _ = &mut stop, if !shared.is_stopped.load(Ordering::Relaxed) => {
+            _ = interrupts.next(), if !shared.is_stopped.load(Ordering::Relaxed) => {
                 shared.is_stopped.store(true, Ordering::Relaxed);
             }
         }
     }
     printer.progress("");
     Ok(measurements)
-}
-
-/// Waits for SIGINT or SIGTERM. If no handlers can be installed, waits forever, and the signals kill the process.
-async fn stop_signal() {
-    use tokio::signal::unix::{SignalKind, signal};
-    let (Ok(mut interrupt), Ok(mut terminate)) =
-        (signal(SignalKind::interrupt()), signal(SignalKind::terminate()))
-    else {
-        return std::future::pending().await;
-    };
-    tokio::select! {
-        _ = interrupt.recv() => {}
-        _ = terminate.recv() => {}
-    }
 }
 
 /// Writes to all keys of the benchmark in batches. `op` returns the operation for a key, given the key's number and

@@ -14,7 +14,7 @@ use crate::cli::Session;
 use crate::cli::args::{Delete, Exists, Get, Incr, Put, Scan, Touch, Ttl};
 use crate::terminal::text::{escape, format_ttl, insert_bytes};
 use crate::terminal::{Fault, Format, Outcome, Printer};
-use rushkv_client::error::Reason;
+use rushkv_client::error::{Error, Reason};
 use rushkv_client::limits;
 use rushkv_client::{Precondition, PutOptions, Record, ScanOptions};
 
@@ -38,7 +38,9 @@ pub(in crate::cli) async fn put(session: &mut Session, put: Put) -> Outcome {
         (None, None, None) => return Err(Fault::Usage("missing value".into())),
     };
     let options = PutOptions { precondition: put.condition.precondition(), ttl: put.ttl };
-    let written = session.client.put_with(key.clone(), value, options).await?;
+    let precondition = options.precondition;
+    let written = session.client.put_with(key.clone(), value, options).await;
+    let written = written.map_err(|error| name_etag(error, precondition))?;
     match session.printer.format() {
         Format::Table | Format::Plain => session.printer.line("OK")?,
         Format::Json => {
@@ -55,11 +57,7 @@ pub(in crate::cli) async fn put(session: &mut Session, put: Put) -> Outcome {
 fn read_value(file: &Path) -> Result<Bytes, Fault> {
     let mut value = Vec::new();
     let limit = limits::VALUE_BYTES_MAX as u64 + 1;
-    let read = if file == Path::new("-") {
-        std::io::stdin().lock().take(limit).read_to_end(&mut value)
-    } else {
-        std::fs::File::open(file).and_then(|file| file.take(limit).read_to_end(&mut value))
-    };
+    let read = rushkv_client::input::open(file).and_then(|file| file.take(limit).read_to_end(&mut value));
     read.map_err(|error| Fault::local(format!("reading the value from {}", file.display()), error))?;
     if value.len() as u64 == limit {
         let limit = limits::VALUE_BYTES_MAX;
@@ -94,8 +92,9 @@ pub(in crate::cli) async fn get(session: &mut Session, get: Get) -> Outcome {
 
 pub(in crate::cli) async fn delete(session: &mut Session, delete: Delete) -> Outcome {
     let key = bytes(delete.key.unwrap_or_default());
-    let precondition = delete.if_version.map_or(Precondition::None, Precondition::Version);
-    let deleted = session.client.delete_if(key.clone(), precondition).await?;
+    let precondition = delete.if_match.map_or(Precondition::None, Precondition::Etag);
+    let deleted = session.client.delete_if(key.clone(), precondition).await;
+    let deleted = deleted.map_err(|error| name_etag(error, precondition))?;
     if !deleted.existed {
         return Err(no_such_key(&key));
     }
@@ -294,6 +293,14 @@ fn escape_value(value: &[u8]) -> String {
     }
 }
 
+/// Explains a failed `--if-match`. The node only reports the version, which can be the same as before.
+fn name_etag(mut error: Error, precondition: Precondition) -> Error {
+    if let (Reason::PreconditionFailed, Precondition::Etag(etag)) = (error.reason, precondition) {
+        error.message += &format!("; it no longer has the ETag {etag}");
+    }
+    error
+}
+
 fn no_such_key(key: &[u8]) -> Fault {
     Fault::not_found(format!("key not found: {}", escape(key)))
 }
@@ -310,6 +317,7 @@ fn record_json(record: &Record, keys_only: bool, is_stale: bool) -> Value {
     if !keys_only {
         insert_bytes(&mut object, "value", &record.value);
     }
+    object.insert("etag".into(), record.etag().to_string().into());
     object.insert("version".into(), record.version.into());
     object.insert("create_revision".into(), record.create_revision.into());
     object.insert("mod_revision".into(), json!(record.mod_revision));

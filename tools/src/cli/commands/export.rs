@@ -1,20 +1,21 @@
 //! Implements the command `export`, which writes records to a file as JSON lines, in key order.
 
-use std::fs::File;
 use std::io::{BufWriter, Write};
 use std::path::Path;
 
-use futures_util::StreamExt as _;
+use futures_util::TryStreamExt as _;
 use indicatif::ProgressBar;
 use serde_json::json;
 use tokio::time::Instant;
 
 use super::data::bytes;
-use super::jsonl;
+use super::{framing, jsonl};
 use crate::cli::Session;
 use crate::cli::args::Export;
 use crate::files::Output;
-use crate::terminal::{Fault, Format, Outcome};
+use crate::terminal::signals::Listener;
+use crate::terminal::text::unix_ms;
+use crate::terminal::{EXIT_PIPE, Fault, Format, Outcome};
 use rushkv_client::{Client, ScanOptions};
 
 /// Number of keys between two updates of the progress bar.
@@ -33,11 +34,18 @@ pub(in crate::cli) async fn run(session: &mut Session, args: Export) -> Outcome 
     };
     let bar = session.printer.bar(total, "{pos}/{len} keys", "{pos} keys");
     let started = Instant::now();
-    let (count, copied) = copy(&session.client, &args, &bar, output.file()).await;
+    let failed = |error| Fault::local(format!("writing {}", args.file.display()), error);
+    let (mut count, mut writer) = (0, BufWriter::with_capacity(256 * 1024, output.file()));
+    // A new file has to be deleted after a signal. A write to a pipe may block, so the signal must end the program.
+    let mut interrupts = matches!(output, Output::File(_)).then(Listener::interrupts);
+    let copied = tokio::select! {
+        copied = copy(&session.client, &args, &bar, &mut count, |line| writer.write_all(line).map_err(failed)) => copied,
+        Some(_) = async { Some(interrupts.as_mut()?.next().await) } => Err(Fault::Local("interrupted".into())),
+    };
     bar.finish_and_clear();
-    let result = copied.and_then(|()| {
-        output.commit().map_err(|error| Fault::local(format!("writing {}", args.file.display()), error))
-    });
+    let copied = copied.and_then(|()| writer.flush().map_err(failed));
+    drop(writer);
+    let result = copied.and_then(|()| output.commit().map_err(failed));
     let seconds = started.elapsed().as_secs_f64();
     let rate = count as f64 / seconds.max(0.001);
     session.printer.message(&format!("{count} keys read in {seconds:.1} s ({rate:.0}/s)"));
@@ -49,15 +57,13 @@ pub(in crate::cli) async fn run(session: &mut Session, args: Export) -> Outcome 
 }
 
 async fn to_stdout(session: &mut Session, args: Export) -> Outcome {
-    let mut records = session.client.scan(options(&args));
-    let mut line = Vec::new();
-    while let Some(record) = records.next().await {
-        let record = record?;
-        line.clear();
-        jsonl::encode(&record.key, &record.value, record.ttl, &mut line);
-        session.printer.data(&line)?;
+    let Session { client, printer, .. } = session;
+    let copied = copy(client, &args, &ProgressBar::hidden(), &mut 0, |line| printer.data(line)).await;
+    match copied.and_then(|()| printer.flush()) {
+        // Unlike the output of a scan, a part of an export is useless.
+        Err(Fault::Pipe) => Ok(EXIT_PIPE),
+        result => result.map(|()| 0),
     }
-    Ok(0)
 }
 
 fn options(args: &Export) -> ScanOptions {
@@ -77,37 +83,27 @@ fn open(args: &Export) -> Result<Output, Fault> {
     }
 }
 
-/// Writes the records, and returns their number even if an error occurs.
-async fn copy(client: &Client, args: &Export, bar: &ProgressBar, file: &File) -> (u64, Result<(), Fault>) {
-    let mut writer = BufWriter::with_capacity(256 * 1024, file);
+/// Passes all lines of the export to `write`, and counts the records in `count`.
+async fn copy(
+    client: &Client,
+    args: &Export,
+    bar: &ProgressBar,
+    count: &mut u64,
+    mut write: impl FnMut(&[u8]) -> Result<(), Fault>,
+) -> Result<(), Fault> {
+    let (started, (mut export, mut line)) = (Instant::now(), framing::Export::start(unix_ms()));
+    write(&line)?;
     let mut records = client.scan(options(args));
-    let interrupted = tokio::signal::ctrl_c();
-    tokio::pin!(interrupted);
-    let mut line = Vec::new();
-    let mut count = 0;
-    loop {
-        let record = tokio::select! {
-            record = records.next() => record,
-            _ = &mut interrupted => return (count, Err(Fault::Local("interrupted".into()))),
-        };
+    while let Some(record) = records.try_next().await? {
         line.clear();
-        let written = match &record {
-            None => writer.flush(),
-            Some(Err(error)) => return (count, Err(error.clone().into())),
-            Some(Ok(record)) => {
-                jsonl::encode(&record.key, &record.value, record.ttl, &mut line);
-                writer.write_all(&line)
-            }
-        };
-        if let Err(error) = written {
-            return (count, Err(Fault::local(format!("writing {}", args.file.display()), error)));
-        }
-        if record.is_none() {
-            return (count, Ok(()));
-        }
-        count += 1;
-        if count % BAR_EVERY == 0 {
-            bar.set_position(count);
+        // The times to live count from the start. Otherwise, the last keys of a long export would expire early.
+        jsonl::encode(&record.key, &record.value, record.ttl.map(|ttl| ttl + started.elapsed()), &mut line);
+        export.add(&line);
+        write(&line)?;
+        *count = export.keys;
+        if count.is_multiple_of(BAR_EVERY) {
+            bar.set_position(*count);
         }
     }
+    write(&export.trailer())
 }

@@ -6,7 +6,7 @@
 //! concurrently. Each lane has at most three batches: one being filled, one waiting, and one in flight.
 
 use std::fs::File;
-use std::io::{BufRead, BufReader, Read as _, Seek as _, SeekFrom};
+use std::io::{BufRead as _, BufReader, Read as _, Seek as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -18,14 +18,17 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::framing::Checker;
 use super::import_progress::{Position, ProgressFile, Tracker};
 use super::jsonl;
 use crate::cli::Session;
 use crate::cli::args::Import;
+use crate::terminal::signals::Listener;
+use crate::terminal::text::{rounded, unix_ms};
 use crate::terminal::{Fault, Format, Outcome};
 use rushkv_client::backoff::Backoff;
 use rushkv_client::error::{Error, Happened, Reason};
-use rushkv_client::{Client, Precondition, WriteOp};
+use rushkv_client::{Client, Precondition, WriteOp, input};
 
 /// A batch is sent when it reaches this size in bytes, even if it could contain more keys.
 const BATCH_BYTES: usize = 1024 * 1024;
@@ -50,12 +53,24 @@ struct Batch {
 }
 
 pub(in crate::cli) async fn run(session: &mut Session, args: Import) -> Outcome {
-    let is_stdin = args.file == Path::new("-");
-    if is_stdin && args.resume {
-        return Err(Fault::Usage("--resume can't be used with stdin; import a file".into()));
+    let opening = |error| Fault::local(format!("opening {}", args.file.display()), error);
+    let mut file = input::open(&args.file).map_err(opening)?;
+    let metadata = file.metadata().map_err(opening)?;
+    // A pipe can be read only once.
+    let size = (metadata.is_file() && !input::is_stdin(&args.file)).then_some(metadata.len());
+    if size.is_none() && args.resume {
+        return Err(Fault::Usage("--resume can't be used with stdin or a pipe; import a file".into()));
     }
-    let cluster_id = session.client.cluster_info().await?.cluster_id;
-    let progress_file = (!is_stdin).then(|| ProgressFile::new(&args.file, cluster_id));
+    let cluster_id = session.client.cluster_id().await?;
+    let progress_file = size.map(|_| ProgressFile::new(&args.file, cluster_id));
+    if size.is_some() {
+        session.printer.progress("checking the file");
+        let mut lines = Lines::new(file.try_clone().map_err(opening)?, &args.file);
+        let checked = std::iter::from_fn(|| lines.next_record().transpose()).try_for_each(|record| record);
+        session.printer.progress("");
+        checked?;
+        file.rewind().map_err(opening)?;
+    }
     let mut start = Position::default();
     if let Some(progress_file) = &progress_file
         && args.resume
@@ -68,20 +83,31 @@ pub(in crate::cli) async fn run(session: &mut Session, args: Import) -> Outcome 
             None => session.printer.message("no saved progress found; importing from the beginning"),
         }
     }
-    let (input, size) = open(&args.file, start)?;
     let bar = session.printer.bar(size, "{bytes}/{total_bytes}", "{bytes}");
     let started = Instant::now();
-    let mut import = Tasks::start(&session.client, &args, input, start);
+    let mut import = Tasks::start(&session.client, &args, file, start);
     let result = import.finish(progress_file.as_ref(), &bar).await;
     bar.finish_and_clear();
 
     let tracker = import.tracker.lock().unwrap_or_else(PoisonError::into_inner);
-    let (written, position) = (tracker.written(), tracker.position());
+    let (written, position, age, expired) =
+        (tracker.written(), tracker.position(), tracker.age, tracker.expired);
     drop(tracker);
     let seconds = started.elapsed().as_secs_f64();
     let is_done = result.is_ok();
     let rate = written as f64 / seconds.max(0.001);
     session.printer.message(&format!("{written} keys written in {seconds:.1} s ({rate:.0}/s)"));
+    if let Some(age) = age {
+        let age = rounded(age);
+        session.printer.message(&format!(
+            "the export is {age} old, which was subtracted from the times to live; {expired} keys have expired and were \
+             skipped; --keep-ttl imports them"
+        ));
+    }
+    let progress = match position.lines {
+        0 => "no line is completely written".to_string(),
+        lines => format!("all lines up to line {lines} are written"),
+    };
     match &progress_file {
         Some(progress_file) if is_done => {
             if let Err(error) = progress_file.remove() {
@@ -95,43 +121,78 @@ pub(in crate::cli) async fn run(session: &mut Session, args: Import) -> Outcome 
                 session.printer.message(&format!("{}: {error}", progress_file.path().display()));
             }
             session.printer.message(&format!(
-                "all lines up to line {} are written; fix the invalid line, and import the file from the beginning",
-                position.lines
+                "{progress}; fix the invalid line, and import the file from the beginning"
             ));
         }
         Some(progress_file) => match progress_file.save(position) {
-            Ok(()) => session.printer.message(&format!(
-                "all lines up to line {} are written; add --resume to the command to continue from there",
-                position.lines
-            )),
+            Ok(()) => {
+                session.printer.message(&format!("{progress}; add --resume to the command to continue"))
+            }
             Err(error) => session.printer.message(&format!("{}: {error}", progress_file.path().display())),
         },
         None if !is_done => {
-            session.printer.message(&format!("all lines up to line {} are written", position.lines));
+            session.printer.message(&progress);
         }
         None => {}
     }
     if session.printer.format() == Format::Json {
         let seconds = (seconds * 1000.0).round() / 1000.0;
-        let object =
-            json!({ "written": written, "lines": position.lines, "complete": is_done, "seconds": seconds });
+        let object = json!({ "written": written, "expired": expired, "lines": position.lines, "complete": is_done, "seconds": seconds });
         session.printer.json(&object)?;
     }
     result.map(|()| 0)
 }
 
-/// Opens the input at `start`. Also returns the size of the whole file, if it is known.
-fn open(path: &Path, start: Position) -> Result<(Box<dyn BufRead + Send>, Option<u64>), Fault> {
-    if path == Path::new("-") {
-        return Ok((Box::new(BufReader::new(std::io::stdin())), None));
+/// Reads the lines of the input, and checks the exports in it.
+struct Lines {
+    input: BufReader<File>,
+    file: PathBuf,
+    checker: Checker,
+    /// The last line that was read, and the position after it.
+    line: Vec<u8>,
+    end: Position,
+}
+
+impl Lines {
+    fn new(input: File, file: &Path) -> Lines {
+        let input = BufReader::with_capacity(256 * 1024, input);
+        Lines {
+            input,
+            file: file.into(),
+            checker: Checker::default(),
+            line: Vec::new(),
+            end: Position::default(),
+        }
     }
-    let opened = File::open(path).and_then(|mut file| {
-        file.seek(SeekFrom::Start(start.offset))?;
-        let metadata = file.metadata()?;
-        Ok((file, metadata.is_file().then_some(metadata.len())))
-    });
-    let (file, size) = opened.map_err(|error| Fault::local(format!("opening {}", path.display()), error))?;
-    Ok((Box::new(BufReader::with_capacity(256 * 1024, file)), size))
+
+    /// Reads up to the next line with a record. Returns `None` at the end of the input.
+    fn next_record(&mut self) -> Result<Option<()>, Fault> {
+        loop {
+            self.line.clear();
+            let limit = jsonl::LINE_BYTES_MAX as u64;
+            let len = (&mut self.input).take(limit).read_until(b'\n', &mut self.line);
+            let len =
+                len.map_err(|error| Fault::local(format!("reading {}", self.file.display()), error))? as u64;
+            if len == 0 {
+                return self
+                    .checker
+                    .finish()
+                    .map(|()| None)
+                    .map_err(|why| Fault::Usage(format!("{}: {why}", self.file.display())));
+            }
+            self.end = Position { offset: self.end.offset + len, lines: self.end.lines + 1 };
+            if len == limit && !self.line.ends_with(b"\n") {
+                return Err(self.invalid(&format!("the line is too long; the limit is {limit} bytes")));
+            }
+            if self.checker.accept(&self.line).map_err(|why| self.invalid(&why))? {
+                return Ok(Some(()));
+            }
+        }
+    }
+
+    fn invalid(&self, why: &str) -> Fault {
+        Fault::Usage(format!("{}: line {}: {why}", self.file.display(), self.end.lines))
+    }
 }
 
 /// The reader and the lanes of a running import.
@@ -142,7 +203,7 @@ struct Tasks {
 }
 
 impl Tasks {
-    fn start(client: &Client, args: &Import, input: Box<dyn BufRead + Send>, start: Position) -> Tasks {
+    fn start(client: &Client, args: &Import, input: File, start: Position) -> Tasks {
         let count = usize::from(args.in_flight);
         let tracker = Arc::new(Mutex::new(Tracker::new(count, start)));
         let mut lanes = JoinSet::new();
@@ -161,13 +222,13 @@ impl Tasks {
         }
         let (done, reader) = oneshot::channel();
         let mut source = Reader {
-            input,
+            lines: Lines::new(input, &args.file),
+            keep_ttl: args.keep_ttl,
             position: start,
             batches: (0..count).map(|_| None).collect(),
             batch_keys: usize::from(args.batch_keys),
             senders,
             tracker: tracker.clone(),
-            file: args.file.clone(),
         };
         // Use a detached thread. It may wait for stdin forever, which must not keep the program from exiting.
         std::thread::spawn(move || {
@@ -184,6 +245,7 @@ impl Tasks {
         let mut tick = tokio::time::interval(Duration::from_millis(200));
         let mut last_save = Instant::now();
         let mut first_fault = Ok(());
+        let mut interrupts = Listener::interrupts();
         loop {
             tokio::select! {
                 lane = self.lanes.join_next() => match lane {
@@ -208,7 +270,7 @@ impl Tasks {
                         last_save = Instant::now();
                     }
                 },
-                _ = tokio::signal::ctrl_c() => {
+                _ = interrupts.next() => {
                     self.lanes.abort_all();
                     first_fault = first_fault.and(Err(Fault::Local("interrupted".into())));
                 }
@@ -224,14 +286,15 @@ impl Tasks {
 }
 
 struct Reader {
-    input: Box<dyn BufRead + Send>,
+    lines: Lines,
+    keep_ttl: bool,
+    /// The position up to which records have been added to batches.
     position: Position,
     /// The incomplete batch of each lane.
     batches: Vec<Option<Batch>>,
     batch_keys: usize,
     senders: Vec<mpsc::Sender<Batch>>,
     tracker: Arc<Mutex<Tracker>>,
-    file: PathBuf,
 }
 
 impl Reader {
@@ -248,37 +311,33 @@ impl Reader {
 
     /// Reads until the end of the input or the first invalid line, or until a lane fails.
     fn read_all(&mut self) -> Result<(), Fault> {
-        let mut line = Vec::new();
-        loop {
-            line.clear();
-            let limit = jsonl::LINE_BYTES_MAX as u64;
-            let len = (&mut self.input).take(limit).read_until(b'\n', &mut line);
-            let len = len.map_err(|error| Fault::local(format!("reading {}", self.file.display()), error))?;
-            if len == 0 {
-                return Ok(());
+        while self.lines.next_record()?.is_some() {
+            // A resumed import reads the earlier lines again, for the header and the checksum.
+            if self.lines.end <= self.position {
+                continue;
             }
-            let number = self.position.lines + 1;
-            if len as u64 == limit && !line.ends_with(b"\n") {
-                return Err(
-                    self.invalid_line(number, &format!("the line is too long; the limit is {limit} bytes"))
-                );
-            }
-            if !line.trim_ascii().is_empty() {
-                let (key, value, ttl) =
-                    jsonl::decode(&line).map_err(|why| self.invalid_line(number, &why))?;
+            let (key, value, ttl) =
+                jsonl::decode(&self.lines.line).map_err(|why| self.lines.invalid(&why))?;
+            let export = self.lines.checker.export.as_ref().filter(|_| ttl.is_some() && !self.keep_ttl);
+            let age =
+                export.map(|export| Duration::from_millis(unix_ms().saturating_sub(export.time_unix_ms)));
+            let ttl = ttl.map(|ttl| ttl.saturating_sub(age.unwrap_or_default()));
+            let has_expired = age.is_some() && ttl == Some(Duration::ZERO);
+            if !has_expired {
                 let op = WriteOp::Put { key, value, precondition: Precondition::None, ttl };
-                rushkv_client::check(&op).map_err(|error| self.invalid_line(number, &error.message))?;
-                if !self.add(op, number) {
+                rushkv_client::check(&op).map_err(|error| self.lines.invalid(&error.message))?;
+                if !self.add(op, self.lines.end.lines) {
                     return Ok(());
                 }
             }
-            self.position = Position { offset: self.position.offset + len as u64, lines: number };
-            self.tracker.lock().unwrap_or_else(PoisonError::into_inner).read_to(self.position);
+            self.position = self.lines.end;
+            let mut tracker = self.tracker.lock().unwrap_or_else(PoisonError::into_inner);
+            tracker.read_to(self.position);
+            tracker.age = tracker.age.max(age);
+            tracker.expired += u64::from(has_expired);
         }
-    }
-
-    fn invalid_line(&self, number: u64, why: &str) -> Fault {
-        Fault::Usage(format!("{}: line {number}: {why}", self.file.display()))
+        self.tracker.lock().unwrap_or_else(PoisonError::into_inner).read_to(self.lines.end);
+        Ok(())
     }
 
     /// Adds an operation to the batch of its lane, and sends the batch if it is full. Returns false if the lane has

@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
@@ -40,11 +41,14 @@ pub(super) struct Tracker {
     /// The position up to which the input has been read.
     read: Position,
     written: u64,
+    /// The age of the oldest export whose times to live were shortened, and the number of keys that had none left.
+    pub age: Option<Duration>,
+    pub expired: u64,
 }
 
 impl Tracker {
     pub(in crate::cli) fn new(lanes: usize, start: Position) -> Tracker {
-        Tracker { lanes: vec![VecDeque::new(); lanes], read: start, written: 0 }
+        Tracker { lanes: vec![VecDeque::new(); lanes], read: start, written: 0, age: None, expired: 0 }
     }
 
     /// Adds a pending batch to `lane`. The batch starts with the line at `start`.

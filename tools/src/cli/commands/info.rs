@@ -25,6 +25,9 @@ pub(in crate::cli) async fn stats(session: &mut Session) -> Outcome {
     let partition_sum =
         |field: fn(&rushkv_client::proto::v1::Partition) -> u64| partitions.iter().map(field).sum();
     let node_sum = |field: fn(&rushkv_client::proto::v1::Node) -> u64| nodes.iter().map(field).sum();
+    // A sum is unknown if one of its parts is.
+    let (has_leaders, has_nodes) =
+        (partitions.iter().all(|it| !it.leader.is_empty()), nodes.iter().all(|it| it.is_reachable));
     let problems: Vec<String> = info.problems.iter().map(|problem| problem.reason.clone()).collect();
     session.printer.record(&[
         (column("Cluster", "cluster"), Cell::name(&info.cluster_name)),
@@ -36,11 +39,23 @@ pub(in crate::cli) async fn stats(session: &mut Session) -> Outcome {
             column("- with leader", "partitions_with_leader"),
             Cell::Number(u64::from(info.partitions_with_leader)),
         ),
-        (column("Keys", "key_count"), Cell::Number(partition_sum(|partition| partition.key_count))),
-        (column("Data", "data_bytes"), Cell::Size(partition_sum(|partition| partition.data_bytes))),
-        (column("Engine on disk", "engine_disk_bytes"), Cell::Size(node_sum(|node| node.engine_disk_bytes))),
-        (column("WAL on disk", "wal_bytes"), Cell::Size(node_sum(|node| node.wal_bytes))),
-        (column("Disk free", "disk_free_bytes"), Cell::Size(node_sum(|node| node.disk_free_bytes))),
+        (
+            column("Keys", "key_count"),
+            Cell::Number(partition_sum(|partition| partition.key_count)).known(has_leaders),
+        ),
+        (
+            column("Data", "data_bytes"),
+            Cell::Size(partition_sum(|partition| partition.data_bytes)).known(has_leaders),
+        ),
+        (
+            column("Engine on disk", "engine_disk_bytes"),
+            Cell::Size(node_sum(|node| node.engine_disk_bytes)).known(has_nodes),
+        ),
+        (column("WAL on disk", "wal_bytes"), Cell::Size(node_sum(|node| node.wal_bytes)).known(has_nodes)),
+        (
+            column("Disk free", "disk_free_bytes"),
+            Cell::Size(node_sum(|node| node.disk_free_bytes)).known(has_nodes),
+        ),
         (column("Problems", "problems"), Cell::List(problems)),
     ])?;
     Ok(0)

@@ -1,220 +1,179 @@
-//! Implements the command `lock`, which runs another command while it holds a lock.
+//! Implements the command `lock`, which runs another command while it holds a lock. No process of that command may run
+//! once the lock is free, so this program does not end or stop before they have all ended.
 
-use std::ffi::OsString;
-use std::io::IsTerminal as _;
-use std::os::unix::process::ExitStatusExt as _;
-use std::process::ExitStatus;
+use std::io::Write as _;
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use rustix::io::Errno;
-use rustix::process::{
-    Pid, Signal, getpid, getppid, kill_process, kill_process_group, set_parent_process_death_signal,
-    test_kill_process_group,
-};
-use tokio::process::{Child, Command};
+use rustix::process::{Signal, getpgrp, kill_current_process_group};
+use rustix::termios::tcgetpgrp;
+use signal_hook::consts::{SIGINT, SIGQUIT, SIGTERM, SIGTSTP};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
 use super::data::bytes;
+use super::process_tree::ProcessTree;
 use crate::cli::Session;
 use crate::cli::args::Lock as Args;
+use crate::terminal::signals::{Listener, STOPS};
 use crate::terminal::text::escape;
-use crate::terminal::{Fault, Outcome};
+use crate::terminal::{Fault, Outcome, Printer};
 use rushkv_client::error::{Error, Reason};
+use rushkv_client::rpc::HAS_HINT;
 use rushkv_client::{Lock, LockOptions};
 
 /// How often to check whether a command has ended after it has received SIGTERM.
 const END_CHECK_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How often to check whether a command that waits for the terminal has been moved to the foreground.
+const TERMINAL_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How long to wait for processes after SIGKILL. Those that are left are stuck in the kernel, or belong to another user.
+const KILL_TIMEOUT: Duration = Duration::from_secs(2);
+
+const NOT_SUSPENDED: &str = "the command continues, because it would lose its lock if it were suspended";
 
 /// The environment variable with the fencing token.
 const TOKEN_VARIABLE: &str = "RUSHKV_FENCING_TOKEN";
 
 pub(in crate::cli) async fn run(session: &mut Session, args: Args) -> Outcome {
     let name = escape(args.name.as_encoded_bytes());
-    let lock = acquire(session, &args, &name).await?;
     session.printer.flush()?;
-    let ended = hold(&lock, &args).await;
-    if !matches!(ended, Ok(None))
-        && let Err(error) = lock.release().await
-    {
-        session.printer.message(&format!("releasing the lock {name}: {error}"));
-    }
-    let Some(status) = ended? else {
-        let message = format!("the lock {name} could not be renewed, so the command was terminated");
-        return Err(Fault::Call(Error::new(Reason::Unavailable, message)));
+    let lock = acquire(session, &args, &name).await?;
+    let mut signals = Listener::all();
+    let stdin = if session.is_stdin_batch { Stdio::null() } else { Stdio::inherit() };
+    let ended = hold(&lock, &args, stdin, &mut signals, &mut session.printer).await;
+    drop(signals);
+    let lost = |why: &str| {
+        Err(Error::new(Reason::Unavailable, format!("the lock {name} {why}")).with(HAS_HINT, true).into())
     };
-    // Shells return the same code for a process that was killed by a signal.
-    let code = status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or_default());
-    Ok(u8::try_from(code).unwrap_or(u8::MAX))
+    match ended {
+        Ok(None) if lock.was_taken_away() => {
+            return lost("was deleted or taken by someone else, so the command was terminated");
+        }
+        Ok(None) => return lost("could not be renewed, so the command was terminated"),
+        Ok(Some(_)) | Err(_) => {}
+    }
+    match lock.release().await {
+        Err(error) if error.reason == Reason::PreconditionFailed => {
+            return lost("was deleted or taken by someone else while the command ran");
+        }
+        Err(error) => session.printer.message(&format!("releasing the lock {name}: {error}")),
+        Ok(()) => {}
+    }
+    ended.map(Option::unwrap_or_default)
 }
 
+/// Acquires the lock, and says whom or what it waits for whenever that changes.
 async fn acquire(session: &mut Session, args: &Args, name: &str) -> Result<Lock, Fault> {
-    let client = session.client.clone();
-    let attempt = |wait| {
-        let options = LockOptions { value: args.value.clone().map(bytes), wait };
-        client.lock_with(bytes(args.name.clone()), args.ttl, options)
-    };
-    let once = Some(Duration::ZERO);
-    match attempt(once).await {
-        Err(error) if error.reason == Reason::PreconditionFailed && args.wait != once => {
-            session.printer.message(&format!("waiting for the lock {name}"));
-            Ok(attempt(args.wait).await?)
+    let options = LockOptions { value: args.value.clone().map(bytes), wait: args.wait };
+    let mut last: Option<Error> = None;
+    let report = |why: &Error| {
+        let is_same = |last: &Error| {
+            last.reason == why.reason && (why.reason != Reason::PreconditionFailed || last == why)
+        };
+        if !last.as_ref().is_some_and(is_same) {
+            session.printer.message(&format!("waiting for the lock {name}: {why}"));
+            last = Some(why.clone());
         }
-        result => Ok(result?),
-    }
+    };
+    Ok(session.client.lock_reporting(bytes(args.name.clone()), args.ttl, options, report).await?)
 }
 
-/// Runs the command until all of its processes have ended. Returns `None` if the command was terminated because the
-/// lock could not be renewed.
-async fn hold(lock: &Lock, args: &Args) -> Result<Option<ExitStatus>, Fault> {
-    let fault = |error| Fault::local("handling signals", error);
-    let mut terminated = signal(SignalKind::terminate()).map_err(fault)?;
-    let mut interrupted = signal(SignalKind::interrupt()).map_err(fault)?;
-    let mut process = Process::start(&args.command, lock.fencing_token())?;
-    let mut is_terminating = false;
-    let ended = loop {
-        tokio::select! {
-            status = process.child.wait() => {
-                break status.map(Some).map_err(|error| Fault::local("waiting for the command", error));
-            }
-            () = lock.time_left_below(args.ttl / 3) => break Ok(None),
-            _ = terminated.recv() => {
-                process.signal(Signal::TERM);
-                is_terminating = true;
-            }
-            // A terminal sends this signal to the command, too.
-            _ = interrupted.recv() => if !process.is_interactive {
-                process.signal(Signal::INT);
-            },
-        }
-    };
-    // Many programs abort their shutdown if they receive a second signal.
-    if !is_terminating && process.is_running() {
-        process.signal(Signal::TERM);
+/// Runs the command until all of its processes have ended. Returns its exit code, or `None` if it was terminated because
+/// the lock was lost.
+async fn hold(
+    lock: &Lock,
+    args: &Args,
+    stdin: Stdio,
+    signals: &mut Listener,
+    printer: &mut Printer,
+) -> Result<Option<u8>, Fault> {
+    // This process may have been stopped since it acquired the lock.
+    if lock.time_left() <= args.ttl / 3 {
+        return Ok(None);
     }
-    let since = Instant::now();
-    while process.is_running() {
-        // The wait is limited even while the lock is renewed. In a container without an init process, orphans are never
-        // reaped, so they stay in the process group.
-        if lock.time_left() <= args.ttl / 20 || since.elapsed() >= args.ttl {
-            process.signal(Signal::KILL);
-            // The kernel kills the process as soon as possible. Nothing more can be done if waiting for it fails.
-            let _ = process.child.wait().await;
+    let mut children =
+        signal(SignalKind::child()).map_err(|error| Fault::local("handling signals", error))?;
+    let started =
+        ProcessTree::start(&args.command, (TOKEN_VARIABLE, lock.fencing_token().to_string()), stdin);
+    let program = args.command.first().map(|word| word.to_string_lossy()).unwrap_or_default();
+    let mut tree = started.map_err(|error| Fault::local(format!("starting {program}"), error))?;
+    let (mut is_terminating, mut is_stopped, mut is_warned, mut code) = (false, false, false, None);
+    // When the processes receive SIGKILL, once they have to end.
+    let mut kill_at: Option<Instant> = None;
+    while kill_at.is_none() || tree.is_running() {
+        if kill_at.is_some_and(|at| at <= Instant::now()) {
+            kill(&mut tree, printer).await;
             break;
         }
+        let mut grace = None;
+        tokio::select! {
+            // A signal comes first, because it ends a batch even if the command has received it, too.
+            biased;
+            number = signals.next() => {
+                is_stopped |= STOPS.contains(&number);
+                is_terminating |= number == SIGTERM;
+                if number == SIGTSTP && !std::mem::replace(&mut is_warned, true) {
+                    // A write to stderr can block, for example if Ctrl-Z has stopped its reader. This loop must not.
+                    let _ = std::thread::Builder::new().spawn(|| writeln!(std::io::stderr(), "{NOT_SUSPENDED}"));
+                }
+                forward(number, &tree);
+            }
+            () = lock.time_left_below(args.ttl / 3), if kill_at.is_none() => grace = Some(args.ttl / 3 - args.ttl / 20),
+            _ = children.recv(), if kill_at.is_none() => {
+                code = tree.reap();
+                grace = code.map(|_| args.ttl);
+            }
+            () = sleep(TERMINAL_CHECK_INTERVAL), if is_stopped => if is_foreground() {
+                is_stopped = false;
+                // Other programs in the same pipeline were stopped, too. They can only have ended since.
+                let _ = kill_current_process_group(Signal::CONT);
+            },
+            () = sleep(END_CHECK_INTERVAL), if kill_at.is_some() => {}
+        }
+        if let Some(grace) = grace {
+            // Many programs abort their shutdown if they receive a second signal.
+            if !is_terminating {
+                tree.signal(Signal::TERM);
+            }
+            tree.signal(Signal::CONT);
+            kill_at = Some(Instant::now() + grace);
+        }
+        // If the lock was taken away, it is too late for this, and the command may as well clean up.
+        if kill_at.is_some() && lock.time_left() <= args.ttl / 20 && !lock.was_taken_away() {
+            kill_at = Some(Instant::now());
+        }
+    }
+    Ok(code)
+}
+
+/// Passes a signal on to the command.
+fn forward(number: i32, tree: &ProcessTree) {
+    match number {
+        SIGTSTP => drop(tree.signal(Signal::CONT)),
+        // The command waits for the terminal, while this program keeps the lock.
+        _ if STOPS.contains(&number) => {}
+        // The terminal has sent these signals to the command, too.
+        SIGINT | SIGQUIT if is_foreground() => {}
+        _ => drop(tree.signal(Signal::from_named_raw(number).unwrap_or(Signal::TERM))),
+    }
+}
+
+/// Returns whether this process group is in the foreground of a terminal.
+fn is_foreground() -> bool {
+    std::fs::File::open("/dev/tty").is_ok_and(|terminal| tcgetpgrp(terminal) == Ok(getpgrp()))
+}
+
+/// Kills all processes, including those that they start in the meantime.
+async fn kill(tree: &mut ProcessTree, printer: &mut Printer) {
+    let since = Instant::now();
+    while tree.signal(Signal::KILL) && since.elapsed() < KILL_TIMEOUT {
         sleep(END_CHECK_INTERVAL).await;
+        tree.reap();
     }
-    ended
-}
-
-/// The command that runs while the lock is held.
-struct Process {
-    child: Child,
-    pid: Pid,
-    /// Whether the command may use a terminal. Otherwise, it has a process group of its own, so that signals also reach
-    /// the processes that it starts.
-    is_interactive: bool,
-}
-
-impl Process {
-    fn start(words: &[OsString], fencing_token: u64) -> Result<Process, Fault> {
-        let Some((program, arguments)) = words.split_first() else {
-            return Err(Fault::Usage("missing command".into()));
-        };
-        let mut command = Command::new(program);
-        command.args(arguments).env(TOKEN_VARIABLE, fencing_token.to_string()).kill_on_drop(true);
-        let is_interactive = std::io::stdin().is_terminal();
-        if !is_interactive {
-            command.process_group(0);
-        }
-        let tool = Some(getpid());
-        // Without this, the command would continue without a lock if this process were killed.
-        #[allow(unsafe_code)]
-        // The function only makes system calls, which are allowed between fork and exec.
-        unsafe {
-            command.pre_exec(move || {
-                set_parent_process_death_signal(Some(Signal::KILL))?;
-                // The kernel does not send the signal if the parent died before the call above.
-                if getppid() == tool { Ok(()) } else { Err(Errno::SRCH.into()) }
-            });
-        }
-        let child = command.spawn();
-        let child =
-            child.map_err(|error| Fault::local(format!("starting {}", program.to_string_lossy()), error))?;
-        let pid = child.id().and_then(|id| Pid::from_raw(id.cast_signed()));
-        let pid = pid.expect("a process has an id until its exit status has been read");
-        Ok(Process { child, pid, is_interactive })
-    }
-
-    /// Sends a signal. Call this only while the command or its group is running, because the id can be reused later.
-    fn signal(&self, signal: Signal) {
-        // Ignore errors, because the process may be ending at this moment.
-        let _ = match self.is_interactive {
-            true => kill_process(self.pid, signal),
-            false => kill_process_group(self.pid, signal),
-        };
-    }
-
-    /// Returns whether the command or another process in its group is running.
-    fn is_running(&mut self) -> bool {
-        // The command stays in its process group until it is reaped.
-        let has_ended = !matches!(self.child.try_wait(), Ok(None));
-        match self.is_interactive {
-            true => !has_ended,
-            false => test_kill_process_group(self.pid) != Err(Errno::SRCH),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use rushkv_client::error::to_status;
-    use rushkv_client::testing::{Act, Fake};
-
-    use super::*;
-    use crate::cli::tests::{cli, records};
-
-    #[tokio::test]
-    async fn a_command_runs_while_the_lock_is_held() {
-        let fake = Fake::start().await;
-        let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join("token");
-        let script = format!("echo $RUSHKV_FENCING_TOKEN > {}; exit 9", file.display());
-        let output = cli(&fake, &["lock", "l", "--", "sh", "-c", &script]).await;
-        assert_eq!((output.exit, output.err.as_str()), (9, ""), "the exit code is that of the command");
-        assert_eq!(std::fs::read_to_string(&file).unwrap(), "1\n");
-        assert!(records(&fake).is_empty(), "the lock is released");
-
-        let output = cli(&fake, &["lock", "l", "--", "/does/not/exist", "-batch"]).await;
-        assert!(output.exit == 1 && output.err.contains("starting /does/not/exist"), "{output:?}");
-        assert!(records(&fake).is_empty());
-        assert_eq!(cli(&fake, &["lock", "l"]).await.exit, 2);
-    }
-
-    #[tokio::test]
-    async fn a_taken_lock_is_reported_after_the_waiting_time() {
-        let fake = Fake::start().await;
-        fake.put("l", "other");
-        for (wait, message) in [("0", "someone else holds the lock l"), ("1s", "waiting for the lock l")] {
-            let output = cli(&fake, &["lock", "--wait", wait, "l", "--", "true"]).await;
-            assert!(output.exit == 4 && output.err.contains(message), "{output:?}");
-        }
-    }
-
-    #[tokio::test]
-    async fn a_command_ends_before_its_lock_is_lost() {
-        let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join("started");
-        // The command ignores SIGTERM.
-        let script = format!("trap '' TERM; : > {}; exec sleep 600", file.display());
-        let fake = Fake::with(Box::new(move |call, _| match call {
-            "touch" if file.exists() => Act::Fail(to_status(&Error::new(Reason::Unavailable, "no leader"))),
-            _ => Act::Work,
-        }))
-        .await;
-        let started = Instant::now();
-        let output = cli(&fake, &["lock", "--ttl", "1s", "l", "--", "sh", "-c", &script]).await;
-        assert!(output.exit == 5 && output.err.contains("could not be renewed"), "{output:?}");
-        assert!(started.elapsed() < Duration::from_secs(300));
+    if tree.is_running() {
+        printer
+            .message("warning: some processes of the command can't be killed, and continue without the lock");
     }
 }

@@ -2,9 +2,11 @@
 
 pub(super) mod data;
 pub(super) mod export;
+mod framing;
 pub(super) mod import;
 pub(super) mod import_progress;
 pub(super) mod info;
 pub(super) mod jsonl;
 pub(super) mod lock;
 pub(super) mod prefix_deletion;
+mod process_tree;

@@ -83,7 +83,7 @@ fn a_partition_that_can_not_move_has_a_reason() {
     };
     assert!(reason(&model, &full).starts_with("f has too little disk space"));
     model.state.apply(Command::ControlMoves(MoveControl::Pause)).unwrap();
-    assert!(reason(&model, &|_| {}).ends_with("rushkvctl resume"));
+    assert!(reason(&model, &|_| {}).ends_with("rushkvctl moves resume"));
 }
 
 #[test]

@@ -18,6 +18,10 @@ fn only_balanced_quotes_protect_a_semicolon() {
         (r#"put a "x;y" "; get a"#, &[r#"put a "x;y" ""#, "get a"]),
         (r#"put a \"; get a"#, &[r#"put a \""#, "get a"]),
         (r#"put a "\"; get a"#, &[r#"put a "\""#, "get a"]),
+        (r#"put a 3.5" disk; put b 5.25" disk"#, &[r#"put a 3.5" disk"#, r#"put b 5.25" disk"#]),
+        (r#"put a "x; put b "y""#, &[r#"put a "x"#, r#"put b "y""#]),
+        (" # get k; delete k", &[]),
+        ("put a #1; # delete a; delete b\nget a", &["put a #1", "get a"]),
         ("put a 'x;y'", &["put a 'x", "y'"]),
         ("put ключ знач;get ключ", &["put ключ знач", "get ключ"]),
         ("\"", &["\""]),
@@ -43,8 +47,8 @@ fn put(key: &str, value: &str, condition: PutCondition) -> Line {
 #[test]
 fn a_value_is_the_rest_of_the_command() {
     let none = PutCondition::default();
-    let version = PutCondition { if_version: Some(7), if_absent: false };
-    let absent = PutCondition { if_version: None, if_absent: true };
+    let version = PutCondition { if_match: "7-1".parse().ok(), if_absent: false };
+    let absent = PutCondition { if_match: None, if_absent: true };
     for (line, key, value, condition) in [
         ("put k v", "k", "v", none),
         ("  PUT   k   two  words  ", "k", "two  words", none),
@@ -57,8 +61,8 @@ fn a_value_is_the_rest_of_the_command() {
         ("put k --verbose -x", "k", "--verbose -x", none),
         ("put - v", "-", "v", none),
         ("put --if-absent k v", "k", "v", absent),
-        ("put -if-version 7 k v", "k", "v", version),
-        ("put --if-version=7 k v", "k", "v", version),
+        ("put -if-match 7-1 k v", "k", "v", version),
+        ("put --if-match=7-1 k v", "k", "v", version),
         ("put -- --if-absent v", "--if-absent", "v", none),
         ("put -- k v --if-absent", "k", "v --if-absent", none),
         ("put --if-absent -- -k --if-absent", "-k", "--if-absent", absent),
@@ -161,7 +165,7 @@ fn other_commands_are_split_into_words() {
     }
     assert!(matches!(parse("get --help"), Ok(Some(Line::Text(_)))));
     assert!(matches!(parse("put --help"), Ok(Some(Line::Text(_)))));
-    for line in ["benchmark", "bench put -n 5", "del k", "delete k --if-version 2", "export f", "import f"] {
+    for line in ["benchmark", "bench put -n 5", "del k", "delete k --if-match 2-2", "export f", "import f"] {
         assert!(matches!(parse(line), Ok(Some(Line::Run(_)))), "{line}");
     }
 }
@@ -172,8 +176,8 @@ fn an_invalid_command_is_an_error() {
         ("put", "<KEY>"),
         ("put --", "<KEY>"),
         ("put k", "<VALUE>"),
-        ("put --if-version x k v", "invalid value 'x'"),
-        ("put --if-version 1 --if-absent k v", "cannot be used with"),
+        ("put --if-match x k v", "invalid value 'x'"),
+        ("put --if-match 1-1 --if-absent k v", "cannot be used with"),
         ("put --value x k v", "cannot be used with"),
         ("get", "required"),
         ("get a b", "unexpected argument"),

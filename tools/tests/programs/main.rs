@@ -1,6 +1,8 @@
 //! Tests the two programs as processes. This package needs at least one such integration test. Otherwise, `cargo test
 //! --workspace` would not build the programs, and the server's tests could not run them.
 
+mod signals_and_pipes;
+
 use std::process::{Command, Output};
 
 fn run(program: &str, args: &[&str]) -> (Option<i32>, String, String) {

@@ -1,0 +1,110 @@
+//! Implements `rushkvctl status`, which fits on one screen and names the commands that show more.
+
+use serde_json::json;
+
+use super::{assessment, health};
+use crate::terminal::table::{self, Column, column};
+use crate::terminal::text::size;
+use crate::terminal::{Cell, Format, Outcome, Printer};
+use rushkv_client::proto::v1;
+use rushkv_client::{Client, removed};
+
+/// The width of the screen, and how many lines each list may take.
+const COLUMNS_MAX: usize = 100;
+const NODES_MAX: usize = 9;
+const PROBLEM_LINES_MAX: usize = 8;
+
+const NODE_COLUMNS: [Column; 7] = [
+    column("NODE", "node"),
+    column("STATE", "state"),
+    column("REPLICAS", "replica_count"),
+    column("LEADS", "leader_count"),
+    column("DATA", "engine_disk_bytes"),
+    column("FREE", "disk_free_bytes"),
+    column("ADDRESS", "address"),
+];
+
+pub(super) async fn show(client: &Client, printer: &mut Printer) -> Outcome {
+    let info = client.cluster_info().await?;
+    // A node that was removed or is fenced only reports its problem.
+    let (mut nodes, partitions, moves) = match removed(&info) {
+        Some(_) => Default::default(),
+        None => tokio::try_join!(client.nodes(), client.partitions(), client.moves())?,
+    };
+    nodes.sort_by_key(|node| (assessment::state(node) == "active", node.name.clone()));
+    let rows: Vec<Vec<Cell>> = nodes.iter().map(row).collect();
+    let (is_healthy, tolerated) =
+        (health::is_available(&info.problems), assessment::spare_nodes(&nodes, &partitions));
+    let left: u64 = moves.moves.iter().map(|it| it.total_bytes.saturating_sub(it.copied_bytes)).sum();
+    let problems = health::combined(info.problems);
+    if printer.format() == Format::Json {
+        let problem =
+            |it: &v1::Problem| json!({ "reason": it.reason, "message": it.message, "nodes": it.nodes });
+        printer.json(&json!({
+            "cluster": info.cluster_name, "healthy": is_healthy, "tolerated_failures": tolerated,
+            "nodes": table::rows_json(&NODE_COLUMNS, &rows),
+            "moves": { "partitions": moves.moves.len(), "bytes_left": left, "paused": moves.paused },
+            "problems": problems.iter().map(problem).collect::<Vec<_>>(),
+        }))?;
+        return Ok(0);
+    }
+    let mut lines = vec![format!("Health:    {}", if is_healthy { "healthy" } else { "not healthy" })];
+    if !nodes.is_empty() {
+        let (led, all) = (info.partitions_with_leader, info.partition_count);
+        lines[0] += &format!("; {led} of {all} partitions have a leader; tolerated failures: {tolerated}");
+        lines.push(String::new());
+        lines.extend(
+            table::rows_table(&NODE_COLUMNS, &rows[..rows.len().min(NODES_MAX)]).lines().map(String::from),
+        );
+        lines.extend(
+            (rows.len() > NODES_MAX).then(|| format!("rushkvctl node list shows all {} nodes", rows.len())),
+        );
+        lines.push(String::new());
+        lines.push(match (moves.moves.len(), if moves.paused { " (paused)" } else { "" }) {
+            (0, paused) => format!("Moves:     none{paused}"),
+            (count, paused) => {
+                format!("Moves:     {count}{paused}, with {} left; rushkvctl moves lists them", size(left))
+            }
+        });
+    }
+    lines.push(format!(
+        "Problems:  {}",
+        if problems.is_empty() { "none".into() } else { problems.len().to_string() }
+    ));
+    let wrapped: Vec<String> =
+        problems.iter().flat_map(|it| wrap(&format!("{}: {}", it.reason, it.message))).collect();
+    lines.extend(wrapped.iter().take(PROBLEM_LINES_MAX).cloned());
+    lines.extend(
+        (wrapped.len() > PROBLEM_LINES_MAX).then(|| "rushkvctl cluster health shows all problems".into()),
+    );
+    for line in lines {
+        printer.line(&line.chars().take(COLUMNS_MAX).collect::<String>())?;
+    }
+    Ok(0)
+}
+
+fn row(node: &v1::Node) -> Vec<Cell> {
+    let figures = [
+        Cell::Number(node.replica_count.into()),
+        Cell::Number(node.leader_count.into()),
+        Cell::Size(node.engine_disk_bytes),
+        Cell::Size(node.disk_free_bytes),
+    ];
+    let start = [Cell::name(&node.name), assessment::state(node).into()].into_iter();
+    start
+        .chain(figures.map(|cell| cell.known(node.is_reachable)))
+        .chain([Cell::name(&node.address)])
+        .collect()
+}
+
+/// Breaks a list item into lines that fit on the screen.
+fn wrap(text: &str) -> Vec<String> {
+    let mut lines = vec!["-".to_string()];
+    for word in text.split_whitespace() {
+        match lines.last_mut().filter(|line| line.len() + word.len() < COLUMNS_MAX) {
+            Some(line) => *line += &format!(" {word}"),
+            None => lines.push(format!("  {word}")),
+        }
+    }
+    lines
+}
