@@ -55,7 +55,9 @@ pub(in crate::node) async fn run(node: Weak<Node>) {
             channels.clear();
             continue;
         }
+        // Without a leader, the report would wait for seconds, and delay the exchange that makes an election possible.
         if let Some(local_member) = node.local_member()
+            && local_member.meta.status().live_leader().is_some()
             && let Err(error) = node.report_changes(&local_member, &state).await
         {
             tracing::debug!(%error, "failed to update this node's record in group 0");
