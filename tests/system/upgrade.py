@@ -128,8 +128,8 @@ class Load:
 
     def finish(self):
         """Stop the load, and return its report. Fail if a response was wrong."""
-        # SIGINT stops the load, which then checks all responses.
-        self.process.send_signal(signal.SIGINT)
+        # The load stops and checks all responses. It would ignore SIGINT if this script runs as a background job.
+        self.process.send_signal(signal.SIGTERM)
         out, err = self.process.communicate(timeout=300)
         if self.process.returncode != 0:
             raise Failed(f"exit code {self.process.returncode}\n{out[-3000:]}{err[-3000:]}")

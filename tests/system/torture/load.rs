@@ -44,10 +44,11 @@ impl Load {
         self.child.try_wait().unwrap().is_some()
     }
 
-    /// Sends SIGINT, as Ctrl-C does: the load finishes its calls and checks the history. Returns the exit code.
+    /// Makes the load finish its calls and check the history. Returns the exit code.
     pub async fn stop(&mut self) -> Option<i32> {
         let pid = Pid::from_raw(i32::try_from(self.child.id()).unwrap()).unwrap();
-        kill_process(pid, Signal::INT).unwrap();
+        // A background job ignores SIGINT, and so do the programs that it starts.
+        kill_process(pid, Signal::TERM).unwrap();
         let started = Instant::now();
         loop {
             if let Some(status) = self.child.try_wait().unwrap() {
