@@ -5,8 +5,8 @@
 //! The client asks again only when its cluster seems to be gone.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -37,7 +37,7 @@ pub(super) struct Discovery {
     /// Whether the only endpoint is being asked for its cluster.
     is_asking: AtomicBool,
     /// The cluster that has replaced the client's cluster, and when the client first noticed this.
-    successor: std::sync::Mutex<Option<(String, Instant)>>,
+    successor: parking_lot::Mutex<Option<(String, Instant)>>,
     /// When the last discovery ended, and its result. Locked during a discovery.
     last: Arc<Mutex<Option<Finished>>>,
 }
@@ -48,7 +48,7 @@ impl Discovery {
     }
 
     fn has_passed_probation(&self, cluster: &str) -> bool {
-        let mut successor = self.successor.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut successor = self.successor.lock();
         successor.take_if(|(id, _)| id != cluster);
         successor.get_or_insert_with(|| (cluster.into(), Instant::now())).1.elapsed() >= PROBATION
     }

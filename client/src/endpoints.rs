@@ -8,9 +8,10 @@
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::RwLock;
 use tokio::time::Instant;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 use tonic::transport::{Channel, Endpoint as ConnectOptions};
@@ -393,7 +394,7 @@ impl Pool {
     }
 
     pub(super) fn all(&self) -> Arc<[Arc<Endpoint>]> {
-        self.endpoints.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.endpoints.read().clone()
     }
 
     /// Returns the id of the client's cluster, if it knows one.
@@ -417,7 +418,7 @@ impl Pool {
     /// Resolves the configured names again, so that each address behind them has an endpoint.
     pub(super) async fn resolve(&self) {
         let found = futures_util::future::join_all(self.names.iter().map(|name| dns::several(name))).await;
-        let mut endpoints = self.endpoints.write().unwrap_or_else(PoisonError::into_inner);
+        let mut endpoints = self.endpoints.write();
         let endpoint = |host: &String, address: Option<SocketAddr>| {
             let name = address.map_or_else(|| host.clone(), |address| address.to_string());
             let known = endpoints.iter().find(|one| !one.is_learned && one.name == name).cloned();
@@ -466,7 +467,7 @@ impl Pool {
         let new = Endpoint::new(normalise(address).ok()?, Some(cluster.parse().ok()?), &self.settings);
         let new = Arc::new(Endpoint { is_learned: true, ..new.ok()? });
         new.mark_unproven();
-        let mut endpoints = self.endpoints.write().unwrap_or_else(PoisonError::into_inner);
+        let mut endpoints = self.endpoints.write();
         // Another caller may have added the endpoint in the meantime.
         if let Some(known) = find(&endpoints) {
             return Some(known);
@@ -482,7 +483,7 @@ impl Pool {
     /// Makes all further calls name `cluster`, and removes the learned endpoints that `is_member` rejects.
     pub(super) fn adopt(&self, cluster: &str, is_member: impl Fn(&str) -> bool) {
         let Ok(cluster) = cluster.parse() else { return };
-        let mut endpoints = self.endpoints.write().unwrap_or_else(PoisonError::into_inner);
+        let mut endpoints = self.endpoints.write();
         let stays = |one: &&Arc<Endpoint>| !one.is_learned || is_member(&one.name);
         *endpoints = endpoints.iter().filter(stays).map(|one| one.for_cluster(&cluster)).collect();
     }

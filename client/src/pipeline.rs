@@ -11,11 +11,12 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use futures_util::Stream;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use tonic::metadata::MetadataMap;
@@ -120,8 +121,7 @@ struct CallInFlight {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, State> {
-        // The state is always consistent, because nothing panics while it is being changed.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Removes a call. If the pipeline is closed and this was the last call, the stream ends.

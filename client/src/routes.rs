@@ -5,10 +5,11 @@
 //! not depend on the table: if an entry is wrong, the node that receives the call forwards it to the leader.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use parking_lot::{Mutex, RwLock};
 use tokio::time::{Instant, timeout_at};
 
 use super::call::{Caller, Kind, with_endpoint};
@@ -62,20 +63,20 @@ impl Default for FetchState {
 impl Routes {
     /// Returns the leader of the partition that a hash belongs to, if it is known.
     pub(super) fn leader_of(&self, hash: u64) -> Option<Arc<Endpoint>> {
-        let table = self.table.read().unwrap_or_else(PoisonError::into_inner);
+        let table = self.table.read();
         let table = table.as_ref()?;
         table.leaders.get(&table.routing.partition_of(hash)).cloned()
     }
 
     /// Forgets the table, because the client has moved to another cluster.
     pub(super) fn clear(&self) {
-        *self.table.write().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.table.write() = None;
     }
 
     /// Groups hashes by the leader of their partition, and returns the positions of the hashes in each group. All
     /// hashes in a partition are in the same group. Hashes without a known leader form one group.
     pub(super) fn group_by_leader(&self, hashes: impl ExactSizeIterator<Item = u64>) -> Vec<Vec<usize>> {
-        let table = self.table.read().unwrap_or_else(PoisonError::into_inner);
+        let table = self.table.read();
         let Some(table) = table.as_ref() else { return vec![(0..hashes.len()).collect()] };
         let mut parts: Vec<(Option<&Arc<Endpoint>>, Vec<usize>)> = Vec::new();
         for (position, hash) in hashes.enumerate() {
@@ -110,7 +111,7 @@ impl Routes {
 
     /// Applies a leader hint. Returns whether the whole table should be fetched.
     pub(super) fn apply_hint(&self, hash: u64, leader: &Leader, pool: &Pool) -> bool {
-        let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.table.write();
         let Some(table) = table.as_mut().filter(|table| table.cluster_id == leader.cluster_id) else {
             return true;
         };
@@ -125,7 +126,7 @@ impl Routes {
     }
 
     fn update(&self, hash: u64, update: impl FnOnce(&mut BTreeMap<PartitionId, Arc<Endpoint>>, PartitionId)) {
-        let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.table.write();
         if let Some(table) = table.as_mut() {
             let partition = table.routing.partition_of(hash);
             update(&mut table.leaders, partition);
@@ -139,7 +140,7 @@ impl Routes {
         let addresses: BTreeSet<&str> = topology.nodes.iter().map(|node| node.address.as_str()).collect();
         pool.adopt(&topology.cluster_id, |address| addresses.contains(address));
         let new = Table::from_wire(&topology, pool)?;
-        let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.table.write();
         let is_older = |old: &Table| old.cluster_id == new.cluster_id && old.epoch > new.epoch;
         if !table.as_ref().is_some_and(is_older) {
             *table = Some(new);
@@ -180,7 +181,7 @@ struct FetchGuard {
 impl FetchGuard {
     /// Starts a fetch. Returns `None` if another one is in flight, or if the last one was too recent.
     fn start(inner: &Arc<Inner>) -> Option<FetchGuard> {
-        let mut state = inner.routes.fetch_state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = inner.routes.fetch_state.lock();
         let is_early = state.not_before.is_some_and(|not_before| Instant::now() < not_before);
         if state.in_flight || is_early {
             return None;
@@ -192,7 +193,7 @@ impl FetchGuard {
 
 impl Drop for FetchGuard {
     fn drop(&mut self) {
-        let mut state = self.inner.routes.fetch_state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.inner.routes.fetch_state.lock();
         state.in_flight = false;
         state.not_before = Some(Instant::now() + jittered(state.backoff.delay()));
         state.backoff.record(self.succeeded);

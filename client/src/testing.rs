@@ -15,9 +15,10 @@ mod users;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::TcpListenerStream;
@@ -135,7 +136,7 @@ impl Fake {
     /// Starts a server with a bug.
     pub async fn with_bug(bug: Bug) -> Fake {
         let fake = Fake::start().await;
-        *fake.state.bug_state.lock().unwrap() = BugState::new(bug);
+        *fake.state.bug_state.lock() = BugState::new(bug);
         fake
     }
 
@@ -174,7 +175,7 @@ impl Fake {
         let seen = state.clone();
         let record = move |request: Request<()>| {
             let header = request.metadata().get("authorization").map(|header| header.to_str().unwrap());
-            seen.authorizations.lock().unwrap().insert(header.unwrap_or_default().to_string());
+            seen.authorizations.lock().insert(header.unwrap_or_default().to_string());
             Ok::<_, Status>(request)
         };
         let router = tonic::transport::Server::builder()
@@ -212,19 +213,19 @@ impl Fake {
         let cluster_version = 1 + u32::from(self.state.requests.are_recognized.load(Ordering::SeqCst));
         let cluster_id = CLUSTER_ID.into();
         let topology = v1::Topology { epoch, nodes, partitions, cluster_id, cluster_version };
-        *self.state.topology.lock().unwrap() = Some(topology);
+        *self.state.topology.lock() = Some(topology);
     }
 
     /// Sets the number of nodes in the cluster. Their names are `node1`, `node2`, and so on.
     pub fn set_node_count(&self, count: u32) {
         let node =
             |number: u32| v1::Node { name: format!("node{number}"), number: number.into(), ..State::node() };
-        *self.state.nodes.lock().unwrap() = (1..=count).map(node).collect();
+        *self.state.nodes.lock() = (1..=count).map(node).collect();
     }
 
     /// Sets how a node protects its connections.
     pub fn set_security(&self, node: &str, security: v1::NodeSecurity) {
-        let mut nodes = self.state.nodes.lock().unwrap();
+        let mut nodes = self.state.nodes.lock();
         nodes.iter_mut().find(|one| one.name == node).unwrap().security = Some(security);
     }
 
@@ -235,7 +236,7 @@ impl Fake {
 
     /// Returns the names of all received calls.
     pub fn calls(&self) -> Vec<&'static str> {
-        self.state.calls.lock().unwrap().clone()
+        self.state.calls.lock().clone()
     }
 
     /// Writes a key directly, without a request.
@@ -282,7 +283,7 @@ impl State {
         work: impl FnOnce(&State) -> Result<R, Status>,
     ) -> Result<Response<R>, Status> {
         let number = {
-            let mut calls = self.calls.lock().unwrap();
+            let mut calls = self.calls.lock();
             calls.push(call);
             calls.len() - 1
         };
@@ -308,9 +309,9 @@ impl State {
                 Err(status)
             }
             Act::Lose => {
-                let before = self.records.lock().unwrap().clone();
+                let before = self.records.lock().clone();
                 let answer = work(self).map(Response::new);
-                *self.records.lock().unwrap() = before;
+                *self.records.lock() = before;
                 answer
             }
             Act::Break => Err(Status::aborted(BREAK)),
@@ -327,7 +328,7 @@ impl State {
     }
 
     fn write_put(&self, request: v1::PutRequest) -> Result<v1::PutResponse, Status> {
-        let mut records = self.records.lock().unwrap();
+        let mut records = self.records.lock();
         let revision = self.next_revision();
         let old = records.get(&request.key);
         let version = old.map_or(0, |record| record.version);
@@ -345,7 +346,7 @@ impl State {
     }
 
     fn write_delete(&self, request: v1::DeleteRequest) -> Result<v1::DeleteResponse, Status> {
-        let mut records = self.records.lock().unwrap();
+        let mut records = self.records.lock();
         check(request.precondition.as_ref(), records.get(&request.key))?;
         let existed = records.remove(&request.key).is_some();
         Ok(v1::DeleteResponse { existed, revision: self.next_revision() })
@@ -353,7 +354,7 @@ impl State {
 
     /// Sets the time to live. The records of this server never expire.
     fn write_touch(&self, request: v1::TouchRequest) -> Result<v1::TouchResponse, Status> {
-        let mut records = self.records.lock().unwrap();
+        let mut records = self.records.lock();
         check(request.precondition.as_ref(), records.get(&request.key))?;
         let revision = self.next_revision();
         let record = records.get_mut(&request.key);
@@ -365,7 +366,7 @@ impl State {
     }
 
     fn write_add(&self, request: v1::AddRequest) -> Result<v1::AddResponse, Status> {
-        let mut records = self.records.lock().unwrap();
+        let mut records = self.records.lock();
         let old = records.get(&request.key);
         check(request.precondition.as_ref(), old)?;
         let key = request.key.clone();
@@ -460,7 +461,7 @@ impl State {
 
     /// Returns the leader of the second partition. The partition has no leader while the key `sick` exists.
     fn leader_of_second(&self) -> String {
-        let sick = self.records.lock().unwrap().contains_key(&b"sick"[..]);
+        let sick = self.records.lock().contains_key(&b"sick"[..]);
         if sick { String::new() } else { "node1".into() }
     }
 }

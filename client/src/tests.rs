@@ -479,7 +479,7 @@ async fn cluster_info_comes_from_a_member_if_possible() {
 #[tokio::test]
 async fn failed_fetches_of_the_routing_table_are_limited() {
     let first = hinting_at("127.0.0.1:1").await;
-    *first.state.topology.lock().unwrap() = Some(crate::proto::v1::Topology::default());
+    *first.state.topology.lock() = Some(crate::proto::v1::Topology::default());
     let client = client(&first.address);
     let since = Instant::now();
     for _ in 0..200 {

@@ -7,10 +7,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 
@@ -55,7 +55,7 @@ pub(super) struct Revisions(Mutex<BTreeMap<u64, KnownRevision>>);
 
 impl Revisions {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, KnownRevision>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns the newest known revision of the partition that owns `hash`, or 0 if the cluster is not yet known to

@@ -120,8 +120,9 @@ pub async fn feed_watchdog<F>(
 
 #[cfg(test)]
 pub mod tests {
-    use std::sync::Mutex;
     use std::sync::atomic::{AtomicBool, Ordering};
+
+    use parking_lot::Mutex;
 
     use super::*;
     use crate::error::{Error, Reason};
@@ -146,7 +147,7 @@ pub mod tests {
 
         /// Returns everything received so far.
         pub fn seen(&self) -> String {
-            let mut seen = self.seen.lock().unwrap();
+            let mut seen = self.seen.lock();
             let mut buffer = [0; 4096];
             while let Ok(length) = self.socket.recv(&mut buffer) {
                 seen.push_str(std::str::from_utf8(&buffer[..length]).unwrap());

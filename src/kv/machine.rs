@@ -13,10 +13,11 @@
 //! - `e` followed by an expiry and a key: the expiry index
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::Bytes;
+use parking_lot::RwLock;
 
 use super::assignment::{Assignment, Assignments};
 use super::checksums::Marks;
@@ -63,7 +64,7 @@ impl Totals {
     /// Returns the partition's current assignment. Check it after reading records: if the range has changed in the
     /// meantime, the partition may already have deleted some of the records.
     pub fn assignment(&self) -> Option<Assignment> {
-        *self.assignment.read().unwrap_or_else(PoisonError::into_inner)
+        *self.assignment.read()
     }
 
     /// Returns the `base` argument for [`get`](super::get), [`get_in`](super::get_in) and [`scan`](super::scan).
@@ -169,7 +170,7 @@ impl Machine {
 
     fn publish_assignment(&self) {
         let newest = self.assignments.newest().copied();
-        *self.totals.assignment.write().unwrap_or_else(PoisonError::into_inner) = newest;
+        *self.totals.assignment.write() = newest;
     }
 
     fn apply_op(&mut self, index: u64, op: Op, txn: &mut Txn<'_>) -> Result<Outcome, ApplyError> {

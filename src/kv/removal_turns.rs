@@ -3,9 +3,10 @@
 //! If many records expire at the same time, all partitions remove them with the same pauses. They share the log's
 //! fsyncs, so their removals would end together and start together again. Other calls would then wait for all of them.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Time between the starts of two removals. It is about as long as a removal takes.
@@ -19,7 +20,7 @@ impl RemovalTurns {
     /// Reserves the next free turn, and returns its start, but no time after `latest`. A turn ends after a fixed time,
     /// so a partition that can't commit its removal does not delay the others.
     pub(super) fn reserve(&self, latest: Instant) -> Instant {
-        let mut next = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut next = self.0.lock();
         let now = Instant::now();
         let start = next.map_or(now, |next| next.min(latest).max(now));
         *next = (*next).max(Some(start + TURN));

@@ -5,10 +5,10 @@
 //! would either slow down clients or fall below the write rate, in which case moves would never finish.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::Node;
 use crate::meta::Setting;
@@ -75,7 +75,7 @@ impl CopyRate {
     /// Returns the rate, but at most `limit`. The limit is exceeded if clients write so much that copies could
     /// otherwise never finish.
     fn get_up_to(&self, limit: u64) -> u64 {
-        let controller = self.controller.lock().unwrap_or_else(PoisonError::into_inner);
+        let controller = self.controller.lock();
         (controller.rate as u64).min(limit.max(controller.needed as u64))
     }
 }
@@ -100,7 +100,7 @@ impl Node {
             log_bytes: self.wal.written_bytes(),
             largest_replica_bytes: largest.unwrap_or(0),
         };
-        self.copy_rate.controller.lock().unwrap_or_else(PoisonError::into_inner).update(&second);
+        self.copy_rate.controller.lock().update(&second);
         self.transport.set_snapshot_rates(self.copy_rate(), self.copy_rate.get());
     }
 }

@@ -6,9 +6,9 @@
 //! space stays close to the reserve.
 
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rushkv_client::backoff::Backoff;
 use tokio::time::Instant;
 
@@ -72,7 +72,7 @@ impl Impairment {
 impl Node {
     /// Updates the impairment level. Called once a second.
     pub(super) fn update_impairment(&self) {
-        let mut history = self.impairment.history.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut history = self.impairment.history.lock();
         let fsync = history.fsync(self.wal.fsyncs()).max(self.wal.writer_blocked_for());
         let seen = match self.disk.is_low() {
             true => Some(CANT_WRITE),

@@ -61,9 +61,10 @@ mod users_lag;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 
 use futures_util::future::BoxFuture;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::JoinHandle;
 
@@ -276,12 +277,12 @@ impl Node {
 
     /// Returns all replicas on this node.
     fn replicas(&self) -> Vec<(PartitionId, Replica)> {
-        let replicas = self.replicas.read().unwrap_or_else(PoisonError::into_inner);
+        let replicas = self.replicas.read();
         replicas.iter().map(|(id, replica)| (*id, replica.clone())).collect()
     }
 
     fn replica(&self, partition: PartitionId) -> Option<Replica> {
-        self.replicas.read().unwrap_or_else(PoisonError::into_inner).get(&partition).cloned()
+        self.replicas.read().get(&partition).cloned()
     }
 
     /// Runs a task until the node is stopped or dropped.
@@ -289,7 +290,7 @@ impl Node {
         // Box the future, because the compiler generates a separate copy of tokio's task code for each future type.
         let task: BoxFuture<'static, ()> = Box::pin(task);
         let task = tokio::spawn(task);
-        let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tasks = self.tasks.lock();
         // Drop the handles of finished tasks, such as those of removed replicas.
         tasks.retain(|task| !task.is_finished());
         tasks.push(task);

@@ -5,11 +5,12 @@
 //! the bootstrap. If it is empty, the node creates a single-node cluster, or contacts its peers ([`join`]).
 
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
@@ -205,10 +206,7 @@ impl Node {
                 "calls were still in flight at the deadline; their callers will not receive a response"
             );
         }
-        let tasks = match self.tasks.lock() {
-            Ok(mut tasks) => std::mem::take(&mut *tasks),
-            Err(poisoned) => std::mem::take(&mut *poisoned.into_inner()),
-        };
+        let tasks = std::mem::take(&mut *self.tasks.lock());
         for task in tasks {
             task.abort();
             // Ignore the result: an aborted task returns an error.

@@ -4,10 +4,11 @@
 //! in memory, and the oldest ones are forgotten first. `docs/decisions/0034-safe-retries.md` explains the protocol.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use prometheus::IntCounter;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
@@ -137,7 +138,7 @@ impl Requests {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 
     /// Returns the memory for each generation of this replica's requests.

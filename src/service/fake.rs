@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rushkv_client::token::Token;
 use tokio::sync::watch;
 
@@ -86,10 +87,10 @@ impl Fake {
     }
 
     fn apply(&self, op: &Op) -> Result<Outcome> {
-        if let Some(error) = self.write_error.lock().unwrap().clone() {
+        if let Some(error) = self.write_error.lock().clone() {
             return Err(error);
         }
-        let mut records = self.records.lock().unwrap();
+        let mut records = self.records.lock();
         let revision = self.revision.fetch_add(1, Ordering::Relaxed) as u64 + 1;
         let current = records.get(op.key()).map_or(0, |record| record.version);
         let holds = match op.precondition() {
@@ -155,7 +156,7 @@ impl Backend for Fake {
     }
 
     fn unready(&self) -> Vec<Problem> {
-        self.problems.lock().unwrap().clone()
+        self.problems.lock().clone()
     }
 
     fn tls(&self) -> Option<Arc<Tls>> {
@@ -185,7 +186,7 @@ impl Backend for Fake {
 
     async fn write(&self, write: Write, _deadline: Deadline) -> Routed<Outcome> {
         self.ready().await;
-        Routed { result: self.apply(&write.op), leader: self.leader.lock().unwrap().clone() }
+        Routed { result: self.apply(&write.op), leader: self.leader.lock().clone() }
     }
 
     async fn write_forwarded(&self, write: Write, deadline: Deadline) -> Result<Outcome> {
@@ -195,7 +196,7 @@ impl Backend for Fake {
     async fn write_batch(&self, batch: WriteBatch, _deadline: Deadline) -> RoutedBatch<Outcome> {
         self.ready().await;
         let results = batch.ops.iter().map(|op| self.apply(op)).collect();
-        RoutedBatch { results, leader: self.leader.lock().unwrap().clone() }
+        RoutedBatch { results, leader: self.leader.lock().clone() }
     }
 
     async fn get(
@@ -205,8 +206,8 @@ impl Backend for Fake {
         _deadline: Deadline,
     ) -> Routed<Option<Record>> {
         self.ready().await;
-        let result = Ok(self.records.lock().unwrap().get(&key).cloned());
-        Routed { result, leader: self.leader.lock().unwrap().clone() }
+        let result = Ok(self.records.lock().get(&key).cloned());
+        Routed { result, leader: self.leader.lock().clone() }
     }
 
     async fn get_forwarded(
@@ -225,16 +226,16 @@ impl Backend for Fake {
         _deadline: Deadline,
     ) -> RoutedBatch<Option<Record>> {
         self.ready().await;
-        let records = self.records.lock().unwrap();
+        let records = self.records.lock();
         let results = keys.iter().map(|key| Ok(records.get(key).cloned())).collect();
-        RoutedBatch { results, leader: self.leader.lock().unwrap().clone() }
+        RoutedBatch { results, leader: self.leader.lock().clone() }
     }
 
     async fn scan(&self, query: ScanQuery, deadline: Deadline) -> Result<ScanPage> {
         self.ready().await;
         self.scans.fetch_add(1, Ordering::Relaxed);
-        *self.scan_deadline.lock().unwrap() = Some(deadline);
-        let records = self.records.lock().unwrap();
+        *self.scan_deadline.lock() = Some(deadline);
+        let records = self.records.lock();
         let start = query.start.map_or(Bound::Unbounded, Bound::Included);
         let end = query.end.map_or(Bound::Unbounded, Bound::Excluded);
         let range = records.range((start, end));

@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::rng::Rng;
 use crate::disk::Files;
@@ -144,7 +145,7 @@ impl Disk {
     }
 
     fn run(&self, operation: Operation) -> io::Result<()> {
-        let mut state = self.0.lock().unwrap();
+        let mut state = self.0.lock();
         if state.dead {
             return Err(crashed());
         }
@@ -154,17 +155,17 @@ impl Disk {
     }
 
     fn read_image<T>(&self, read: impl FnOnce(&Image) -> T) -> T {
-        read(&self.0.lock().unwrap().current)
+        read(&self.0.lock().current)
     }
 
     /// Returns the number of pending operations.
     pub(super) fn pending(&self) -> usize {
-        self.0.lock().unwrap().pending.len()
+        self.0.lock().pending.len()
     }
 
     /// Marks the first `count` pending operations as persisted, including their fsyncs.
     pub(super) fn persist(&self, count: usize) {
-        let mut state = self.0.lock().unwrap();
+        let mut state = self.0.lock();
         let count = count.min(state.pending.len());
         let persisted: Vec<Operation> = state.pending.drain(..count).collect();
         for operation in &persisted {
@@ -175,7 +176,7 @@ impl Disk {
     /// Stops the disk and returns its contents after a crash, in which either the power fails or only the process is
     /// killed.
     pub(super) fn crash(&self, power_loss: bool, rng: &Rng) -> Image {
-        let mut state = self.0.lock().unwrap();
+        let mut state = self.0.lock();
         state.dead = true;
         let applied = rng.below(state.pending.len() as u64 + 1) as usize;
         let mut image = std::mem::take(&mut state.persisted);
@@ -204,7 +205,7 @@ impl Files for Disk {
     }
 
     fn write_atomic(&self, path: &Path, content: &[u8]) -> io::Result<()> {
-        let mut state = self.0.lock().unwrap();
+        let mut state = self.0.lock();
         if state.dead {
             return Err(crashed());
         }
@@ -252,7 +253,7 @@ impl Fs for Disk {
     }
 
     fn random(&self) -> io::Result<u64> {
-        let mut state = self.0.lock().unwrap();
+        let mut state = self.0.lock();
         state.random += 1;
         Ok(state.random)
     }

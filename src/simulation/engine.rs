@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::rng::Rng;
 use crate::storage::{Batch, Engine, KeyRange, Kind, Order, Pair, Result, Sizes, View, Write};
@@ -43,7 +44,7 @@ impl SimEngine {
 
     /// Returns an engine with the data that survives a crash.
     pub(super) fn crash(&self, rng: &Rng) -> SimEngine {
-        let state = self.state.lock().unwrap();
+        let state = self.state.lock();
         let mut map = Map::clone(&state.checkpoint);
         let prefix = rng.below(state.batches.len() as u64 + 1) as usize;
         let kept = *rng.pick(&[10, 50, 95]);
@@ -59,7 +60,7 @@ impl SimEngine {
     }
 
     fn map(&self) -> Arc<Map> {
-        self.state.lock().unwrap().now.clone()
+        self.state.lock().now.clone()
     }
 }
 
@@ -73,11 +74,11 @@ impl Engine for SimEngine {
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
-        Ok(self.state.lock().unwrap().now.get(key).cloned())
+        Ok(self.state.lock().now.get(key).cloned())
     }
 
     fn write(&self, writes: &[Write]) -> Result<()> {
-        let mut state = self.state.lock().unwrap();
+        let mut state = self.state.lock();
         apply(Arc::make_mut(&mut state.now), writes);
         state.batches.push(writes.to_vec());
         Ok(())
@@ -96,7 +97,7 @@ impl Engine for SimEngine {
     }
 
     fn checkpoint(&self) -> Result<()> {
-        let mut state = self.state.lock().unwrap();
+        let mut state = self.state.lock();
         state.checkpoint = state.now.clone();
         state.batches.clear();
         Ok(())

@@ -8,11 +8,12 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::rc::Rc;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
+use parking_lot::Mutex;
 
 use super::rng::Rng;
 use crate::types::NodeId;
@@ -34,8 +35,8 @@ struct TaskWaker {
 
 impl Wake for TaskWaker {
     fn wake(self: Arc<Self>) {
-        self.ready.woken.lock().unwrap().insert(self.id);
-        if let Some(driver) = self.ready.driver.lock().unwrap().as_ref() {
+        self.ready.woken.lock().insert(self.id);
+        if let Some(driver) = self.ready.driver.lock().as_ref() {
             driver.wake_by_ref();
         }
     }
@@ -125,7 +126,7 @@ impl Executor {
 
     pub(super) fn resume(&self, node: NodeId) {
         self.stalled.borrow_mut().remove(&node);
-        if let Some(driver) = self.ready.driver.lock().unwrap().as_ref() {
+        if let Some(driver) = self.ready.driver.lock().as_ref() {
             driver.wake_by_ref();
         }
     }
@@ -141,7 +142,7 @@ impl Executor {
         let output = result.clone();
         self.spawn(main.map(move |value| *output.borrow_mut() = Some(value)).boxed_local());
         let driver = poll_fn(|context| {
-            *self.ready.driver.lock().unwrap() = Some(context.waker().clone());
+            *self.ready.driver.lock() = Some(context.waker().clone());
             for _ in 0..TURNS_MAX {
                 let Some(id) = self.choose() else {
                     on_idle();
@@ -161,7 +162,7 @@ impl Executor {
     }
 
     fn choose(&self) -> Option<u64> {
-        let mut woken = self.ready.woken.lock().unwrap();
+        let mut woken = self.ready.woken.lock();
         let tasks = self.tasks.borrow();
         woken.retain(|id| tasks.contains_key(id));
         let stalled = self.stalled.borrow();

@@ -8,7 +8,8 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::Error;
 use crate::disk;
@@ -18,7 +19,7 @@ const MARKER: &str = "corrupted.rushkv";
 pub(super) fn write(dir: &Path, error: &Error) {
     // Several threads may find corruption concurrently, but there is only one file.
     static LOCK: Mutex<()> = Mutex::new(());
-    let _guard = LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+    let _guard = LOCK.lock();
     if let Err(failed) = disk::write_atomic(&dir.join(MARKER), error.to_string().as_bytes()) {
         tracing::error!(
             %error,

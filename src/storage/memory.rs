@@ -3,9 +3,10 @@
 //! If a view is open, a write copies the whole map. This keeps views simple, but makes them expensive.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::RwLock;
 
 use super::{
     Engine, KeyRange, Kind, Order, Pair, Result, Sizes, View, Write, check_keys, closed_error,
@@ -26,11 +27,7 @@ impl Default for Memory {
 
 impl Memory {
     fn map(&self) -> Result<Arc<Map>> {
-        self.0
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
-            .ok_or_else(|| closed_error(Kind::Memory))
+        self.0.read().clone().ok_or_else(|| closed_error(Kind::Memory))
     }
 }
 
@@ -49,7 +46,7 @@ impl Engine for Memory {
 
     fn write(&self, writes: &[Write]) -> Result<()> {
         check_keys(writes, Kind::Memory)?;
-        let mut guard = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut guard = self.0.write();
         let map = Arc::make_mut(guard.as_mut().ok_or_else(|| closed_error(Kind::Memory))?);
         for write in writes {
             match write {
@@ -78,7 +75,7 @@ impl Engine for Memory {
     }
 
     fn close(&self) -> Result<()> {
-        let mut guard = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut guard = self.0.write();
         guard.take().map(drop).ok_or_else(|| closed_error(Kind::Memory))
     }
 }

@@ -13,10 +13,10 @@
 use std::fmt;
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 
@@ -60,7 +60,7 @@ struct Shard {
 
 impl Shard {
     fn lock(&self) -> MutexGuard<'_, u32> {
-        self.started.lock().unwrap_or_else(PoisonError::into_inner)
+        self.started.lock()
     }
 }
 
@@ -287,7 +287,7 @@ mod tests {
 
     fn pause(pause_point: &OnceLock<Mutex<PausePoint>>) {
         if let Some(pause_point) = pause_point.get() {
-            let pause_point = pause_point.lock().unwrap();
+            let pause_point = pause_point.lock();
             // Ignore errors: if the test has dropped its `Gate`, there is nothing to wait for.
             let _ = pause_point.reached.send(()).map(|()| pause_point.go.recv());
         }

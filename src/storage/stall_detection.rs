@@ -2,10 +2,11 @@
 //! which the watchdog checks.
 
 use std::fmt;
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{Batch, Engine, KeyRange, Kind, Result, Sizes, Trigger, View, Write};
 
@@ -48,8 +49,7 @@ struct CallList {
 
 impl Calls {
     fn lock(&self) -> MutexGuard<'_, CallList> {
-        // The list stays valid after a panic: every change under this lock is a single push or removal.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn list(&self) -> Vec<InFlightCall> {
@@ -203,7 +203,7 @@ mod tests {
             self.0.get(key)
         }
         fn write(&self, writes: &[Write]) -> Result<()> {
-            self.1.lock().unwrap().recv().unwrap();
+            self.1.lock().recv().unwrap();
             self.0.write(writes)
         }
         fn view(&self) -> Result<Box<dyn View>> {

@@ -46,8 +46,9 @@ impl HandshakeLimit {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{Arc, Mutex};
+    use std::sync::Arc;
 
+    use parking_lot::Mutex;
     use tokio::sync::Notify;
 
     use super::*;
@@ -59,13 +60,13 @@ mod tests {
         let mut handshakes = Vec::new();
         for _ in 0..100 {
             let (limit, log) = (limit.clone(), log.clone());
-            let handshake = async move { log.lock().unwrap().push("handshake") };
+            let handshake = async move { log.lock().push("handshake") };
             handshakes.push(tokio::spawn(async move { limit.run(handshake).await }));
         }
         let other = log.clone();
         let heartbeats = tokio::spawn(async move {
             loop {
-                other.lock().unwrap().push("heartbeat");
+                other.lock().push("heartbeat");
                 tokio::task::yield_now().await;
             }
         });
@@ -73,7 +74,7 @@ mod tests {
             handshake.await.unwrap();
         }
         heartbeats.abort();
-        let log = log.lock().unwrap();
+        let log = log.lock();
         assert!(!log.windows(3).any(|three| three == ["handshake"; 3]), "{log:?}");
     }
 

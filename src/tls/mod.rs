@@ -17,9 +17,10 @@ mod tests;
 use std::fmt;
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, RwLock};
 use rushkv_client::secret::PEER_NAME;
 use rustls::pki_types::ServerName;
 use rustls::server::Acceptor;
@@ -145,7 +146,7 @@ impl Tls {
     /// Describes why the certificates can't be updated, or warns that the one in `tls.cert_file` expires soon. Returns
     /// `None` if there is no problem.
     pub fn problem(&self) -> Option<String> {
-        let known = self.problem.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let known = self.problem.lock().clone();
         known.or_else(|| self.expiry_notice())
     }
 
@@ -192,7 +193,7 @@ impl Tls {
     }
 
     fn current(&self) -> Arc<Configs> {
-        self.current.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.current.read().clone()
     }
 
     /// Replaces the certificates if a file or the host name has changed, or if they were issued on another day. If a
@@ -217,7 +218,7 @@ impl Tls {
                     let is_removed = |secret| !new.inputs.secrets.contains(secret);
                     let has_removal = old.inputs.secrets.iter().any(is_removed);
                     let has_change = new.inputs.secrets != old.inputs.secrets;
-                    *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
+                    *self.current.write() = Arc::new(new);
                     tracing::info!("the TLS certificates were replaced");
                     if has_change {
                         self.secret_changes.send_replace(());
@@ -231,7 +232,7 @@ impl Tls {
             }
         }
         let problem = (!problems.is_empty()).then(|| problems.join("; "));
-        let mut known = self.problem.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.problem.lock();
         if let Some(why) = problem.as_ref().filter(|_| problem != *known) {
             tracing::warn!("the TLS certificates can't be updated, so the current ones stay in use: {why}");
         }

@@ -3,14 +3,15 @@
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::task::AtomicWaker;
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use rushkv_client::address::HostPort;
 use rushkv_client::rpc::{connect, connect_lazy};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -275,7 +276,7 @@ struct HandshakeFailures(Mutex<HashMap<Arc<str>, String>>);
 
 impl HandshakeFailures {
     fn record(&self, address: &Arc<str>, error: Option<&io::Error>) {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.0.lock();
         let Some(why) = error.map(ToString::to_string) else {
             last.remove(address);
             return;

@@ -4,8 +4,9 @@
 //! that are not peers are counted under `unknown`, so that incoming connections can't create new series.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry};
 
 use super::handshake::{CLASSES, REASONS, name};
@@ -123,7 +124,7 @@ impl Metrics {
 
     /// Returns the metrics for a connection to `peer`, and creates the peer's series.
     pub(super) fn outgoing(&self, peer: NodeId, class: Class) -> Outgoing {
-        let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut peers = self.peers.lock();
         peers.insert(peer);
         let peer = peer.0.to_string();
         let labels = [peer.as_str(), name(class)];
@@ -140,7 +141,7 @@ impl Metrics {
 
     /// Returns the metrics for a connection from `node`.
     pub(super) fn incoming(&self, node: NodeId, class: Class) -> Incoming {
-        let peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let peers = self.peers.lock();
         let peer = if peers.contains(&node) { node.0.to_string() } else { UNKNOWN.to_string() };
         let labels = [peer.as_str(), name(class)];
         Incoming {
@@ -159,7 +160,7 @@ impl Metrics {
             // Ignore an error: it only means that there is no such series.
             let _ = family.remove_label_values(labels);
         }
-        let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut peers = self.peers.lock();
         peers.remove(&peer);
         let peer = peer.0.to_string();
         for class in CLASSES {

@@ -41,11 +41,12 @@ mod users_revision;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use rushkv_client::pipeline::{PendingCall, Pipeline};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -257,11 +258,11 @@ impl Transport {
     }
 
     fn peers(&self) -> RwLockReadGuard<'_, BTreeMap<NodeId, Peer>> {
-        self.peers.read().unwrap_or_else(PoisonError::into_inner)
+        self.peers.read()
     }
 
     fn peers_mut(&self) -> RwLockWriteGuard<'_, BTreeMap<NodeId, Peer>> {
-        self.peers.write().unwrap_or_else(PoisonError::into_inner)
+        self.peers.write()
     }
 
     /// Returns the gRPC service for connections from other nodes. Its size limits match the size of the frames. Each

@@ -1,10 +1,10 @@
 //! Limits how fast this node sends and receives snapshots.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 /// Maximum pause before the next message. If many groups send snapshots concurrently, this cap takes precedence over
@@ -40,7 +40,7 @@ impl RateLimit {
             return;
         }
         let now = Instant::now();
-        let mut free_at = self.free_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut free_at = self.free_at.lock();
         let from = free_at.map_or(now, |at| at.max(now));
         let until = from + Duration::from_secs_f64(bytes as f64 / rate as f64);
         *free_at = Some(until.min(now + PAUSE_MAX));
@@ -69,7 +69,7 @@ impl RateLimit {
         if self.bytes_per_second.load(Ordering::Relaxed) == 0 {
             return None;
         }
-        let free_at = *self.free_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let free_at = *self.free_at.lock();
         free_at.filter(|at| *at > Instant::now())
     }
 }

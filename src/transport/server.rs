@@ -8,13 +8,14 @@ use std::collections::HashMap;
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{Stream, StreamExt as _};
+use parking_lot::{Mutex, MutexGuard};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::handshake::{self, Accepted};
@@ -123,7 +124,7 @@ pub(super) struct IncomingStreams(Mutex<HashMap<(NodeId, Class), Arc<IncomingStr
 
 impl IncomingStreams {
     fn all(&self) -> MutexGuard<'_, HashMap<(NodeId, Class), Arc<IncomingStream>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn replace(&self, new: &Arc<IncomingStream>) {
@@ -197,8 +198,7 @@ impl fmt::Debug for Open {
 
 impl IncomingStream {
     fn state(&self) -> MutexGuard<'_, State> {
-        // Ignore poisoning: only the inbox can panic while this lock is held, and the stream can continue afterwards.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Stops the delivery of messages, and cancels the requests that are being processed.

@@ -1,10 +1,11 @@
 //! The task that maintains an outgoing link: it connects, performs the handshake, passes on responses, and reconnects.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use parking_lot::Mutex;
 use rushkv_client::backoff::{Backoff, jittered};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -128,14 +129,14 @@ pub(super) struct LastRefusal(Mutex<Option<String>>);
 
 impl LastRefusal {
     fn is_new(&self, why: &str) -> bool {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.0.lock();
         let news = last.as_deref() != Some(why);
         *last = Some(why.to_string());
         news
     }
 
     fn clear(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.0.lock() = None;
     }
 }
 

@@ -4,9 +4,10 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::format::{FRAME_ALIGN, FrameWriter, Salt, SegmentHeader};
 use super::fs::{File, Fs};
@@ -30,8 +31,8 @@ fn not_found() -> io::Error {
 }
 
 impl MemoryFs {
-    fn files(&self) -> std::sync::MutexGuard<'_, BTreeMap<PathBuf, Arc<MemoryFile>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn files(&self) -> parking_lot::MutexGuard<'_, BTreeMap<PathBuf, Arc<MemoryFile>>> {
+        self.0.lock()
     }
 }
 
@@ -76,8 +77,8 @@ impl Fs for MemoryFs {
 }
 
 impl MemoryFile {
-    fn content(&self) -> std::sync::MutexGuard<'_, Vec<u8>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn content(&self) -> parking_lot::MutexGuard<'_, Vec<u8>> {
+        self.0.lock()
     }
 }
 

@@ -2,9 +2,10 @@
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::format::{self, ENTRY_OVERHEAD_BYTES, RECORD_HEADER_BYTES, Record};
 use super::queue::{Change, Source};
@@ -164,8 +165,7 @@ impl Cell {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
-        // After a panic the state is still valid: only assertions panic under this lock, before anything is changed.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

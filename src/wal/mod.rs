@@ -39,11 +39,12 @@ mod writer;
 use std::collections::HashMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 pub use group_log::Log;
 pub use metrics::Metrics;
@@ -281,7 +282,7 @@ impl Wal {
 impl Handle {
     fn close(&self) {
         self.shared.close();
-        let thread = self.thread.lock().expect("no code panics while it holds this lock").take();
+        let thread = self.thread.lock().take();
         if let Some(thread) = thread
             // If a callback drops the last clone, this runs on the writer thread, which can't join itself.
             && thread.thread().id() != std::thread::current().id()

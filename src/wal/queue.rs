@@ -1,9 +1,10 @@
 //! The queue of changes waiting to be written.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::group_log::Cell;
 use super::segments::Segment;
@@ -98,8 +99,7 @@ impl Queue {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, Inner> {
-        // After a panic the data is still valid: only assertions panic under this lock, before anything is changed.
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 
     pub(super) fn push(&self, mut inner: MutexGuard<'_, Inner>, item: Item) {
@@ -150,7 +150,7 @@ impl Queue {
         let mut inner = self.lock();
         while inner.items.is_empty() && !inner.woken && inner.phase == Phase::Open {
             inner.asleep = true;
-            inner = self.wake.wait(inner).unwrap_or_else(PoisonError::into_inner);
+            self.wake.wait(&mut inner);
             inner.asleep = false;
         }
         inner.take(bytes, bytes_max)

@@ -1,10 +1,11 @@
 //! The state that callers and the writer share.
 
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
@@ -95,8 +96,8 @@ impl Shared {
         }
     }
 
-    fn lock_cells(&self) -> std::sync::MutexGuard<'_, Cells> {
-        self.cells.lock().expect("no code panics while it holds this lock")
+    fn lock_cells(&self) -> parking_lot::MutexGuard<'_, Cells> {
+        self.cells.lock()
     }
 
     pub(super) fn cells(&self) -> Vec<Arc<Cell>> {

@@ -5,10 +5,11 @@
 //! can't take effect after a later write.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rushkv::proto::v1::kv_client::KvClient;
 use rushkv::proto::v1::precondition::Condition;
 use rushkv::proto::v1::{GetRequest, Precondition, PutRequest};
@@ -50,7 +51,7 @@ impl Register {
 
     /// Returns all errors, and when they occurred.
     pub fn errors(&self) -> Vec<(Instant, String)> {
-        self.errors.lock().unwrap().clone()
+        self.errors.lock().clone()
     }
 
     /// Reads the key and returns its version. Panics if the version is older than the last one acknowledged before the
@@ -66,7 +67,7 @@ impl Register {
         };
         let (version, value) = (record.version, String::from_utf8(record.value.to_vec()).unwrap());
         assert!(version >= floor, "{}: read version {version}, but {floor} was acknowledged", self.key);
-        let written = self.written.lock().unwrap();
+        let written = self.written.lock();
         let candidates = written
             .get(&version)
             .unwrap_or_else(|| panic!("{}: version {version} was never written", self.key));
@@ -96,7 +97,7 @@ impl Register {
             version => Condition::Version(version),
         };
         // Record the value before the call, since a read may return it before the write is acknowledged.
-        self.written.lock().unwrap().entry(version).or_default().push((value.clone(), false));
+        self.written.lock().entry(version).or_default().push((value.clone(), false));
         let precondition = Some(Precondition { condition: Some(condition) });
         let (key, bytes) = (self.key.clone().into(), value.clone().into());
         let mut request =
@@ -104,7 +105,7 @@ impl Register {
         request.set_timeout(WRITE_TIMEOUT);
         let answer = KvClient::new(channel.clone()).put(request).await?.into_inner();
         assert_eq!(answer.version, version, "{}", self.key);
-        for one in self.written.lock().unwrap().entry(version).or_default() {
+        for one in self.written.lock().entry(version).or_default() {
             assert!(!one.1, "{}: version {version} was acknowledged twice", self.key);
             one.1 = one.0 == value;
         }
@@ -133,7 +134,7 @@ impl Register {
             if let Err(status) = done
                 && status.code() != tonic::Code::FailedPrecondition
             {
-                self.errors.lock().unwrap().push((Instant::now(), status.to_string()));
+                self.errors.lock().push((Instant::now(), status.to_string()));
                 tokio::time::sleep(PAUSE).await;
             }
         }

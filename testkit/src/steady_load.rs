@@ -2,10 +2,11 @@
 //! write. A key's version counts the writes to it and determines its value. This reveals every lost or repeated write
 //! and every stale read.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rushkv::Client;
 use rushkv::client::Precondition;
 use rushkv::error::{Error, Happened, Reason};
@@ -84,7 +85,7 @@ impl SteadyLoad {
                 && !put.overlaps(faults, outage)
         };
         let mut took: Vec<Duration> =
-            self.results.lock().unwrap().puts.iter().filter(counts).map(|put| put.took).collect();
+            self.results.lock().puts.iter().filter(counts).map(|put| put.took).collect();
         took.sort_unstable();
         (took.len() >= 100).then(|| took[took.len() * 99 / 100])
     }
@@ -96,7 +97,7 @@ impl SteadyLoad {
         for task in self.tasks {
             versions.push(task.await.expect("every response is correct"));
         }
-        Results { versions, ..std::mem::take(&mut *self.results.lock().unwrap()) }
+        Results { versions, ..std::mem::take(&mut *self.results.lock()) }
     }
 }
 
@@ -125,7 +126,7 @@ impl Writer {
             Ok(written) => {
                 assert_eq!(written.version, next, "{}", self.key);
                 let put = Timed { started, took: started.elapsed(), result: () };
-                self.results.lock().unwrap().puts.push(put);
+                self.results.lock().puts.push(put);
                 (self.version, self.is_unknown) = (next, false);
             }
             // An earlier put has taken effect. The next read checks this.
@@ -164,7 +165,7 @@ impl Writer {
 
     fn fail(&self, started: Instant, error: Error) {
         let failed = Timed { started, took: started.elapsed(), result: error };
-        self.results.lock().unwrap().errors.push(failed);
+        self.results.lock().errors.push(failed);
     }
 }
 

@@ -86,11 +86,11 @@ impl State {
     /// Counts a get, put, delete or scan before it is executed. Returns the bug, if there is one, and the number of the
     /// call.
     fn count_call(&self) -> (Option<Bug>, u64) {
-        let mut state = self.bug_state.lock().unwrap();
+        let mut state = self.bug_state.lock();
         let Some(bug) = state.bug else { return (None, 0) };
         state.calls += 1;
         let call = state.calls;
-        let mut records = self.records.lock().unwrap();
+        let mut records = self.records.lock();
         match bug {
             Bug::AcknowledgesBeforeFsync if call == SINGLE_FAILURE => records.clone_from(&state.old),
             Bug::RepairsFromOutdatedReplica if call == SINGLE_FAILURE => {
@@ -117,29 +117,29 @@ impl State {
 
     /// Runs `work` on the records of the leader that serves this call. If there are two leaders, they alternate.
     fn run_on_leader<R>(&self, call: u64, work: impl FnOnce() -> R) -> R {
-        let mut state = self.bug_state.lock().unwrap();
+        let mut state = self.bug_state.lock();
         let Some(other) = state.other.as_mut().filter(|_| call.is_multiple_of(2)) else {
             drop(state);
             return work();
         };
-        std::mem::swap(&mut *self.records.lock().unwrap(), other);
+        std::mem::swap(&mut *self.records.lock(), other);
         let result = work();
-        std::mem::swap(&mut *self.records.lock().unwrap(), other);
+        std::mem::swap(&mut *self.records.lock(), other);
         result
     }
 
     pub(super) fn buggy_get(&self, key: &Bytes) -> Option<v1::Record> {
         let (bug, call) = self.count_call();
         if bug == Some(Bug::StaleRead) && self.should_fail(call) {
-            return self.bug_state.lock().unwrap().old.get(key).cloned();
+            return self.bug_state.lock().old.get(key).cloned();
         }
-        self.run_on_leader(call, || self.records.lock().unwrap().get(key).cloned())
+        self.run_on_leader(call, || self.records.lock().get(key).cloned())
     }
 
     /// Returns whether the bug affects this call. In each interval, it affects only the first call for which this is
     /// checked.
     fn should_fail(&self, call: u64) -> bool {
-        let mut state = self.bug_state.lock().unwrap();
+        let mut state = self.bug_state.lock();
         let is_due = call >= state.next_failure;
         if is_due {
             state.next_failure = call + FAILURE_INTERVAL;
@@ -152,7 +152,7 @@ impl State {
         match bug {
             Some(Bug::LostWrite) if self.should_fail(call) => return self.lose_put(request),
             Some(Bug::DuplicateWrite) if request.precondition.is_none() && self.should_fail(call) => {
-                self.bug_state.lock().unwrap().repeat = Some((call + 20, request.clone()));
+                self.bug_state.lock().repeat = Some((call + 20, request.clone()));
             }
             Some(Bug::IgnoresPrecondition) if call.is_multiple_of(20) => request.precondition = None,
             _ => {}
@@ -162,15 +162,15 @@ impl State {
 
     /// Returns the response to a put without applying it.
     fn lose_put(&self, request: v1::PutRequest) -> Result<v1::PutResponse, Status> {
-        let before = self.records.lock().unwrap().clone();
+        let before = self.records.lock().clone();
         let answer = self.write_put(request);
-        *self.records.lock().unwrap() = before;
+        *self.records.lock() = before;
         answer
     }
 
     pub(super) fn buggy_put_of_batch(&self, request: v1::PutRequest) -> Result<v1::PutResponse, Status> {
         let (bug, calls) = {
-            let state = self.bug_state.lock().unwrap();
+            let state = self.bug_state.lock();
             (state.bug, state.calls)
         };
         match bug {
@@ -183,9 +183,9 @@ impl State {
     pub(super) fn buggy_scan(&self, select: impl Fn(&Records) -> Vec<v1::Record>) -> Vec<v1::Record> {
         let (bug, call) = self.count_call();
         if bug == Some(Bug::StaleRead) && self.should_fail(call) {
-            return select(&self.bug_state.lock().unwrap().old);
+            return select(&self.bug_state.lock().old);
         }
-        let mut found = self.run_on_leader(call, || select(&self.records.lock().unwrap()));
+        let mut found = self.run_on_leader(call, || select(&self.records.lock()));
         if bug == Some(Bug::IncompleteScan) && !found.is_empty() && self.should_fail(call) {
             found.remove(0);
         }

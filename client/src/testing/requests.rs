@@ -2,10 +2,10 @@
 
 use std::any::Any;
 use std::collections::HashMap;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tonic::Status;
 
 use crate::error::{Error, Reason, to_status};
@@ -30,7 +30,7 @@ impl Requests {
         if id.is_empty() || !self.are_recognized.load(Ordering::SeqCst) {
             return write();
         }
-        if let Some(first) = self.responses.lock().unwrap().get(&id) {
+        if let Some(first) = self.responses.lock().get(&id) {
             return Ok(first.downcast_ref::<T>().unwrap().clone());
         }
         if known_revision == 0 {
@@ -39,7 +39,7 @@ impl Requests {
             return Err(to_status(&known.write(error)));
         }
         let response = write()?;
-        self.responses.lock().unwrap().insert(id, Box::new(response.clone()));
+        self.responses.lock().insert(id, Box::new(response.clone()));
         Ok(response)
     }
 }

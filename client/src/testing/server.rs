@@ -34,7 +34,7 @@ impl State {
         response: R,
     ) -> Result<Response<R>, Status> {
         self.act(call, |state| {
-            let mut nodes = state.nodes.lock().unwrap();
+            let mut nodes = state.nodes.lock();
             let node = nodes.iter_mut().find(|node| node.name == name).ok_or_else(|| {
                 to_status(&Error::new(Reason::NotFound, format!("the cluster has no node \"{name}\"")))
             })?;
@@ -151,7 +151,7 @@ impl v1::kv_server::Kv for State {
         &self,
         request: Request<tonic::Streaming<v1::PipelineRequest>>,
     ) -> Result<Response<Self::PipelineStream>, Status> {
-        self.calls.lock().unwrap().push("pipeline");
+        self.calls.lock().push("pipeline");
         if !self.has_pipelines.load(Ordering::SeqCst) {
             return Err(Status::unimplemented("pipelines are not supported"));
         }
@@ -267,8 +267,8 @@ impl v1::cluster_server::Cluster for State {
             if state.is_removed.load(Ordering::SeqCst) {
                 problems.push(problem("NODE_REMOVED", "node \"node1\" was removed from its cluster"));
             }
-            let nodes = u32::try_from(state.nodes.lock().unwrap().len()).unwrap();
-            let settings = state.settings.lock().unwrap();
+            let nodes = u32::try_from(state.nodes.lock().len()).unwrap();
+            let settings = state.settings.lock();
             let setting =
                 |(name, value): (&String, &String)| v1::Setting { name: name.clone(), value: value.clone() };
             Ok(v1::InfoResponse {
@@ -284,7 +284,7 @@ impl v1::cluster_server::Cluster for State {
                 answered_by: Some(State::node()),
                 problems,
                 settings: settings.iter().map(setting).collect(),
-                cluster_url: state.cluster_url.lock().unwrap().clone(),
+                cluster_url: state.cluster_url.lock().clone(),
             })
         })
         .await
@@ -294,7 +294,7 @@ impl v1::cluster_server::Cluster for State {
         &self,
         _: Request<v1::IdentifyRequest>,
     ) -> Result<Response<v1::IdentifyResponse>, Status> {
-        let cluster_id = self.other_cluster.lock().unwrap().clone().unwrap_or(CLUSTER_ID.into());
+        let cluster_id = self.other_cluster.lock().clone().unwrap_or(CLUSTER_ID.into());
         Ok(Response::new(v1::IdentifyResponse { cluster_id, node: "node1".into() }))
     }
 
@@ -302,10 +302,7 @@ impl v1::cluster_server::Cluster for State {
         &self,
         _: Request<v1::ListNodesRequest>,
     ) -> Result<Response<v1::ListNodesResponse>, Status> {
-        self.act("list_nodes", |state| {
-            Ok(v1::ListNodesResponse { nodes: state.nodes.lock().unwrap().clone() })
-        })
-        .await
+        self.act("list_nodes", |state| Ok(v1::ListNodesResponse { nodes: state.nodes.lock().clone() })).await
     }
 
     async fn list_partitions(
@@ -334,7 +331,7 @@ impl v1::cluster_server::Cluster for State {
         &self,
         _: Request<v1::WatchTopologyRequest>,
     ) -> Result<Response<Self::WatchTopologyStream>, Status> {
-        let topology = self.topology.lock().unwrap().clone();
+        let topology = self.topology.lock().clone();
         let topology = topology.ok_or_else(|| Status::unimplemented("no topology"))?;
         self.act("watch_topology", |_| Ok(())).await?;
         Ok(Response::new(Box::pin(stream::once(async { Ok(topology) }))))
@@ -370,7 +367,7 @@ impl v1::maintenance_server::Maintenance for State {
         request: Request<v1::CompactRequest>,
     ) -> Result<Response<v1::CompactResponse>, Status> {
         let v1::CompactRequest { node: name } = request.into_inner();
-        self.act("compact", |state| match state.nodes.lock().unwrap().iter().any(|node| node.name == name) {
+        self.act("compact", |state| match state.nodes.lock().iter().any(|node| node.name == name) {
             true => Ok(v1::CompactResponse {}),
             false => {
                 let message = format!("the cluster has no node \"{name}\"");
@@ -424,7 +421,7 @@ impl v1::maintenance_server::Maintenance for State {
         let id = request.into_inner().id;
         let node = if id.contains(':') { "node2".into() } else { String::new() };
         self.act("apply_plan", |state| {
-            let mut moves = state.moves.lock().unwrap();
+            let mut moves = state.moves.lock();
             moves.moves.push(State::planned_move());
             moves.change = 7;
             Ok(v1::ApplyPlanResponse { node, is_member: !id.contains("alone") })
@@ -436,7 +433,7 @@ impl v1::maintenance_server::Maintenance for State {
         &self,
         _: Request<v1::ListMovesRequest>,
     ) -> Result<Response<v1::ListMovesResponse>, Status> {
-        self.act("list_moves", |state| Ok(state.moves.lock().unwrap().clone())).await
+        self.act("list_moves", |state| Ok(state.moves.lock().clone())).await
     }
 
     async fn control_moves(
@@ -445,7 +442,7 @@ impl v1::maintenance_server::Maintenance for State {
     ) -> Result<Response<v1::ControlMovesResponse>, Status> {
         let request = request.into_inner();
         self.act("control_moves", |state| {
-            let mut moves = state.moves.lock().unwrap();
+            let mut moves = state.moves.lock();
             match request.control() {
                 v1::MoveControl::Cancel if request.change == moves.change => {
                     *moves = v1::ListMovesResponse::default();

@@ -23,7 +23,7 @@ fn stored(token: v1::NewToken) -> v1::Token {
 impl State {
     async fn change(&self, call: &'static str, name: &str, change: impl FnOnce(&mut v1::User)) -> Changed {
         self.act(call, |state| {
-            let mut users = state.users.lock().unwrap();
+            let mut users = state.users.lock();
             let user = users.iter_mut().find(|user| user.name == name).ok_or_else(|| {
                 to_status(&Error::new(Reason::NotFound, format!("the cluster has no user \"{name}\"")))
             })?;
@@ -35,8 +35,8 @@ impl State {
 
     fn user_changed(&self) -> v1::ChangeUserResponse {
         v1::ChangeUserResponse {
-            outdated_nodes: self.outdated_nodes.lock().unwrap().clone(),
-            cluster_url: self.cluster_url.lock().unwrap().clone(),
+            outdated_nodes: self.outdated_nodes.lock().clone(),
+            cluster_url: self.cluster_url.lock().clone(),
         }
     }
 }
@@ -47,17 +47,14 @@ impl v1::users_server::Users for State {
         &self,
         _: Request<v1::ListUsersRequest>,
     ) -> Result<Response<v1::ListUsersResponse>, Status> {
-        self.act("list_users", |state| {
-            Ok(v1::ListUsersResponse { users: state.users.lock().unwrap().clone() })
-        })
-        .await
+        self.act("list_users", |state| Ok(v1::ListUsersResponse { users: state.users.lock().clone() })).await
     }
 
     async fn add_user(&self, request: Request<v1::AddUserRequest>) -> Changed {
         let v1::AddUserRequest { name, rules, token } = request.into_inner();
         self.act("add_user", |state| {
             let tokens = token.into_iter().map(stored).collect();
-            state.users.lock().unwrap().push(v1::User { name, rules, tokens });
+            state.users.lock().push(v1::User { name, rules, tokens });
             Ok(state.user_changed())
         })
         .await
@@ -81,7 +78,7 @@ impl v1::users_server::Users for State {
     async fn remove_user(&self, request: Request<v1::RemoveUserRequest>) -> Changed {
         let name = request.into_inner().user;
         let removed = self.change("remove_user", &name, |_| {}).await?;
-        self.users.lock().unwrap().retain(|user| user.name != name);
+        self.users.lock().retain(|user| user.name != name);
         Ok(removed)
     }
 

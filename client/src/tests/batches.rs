@@ -68,7 +68,7 @@ async fn client_of_two_leaders(second: &str) -> (Client, Fake, Vec<WriteOp>) {
 }
 
 fn keys_of(fake: &Fake) -> Vec<Bytes> {
-    fake.state.records.lock().unwrap().keys().cloned().collect()
+    fake.state.records.lock().keys().cloned().collect()
 }
 
 #[tokio::test]

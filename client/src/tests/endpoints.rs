@@ -5,12 +5,12 @@ use super::*;
 #[tokio::test]
 async fn a_new_client_uses_none_of_two_clusters() {
     let (a, b) = (Fake::start().await, Fake::start().await);
-    *b.state.other_cluster.lock().unwrap() = Some("second".into());
+    *b.state.other_cluster.lock() = Some("second".into());
     let client = client(&format!("{},{}", a.address, b.address));
     let error = client.put("k", "v").await.unwrap_err();
     assert_eq!((error.reason, a.count("put") + b.count("put")), (Reason::InvalidArgument, 0));
     assert!(error.message.contains(&format!("cluster second at {}", b.address)), "{error}");
-    *b.state.other_cluster.lock().unwrap() = None;
+    *b.state.other_cluster.lock() = None;
     tokio::time::sleep(Duration::from_millis(300)).await;
     client.put("k", "v").await.unwrap();
 }

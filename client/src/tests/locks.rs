@@ -42,7 +42,7 @@ async fn a_lock_has_one_holder() {
     let second = waiting.await.unwrap().unwrap();
     assert!(second.fencing_token() > first_token);
     drop(second);
-    wait_until(|| fake.state.records.lock().unwrap().is_empty()).await;
+    wait_until(|| fake.state.records.lock().is_empty()).await;
     assert!(try_lock(&client).await.is_ok());
 }
 
@@ -64,7 +64,7 @@ async fn a_lock_is_renewed_until_its_key_is_deleted() {
     let lock = client.lock("lock", Duration::from_secs(3)).await.unwrap();
     let touches = fake.count("touch");
     wait_until(|| fake.count("touch") > touches).await;
-    fake.state.records.lock().unwrap().clear();
+    fake.state.records.lock().clear();
     lock.lost().await;
     assert_eq!((lock.is_held(), lock.time_left()), (false, Duration::ZERO));
 
@@ -122,7 +122,7 @@ async fn a_lock_is_not_acquired_if_all_writes_are_too_slow() {
     .await;
     let error = client(&fake.address).lock("lock", Duration::from_millis(3)).await.unwrap_err();
     assert_eq!(error.reason, Reason::ClusterRefused, "{error}");
-    assert!(fake.state.records.lock().unwrap().is_empty(), "the lock is released");
+    assert!(fake.state.records.lock().is_empty(), "the lock is released");
 }
 
 #[tokio::test]
@@ -134,7 +134,7 @@ async fn an_unknown_outcome_does_not_leave_a_lock_without_a_holder() {
     .await;
     let lock = client(&fake.address).lock("lock", LONG).await.unwrap();
     assert!(lock.is_held());
-    let record = fake.state.records.lock().unwrap()[&b"lock"[..]].clone();
+    let record = fake.state.records.lock()[&b"lock"[..]].clone();
     assert_eq!(record.create_revision, lock.fencing_token());
 }
 

@@ -40,7 +40,7 @@ async fn a_time_to_live_is_never_sent_to_an_older_release() {
     let ops =
         [WriteOp::put("a", "v"), WriteOp::Put { key: "k".into(), value: "v".into(), precondition, ttl }];
     assert_eq!(client.batch_write(&ops).await.unwrap_err().reason, Reason::ClusterRefused);
-    assert!(old.state.records.lock().unwrap().is_empty());
+    assert!(old.state.records.lock().is_empty());
     client.put("k", "v").await.unwrap();
 }
 

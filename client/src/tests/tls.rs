@@ -18,7 +18,7 @@ fn url(address: &str, ca: &Authority) -> String {
 
 /// Checks that every call to the server contained the token.
 fn assert_authorized(fake: &Fake) {
-    let headers: Vec<String> = fake.state.authorizations.lock().unwrap().iter().cloned().collect();
+    let headers: Vec<String> = fake.state.authorizations.lock().iter().cloned().collect();
     assert_eq!(headers, [format!("Bearer {TOKEN}")]);
 }
 
@@ -85,5 +85,5 @@ async fn servers_that_are_not_verified_receive_nothing() {
         assert_eq!((error.reason, error.happened()), (Reason::Unavailable, Happened::No), "{error:?}");
         assert!(error.message.contains(message) && error.metadata.contains_key(HAS_HINT), "{error:?}");
     }
-    assert!(fake.calls().is_empty() && fake.state.authorizations.lock().unwrap().is_empty());
+    assert!(fake.calls().is_empty() && fake.state.authorizations.lock().is_empty());
 }

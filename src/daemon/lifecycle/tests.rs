@@ -1,8 +1,8 @@
 //! Tests every transition of the lifecycle with a fake node and a fake service manager.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 
 use super::*;
@@ -21,7 +21,7 @@ struct FakeNode {
 
 impl ManagedNode for FakeNode {
     fn problems(&self) -> Vec<Problem> {
-        self.problems.lock().unwrap().clone()
+        self.problems.lock().clone()
     }
 
     async fn failed(&self) -> String {
@@ -149,7 +149,7 @@ impl Run {
 async fn reports_ready_once_the_node_can_serve() {
     let node = Arc::new(FakeNode::default());
     let problem = |message: &str| Problem::new("no_leader", message);
-    *node.problems.lock().unwrap() = vec![problem("p3 has no leader"), problem("p4 has no leader")];
+    *node.problems.lock() = vec![problem("p3 has no leader"), problem("p4 has no leader")];
     let run = start_with(Ok(()), node);
     run.manager.wait_for("EXTEND_TIMEOUT_USEC=60000").await;
     run.manager.wait_for("STATUS=opening the data directory").await;
@@ -157,12 +157,12 @@ async fn reports_ready_once_the_node_can_serve() {
     run.manager.wait_for("STATUS=waiting: p3 has no leader (and 1 more)").await;
     tokio::time::sleep(Duration::from_millis(50)).await;
     assert!(!run.manager.seen().contains("READY=1"), "{}", run.manager.seen());
-    run.node.problems.lock().unwrap().clear();
+    run.node.problems.lock().clear();
     run.manager.wait_for("READY=1\nSTATUS=serving 8 partitions, leading 8\n").await;
     run.manager.wait_for("WATCHDOG=1").await;
-    *run.node.problems.lock().unwrap() = vec![problem("p5 has no leader")];
+    *run.node.problems.lock() = vec![problem("p5 has no leader")];
     run.manager.wait_for("STATUS=degraded: p5 has no leader\n").await;
-    run.node.problems.lock().unwrap().clear();
+    run.node.problems.lock().clear();
     // Watchdog notifications may arrive between the two status updates.
     let degraded = run.manager.seen().find("STATUS=degraded").unwrap();
     let is_serving = async {
@@ -180,7 +180,7 @@ async fn reports_ready_once_the_node_can_serve() {
 async fn problems_that_can_be_fixed_at_runtime_dont_block_readiness() {
     let node = Arc::new(FakeNode::default());
     let low = Problem::new("DISK_LOW", "3 MiB are free");
-    *node.problems.lock().unwrap() = vec![low];
+    *node.problems.lock() = vec![low];
     let run = start_with(Ok(()), node);
     run.opened.notify_one();
     run.manager.wait_for("READY=1\nSTATUS=degraded: 3 MiB are free\n").await;

@@ -6,10 +6,11 @@
 pub(crate) mod plan;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Mutex, PoisonError, Weak};
+use std::sync::Weak;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::membership::local_member::leads;
@@ -43,17 +44,17 @@ pub(super) struct Obstacles(Mutex<Decision>);
 
 impl Obstacles {
     fn set(&self, decision: Decision) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = decision;
+        *self.0.lock() = decision;
     }
 
     /// Returns the reasons for each member that is away.
     fn of_members(&self) -> BTreeMap<NodeId, String> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).obstacles.clone()
+        self.0.lock().obstacles.clone()
     }
 
     /// Returns the reasons for each partition.
     pub fn of_partitions(&self) -> BTreeMap<PartitionId, String> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).stuck.clone()
+        self.0.lock().stuck.clone()
     }
 }
 

@@ -12,10 +12,11 @@
 //! know. It learns the number from their responses, and uses a higher one for its next announcement.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::Weak;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use parking_lot::{Mutex, MutexGuard};
 use rushkv_client::address::canonical;
 use rushkv_client::backoff::Backoff;
 use tokio::time::sleep;
@@ -36,8 +37,7 @@ pub(in crate::node) struct Announcements(Mutex<BTreeMap<NodeId, Member>>);
 
 impl Announcements {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Member>> {
-        // Every change under this lock is a single insertion or removal, so the map is consistent even after a panic.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

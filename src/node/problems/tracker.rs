@@ -1,9 +1,9 @@
 //! Records the current problems of this node and when each of them started.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::node::startup::unix_ms;
@@ -54,7 +54,7 @@ impl Tracker {
     /// A missing replica has been missing at least since its node became unreachable. Even a new leader knows when that
     /// was.
     pub(super) fn update(&self, present: impl Iterator<Item = (Subject, Duration)>) {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.lock();
         let now = Instant::now();
         let start = |(subject, delay): (Subject, Duration)| {
             let cause = match subject {
@@ -75,14 +75,14 @@ impl Tracker {
     /// Returns when the problem started, in milliseconds since the Unix epoch. Returns the current time if the problem
     /// has not been recorded yet.
     pub fn since(&self, subject: Subject) -> u64 {
-        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = self.0.lock();
         let lasts = known.get(&subject).map_or(0, |start| start.at.elapsed().as_millis());
         unix_ms().saturating_sub(u64::try_from(lasts).unwrap_or(u64::MAX))
     }
 
     /// Returns the members that this node is not connected to, and how long each has been disconnected.
     pub fn unreachable(&self) -> BTreeMap<NodeId, Duration> {
-        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = self.0.lock();
         let silence = |(subject, start): (&Subject, &Start)| match subject {
             Subject::Unreachable(number) => Some((*number, start.at.elapsed())),
             _ => None,
@@ -92,7 +92,7 @@ impl Tracker {
 
     /// Returns whether the problem has lasted longer than its delay.
     pub(super) fn is_due(&self, subject: Subject) -> bool {
-        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = self.0.lock();
         known.get(&subject).is_some_and(Start::is_due)
     }
 }

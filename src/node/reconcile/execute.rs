@@ -3,7 +3,7 @@
 //! group 0, also removes members that no partition needs any more.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -277,7 +277,7 @@ impl Node {
 
     async fn destroy_replica(&self, partition: PartitionId, replica: ReplicaId) {
         let held = {
-            let mut replicas = self.replicas.write().unwrap_or_else(PoisonError::into_inner);
+            let mut replicas = self.replicas.write();
             match replicas.get(&partition) {
                 Some(held) if held.group.key().replica == replica => replicas.remove(&partition),
                 _ => None,

@@ -6,7 +6,7 @@
 //! (invariant 8). The first initial voter does this. If it does not respond, another one takes over.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
@@ -155,10 +155,7 @@ impl Node {
         }
         group.elect_if_alone().await;
         self.spawn(kv::expire(group.clone(), totals.clone(), self.removal_turns.clone()));
-        self.replicas
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(id, Arc::new(LocalReplica { group: group.clone(), totals }));
+        self.replicas.write().insert(id, Arc::new(LocalReplica { group: group.clone(), totals }));
         // Insert the replica before watching its group: if the group stops, the process exits only if the node holds
         // the replica.
         self.watch_group(&group, |node, group| {

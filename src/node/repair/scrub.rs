@@ -6,9 +6,10 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use parking_lot::{Mutex, MutexGuard};
 use prometheus::{IntCounter, IntGauge, Registry};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
@@ -114,7 +115,7 @@ struct PendingChecks {
 
 impl Asked {
     fn lock(&self) -> MutexGuard<'_, PendingChecks> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pending.lock()
     }
 
     fn all(&self) {

@@ -6,7 +6,8 @@
 //! Further calls are rejected immediately.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::error::{Error, Reason, Result};
 use crate::limits::{FORWARDED_CALLS_MAX, STREAMS_PER_CONNECTION_MAX};
@@ -80,8 +81,7 @@ impl ForwardLimit {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<(NodeId, CallKind), InFlight>> {
-        // The counts are always consistent, because nothing panics while they are being changed.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -1,7 +1,5 @@
 //! Finds the leader of a group: from this node's own replica, or from the answers of other nodes.
 
-use std::sync::PoisonError;
-
 use super::router::Target;
 use crate::error::{Error, Reason, Result};
 use crate::node::Node;
@@ -46,7 +44,7 @@ impl Node {
             return Err(self.no_leader(group));
         }
         // This node has no voter in the group, so it does not know the leader. Ask another node.
-        let hint = self.hints.lock().unwrap_or_else(PoisonError::into_inner).get(&group).copied();
+        let hint = self.hints.lock().get(&group).copied();
         match hint.or_else(|| self.next_replica_node(group, None)) {
             Some(node) => Ok(Target::Remote(node)),
             // No other node has a replica, so use the local one. Its error message says what is wrong with it.
@@ -61,7 +59,7 @@ impl Node {
         let hinted = error.metadata.get(LEADER).and_then(|number| number.parse().ok()).map(NodeId);
         let next =
             hinted.filter(|node| *node != asked).or_else(|| self.next_replica_node(group, Some(asked)));
-        let mut hints = self.hints.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut hints = self.hints.lock();
         match next {
             Some(node) => hints.insert(group, node),
             None => hints.remove(&group),

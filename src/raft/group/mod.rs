@@ -14,14 +14,15 @@ pub(super) mod status;
 pub(super) mod suspect;
 
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::error::RaftError;
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -488,7 +489,7 @@ impl Group {
             snapshot_log_bytes: self.purge_state.snapshot_log_bytes.load(Ordering::Relaxed),
             followers: (status.role == Role::Leader).then(|| followers.collect()),
         };
-        let mut retention = *self.purge_state.retention.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut retention = *self.purge_state.retention.lock();
         if is_disk_low {
             retention = retention.on_low_disk();
         }
@@ -517,7 +518,7 @@ impl Group {
 
     #[cfg(test)]
     pub(super) fn set_retention(&self, retention: Retention) {
-        *self.purge_state.retention.lock().unwrap() = retention;
+        *self.purge_state.retention.lock() = retention;
     }
 
     /// Converts an error from openraft. If the state machine has failed, returns the state machine's error instead,

@@ -211,9 +211,9 @@ impl Confirmer {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
 
     use futures_util::FutureExt as _;
+    use parking_lot::Mutex;
     use tokio::sync::oneshot;
     use tokio::time::{Instant, advance};
 
@@ -233,7 +233,7 @@ mod tests {
             let request = Request::decode(route.from, message).unwrap();
             assert!(matches!((request, class), (Request::Confirm(_), Class::Control)));
             let (answer, answered) = oneshot::channel();
-            self.0.lock().unwrap().push((route.to.0, answer));
+            self.0.lock().push((route.to.0, answer));
             answered.map(|answer| answer.unwrap()).boxed()
         }
     }
@@ -241,11 +241,11 @@ mod tests {
     impl HeldRequests {
         /// Returns the peers that have not responded, in the order of the requests.
         fn asked(&self) -> Vec<u64> {
-            self.0.lock().unwrap().iter().map(|(peer, _)| *peer).collect()
+            self.0.lock().iter().map(|(peer, _)| *peer).collect()
         }
 
         fn answer(&self, peer: u64, answer: Carried) {
-            let mut asked = self.0.lock().unwrap();
+            let mut asked = self.0.lock();
             let at =
                 asked.iter().position(|(asked, _)| *asked == peer).expect("the peer has a pending request");
             // Ignore a failed send: the request may have timed out.

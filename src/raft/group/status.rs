@@ -1,12 +1,13 @@
 //! The status of a group as seen by one of its replicas, and notifications when it changes.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::metrics::{RaftMetrics, RaftServerMetrics};
 use openraft::{Instant as _, ServerState};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::raft::Group;
@@ -172,11 +173,11 @@ pub(in crate::raft) struct LastContact(Arc<Mutex<Option<(ReplicaId, Instant)>>>)
 
 impl LastContact {
     pub fn note(&self, from: ReplicaId) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((from, Instant::now()));
+        *self.0.lock() = Some((from, Instant::now()));
     }
 
     fn ago(&self, leader: ReplicaId) -> Option<Duration> {
-        let last_contact = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let last_contact = *self.0.lock();
         last_contact.filter(|(from, _)| *from == leader).map(|(_, at)| at.elapsed())
     }
 }

@@ -1,8 +1,10 @@
 //! Tracks suspect replicas. Their records are readable but failed verification. A suspect replica still votes and
 //! replicates its log. The suspicion applies to a single space, and ends when a snapshot replaces that space.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{Group, OpenError};
 use crate::raft::state::keyspace::{Space, SpaceId};
@@ -31,8 +33,7 @@ impl Suspicion {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<(SpaceId, Arc<str>)>> {
-        // Ignore a poisoned lock: a panic can't leave a partial update, because every update is a single assignment.
-        self.0.current.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.current.lock()
     }
 
     /// Returns why `space` is suspect, or `None` if it is not.

@@ -12,11 +12,12 @@
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use futures_util::stream::{self, Stream, TryStreamExt as _};
 use openraft::EntryPayload;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
+use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
 use crate::codec::Malformed;
@@ -56,9 +57,8 @@ impl Durability {
         Durability { log, state: Arc::new(Mutex::new(state)), changed: watch::Sender::new(()) }
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, DurableState> {
-        // Ignore a poisoned lock: the state consists of plain values, which a panic can't leave half updated.
-        self.state.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, DurableState> {
+        self.state.lock()
     }
 
     fn generation(&self) -> u64 {

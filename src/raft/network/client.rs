@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,6 +20,7 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
+use parking_lot::{Mutex, MutexGuard};
 use rushkv_client::random::Random;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
@@ -170,7 +171,7 @@ impl Peer {
     }
 
     fn acknowledged(&self) -> MutexGuard<'_, Acknowledged> {
-        self.acknowledged.lock().unwrap_or_else(PoisonError::into_inner)
+        self.acknowledged.lock()
     }
 
     /// Logs an error if a follower has lost an entry that it had acknowledged to this leader. The leader resends the
@@ -544,7 +545,7 @@ mod tests {
                 panic!("expected an append")
             };
             let last = append.entries.last().map(|entry| entry.log_id).or(append.prev_log_id);
-            self.0.lock().unwrap().push(append);
+            self.0.lock().push(append);
             Box::pin(std::future::ready(Ok(encode_append_answer(&Ok(last)))))
         }
     }
@@ -626,7 +627,7 @@ mod tests {
         let mut answers = peer.stream_append(ReceiverStream::new(input), option).await.unwrap();
         let sent = || -> Vec<(u64, usize, u64)> {
             let index = |id: Option<RaftLogId>| id.map_or(0, |id| id.index);
-            let sent = std::mem::take(&mut *carrier.0.lock().unwrap());
+            let sent = std::mem::take(&mut *carrier.0.lock());
             sent.iter().map(|a| (index(a.prev_log_id), a.entries.len(), index(a.leader_commit))).collect()
         };
         let last = u64::from(COMMIT_BURST) + 1;
@@ -677,7 +678,7 @@ mod tests {
             assert_eq!(answers.next().await.unwrap().unwrap(), Ok(id(last)));
         }
         assert!(answers.next().await.is_none());
-        assert_eq!(carrier.inner.0.lock().unwrap().len(), 2);
+        assert_eq!(carrier.inner.0.lock().len(), 2);
     }
 
     #[test]

@@ -3,8 +3,8 @@
 //! [`Outgoing`] records which snapshots are being sent, so that the log entries after them are kept for the receivers.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,6 +14,7 @@ use openraft::errors::{ErrorSource as _, StreamingError, Unreachable};
 use openraft::impls::BoxedErrorSource;
 use openraft::network::RPCTypes;
 use openraft::raft::SnapshotResponse;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout};
 
 use super::carrier::{CarrierError, Class};
@@ -99,7 +100,7 @@ struct SendGuard {
 
 impl State {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<ReplicaId, Sent>> {
-        self.sent.lock().unwrap_or_else(PoisonError::into_inner)
+        self.sent.lock()
     }
 }
 

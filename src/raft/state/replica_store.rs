@@ -22,9 +22,10 @@ mod layout;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use parking_lot::{Mutex, MutexGuard};
 
 pub(in crate::raft) use committed_file::CommitRecord;
 use committed_file::CommittedFile;
@@ -200,9 +201,7 @@ impl Store {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        // Ignore a poisoned lock: a panic can't leave a partial update, because every update is a single assignment or
-        // push.
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 
     /// Returns the stored state of a replica. If there is none, creates an empty replica.
@@ -265,7 +264,7 @@ impl Store {
     /// is removed when these records are replaced. Returns `false` if the replica no longer uses this space. Blocks on
     /// disk I/O.
     pub(crate) fn mark_suspect(&self, key: LogKey, space: SpaceId, why: &str) -> Result<bool, StoreError> {
-        let _guard = self.replacing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.replacing.lock();
         let held = self.engine.get(&state_key(key))?.map(decode_initial_state).transpose()?;
         if held.is_none_or(|initial| initial.space != space) {
             return Ok(false);
@@ -308,7 +307,7 @@ impl Store {
     }
 
     fn remove(&self, key: LogKey, space: Space, leaves_tombstone: bool) -> Result<(), StoreError> {
-        let _guard = self.replacing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.replacing.lock();
         let mut batch = Batch::default();
         if self.engine.get(&damage_key(key))?.is_some() {
             gc::note(&mut batch, space.id());
@@ -372,7 +371,7 @@ impl Store {
             None => batch.delete(applied_key(key)),
         }
         Store::record_membership(&mut batch, key, membership);
-        let _guard = self.replacing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.replacing.lock();
         // Remove the suspicion, because it applied to the old records.
         batch.delete(replica_key(SUSPECT, key));
         self.engine.apply(batch)?;
@@ -412,7 +411,7 @@ impl Store {
     /// Makes the effects of all applied entries durable, and records how far each replica has applied its log. For each
     /// opened replica, returns the entry up to which its log can be purged. Blocks on disk I/O.
     pub fn checkpoint(&self) -> Result<BTreeMap<LogKey, Option<LogId>>, StoreError> {
-        let _one_at_a_time = self.checkpointing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one_at_a_time = self.checkpointing.lock();
         // Copy the progress before the engine's checkpoint, so that the checkpoint covers at least this progress.
         //
         // Replicas that are not open yet keep their progress from the last checkpoint. Their logs may have been purged

@@ -3,10 +3,11 @@
 //! and the receiver writes them to a new space as they arrive.
 
 use std::ops::Bound;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use openraft::storage::RaftSnapshotBuilder;
+use parking_lot::Mutex;
 
 use super::keyspace::{Space, SpaceView};
 use super::replica_store::Store;
@@ -137,7 +138,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> std::io::Result<RaftSnapshot> {
-        let pinned = self.pinned.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let pinned = self.pinned.get_mut();
         pinned.take().ok_or_else(|| std::io::Error::other("can't create a view for a snapshot"))
     }
 }

@@ -8,11 +8,12 @@
 //! - Replies are sent only after that batch has been written to the engine.
 
 use std::io;
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 
 use futures_util::{Stream, TryStreamExt as _};
 use openraft::EntryPayload;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftLogReader as _, RaftStateMachine};
+use parking_lot::RwLock;
 
 use tokio::sync::watch;
 
@@ -58,11 +59,11 @@ impl CurrentSpace {
     }
 
     pub(crate) fn get(&self) -> Space {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.read().clone()
     }
 
     fn replace(&self, space: Space) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = space;
+        *self.0.write() = space;
     }
 }
 

@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -74,11 +75,11 @@ impl Net {
     }
 
     pub fn set_delay(&self, delay: Duration) {
-        *self.delay.lock().unwrap() = delay;
+        *self.delay.lock() = delay;
     }
 
     pub fn limit_snapshot_parts(&self, parts: Option<usize>) {
-        *self.snapshot_parts.lock().unwrap() = parts;
+        *self.snapshot_parts.lock() = parts;
     }
 
     fn is_cut(&self, from: ReplicaId, to: ReplicaId) -> bool {
@@ -115,11 +116,11 @@ impl Carrier for Links {
         if net.is_cut(from, to) {
             return async move { net.lost(from, to).await }.boxed();
         }
-        let Some((group, links)) = net.groups.lock().unwrap().get(&to).cloned() else {
+        let Some((group, links)) = net.groups.lock().get(&to).cloned() else {
             return async { Err(CarrierError::Unreachable("no such replica".into())) }.boxed();
         };
         if class == Class::Snapshot
-            && let Some(parts) = net.snapshot_parts.lock().unwrap().as_mut()
+            && let Some(parts) = net.snapshot_parts.lock().as_mut()
         {
             match parts.checked_sub(1) {
                 Some(left) => *parts = left,
@@ -141,7 +142,7 @@ impl Carrier for Links {
                 answer = answer => answer.map_err(CarrierError::Refused),
                 _ = dead.wait_for(|dead| *dead) => Err(CarrierError::Broken("the receiver was killed".into())),
             };
-            let delay = *net.delay.lock().unwrap();
+            let delay = *net.delay.lock();
             if !delay.is_zero() {
                 sleep(delay).await;
             }
@@ -240,13 +241,13 @@ impl Cluster {
         let (store, log) = (disk.store.clone(), disk.wal.log(key(id)));
         let group = Group::open(key(id), store, log, Journal::default(), &metrics, links.clone());
         let group = group.await.unwrap();
-        self.net.groups.lock().unwrap().insert(ReplicaId(id), (group.clone(), links.clone()));
+        self.net.groups.lock().insert(ReplicaId(id), (group.clone(), links.clone()));
         self.nodes.insert(id, Node { id, disk, group, metrics, links });
     }
 
     /// Stops a replica without a checkpoint. Its directory remains.
     pub async fn stop(&mut self, id: u64) {
-        self.net.groups.lock().unwrap().remove(&ReplicaId(id));
+        self.net.groups.lock().remove(&ReplicaId(id));
         let node = self.nodes.remove(&id).unwrap();
         node.group.shutdown().await;
         drop(node.group);
@@ -256,7 +257,7 @@ impl Cluster {
 
     /// Stops a replica and returns its disk without closing it.
     pub async fn take_disk(&mut self, id: u64) -> OpenDisk {
-        self.net.groups.lock().unwrap().remove(&ReplicaId(id));
+        self.net.groups.lock().remove(&ReplicaId(id));
         let node = self.nodes.remove(&id).unwrap();
         node.group.shutdown().await;
         node.disk
@@ -265,7 +266,7 @@ impl Cluster {
     /// Simulates a kill of the replica's process. The replica keeps running, but can no longer send or receive
     /// messages.
     pub fn kill(&mut self, id: u64) {
-        self.net.groups.lock().unwrap().remove(&ReplicaId(id));
+        self.net.groups.lock().remove(&ReplicaId(id));
         let node = self.nodes.remove(&id).unwrap();
         node.links.dead.send_replace(true);
         self.killed.push(node);

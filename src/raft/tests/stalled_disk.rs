@@ -3,7 +3,9 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Condvar, Mutex};
+use std::sync::Arc;
+
+use parking_lot::{Condvar, Mutex};
 
 use super::storage_suite::*;
 use crate::raft::*;
@@ -22,7 +24,7 @@ struct StallingFile(Arc<dyn File>, Stalling);
 
 impl Stalling {
     pub fn stall(&self, stalled: bool) {
-        *self.stalled.0.lock().unwrap() = stalled;
+        *self.stalled.0.lock() = stalled;
         self.stalled.1.notify_all();
     }
 
@@ -50,7 +52,7 @@ impl File for StallingFile {
 
     fn sync(&self) -> io::Result<()> {
         let (stalled, changed) = &*self.1.stalled;
-        drop(changed.wait_while(stalled.lock().unwrap(), |stalled| *stalled).unwrap());
+        changed.wait_while(&mut stalled.lock(), |stalled| *stalled);
         self.0.sync()
     }
 }

@@ -8,11 +8,12 @@
 
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use rushkv_client::prefix_end;
 use rushkv_client::token::{TokenHash, is_same_header};
 use tokio::sync::watch;
@@ -379,7 +380,7 @@ pub(in crate::service) struct LastSession(Mutex<Option<(Option<HeaderValue>, Arc
 impl LastSession {
     /// Returns the share of the last user, if there was one.
     pub fn share(&self) -> Option<Arc<Share>> {
-        let last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = self.0.lock();
         last.as_ref().map(|(_, session)| session.share.clone())
     }
 }
@@ -500,7 +501,7 @@ impl Authenticator {
             (Some(known), Some(header)) => is_same_header(known.as_bytes(), header.as_bytes()),
             (known, header) => known.is_none() && header.is_none(),
         };
-        let mut last = connection.last_session.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = connection.last_session.0.lock();
         let token = match (last.as_ref().filter(|(known, _)| is_same(known)), header) {
             (Some((_, session)), _) if session.is_current() => return Ok(session.clone()),
             (Some((_, session)), _) => session.login.token,

@@ -5,8 +5,9 @@
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
+use parking_lot::{Mutex, MutexGuard};
 use rushkv_client::token::TokenHash;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::Instant;
@@ -102,7 +103,7 @@ impl Connection {
     /// room for others.
     pub fn trust(&self) {
         self.is_stranger.store(false, Relaxed);
-        *self.replaceable.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.replaceable.lock() = None;
     }
 
     /// Returns whether the server reads the connection in small steps, and serves others in between. This applies to
@@ -113,7 +114,7 @@ impl Connection {
 
     /// Returns until when the server reads nothing, if calls were rejected since this was last called.
     pub fn take_pause(&self) -> Option<Instant> {
-        self.paused_until.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.paused_until.lock().take()
     }
 
     /// Records that the server has read `bytes`.
@@ -149,7 +150,7 @@ impl Connection {
     /// Reads the next calls slowly, because one of `share` was rejected.
     pub fn slow_down(&self, share: &Share) {
         self.slow_bytes.store(HEADER_BYTES_MAX as usize, Relaxed);
-        *self.paused_until.lock().unwrap_or_else(PoisonError::into_inner) = share.pause_after_refusal();
+        *self.paused_until.lock() = share.pause_after_refusal();
     }
 
     /// Returns the share for health checks.
@@ -161,7 +162,7 @@ impl Connection {
     }
 
     fn users(&self) -> MutexGuard<'_, Vec<User>> {
-        self.users.lock().unwrap_or_else(PoisonError::into_inner)
+        self.users.lock()
     }
 
     /// Returns the share of a user who has sent `token`.

@@ -12,10 +12,11 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use prometheus::IntGauge;
 use tokio::time::Instant;
 
@@ -113,7 +114,7 @@ impl Pools {
     /// Creates the share of a connection, for the calls of one user or of callers that need no token.
     pub fn share(self: &Arc<Self>, user: Option<&str>, client: Option<SocketAddr>) -> Arc<Share> {
         let user = user.map(|name| {
-            let mut users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut users = self.users.lock();
             users.retain(|_, user| Arc::strong_count(user) > 1);
             let new = || {
                 Arc::new(User {
@@ -154,7 +155,7 @@ impl ProblemSource for Pools {
     /// Returns a problem for each user that has almost used up a share. If a whole pool is almost used up, names the
     /// user that holds most of it.
     fn problems(&self) -> Vec<Problem> {
-        let users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
+        let users = self.users.lock();
         let mut messages = Vec::new();
         for resource in RESOURCES {
             let (name, total) = (resource.name(), self.total[resource as usize].load(Relaxed));
@@ -221,7 +222,7 @@ impl Share {
     /// Records a rejected call. Returns until when the server reads nothing from the connection, if it has a user. The
     /// pauses of all connections of a user add up, so that more connections don't get more CPU time.
     pub fn pause_after_refusal(&self) -> Option<Instant> {
-        let mut until = self.user.as_ref()?.paused_until.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut until = self.user.as_ref()?.paused_until.lock();
         let now = Instant::now();
         *until = (now.max(*until) + REFUSAL_PAUSE).min(now + REFUSAL_PAUSE_MAX);
         Some(*until)

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -24,7 +24,7 @@ pub(in crate::service) fn limit_reached(limit: &'static str, client: Option<Sock
 
 fn warn(subject: &'static str, lines_max: u32, client: Option<SocketAddr>, text: std::fmt::Arguments<'_>) {
     static RATES: Mutex<BTreeMap<&str, Rate>> = Mutex::new(BTreeMap::new());
-    let mut rates = RATES.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut rates = RATES.lock();
     let Some(omitted) = rates.entry(subject).or_default().admit(Instant::now(), lines_max) else { return };
     drop(rates);
     let (client, omitted) = (client.map(tracing::field::display), (omitted > 0).then_some(omitted));

@@ -85,7 +85,7 @@ async fn calls_without_the_necessary_right_are_rejected_and_have_no_effect() {
     former.put(with_token(put("app/1", "v"), &revoked)).await.unwrap();
     server.node.tokens.send_replace(index(known()));
     let channel = client_channel(&tls, server.address).await;
-    let records = server.node.records.lock().unwrap().clone();
+    let records = server.node.records.lock().clone();
     // A connection without a valid token would be closed after a few of the following calls.
     let get = v1::GetRequest { key: "app/1".into(), consistency: 0 };
     KvClient::new(channel.clone()).get(with_token(get, &reader)).await.unwrap();
@@ -165,7 +165,7 @@ async fn calls_without_the_necessary_right_are_rejected_and_have_no_effect() {
     let status = call(&channel, "/rushkv.v1.Kv/Put", forwarded).await.unwrap_err();
     assert_status(&status, Code::PermissionDenied, "PERMISSION_DENIED", "no");
 
-    assert_eq!(*server.node.records.lock().unwrap(), records, "a rejected call had an effect");
+    assert_eq!(*server.node.records.lock(), records, "a rejected call had an effect");
     for reason in ["no_token", "invalid_token", "expired_token", "not_allowed", "not_a_node"] {
         assert!(server.sample(&["rushkv_grpc_access_denied_total{", reason]) > 0.0, "{reason}");
     }
@@ -300,7 +300,7 @@ async fn an_open_pipeline_loses_rights_with_its_user() {
     };
     let put_key = |key: &'static str| Call::Put(put(key, "v"));
     assert_eq!(send(put_key("1")).await, Ok(()));
-    let records = server.node.records.lock().unwrap().clone();
+    let records = server.node.records.lock().clone();
     server.node.tokens.send_replace(index([user("app", &["read *"], &token, None)]));
     for call in [
         Call::Put(put("1", "w")),
@@ -318,7 +318,7 @@ async fn an_open_pipeline_loses_rights_with_its_user() {
         };
         assert_eq!(send(call.clone()).await, expected, "{call:?}");
     }
-    assert_eq!(*server.node.records.lock().unwrap(), records, "a rejected call had an effect");
+    assert_eq!(*server.node.records.lock(), records, "a rejected call had an effect");
     server.node.tokens.send_replace(index([user("app", &["read *", "write 3*"], &token, None)]));
     assert_eq!(send(put_key("2")).await, Err(("PERMISSION_DENIED".into(), "no".into())));
     assert_eq!(send(put_key("3")).await, Ok(()));
@@ -327,7 +327,7 @@ async fn an_open_pipeline_loses_rights_with_its_user() {
     server.node.tokens.send_replace(index([expiring]));
     let end = tokio::time::timeout(Duration::from_secs(10), responses.message()).await.unwrap();
     assert_eq!(end.unwrap().unwrap().outcome, Some(Outcome::Closed(true)));
-    let written: Vec<Bytes> = server.node.records.lock().unwrap().keys().cloned().collect();
+    let written: Vec<Bytes> = server.node.records.lock().keys().cloned().collect();
     assert_eq!(written, ["1", "3"]);
 }
 
@@ -354,7 +354,7 @@ async fn a_request_that_is_completed_after_its_user_lost_rights_has_no_effect() 
         };
         let (response, ()) = tokio::join!(response, revoke);
         assert_status(&response.unwrap_err(), code, reason, "no");
-        assert!(server.node.records.lock().unwrap().is_empty());
+        assert!(server.node.records.lock().is_empty());
     }
 }
 
@@ -385,7 +385,7 @@ async fn open_streams_end_when_their_token_is_revoked() {
     for key in 0..32 {
         let value = vec![b'v'; 1024 * 1024].into();
         let record = Record { value, version: 1, create_revision: 1, mod_revision: 1, expiry: 0 };
-        server.node.records.lock().unwrap().insert(format!("{key:02}").into(), record);
+        server.node.records.lock().insert(format!("{key:02}").into(), record);
     }
     let channel = client_channel(&tls, server.address).await;
     let mut cluster = v1::cluster_client::ClusterClient::new(channel.clone());

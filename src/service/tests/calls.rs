@@ -111,7 +111,7 @@ async fn headers_over_the_limit_are_refused() {
     let mut request = Request::new(put("k", "v"));
     request.metadata_mut().insert("x-large", "x".repeat(32 * 1024).parse().unwrap());
     kv.put(request).await.unwrap_err();
-    assert!(server.node.records.lock().unwrap().is_empty());
+    assert!(server.node.records.lock().is_empty());
     kv.put(put("k", "v")).await.unwrap();
 }
 
@@ -121,7 +121,7 @@ async fn errors_of_the_node_reach_the_client_unchanged() {
     let mut kv = server.kv().await;
     for row in &crate::error::TABLE {
         let error = Error::new(row.reason, "an error of the node").with("partition", 3);
-        *server.node.write_error.lock().unwrap() = Some(error.clone());
+        *server.node.write_error.lock() = Some(error.clone());
         let status = kv.put(put("k", "v")).await.unwrap_err();
         assert_status(&status, row.grpc, row.name, row.happened.as_str());
         assert_eq!(from_status(&status, Happened::Unknown), error);
@@ -143,7 +143,7 @@ async fn errors_of_the_node_reach_the_client_unchanged() {
 }
 
 fn fill(node: &Fake, count: usize, value: usize) {
-    let mut records = node.records.lock().unwrap();
+    let mut records = node.records.lock();
     for index in 0..count {
         let value = vec![b'v'; value].into();
         let record = crate::kv::Record { value, version: 1, create_revision: 1, mod_revision: 1, expiry: 0 };
@@ -196,7 +196,7 @@ async fn the_client_sets_the_time_for_each_message_of_a_scan() {
     let started = Instant::now();
     let request = v1::ScanRequest { message_timeout_ms: 30_000, ..Default::default() };
     scan_all(&mut server.kv().await, request).await;
-    let deadline = server.node.scan_deadline.lock().unwrap().unwrap();
+    let deadline = server.node.scan_deadline.lock().unwrap();
     assert!(deadline >= started + Duration::from_secs(30), "{:?}", deadline - started);
 }
 
@@ -394,7 +394,7 @@ async fn responses_carry_the_leader_and_calls_for_another_cluster_are_refused() 
         partition: PartitionId(0),
         address: "node2:8080".into(),
     };
-    *server.node.leader.lock().unwrap() = Some(leader.clone());
+    *server.node.leader.lock() = Some(leader.clone());
     assert_eq!(Leader::read(kv.put(put("k", "v")).await.unwrap().metadata()), Some(leader.clone()));
     assert_eq!(Leader::read(kv.get(get()).await.unwrap().metadata()), Some(leader.clone()));
     let batch_get = v1::BatchGetRequest { keys: vec!["k".into()], consistency: 0 };

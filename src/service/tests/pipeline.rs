@@ -227,14 +227,14 @@ async fn calls_for_another_cluster_are_refused() {
     stream.send(1, Call::Put(put("k", "v")));
     let (_, error) = stream.error().await;
     assert_eq!((error.happened.as_str(), error.metadata[REQUESTED_CLUSTER].as_str()), ("no", "c2"));
-    assert!(server.node.records.lock().unwrap().is_empty());
+    assert!(server.node.records.lock().is_empty());
 }
 
 #[tokio::test]
 async fn responses_carry_the_leader() {
     let server = Server::start(Options::default()).await;
     let mut stream = Stream::open(&server, None).await;
-    *server.node.leader.lock().unwrap() = Some(Leader {
+    *server.node.leader.lock() = Some(Leader {
         cluster_id: "c1".into(),
         epoch: Epoch(7),
         partition: PartitionId(3),

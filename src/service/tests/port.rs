@@ -43,12 +43,12 @@ async fn health_follows_the_nodes_problems_and_the_shutdown() {
         let status = client.check(HealthCheckRequest { service: service.into() }).await.unwrap();
         assert_eq!(status.into_inner().status(), ServingStatus::Serving, "{service:?}");
     }
-    server.node.problems.lock().unwrap().push(Problem::new("TEST", "a test"));
+    server.node.problems.lock().push(Problem::new("TEST", "a test"));
     // A check reports the current state, not the state at the last refresh.
     let status = client.check(HealthCheckRequest { service: String::new() }).await.unwrap();
     assert_eq!(status.into_inner().status(), ServingStatus::NotServing);
     tokio::time::timeout(wait, next(ServingStatus::NotServing)).await.unwrap();
-    server.node.problems.lock().unwrap().clear();
+    server.node.problems.lock().clear();
     tokio::time::timeout(wait, next(ServingStatus::Serving)).await.unwrap();
     server.stop.send(()).unwrap();
     tokio::time::timeout(wait, next(ServingStatus::NotServing)).await.unwrap();
@@ -303,8 +303,7 @@ async fn the_http_endpoint_serves_metrics_liveness_and_readiness() {
     let long = format!("/{}", "x".repeat(64 * 1024));
     assert!((400..500).contains(&http_get(address, &long).await.0));
 
-    *node.problems.lock().unwrap() =
-        vec![Problem::new("DISK_LOW", "1 GiB left"), Problem::new("TEST", "a test")];
+    *node.problems.lock() = vec![Problem::new("DISK_LOW", "1 GiB left"), Problem::new("TEST", "a test")];
     let (status, text) = http_get(address, "/readyz").await;
     assert_eq!(status, 503);
     assert!(text.ends_with("\r\n\r\nDISK_LOW: 1 GiB left\nTEST: a test\nnode: node1\n"), "{text}");
@@ -326,7 +325,7 @@ async fn an_undecodable_request_is_refused_before_anything_happens() {
     let path = "/rushkv.v1.Kv/Put".parse().unwrap();
     let status = client.unary(Request::new(wrong), path, codec).await.unwrap_err();
     assert_status(&status, Code::InvalidArgument, "INVALID_ARGUMENT", "no");
-    assert!(server.node.records.lock().unwrap().is_empty());
+    assert!(server.node.records.lock().is_empty());
 }
 
 #[tokio::test]

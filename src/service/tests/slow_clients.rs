@@ -112,7 +112,7 @@ async fn over_the_memory_limit_large_reads_are_refused_and_writes_continue() {
     let operation = Some(v1::write_operation::Operation::Put(put("never", "v")));
     let operations = vec![v1::WriteOperation { operation }];
     refused(kv.batch_write(v1::BatchWriteRequest { operations, ..Default::default() }).await.unwrap_err());
-    assert!(!server.node.records.lock().unwrap().contains_key(&b"never"[..]));
+    assert!(!server.node.records.lock().contains_key(&b"never"[..]));
 
     kv.put(put("k", "v")).await.unwrap();
     kv.delete(v1::DeleteRequest { key: "k".into(), ..Default::default() }).await.unwrap();

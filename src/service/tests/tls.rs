@@ -268,7 +268,7 @@ async fn check_call_with_removed_secret(begins_early: bool) {
     thief.write_all(&frame(data, end_stream, &message)).await.unwrap();
     thief.flush().await.unwrap();
     server.eventually(&["requests_total{", "\"Put\"", "UNAVAILABLE"], 1.0).await;
-    assert!(server.node.records.lock().unwrap().is_empty());
+    assert!(server.node.records.lock().is_empty());
 }
 
 /// Starts the HTTP server of a node that has a problem.
@@ -288,7 +288,7 @@ async fn metrics_need_tls_and_a_token_if_other_hosts_can_connect() {
     let node = Arc::new(Fake { tls: Some(tls.clone()), ..Fake::default() });
     let [monitor, other, unknown] = [(); 3].map(|()| Token::generate().unwrap());
     node.set_users(&[("prometheus", "monitor", Some(&monitor)), ("app", "read *", Some(&other))]);
-    node.problems.lock().unwrap().push(Problem::new("DISK_LOW", "1 GiB left"));
+    node.problems.lock().push(Problem::new("DISK_LOW", "1 GiB left"));
     let plain = async |address: SocketAddr, path: &str| {
         http_get_with(TcpStream::connect(address).await.unwrap(), path, "").await
     };

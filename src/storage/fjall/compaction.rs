@@ -4,8 +4,8 @@
 //! it is full. Once they are on disk, the deleted records remain until the level that contains the tombstones is full.
 //! Tables that have been merged are only deleted at the next flush.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use fjall::{AbstractTree as _, Error as FjallError, Guard, PersistMode, Readable as _, compaction::Leveled};
@@ -128,7 +128,7 @@ impl Fjall {
     /// Merges all records into the last level, which removes deleted records. Uses a single step if little live data is
     /// left, and many small steps otherwise. Logs a warning if some tables can't be merged.
     pub(super) fn merge_all(&self, live_bytes: u64, trigger: Trigger) -> Result<()> {
-        let _guard = self.compacting.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.compacting.lock();
         let (started, written_before) = (Instant::now(), self.written_bytes.load(Ordering::Relaxed));
         self.flush(&self.handles()?)?;
         let mut idle_since = Instant::now();
@@ -214,7 +214,7 @@ impl Fjall {
     /// Rewrites the first record with its current value. This is necessary because fjall only deletes an old version of
     /// the tree if there has been a write since the version was replaced.
     fn rewrite_first_record(&self, open: &Open) -> Result<()> {
-        let committing = self.committing.lock().unwrap_or_else(PoisonError::into_inner);
+        let committing = self.committing.lock();
         let mut batch = fjall::OwnedWriteBatch::with_capacity(open.database.clone(), 1);
         match open.database.snapshot().first_key_value(&open.keyspace).map(Guard::into_inner) {
             Some(first) => {

@@ -6,11 +6,12 @@
 //! version consists of tables on disk, and of the memtables that were in use when the view was opened.
 
 use std::ops::Bound;
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use fjall::{AbstractTree as _, Error as FjallError, LsmError, Slice};
 use lsm_tree::Tree;
+use parking_lot::RwLock;
 
 use super::{EncodedRange, Fjall, Open, decode_records, encode_range, handles};
 use crate::storage::{KeyRange, Order, Pair, Result, View};

@@ -32,8 +32,8 @@ use std::borrow::Cow;
 use std::fmt;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, TryLockError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -41,6 +41,7 @@ use fjall::{
     AbstractTree as _, CompressionType, Database, Error as FjallError, Guard, Keyspace,
     KeyspaceCreateOptions, LsmError, PersistMode, Readable as _, Slice, Snapshot, compaction::Leveled,
 };
+use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use super::{
     ENGINE_KEY_BYTES_MAX, Engine, Error, KeyRange, Kind, Options, Order, Pair, Result, Sizes, Trigger, View,
@@ -202,7 +203,7 @@ impl Fjall {
     }
 
     fn latest_snapshot(&self) -> Result<Arc<Snapshot>> {
-        let latest_snapshot = self.latest_snapshot.read().unwrap_or_else(PoisonError::into_inner);
+        let latest_snapshot = self.latest_snapshot.read();
         latest_snapshot.clone().ok_or_else(|| closed_error(Kind::Fjall))
     }
 
@@ -225,7 +226,7 @@ impl Fjall {
             return Ok(());
         }
         // If the lock is taken, another thread is already sealing the memtable.
-        let Ok(_sealing) = self.sealing.try_lock() else { return Ok(()) };
+        let Some(_sealing) = self.sealing.try_lock() else { return Ok(()) };
         if open.keyspace.tree.active_memtable().size() >= self.memtable_bytes {
             self.mark_if_poisoned(open.keyspace.rotate_memtable(), "sealing a memtable")?;
         }
@@ -235,7 +236,7 @@ impl Fjall {
     /// Replaces the snapshot that reads use with a new one. The guard ensures that no batch is being committed at the
     /// same time.
     fn refresh_snapshot(&self, _committing: &MutexGuard<'_, ()>, database: &Database) {
-        let mut latest_snapshot = self.latest_snapshot.write().unwrap_or_else(PoisonError::into_inner);
+        let mut latest_snapshot = self.latest_snapshot.write();
         if latest_snapshot.is_some() {
             *latest_snapshot = Some(Arc::new(database.snapshot()));
         }
@@ -245,15 +246,14 @@ impl Fjall {
     /// disk. Does nothing while a batch is being committed, because the commit replaces the snapshot anyway. This runs
     /// at each checkpoint and whenever the sizes are read, which the node does regularly for its metrics.
     fn release_old_snapshot(&self, database: &Database) {
-        if let Ok(committing) = self.committing.try_lock() {
+        if let Some(committing) = self.committing.try_lock() {
             self.refresh_snapshot(&committing, database);
         }
     }
 
     /// Returns whether tables are being merged, by fjall's threads or by [`Engine::compact`].
     fn is_merging(&self, database: &Database) -> bool {
-        database.active_compactions() > 0
-            || matches!(self.compacting.try_lock(), Err(TryLockError::WouldBlock))
+        database.active_compactions() > 0 || self.compacting.is_locked()
     }
 
     /// Writes the corruption marker if an operation failed because fjall is poisoned by an earlier error. fjall does
@@ -296,7 +296,7 @@ fn repair_journal(dir: &Path, mark: &DurableMark, replay_error: &Error) -> Resul
 }
 
 fn handles(open: &RwLock<Option<Open>>) -> Result<Open> {
-    open.read().unwrap_or_else(PoisonError::into_inner).clone().ok_or_else(|| closed_error(Kind::Fjall))
+    open.read().clone().ok_or_else(|| closed_error(Kind::Fjall))
 }
 
 impl Open {
@@ -357,7 +357,7 @@ impl Engine for Fjall {
                 Write::Delete(key) => batch.remove(&open.keyspace, encode_key(key).as_ref()),
             }
         }
-        let committing = self.committing.lock().unwrap_or_else(PoisonError::into_inner);
+        let committing = self.committing.lock();
         self.commit(&committing, batch, &open.database)?;
         drop(committing);
         self.written_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
@@ -413,12 +413,12 @@ impl Engine for Fjall {
     fn close(&self) -> Result<()> {
         self.checkpoint()?;
         let open = {
-            let mut guard = self.open.write().unwrap_or_else(PoisonError::into_inner);
-            *self.latest_snapshot.write().unwrap_or_else(PoisonError::into_inner) = None;
+            let mut guard = self.open.write();
+            *self.latest_snapshot.write() = None;
             guard.take()
         };
         // Wait for a running compaction, which stops after its current step.
-        let _compacted = self.compacting.lock().unwrap_or_else(PoisonError::into_inner);
+        let _compacted = self.compacting.lock();
         // Drop the last handles, which stops fjall's threads and releases its file lock.
         open.map(drop).ok_or_else(|| closed_error(Kind::Fjall))
     }

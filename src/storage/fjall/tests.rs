@@ -239,7 +239,7 @@ fn the_engine_is_not_ready_while_tables_are_merged() {
     let dir = tempfile::tempdir().unwrap();
     let engine = Fjall::open(dir.path(), &OPTIONS).unwrap();
     engine.apply(batch(1)).unwrap();
-    let compacting = engine.compacting.lock().unwrap();
+    let compacting = engine.compacting.lock();
     assert!(!engine.is_ready());
     drop(compacting);
     // fjall itself may be looking for tables to merge.

@@ -39,10 +39,11 @@ use std::fs::File;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 use sled::{Db, Error as SledError, IVec};
 
@@ -156,11 +157,9 @@ impl Sled {
     }
 }
 
-// Lock poisoning can be ignored here: the methods of `Preimages` do not panic, and after a panic inside sled, sled
-// itself returns errors.
 impl Shared {
     fn writer(&self) -> MutexGuard<'_, usize> {
-        self.writer.lock().unwrap_or_else(PoisonError::into_inner)
+        self.writer.lock()
     }
 
     /// Returns an error if an earlier write or sync has failed.
@@ -187,11 +186,11 @@ impl Shared {
     }
 
     fn read(&self) -> RwLockReadGuard<'_, State> {
-        self.state.read().unwrap_or_else(PoisonError::into_inner)
+        self.state.read()
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, State> {
-        self.state.write().unwrap_or_else(PoisonError::into_inner)
+        self.state.write()
     }
 }
 
@@ -283,7 +282,7 @@ impl Engine for Sled {
     fn checkpoint(&self) -> Result<()> {
         // Run only one checkpoint at a time. A second one needs its own flush, but can skip the blob files that the
         // first one has already fsynced.
-        let mut synced = self.checkpoint.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut synced = self.checkpoint.lock();
         let db = self.shared.read().db()?.clone();
         self.shared.check_not_failed()?;
         self.shared.record_failure(db.flush().map_err(|error| convert(error, || "flushing".into())))?;

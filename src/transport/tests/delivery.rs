@@ -30,7 +30,7 @@ async fn messages_arrive_in_order_and_share_frames() {
         assert!(sent("frames") < 1000.0, "{} frames", sent("frames"));
         assert!(sent("frames") >= (5000 / PEER_FRAME_MESSAGES_MAX) as f64);
     }
-    let (route, class, _) = two.inbox.received.lock().unwrap()[0].clone();
+    let (route, class, _) = two.inbox.received.lock()[0].clone();
     assert_eq!((route, class), (super::support::route(1, 2, 1), Class::Control));
     // Node 1 is not a peer of node 2, so node 2 counts its messages under "unknown".
     let received = two.metric("received_messages_total", &[("peer", "unknown"), ("class", "append")]);

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use prometheus::Registry;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -94,12 +95,12 @@ impl Recorder {
     }
 
     pub(super) fn count(&self) -> usize {
-        self.received.lock().unwrap().len()
+        self.received.lock().len()
     }
 
     /// Returns the numbers in the received messages of a class. See [`number`].
     pub(super) fn numbers(&self, class: Class) -> Vec<u64> {
-        let received = self.received.lock().unwrap();
+        let received = self.received.lock();
         let of_class = received.iter().filter(|(_, of, _)| *of == class);
         of_class.map(|(_, _, body)| u64::from_le_bytes(body[..8].try_into().unwrap())).collect()
     }
@@ -133,7 +134,7 @@ impl Inbox for Recording {
         message: Bytes,
     ) -> BoxFuture<'static, Result<Bytes, String>> {
         let this = self.0.clone();
-        this.received.lock().unwrap().push((route, class, message.clone()));
+        this.received.lock().push((route, class, message.clone()));
         let held = this.held.fetch_add(1, Ordering::SeqCst) + 1;
         let bytes = this.held_bytes.fetch_add(message.len(), Ordering::SeqCst) + message.len();
         this.held_most.fetch_max(held, Ordering::SeqCst);

@@ -111,7 +111,7 @@ fn queued_writes_share_one_fsync_and_complete_in_order() {
         let log = wal.log(key(group));
         let (order, (done, called)) = (order.clone(), done());
         let note: Done = Box::new(move |result| {
-            order.lock().unwrap().push(group);
+            order.lock().push(group);
             done(result);
         });
         block_on(log.append(vec![entry(1, 1, "x")], note)).unwrap();
@@ -124,7 +124,7 @@ fn queued_writes_share_one_fsync_and_complete_in_order() {
     drop(held);
     last.unwrap().recv().unwrap().unwrap();
     assert_eq!(sim.syncs() - before, 2);
-    assert_eq!(*order.lock().unwrap(), (0..100).collect::<Vec<_>>());
+    assert_eq!(*order.lock(), (0..100).collect::<Vec<_>>());
 }
 
 #[test]

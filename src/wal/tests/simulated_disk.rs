@@ -4,8 +4,10 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex};
+
+use parking_lot::{Condvar, Mutex};
 
 use crate::wal::fs::{File, Fs};
 
@@ -50,7 +52,7 @@ struct Faults {
 
 impl Faults {
     fn pass(&self, what: Fault) -> io::Result<()> {
-        let mut armed = self.armed.lock().unwrap();
+        let mut armed = self.armed.lock();
         match &mut *armed {
             Some((fault, after)) if *fault == what => {
                 if *after == 0 {
@@ -64,12 +66,12 @@ impl Faults {
     }
 
     fn wait_if_held(&self, what: &'static str) {
-        let mut held = self.held.lock().unwrap();
+        let mut held = self.held.lock();
         while *held == Some(0) {
-            *self.waiting.lock().unwrap() = Some(what);
-            held = self.released.wait(held).unwrap();
+            *self.waiting.lock() = Some(what);
+            self.released.wait(&mut held);
         }
-        *self.waiting.lock().unwrap() = None;
+        *self.waiting.lock() = None;
         if let Some(passes) = held.as_mut() {
             *passes -= 1;
         }
@@ -80,14 +82,14 @@ pub(super) struct SyncHold(Arc<Faults>);
 
 impl SyncHold {
     pub(super) fn release_one(&self) {
-        *self.0.held.lock().unwrap().as_mut().unwrap() += 1;
+        *self.0.held.lock().as_mut().unwrap() += 1;
         self.0.released.notify_all();
     }
 }
 
 impl Drop for SyncHold {
     fn drop(&mut self) {
-        *self.0.held.lock().unwrap() = None;
+        *self.0.held.lock() = None;
         self.0.released.notify_all();
     }
 }
@@ -119,12 +121,12 @@ impl Sim {
 
     /// Makes all writes or fsyncs fail after `after` more of them have succeeded.
     pub(super) fn fail(&self, fault: Fault, after: u64) {
-        *self.faults.armed.lock().unwrap() = Some((fault, after));
+        *self.faults.armed.lock() = Some((fault, after));
     }
 
     /// Blocks all fsyncs until the returned value is dropped.
     pub(super) fn hold(&self) -> SyncHold {
-        *self.faults.held.lock().unwrap() = Some(0);
+        *self.faults.held.lock() = Some(0);
         SyncHold(self.faults.clone())
     }
 
@@ -137,10 +139,10 @@ impl Sim {
 
     /// Returns the target of the blocked fsync, if any: "a file" or "the directory".
     pub(super) fn held(&self) -> Option<&'static str> {
-        let held = self.faults.held.lock().unwrap();
+        let held = self.faults.held.lock();
         // If an fsync was released but has not woken up yet, `waiting` still contains its target. So check `held` as
         // well.
-        (*held == Some(0)).then(|| *self.faults.waiting.lock().unwrap())?
+        (*held == Some(0)).then(|| *self.faults.waiting.lock())?
     }
 
     pub(super) fn syncs(&self) -> u64 {
@@ -151,15 +153,15 @@ impl Sim {
     /// decides whether it reached the disk. It is also called once to decide whether unsynced changes to file names
     /// survive.
     pub(super) fn power_loss(&self, mut choose: impl FnMut() -> bool) -> Arc<Sim> {
-        let _guard = self.faults.crash_lock.lock().unwrap();
-        let names = self.names.lock().unwrap();
+        let _guard = self.faults.crash_lock.lock();
+        let names = self.names.lock();
         let mut left: BTreeMap<&PathBuf, &Arc<SimFile>> = names.durable.iter().collect();
         if choose() {
             // Directories are journaled: either all changes since the last fsync survive, or none.
             left = names.now.iter().collect();
         }
         let left = left.into_iter().map(|(path, file)| {
-            let content = file.content.lock().unwrap();
+            let content = file.content.lock();
             let mut bytes = content.durable.clone();
             for (offset, written) in &content.unsynced {
                 if bytes.len() < offset + written.len() {
@@ -186,13 +188,13 @@ impl Sim {
 
     /// Returns the disk as a killed process leaves it: all writes are visible, but unsynced ones are still not durable.
     pub(super) fn kill(&self) -> Arc<Sim> {
-        let _guard = self.faults.crash_lock.lock().unwrap();
-        let names = self.names.lock().unwrap();
+        let _guard = self.faults.crash_lock.lock();
+        let names = self.names.lock();
         let faults: Arc<Faults> = Arc::default();
         let mut copies: BTreeMap<*const SimFile, Arc<SimFile>> = BTreeMap::new();
         let mut copy = |names: &BTreeMap<PathBuf, Arc<SimFile>>| {
             let copied = names.iter().map(|(path, file)| {
-                let new = || Arc::new(SimFile::new(file.content.lock().unwrap().clone(), &faults));
+                let new = || Arc::new(SimFile::new(file.content.lock().clone(), &faults));
                 (path.clone(), copies.entry(Arc::as_ptr(file)).or_insert_with(new).clone())
             });
             copied.collect()
@@ -212,7 +214,7 @@ impl Sim {
     }
 
     pub(super) fn paths(&self) -> Vec<PathBuf> {
-        self.names.lock().unwrap().now.keys().cloned().collect()
+        self.names.lock().now.keys().cloned().collect()
     }
 
     pub(super) fn segments(&self) -> Vec<PathBuf> {
@@ -221,15 +223,15 @@ impl Sim {
 
     /// Changes a file durably, without the log's knowledge.
     pub(super) fn edit(&self, path: &Path, edit: impl FnOnce(&mut Vec<u8>)) {
-        let file = self.names.lock().unwrap().now[path].clone();
-        let mut content = file.content.lock().unwrap();
+        let file = self.names.lock().now[path].clone();
+        let mut content = file.content.lock();
         edit(&mut content.now);
         content.durable = content.now.clone();
         content.unsynced.clear();
     }
 
     pub(super) fn read(&self, path: &Path) -> Vec<u8> {
-        self.names.lock().unwrap().now[path].content.lock().unwrap().now.clone()
+        self.names.lock().now[path].content.lock().now.clone()
     }
 }
 
@@ -247,36 +249,36 @@ impl Fs for Sim {
     }
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        let _guard = self.faults.crash_lock.lock().unwrap();
+        let _guard = self.faults.crash_lock.lock();
         self.creates.fetch_add(1, Ordering::SeqCst);
         let file = Arc::new(SimFile::new(Content::default(), &self.faults));
-        self.names.lock().unwrap().now.insert(path.to_path_buf(), file.clone());
+        self.names.lock().now.insert(path.to_path_buf(), file.clone());
         Ok(file)
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        let names = self.names.lock().unwrap();
+        let names = self.names.lock();
         Ok(names.now.get(path).ok_or_else(|| missing(path))?.clone())
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let _guard = self.faults.crash_lock.lock().unwrap();
-        let mut names = self.names.lock().unwrap();
+        let _guard = self.faults.crash_lock.lock();
+        let mut names = self.names.lock();
         let file = names.now.remove(from).ok_or_else(|| missing(from))?;
         names.now.insert(to.to_path_buf(), file);
         Ok(())
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        let _guard = self.faults.crash_lock.lock().unwrap();
-        self.names.lock().unwrap().now.remove(path).map(drop).ok_or_else(|| missing(path))
+        let _guard = self.faults.crash_lock.lock();
+        self.names.lock().now.remove(path).map(drop).ok_or_else(|| missing(path))
     }
 
     fn sync_dir(&self, _dir: &Path) -> io::Result<()> {
         self.faults.wait_if_held("the directory");
         self.faults.pass(Fault::Sync)?;
-        let _guard = self.faults.crash_lock.lock().unwrap();
-        let mut names = self.names.lock().unwrap();
+        let _guard = self.faults.crash_lock.lock();
+        let mut names = self.names.lock();
         names.durable = names.now.clone();
         Ok(())
     }
@@ -288,12 +290,12 @@ impl Fs for Sim {
 
 impl File for SimFile {
     fn size(&self) -> io::Result<u64> {
-        Ok(self.content.lock().unwrap().now.len() as u64)
+        Ok(self.content.lock().now.len() as u64)
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let _guard = self.faults.crash_lock.lock().unwrap();
-        let mut content = self.content.lock().unwrap();
+        let _guard = self.faults.crash_lock.lock();
+        let mut content = self.content.lock();
         // Truncation is treated as durable, because the log never cuts off data that it may still need.
         content.now.resize(len as usize, 0);
         content.durable.resize(len as usize, 0);
@@ -305,8 +307,8 @@ impl File for SimFile {
         let failed = self.faults.pass(Fault::Write);
         // A failed write may have written part of the data.
         let bytes = if failed.is_err() { &bytes[..bytes.len() / 2] } else { bytes };
-        let _guard = self.faults.crash_lock.lock().unwrap();
-        let mut content = self.content.lock().unwrap();
+        let _guard = self.faults.crash_lock.lock();
+        let mut content = self.content.lock();
         let (offset, end) = (offset as usize, offset as usize + bytes.len());
         if content.now.len() < end {
             content.now.resize(end, 0);
@@ -317,7 +319,7 @@ impl File for SimFile {
     }
 
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
-        let content = self.content.lock().unwrap();
+        let content = self.content.lock();
         let offset = offset as usize;
         let part = content.now.get(offset..offset + bytes.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
         bytes.copy_from_slice(part);
@@ -328,12 +330,12 @@ impl File for SimFile {
         self.faults.wait_if_held("a file");
         if let Err(error) = self.faults.pass(Fault::Sync) {
             // As in a real kernel, the pages now count as clean although they are not on the disk.
-            self.content.lock().unwrap().unsynced.clear();
+            self.content.lock().unsynced.clear();
             return Err(error);
         }
         self.faults.syncs.fetch_add(1, Ordering::SeqCst);
-        let _guard = self.faults.crash_lock.lock().unwrap();
-        let mut content = self.content.lock().unwrap();
+        let _guard = self.faults.crash_lock.lock();
+        let mut content = self.content.lock();
         for (offset, bytes) in std::mem::take(&mut content.unsynced) {
             let end = offset + bytes.len();
             if content.durable.len() < end {

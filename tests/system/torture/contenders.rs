@@ -1,8 +1,9 @@
 //! Clients that contend for a lock, and then write to a resource that checks fencing tokens.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rushkv_client::Client;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -51,7 +52,7 @@ impl Contenders {
     /// Panics if a holder has written with an outdated token.
     pub async fn stop(self) -> u64 {
         stop_all(self.tasks).await;
-        self.resource.lock().expect("no task has panicked").holders
+        self.resource.lock().holders
     }
 }
 
@@ -70,11 +71,11 @@ async fn contend(client: Client, resource: Arc<Mutex<Resource>>) {
         sleep(PAUSE).await;
         // Errors are normal while the cluster has a fault.
         let Ok(lock) = client.lock("contended", TTL).await else { continue };
-        let number = resource.lock().expect("no task has panicked").holders + 1;
+        let number = resource.lock().holders + 1;
         let writes = if number.is_multiple_of(LONG_HOLD_EVERY) { LONG_HOLD_WRITES_MAX } else { WRITES_MAX };
         for _ in 0..writes {
             {
-                let mut resource = resource.lock().expect("no task has panicked");
+                let mut resource = resource.lock();
                 if lock.time_left() < TIME_LEFT_MIN {
                     break;
                 }

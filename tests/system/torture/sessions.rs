@@ -1,9 +1,10 @@
 //! Keys that expire. The test reads each key until it disappears, which must not happen early.
 //! `docs/decisions/0032-expiry.md` says how long a key may still exist after its time to live.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rushkv_client::error::Result;
 use rushkv_client::{Client, PutOptions};
 use tokio::task::JoinSet;
@@ -57,7 +58,7 @@ impl Sessions {
     /// Panics if a key has expired early.
     pub async fn stop(self) -> Seen {
         stop_all(self.tasks).await;
-        std::mem::take(&mut *self.seen.lock().expect("no task has panicked"))
+        std::mem::take(&mut *self.seen.lock())
     }
 }
 
@@ -66,7 +67,7 @@ async fn observe(client: Client, number: usize, seen: Arc<Mutex<Seen>>) {
         let key = format!("session-{number}-{round}");
         match overtime(&client, &key, TTLS[number % TTLS.len()]).await {
             Ok(late) => {
-                let mut seen = seen.lock().expect("no task has panicked");
+                let mut seen = seen.lock();
                 seen.count += 1;
                 if !late.is_zero() {
                     seen.late.push((key, late));

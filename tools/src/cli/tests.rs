@@ -184,7 +184,7 @@ async fn flags_for_tls_and_tokens_are_supported() {
     let words = ["put", "k", "v", "--ca-file", &ca_file, "--token-file", &token_file];
     let output = run_program(super::run, &address, &words).await;
     assert_eq!((output.text().as_str(), output.exit), ("OK\n", 0), "{output:?}");
-    assert!(fake.state.authorizations.lock().unwrap().iter().eq([&format!("Bearer {token}")]));
+    assert!(fake.state.authorizations.lock().iter().eq([&format!("Bearer {token}")]));
 
     let output = run_program(super::run, &address, &["get", "k", "--ca-file", &other_ca]).await;
     assert_eq!(
@@ -420,7 +420,7 @@ async fn run_with_stdout(fake: &Fake, words: &[&str], out: impl Write + Send + '
     let err = Sink::default();
     let printer = Printer::to(Box::new(out), Box::new(err.clone()));
     let exit = tokio::task::spawn_blocking(move || super::run(args, printer)).await.unwrap();
-    let err = String::from_utf8(err.0.lock().unwrap().clone()).unwrap();
+    let err = String::from_utf8(err.0.lock().clone()).unwrap();
     (exit, err)
 }
 
@@ -475,7 +475,7 @@ fn files(content: &str) -> Files {
 }
 
 pub(super) fn records(fake: &Fake) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let records = fake.state.records.lock().unwrap();
+    let records = fake.state.records.lock();
     records.values().map(|record| (record.key.to_vec(), record.value.to_vec())).collect()
 }
 

@@ -53,7 +53,7 @@ async fn commands_support_all_formats() {
 async fn the_cluster_info_contains_the_url_for_clients() {
     let fake = Fake::start().await;
     let url = format!("rushkv://db1:8080/?ca={}", "0a".repeat(32));
-    *fake.state.cluster_url.lock().unwrap() = url.clone();
+    *fake.state.cluster_url.lock() = url.clone();
     let output = ctl(&fake, &["cluster", "info", "-o", "plain"]).await;
     assert!(output.text().contains(&format!("\nurl\t{url}\n")), "{output:?}");
 }
@@ -219,7 +219,7 @@ async fn the_progress_ends_when_all_replicas_have_moved() {
         while fake.count("list_moves") < 2 {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        fake.state.moves.lock().unwrap().moves.clear();
+        fake.state.moves.lock().moves.clear();
     };
     let words = ["moves", "--watch", "-o", "plain"];
     let (output, ()) = tokio::join!(ctl(&fake, &words), finish);

@@ -221,7 +221,7 @@ mod tests {
     async fn a_new_token_comes_with_the_url_of_the_cluster() {
         let fake = Fake::start().await;
         let query = format!("?ca={}", "0a".repeat(32));
-        *fake.state.cluster_url.lock().unwrap() = format!("rushkv://db1:8080,db2:8080/{query}");
+        *fake.state.cluster_url.lock() = format!("rushkv://db1:8080,db2:8080/{query}");
         for words in [&["user", "add", "app", "--allow", "read *"][..], &["user", "rotate", "app"]] {
             let added = ok(&fake, &[words, &["-o", "json"]].concat()).await;
             let added: Value = serde_json::from_str(&added).unwrap();
@@ -262,7 +262,7 @@ mod tests {
     #[tokio::test]
     async fn nodes_that_have_not_applied_a_change_are_reported() {
         let fake = Fake::start().await;
-        *fake.state.outdated_nodes.lock().unwrap() = vec!["node2".into(), "node3".into()];
+        *fake.state.outdated_nodes.lock() = vec!["node2".into(), "node3".into()];
         let output = ctl(&fake, &["user", "add", "app", "--allow", "admin"]).await;
         assert!(output.exit == 0 && output.text().starts_with("token\trushkv-token-"), "{output:?}");
         assert!(output.err.starts_with("warning: node2, node3 can't be reached"), "{output:?}");

@@ -1,8 +1,9 @@
 //! Records the history of running clients.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
+
+use parking_lot::Mutex;
 
 use super::{Answer, Call, Operation};
 
@@ -46,7 +47,7 @@ impl Recorder {
             return;
         };
         let operation = Operation { client, call, answer, invoked_ns, answered_ns };
-        let mut operations = self.operations.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut operations = self.operations.lock();
         match operations.get_mut(key) {
             Some(recorded) => recorded.push(operation),
             None => drop(operations.insert(key.to_string(), vec![operation])),
@@ -55,6 +56,6 @@ impl Recorder {
 
     /// Returns the recorded operations by key.
     pub fn operations(self) -> BTreeMap<String, Vec<Operation>> {
-        self.operations.into_inner().unwrap_or_else(PoisonError::into_inner)
+        self.operations.into_inner()
     }
 }

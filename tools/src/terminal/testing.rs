@@ -1,7 +1,9 @@
 //! Runs the tools in tests and captures their output.
 
 use std::io::Write;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::Printer;
 
@@ -24,7 +26,7 @@ pub(crate) struct Sink(pub(crate) Arc<Mutex<Vec<u8>>>);
 
 impl Write for Sink {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        self.0.lock().unwrap().extend_from_slice(bytes);
+        self.0.lock().extend_from_slice(bytes);
         Ok(bytes.len())
     }
 
@@ -44,6 +46,6 @@ pub(crate) async fn run_program(
     let (out, err) = (Sink::default(), Sink::default());
     let printer = Printer::to(Box::new(out.clone()), Box::new(err.clone()));
     let exit = tokio::task::spawn_blocking(move || program(args, printer)).await.unwrap();
-    let (out, err) = (out.0.lock().unwrap().clone(), err.0.lock().unwrap().clone());
+    let (out, err) = (out.0.lock().clone(), err.0.lock().clone());
     ToolOutput { out, err: String::from_utf8(err).unwrap().replace(address, "SERVER"), exit }
 }

@@ -28,7 +28,7 @@ fn wait_until_started(tool: &mut Child) {
 }
 
 fn keys(fake: &Fake) -> usize {
-    fake.state.records.lock().unwrap().len()
+    fake.state.records.lock().len()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -73,7 +73,7 @@ async fn a_lock_that_was_taken_away_is_an_error() {
     let fake = Fake::start().await;
     let mut tool = start(&fake, &["lock", "l", "--", "sh", "-c", "echo; cat"]);
     wait_until_started(&mut tool);
-    fake.state.records.lock().unwrap().clear();
+    fake.state.records.lock().clear();
     let (code, _, err) = finish(tool);
     assert!(code == 5 && err.contains("was deleted or taken"), "{err}");
 }

@@ -14,10 +14,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
+use parking_lot::Mutex;
 
 use crate::codec::Reader;
 use crate::disk::InPlace;
@@ -76,9 +77,8 @@ impl CommittedFile {
         Ok(CommittedFile { file, slots: Mutex::new(slots), ..CommittedFile::default() })
     }
 
-    fn slots(&self) -> std::sync::MutexGuard<'_, Slots> {
-        // Ignore a poisoned lock: at worst, a panic wastes a slot.
-        self.slots.lock().unwrap_or_else(PoisonError::into_inner)
+    fn slots(&self) -> parking_lot::MutexGuard<'_, Slots> {
+        self.slots.lock()
     }
 
     /// Returns a replica's record, and the last entry that was known to be committed at startup.
@@ -138,13 +138,13 @@ pub(in crate::raft) struct CommitRecord {
 
 impl CommitRecord {
     pub(in crate::raft) fn last(&self) -> Option<LogId> {
-        *self.last.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.last.lock()
     }
 
     /// Records that all entries up to `committed` are committed, unless this is already known.
     pub(in crate::raft) fn advance(&self, committed: LogId) {
         // Hold the lock while writing, so that the newest record is written last.
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last.lock();
         if *last < Some(committed) {
             *last = Some(committed);
             self.file.write(self.slot, &encode(self.key, committed));

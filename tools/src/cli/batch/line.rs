@@ -4,10 +4,11 @@
 //! exception: it is the rest of the command, including quotes and backslashes, but without the white space around it.
 
 use std::ffi::OsString;
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::LazyLock;
 
 use clap::error::ErrorKind;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
+use parking_lot::Mutex;
 
 use crate::cli::args::{Command, SYNONYMS};
 use crate::terminal::go_flags;
@@ -113,7 +114,7 @@ pub fn parse(line: &str) -> Result<Option<Line>, Fault> {
         "help" | "h" | "?" => return Ok(Some(Line::Help)),
         _ => {}
     }
-    let mut definition = DEFINITION.command.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut definition = DEFINITION.command.lock();
     if definition.find_subcommand(&word).is_none() {
         let synonym = SYNONYMS.iter().find(|(known, _)| *known == word);
         let hint = match (synonym, similar_command(&definition, &word)) {

@@ -136,7 +136,7 @@ mod tests {
         }
         let (dir, fake) = (tempfile::tempdir().unwrap(), rushkv_client::testing::Fake::start().await);
         let file = dir.path().join("export").display().to_string();
-        let ttls = || fake.state.records.lock().unwrap().values().map(|it| it.ttl_ms).collect::<Vec<_>>();
+        let ttls = || fake.state.records.lock().values().map(|it| it.ttl_ms).collect::<Vec<_>>();
         std::fs::write(&file, &text).unwrap();
         assert_eq!(
             (cli(&fake, &["import", &file]).await.exit, ttls()),

@@ -8,10 +8,11 @@
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, Read as _, Seek as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use indicatif::ProgressBar;
+use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -89,7 +90,7 @@ pub(in crate::cli) async fn run(session: &mut Session, args: Import) -> Outcome 
     let result = import.finish(progress_file.as_ref(), &bar).await;
     bar.finish_and_clear();
 
-    let tracker = import.tracker.lock().unwrap_or_else(PoisonError::into_inner);
+    let tracker = import.tracker.lock();
     let (written, position, age, expired) =
         (tracker.written(), tracker.position(), tracker.age, tracker.expired);
     drop(tracker);
@@ -258,7 +259,7 @@ impl Tasks {
                     }
                 },
                 _ = tick.tick() => {
-                    let tracker = self.tracker.lock().unwrap_or_else(PoisonError::into_inner);
+                    let tracker = self.tracker.lock();
                     let (position, written) = (tracker.position(), tracker.written());
                     drop(tracker);
                     bar.set_position(position.offset);
@@ -331,12 +332,12 @@ impl Reader {
                 }
             }
             self.position = self.lines.end;
-            let mut tracker = self.tracker.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut tracker = self.tracker.lock();
             tracker.read_to(self.position);
             tracker.age = tracker.age.max(age);
             tracker.expired += u64::from(has_expired);
         }
-        self.tracker.lock().unwrap_or_else(PoisonError::into_inner).read_to(self.lines.end);
+        self.tracker.lock().read_to(self.lines.end);
         Ok(())
     }
 
@@ -351,7 +352,7 @@ impl Reader {
             return false;
         }
         if self.batches[lane].is_none() {
-            self.tracker.lock().unwrap_or_else(PoisonError::into_inner).begin(lane, self.position);
+            self.tracker.lock().begin(lane, self.position);
         }
         let batch = self.batches[lane].get_or_insert_with(|| Batch {
             ops: Vec::with_capacity(self.batch_keys),
@@ -398,7 +399,7 @@ impl Lane {
         while let Some(batch) = batches.recv().await {
             let keys = batch.ops.len() as u64;
             self.write(batch).await?;
-            self.tracker.lock().unwrap_or_else(PoisonError::into_inner).acknowledge(self.number, keys);
+            self.tracker.lock().acknowledge(self.number, keys);
         }
         Ok(())
     }

@@ -155,7 +155,7 @@ mod tests {
         fake.put("p9", "created again");
         let kept = delete(&client, options, &mut count, |more| deleted += more).await.unwrap();
         assert_eq!((count.keys, deleted, kept), (1200, 1198, 3));
-        let left: Vec<Bytes> = fake.state.records.lock().unwrap().keys().cloned().collect();
+        let left: Vec<Bytes> = fake.state.records.lock().keys().cloned().collect();
         assert_eq!(left, ["p7", "p9", "pnew"]);
     }
 
@@ -169,7 +169,7 @@ mod tests {
         let mut deleted = 0;
         let kept = delete(&client, options, &mut count, |more| {
             deleted += more;
-            fake.state.records.lock().unwrap().remove(&b"p999"[..]);
+            fake.state.records.lock().remove(&b"p999"[..]);
         });
         assert_eq!(kept.await.unwrap(), 0);
         assert_eq!(deleted, 1199);
