@@ -1,8 +1,10 @@
 //! Reads and writes RushKV's own binary formats, which are little-endian and length-prefixed.
 //!
-//! All on-disk and node-to-node formats are read and written with these functions. Reading never panics, and never
-//! allocates more memory than the size of the input.
+//! Commands, their outcomes and the state of group 0 change with almost every feature, so their encoding is derived from
+//! their types: see [`encode`]. The write-ahead log, stored records and Raft messages have fixed layouts, which
+//! [`Reader`] reads without copying. Decoding never panics, and its memory is proportional to the size of the input.
 
+use borsh::{BorshDeserialize, BorshSerialize};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 /// Error for input that is incomplete or that no writer could have produced.
@@ -17,6 +19,26 @@ impl Malformed {
     pub fn new(what: &'static str, problem: impl Into<String>) -> Malformed {
         Malformed { what, problem: problem.into() }
     }
+}
+
+/// Encodes a value with Borsh. Equal values have equal bytes. Fields and variants are identified by their position.
+///
+/// # Panics
+/// Panics if a list has 2^32 or more items. All length limits are far below that.
+pub fn encode(value: &(impl BorshSerialize + ?Sized)) -> Bytes {
+    let encoded = borsh::object_length(value).and_then(|length| {
+        let mut out = Vec::with_capacity(length);
+        value.serialize(&mut out).map(|()| out)
+    });
+    encoded.expect("limits keep every list short").into()
+}
+
+/// Decodes the result of [`encode`]. `what` is the name of the format in error messages.
+///
+/// # Errors
+/// Returns an error if `bytes` has an unknown variant, or more or fewer fields than `T`.
+pub fn decode<T: BorshDeserialize>(what: &'static str, bytes: &[u8]) -> Result<T, Malformed> {
+    borsh::from_slice(bytes).map_err(|error| Malformed::new(what, error.to_string()))
 }
 
 /// Reads fields from the start of `input`. `what` is the name of the format in error messages.
@@ -104,4 +126,13 @@ impl Writer for BytesMut {
         self.put_u32_le(len);
         self.put_slice(bytes);
     }
+}
+
+/// Formats encoded values for a snapshot.
+#[cfg(test)]
+pub fn hex_lines(values: &[Vec<u8>]) -> String {
+    values
+        .iter()
+        .map(|value| value.iter().map(|byte| format!("{byte:02x}")).collect::<String>() + "\n")
+        .collect()
 }

@@ -1,5 +1,5 @@
 //! The differences of a development build: it reports that it is slow, and tests can speed up its background loops or
-//! make it act as an older release.
+//! make it act as the next release.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -15,10 +15,11 @@ fn number(variable: &str) -> Option<u32> {
     std::env::var(variable).ok().filter(|_| cfg!(all(debug_assertions, not(test))))?.parse().ok()
 }
 
-/// Returns the newest cluster version that the node reports to others: `supported`, or the lower one in
-/// `RUSHKV_PRETEND_VERSION`. The test of rolling upgrades uses this as its older release.
-pub fn cluster_version(supported: u32) -> u32 {
-    number("RUSHKV_PRETEND_VERSION").map_or(supported, |pretended| pretended.min(supported))
+/// Returns whether `RUSHKV_NEXT_RELEASE=1` makes the node act as the next release, for the test of rolling upgrades. It
+/// then supports one more cluster version, which writes to keys that start with `next-release` need.
+pub fn is_next_release() -> bool {
+    static IS_NEXT: LazyLock<bool> = LazyLock::new(|| number("RUSHKV_NEXT_RELEASE") == Some(1));
+    *IS_NEXT
 }
 
 /// Returns the pause of a background loop, divided by `RUSHKV_LOOP_SPEEDUP`, so that tests of real processes wait less.

@@ -13,6 +13,7 @@ pub mod proto;
 pub mod runtime;
 
 pub mod access;
+pub mod version;
 
 // Independent building blocks.
 pub mod metrics;

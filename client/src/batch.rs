@@ -28,9 +28,6 @@ pub(super) async fn write(client: &Client, ops: &[WriteOp]) -> Result<Results<Wr
     limits::check_batch(ops.len(), whole.encoded_len())?;
 
     let deadline = client.deadline();
-    if let Some(expiring) = ops.iter().find(|op| matches!(op, WriteOp::Put { ttl: Some(_), .. })) {
-        client.caller().check_expiry_support(expiring.key(), deadline).await?;
-    }
     let parts = client.inner.routes.group_by_leader(ops.iter().map(|op| partitioning::hash(op.key())));
     let written = parts.into_iter().map(|part| async move {
         let outcomes = write_part(client, ops, &part, deadline).await;

@@ -318,7 +318,6 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// - [`ClusterRefused`](error::Reason::ClusterRefused): some nodes run an older version without expiry.
     /// - All errors that [`put_if`](Client::put_if) can return.
     pub async fn put_with(
         &self,
@@ -331,9 +330,6 @@ impl Client {
         values::check(&op)?;
         let WriteOp::Put { key, value, .. } = op else { unreachable!("`op` was constructed above") };
         let deadline = self.deadline();
-        if ttl.is_some() {
-            self.caller().check_expiry_support(&key, deadline).await?;
-        }
         let (precondition, ttl_ms) = (precondition.to_wire(), values::ttl_to_wire(ttl));
         let request = v1::PutRequest { key, value, precondition, ttl_ms, ..Default::default() };
         let send = |channel, request| async move { kv_client(channel).put(request).await };
@@ -346,7 +342,6 @@ impl Client {
     /// # Errors
     ///
     /// - [`InvalidArgument`](error::Reason::InvalidArgument): the key is empty, or `ttl` is shorter than 1 ms.
-    /// - [`ClusterRefused`](error::Reason::ClusterRefused): some nodes run an older version without expiry.
     /// - [`OutcomeUnknown`](error::Reason::OutcomeUnknown): the touch may have happened, or may still happen.
     pub async fn touch(&self, key: impl Into<Bytes>, ttl: Duration) -> Result<Touched> {
         self.touch_if(key, ttl, Precondition::None).await
@@ -389,7 +384,6 @@ impl Client {
     ///
     /// - [`PreconditionFailed`](error::Reason::PreconditionFailed): the value is not a number, or the sum does not fit
     ///   into 64 bits. Nothing was written.
-    /// - [`ClusterRefused`](error::Reason::ClusterRefused): some nodes run an older version without counters.
     /// - [`OutcomeUnknown`](error::Reason::OutcomeUnknown): the addition may have happened, or may still happen.
     pub async fn add(&self, key: impl Into<Bytes>, delta: i64) -> Result<Added> {
         let key = key.into();

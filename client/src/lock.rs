@@ -84,7 +84,6 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// - [`ClusterRefused`](Reason::ClusterRefused): some nodes run an older version without locks.
     /// - [`ClusterRefused`](Reason::ClusterRefused): several writes in a row took longer than a third of `ttl`.
     /// - All errors that [`get`](Client::get) and [`put_with`](Client::put_with) can return, except for temporary
     ///   ones, which are retried.

@@ -210,9 +210,8 @@ impl Fake {
                 ..v1::Partition::default()
             });
         }
-        let cluster_version = 1 + u32::from(self.state.requests.are_recognized.load(Ordering::SeqCst));
         let cluster_id = CLUSTER_ID.into();
-        let topology = v1::Topology { epoch, nodes, partitions, cluster_id, cluster_version };
+        let topology = v1::Topology { epoch, nodes, partitions, cluster_id, cluster_version: 2 };
         *self.state.topology.lock() = Some(topology);
     }
 

@@ -423,21 +423,6 @@ async fn calls_use_other_nodes_if_the_leader_is_down() {
 }
 
 #[tokio::test]
-async fn a_write_that_the_leader_may_have_received_is_not_sent_elsewhere() {
-    let leader = Fake::with(Box::new(|call, number| match (call, number) {
-        ("put", 0) => Act::Work,
-        _ => Act::ExecuteThenFail(Status::unavailable("proxy")),
-    }))
-    .await;
-    let first = hinting_at(&leader.address).await;
-    let client = client(&first.address);
-    wait_for_direct_calls(&client, &leader).await;
-    let before = first.count("put");
-    assert_eq!(client.put("k", "w").await.unwrap_err().reason, Reason::OutcomeUnknown);
-    assert_eq!((first.count("put"), leader.count("put")), (before, 2));
-}
-
-#[tokio::test]
 async fn invalid_requests_do_not_change_the_known_leader() {
     let refused = status(Reason::TooLarge);
     let leader = Fake::with(Box::new(move |_, number| match number {

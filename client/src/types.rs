@@ -6,6 +6,7 @@ macro_rules! id {
     ($(#[$doc:meta])* $name:ident($inner:ty), $prefix:literal) => {
         $(#[$doc])*
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+        #[cfg_attr(feature = "server", derive(borsh::BorshSerialize, borsh::BorshDeserialize))]
         pub struct $name(pub $inner);
 
         impl fmt::Display for $name {

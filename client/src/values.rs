@@ -32,6 +32,7 @@ pub enum Precondition {
 /// Identifies one value of a key. It changes with every put and addition, but not with a touch, and a key never has the
 /// same one twice. Its text form is `CREATE_REVISION-VERSION`, such as `42-3`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[cfg_attr(feature = "server", derive(borsh::BorshSerialize, borsh::BorshDeserialize))]
 pub struct Etag {
     /// See [`Record::create_revision`].
     pub create_revision: u64,

@@ -1,9 +1,8 @@
 //! Makes writes safe to repeat: nodes recognize a repeated write by its request id, and respond with its first outcome.
 //!
 //! Each attempt contains a revision that the partition had before the first attempt. The client takes it from the
-//! routing table. If it has none, a node rejects its first write, with an error that contains a revision. A known
-//! revision also shows that the cluster recognizes request ids: older releases ignore them, so the client does not
-//! repeat a write before it knows a revision. `docs/decisions/0034-safe-retries.md` explains the protocol.
+//! routing table. If it has none, a node rejects its first write, with an error that contains a revision.
+//! `docs/decisions/0034-safe-retries.md` explains the protocol.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,7 +14,6 @@ use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 
 use super::call::{Caller, Kind, Pipelined, UNREACHED, backoff, divide_deadline, limit_attempt, may_retry};
-use super::{Precondition, kv_client};
 use crate::backoff::{Backoff, jittered};
 use crate::error::{Error, Reason, Result};
 use crate::proto::v1;
@@ -24,9 +22,6 @@ use crate::{hex, partitioning};
 
 /// Number of rejected attempts that are repeated without a pause.
 const REFUSALS_MAX: u32 = 3;
-
-/// The cluster version that introduced request ids.
-const REQUESTS_VERSION: u32 = 2;
 
 /// Creates request ids, which consist of a random number for each client and a counter.
 #[derive(Debug)]
@@ -48,8 +43,7 @@ impl RequestIds {
     }
 }
 
-/// The newest known revision of each partition. The keys of the map are the partitions' last hashes. The map is empty
-/// until a node has shown that the cluster recognizes repeated writes.
+/// The newest known revision of each partition. The keys of the map are the partitions' last hashes.
 #[derive(Debug, Default)]
 pub(super) struct Revisions(Mutex<BTreeMap<u64, KnownRevision>>);
 
@@ -58,8 +52,7 @@ impl Revisions {
         self.0.lock()
     }
 
-    /// Returns the newest known revision of the partition that owns `hash`, or 0 if the cluster is not yet known to
-    /// recognize repeated writes.
+    /// Returns the newest known revision of the partition that owns `hash`, or 0 if no revision is known yet.
     pub fn of(&self, hash: u64) -> u64 {
         let partitions = self.lock();
         match partitions.range(hash..).next() {
@@ -94,10 +87,6 @@ impl Revisions {
     pub fn learn_all(&self, topology: &v1::Topology) {
         let mut partitions = self.lock();
         let old = std::mem::take(&mut *partitions);
-        // The nodes may have joined another cluster, which does not recognize repeated writes yet.
-        if topology.cluster_version < REQUESTS_VERSION {
-            return;
-        }
         partitions.extend(topology.partitions.iter().map(|partition| {
             let v1::Partition { first_hash, last_hash, applied_index, .. } = *partition;
             let known = old.get(&last_hash).filter(|known| known.first_hash == first_hash);
@@ -236,44 +225,6 @@ impl Caller<'_> {
         }
     }
 
-    /// Checks that the cluster supports expiry. Call this before a put with a time to live, because nodes of older
-    /// releases ignore this field, and would write a key that never expires.
-    ///
-    /// A known revision proves that expiry is supported, because the same cluster version introduced request ids and
-    /// expiry. Without one, this method sends a touch that can't take effect. The touch needs the same right as the
-    /// put, and also raises the cluster version. Its rejection contains a revision, which saves the put a round trip.
-    pub(super) async fn check_expiry_support(self, key: &Bytes, deadline: Instant) -> Result<()> {
-        let revisions = &self.inner.revisions;
-        if revisions.of(partitioning::hash(key)) > 0 {
-            return Ok(());
-        }
-        let probe = v1::TouchRequest {
-            key: key.clone(),
-            ttl_ms: 1,
-            precondition: Precondition::CreateRevision(u64::MAX).to_wire(),
-            request_id: self.inner.request_ids.next(),
-            known_revision: 0,
-        };
-        let send = |channel, request| async move { kv_client(channel).touch(request).await };
-        // The probe is as safe to retry as a read. Its future is boxed, because every put would otherwise need memory
-        // for it.
-        let Err(error) = Box::pin(self.call(Kind::Read, &probe, deadline, send)).await else { return Ok(()) };
-        if let Some(known) = KnownRevision::read(&error) {
-            revisions.learn(known);
-            return Ok(());
-        }
-        match error.reason {
-            Reason::PreconditionFailed => Ok(()),
-            Reason::Unimplemented => {
-                let message = format!("{}; to use a time to live, upgrade all nodes", error.message);
-                let mut refusal = Error::new(Reason::ClusterRefused, message);
-                refusal.metadata = error.metadata;
-                Err(refusal)
-            }
-            _ => Err(error),
-        }
-    }
-
     /// Returns the deadline of the next attempt. If the write can be repeated, this leaves time for other endpoints.
     /// The last attempt gets all of the remaining time, because large values can need it on a slow connection.
     pub(super) fn attempt_deadline(self, progress: &Progress, deadline: Instant) -> Instant {
@@ -335,17 +286,11 @@ mod tests {
             ..v1::Partition::default()
         };
         let partitions = vec![partition(0, 9, 5), partition(10, 19, 6), partition(20, u64::MAX, 0)];
-        let mut topology = v1::Topology { partitions, cluster_version: 1, ..v1::Topology::default() };
+        let topology = v1::Topology { partitions, ..v1::Topology::default() };
         let revisions = Revisions::default();
-        revisions.learn_all(&topology);
-        assert_eq!(revisions.of(3), 0, "the cluster does not recognize repeated writes");
         revisions.learn(KnownRevision { revision: 7, first_hash: 0, last_hash: 9 });
-        topology.cluster_version = 2;
         revisions.learn_all(&topology);
         assert_eq!([0, 9, 10, 20].map(|hash| revisions.of(hash)), [7, 7, 6, 1]);
-        topology.cluster_version = 1;
-        revisions.learn_all(&topology);
-        assert_eq!(revisions.of(3), 0, "the nodes have joined an older cluster");
     }
 
     #[test]

@@ -1,5 +1,8 @@
 //! Rules that define what a user may do. Anything that no rule allows is denied.
 
+use std::io;
+
+use borsh::{BorshDeserialize, BorshSerialize};
 use bytes::Bytes;
 use rushkv_client::prefix_end;
 
@@ -57,6 +60,19 @@ pub struct Rule {
     actions: Vec<Action>,
     /// The prefix of the allowed keys. Empty if the actions apply to the cluster.
     prefix: Bytes,
+}
+
+// A rule is stored as its text, so that decoding validates it.
+impl BorshSerialize for Rule {
+    fn serialize<W: io::Write>(&self, out: &mut W) -> io::Result<()> {
+        self.text().serialize(out)
+    }
+}
+
+impl BorshDeserialize for Rule {
+    fn deserialize_reader<R: io::Read>(input: &mut R) -> io::Result<Rule> {
+        Rule::parse(&Vec::deserialize_reader(input)?).map_err(io::Error::other)
+    }
 }
 
 impl Rule {
@@ -118,7 +134,7 @@ impl Rule {
 }
 
 /// A user's complete set of rules.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, BorshSerialize, BorshDeserialize)]
 pub struct Rules(pub Vec<Rule>);
 
 impl Rules {

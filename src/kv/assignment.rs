@@ -3,6 +3,7 @@
 //! Earlier assignments are kept for replays of the log. Each write must be accepted or rejected according to the
 //! assignment that was in effect when the write was first applied.
 
+use borsh::{BorshDeserialize, BorshSerialize};
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::codec::{Malformed, Reader};
@@ -12,7 +13,7 @@ use crate::codec::{Malformed, Reader};
 const ASSIGNMENTS_MAX: usize = 16;
 
 /// The range of the hash space that a partition holds. The partition rejects keys outside this range.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Assignment {
     /// Start of the range of [key hashes](crate::placement::hash). Both ends are inclusive.
     pub first: u64,
@@ -30,14 +31,14 @@ impl Assignment {
         (self.first..=self.last).contains(&hash)
     }
 
-    pub(super) fn write(&self, out: &mut BytesMut) {
+    fn write(&self, out: &mut BytesMut) {
         out.put_u64_le(self.first);
         out.put_u64_le(self.last);
         out.put_u64_le(self.generation);
         out.put_u64_le(self.revision_base);
     }
 
-    pub(super) fn read(input: &mut Reader) -> Result<Assignment, Malformed> {
+    fn read(input: &mut Reader) -> Result<Assignment, Malformed> {
         Ok(Assignment {
             first: input.u64()?,
             last: input.u64()?,

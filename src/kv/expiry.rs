@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use borsh::{BorshDeserialize, BorshSerialize};
 use bytes::{Buf as _, BufMut, Bytes, BytesMut};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::codec::{FIRST_NUMBER_MAX, encode_removal};
+use super::codec::{FIRST_NUMBER_MAX, encode_command};
 use super::machine::EXPIRIES;
-use super::{ReadError, Record, RemovalTurns, Totals};
+use super::{Command, ReadError, Record, RemovalTurns, Totals};
 use crate::codec::{Malformed, Reader};
 use crate::raft::{ApplyError, Group, ProposeError, Role, Space};
 use crate::runtime;
@@ -50,7 +51,7 @@ const TICK_TIMEOUT: Duration = Duration::from_secs(5);
 const LOG_INTERVAL: Duration = Duration::from_mins(5);
 
 /// A record that has expired.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Expired {
     pub key: Bytes,
     /// The partition time at which the record expired.
@@ -217,7 +218,10 @@ async fn tick(group: &Group, totals: &Totals, progress: &mut Progress) -> Durati
     };
     // The timeout starts after the search. A new leader's first search can take a long time, because the engine may
     // have to skip all entries that were removed earlier, and only a successful removal makes the next search faster.
-    match group.propose(encode_removal(&due.expired), Instant::now() + TICK_TIMEOUT).await {
+    match group
+        .propose(encode_command(&Command::RemoveExpired(due.expired.clone())), Instant::now() + TICK_TIMEOUT)
+        .await
+    {
         Ok(answer) if answer.is_empty() => {}
         // Clients are writing as fast as they can. With a longer pause, removals would fall further behind.
         Err(ProposeError::Overloaded) => return REMOVAL_INTERVAL,

@@ -6,43 +6,19 @@ use bytes::Bytes;
 use super::assignment::{Assignment, Assignments};
 use super::checksums::Marks;
 use super::codec::{
-    FIELDS_BYTES, HEADER_BYTES, decode_answer, decode_command, decode_mark, decode_seal_response,
-    decode_stored, decode_value, encode_assign, encode_command, encode_mark, encode_mark_command,
-    encode_outcomes, encode_removal, encode_seal, encode_stored, encode_unseal, encode_verdict,
+    FIELDS_BYTES, HEADER_BYTES, decode_answer, decode_command, decode_stored, decode_value, encode_command,
+    encode_stored,
 };
 use super::expiry::{Expired, Time};
 use super::seals::Seals;
 use super::totals::Summary;
-use super::{Answer, Command, Op, Outcome, Precondition, Verdict};
+use super::{Answer, Command, Mark, Op, Outcome, Precondition, Verdict};
+use crate::codec::encode;
 
 pub fn command(input: &[u8]) -> bool {
-    let bytes = Bytes::copy_from_slice(input);
-    let command = decode_command(bytes.clone());
-    if let Ok(command) = &command {
-        let written = match command {
-            Command::Writes(ops) => encode_command(ops),
-            Command::Seal => encode_seal(),
-            Command::Unseal => encode_unseal(),
-            Command::Mark => encode_mark_command(),
-            Command::Verdict(verdict) => encode_verdict(verdict),
-            Command::Assign(assignment) => encode_assign(assignment),
-            Command::RemoveExpired(expired) => encode_removal(expired),
-        };
-        assert_eq!(written, bytes);
-    }
-    let _ = decode_seal_response(&bytes);
-    let mark = decode_mark(bytes.clone());
-    if let Ok(mark) = mark {
-        assert_eq!(encode_mark(mark.index, mark.hash), bytes);
-    }
-    let answer = decode_answer(bytes);
-    if let Ok(Answer::Outcomes(outcomes)) = &answer {
-        assert_eq!(
-            decode_answer(encode_outcomes(outcomes)).as_ref(),
-            Ok(&Answer::Outcomes(outcomes.clone()))
-        );
-    }
-    command.is_ok() || answer.is_ok() || mark.is_ok()
+    let command = decode_command(input).inspect(|command| assert_eq!(encode_command(command), input));
+    let answer = decode_answer(input).inspect(|answer| assert_eq!(encode(answer), input));
+    command.is_ok() || answer.is_ok()
 }
 
 /// Decodes the input as each kind of stored value. For a record, the first byte of the input is the key, and the
@@ -99,6 +75,7 @@ pub fn command_seeds() -> Vec<Vec<u8>> {
         Op::Put { key: key.clone(), value: "value".into(), precondition: Precondition::None, ttl_ms: 1000 };
     let touch = Op::Touch { key: key.clone(), precondition: Precondition::None, ttl_ms: 1000 };
     let add = Op::Add { key: key.clone(), precondition: Precondition::CreateRevision(3), delta: -1 };
+    let tagged = put(Precondition::Etag(rushkv_client::Etag { create_revision: 3, version: 2 }));
     let outcomes = [
         Outcome::Put { version: 1, revision: 2 },
         Outcome::Deleted { existed: true, revision: 3 },
@@ -108,20 +85,22 @@ pub fn command_seeds() -> Vec<Vec<u8>> {
         Outcome::NotANumber { current_version: 8 },
         Outcome::Overflow { current_version: 9 },
     ];
-    let verdict = encode_verdict(&Verdict::Majority { mark: 9, hash: 1 << 100 });
-    let all = [
-        encode_command(&ops),
-        encode_command(&[]),
-        encode_command(&[expiring, touch]),
-        encode_command(&[add]),
-        encode_removal(&[Expired { key: key.clone(), expiry: 6, revision: 7 }]),
-        encode_seal(),
-        encode_assign(&Assignment { first: 0, last: u64::MAX, generation: 1, revision_base: 0 }),
-        encode_outcomes(&outcomes),
-        encode_mark(9, 1 << 100),
-        verdict,
+    let commands = [
+        Command::Writes(ops.to_vec()),
+        Command::Writes(Vec::new()),
+        Command::Writes(vec![expiring, touch]),
+        Command::Writes(vec![add, tagged]),
+        Command::RemoveExpired(vec![Expired { key: key.clone(), expiry: 6, revision: 7 }]),
+        Command::Seal,
+        Command::Unseal,
+        Command::Mark,
+        Command::Assign(Assignment { first: 0, last: u64::MAX, generation: 1, revision_base: 0 }),
+        Command::Verdict(Verdict::Majority { mark: 9, hash: 1 << 100 }),
+        Command::Verdict(Verdict::NoMajority { mark: 9 }),
     ];
-    all.iter().map(|bytes| bytes.to_vec()).collect()
+    let answers =
+        [Answer::Outcomes(outcomes.to_vec()), Answer::Mark(Mark { index: 9, hash: 1 << 100 }), Answer::Moved];
+    commands.iter().map(encode_command).chain(answers.iter().map(encode)).map(Vec::from).collect()
 }
 
 pub fn record_seeds() -> Vec<Vec<u8>> {

@@ -22,15 +22,14 @@ use parking_lot::RwLock;
 use super::assignment::{Assignment, Assignments};
 use super::checksums::Marks;
 use super::codec::{
-    Stored, decode_command, decode_stored, decode_value, encode_halted, encode_mark, encode_moved,
-    encode_outcomes, encode_seal_response, encode_sealed, encode_stored, is_refusal, needs_time,
+    Stored, decode_command, decode_stored, decode_value, encode_stored, is_refusal, needs_time,
 };
 use super::expiry::{Expired, Time, expiry, index_key, index_value};
 use super::read::{check_assigned, live, verify};
 use super::seals::Seals;
 use super::totals::{Summary, count};
-use super::{Command, Op, Outcome, Precondition, Record, Verdict};
-use crate::codec::Malformed;
+use super::{Answer, Command, Mark, Op, Outcome, Precondition, Record, Verdict};
+use crate::codec::{Malformed, encode};
 use crate::placement;
 use crate::raft::{ApplyError, Clock, Key, Space, Txn};
 
@@ -366,7 +365,7 @@ impl Machine {
             self.marks.set(index, hash);
             txn.put(txn.key([MARKS]), self.marks.encode());
         }
-        encode_mark(index, hash)
+        encode(&Answer::Mark(Mark { index, hash }))
     }
 
     fn drop_tombstones(&mut self, txn: &mut Txn<'_>) -> Result<(), ApplyError> {
@@ -453,42 +452,42 @@ impl crate::raft::Machine for Machine {
         {
             self.time = Time { index, now, ..self.time };
         }
-        let mut ops = match decode_command(command).map_err(ApplyError::Unsupported)? {
+        let mut ops = match decode_command(&command).map_err(ApplyError::Unsupported)? {
             Command::Writes(_) | Command::RemoveExpired(_) if self.seals.contains(index) => {
-                return Ok(encode_sealed());
+                return Ok(encode(&Answer::Sealed));
             }
             Command::Writes(_) | Command::RemoveExpired(_) if self.halts.contains(index) => {
-                return Ok(encode_halted());
+                return Ok(encode(&Answer::Halted));
             }
             Command::RemoveExpired(expired) => {
                 self.remove_expired(index, expired, txn)?;
-                return Ok(encode_outcomes(&[]));
+                return Ok(encode(&Answer::Done));
             }
             Command::Writes(ops) => match self.assignments.at(index) {
                 Some(assignment) if holds_all(assignment, &ops) => ops,
-                _ => return Ok(encode_moved()),
+                _ => return Ok(encode(&Answer::Moved)),
             },
             Command::Assign(assignment) => {
                 if self.assignments.assign(index, assignment) {
                     txn.put(txn.key([ASSIGNMENTS]), self.assignments.encode());
                     self.reassigned = true;
                 }
-                return Ok(encode_outcomes(&[]));
+                return Ok(encode(&Answer::Done));
             }
             Command::Seal => {
                 self.seals.seal(index);
                 txn.put(txn.key([SEALS]), self.seals.encode());
-                return Ok(encode_seal_response(self.written));
+                return Ok(encode(&Answer::WasWritten(self.written)));
             }
             Command::Unseal => {
                 self.seals.unseal(index);
                 txn.put(txn.key([SEALS]), self.seals.encode());
-                return Ok(encode_outcomes(&[]));
+                return Ok(encode(&Answer::Done));
             }
             Command::Mark => return Ok(self.mark(index, txn)),
             Command::Verdict(verdict) => {
                 self.apply_verdict(index, verdict, txn)?;
-                return Ok(encode_outcomes(&[]));
+                return Ok(encode(&Answer::Done));
             }
         };
         if index <= self.replay_until {
@@ -499,7 +498,7 @@ impl crate::raft::Machine for Machine {
             outcomes.push(self.apply_op(index, op, txn)?);
         }
         self.written |= self.changed;
-        Ok(encode_outcomes(&outcomes))
+        Ok(encode(&Answer::Outcomes(outcomes)))
     }
 
     fn finish(&mut self, txn: &mut Txn<'_>) -> Result<(), ApplyError> {

@@ -14,16 +14,14 @@ mod read;
 mod removal_turns;
 mod seals;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod totals;
 
+use borsh::{BorshDeserialize, BorshSerialize};
 use bytes::Bytes;
 
 pub use assignment::Assignment;
-pub use codec::{
-    decode_answer, decode_command, decode_mark, decode_seal_response, encode_assign, encode_command,
-    encode_mark_command, encode_seal, encode_unseal, encode_verdict,
-};
+pub use codec::{decode_answer, decode_command, encode_command};
 pub use expiry::{Expired, expire};
 pub use machine::{Machine, Totals};
 #[cfg(test)]
@@ -32,14 +30,11 @@ pub use read::{ReadError, get, get_in, hash_at, scan, verify};
 pub use removal_turns::RemovalTurns;
 pub use totals::Summary;
 
-/// The cluster version that introduced expiry.
-pub const EXPIRY_VERSION: u32 = 2;
-
-/// The cluster version that introduced counters, and preconditions on the create revision.
-const COUNTER_VERSION: u32 = 2;
+use crate::dev_build;
+use crate::version::FIRST_VERSION;
 
 /// Condition that a key must meet for a write to take effect.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum Precondition {
     None,
     /// The key must exist and have this version. Versions start at 1.
@@ -53,7 +48,7 @@ pub enum Precondition {
 }
 
 /// A write to one key.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum Op {
     /// `ttl_ms` is the time until the record expires, in milliseconds, or 0 if it does not expire.
     Put {
@@ -96,30 +91,14 @@ impl Op {
         }
     }
 
-    /// Returns the lowest cluster version that allows this operation. The patterns list every field, so that whoever
-    /// adds a field has to decide which version it needs.
-    pub fn needed_version(&self) -> u32 {
-        let for_precondition = match self.precondition() {
-            Precondition::None | Precondition::Version(_) | Precondition::Absent => 1,
-            Precondition::CreateRevision(_) | Precondition::Etag(_) => COUNTER_VERSION,
-        };
-        match self {
-            Op::Put { key: _, value: _, precondition: _, ttl_ms: 0 }
-            | Op::Delete { key: _, precondition: _ } => for_precondition,
-            Op::Put { key: _, value: _, precondition: _, ttl_ms: _ }
-            | Op::Touch { key: _, precondition: _, ttl_ms: _ } => EXPIRY_VERSION.max(for_precondition),
-            Op::Add { key: _, precondition: _, delta: _ } => COUNTER_VERSION.max(for_precondition),
-        }
-    }
-
     /// Returns whether the operation sets an expiry, and therefore needs a stamp with the partition time.
     fn sets_expiry(&self) -> bool {
         matches!(self, Op::Put { ttl_ms: 1.., .. } | Op::Touch { .. })
     }
 }
 
-/// A command in a partition's log.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// A command in a partition's log. The order of the variants is part of the format, so add new ones at the end.
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum Command {
     /// Writes that share one log index and are applied in order.
     Writes(Vec<Op>),
@@ -143,19 +122,35 @@ impl Command {
     /// that it does not know.
     pub fn needed_version(&self) -> u32 {
         match self {
-            Command::Writes(ops) => ops.iter().map(Op::needed_version).max().unwrap_or(1),
+            Command::Writes(ops) => ops.iter().map(needed_version).max().unwrap_or(FIRST_VERSION),
             Command::Seal
             | Command::Unseal
             | Command::Mark
-            | Command::Verdict(Verdict::Majority { .. } | Verdict::NoMajority { .. })
-            | Command::Assign(_) => 1,
-            Command::RemoveExpired(_) => EXPIRY_VERSION,
+            | Command::Verdict(_)
+            | Command::Assign(_)
+            | Command::RemoveExpired(_) => FIRST_VERSION,
+        }
+    }
+
+    /// Returns whether the command needs a stamp with the partition time.
+    fn needs_time(&self) -> bool {
+        match self {
+            Command::Writes(ops) => ops.iter().any(Op::sets_expiry),
+            Command::RemoveExpired(_) => true,
+            Command::Seal | Command::Unseal | Command::Mark | Command::Verdict(_) | Command::Assign(_) => {
+                false
+            }
         }
     }
 }
 
+/// Returns the lowest cluster version that allows a write.
+pub fn needed_version(op: &Op) -> u32 {
+    FIRST_VERSION + u32::from(dev_build::is_next_release() && op.key().starts_with(b"next-release"))
+}
+
 /// The hash of a replica's records at a log index.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Mark {
     /// Log index of the mark.
     pub index: u64,
@@ -164,7 +159,7 @@ pub struct Mark {
 }
 
 /// Result of a consistency check. `mark` is the log index at which the replicas were compared.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum Verdict {
     /// A strict majority of the replicas has this hash, so replicas with a different hash are corrupted. If the
     /// partition was halted, it resumes.
@@ -173,8 +168,8 @@ pub enum Verdict {
     NoMajority { mark: u64 },
 }
 
-/// Response to [`Command::Writes`].
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// Response to a [`Command`].
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum Answer {
     /// One outcome for each operation, in order.
     Outcomes(Vec<Outcome>),
@@ -184,10 +179,16 @@ pub enum Answer {
     Halted,
     /// The partition does not hold all of the keys, so no write took effect.
     Moved,
+    /// Response to [`Command::Seal`]: whether any write had taken effect before it.
+    WasWritten(bool),
+    /// Response to [`Command::Mark`].
+    Mark(Mark),
+    /// Response to all other commands.
+    Done,
 }
 
 /// Outcome of one operation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum Outcome {
     /// `version` is the key's new [version](Record::version). `revision` is the log index of the write plus the
     /// partition's [base](Assignment::revision_base).

@@ -28,6 +28,13 @@ fn delete(key: &str, precondition: Precondition) -> Op {
     Op::Delete { key: Bytes::copy_from_slice(key.as_bytes()), precondition }
 }
 
+pub(crate) fn mark_of(response: Bytes) -> Mark {
+    match decode_answer(&response) {
+        Ok(Answer::Mark(mark)) => mark,
+        other => panic!("a mark returned {other:?}"),
+    }
+}
+
 /// An assignment of the whole hash space.
 const WHOLE: Assignment = Assignment { first: 0, last: u64::MAX, generation: 1, revision_base: 0 };
 
@@ -35,12 +42,13 @@ const WHOLE: Assignment = Assignment { first: 0, last: u64::MAX, generation: 1, 
 fn assigned_machine(bench: &mut Bench, recovers_prefix: bool) -> Machine {
     let mut machine = Machine::new(recovers_prefix);
     bench.load(&mut machine, false);
-    bench.apply(&mut machine, 0, encode_assign(&WHOLE));
+    bench.apply(&mut machine, 0, encode_command(&Command::Assign(WHOLE)));
     machine
 }
 
 fn run(bench: &mut Bench, machine: &mut Machine, index: u64, ops: &[Op]) -> Vec<Outcome> {
-    match decode_answer(bench.apply(machine, index, encode_command(ops))).unwrap() {
+    match decode_answer(&bench.apply(machine, index, encode_command(&Command::Writes(ops.to_vec())))).unwrap()
+    {
         Answer::Outcomes(outcomes) => outcomes,
         refused => panic!("{refused:?}"),
     }
@@ -141,29 +149,32 @@ fn time_at(index: u64) -> Option<u64> {
 fn a_sealed_partition_rejects_writes_and_reports_earlier_ones() {
     let mut bench = Bench::new(Kind::Memory);
     let mut machine = assigned_machine(&mut bench, true);
-    let op = encode_command(&[put("a", "1", Precondition::None)]);
-    let written = |answer: Bytes| decode_seal_response(&answer).unwrap();
+    let op = encode_command(&Command::Writes(vec![put("a", "1", Precondition::None)]));
+    let written = |answer: Bytes| decode_answer(&answer).unwrap() != Answer::WasWritten(false);
     run(&mut bench, &mut machine, 1, &[delete("a", Precondition::None)]);
-    assert!(!written(bench.apply(&mut machine, 2, encode_seal())), "deleting an absent key is not a write");
-    assert_eq!(decode_answer(bench.apply(&mut machine, 3, op.clone())).unwrap(), Answer::Sealed);
+    assert!(
+        !written(bench.apply(&mut machine, 2, encode_command(&Command::Seal))),
+        "deleting an absent key is not a write"
+    );
+    assert_eq!(decode_answer(&bench.apply(&mut machine, 3, op.clone())).unwrap(), Answer::Sealed);
     // The partition is still sealed after a restart, with or without a replay.
     for replay in [false, true] {
         let mut machine = Machine::new(true);
         bench.load(&mut machine, replay);
-        assert!(!written(bench.apply(&mut machine, 4, encode_seal())));
-        assert_eq!(decode_answer(bench.apply(&mut machine, 5, op.clone())).unwrap(), Answer::Sealed);
+        assert!(!written(bench.apply(&mut machine, 4, encode_command(&Command::Seal))));
+        assert_eq!(decode_answer(&bench.apply(&mut machine, 5, op.clone())).unwrap(), Answer::Sealed);
         assert!(!machine.totals().is_written());
     }
     let mut machine = Machine::new(true);
     bench.load(&mut machine, false);
     assert_eq!(get(&bench.space(), b"a", 0).unwrap(), None);
-    bench.apply(&mut machine, 6, encode_unseal());
+    bench.apply(&mut machine, 6, encode_command(&Command::Unseal));
     run(&mut bench, &mut machine, 7, &[put("a", "1", Precondition::None)]);
     run(&mut bench, &mut machine, 8, &[delete("a", Precondition::None)]);
     assert!(machine.totals().is_written());
     bench.load(&mut machine, false);
     assert!(machine.totals().is_written(), "deleted records count, too");
-    assert!(written(bench.apply(&mut machine, 9, encode_seal())));
+    assert!(written(bench.apply(&mut machine, 9, encode_command(&Command::Seal))));
 }
 
 /// Generates assignments of the lower half, the upper half or all of the hash space. Key `a` is in the upper half, and
@@ -184,19 +195,21 @@ fn a_partition_rejects_keys_that_it_does_not_hold() {
     let mut machine = Machine::new(true);
     bench.load(&mut machine, false);
     let totals = machine.totals();
-    let mut apply = |index, command| decode_answer(bench.apply(&mut machine, index, command)).unwrap();
+    let mut apply = |index, command| decode_answer(&bench.apply(&mut machine, index, command)).unwrap();
     let write = |keys: &[&str]| {
-        encode_command(&keys.iter().map(|key| put(key, "1", Precondition::None)).collect::<Vec<Op>>())
+        encode_command(&Command::Writes(
+            keys.iter().map(|key| put(key, "1", Precondition::None)).collect::<Vec<Op>>().to_vec(),
+        ))
     };
     assert_eq!(apply(1, write(&["a"])), Answer::Moved, "no range is assigned yet");
-    apply(2, encode_assign(&Assignment { revision_base: 100, ..WHOLE }));
+    apply(2, encode_command(&Command::Assign(Assignment { revision_base: 100, ..WHOLE })));
     assert!(matches!(apply(3, write(&["a", "b"])), Answer::Outcomes(_)));
     let lower = Assignment { last: u64::MAX / 2, generation: 2, ..WHOLE };
-    apply(4, encode_assign(&lower));
+    apply(4, encode_command(&Command::Assign(lower)));
     assert_eq!(apply(5, write(&["b", "a"])), Answer::Moved, "all or nothing");
     let written = Outcome::Put { version: 2, revision: 106 };
     assert_eq!(apply(6, write(&["b"])), Answer::Outcomes(vec![written]));
-    apply(7, encode_assign(&WHOLE));
+    apply(7, encode_command(&Command::Assign(WHOLE)));
     assert_eq!(apply(8, write(&["a"])), Answer::Moved, "an older assignment changes nothing");
     assert_eq!(totals.assignment(), Some(Assignment { revision_base: 100, ..lower }));
     let record = get(&bench.space(), b"b", totals.revision_base()).unwrap().unwrap();
@@ -219,7 +232,7 @@ fn a_lost_assignment_is_reported_as_corruption() {
     let space = bench.space();
     let mut apply = |index| {
         let mut txn = crate::raft::testing::txn(&space);
-        crate::raft::Machine::apply(&mut machine, index, encode_assign(&WHOLE), &mut txn)
+        crate::raft::Machine::apply(&mut machine, index, encode_command(&Command::Assign(WHOLE)), &mut txn)
     };
     let error = apply(4).unwrap_err();
     assert!(matches!(error, crate::raft::ApplyError::Malformed(_)), "{error}");
@@ -230,9 +243,10 @@ fn a_lost_assignment_is_reported_as_corruption() {
 #[tokio::test(flavor = "multi_thread")]
 async fn values_of_a_newer_version_stop_the_node_without_a_quarantine() {
     let (mut bench, mut machine) = machine_with_records();
-    let halt = encode_verdict(&Verdict::NoMajority { mark: 4 });
+    let halt = encode_command(&Command::Verdict(Verdict::NoMajority { mark: 4 }));
     bench.time = Some(1);
-    for (index, command) in (4..).zip([encode_mark_command(), encode_seal(), halt]) {
+    for (index, command) in (4..).zip([encode_command(&Command::Mark), encode_command(&Command::Seal), halt])
+    {
         bench.apply(&mut machine, index, command);
     }
     StoredReplica::new(&bench.raw()).open(Machine::new(true)).await.unwrap();
@@ -257,11 +271,13 @@ async fn an_unknown_command_stops_the_node_without_a_quarantine() {
     group.initialize(&[group.key().replica]).await.unwrap();
     group.elect_if_alone().await;
     let deadline = Instant::now() + Duration::from_secs(30);
-    while let Err(ProposeError::NotLeader { .. }) = group.propose(Bytes::from_static(&[99]), deadline).await {
+    while let Err(ProposeError::NotLeader { .. }) =
+        group.propose(Bytes::from_static(&[0, 99]), deadline).await
+    {
         sleep(Duration::from_millis(5)).await;
     }
     let why = group.stopped().await;
-    assert!(why.contains("unknown kind 99") && why.contains("start the newer version"), "{why}");
+    assert!(why.contains("99") && why.contains("start the newer version"), "{why}");
     assert_eq!(group.damage(), None);
     assert!(!replica.is_quarantined());
 }
@@ -270,13 +286,13 @@ async fn an_unknown_command_stops_the_node_without_a_quarantine() {
 /// [`expiry::resolve`].
 fn any_command() -> impl Strategy<Value = Bytes> {
     prop_oneof![
-        6 => proptest::collection::vec(any_op(), 1..4).prop_map(|ops| encode_command(&ops)),
-        1 => Just(encode_seal()),
-        1 => Just(encode_unseal()),
-        1 => Just(encode_mark_command()),
-        1 => Just(encode_verdict(&Verdict::NoMajority { mark: 1 })),
-        1 => Just(encode_verdict(&Verdict::Majority { mark: 0, hash: 0 })),
-        1 => any_assignment().prop_map(|assignment| encode_assign(&assignment)),
+        6 => proptest::collection::vec(any_op(), 1..4).prop_map(|ops| encode_command(&Command::Writes(ops.to_vec()))),
+        1 => Just(encode_command(&Command::Seal)),
+        1 => Just(encode_command(&Command::Unseal)),
+        1 => Just(encode_command(&Command::Mark)),
+        1 => Just(encode_command(&Command::Verdict(Verdict::NoMajority { mark: 1 }))),
+        1 => Just(encode_command(&Command::Verdict(Verdict::Majority { mark: 0, hash: 0 }))),
+        1 => any_assignment().prop_map(|assignment| encode_command(&Command::Assign(assignment))),
         2 => Just(Bytes::new()),
     ]
 }
@@ -339,7 +355,7 @@ proptest! {
         prop_assert!(expiry::is_indexed(&bench));
         prop_assert_eq!((machine.totals().keys(), machine.totals().bytes()), expected_totals);
         // Apply one more entry to end the replay. In production, every new leader appends an entry.
-        bench.apply(&mut machine, commands.len() as u64 + 1, encode_mark_command());
+        bench.apply(&mut machine, commands.len() as u64 + 1, encode_command(&Command::Mark));
         prop_assert!(machine.totals().is_consistent());
         prop_assert_eq!(sums(&bench), expected_sums);
         for (found, expected) in marks(&bench).into_iter().zip(expected_marks) {
@@ -367,7 +383,7 @@ proptest! {
             }
             prop_assert!(expiry::is_indexed(&bench));
             let sums = verify(&bench.space().view().unwrap(), |_| true).unwrap();
-            let marked = decode_mark(bench.apply(&mut machine, 99, encode_mark_command())).unwrap();
+            let marked = mark_of(bench.apply(&mut machine, 99, encode_command(&Command::Mark)));
             prop_assert_eq!(hash_at(&bench.space(), 99).unwrap(), Some(marked.hash));
             found.push((sums, marked));
         }
@@ -428,12 +444,12 @@ fn a_changed_record_with_a_valid_checksum_is_detected() {
 #[test]
 fn only_an_outvoted_replica_is_corrupted() {
     let (mut bench, mut machine) = machine_with_records();
-    let Mark { index, hash } = decode_mark(bench.apply(&mut machine, 4, encode_mark_command())).unwrap();
+    let Mark { index, hash } = mark_of(bench.apply(&mut machine, 4, encode_command(&Command::Mark)));
     assert_eq!(index, 4);
     let mut apply_verdict = |index, verdict| {
         let space = bench.space();
         let mut txn = crate::raft::testing::txn(&space);
-        crate::raft::Machine::apply(&mut machine, index, encode_verdict(&verdict), &mut txn)
+        crate::raft::Machine::apply(&mut machine, index, encode_command(&Command::Verdict(verdict)), &mut txn)
     };
     apply_verdict(5, Verdict::Majority { mark: 4, hash }).unwrap();
     // The replica has recorded no hash at this mark, so there is nothing to compare.
@@ -445,16 +461,16 @@ fn only_an_outvoted_replica_is_corrupted() {
 #[test]
 fn a_halted_partition_rejects_writes_until_the_replicas_agree() {
     let (mut bench, mut machine) = machine_with_records();
-    let op = encode_command(&[put("a", "later", Precondition::None)]);
-    bench.apply(&mut machine, 4, encode_verdict(&Verdict::NoMajority { mark: 3 }));
+    let op = encode_command(&Command::Writes(vec![put("a", "later", Precondition::None)]));
+    bench.apply(&mut machine, 4, encode_command(&Command::Verdict(Verdict::NoMajority { mark: 3 })));
     assert!(machine.totals().is_halted());
-    assert_eq!(decode_answer(bench.apply(&mut machine, 5, op.clone())).unwrap(), Answer::Halted);
+    assert_eq!(decode_answer(&bench.apply(&mut machine, 5, op.clone())).unwrap(), Answer::Halted);
     let mut machine = Machine::new(true);
     bench.load(&mut machine, false);
     assert!(machine.totals().is_halted(), "the partition is still halted after a restart");
-    let Mark { index, hash } = decode_mark(bench.apply(&mut machine, 6, encode_mark_command())).unwrap();
-    bench.apply(&mut machine, 7, encode_verdict(&Verdict::Majority { mark: index, hash }));
+    let Mark { index, hash } = mark_of(bench.apply(&mut machine, 6, encode_command(&Command::Mark)));
+    bench.apply(&mut machine, 7, encode_command(&Command::Verdict(Verdict::Majority { mark: index, hash })));
     assert!(!machine.totals().is_halted());
-    assert!(matches!(decode_answer(bench.apply(&mut machine, 8, op)).unwrap(), Answer::Outcomes(_)));
+    assert!(matches!(decode_answer(&bench.apply(&mut machine, 8, op)).unwrap(), Answer::Outcomes(_)));
     assert_eq!(get(&bench.space(), b"a", 0).unwrap().unwrap().mod_revision, 8);
 }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use borsh::{BorshDeserialize, BorshSerialize};
 use rushkv_client::token::{TokenHash, mask};
 
 use super::state::State;
@@ -20,7 +21,7 @@ const SECRET_HOLDER: &str = "cluster-secret";
 const LOCAL_PREFIX: &str = "uid-";
 
 /// Who makes an administrative change.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Actor {
     pub name: String,
     /// The token of a user. Group 0 checks it again when it applies the change.
@@ -57,7 +58,7 @@ impl Actor {
 }
 
 /// An administrative change.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct AuditEntry {
     /// The position in the audit log, starting at 1. It is 0 until the entry is applied.
     pub number: u64,

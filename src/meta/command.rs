@@ -5,9 +5,13 @@
 //! it has taken effect, repeating it returns the same response and changes nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 
+use borsh::de::EnumExt as _;
+use borsh::{BorshDeserialize, BorshSerialize};
 use rushkv_client::address::canonical;
 
+use super::FIRST_VERSION;
 use super::audit::AuditEntry;
 use super::group0_replica;
 use super::moves::MoveControl;
@@ -15,15 +19,14 @@ use super::partition::{CreationState, Partition};
 use super::presence::{Move, Presence};
 use super::recovery::Recovery;
 use super::settings::Setting;
-use super::state::{CANT_WRITE, FIRST_VERSION, JoinTarget, Member, MemberState, State, Tombstone};
+use super::state::{CANT_WRITE, JoinTarget, Member, MemberState, State, Tombstone};
 use super::users::UserChange;
-use super::version::VERSION_2;
 use crate::limits::{MEMBERS_MAX, PARTITIONS_MAX, REPLICAS_MAX, WEIGHT_MAX};
 use crate::placement::{Placement, RoutingTable, place, place_around};
 use crate::types::{Epoch, GroupId, NodeId, PartitionId, ReplicaId};
 
 /// Parameters of a new cluster.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct CreateCluster {
     pub cluster_id: String,
     pub cluster_name: String,
@@ -37,7 +40,7 @@ pub struct CreateCluster {
 }
 
 /// A node's request to become a member.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Join {
     pub name: String,
     pub address: String,
@@ -48,9 +51,22 @@ pub struct Join {
     pub version_max: u32,
 }
 
-/// A command that changes the cluster.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// A command that changes the cluster. The order of the variants is part of the format, so add new ones at the end.
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum Command {
+    /// Applies another command if its actor may still administer the cluster. If the command changes the cluster or a
+    /// user, adds the entry to the audit log.
+    Audited {
+        entry: AuditEntry,
+        #[borsh(deserialize_with = "wrapped::<0>")]
+        command: Box<Command>,
+    },
+    /// Applies another command if the state still has the [basis](State::basis) that the command was planned on.
+    Planned {
+        basis: u32,
+        #[borsh(deserialize_with = "wrapped::<1>")]
+        command: Box<Command>,
+    },
     CreateCluster(CreateCluster),
     /// Records that the partition's Raft group has been initialized.
     PartitionCreated(PartitionId),
@@ -144,21 +160,19 @@ pub enum Command {
     Approve,
     /// Like [`Command::Approve`], for something that has already happened. Its actor is not checked.
     Record,
-    /// Applies another command if the state still has the [basis](State::basis) that the command was planned on.
-    Planned {
-        basis: u32,
-        command: Box<Command>,
-    },
-    /// Applies another command if its actor may still administer the cluster. If the command changes the cluster or a
-    /// user, adds the entry to the audit log.
-    Audited {
-        entry: AuditEntry,
-        command: Box<Command>,
-    },
+}
+
+/// Decodes the command inside the variant with the number `OUTER`. It must be a later variant, because unlimited nesting
+/// could exhaust the stack.
+fn wrapped<const OUTER: u8>(input: &mut impl io::Read) -> io::Result<Box<Command>> {
+    match u8::deserialize_reader(input)? {
+        variant if variant > OUTER => Command::deserialize_variant(input, variant).map(Box::new),
+        _ => Err(io::Error::other("the commands are nested too deeply")),
+    }
 }
 
 /// Response to an accepted command.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum Answer {
     Done,
     /// Member number of the node that joined.
@@ -299,12 +313,12 @@ impl State {
         member.impairment = impairment.min(CANT_WRITE);
         let moves = (&member.zone, member.weight) != (&zone, weight);
         (member.zone, member.weight) = (zone, weight);
-        let (version, compared) = (self.version, comparable(self.version, &address));
+        let compared = canonical(&address);
         member.address = address;
         // Clear this address on any other member. If two members swap their addresses, the announcements arrive one
         // after the other.
         let others = self.members.iter_mut().filter(|(other, _)| **other != number);
-        for (_, other) in others.filter(|(_, other)| comparable(version, &other.address) == compared) {
+        for (_, other) in others.filter(|(_, other)| canonical(&other.address) == compared) {
             other.address.clear();
         }
         match moves {
@@ -351,8 +365,8 @@ impl State {
                  node_id"
             ));
         }
-        let compared = comparable(self.version, &address);
-        let has_address = |member: &Member| comparable(self.version, &member.address) == compared;
+        let compared = canonical(&address);
+        let has_address = |member: &Member| canonical(&member.address) == compared;
         if let Some(member) = self.members.values().find(|member| has_address(member)) {
             return Err(format!(
                 "{address} is the address of {}; give this node another address or, if \
@@ -510,15 +524,6 @@ impl State {
     }
 }
 
-/// Returns the form of an address that this cluster version uses for comparisons. In version 1, some nodes may run a
-/// release that compares addresses as plain text, and all nodes must apply a command in the same way.
-fn comparable(version: u32, address: &str) -> String {
-    match version >= VERSION_2 {
-        true => canonical(address),
-        false => address.to_string(),
-    }
-}
-
 pub(super) fn check_weight(weight: u32) -> Result<(), String> {
     match weight {
         1..=WEIGHT_MAX => Ok(()),
@@ -552,8 +557,8 @@ fn check_parameters(form: &CreateCluster) -> Result<(), String> {
     }
     let names: BTreeSet<&String> = form.members.values().map(|member| &member.name).collect();
     let disks: BTreeSet<&String> = form.members.values().map(|member| &member.disk_id).collect();
-    // `check_bounds` also rejects different spellings of an address. See `comparable`.
-    let addresses: BTreeSet<&String> = form.members.values().map(|member| &member.address).collect();
+    let addresses: BTreeSet<String> =
+        form.members.values().map(|member| canonical(&member.address)).collect();
     if [names.len(), disks.len(), addresses.len()].iter().any(|count| *count < form.members.len()) {
         return Err("two members have the same name, the same disk id or the same address".into());
     }

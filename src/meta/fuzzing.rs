@@ -8,7 +8,7 @@ use rushkv_client::token::TokenHash;
 
 use super::codec::{decode_answer, decode_command, decode_state, encode_command, encode_state};
 use super::{
-    Actor, AuditEntry, CLUSTER_VERSION, Command, CreateCluster, Join, JoinTarget, Member, MemberState,
+    Actor, AuditEntry, Command, CreateCluster, FIRST_VERSION, Join, JoinTarget, Member, MemberState,
     MoveControl, Presence, Setting, State, Token, UserChange, number_members,
 };
 use crate::access::{Rule, Rules};
@@ -22,8 +22,6 @@ const PARTITIONS_MAX: u32 = 64;
 pub fn history(input: &[u8]) -> bool {
     let mut state = State::default();
     apply(&mut state, Command::CreateCluster(form(&["a", "b", "c"])));
-    let raise = Command::SetVersion { version: CLUSTER_VERSION, epoch: state.epoch };
-    apply(&mut state, raise);
     let mut rest = input;
     let mut any = false;
     while let [low, high, tail @ ..] = rest {
@@ -31,9 +29,9 @@ pub fn history(input: &[u8]) -> bool {
         let bytes = Bytes::copy_from_slice(&tail[..length]);
         rest = &tail[length..];
         let _ = decode_answer(&bytes);
-        let Ok(command) = decode_command(bytes) else { continue };
+        let Ok(command) = decode_command(&bytes) else { continue };
         let written = encode_command(&command);
-        assert_eq!(decode_command(written).expect("encoded values can be decoded"), command);
+        assert_eq!(decode_command(&written).expect("encoded values can be decoded"), command);
         if matches!(&command, Command::CreateCluster(form) if form.partitions > PARTITIONS_MAX) {
             continue;
         }
@@ -113,7 +111,7 @@ fn form(names: &[&str]) -> CreateCluster {
     CreateCluster {
         cluster_id: "id".into(),
         cluster_name: "n".into(),
-        version: 1,
+        version: FIRST_VERSION,
         replicas: 2,
         partitions: 4,
         members,
@@ -140,7 +138,7 @@ pub fn history_seeds() -> Vec<Vec<u8>> {
         Command::ReplaceDestroyed { partition: PartitionId(1), replica: holders[0] },
         Command::Leave(NodeId(3)),
         Command::RemoveMember(NodeId(3)),
-        Command::SetVersion { version: 1, epoch: Epoch(3) },
+        Command::SetVersion { version: FIRST_VERSION, epoch: Epoch(3) },
         Command::Seal(JoinTarget { cluster_id: "t".into(), addresses: vec!["t:1".into()] }),
         Command::Unseal,
         Command::SetPresence { number: NodeId(2), from: None, to: Presence::Lost },
@@ -184,8 +182,7 @@ pub fn state_seeds() -> Vec<Vec<u8>> {
     let mut formed = State::default();
     apply(&mut formed, Command::CreateCluster(form(&["a", "b"])));
     let mut with_users = formed.clone();
-    let raise = Command::SetVersion { version: CLUSTER_VERSION, epoch: formed.epoch };
-    for command in [raise].into_iter().chain(user_commands().into_iter().take(3)) {
+    for command in user_commands().into_iter().take(3) {
         apply(&mut with_users, command);
     }
     let bodies = [State::default(), formed, with_users].map(|state| encode_state(&state, 3));

@@ -5,10 +5,6 @@
 //! but it must still apply the commands that are already in the log. The limits on rules per user are an exception: see
 //! [`super::users`].
 
-use std::collections::BTreeSet;
-
-use rushkv_client::address::canonical;
-
 use super::audit::{Actor, AuditEntry};
 use super::command::{Command, CreateCluster, Join};
 use super::state::{JoinTarget, Member};
@@ -30,11 +26,6 @@ pub fn check_bounds(command: &Command) -> Result<(), String> {
             check_id("the cluster id", cluster_id)?;
             check_name("the cluster name", cluster_name)?;
             check_count("the new cluster", "members", members.len())?;
-            let addresses: BTreeSet<String> =
-                members.values().map(|member| canonical(&member.address)).collect();
-            if addresses.len() < members.len() {
-                return Err("two members have the same address".into());
-            }
             members.values().try_for_each(check_member)
         }
         Command::Join(Join { name, address, zone, disk_id, .. }) => check_names(name, address, zone, disk_id),
@@ -182,7 +173,14 @@ mod tests {
 
     fn join(name: &str, address: &str, zone: &str, disk_id: &str) -> Command {
         let [name, address, zone, disk_id] = [name, address, zone, disk_id].map(str::to_string);
-        Command::Join(Join { name, address, zone, weight: 1, disk_id, version_max: 1 })
+        Command::Join(Join {
+            name,
+            address,
+            zone,
+            weight: 1,
+            disk_id,
+            version_max: crate::meta::FIRST_VERSION,
+        })
     }
 
     #[test]

@@ -6,8 +6,9 @@ use bytes::Bytes;
 use tokio::sync::watch;
 
 use super::audit::{Actor, AuditEntry};
-use super::codec::{decode_command, decode_state, encode_answer, encode_state};
+use super::codec::{decode_command, decode_state, encode_state};
 use super::state::State;
+use crate::codec::encode;
 use crate::raft::{ApplyError, Space, Txn};
 
 const STATE: &[u8] = b"state";
@@ -65,13 +66,13 @@ impl crate::raft::Machine for Machine {
             return Ok(Bytes::new());
         }
         let logged = self.state.last_audit_number();
-        let result = self.state.apply(decode_command(command).map_err(ApplyError::Unsupported)?);
+        let result = self.state.apply(decode_command(&command).map_err(ApplyError::Unsupported)?);
         self.log_audit_entries(logged);
         if result.is_ok() {
             self.revision = index;
             self.changed = true;
         }
-        Ok(encode_answer(&result))
+        Ok(encode(&result))
     }
 
     fn finish(&mut self, txn: &mut Txn<'_>) -> Result<(), ApplyError> {

@@ -11,7 +11,6 @@ mod command;
 pub mod fuzzing;
 mod limits;
 mod machine;
-mod move_codec;
 mod moves;
 mod partition;
 mod presence;
@@ -21,10 +20,10 @@ mod state;
 #[cfg(test)]
 mod tests;
 mod token_index;
-mod user_codec;
 mod users;
 mod version;
 
+pub use crate::version::{FIRST_VERSION, supported_version};
 pub use audit::{Actor, AuditEntry};
 pub use codec::{decode_answer, decode_command, encode_command};
 pub use command::{Answer, Command, CreateCluster, Join};
@@ -36,9 +35,8 @@ pub use presence::{Move, Presence};
 pub use recovery::Recovery;
 pub use settings::{Setting, Settings};
 pub use state::{
-    CANT_WRITE, CLUSTER_VERSION, Generations, IMPAIRMENT_MARGIN, JoinTarget, Member, MemberState, State,
-    Tombstone, group0_replica, group0_voters, number_members,
+    CANT_WRITE, Generations, IMPAIRMENT_MARGIN, JoinTarget, Member, MemberState, State, Tombstone,
+    group0_replica, group0_voters, number_members,
 };
 pub use token_index::{Login, TokenError, TokenIndex};
 pub use users::{ANONYMOUS, Token, User, UserChange, Users};
-pub use version::VERSION_2;

@@ -6,15 +6,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use borsh::{BorshDeserialize, BorshSerialize};
+
 use super::command::check_weight;
 use super::partition::Partition;
 use super::state::{MemberState, State};
-use super::version::VERSION_2;
 use crate::placement::Placement;
 use crate::types::{Epoch, NodeId, PartitionId, ReplicaId};
 
 /// An operator's command that affects all moves.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum MoveControl {
     /// Prevents all further moves until they are resumed, including those that replace lost replicas.
     Pause,
@@ -27,7 +28,7 @@ pub enum MoveControl {
 }
 
 /// The state that [`MoveControl::Cancel`] restores. It is saved just before each change that moves replicas.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Undo {
     /// The epoch of the change.
     pub(super) epoch: Epoch,
@@ -74,7 +75,7 @@ impl State {
     pub fn basis(&self) -> u32 {
         let mut text = format!("{} {}", self.replicas, self.paused);
         for (number, member) in self.active() {
-            let presence = super::codec::presence_code(self.presence(number));
+            let presence = self.presence(number) as u8;
             text += &format!(";{} {} {} {presence}", number.0, member.zone, self.weight_of(number));
         }
         for (id, partition) in &self.partitions {
@@ -88,14 +89,12 @@ impl State {
     /// [`State::start_waiting`] starts its move, unless its replicas are moving already.
     pub(super) fn move_to(&mut self, placement: &Placement) {
         let routes = self.routing().expect("the partitions of an existing cluster cover the hash space");
-        // Nodes with an older release can't delay the moves of a partition.
-        let is_supported = self.version >= VERSION_2;
         for (id, partition) in &mut self.partitions {
             // A partition that is not serving yet has no route. It is placed on the same nodes as the partition that
             // still holds its keys, because these nodes have the records.
             let Some(nodes) = placement.get(&routes.partition_of(partition.first)) else { continue };
             let waiting = self.waiting.remove(id);
-            let can_wait = is_supported && (waiting.is_some() || partition.is_settled());
+            let can_wait = waiting.is_some() || partition.is_settled();
             if let Some(old) = waiting {
                 // The move has not started, so the new replicas were never in the group.
                 partition.replicas = old;
@@ -149,7 +148,7 @@ impl State {
             placement: self.placement(),
         };
         let answer = change(self)?;
-        if self.version >= VERSION_2 && self.placement() != undo.placement {
+        if self.placement() != undo.placement {
             undo.epoch = self.epoch;
             self.undo = Some(undo);
             self.forget_completed_change();

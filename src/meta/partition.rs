@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use borsh::{BorshDeserialize, BorshSerialize};
+
 use crate::types::{NodeId, ReplicaId};
 
 /// Whether a partition's Raft group has been initialized. Only the initial voters may initialize the group, and only
 /// while the state is `Creating`. Otherwise, a replica that has lost its log could create the group a second time.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum CreationState {
     Creating,
     Created,
@@ -14,7 +16,7 @@ pub enum CreationState {
 
 /// The replicas that may be in a group: those that its leader last reported, and those that the leader may have added
 /// since then.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, BorshSerialize, BorshDeserialize)]
 pub struct Holders {
     /// Voters and learners, sorted.
     pub replicas: Vec<ReplicaId>,
@@ -116,7 +118,7 @@ pub(super) fn largest_odd(count: usize) -> usize {
 }
 
 /// A range of the hash space and its replicas.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Partition {
     /// First hash of the range. The range ends where the next serving partition starts.
     pub first: u64,

@@ -5,12 +5,14 @@
 
 use std::fmt;
 
+use borsh::{BorshDeserialize, BorshSerialize};
+
 use super::partition::Partition;
 use super::state::{MemberState, State};
 use crate::types::{NodeId, PartitionId};
 
 /// Whether a member is available to the cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum Presence {
     /// The member can receive replicas.
     Present,
@@ -35,7 +37,7 @@ impl fmt::Display for Presence {
 }
 
 /// A move of a replica from one member to another.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Move {
     pub from: NodeId,
     pub to: NodeId,

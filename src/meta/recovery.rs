@@ -3,13 +3,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use borsh::{BorshDeserialize, BorshSerialize};
+
 use super::group0_replica;
 use super::partition::{CreationState, Holders};
 use super::state::{MemberState, State, Tombstone};
 use crate::types::{NodeId, PartitionId, ReplicaId};
 
 /// The surviving members and replicas. All others are lost and cannot return, because the cluster gets a new id.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Recovery {
     pub cluster_id: String,
     pub members: BTreeSet<NodeId>,

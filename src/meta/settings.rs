@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use borsh::{BorshDeserialize, BorshSerialize};
 use rushkv_client::units;
 
 use super::command::check_replicas;
@@ -9,7 +10,7 @@ use super::state::State;
 use crate::limits::REPLICAS_MAX;
 
 /// A setting of the cluster. All values are numbers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, BorshSerialize, BorshDeserialize)]
 pub enum Setting {
     /// The number of replicas of each partition.
     Replicas,

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use borsh::{BorshDeserialize, BorshSerialize};
+
 use super::audit::AuditEntry;
 use super::moves::Undo;
 use super::partition::{Desired, Holders, Partition, largest_odd};
@@ -11,13 +13,6 @@ use super::settings::Settings;
 use super::users::Users;
 use crate::placement::{Candidate, Placement, Route, RoutingTable};
 use crate::types::{Epoch, GroupId, NodeId, PartitionId, ReplicaId};
-
-/// The newest cluster version that this program supports. The cluster version determines which commands and formats may
-/// be used.
-pub const CLUSTER_VERSION: u32 = 2;
-
-/// The oldest cluster version.
-pub(super) const FIRST_VERSION: u32 = 1;
 
 /// Maximum number of voters in the metadata group. With five voters, the group tolerates two failures, and a change to
 /// the cluster waits for only three disks.
@@ -31,7 +26,7 @@ pub const CANT_WRITE: u32 = 10;
 pub const IMPAIRMENT_MARGIN: u32 = 2;
 
 /// Whether a member is active or about to be removed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum MemberState {
     Active,
     /// The member's replicas are moving to other members. Once it has none left, the member is removed.
@@ -39,7 +34,7 @@ pub enum MemberState {
 }
 
 /// A member of the cluster.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Member {
     pub name: String,
     /// The `host:port` that other nodes connect to. Empty if another member has taken over the address and this member
@@ -60,14 +55,14 @@ pub struct Member {
 }
 
 /// A removed member. Its name and disk id are kept to recognize the node if it returns.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Tombstone {
     pub name: String,
     pub disk_id: String,
 }
 
 /// The cluster that this node joins after its own single-node cluster has been dissolved.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct JoinTarget {
     pub cluster_id: String,
     /// Addresses of the members as `host:port`.
@@ -78,7 +73,7 @@ pub struct JoinTarget {
 pub type Generations = BTreeMap<PartitionId, u64>;
 
 /// The state of the metadata group.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, BorshSerialize, BorshDeserialize)]
 pub struct State {
     /// Generated when the cluster is created. Empty before that.
     pub cluster_id: String,

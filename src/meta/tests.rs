@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use super::codec::{decode_command, decode_state, encode_answer, encode_state};
+use super::codec::{decode_command, decode_state, encode_state};
 use super::*;
 use crate::placement::{RoutingTable, check};
 use crate::raft::testing::StoredReplica;
@@ -33,7 +33,7 @@ fn form(cluster_id: &str, names: &[&str]) -> CreateCluster {
     CreateCluster {
         cluster_id: cluster_id.into(),
         cluster_name: "rushkv".into(),
-        version: 1,
+        version: FIRST_VERSION,
         replicas: 3,
         partitions: 16,
         members: number_members(names.iter().map(|name| member(name))),
@@ -48,7 +48,7 @@ fn new_cluster(names: &[&str]) -> State {
 
 fn join(name: &str) -> Join {
     let Member { name, address, zone, weight, disk_id, .. } = member(name);
-    Join { name, address, zone, weight, disk_id, version_max: CLUSTER_VERSION }
+    Join { name, address, zone, weight, disk_id, version_max: FIRST_VERSION }
 }
 
 /// Applies a command twice, and checks that the second time returns the same response and changes nothing.
@@ -337,17 +337,12 @@ fn members_never_share_an_address_in_different_spellings() {
     let at = |name: &str, address: &str| Member { address: address.into(), ..member(name) };
     let mut form = form("a", &[]);
     form.members = number_members([at("x", "localhost:1"), at("y", "[::1]:1")]);
-    let refusal = check_bounds(&Command::CreateCluster(form.clone())).unwrap_err();
-    assert!(refusal.contains("same address"), "{refusal}");
+    assert_rejected(&mut State::default(), Command::CreateCluster(form.clone()), "same address");
     form.members = number_members([at("x", "localhost:1"), at("y", "localhost:2")]);
     let mut state = State::default();
     apply(&mut state, Command::CreateCluster(form)).unwrap();
 
     let newcomer = Command::Join(Join { address: "127.0.0.1:1".into(), ..join("z") });
-    let with_older_releases = apply(&mut state.clone(), newcomer.clone());
-    assert_eq!(with_older_releases, Ok(Answer::Number(NodeId(3))), "older releases compare the text");
-    let raise = Command::SetVersion { version: VERSION_2, epoch: state.epoch };
-    apply(&mut state, raise).unwrap();
     assert_rejected(&mut state, newcomer, "is the address of x");
 
     // If a member takes over an address, the other member has none until it announces a new one.
@@ -512,7 +507,7 @@ fn outdated_reports_are_ignored() {
 #[test]
 fn the_cluster_version_is_never_lowered() {
     let mut state = new_cluster(&["a"]);
-    assert_eq!(state.version, 1, "whichever program creates the cluster");
+    assert_eq!(state.version, FIRST_VERSION);
     let raise = |state: &State, version| Command::SetVersion { version, epoch: state.epoch };
     let asked_before = raise(&state, 4);
     let command = raise(&state, 3);
@@ -522,7 +517,7 @@ fn the_cluster_version_is_never_lowered() {
     apply(&mut state, command).unwrap();
     assert_eq!(state.version, 3);
     assert_rejected(&mut state, Command::Join(join("b")), "install a newer release");
-    let newer = decode_command(encode_command(&raise(&state, CLUSTER_VERSION + 1))).unwrap_err();
+    let newer = decode_command(&encode_command(&raise(&state, FIRST_VERSION + 1))).unwrap_err();
     assert!(newer.to_string().contains("newer than this program"), "{newer}");
     let newer = decode_state(encode_state(&state, 1)).unwrap_err();
     assert!(newer.to_string().contains("newer than this program"), "{newer}");
@@ -555,25 +550,35 @@ fn commands_and_responses_round_trip() {
         Command::ReplaceDestroyed { partition: PartitionId(3), replica: replica(4, 2) },
         Command::ReplaceCorrupted { partition: PartitionId(3), replica: replica(4, 2), at: 1 << 40 },
         Command::RemoveMember(NodeId(4)),
-        Command::SetVersion { version: 1, epoch: Epoch(7) },
+        Command::SetVersion { version: FIRST_VERSION, epoch: Epoch(7) },
         Command::Seal(JoinTarget { cluster_id: "t".into(), addresses: vec!["t:1".into(), String::new()] }),
         Command::Unseal,
         Command::CancelLeave(NodeId(4)),
         Command::Recover(recovery),
     ] {
-        assert_eq!(decode_command(encode_command(&command)).unwrap(), command);
+        assert_eq!(decode_command(&encode_command(&command)).unwrap(), command);
     }
     for answer in [Ok(Answer::Done), Ok(Answer::Number(NodeId(7))), Err("no".to_string()), Err(String::new())]
     {
-        assert_eq!(decode_answer(&encode_answer(&answer)), answer);
+        assert_eq!(decode_answer(&crate::codec::encode(&answer)), answer);
     }
     decode_answer(&Bytes::new()).unwrap_err();
 }
 
 #[test]
 fn commands_of_a_newer_version_are_rejected() {
-    let unknown = decode_command(Bytes::from(vec![encode_command(&Command::Unseal)[0], 99])).unwrap_err();
-    assert!(unknown.to_string().contains("unknown kind 99"), "{unknown}");
+    let unknown = decode_command(&Bytes::from(vec![encode_command(&Command::Unseal)[0], 99])).unwrap_err();
+    assert!(unknown.to_string().contains("99"), "{unknown}");
+    let with_another_field = [&encode_command(&Command::Leave(NodeId(1)))[..], &[0]].concat();
+    decode_command(&with_another_field).unwrap_err();
+}
+
+/// The encoding is derived, so reordering fields or variants would change it unnoticed.
+#[test]
+fn the_format_of_commands_and_states_never_changes() {
+    let commands = fuzzing::history_seeds();
+    let values = [&commands[..commands.len() - 1], &fuzzing::state_seeds()].concat();
+    insta::assert_snapshot!(crate::codec::hex_lines(&values));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -583,7 +588,7 @@ async fn a_state_of_a_newer_version_stops_the_node_without_a_quarantine() {
     newer_encoding.truncate(newer_encoding.len() - 4);
     newer_encoding[0] += 1;
     newer_encoding.extend(crc32c::crc32c(&newer_encoding).to_le_bytes());
-    let newer_cluster = State { version: CLUSTER_VERSION + 1, ..state.clone() };
+    let newer_cluster = State { version: FIRST_VERSION + 1, ..state.clone() };
     for stored in [Bytes::from(newer_encoding), encode_state(&newer_cluster, 9)] {
         let replica = StoredReplica::new(&BTreeMap::from([("state".into(), stored)]));
         let error = replica.open(Machine::new().0).await.unwrap_err();
@@ -669,7 +674,8 @@ proptest! {
                     prop_assert!(ever.insert(*replica) || held, "{replica} of {id} was reused");
                 }
                 for gone in now.difference(&desired) {
-                    prop_assert!(partition.holders.replicas.contains(gone), "{gone} may still be in {id}");
+                    let never_started = before.waiting.get(id).is_some_and(|old| !old.contains(gone));
+                    prop_assert!(never_started || partition.holders.replicas.contains(gone), "{gone} may still be in {id}");
                 }
                 *now = desired;
             }
@@ -681,7 +687,7 @@ proptest! {
     fn invalid_input_is_an_error_not_a_panic(bytes: Vec<u8>) {
         let mut sealed = bytes.clone();
         sealed.extend(crc32c::crc32c(&bytes).to_le_bytes());
-        let _ = decode_command(Bytes::from(bytes.clone()));
+        let _ = decode_command(&Bytes::from(bytes.clone()));
         let _ = decode_answer(&Bytes::from(bytes));
         let _ = decode_state(Bytes::from(sealed));
     }

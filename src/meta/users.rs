@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use borsh::{BorshDeserialize, BorshSerialize};
 use rushkv_client::token::TokenHash;
 
 use super::limits::check_rules;
@@ -20,7 +21,7 @@ pub const ANONYMOUS: &str = "anonymous";
 const DESCRIBED_RULES_BYTES_MAX: usize = AUDIT_ACTION_BYTES_MAX - NAME_BYTES_MAX - 64;
 
 /// A token of a user. All times are in milliseconds since the Unix epoch.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Token {
     pub hash: TokenHash,
     pub created_at: u64,
@@ -34,7 +35,7 @@ impl Token {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct User {
     pub name: String,
     pub rules: Rules,
@@ -49,7 +50,7 @@ impl User {
 }
 
 /// All users of the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, BorshSerialize, BorshDeserialize)]
 pub struct Users {
     /// Incremented with each change.
     pub revision: u64,
@@ -58,7 +59,7 @@ pub struct Users {
 }
 
 /// A change to a user.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum UserChange {
     Add {
         rules: Rules,

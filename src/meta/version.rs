@@ -7,10 +7,7 @@ use std::collections::BTreeMap;
 use super::command::Command;
 use super::state::{Member, State};
 use crate::types::{Epoch, NodeId};
-
-/// The cluster version that introduced users, the audit log, absent members, moves of single replicas, delayed moves,
-/// and settings that can change at runtime.
-pub const VERSION_2: u32 = 2;
+use crate::version::FIRST_VERSION;
 
 impl Command {
     /// Returns the lowest cluster version that allows this command. A node has to stop if its log contains a command
@@ -30,8 +27,8 @@ impl Command {
             | Command::Seal(_)
             | Command::Unseal
             | Command::Recover(_)
-            | Command::SetVersion { .. } => 1,
-            Command::ChangeUser { .. }
+            | Command::SetVersion { .. }
+            | Command::ChangeUser { .. }
             | Command::SetPresence { .. }
             | Command::MoveReplica { .. }
             | Command::ChangeSetting { .. }
@@ -39,9 +36,8 @@ impl Command {
             | Command::StartMoves(_)
             | Command::Approve
             | Command::Record
-            | Command::ControlMoves(_) => VERSION_2,
-            Command::Planned { command, .. } => command.needed_version(),
-            Command::Audited { command, .. } => VERSION_2.max(command.needed_version()),
+            | Command::ControlMoves(_) => FIRST_VERSION,
+            Command::Planned { command, .. } | Command::Audited { command, .. } => command.needed_version(),
         }
     }
 }
@@ -141,7 +137,7 @@ mod tests {
         let form = CreateCluster {
             cluster_id: "c".into(),
             cluster_name: "rushkv".into(),
-            version: 1,
+            version: FIRST_VERSION,
             replicas: 3,
             partitions: 4,
             members: number_members(["a", "b", "c"].map(member)),
@@ -179,7 +175,7 @@ mod tests {
     fn a_command_is_rejected_below_the_version_that_it_needs() {
         let state = state();
         assert_eq!(state.allows(Command::Leave(NodeId(1)).needed_version()), Ok(()));
-        assert!(state.allows(2).unwrap_err().contains("needs cluster version 2"));
+        assert!(state.allows(3).unwrap_err().contains("needs cluster version 3"));
         assert_eq!(
             State::default().allows(2),
             Ok(()),
@@ -190,8 +186,8 @@ mod tests {
     #[test]
     fn an_outdated_node_is_not_admitted() {
         let mut state = state();
-        assert_eq!(state.admits_version(1), Ok(()));
-        state.version = 2;
-        assert!(state.admits_version(1).unwrap_err().contains("install a newer release"));
+        assert_eq!(state.admits_version(2), Ok(()));
+        state.version = 3;
+        assert!(state.admits_version(2).unwrap_err().contains("install a newer release"));
     }
 }

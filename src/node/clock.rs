@@ -13,8 +13,7 @@ pub(super) fn difference(mut clocks: [(&str, u64); 2]) -> Option<ClusterProblem>
     clocks.sort_unstable_by_key(|(_, time)| *time);
     let [(behind, earlier), (ahead, later)] = clocks;
     let seconds = (later - earlier) / 1000;
-    // Earlier versions don't send their time.
-    (earlier > 0 && seconds > DIFFERENCE_MAX).then(|| ClusterProblem {
+    (seconds > DIFFERENCE_MAX).then(|| ClusterProblem {
         reason: "CLOCKS_DIFFER".into(),
         message: format!(
             "the clock of {ahead} is {seconds} s ahead of the clock of {behind}, so tokens expire too early or too \
@@ -61,7 +60,6 @@ mod tests {
     fn clocks_may_differ_by_a_minute() {
         let hour = 3_600_000;
         assert_eq!(difference([("a", hour), ("b", hour + 60_999)]), None);
-        assert_eq!(difference([("a", hour), ("b", 0)]), None);
         for clocks in [[("a", hour), ("b", 2 * hour)], [("b", 2 * hour), ("a", hour)]] {
             let message = difference(clocks).unwrap().message;
             assert!(message.starts_with("the clock of b is 3600 s ahead of the clock of a"), "{message}");

@@ -4,10 +4,6 @@
 //! - If there is no such command, the version is raised once all nodes have been running for a day.
 //!
 //! An upgrade can therefore be undone for a day, or until someone uses a new feature.
-//!
-//! Request ids, self-healing and drains need the newer version, but never raise it: clients send request ids with every
-//! write, a node that is away can't confirm that it supports the version, and package upgrades drain the node, but must
-//! remain reversible.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -19,8 +15,8 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::membership::local_member::leads;
 use super::{Cluster, Node, unix_ms};
 use crate::error::{Error, Reason, Result};
+use crate::meta;
 use crate::types::NodeId;
-use crate::{dev_build, meta};
 
 /// Timeout for asking the members which cluster versions they support.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -56,7 +52,8 @@ pub(super) async fn run(node: Weak<Node>) {
     loop {
         sleep(CHECK_INTERVAL).await;
         let Some(node) = node.upgrade() else { return };
-        let cluster = node.cluster().filter(|cluster| cluster.check_version(meta::CLUSTER_VERSION).is_err());
+        let cluster =
+            node.cluster().filter(|cluster| cluster.check_version(meta::supported_version()).is_err());
         let is_leader = node.local_member().is_some_and(|local_member| leads(&local_member.meta));
         let Some(cluster) = cluster.filter(|_| is_leader) else { continue };
         let known = node.supported_versions(&cluster.state, UPTIME_MIN).await;
@@ -154,13 +151,12 @@ impl Node {
         let asked = state.members.keys().map(|number| async move {
             if Some(*number) == me {
                 let has_run = has_run_for(uptime_min, self.started_at_unix_ms, unix_ms());
-                return has_run.then_some((*number, dev_build::cluster_version(meta::CLUSTER_VERSION)));
+                return has_run.then_some((*number, meta::supported_version()));
             }
             let answer = self.describe_remote(*number, deadline).await.ok()?;
             let started_at = answer.node.map_or(0, |node| node.started_at_unix_ms);
-            // Older programs, which support only version 1, do not send this field.
-            let newest = answer.cluster_version_max.max(1);
-            has_run_for(uptime_min, started_at, answer.clock_unix_ms).then_some((*number, newest))
+            has_run_for(uptime_min, started_at, answer.clock_unix_ms)
+                .then_some((*number, answer.cluster_version_max))
         });
         join_all(asked).await.into_iter().flatten().collect()
     }
@@ -191,7 +187,7 @@ mod tests {
         let (started_at, day) = (1_800_000_000_000, 24 * 3600 * 1000);
         assert!(!has_run_for(UPTIME_MIN, started_at, started_at + day - 1));
         assert!(has_run_for(UPTIME_MIN, started_at, started_at + day));
-        assert!(!has_run_for(UPTIME_MIN, started_at, 0), "older programs don't send their time");
-        assert!(has_run_for(Duration::ZERO, started_at, 0), "an older member of a new cluster is asked, too");
+        assert!(!has_run_for(UPTIME_MIN, started_at, 0), "the clock was set back");
+        assert!(has_run_for(Duration::ZERO, started_at, 0), "the clock does not matter");
     }
 }

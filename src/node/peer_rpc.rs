@@ -117,8 +117,8 @@ impl Node {
         let answer = self.routing_metrics.count_refusal(answer)?;
         // If the keys have moved, the caller's routing table is outdated. Only this node can name their new partition.
         if let Some(partition) = group.0.checked_sub(1).map(PartitionId)
-            && let Ok(kv::Answer::Moved) = kv::decode_answer(answer.clone())
-            && let Ok(kv::Command::Writes(ops)) = kv::decode_command(command)
+            && let Ok(kv::Answer::Moved) = kv::decode_answer(&answer)
+            && let Ok(kv::Command::Writes(ops)) = kv::decode_command(&command)
         {
             return Err(self.moved_error(partition, ops.iter().map(kv::Op::key)));
         }

@@ -190,7 +190,6 @@ impl Node {
         if !is_new {
             self.user(name)?;
         }
-        self.cluster_at_version(command.needed_version(), deadline).await?;
         let meta::Answer::Users(revision) = self.change_audited(by, &action, command, deadline).await? else {
             return Err(Error::new(Reason::Internal, "group 0 did not return the revision of the users"));
         };

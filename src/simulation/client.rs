@@ -289,7 +289,7 @@ fn send_to(
                 Err(_) => Response::NotExecuted(None),
             },
             Request::Write(op) => {
-                let command = kv::encode_command(&[op]);
+                let command = kv::encode_command(&kv::Command::Writes(vec![op]));
                 let hash = hash_of(&command);
                 match replica.propose_request(command, attempt, deadline).await {
                     Ok(answer) => outcome(group, hash, answer)
@@ -391,7 +391,7 @@ fn answer(key: u64, reply: Reply) -> Answer {
 /// Decodes the response to a write, and checks that an acknowledged write was committed. Returns `None` if the
 /// partition does not know its key range yet.
 fn outcome(group: GroupId, command: u64, answer: Bytes) -> Option<Outcome> {
-    let outcomes = match kv::decode_answer(answer).unwrap() {
+    let outcomes = match kv::decode_answer(&answer).unwrap() {
         kv::Answer::Outcomes(outcomes) => outcomes,
         kv::Answer::Moved => return None,
         refused => unreachable!("unexpected answer: {refused:?}"),

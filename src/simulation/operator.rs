@@ -45,21 +45,12 @@ pub(super) async fn bootstrap_with(nodes: u32, replicas: u32, partitions: u32) {
     let form = CreateCluster {
         cluster_id: "simulated".into(),
         cluster_name: "simulated".into(),
-        version: 1,
+        version: meta::FIRST_VERSION,
         replicas,
         partitions,
         members,
     };
     change(NodeId(1), &Command::CreateCluster(form), REQUEST_TIMEOUT).await.unwrap();
-    // The command is rejected if the cluster changes in the meantime.
-    loop {
-        let epoch = sim().meta(NodeId(1)).expect("the node is running").state.borrow().epoch;
-        let raise = Command::SetVersion { version: meta::CLUSTER_VERSION, epoch };
-        if change(NodeId(1), &raise, REQUEST_TIMEOUT).await.is_ok() {
-            return;
-        }
-        sleep(Duration::from_millis(50)).await;
-    }
 }
 
 /// Adds a user, and then adds a node and removes another one in random order.
@@ -118,7 +109,7 @@ async fn join(rng: &Rng, recovers_prefix: bool) {
         name,
         zone: String::new(),
         weight: 1,
-        version_max: meta::CLUSTER_VERSION,
+        version_max: meta::FIRST_VERSION,
     };
     let Answer::Number(id) = propose(rng, Command::Join(join)).await else {
         panic!("a join must return a node number");

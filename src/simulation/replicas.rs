@@ -92,7 +92,7 @@ impl Process {
             if status.role == Role::Leader {
                 let deadline = Instant::now() + REQUEST_TIMEOUT;
                 // If this fails, the next iteration tries again.
-                let _ = group.propose(kv::encode_assign(&range), deadline).await;
+                let _ = group.propose(kv::encode_command(&kv::Command::Assign(range)), deadline).await;
             }
         }
         is_incomplete

@@ -15,14 +15,10 @@ use crate::hint::START_OVER;
 use crate::{crash_point, disk};
 
 /// The version of the directory layout that this program writes, and the newest one that it can read.
-pub const FORMAT_VERSION: u32 = 3;
+pub const FORMAT_VERSION: u32 = 4;
 
 /// Name of the file that identifies the directory and its format.
 const VERSION: &str = "VERSION";
-
-/// Development versions wrote this file instead of `VERSION`. They hashed keys differently, so most keys would not be
-/// found if such a directory were opened.
-const DEVELOPMENT_VERSION: &str = "FORMAT";
 
 const LOCK: &str = "LOCK";
 /// This file exists while the directory is being created. If a node starts and finds this file but no `VERSION` file,
@@ -78,7 +74,6 @@ impl DataDir {
         let context = Context { path, engine: Kind::Fjall };
         let text = read(&path.join(VERSION)).map_err(|error| context.io("reading VERSION", error))?;
         let Some(text) = text else {
-            context.refuse_development(&context.names()?)?;
             return Err(context.refused("is not a data directory: it has no file VERSION"));
         };
         let format = parse(&text).map_err(|problem| context.corrupt(&problem))?;
@@ -291,23 +286,11 @@ impl Context<'_> {
         Ok(names)
     }
 
-    fn refuse_development(&self, names: &[String]) -> Result<()> {
-        match names.iter().any(|name| name == DEVELOPMENT_VERSION) {
-            true => Err(self.refused(
-                "was written by a development version of rushkv; export its records with `rushkv-cli export` of that \
-                 version, start with an empty directory, and import them",
-            )),
-            false => Ok(()),
-        }
-    }
-
     /// Returns an error if the directory contains files that RushKV did not create. A directory with a `VERSION` file
     /// is accepted, and so is one whose creation was interrupted. Apart from creating a missing directory, nothing is
     /// written before this check.
     fn refuse_foreign(&self) -> Result<()> {
         let names = self.names()?;
-        // Check this first, even if `CREATING` exists: files from a development version must not be deleted.
-        self.refuse_development(&names)?;
         if names.iter().any(|name| name == VERSION || name == CREATING) {
             return Ok(());
         }

@@ -42,9 +42,7 @@ pub async fn expire_together(keys: usize, nodes: usize) {
     let cluster = Cluster::start(nodes, "fjall").await;
     let addresses: Vec<String> = cluster.nodes.iter().map(Daemon::address).collect();
     let client = Client::builder().endpoint(&addresses.join(",")).timeout(WAIT_MAX).build().unwrap();
-    // The first key with a time to live raises the cluster version.
     let later = Instant::now() + Duration::from_hours(1);
-    write(&client, 1, later).await;
     // Write a tenth of the keys first, to estimate how long it takes to write all of them.
     let started = Instant::now();
     write(&client, keys.div_ceil(10), later).await;

@@ -116,8 +116,6 @@ async fn a_repeated_write_takes_effect_once() {
     let dir = tempfile::tempdir().unwrap();
     let node = TestNode::start(dir.path(), ENGINES[0]).await;
     let mut kv = kv(&node).await;
-    // A put with a time to live raises the cluster version to the one that request ids need.
-    kv.put(v1::PutRequest { ttl_ms: 1000, ..put("expiring", "v") }).await.unwrap();
     let write = |value: &'static str, known_revision| {
         let request_id = Bytes::from_static(b"0123456789abcdef");
         v1::PutRequest { request_id, known_revision, ..put("k", value) }

@@ -97,27 +97,6 @@ fn older_format_is_rejected() {
     assert!(message.contains("older rushkv (format 1") && message.contains("export"), "{message}");
 }
 
-/// `tests/fixtures/data-dir/README.md` describes how the fixture was created.
-#[test]
-fn development_format_is_rejected_without_changes() {
-    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/data-dir/development");
-    let root = tempfile::tempdir().unwrap();
-    for name in files(&fixture) {
-        if fixture.join(&name).is_file() {
-            fs::copy(fixture.join(&name), root.path().join(&name)).unwrap();
-        }
-    }
-    let before = files(root.path());
-    assert!(before.contains(&"FORMAT".to_string()), "{before:?}");
-    let existing = DataDir::open_existing(root.path()).unwrap_err().to_string();
-    for message in [refusal(root.path(), Kind::Fjall), refusal(root.path(), Kind::Sled), existing] {
-        assert!(message.contains("a development version of rushkv; export its records"), "{message}");
-    }
-    assert_eq!(files(root.path()), before);
-    fs::write(root.path().join("CREATING"), b"").unwrap();
-    refusal(root.path(), Kind::Fjall);
-}
-
 #[test]
 fn corrupted_version_file_is_detected() {
     let root = tempfile::tempdir().unwrap();

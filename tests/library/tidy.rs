@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 /// describes them.
 const LAYERS: &[&[&str]] = &[
     &["codec", "crash_point", "dev_build", "disk", "proto", "runtime", "hint"],
-    &["access"],
+    &["access", "version"],
     &["wal", "storage", "placement", "metrics", "tls"],
     &["raft"],
     &["transport"],

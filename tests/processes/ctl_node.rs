@@ -9,17 +9,6 @@ fn json(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))
 }
 
-fn await_newest_version(node: &Node) {
-    let started = Instant::now();
-    loop {
-        let info = json(&ok(ctl(node, &["cluster", "info", "-o", "json"])));
-        if info["cluster_version"] == 2 {
-            return;
-        }
-        assert!(started.elapsed() < START_TIMEOUT, "{info}");
-    }
-}
-
 #[test]
 fn single_node_cluster_is_described() {
     let mut node = Node::start();
@@ -61,7 +50,8 @@ fn single_node_cluster_is_described() {
 
 #[test]
 fn a_new_cluster_gets_the_newest_version() {
-    await_newest_version(&Node::start());
+    let info = json(&ok(ctl(&Node::start(), &["cluster", "info", "-o", "json"])));
+    assert_eq!(info["cluster_version"], 2, "{info}");
 }
 
 #[test]
@@ -98,8 +88,6 @@ fn settings_change_while_the_node_is_running() {
 #[test]
 fn a_drained_node_is_healthy() {
     let node = Node::start();
-    // A drain needs the newest cluster version, but does not raise it.
-    await_newest_version(&node);
     let started = Instant::now();
     // No other node can take over the partitions, so the node must not be restarted.
     let (exit, out, err) = parts(ctl(&node, &["node", "drain", "node1"]));

@@ -55,17 +55,9 @@ fn number(variable: &str, default: u64) -> u64 {
     std::env::var(variable).map_or(default, |text| text.parse().expect("the variable is a whole number"))
 }
 
-/// Returns a client, once the cluster recognizes repeated writes.
-async fn connect(cluster: &Cluster) -> Client {
+fn connect(cluster: &Cluster) -> Client {
     let addresses: Vec<String> = cluster.nodes.iter().map(Daemon::address).collect();
-    let client =
-        Client::builder().endpoint(&addresses.join(",")).timeout(scaled(CALL_TIMEOUT)).build().unwrap();
-    let started = Instant::now();
-    while client.cluster_info().await.unwrap().cluster_version < 2 {
-        assert!(started.elapsed() < scaled(WAIT_MAX), "the cluster version does not rise");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    client
+    Client::builder().endpoint(&addresses.join(",")).timeout(scaled(CALL_TIMEOUT)).build().unwrap()
 }
 
 /// The data that is written once, and read again at the end.
@@ -327,7 +319,7 @@ async fn make_every_change(network: &Network) {
     println!("RUSHKV_SEED={seed}");
     let hosts = network.hosts().map(|host| (network.namespace(host), network.address(host))).collect();
     let cluster = Cluster::start_with(hosts, 5, "fjall", prepare).await;
-    let client = connect(&cluster).await;
+    let client = connect(&cluster);
     let data = Dataset::write(&client, mib).await;
     let writes = u32::try_from(number("RUSHKV_TOPOLOGY_WRITES", 200)).unwrap();
     let load = SteadyLoad::start(&client, writes);
@@ -412,7 +404,7 @@ fn data_survives_every_change_under_faults() {
 async fn three_nodes_wait_for_one_that_is_away() {
     let prepare = |node: Daemon| node.env(REPLACE_AFTER, "5s");
     let mut cluster = Cluster::start_with(Vec::new(), 3, "sled", prepare).await;
-    let client = connect(&cluster).await;
+    let client = connect(&cluster);
     let data = Dataset::write(&client, 4).await;
     let load = SteadyLoad::start(&client, 50);
     let before = voters(&client).await.unwrap();

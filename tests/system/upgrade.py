@@ -1,13 +1,11 @@
 #!/usr/bin/env python3
-"""Tests a rolling upgrade: three nodes of an earlier version are restarted one by one with the current version, under a
-checked load.
+"""Tests a rolling upgrade: three nodes are restarted one by one with the next release, under a checked load.
 
-There is no earlier release yet. A development build stands in for it, and reports that it supports only cluster version 1.
+There is no next release yet. A development build stands in for it: it supports one more cluster version, which writes to
+keys that start with `next-release` need.
 """
 
-import concurrent.futures
 import contextlib
-import itertools
 import json
 import os
 import pathlib
@@ -16,7 +14,6 @@ import signal
 import subprocess
 import sys
 import tempfile
-import threading
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parent))
 from harness import REPO, Failed, Node, binary, check, finish, free_port, note, poll, run
@@ -25,16 +22,16 @@ BUILD_SECONDS = 1800
 OPEN = "security.insecure=true"
 
 
-def earlier_daemon(scratch):
-    """Return a daemon that acts as the earlier version."""
+def next_daemon(scratch):
+    """Return a daemon that acts as the next release."""
     daemon = binary("rushkv")
     # Only a development build has crash points.
     if b"RUSHKV_CRASH_AT" not in daemon.read_bytes():
         target = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", REPO / "target"))
         run([os.environ.get("CARGO", "cargo"), "build", "--locked", "--bin", "rushkv"], timeout=BUILD_SECONDS, cwd=REPO)
         daemon = target / "debug/rushkv"
-    program = pathlib.Path(scratch) / "earlier"
-    program.write_text(f'#!/bin/sh\nRUSHKV_PRETEND_VERSION=1 exec {shlex.quote(str(daemon))} "$@"\n', encoding="utf-8")
+    program = pathlib.Path(scratch) / "next"
+    program.write_text(f'#!/bin/sh\nRUSHKV_NEXT_RELEASE=1 exec {shlex.quote(str(daemon))} "$@"\n', encoding="utf-8")
     program.chmod(0o755)
     return program
 
@@ -82,30 +79,14 @@ class Cluster:
     def cli(self, *words, **options):
         return run([binary("rushkv-cli"), "--server", self.servers, *words], env=self.env, **options)
 
-    def put_with_ttl(self, port):
-        """Send a put with a time to live to one node. Return whether the cluster accepts it."""
+    def version(self):
+        return json.loads(self.ctl("cluster", "info", "-o", "json").stdout)["cluster_version"]
+
+    def put_new_feature(self, port):
+        """Send a put that needs the next cluster version to one node. Return whether it succeeds."""
         cli = [binary("rushkv-cli"), "--server", f"127.0.0.1:{port}"]
-        # The exit codes 5 and 6 mean that the node or the leader was restarting.
-        return run([*cli, "put", "expiring", "v", "--ttl", "1h"], ok=(0, 4, 5, 6), env=self.env).returncode == 0
+        return run([*cli, "put", "next-release", "v"], ok=(0, 4), env=self.env).returncode == 0
 
-    @contextlib.contextmanager
-    def puts_with_ttl(self):
-        """Send puts with a time to live until the block ends. Yield a list, which receives the result of each."""
-        accepted, is_over = [], threading.Event()
-
-        def put():
-            # Start with the node that is upgraded last.
-            ports = itertools.cycle(reversed(self.ports))
-            while not is_over.wait(0.1):
-                accepted.append(self.put_with_ttl(next(ports)))
-
-        with concurrent.futures.ThreadPoolExecutor() as threads:
-            puts = threads.submit(put)
-            try:
-                yield accepted
-            finally:
-                is_over.set()
-            puts.result()
 
 
 class Load:
@@ -141,42 +122,33 @@ class Load:
 def main():
     with contextlib.ExitStack() as stack:
         scratch = stack.enter_context(tempfile.TemporaryDirectory(prefix="rushkv-upgrade-", dir="/var/tmp"))
-        with check("the earlier version can be built", needed=True):
-            earlier = earlier_daemon(scratch)
-        cluster = stack.enter_context(Cluster(scratch, earlier, OPEN))
-        with check("the earlier version serves", needed=True):
+        with check("the next release can be built", needed=True):
+            programs = {"current": binary("rushkv"), "next": next_daemon(scratch)}
+        cluster = stack.enter_context(Cluster(scratch, programs["current"], OPEN))
+        with check("the current release serves", needed=True):
             cluster.await_healthy()
             cluster.cli("put", "before", "the upgrade")
+            version = cluster.version()
         load = stack.enter_context(Load(cluster, "load/"))
 
-        def replace(number, version):
-            cluster.replace(number, binary("rushkv") if version == "current" else earlier, OPEN)
-
-        with check("node1 restarts with the current version", needed=True):
-            replace(0, "current")
-        # Returning to the earlier version must work until a command needs the current one.
-        for version in ("current", "earlier", "current"):
-            with check(f"node2 restarts with the {version} version, and no time to live is accepted", needed=True):
-                with cluster.puts_with_ttl() as accepted:
-                    replace(1, version)
-                if not accepted or any(accepted):
-                    raise Failed(f"{sum(accepted)} of {len(accepted)} puts were accepted without the support of node3")
-        with check("node3 restarts with the current version", needed=True):
-            replace(2, "current")
+        # Returning to the current release must work until a command needs the next one.
+        for number, release in ((0, "next"), (1, "next"), (1, "current"), (1, "next")):
+            with check(f"node{number + 1} restarts with the {release} release, whose feature is refused", needed=True):
+                cluster.replace(number, programs[release], OPEN)
+                if cluster.put_new_feature(cluster.ports[0]):
+                    raise Failed("the put was accepted without the support of node3")
         with check("neither the upgrade nor a drain raises the cluster version", needed=True):
-            # Package upgrades drain the node, and continue if the drain is rejected.
-            cluster.ctl("node", "drain", "node1", ok=(4,))
-            info = json.loads(cluster.ctl("cluster", "info", "-o", "json").stdout)
-            if info["cluster_version"] != 1:
-                raise Failed(f"{info}")
-        with check("node3 restarts with the earlier version", needed=True):
-            replace(2, "earlier")
-        with check("keys can expire as soon as all nodes have the current version"):
-            with cluster.puts_with_ttl() as accepted:
-                replace(2, "current")
-                poll("the cluster accepts a time to live", lambda: any(accepted), 60)
-            if cluster.cli("ttl", "expiring").stdout.strip() == "none":
-                raise Failed("the time to live had no effect")
+            cluster.replace(2, programs["next"], OPEN)
+            cluster.ctl("node", "drain", "node1")
+            cluster.ctl("node", "undrain", "node1")
+            if cluster.version() != version:
+                raise Failed(f"the version is {cluster.version()}")
+        with check("node3 restarts with the current release", needed=True):
+            cluster.replace(2, programs["current"], OPEN)
+        with check("the feature works as soon as all nodes have the next release"):
+            cluster.replace(2, programs["next"], OPEN)
+            poll("the cluster accepts the put", lambda: cluster.put_new_feature(cluster.ports[0]), 60)
+            poll("the cluster version is raised", lambda: cluster.version() == version + 1, 60)
         with check("data written before the upgrade is there"):
             if (found := cluster.cli("get", "before").stdout.rstrip("\n")) != "the upgrade":
                 raise Failed(repr(found))

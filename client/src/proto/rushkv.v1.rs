@@ -1556,7 +1556,7 @@ pub struct Topology {
     pub partitions: ::prost::alloc::vec::Vec<Partition>,
     #[prost(string, tag = "4")]
     pub cluster_id: ::prost::alloc::string::String,
-    /// From version 2 on, the applied_index of a partition can be the known_revision of writes (see kv.proto).
+    /// The cluster version, which determines the features that may be used.
     #[prost(uint32, tag = "5")]
     pub cluster_version: u32,
 }

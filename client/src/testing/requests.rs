@@ -1,4 +1,4 @@
-//! Recognizes repeated writes, like current nodes.
+//! Recognizes repeated writes, like a node.
 
 use std::any::Any;
 use std::collections::HashMap;
@@ -14,7 +14,7 @@ use crate::rpc::KnownRevision;
 /// The responses to earlier requests.
 #[derive(Default)]
 pub struct Requests {
-    /// Whether request ids have an effect. Nodes of earlier releases ignore them.
+    /// Whether request ids have an effect. Without them, tests can count attempts more easily.
     pub are_recognized: AtomicBool,
     responses: Mutex<HashMap<Bytes, Box<dyn Any + Send>>>,
 }

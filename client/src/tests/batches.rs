@@ -199,7 +199,7 @@ async fn an_invalid_batch_is_rejected_before_sending() {
 #[tokio::test]
 async fn a_failed_part_does_not_affect_the_others() {
     let failing = Fake::with(Box::new(|call, _| match call {
-        "batch_write" => Act::ExecuteThenFail(status(Reason::OutcomeUnknown)),
+        "batch_write" => Act::ExecuteThenFail(status(Reason::Internal)),
         "batch_get" => Act::Fail(status(Reason::Internal)),
         _ => Act::Work,
     }));
@@ -217,7 +217,7 @@ async fn a_failed_part_does_not_affect_the_others() {
             Ok(_) => assert!(done.contains(op.key())),
             Err(error) => {
                 assert!(of_failing.contains(op.key()));
-                assert_eq!(error.reason, Reason::OutcomeUnknown);
+                assert_eq!(error.happened(), crate::error::Happened::Unknown);
             }
         }
     }

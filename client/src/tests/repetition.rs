@@ -27,34 +27,6 @@ async fn a_write_takes_effect_once_although_responses_are_lost() {
 }
 
 #[tokio::test]
-async fn a_time_to_live_is_never_sent_to_an_older_release() {
-    let old = Fake::with(Box::new(|call, _| match call {
-        "touch" => Act::Fail(Status::unimplemented("")),
-        _ => Act::Work,
-    }))
-    .await;
-    let client = client(&old.address);
-    let (precondition, ttl) = (Precondition::None, Some(Duration::from_secs(60)));
-    let put = client.put_with("k", "v", PutOptions { precondition, ttl }).await;
-    assert_eq!(put.unwrap_err().reason, Reason::ClusterRefused);
-    let ops =
-        [WriteOp::put("a", "v"), WriteOp::Put { key: "k".into(), value: "v".into(), precondition, ttl }];
-    assert_eq!(client.batch_write(&ops).await.unwrap_err().reason, Reason::ClusterRefused);
-    assert!(old.state.records.lock().is_empty());
-    client.put("k", "v").await.unwrap();
-}
-
-#[tokio::test]
-async fn the_check_for_expiry_needs_no_additional_round_trip() {
-    let fake = losing_responses(&[]).await;
-    let client = client(&fake.address);
-    let options = PutOptions { ttl: Some(Duration::from_secs(60)), ..PutOptions::default() };
-    client.put_with("a", "v", options).await.unwrap();
-    client.put_with("b", "v", options).await.unwrap();
-    assert_eq!(fake.calls(), ["touch", "put", "put"]);
-}
-
-#[tokio::test]
 async fn a_batch_takes_effect_once_although_its_response_is_lost() {
     let fake = losing_responses(&[1]).await;
     let add =

@@ -13,6 +13,7 @@ const SCHEME: &[u8] = b"bearer ";
 
 /// The SHA-256 hash of a token. Hashes are compared in constant time.
 #[derive(Clone, Copy)]
+#[cfg_attr(feature = "server", derive(borsh::BorshSerialize, borsh::BorshDeserialize))]
 pub struct TokenHash([u8; 32]);
 
 impl Token {

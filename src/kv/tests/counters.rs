@@ -62,7 +62,11 @@ fn a_create_revision_identifies_a_key_until_it_is_deleted() {
     let mut bench = Bench::new(Kind::Memory);
     let mut machine = Machine::new(true);
     bench.load(&mut machine, false);
-    bench.apply(&mut machine, 0, encode_assign(&Assignment { revision_base: 100, ..WHOLE }));
+    bench.apply(
+        &mut machine,
+        0,
+        encode_command(&Command::Assign(Assignment { revision_base: 100, ..WHOLE })),
+    );
     let mut run = |index, op| run(&mut bench, &mut machine, index, &[op]).remove(0);
     assert_eq!(run(1, put("k", "first", Absent)), Outcome::Put { version: 1, revision: 101 });
     assert_eq!(run(2, put("k", "again", None)), Outcome::Put { version: 2, revision: 102 });

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 
 use super::*;
-use crate::kv::codec::{Stored, decode_stored, encode_removal};
+use crate::kv::codec::{Stored, decode_stored};
 use crate::kv::expiry::{Due, Progress, find_expired, index_key, index_value};
 use crate::raft::Group;
 
@@ -23,7 +23,7 @@ pub(super) fn resolve(bench: &Bench, command: Bytes) -> Bytes {
         return command;
     }
     let due = find_expired(&bench.space(), bench.time.unwrap(), index_key(0, b""), 1).unwrap();
-    encode_removal(&due.expired)
+    encode_command(&Command::RemoveExpired(due.expired.clone()))
 }
 
 /// Returns whether the expiry index contains every record that expires.
@@ -123,11 +123,12 @@ fn a_stamp_from_before_the_first_assignment_does_not_make_a_replay_fail() {
     let mut machine = Machine::new(false);
     bench.load(&mut machine, false);
     bench.time = Some(1000);
-    let early = bench.apply(&mut machine, 3, encode_command(&[put_for(10, Precondition::None)]));
-    assert_eq!(decode_answer(early).unwrap(), Answer::Moved);
+    let early =
+        bench.apply(&mut machine, 3, encode_command(&Command::Writes(vec![put_for(10, Precondition::None)])));
+    assert_eq!(decode_answer(&early).unwrap(), Answer::Moved);
     let mut machine = Machine::new(false);
     bench.load(&mut machine, true);
-    bench.apply(&mut machine, 4, encode_assign(&WHOLE));
+    bench.apply(&mut machine, 4, encode_command(&Command::Assign(WHOLE)));
     run(&mut bench, &mut machine, 5, &[put_for(10, Precondition::None)]);
     assert_eq!(read(&bench), Some((1, 10)));
 }
@@ -159,7 +160,10 @@ fn expired_records_are_removed_in_the_order_of_their_expiry() {
     assert_eq!(find(&bench, 1021, index_key(1010, b"k2")).expired, due.expired[1..]);
 
     bench.time = Some(1021);
-    assert_eq!(bench.apply(&mut machine, 2, encode_removal(&due.expired)), "");
+    assert_eq!(
+        bench.apply(&mut machine, 2, encode_command(&Command::RemoveExpired(due.expired.clone()))),
+        crate::codec::encode(&Answer::Done)
+    );
     assert_eq!((machine.totals().keys(), machine.totals().expiring_keys()), (2, 1));
     let keys: Vec<Bytes> = bench.raw().into_keys().filter(|key| key.starts_with(b"r")).collect();
     assert_eq!(keys, ["rk0", "rk1"]);
@@ -259,7 +263,7 @@ fn a_removal_keeps_records_that_were_written_again() {
         Op::Put { key: "k1".into(), value: "new".into(), precondition: Precondition::None, ttl_ms: 10 },
     ];
     run(&mut bench, &mut machine, 2, &again);
-    bench.apply(&mut machine, 3, encode_removal(&due));
+    bench.apply(&mut machine, 3, encode_command(&Command::RemoveExpired(due.clone())));
     assert_eq!(records(&bench).into_keys().collect::<Vec<Bytes>>(), ["k0", "k1"]);
     assert!(is_indexed(&bench));
 }
@@ -269,8 +273,12 @@ fn a_halted_partition_removes_nothing() {
     let (mut bench, mut machine) = machine_with_ttls(&[10]);
     let due = find_expired(&bench.space(), 1011, index_key(0, b""), 1).unwrap().expired;
     bench.time = Some(1011);
-    bench.apply(&mut machine, 2, encode_verdict(&Verdict::NoMajority { mark: 1 }));
-    assert_eq!(decode_answer(bench.apply(&mut machine, 3, encode_removal(&due))).unwrap(), Answer::Halted);
+    bench.apply(&mut machine, 2, encode_command(&Command::Verdict(Verdict::NoMajority { mark: 1 })));
+    assert_eq!(
+        decode_answer(&bench.apply(&mut machine, 3, encode_command(&Command::RemoveExpired(due.clone()))))
+            .unwrap(),
+        Answer::Halted
+    );
     assert_eq!(machine.totals().expiring_keys(), 1);
 }
 
@@ -281,9 +289,9 @@ fn the_time_of_a_halted_partition_stands_still() {
     let totals = machine.totals();
     let is_running = || totals.clock.wait_until_running().now_or_never().is_some();
     assert!(is_running());
-    bench.apply(&mut machine, 2, encode_verdict(&Verdict::NoMajority { mark: 1 }));
+    bench.apply(&mut machine, 2, encode_command(&Command::Verdict(Verdict::NoMajority { mark: 1 })));
     assert!(!is_running());
-    bench.apply(&mut machine, 3, encode_verdict(&Verdict::Majority { mark: 1, hash: 0 }));
+    bench.apply(&mut machine, 3, encode_command(&Command::Verdict(Verdict::Majority { mark: 1, hash: 0 })));
     assert!(is_running());
 }
 
@@ -304,7 +312,9 @@ async fn the_time_of_a_suspect_leader_stands_still() {
     let replica = StoredReplica::new(&bench.raw());
     let (group, totals) = start(&replica).await;
     let deadline = Instant::now() + Duration::from_secs(30);
-    while let Err(ProposeError::NotLeader { .. }) = group.propose(encode_mark_command(), deadline).await {
+    while let Err(ProposeError::NotLeader { .. }) =
+        group.propose(encode_command(&Command::Mark), deadline).await
+    {
         sleep(Duration::from_millis(5)).await;
     }
     group.mark_suspect(&group.stale().unwrap(), "a test").await.unwrap();

@@ -276,12 +276,12 @@ fn only_the_first_of_two_changes_with_the_same_basis_takes_effect() {
     let before = state.clone();
     assert_eq!((state.apply(leave(4)), &state), (Ok(Answer::Done), &before), "a repetition has no effect");
     let nested = Command::Planned { basis, command: Box::new(leave(4)) };
-    assert_eq!(decode_command(encode_command(&leave(4))), Ok(leave(4)));
-    decode_command(encode_command(&nested)).unwrap_err();
+    assert_eq!(decode_command(&encode_command(&leave(4))), Ok(leave(4)));
+    decode_command(&encode_command(&nested)).unwrap_err();
 }
 
 #[test]
-fn commands_for_moves_round_trip_and_need_version_2() {
+fn commands_for_moves_round_trip() {
     for command in [
         Command::SetWeight { number: NodeId(3), weight: 7 },
         Command::StartMoves(vec![PartitionId(9), PartitionId(1)]),
@@ -290,8 +290,8 @@ fn commands_for_moves_round_trip_and_need_version_2() {
         Command::ControlMoves(MoveControl::Cancel(Epoch(9))),
         Command::ControlMoves(MoveControl::Rebalance),
     ] {
-        assert_eq!(decode_command(encode_command(&command)).unwrap(), command);
-        assert_eq!((command.needed_version(), check_bounds(&command)), (VERSION_2, Ok(())));
+        assert_eq!(decode_command(&encode_command(&command)).unwrap(), command);
+        assert_eq!(check_bounds(&command), Ok(()));
     }
     assert!(check_bounds(&Command::StartMoves(vec![PartitionId(0); 4097])).is_err());
 }

@@ -7,8 +7,6 @@ pub(super) fn cluster(names: &[&str], replicas: u32) -> State {
     let mut state = State::default();
     let form = CreateCluster { replicas, ..form("a", names) };
     apply(&mut state, Command::CreateCluster(form)).unwrap();
-    let raise = Command::SetVersion { version: CLUSTER_VERSION, epoch: state.epoch };
-    apply(&mut state, raise).unwrap();
     reconcile_all(&mut state);
     state
 }
@@ -147,8 +145,7 @@ fn a_presence_changes_only_if_it_is_the_expected_one() {
         change(Some(Presence::Lost), Presence::Present),
         move_replica(PartitionId(3), 1, 2),
     ] {
-        assert_eq!(decode_command(encode_command(&command)).unwrap(), command);
-        assert_eq!(command.needed_version(), VERSION_2);
+        assert_eq!(decode_command(&encode_command(&command)).unwrap(), command);
     }
 }
 

@@ -4,8 +4,6 @@ use super::*;
 
 fn cluster(names: &[&str]) -> State {
     let mut state = new_cluster(names);
-    let raise = Command::SetVersion { version: CLUSTER_VERSION, epoch: state.epoch };
-    apply(&mut state, raise).unwrap();
     reconcile_all(&mut state);
     state
 }
@@ -32,7 +30,7 @@ fn a_setting_changes_only_from_the_expected_value() {
     assert_eq!((state.setting(setting), state.audit_log.len()), (Some(0), 1));
     assert_eq!(decode_state(encode_state(&state, 9)).unwrap(), (state.clone(), 9));
     for command in [change(setting, None, 0), change(Setting::Replicas, Some(3), 5)] {
-        assert_eq!(decode_command(encode_command(&command)).unwrap(), command);
+        assert_eq!(decode_command(&encode_command(&command)).unwrap(), command);
         assert_eq!(check_bounds(&command), Ok(()));
     }
     assert!(

@@ -9,12 +9,8 @@ use crate::limits::{
     USERS_MAX,
 };
 
-/// Creates a cluster whose version allows users.
 fn cluster_with_users() -> State {
-    let mut state = new_cluster(&["a", "b"]);
-    let raise = Command::SetVersion { version: CLUSTER_VERSION, epoch: state.epoch };
-    apply(&mut state, raise).unwrap();
-    state
+    new_cluster(&["a", "b"])
 }
 
 fn rules(texts: &[&str]) -> Rules {
@@ -260,38 +256,23 @@ fn commands_about_users_round_trip() {
         UserChange::RevokeToken(hash(1)),
     ] {
         let command = Command::ChangeUser { name: "app".into(), change };
-        assert_eq!(decode_command(encode_command(&command)).unwrap(), command);
+        assert_eq!(decode_command(&encode_command(&command)).unwrap(), command);
         let command = audited(1 << 40, "alice", command);
-        assert_eq!(decode_command(encode_command(&command)).unwrap(), command);
+        assert_eq!(decode_command(&encode_command(&command)).unwrap(), command);
         let nested = audited(1, "alice", command);
-        assert!(decode_command(encode_command(&nested)).unwrap_err().to_string().contains("unknown kind"));
+        assert!(
+            decode_command(&encode_command(&nested)).unwrap_err().to_string().contains("nested too deeply")
+        );
     }
-    assert_eq!(decode_answer(&encode_answer(&Ok(Answer::Users(7)))), Ok(Answer::Users(7)));
+    assert_eq!(
+        decode_answer(&crate::codec::encode(&Ok::<_, String>(Answer::Users(7)))),
+        Ok(Answer::Users(7))
+    );
 }
 
-/// The state of a single-node cluster of version 1, as encoded by programs that don't support users.
-const VERSION_1: &str = "\
-    010900000000000000010000006106000000727573686b760100000001000000000000000100000002000000010000000100\
-    0000010000007806000000783a383038300000000000000000000000000100000000000000090000006469736b206f662078\
-    0000000000000000000000000001000000010000000100000001000000010000000000000000000000000000000100000000\
-    0000000100010000000100000001000000010000000100000001000000000000000000000001000000010000000100000001\
-    000000010000000100000000000000000000001b73027d";
-
 #[test]
-fn older_programs_can_read_the_state_until_the_cluster_version_is_raised() {
-    let digits = |at: usize| u8::from_str_radix(&VERSION_1[at..at + 2], 16).unwrap();
-    let stored: Vec<u8> = (0..VERSION_1.len()).step_by(2).map(digits).collect();
-    let (mut state, revision) = decode_state(stored.clone().into()).unwrap();
-    let form = CreateCluster { partitions: 1, replicas: 1, ..form("a", &["x"]) };
-    let mut created = State::default();
-    created.apply(Command::CreateCluster(form)).unwrap();
-    assert_eq!((&state, revision), (&created, 9));
-    assert_eq!(encode_state(&state, revision), stored);
-
-    assert_rejected(&mut state, add("app", 1), "needs cluster version 2");
-    assert_rejected(&mut state, audited(1, "alice", Command::Leave(NodeId(1))), "needs cluster version 2");
-    let raise = Command::SetVersion { version: 2, epoch: state.epoch };
-    apply(&mut state, raise).unwrap();
+fn a_state_with_users_round_trips() {
+    let mut state = new_cluster(&["x"]);
     apply(&mut state, audited(1, "alice", add("app", 1))).unwrap();
     apply(&mut state, add_token("app", Token { expires_at: Some(9), ..token(2, 1) }, None)).unwrap();
     assert_eq!(decode_state(encode_state(&state, 10)).unwrap(), (state.clone(), 10));

@@ -28,7 +28,7 @@ use crate::proto::v1;
 use crate::proto::v1::Member;
 use crate::transport::{Kind, PROTOCOL_MAX, PROTOCOL_MIN};
 use crate::types::NodeId;
-use crate::{crash_point, dev_build, meta, transport};
+use crate::{crash_point, meta, transport};
 
 /// Interval between rounds of `Hello` requests.
 pub(in crate::node) const HELLO_INTERVAL: Duration = Duration::from_millis(300);
@@ -59,7 +59,7 @@ pub(in crate::node) async fn run(node: Weak<Node>) {
             Err(error) => node.set_waiting_for(format!("the next attempt: {error}")),
         }
         drop(node);
-        sleep(dev_build::pause(HELLO_INTERVAL)).await;
+        sleep(crate::dev_build::pause(HELLO_INTERVAL)).await;
     }
     peer_check::run(node, channels).await;
 }
@@ -87,7 +87,7 @@ impl Node {
             weight: self.options.weight,
             impairment: self.impairment.level(),
             disk_id: self.data_dir.disk_id().to_string(),
-            cluster_version_max: dev_build::cluster_version(meta::CLUSTER_VERSION),
+            cluster_version_max: meta::supported_version(),
         }
     }
 
@@ -257,7 +257,7 @@ impl Node {
             None => (None, vec![self.own_member()]),
         };
         let settings = settings.unwrap_or_else(|| self.settings());
-        let version = members.iter().map(|one| one.cluster_version_max).min().unwrap_or(1);
+        let version = members.iter().map(|one| one.cluster_version_max).min().unwrap_or(meta::FIRST_VERSION);
         let members = members.into_iter().map(|one| (NodeId(one.number), member(one)));
         meta::CreateCluster {
             cluster_id: local_member.identity.cluster_id.clone(),

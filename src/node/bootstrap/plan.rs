@@ -323,7 +323,7 @@ mod tests {
                 update_number: 0,
                 impairment: 0,
                 number: 0,
-                cluster_version_max: 1,
+                cluster_version_max: crate::meta::FIRST_VERSION,
                 name: name.into(),
                 address: format!("{name}:8080"),
                 zone: "default".into(),

@@ -143,9 +143,12 @@ impl Node {
         crash_point::reached("dissolve.sealed");
         let mut is_written = false;
         for id in state.partitions.keys() {
-            let answer =
-                self.propose_to(id.group(), kv::encode_seal(), Instant::now() + STEP_TIMEOUT).await?;
-            is_written |= kv::decode_seal_response(&answer).map_err(|error| internal(*id, &error))?;
+            let answer = self
+                .propose_to(id.group(), kv::encode_command(&kv::Command::Seal), Instant::now() + STEP_TIMEOUT)
+                .await?;
+            // Any other response counts as written, which keeps the cluster.
+            is_written |= kv::decode_answer(&answer).map_err(|error| internal(*id, &error))?
+                != kv::Answer::WasWritten(false);
         }
         crash_point::reached("dissolve.partitions-sealed");
         let refusal = match is_written {
@@ -216,7 +219,12 @@ impl Node {
     /// start resumes the dissolution and can cancel it again.
     async fn cancel_dissolution(&self, state: &meta::State, why: String) -> Result<()> {
         for id in state.partitions.keys() {
-            self.propose_to(id.group(), kv::encode_unseal(), Instant::now() + STEP_TIMEOUT).await?;
+            self.propose_to(
+                id.group(),
+                kv::encode_command(&kv::Command::Unseal),
+                Instant::now() + STEP_TIMEOUT,
+            )
+            .await?;
         }
         crash_point::reached("dissolve.partitions-unsealed");
         self.change(&Command::Unseal, Instant::now() + STEP_TIMEOUT).await?;
@@ -266,7 +274,7 @@ mod tests {
         let form = meta::CreateCluster {
             cluster_id: "c".into(),
             cluster_name: "rushkv".into(),
-            version: 1,
+            version: crate::meta::FIRST_VERSION,
             replicas: 3,
             partitions: 4,
             members: meta::number_members([member("a")]),

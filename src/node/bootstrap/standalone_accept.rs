@@ -268,7 +268,7 @@ mod tests {
         let form = meta::CreateCluster {
             cluster_id: "c".into(),
             cluster_name: "rushkv".into(),
-            version: 1,
+            version: crate::meta::FIRST_VERSION,
             replicas: 3,
             partitions: 4,
             members: meta::number_members(members),

@@ -198,7 +198,6 @@ impl Node {
                     // The admission is a change of its own, which the node requests in its own name.
                     (Command::Join(_), Joining::Invited(_)) => (Command::Approve, action + ": approved"),
                     (command, _) => {
-                        self.cluster_at_version(command.needed_version(), deadline).await?;
                         (Command::Planned { basis: state.basis(), command: Box::new(command) }, action)
                     }
                 };
@@ -321,7 +320,6 @@ impl Node {
             (v1::MoveControl::Unspecified, _) => return missing("control"),
         };
         let (_call, command) = (self.enter()?, Command::ControlMoves(control));
-        self.cluster_at_version(command.needed_version(), deadline).await?;
         self.change_audited(by, &format!("moves {action}"), command, deadline).await.map(drop)
     }
 

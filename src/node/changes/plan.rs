@@ -9,8 +9,7 @@ use std::time::Duration;
 use super::change::Change;
 use crate::hint::START_OR_RECOVER;
 use crate::meta::{
-    Answer, Command, Desired, Join, MemberState, MoveControl, Presence, Setting, State, VERSION_2,
-    group0_voters,
+    Answer, Command, Desired, Join, MemberState, MoveControl, Presence, Setting, State, group0_voters,
 };
 use crate::node::healing::plan::{Copies, Decision, PAUSED, Report, View, next_moves};
 use crate::proto::v1;
@@ -51,14 +50,12 @@ struct Moved {
 pub fn plan(change: &Change, inputs: &Inputs<'_>) -> v1::Plan {
     let state = inputs.state;
     let mut after = state.clone();
-    // The cluster version is raised before the change is made.
-    after.version = after.version.max(VERSION_2);
     let mut reports = inputs.reports.clone();
     for copies in reports.values_mut().flat_map(|report| report.led.values_mut()) {
         // Copies in progress delay other moves, but don't prevent them, so treat them as complete.
         copies.complete.append(&mut copies.copying);
     }
-    let mut obstacles: Vec<String> = check_version(change, inputs).err().into_iter().collect();
+    let mut obstacles: Vec<String> = Vec::new();
     match commands(change, inputs) {
         Ok(commands) => {
             for command in commands {
@@ -140,7 +137,6 @@ pub fn plan(change: &Change, inputs: &Inputs<'_>) -> v1::Plan {
 /// Returns the commands that are still needed for a change. There are none if it has been made already.
 pub fn remaining_commands(change: &Change, inputs: &Inputs<'_>) -> Result<Vec<Command>, String> {
     let mut after = inputs.state.clone();
-    after.version = after.version.max(VERSION_2);
     let mut commands = commands(change, inputs)?;
     commands.retain(|command| {
         let before = after.epoch;
@@ -161,27 +157,6 @@ fn risk(before: &State, after: &State, now: (u32, u32)) -> String {
             format!("the cluster would tolerate the failure of {after} instead of {before} nodes")
         }
         None => String::new(),
-    }
-}
-
-/// Checks whether the cluster has the version that a change needs, or can be raised to it. Raising the version requires
-/// a response from every member.
-fn check_version(change: &Change, inputs: &Inputs<'_>) -> Result<(), String> {
-    let state = inputs.state;
-    match change {
-        _ if state.version >= VERSION_2 => Ok(()),
-        Change::Join(_) | Change::Leave(_) => Ok(()),
-        Change::Replace(name, _) => Err(format!(
-            "this needs cluster version {VERSION_2}, but the cluster stays at version {} while a node is down; add \
-             the new node, if there is one, and then use rushkvctl cluster leave {name}",
-            state.version
-        )),
-        Change::Set(..) | Change::SetWeight(..) | Change::Rebalance => {
-            // Reports don't include versions. A member running an older release is detected later, but before anything
-            // changes.
-            let known = inputs.reports.keys().map(|number| (*number, VERSION_2)).collect();
-            state.check_support(VERSION_2, &known)
-        }
     }
 }
 

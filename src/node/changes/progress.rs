@@ -163,7 +163,7 @@ mod tests {
         let form = CreateCluster {
             cluster_id: "c".into(),
             cluster_name: "c".into(),
-            version: 1,
+            version: crate::meta::FIRST_VERSION,
             replicas: 3,
             partitions: 1,
             members: number_members(["a", "b", "c", "d"].map(member)),
@@ -172,6 +172,7 @@ mod tests {
         state.apply(Command::CreateCluster(form)).unwrap();
         let old = state.partitions[&ID].replicas.clone();
         state.apply(Command::Leave(old[0].node())).unwrap();
+        state.apply(Command::StartMoves(vec![ID])).unwrap();
         let new = state.partitions[&ID].replicas.clone();
         (state, old, new)
     }

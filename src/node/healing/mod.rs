@@ -17,7 +17,7 @@ use super::membership::local_member::leads;
 use super::problems::{HALTED, Subject};
 use super::status::partition_from;
 use super::{ClusterProblem, Node, PartitionInfo, ReplicaInfo, Role};
-use crate::error::{Error, Reason, Result};
+use crate::error::{Reason, Result};
 use crate::meta::{Actor, Command, Presence, Setting};
 use crate::types::{NodeId, PartitionId};
 use crate::{dev_build, meta, raft};
@@ -76,7 +76,7 @@ pub(in crate::node) async fn run(node: Weak<Node>) {
             leads_since.filter(|(term, _)| *term == status.term).unwrap_or((status.term, Instant::now()));
         leads_since = Some((status.term, since));
         let state = local_member.state.borrow().clone();
-        if !state.has_cluster() || state.allows(meta::VERSION_2).is_err() {
+        if !state.has_cluster() {
             continue;
         }
         // Collect reports more often while replicas move. Otherwise, a joining node could wait up to five seconds for
@@ -250,13 +250,7 @@ impl Node {
             true => ("undrain", Some(Presence::Drained), Presence::Present),
             false => ("drain", None, Presence::Drained),
         };
-        // Unlike other changes, this does not raise the cluster version: package upgrades drain the node, but must
-        // remain reversible.
         let command = Command::SetPresence { number, from, to };
-        self.require_cluster()?.check_version(command.needed_version()).map_err(|error| {
-            let hint = "the cluster reaches this version a day after the last node was upgraded";
-            Error::new(error.reason, format!("{error}; {hint}"))
-        })?;
         self.change_audited(by, &format!("node {action} {name}"), command, deadline).await.map(drop)
     }
 }

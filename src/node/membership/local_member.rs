@@ -120,13 +120,8 @@ impl Node {
         deadline: Instant,
     ) -> Result<meta::Answer> {
         let entry = meta::AuditEntry::new(unix_ms(), actor.clone(), action);
-        // Older cluster versions have neither users nor an audit log.
-        let has_users = actor.token.is_some() || self.require_cluster()?.state.version >= meta::VERSION_2;
-        let command = match command {
-            _ if has_users => meta::Command::Audited { entry, command: Box::new(command) },
-            meta::Command::Approve => return Ok(meta::Answer::Done),
-            _ => command,
-        };
+        self.cluster_at_version(command.needed_version(), deadline).await?;
+        let command = meta::Command::Audited { entry, command: Box::new(command) };
         self.change(&command, deadline).await
     }
 

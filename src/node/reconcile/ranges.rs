@@ -51,7 +51,7 @@ impl Node {
             let Some(range) = missing else { continue };
             is_any = true;
             if status.role == Role::Leader {
-                let command = kv::encode_assign(&range);
+                let command = kv::encode_command(&kv::Command::Assign(range));
                 proposals.push(async move { replica.group.propose(command, deadline).await });
             }
         }

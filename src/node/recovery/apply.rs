@@ -214,7 +214,6 @@ async fn become_only_voter(plan: &Plan, term: u64, stopped: &StoppedNode) -> Res
         plan.old_cluster_id,
         plan.lost_members.join(",")
     );
-    // The entry is a command of its own, because a cluster version without an audit log rejects it.
     let entry = meta::AuditEntry::new(crate::node::unix_ms(), actor, &action);
     let record = meta::Command::Audited { entry, command: Box::new(meta::Command::Record) };
     let commands =

@@ -220,9 +220,12 @@ impl Node {
                 "the voters of the partition are changing; try again",
             ));
         }
-        let marked = self.propose_local(partition.group(), kv::encode_mark_command(), None, deadline).await?;
-        let kv::Mark { index: mark, hash: own } =
-            kv::decode_mark(marked).map_err(|error| Error::new(Reason::Internal, error.to_string()))?;
+        let marked = self
+            .propose_local(partition.group(), kv::encode_command(&kv::Command::Mark), None, deadline)
+            .await?;
+        let Ok(kv::Answer::Mark(kv::Mark { index: mark, hash: own })) = kv::decode_answer(&marked) else {
+            return Err(Error::new(Reason::Internal, "the response to a mark is malformed"));
+        };
         let status = replica.group.status();
         let here = replica.group.key().replica;
         let mark_deadline = deadline.min(Instant::now() + MARK_TIMEOUT);
@@ -264,8 +267,14 @@ impl Node {
         }
         let already_halted = matches!(agreement, Agreement::None) && replica.totals.is_halted();
         if let Some(verdict) = verdict.or(resumed).filter(|_| !already_halted) {
-            let result =
-                self.propose_local(partition.group(), kv::encode_verdict(&verdict), None, deadline).await;
+            let result = self
+                .propose_local(
+                    partition.group(),
+                    kv::encode_command(&kv::Command::Verdict(verdict)),
+                    None,
+                    deadline,
+                )
+                .await;
             // This is expected if the leader itself was outvoted, because it stops when it applies the verdict. The
             // next leader then runs another check.
             if let Err(error) = result {

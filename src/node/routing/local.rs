@@ -43,7 +43,7 @@ impl Node {
         attempt: Option<Attempt>,
         deadline: Deadline,
     ) -> Result<Result<Outcome>> {
-        let command = kv::encode_command(std::slice::from_ref(op));
+        let command = kv::encode_command(&kv::Command::Writes(vec![op.clone()]));
         let answer = self.propose_local(partition.group(), command, attempt, deadline).await?;
         Ok(self.write_outcome(partition, op, answer))
     }
@@ -63,7 +63,7 @@ impl Node {
         let malformed = |error: Malformed| Error::new(Reason::InvalidArgument, error.to_string());
         let answer = if group == GroupId::META {
             let local_member = self.local_member().ok_or_else(|| self.no_leader(group))?;
-            let mut decoded = meta::decode_command(command).map_err(malformed)?;
+            let mut decoded = meta::decode_command(&command).map_err(malformed)?;
             meta::check_bounds(&decoded).map_err(|why| Error::new(Reason::InvalidArgument, why))?;
             // The proposer has checked this, too. If the result differs, this node has not applied all entries yet, and
             // the proposer tries again.
@@ -74,7 +74,7 @@ impl Node {
         } else {
             let partition = PartitionId(number - 1);
             let replica = self.replica(partition).ok_or_else(|| self.no_replica(partition))?;
-            let decoded = kv::decode_command(command.clone()).map_err(malformed)?;
+            let decoded = kv::decode_command(&command).map_err(malformed)?;
             if self.require_cluster()?.check_version(decoded.needed_version()).is_err() {
                 // The proposer has checked this, too, and may have applied a new cluster version earlier.
                 self.wait_for_version(decoded.needed_version()).await?;

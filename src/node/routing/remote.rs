@@ -58,7 +58,7 @@ impl Node {
             }
             Some(_) => Err(mismatched(&self.member_name(node))),
             None => {
-                let command = kv::encode_command(std::slice::from_ref(op));
+                let command = kv::encode_command(&kv::Command::Writes(vec![op.clone()]));
                 let group = partition.group();
                 let answer = self.send_proposal(node, group, command, attempt, deadline).await?;
                 Ok(self.write_outcome(partition, op, answer))

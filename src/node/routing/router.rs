@@ -21,9 +21,6 @@ use crate::{kv, placement};
 /// Pause between attempts while no leader is known. An election takes about a second.
 const PAUSE: Duration = Duration::from_millis(25);
 
-/// The cluster version that introduced request ids.
-const REQUESTS_VERSION: u32 = 2;
-
 /// The node that a request to a group is sent to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::node) enum Target {
@@ -50,11 +47,6 @@ impl Node {
             let _call = self.enter()?;
             loop {
                 let partition = self.locate_write(&op, deadline).await?;
-                let is_recognized = match attempt {
-                    Some(attempt) => self.recognizes_requests(attempt.known_revision).await?,
-                    None => false,
-                };
-                let attempt = attempt.filter(|_| is_recognized);
                 let op = &op;
                 let send = |target| async move {
                     match target {
@@ -165,11 +157,6 @@ impl Node {
             part.0.push(position);
             part.1.push(op);
         }
-        let are_recognized = match attempts.iter().map(|attempt| attempt.known_revision).max() {
-            Some(known_revision) => self.recognizes_requests(known_revision).await?,
-            None => false,
-        };
-        let attempts = if are_recognized { attempts } else { &[] };
         let written = parts.into_iter().map(|(partition, (positions, ops))| async move {
             let mut last_target = None;
             // All operations on the partition are one request. Any of their known revisions can be used, and the newest
@@ -355,21 +342,8 @@ impl Node {
     /// Returns [`Reason::ClusterRefused`] if not all members support the operation. The partition's leader can't always
     /// detect this, because an older version ignores unknown fields in forwarded calls.
     async fn locate_write(&self, op: &Op, deadline: Deadline) -> Result<PartitionId> {
-        let cluster = self.cluster_at_version(op.needed_version(), deadline).await?;
+        let cluster = self.cluster_at_version(kv::needed_version(op), deadline).await?;
         Ok(cluster.routing.partition_of(placement::hash(op.key())))
-    }
-
-    /// Returns whether the cluster recognizes repeated writes. In older versions, request ids have no effect.
-    async fn recognizes_requests(&self, known_revision: u64) -> Result<bool> {
-        if self.cluster().is_some_and(|cluster| cluster.state.version >= REQUESTS_VERSION) {
-            return Ok(true);
-        }
-        if known_revision == 0 {
-            return Ok(false);
-        }
-        // The client got the revision from a node that already knows the new version.
-        let reached = self.wait_for_version(REQUESTS_VERSION).await;
-        reached.map(|_| true).map_err(|error| Error::new(Reason::Unavailable, error.message))
     }
 
     async fn write_partition(
@@ -380,14 +354,14 @@ impl Node {
         deadline: Deadline,
         last_target: &mut Option<Target>,
     ) -> Result<Vec<Outcome>> {
-        let (group, command) = (partition.group(), kv::encode_command(ops));
+        let (group, command) = (partition.group(), kv::encode_command(&kv::Command::Writes(ops.to_vec())));
         let answer = self.propose_routed(group, command, attempt, deadline, last_target).await?;
         self.write_outcomes(partition, ops, answer)
     }
 
     /// Decodes a partition's response to a write proposal.
     fn write_outcomes(&self, partition: PartitionId, ops: &[Op], answer: Bytes) -> Result<Vec<Outcome>> {
-        match kv::decode_answer(answer) {
+        match kv::decode_answer(&answer) {
             Ok(kv::Answer::Outcomes(outcomes)) => Ok(outcomes),
             Ok(kv::Answer::Sealed) => {
                 let message = format!(
@@ -399,6 +373,7 @@ impl Node {
             }
             Ok(kv::Answer::Halted) => Err(crate::node::repair::consistency_check::halted_error(partition)),
             Ok(kv::Answer::Moved) => Err(self.moved_error(partition, ops.iter().map(Op::key))),
+            Ok(_) => Err(missing_results(partition)),
             Err(error) => Err(Error::new(Reason::Internal, error.to_string())),
         }
     }

@@ -38,7 +38,7 @@ fn attempts(metrics: &Registry) -> f64 {
 }
 
 async fn assign(replica: &Replica, range: Assignment) {
-    replica.group.propose(kv::encode_assign(&range), soon()).await.unwrap();
+    replica.group.propose(kv::encode_command(&kv::Command::Assign(range)), soon()).await.unwrap();
 }
 
 /// Runs a call while the partition holds no keys. Assigns the partition's range again once the router has retried the
@@ -95,7 +95,6 @@ async fn commands_that_need_a_newer_cluster_version_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path(), &Registry::new()).await;
     let group = node.locate(b"k").unwrap().1.group();
-    node.cluster_at_version(meta::CLUSTER_VERSION, soon()).await.unwrap();
     // While this lock is held, the node does not replace its view of the cluster.
     let lock = node.state_lock.lock().await;
     let cluster = node.cluster().unwrap();
@@ -105,17 +104,13 @@ async fn commands_that_need_a_newer_cluster_version_are_rejected() {
         Some(Arc::new(Cluster { state: Arc::new(state), routing: cluster.routing.clone() }))
     };
     node.cluster.send_replace(at_version(1));
-    let touch = Op::Touch { key: "k".into(), precondition: Precondition::None, ttl_ms: 1000 };
-    let error = node.write(touch, soon()).await.unwrap_err();
-    assert_eq!(error.reason, Reason::ClusterRefused, "{error}");
-    assert!(error.message.contains("this needs cluster version 2"), "{error}");
-    node.cluster.send_replace(at_version(0));
     let written = node.write(put("k"), soon()).await.unwrap_err();
     let in_batch = node.write_batch(vec![put("k")], soon()).await.remove(0).unwrap_err();
-    let proposed = node.propose_local(group, kv::encode_mark_command(), None, soon()).await.unwrap_err();
+    let proposed =
+        node.propose_local(group, kv::encode_command(&kv::Command::Mark), None, soon()).await.unwrap_err();
     for error in [written, in_batch, proposed] {
         assert_eq!(error.reason, Reason::ClusterRefused, "{error}");
-        assert!(error.message.contains("this needs cluster version 1"), "{error}");
+        assert!(error.message.contains("this needs cluster version 2"), "{error}");
     }
     node.cluster.send_replace(Some(cluster));
     drop(lock);
@@ -159,8 +154,8 @@ async fn writes_to_a_halted_partition_do_not_enter_the_log() {
     let node = start(dir.path(), &Registry::new()).await;
     let group = node.locate(b"k").unwrap().1.group();
     let propose = async |command| node.propose_local(group, command, None, soon()).await.unwrap();
-    let next_index = async || kv::decode_mark(propose(kv::encode_mark_command()).await).unwrap().index;
-    propose(kv::encode_verdict(&kv::Verdict::NoMajority { mark: 0 })).await;
+    let next_index = async || kv::tests::mark_of(propose(kv::encode_command(&kv::Command::Mark)).await).index;
+    propose(kv::encode_command(&kv::Command::Verdict(kv::Verdict::NoMajority { mark: 0 }))).await;
     let before = next_index().await;
     assert_eq!(node.write(put("k"), soon()).await.unwrap_err().reason, Reason::PartitionHalted);
     assert_eq!(next_index().await, before + 1);

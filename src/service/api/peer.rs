@@ -160,7 +160,7 @@ impl Peer for Service {
         let described = self.node.peer_describe(&request.get_ref().cluster_id);
         let (unreachable_ms, disk_reserve_bytes) = self.node.peer_report();
         respond(described.map(|(node, partitions, problems)| v1::DescribeResponse {
-            cluster_version_max: crate::dev_build::cluster_version(crate::meta::CLUSTER_VERSION),
+            cluster_version_max: crate::meta::supported_version(),
             node: Some(cluster::node(node)),
             partitions: cluster::partitions(partitions),
             problems: problems.into_iter().map(cluster::problem).collect(),

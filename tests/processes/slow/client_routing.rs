@@ -244,7 +244,7 @@ async fn calls_are_forwarded_only_once() {
     let group = partition.id + 1;
     let op =
         Op::Put { key: "k".into(), value: "passed on".into(), precondition: Precondition::None, ttl_ms: 0 };
-    let command = encode_command(&[op]);
+    let command = encode_command(&rushkv::kv::Command::Writes(vec![op]));
     let mut refusals = Vec::new();
     for (at, channel) in channels.iter().enumerate() {
         if observed.cluster.nodes[at].name == partition.leader {

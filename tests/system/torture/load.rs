@@ -5,9 +5,6 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-/// Timeout for raising the cluster version.
-const RAISE_TIMEOUT: Duration = Duration::from_secs(30);
-
 /// Timeout for the last calls and the check.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -20,13 +17,6 @@ impl Load {
     /// Starts the load. Some of its keys expire.
     pub fn start(servers: &str) -> Load {
         let program = rushkv_testkit::program("rushkv-cli");
-        // The load uses expiring keys only if the cluster version already allows them. The first put with a time to
-        // live raises the version. It is rejected if a node responds too late.
-        let started = Instant::now();
-        let put = ["-s", servers, "put", "expiring", "v", "--ttl", "1s"];
-        while !Command::new(&program).args(put).output().unwrap().status.success() {
-            assert!(started.elapsed() < RAISE_TIMEOUT, "the cluster accepts no time to live");
-        }
         let dir = tempfile::tempdir().unwrap();
         let file = |name| std::fs::File::create(dir.path().join(name)).unwrap();
         let child = Command::new(program)

@@ -1,7 +1,7 @@
 //! Tests plans for each kind of change, and the reasons why a change may be impossible.
 
 use super::*;
-use crate::meta::{CLUSTER_VERSION, CreateCluster, Member, MemberState, number_members};
+use crate::meta::{CreateCluster, FIRST_VERSION, Member, MemberState, number_members};
 use crate::types::GroupId;
 
 const GIB: u64 = 1024 * MIB;
@@ -21,7 +21,7 @@ fn member(name: &str) -> Member {
 
 fn join(name: &str) -> Join {
     let Member { name, address, zone, weight, disk_id, .. } = member(name);
-    Join { name, address, zone, weight, disk_id, version_max: CLUSTER_VERSION }
+    Join { name, address, zone, weight, disk_id, version_max: FIRST_VERSION }
 }
 
 /// Returns a cluster with 16 partitions of three replicas each.
@@ -29,15 +29,13 @@ fn cluster(names: &[&str]) -> State {
     let form = CreateCluster {
         cluster_id: "c".into(),
         cluster_name: "c".into(),
-        version: 1,
+        version: FIRST_VERSION,
         replicas: 3,
         partitions: 16,
         members: number_members(names.iter().map(|name| member(name))),
     };
     let mut state = State::default();
     state.apply(Command::CreateCluster(form)).unwrap();
-    let raise = Command::SetVersion { version: CLUSTER_VERSION, epoch: state.epoch };
-    state.apply(raise).unwrap();
     settle(&mut state);
     state
 }
@@ -286,19 +284,6 @@ fn a_joining_node_is_part_of_the_plan() {
     assert!(plan.moves.iter().all(|it| it.to == ["d"]));
     assert_eq!(plan_for(11 * GIB).obstacles, ["d has too little disk space: it needs 1024 MiB more"]);
     assert_eq!(plan_with(&state, &reports, "join d:1").moves, [], "it is a member already");
-}
-
-#[test]
-fn a_change_that_needs_a_newer_cluster_version_needs_all_nodes() {
-    let mut state = cluster(&["a", "b", "c", "d"]);
-    state.version = 1;
-    let obstacles = |down: &[u32], change: &str| plan_with(&state, &reports(&state, down), change).obstacles;
-    assert!(obstacles(&[4], "replace d")[0].ends_with("rushkvctl cluster leave d"));
-    assert_eq!(obstacles(&[4], "leave d"), [""; 0]);
-    for change in ["set replicas=4", "set weight a=2", "rebalance"] {
-        assert!(obstacles(&[4], change)[0].contains("needs cluster version 2"), "{change}");
-        assert_eq!(obstacles(&[], change), [""; 0], "{change}");
-    }
 }
 
 #[test]

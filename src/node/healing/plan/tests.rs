@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::load::MOVES_PER_NODE_MAX;
 use super::*;
-use crate::meta::{CLUSTER_VERSION, CreateCluster, Desired, Join, Member, group0_replica, number_members};
+use crate::meta::{CreateCluster, Desired, FIRST_VERSION, Join, Member, group0_replica, number_members};
 
 const LIMIT: Duration = Duration::from_secs(600);
 
@@ -53,15 +53,13 @@ impl Model {
         let form = CreateCluster {
             cluster_id: "c".into(),
             cluster_name: "c".into(),
-            version: 1,
+            version: FIRST_VERSION,
             replicas: 3,
             partitions,
             members: number_members(members),
         };
         let mut state = State::default();
         state.apply(Command::CreateCluster(form)).unwrap();
-        let raise = Command::SetVersion { version: CLUSTER_VERSION, epoch: state.epoch };
-        state.apply(raise).unwrap();
         let (down, free) = (BTreeMap::new(), BTreeMap::new());
         let mut model = Model { state, down, elected: LIMIT, voters: None, free };
         model.settle();
@@ -428,7 +426,7 @@ fn nothing_moves_if_every_other_node_has_a_replica() {
             && problem.contains("add a node")
     );
     let Member { name, address, zone, weight, disk_id, .. } = member("d", "");
-    let join = Join { name, address, zone, weight, disk_id, version_max: CLUSTER_VERSION };
+    let join = Join { name, address, zone, weight, disk_id, version_max: FIRST_VERSION };
     model.state.apply(Command::Join(join)).unwrap();
     model.settle();
     model.heal();

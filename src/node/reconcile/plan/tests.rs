@@ -153,7 +153,14 @@ fn state(names: &[&str]) -> State {
     let mut state = State::default();
     let members = number_members(names.iter().map(member));
     let (cluster_id, cluster_name) = ("c".into(), "rushkv".into());
-    let form = CreateCluster { cluster_id, cluster_name, version: 1, replicas: 3, partitions: 4, members };
+    let form = CreateCluster {
+        cluster_id,
+        cluster_name,
+        version: crate::meta::FIRST_VERSION,
+        replicas: 3,
+        partitions: 4,
+        members,
+    };
     state.apply(Command::CreateCluster(form)).unwrap();
     state
 }
@@ -230,7 +237,14 @@ fn a_node_closes_only_replicas_that_their_group_excludes() {
     assert!(!closes(&state, it(Some(&[1, 2, 3]), true, Some(&[1, 2, 3]))));
     assert!(!closes(&state, it(Some(&[]), true, Some(&[]))), "the membership is unknown");
     let [name, address, disk_id] = ["d", "d:1", "d"].map(String::from);
-    let join = Join { name, address, zone: String::new(), weight: 1, disk_id, version_max: 1 };
+    let join = Join {
+        name,
+        address,
+        zone: String::new(),
+        weight: 1,
+        disk_id,
+        version_max: crate::meta::FIRST_VERSION,
+    };
     state.apply(Command::Join(join)).unwrap();
     let named =
         |term, index| Present { named_by: Some(LogId { term, index }), ..it(None, true, Some(&[1, 2])) };

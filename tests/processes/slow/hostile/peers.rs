@@ -184,7 +184,7 @@ async fn requests_for_moved_keys_are_rejected() {
     let partition = write_and_locate(&target.daemon, "k").await;
     let mut peer = PeerClient::new(target.daemon.channel());
     let op = Op::Put { key: "k".into(), value: "2".into(), precondition: Precondition::None, ttl_ms: 0 };
-    let command = kv::encode_command(&[op]);
+    let command = kv::encode_command(&kv::Command::Writes(vec![op]));
     for other in (0..4).filter(|other| *other != partition) {
         let (cluster_id, command) = (cluster_id.clone(), command.clone());
         let proposed = peer
@@ -229,7 +229,7 @@ async fn oversized_requests_are_rejected() {
     let propose = |group, ops: &[Op]| v1::ProposeRequest {
         cluster_id: cluster_id.clone(),
         group,
-        command: kv::encode_command(ops),
+        command: kv::encode_command(&kv::Command::Writes(ops.to_vec())),
         ..Default::default()
     };
     // Write a valid key first, because an empty engine does not look at keys at all.

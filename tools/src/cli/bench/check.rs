@@ -219,8 +219,8 @@ impl<'a> Client<'a> {
     }
 
     fn random_write(&mut self, key: u64, rng: &mut Random) -> Call {
-        let is_counter = self.shared.has_expiry && key > 0 && key == self.shared.keys - 1;
-        if self.shared.has_expiry && rng.below(100) < EXPIRING_PERCENT {
+        let is_counter = key > 0 && key == self.shared.keys - 1;
+        if rng.below(100) < EXPIRING_PERCENT {
             let lives_ns = TTL.as_nanos() as u64;
             if is_counter || rng.below(2) == 0 {
                 return Call::Touch { lives_ns };

@@ -48,9 +48,6 @@ const SCAN_RECORDS: u64 = 100;
 /// Default percentage of gets in the mixed workload.
 const READ_PERCENT: u8 = 50;
 
-/// The cluster version that introduced expiry and counters.
-const EXPIRY_VERSION: u32 = 2;
-
 /// Number of concurrent batches when keys are written before the measurement or deleted after it.
 const CONCURRENT_BATCHES: usize = 8;
 
@@ -75,10 +72,6 @@ pub(super) async fn run(session: &mut Session, args: Bench) -> Outcome {
         printer.message(&format!("writing {} keys for the reads", args.keys));
         write_all_keys(&client, &args, 1, |number, key| WriteOp::put(key, values.pick(number))).await?;
     }
-    // The first put with a time to live would raise the cluster version, which can't be undone. If the user may not
-    // read the version, check only the other kinds of writes.
-    let has_expiry =
-        args.check && client.cluster_info().await.is_ok_and(|info| info.cluster_version >= EXPIRY_VERSION);
     let shared = Arc::new(Shared {
         client: client.clone(),
         multi_key_client: client.with_connections(usize::from(args.connections))?,
@@ -96,7 +89,6 @@ pub(super) async fn run(session: &mut Session, args: Bench) -> Outcome {
         failed: AtomicU64::new(0),
         is_stopped: AtomicBool::new(false),
         recorder: args.check.then(Recorder::default),
-        has_expiry,
     });
     let started = Instant::now();
     let mut clients = JoinSet::new();
@@ -267,8 +259,6 @@ struct Shared {
     is_stopped: AtomicBool,
     /// Records the calls for `--check`.
     recorder: Option<Recorder>,
-    /// Whether the cluster supports expiry and counters. Only used with `--check`.
-    has_expiry: bool,
 }
 
 impl Shared {

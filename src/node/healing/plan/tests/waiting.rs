@@ -7,7 +7,7 @@ use crate::meta::MoveControl;
 fn joined() -> Model {
     let mut model = Model::new(&[""; 5]);
     let Member { name, address, zone, weight, disk_id, .. } = member("f", "");
-    let join = Join { name, address, zone, weight, disk_id, version_max: CLUSTER_VERSION };
+    let join = Join { name, address, zone, weight, disk_id, version_max: FIRST_VERSION };
     model.state.apply(Command::Join(join)).unwrap();
     assert_eq!(model.state.waiting.len(), 8, "the share of the new node");
     model
