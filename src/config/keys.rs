@@ -1,10 +1,17 @@
-//! The table of all configuration keys. Validation, the packaged `rushkv.toml`, the reference table and
-//! `--print-config` all use [`KEYS`]. Other keys are rejected, except those of earlier versions.
+//! Defines each setting once: its key, default, rules and description, and its field in [`Config`]. Validation, the
+//! packaged `rushkv.toml`, the reference table and `--print-config` all use [`KEYS`]. Other keys are rejected, except
+//! those of earlier versions. `docs/decisions/0042-settings.md` explains the design.
 
 use std::fmt::Write as _;
+use std::path::PathBuf;
 
-use crate::limits;
+use rushkv_client::address::HostPort;
+
+use super::value::{FromValue, Value};
+use crate::limits::{PARTITIONS_MAX, REPLICAS_MAX, WEIGHT_MAX};
 use crate::meta::Setting;
+use crate::storage;
+use crate::tls::Transition;
 
 /// A configuration key.
 #[derive(Debug)]
@@ -71,12 +78,6 @@ pub enum Reload {
     Cluster,
 }
 
-/// Maximum number of replicas per partition. The metadata group rejects higher values.
-pub const REPLICAS_MAX: u64 = crate::limits::REPLICAS_MAX as u64;
-
-/// Maximum weight of a node. The metadata group rejects higher values.
-pub const WEIGHT_MAX: u64 = crate::limits::WEIGHT_MAX as u64;
-
 /// The sections, each with its comment in the packaged file.
 pub const SECTIONS: [(&str, &str); 7] = [
     ("", "General settings of this node."),
@@ -97,223 +98,154 @@ pub const SECTIONS: [(&str, &str); 7] = [
     ("log", "Logging to standard error."),
 ];
 
-/// All keys, grouped by section, in the order of the packaged file.
-pub static KEYS: [Key; 27] = [
-    Key {
-        name: "node_id",
-        kind: Kind::NameOrEmpty,
-        default: r#""""#,
-        doc: "Name of this node, at most 64 characters, unique in the cluster. It can't be changed once the data \
-              directory exists. If empty, the host name is used.",
-        reload: Reload::Restart,
-    },
-    Key {
-        name: "addr",
-        kind: Kind::Addr,
-        default: r#""localhost:8080""#,
-        doc: "Address to listen on for clients and other nodes (gRPC). The port defaults to 8080. Write IPv6 addresses \
-              in brackets: \"[::1]:8080\". Use \"0.0.0.0\" or \"[::]\" to listen on all interfaces. If other hosts \
-              can connect, a new node needs a secret file or security.insecure.",
-        reload: Reload::Restart,
-    },
-    Key {
-        name: "advertise_addr",
-        kind: Kind::AddrOrEmpty,
-        default: r#""""#,
-        doc: "Address that clients and other nodes use to connect to this node. If empty, addr is used.",
-        reload: Reload::Restart,
-    },
-    Key {
-        name: "data_dir",
-        kind: Kind::Dir,
-        default: r#""/var/lib/rushkv""#,
-        doc: "Directory for the data of this node. Each node needs its own.",
-        reload: Reload::Restart,
-    },
-    Key {
-        name: "peers",
-        kind: Kind::AddrList,
-        default: "[]",
-        doc: "Addresses of the nodes of the cluster, with or without this one. A new node joins their cluster, or \
-              bootstraps one with them. A host name stands for all nodes behind it. If the list is empty, the node \
-              bootstraps a cluster of its own. Members use the list to find each other after their addresses have \
-              changed.",
-        reload: Reload::Restart,
-    },
-    Key {
-        name: "zone",
-        kind: Kind::NameOrEmpty,
-        default: r#""""#,
-        doc: "Failure domain of this node, such as a rack or a site. Replicas are spread across zones first.",
-        reload: Reload::Restart,
-    },
-    Key {
-        name: "weight",
-        kind: Kind::Number { min: 1, max: WEIGHT_MAX },
-        default: "1",
-        doc: "Share of the data that this node stores, relative to the weights of other nodes; 1 to 1000.",
-        reload: Reload::Restart,
-    },
-    Key {
-        name: "memory",
-        kind: Kind::Memory,
-        default: r#""auto""#,
-        doc: "Memory for this node: a size of at least \"128MiB\", or a percentage of the memory limit, such as \
-              \"50%\". \"auto\" uses half of the limit, at least 128MiB and at most 256MiB. The limit is that of the \
-              service or container, or the memory of the machine. With more memory, the node caches more records.",
-        reload: Reload::Restart,
-    },
-    Key {
-        name: "cluster.name",
-        kind: Kind::Name,
-        default: r#""rushkv""#,
-        doc: "Name of the cluster, shown in tools and dashboards. It must be the same on all nodes.",
-        reload: Reload::Bootstrap,
-    },
-    Key {
-        name: "cluster.replicas",
-        kind: Kind::Number { min: 1, max: REPLICAS_MAX },
-        default: "3",
-        doc: "Number of replicas of each partition, 1 to 7. It is limited by the number of nodes.",
-        reload: Reload::Cluster,
-    },
-    Key {
-        name: "cluster.partitions",
-        kind: Kind::PowerOfTwo { max: limits::PARTITIONS_MAX as u64 },
-        default: "8",
-        doc: "Number of partitions (shards), a power of two up to 4096. Each partition is a Raft group: more \
-              partitions spread the data more evenly across many nodes, but increase the cost per write.",
-        reload: Reload::Bootstrap,
-    },
-    Key {
-        name: "cluster.replace_after",
-        kind: Kind::Cluster(Setting::ReplaceAfter),
-        default: r#""10m""#,
-        doc: "If a node does not respond for this long, its replicas move to other nodes: a time such as \"10m\" or \
-              \"2h\", or \"off\". Choose a time that is longer than a machine takes to restart.",
-        reload: Reload::Cluster,
-    },
-    Key {
-        name: "cluster.scrub_interval",
-        kind: Kind::Cluster(Setting::ScrubInterval),
-        default: r#""1d""#,
-        doc: "How often each node reads all of its data to find corrupted records: a time such as \"12h\" or \"7d\", \
-              or \"off\".",
-        reload: Reload::Cluster,
-    },
-    Key {
-        name: "cluster.move_rate",
-        kind: Kind::Cluster(Setting::MoveRate),
-        default: r#""unlimited""#,
-        doc: "Maximum rate at which each node sends replicas to other nodes, per second: a size such as \"50MiB\", or \
-              \"unlimited\". A node exceeds the limit if clients write so much that moves would never finish.",
-        reload: Reload::Cluster,
-    },
-    Key {
-        name: "storage.engine",
-        kind: Kind::Choice(&["fjall", "sled"]),
-        default: r#""fjall""#,
-        doc: "\"fjall\" or \"sled\". An existing data directory keeps the engine it was created with.",
-        reload: Reload::Restart,
-    },
-    Key {
-        name: "storage.disk_reserve",
-        kind: Kind::Bytes { min: 0 },
-        default: r#""512MiB""#,
-        doc: "Free disk space to reserve. Below it, writes are rejected; deletes are accepted until half of the \
-              reserve is used. A full disk stops the process, and less than 256MiB can't reliably prevent that.",
-        reload: Reload::Restart,
-    },
-    Key {
-        name: "security.secret_file",
-        kind: Kind::FileOrEmpty,
-        default: r#""""#,
-        doc: "File with the cluster secret, the same on all nodes. Create it with: rushkvctl secret generate FILE. If \
-              empty, the file cluster.secret beside the configuration file is used, if it exists.",
-        reload: Reload::Restart,
-    },
-    Key {
-        name: "security.insecure",
-        kind: Kind::Bool,
-        default: "false",
-        doc: "Allow this node to listen on addresses other than localhost without a secret file. Everyone who can \
-              connect to it can then read and change all data.",
-        reload: Reload::Restart,
-    },
-    Key {
-        name: "security.admin_socket",
-        kind: Kind::FileOrEmpty,
-        default: r#""""#,
-        doc: "Unix socket for the administrators of this machine. Its owner and its group have full access without a \
-              token. If empty, a service uses /run/rushkv/rushkv.sock. Other nodes use admin.sock in data_dir, which \
-              is only for its owner.",
-        reload: Reload::Restart,
-    },
-    Key {
-        name: "security.transition",
-        kind: Kind::Choice(&["off", "accept", "dial"]),
-        default: r#""off""#,
-        doc: "Step in the transition of a running cluster to TLS. First set \"accept\" on all nodes, then copy the \
-              secret file to them, and then restart them one by one. Repeat the restarts with \"dial\" and, when all \
-              clients use TLS, with \"off\". Until then, nodes also accept connections without TLS.",
-        reload: Reload::Restart,
-    },
-    Key {
-        name: "security.plaintext_addr",
-        kind: Kind::AddrOrEmpty,
-        default: r#""""#,
-        doc: "Address of an additional gRPC port for clients that can't use TLS. They act as the user \"anonymous\", \
-              who has no rights until you create this user. If empty, there is no such port.",
-        reload: Reload::Restart,
-    },
-    Key {
-        name: "tls.names",
-        kind: Kind::HostList,
-        default: "[]",
-        doc: "Host names and IP addresses at which clients connect to this node, for its certificate. Those in addr \
-              and advertise_addr, the host name and localhost are added automatically.",
-        reload: Reload::Restart,
-    },
-    Key {
-        name: "tls.cert_file",
-        kind: Kind::FileOrEmpty,
-        default: r#""""#,
-        doc: "PEM file with a certificate for clients, followed by those of intermediate CAs. If the file changes, the \
-              node reads it again. If the setting is empty or the file can't be used, the node issues its own.",
-        reload: Reload::Restart,
-    },
-    Key {
-        name: "tls.key_file",
-        kind: Kind::FileOrEmpty,
-        default: r#""""#,
-        doc: "PEM file with the key of the certificate in cert_file.",
-        reload: Reload::Restart,
-    },
-    Key {
-        name: "metrics.addr",
-        kind: Kind::MetricsAddr,
-        default: r#""auto""#,
-        doc: "Address to listen on, as host:port. \"auto\" uses 127.0.0.1 and the port of addr plus 1100 (9180 for \
-              8080). \"off\" disables the server.",
-        reload: Reload::Restart,
-    },
-    Key {
-        name: "metrics.open",
-        kind: Kind::Bool,
-        default: "false",
-        doc: "Let everyone who can connect read the metrics. Otherwise, a node with a secret file requires TLS and the \
-              token of a user with the rule \"monitor\", unless addr is a loopback address.",
-        reload: Reload::Restart,
-    },
-    Key {
-        name: "log.level",
-        kind: Kind::LogLevel,
-        default: r#""info""#,
-        doc: "Log level of RushKV: off, error, warn, info, debug or trace. Libraries log only errors and warnings. To \
-              set levels per module, use a list: \"info,rushkv::raft=debug,h2=info\".",
-        reload: Reload::Live,
-    },
-];
+/// Defines [`KEYS`] and [`Config`] from one list, so that they can't disagree. Each setting has this form:
+///
+/// ```text
+/// /// The description for operators.
+/// "section.key" = default => field: Type, Kind, Reload;
+/// ```
+macro_rules! settings {
+    ($($(#[doc = $doc:literal])+ $name:literal = $default:tt => $field:ident: $type:ty, $kind:expr, $reload:expr;)+) => {
+        /// All keys, grouped by section, in the order of the packaged file.
+        pub static KEYS: &[Key] = &[$(Key {
+            name: $name,
+            kind: $kind,
+            default: stringify!($default),
+            doc: concat!($($doc),+).trim_ascii_start(),
+            reload: $reload,
+        }),+];
+
+        /// A validated configuration, with one field per key. Placeholders such as "auto" are resolved. An optional
+        /// field is `None` if its value is empty or "off".
+        #[derive(Debug, Clone, PartialEq, Eq)]
+        pub struct Config {
+            $(pub $field: $type),+
+        }
+
+        impl Config {
+            /// Converts the value of each key. The error is the name of a key whose value does not fit its field.
+            pub(super) fn read(value_of: impl Fn(&str) -> Option<Value>) -> Result<Config, &'static str> {
+                Ok(Config { $($field: value_of($name).and_then(FromValue::from_value).ok_or($name)?),+ })
+            }
+
+            /// Copies the fields that can change at runtime.
+            pub(super) fn apply_live(&mut self, new: &Config) {
+                $(if $reload == Reload::Live {
+                    self.$field.clone_from(&new.$field);
+                })+
+            }
+        }
+    };
+}
+
+settings! {
+    /// Name of this node, at most 64 characters, unique in the cluster. It can't be changed once the data directory
+    /// exists. If empty, the host name is used.
+    "node_id" = "" => node_id: String, Kind::NameOrEmpty, Reload::Restart;
+
+    /// Address to listen on for clients and other nodes (gRPC). The port defaults to 8080. Write IPv6 addresses in
+    /// brackets: "[::1]:8080". Use "0.0.0.0" or "[::]" to listen on all interfaces. If other hosts can connect, a new
+    /// node needs a secret file or security.insecure.
+    "addr" = "localhost:8080" => addr: HostPort, Kind::Addr, Reload::Restart;
+
+    /// Address that clients and other nodes use to connect to this node. If empty, addr is used.
+    "advertise_addr" = "" => advertise_addr: Option<HostPort>, Kind::AddrOrEmpty, Reload::Restart;
+
+    /// Directory for the data of this node. Each node needs its own.
+    "data_dir" = "/var/lib/rushkv" => data_dir: PathBuf, Kind::Dir, Reload::Restart;
+
+    /// Addresses of the nodes of the cluster, with or without this one. A new node joins their cluster, or bootstraps
+    /// one with them. A host name stands for all nodes behind it. If the list is empty, the node bootstraps a cluster
+    /// of its own. Members use the list to find each other after their addresses have changed.
+    "peers" = [] => peers: Vec<HostPort>, Kind::AddrList, Reload::Restart;
+
+    /// Failure domain of this node, such as a rack or a site. Replicas are spread across zones first.
+    "zone" = "" => zone: String, Kind::NameOrEmpty, Reload::Restart;
+
+    /// Share of the data that this node stores, relative to the weights of other nodes; 1 to 1000.
+    "weight" = 1 => weight: u32, Kind::Number { min: 1, max: WEIGHT_MAX as u64 }, Reload::Restart;
+
+    /// Memory for this node: a size of at least "128MiB", or a percentage of the memory limit, such as "50%". "auto"
+    /// uses half of the limit, at least 128MiB and at most 256MiB. The limit is that of the service or container, or
+    /// the memory of the machine. With more memory, the node caches more records.
+    "memory" = "auto" => memory_bytes: u64, Kind::Memory, Reload::Restart;
+
+    /// Name of the cluster, shown in tools and dashboards. It must be the same on all nodes.
+    "cluster.name" = "rushkv" => cluster_name: String, Kind::Name, Reload::Bootstrap;
+
+    /// Number of replicas of each partition, 1 to 7. It is limited by the number of nodes.
+    "cluster.replicas" = 3 => replicas: u32, Kind::Number { min: 1, max: REPLICAS_MAX as u64 }, Reload::Cluster;
+
+    /// Number of partitions (shards), a power of two up to 4096. Each partition is a Raft group: more partitions spread
+    /// the data more evenly across many nodes, but increase the cost per write.
+    "cluster.partitions" = 8 => partitions: u32, Kind::PowerOfTwo { max: PARTITIONS_MAX as u64 }, Reload::Bootstrap;
+
+    /// If a node does not respond for this long, its replicas move to other nodes: a time such as "10m" or "2h", or
+    /// "off". Choose a time that is longer than a machine takes to restart.
+    "cluster.replace_after" = "10m" => replace_after_seconds: u64,
+        Kind::Cluster(Setting::ReplaceAfter), Reload::Cluster;
+
+    /// How often each node reads all of its data to find corrupted records: a time such as "12h" or "7d", or "off".
+    "cluster.scrub_interval" = "1d" => scrub_interval_seconds: u64,
+        Kind::Cluster(Setting::ScrubInterval), Reload::Cluster;
+
+    /// Maximum rate at which each node sends replicas to other nodes, per second: a size such as "50MiB", or
+    /// "unlimited". A node exceeds the limit if clients write so much that moves would never finish.
+    "cluster.move_rate" = "unlimited" => move_rate: u64, Kind::Cluster(Setting::MoveRate), Reload::Cluster;
+
+    /// "fjall" or "sled". An existing data directory keeps the engine it was created with.
+    "storage.engine" = "fjall" => engine: storage::Kind, Kind::Choice(&["fjall", "sled"]), Reload::Restart;
+
+    /// Free disk space to reserve. Below it, writes are rejected; deletes are accepted until half of the reserve is
+    /// used. A full disk stops the process, and less than 256MiB can't reliably prevent that.
+    "storage.disk_reserve" = "512MiB" => disk_reserve_bytes: u64, Kind::Bytes { min: 0 }, Reload::Restart;
+
+    /// File with the cluster secret, the same on all nodes. Create it with: rushkvctl secret generate FILE. If empty,
+    /// the file cluster.secret beside the configuration file is used, if it exists.
+    "security.secret_file" = "" => secret_file: Option<PathBuf>, Kind::FileOrEmpty, Reload::Restart;
+
+    /// Allow this node to listen on addresses other than localhost without a secret file. Everyone who can connect to
+    /// it can then read and change all data.
+    "security.insecure" = false => is_insecure: bool, Kind::Bool, Reload::Restart;
+
+    /// Unix socket for the administrators of this machine. Its owner and its group have full access without a token. If
+    /// empty, a service uses /run/rushkv/rushkv.sock. Other nodes use admin.sock in data_dir, which is only for its
+    /// owner.
+    "security.admin_socket" = "" => admin_socket: Option<PathBuf>, Kind::FileOrEmpty, Reload::Restart;
+
+    /// Step in the transition of a running cluster to TLS. First set "accept" on all nodes, then copy the secret file
+    /// to them, and then restart them one by one. Repeat the restarts with "dial" and, when all clients use TLS, with
+    /// "off". Until then, nodes also accept connections without TLS.
+    "security.transition" = "off" => transition: Option<Transition>,
+        Kind::Choice(&["off", "accept", "dial"]), Reload::Restart;
+
+    /// Address of an additional gRPC port for clients that can't use TLS. They act as the user "anonymous", who has no
+    /// rights until you create this user. If empty, there is no such port.
+    "security.plaintext_addr" = "" => plaintext_addr: Option<HostPort>, Kind::AddrOrEmpty, Reload::Restart;
+
+    /// Host names and IP addresses at which clients connect to this node, for its certificate. Those in addr and
+    /// advertise_addr, the host name and localhost are added automatically.
+    "tls.names" = [] => tls_names: Vec<String>, Kind::HostList, Reload::Restart;
+
+    /// PEM file with a certificate for clients, followed by those of intermediate CAs. If the file changes, the node
+    /// reads it again. If the setting is empty or the file can't be used, the node issues its own.
+    "tls.cert_file" = "" => tls_cert_file: Option<PathBuf>, Kind::FileOrEmpty, Reload::Restart;
+
+    /// PEM file with the key of the certificate in cert_file.
+    "tls.key_file" = "" => tls_key_file: Option<PathBuf>, Kind::FileOrEmpty, Reload::Restart;
+
+    /// Address to listen on, as host:port. "auto" uses 127.0.0.1 and the port of addr plus 1100 (9180 for 8080). "off"
+    /// disables the server.
+    "metrics.addr" = "auto" => metrics_addr: Option<HostPort>, Kind::MetricsAddr, Reload::Restart;
+
+    /// Let everyone who can connect read the metrics. Otherwise, a node with a secret file requires TLS and the token
+    /// of a user with the rule "monitor", unless addr is a loopback address.
+    "metrics.open" = false => are_metrics_open: bool, Kind::Bool, Reload::Restart;
+
+    /// Log level of RushKV: off, error, warn, info, debug or trace. Libraries log only errors and warnings. To set
+    /// levels per module, use a list: "info,rushkv::raft=debug,h2=info".
+    "log.level" = "info" => log_level: String, Kind::LogLevel, Reload::Live;
+}
 
 /// Keys of earlier versions. They have no effect, but cause only a warning, so that a node starts with its old
 /// configuration after an upgrade. `doc` is the hint of the warning.

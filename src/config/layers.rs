@@ -101,12 +101,4 @@ impl Layers {
         // Within a layer the last entry wins, as in figment.
         self.layers.get(index)?.iter().rev().find(|entry| entry.key.name == name)
     }
-
-    /// Deserializes the merged values.
-    pub fn extract<T: serde::de::DeserializeOwned>(&self) -> Result<T, Box<dyn std::error::Error>> {
-        // Go through a JSON value: figment has six deserializer types, and the compiler would otherwise instantiate the
-        // code for `T` six times.
-        let merged: serde_json::Value = self.figment.extract()?;
-        Ok(serde_json::from_value(merged)?)
-    }
 }

@@ -26,10 +26,10 @@ use std::path::{Path, PathBuf};
 
 use rushkv_client::address::{self, HostPort};
 
+pub use keys::Config;
 pub use print::print;
 pub use problem::{Origin, Problem};
 pub use reload::{Change, changes};
-pub use validation::Config;
 
 use crate::tls;
 use keys::{KEYS, Key};
@@ -102,12 +102,14 @@ impl LoadedConfig {
 
     /// Returns the settings that the node's certificates depend on.
     pub fn tls_settings(&self) -> tls::Settings {
-        let Config { addr, advertise_addr, tls_names, tls_certificate, transition, .. } = &self.config;
+        let Config { addr, advertise_addr, tls_names, tls_cert_file, tls_key_file, transition, .. } =
+            &self.config;
         let addresses = [Some(addr), advertise_addr.as_ref()].into_iter().flatten();
+        let files = tls_cert_file.clone().zip(tls_key_file.clone());
         tls::Settings {
             secret_file: self.secret_file(),
             names: addresses.map(|address| &address.host).chain(tls_names).cloned().collect(),
-            certificate: tls_certificate.clone(),
+            certificate: files.map(|(certificate, key)| tls::CertificateFiles { certificate, key }),
             transition: *transition,
         }
     }

@@ -36,7 +36,6 @@ impl LoadedConfig {
         for (old, new) in self.settings.iter_mut().zip(&new.settings).filter(|(_, new)| live(new)) {
             *old = new.clone();
         }
-        // Copy each key that has `Reload::Live`. A test checks that none is missing.
-        self.config.log_level = new.config.log_level.clone();
+        self.config.apply_live(&new.config);
     }
 }

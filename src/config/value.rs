@@ -1,6 +1,7 @@
 //! Parses and validates individual values, regardless of their source.
 
 use std::fmt;
+use std::path::PathBuf;
 
 use rushkv_client::address::{self, HostPort, PORT_DEFAULT};
 use rushkv_client::units;
@@ -10,6 +11,8 @@ use super::keys::Kind;
 use super::problem::suggest;
 use crate::limits::NAME_BYTES_MAX;
 use crate::node::memory::{Amount, TOTAL_BYTES_MIN};
+use crate::storage;
+use crate::tls::Transition;
 
 /// A value as written in its source, before validation.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,6 +34,81 @@ pub enum Value {
     Number(u64),
     Bool(bool),
     List(Vec<String>),
+}
+
+/// The type of a field in [`Config`](super::Config).
+pub(super) trait FromValue: Sized {
+    /// Converts a validated value. Returns `None` if the key's [`Kind`] does not fit this type.
+    fn from_value(value: Value) -> Option<Self>;
+}
+
+impl FromValue for String {
+    fn from_value(value: Value) -> Option<Self> {
+        if let Value::Text(text) = value { Some(text) } else { None }
+    }
+}
+
+impl FromValue for u64 {
+    fn from_value(value: Value) -> Option<Self> {
+        if let Value::Number(number) = value { Some(number) } else { None }
+    }
+}
+
+impl FromValue for bool {
+    fn from_value(value: Value) -> Option<Self> {
+        if let Value::Bool(value) = value { Some(value) } else { None }
+    }
+}
+
+impl FromValue for u32 {
+    fn from_value(value: Value) -> Option<Self> {
+        u64::from_value(value)?.try_into().ok()
+    }
+}
+
+impl FromValue for PathBuf {
+    fn from_value(value: Value) -> Option<Self> {
+        String::from_value(value).map(PathBuf::from)
+    }
+}
+
+impl FromValue for HostPort {
+    fn from_value(value: Value) -> Option<Self> {
+        addr(&String::from_value(value)?).ok()
+    }
+}
+
+impl FromValue for storage::Kind {
+    fn from_value(value: Value) -> Option<Self> {
+        let name = String::from_value(value)?;
+        [Self::Fjall, Self::Sled].into_iter().find(|engine| engine.to_string() == name)
+    }
+}
+
+impl FromValue for Transition {
+    fn from_value(value: Value) -> Option<Self> {
+        match String::from_value(value)?.as_str() {
+            "accept" => Some(Self::Accept),
+            "dial" => Some(Self::Dial),
+            _ => None,
+        }
+    }
+}
+
+impl<T: FromValue> FromValue for Option<T> {
+    fn from_value(value: Value) -> Option<Self> {
+        match value {
+            Value::Text(text) if text.is_empty() => Some(None),
+            value => T::from_value(value).map(Some),
+        }
+    }
+}
+
+impl<T: FromValue> FromValue for Vec<T> {
+    fn from_value(value: Value) -> Option<Self> {
+        let Value::List(items) = value else { return None };
+        items.into_iter().map(|item| T::from_value(Value::Text(item))).collect()
+    }
 }
 
 /// Why a value is invalid, and how to fix it.

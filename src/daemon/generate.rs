@@ -37,7 +37,7 @@ fn man(out: &mut impl Write) -> io::Result<()> {
     clap_mangen::Man::new(Args::command()).title("rushkv").section("1").render(out)?;
     let mut roff = Roff::new();
     roff.control("SH", ["CONFIGURATION KEYS"]);
-    for key in &keys::KEYS {
+    for key in keys::KEYS {
         roff.control("TP", []);
         roff.text([bold(key.name), roman(format!(" = {}", key.default))]);
         let effect = match key.reload {

@@ -97,7 +97,7 @@ pub fn decide(loaded: &LoadedConfig) -> Result<Security, String> {
     for (setting, is_set) in [
         ("security.transition", config.transition.is_some() && !is_first_step),
         ("security.plaintext_addr", config.plaintext_addr.is_some()),
-        ("tls.cert_file", config.tls_certificate.is_some()),
+        ("tls.cert_file", config.tls_cert_file.is_some()),
     ] {
         if is_set {
             return Err(format!(

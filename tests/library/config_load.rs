@@ -11,6 +11,9 @@ use std::path::Path;
 use proptest::prelude::*;
 use rushkv::config::keys::Reload;
 use rushkv::config::{self, Flags, LoadedConfig, Sources, keys};
+use rushkv::meta::Setting;
+use rushkv::storage;
+use rushkv::tls::Transition;
 use tempfile::TempDir;
 
 /// Everything that the program reads when it starts.
@@ -221,6 +224,24 @@ fn memory_is_a_size_a_percentage_or_derived_from_the_limit() {
         let problems = loaded(invalid).expect_err(invalid);
         assert_eq!(problems.len(), 1, "{invalid}: {problems:?}");
     }
+}
+
+#[test]
+fn words_and_units_become_typed_values() {
+    let flags = &[
+        "cluster.replace_after=2m",
+        "cluster.scrub_interval=off",
+        "cluster.move_rate=2MiB",
+        "storage.engine=sled",
+        "security.transition=dial",
+        "security.admin_socket=off",
+        "metrics.addr=off",
+    ];
+    let config = load(&Case { flags, ..Case::default() }).expect("valid").config;
+    let settings = [(Setting::ReplaceAfter, 120), (Setting::ScrubInterval, 0), (Setting::MoveRate, 2 << 20)];
+    assert_eq!(config.node_options(8080).bootstrap.settings, settings.into());
+    assert_eq!((config.engine, config.transition), (storage::Kind::Sled, Some(Transition::Dial)));
+    assert_eq!((config.admin_socket, config.metrics_addr), (Some("off".into()), None));
 }
 
 /// Package upgrades keep an edited configuration file, which still contains every key from the version that created it.
