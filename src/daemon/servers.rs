@@ -50,9 +50,9 @@ impl ManagedNode for Node {
             Ok(info) => info,
             Err(error) => return format!("serving; cluster status unavailable: {error}"),
         };
-        let own = &info.answered_by;
-        let held = info.partitions.iter().filter(|p| p.replicas.iter().any(|r| r.node == *own)).count();
-        let led = info.partitions.iter().filter(|p| p.leader.as_deref() == Some(own)).count();
+        let own = self.name();
+        let held = info.partitions.iter().filter(|p| p.replicas.iter().any(|r| r.node == own)).count();
+        let led = info.partitions.iter().filter(|p| p.leader == own).count();
         format!("serving {held} partitions, leading {led}")
     }
 }

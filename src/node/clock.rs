@@ -1,19 +1,19 @@
 //! Detects wrong system clocks, and limits their effect: tokens expire according to the clock of the node that checks
 //! them.
 
-use super::ClusterProblem;
 use crate::meta::{Command, UserChange};
+use crate::proto::v1;
 
 /// Clocks may differ by this many seconds. A time service keeps the difference well below one second.
 const DIFFERENCE_MAX: u64 = 60;
 
 /// Returns a problem if the clocks of two nodes differ too much. Each entry holds a node's name and its time in
 /// milliseconds since the Unix epoch.
-pub(super) fn difference(mut clocks: [(&str, u64); 2]) -> Option<ClusterProblem> {
+pub(super) fn difference(mut clocks: [(&str, u64); 2]) -> Option<v1::Problem> {
     clocks.sort_unstable_by_key(|(_, time)| *time);
     let [(behind, earlier), (ahead, later)] = clocks;
     let seconds = (later - earlier) / 1000;
-    (seconds > DIFFERENCE_MAX).then(|| ClusterProblem {
+    (seconds > DIFFERENCE_MAX).then(|| v1::Problem {
         reason: "CLOCKS_DIFFER".into(),
         message: format!(
             "the clock of {ahead} is {seconds} s ahead of the clock of {behind}, so tokens expire too early or too \

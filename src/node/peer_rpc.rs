@@ -6,9 +6,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
 use super::reconcile::plan::Confirmed;
-use super::{
-    Attempt, ClusterProblem, Consistency, Deadline, Node, NodeInfo, PartitionInfo, ScanPage, ScanQuery,
-};
+use super::{Attempt, Consistency, Deadline, Node, ScanPage, ScanQuery};
 use crate::error::{Error, Reason, Result, excerpt};
 use crate::meta::Generations;
 use crate::proto::v1;
@@ -195,7 +193,7 @@ impl Node {
     pub fn peer_describe(
         &self,
         cluster_id: &str,
-    ) -> Result<(NodeInfo, Vec<PartitionInfo>, Vec<ClusterProblem>)> {
+    ) -> Result<(v1::Node, Vec<v1::Partition>, Vec<v1::Problem>)> {
         self.check_cluster_id(cluster_id)?;
         let (node, partitions) = self.describe()?;
         Ok((node, partitions, self.reported_problems()))

@@ -8,8 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::startup::unix_ms;
-use super::{ClusterProblem, Node, PartitionInfo, Problem, ProblemSource, Replica};
+use super::{Node, Problem, ProblemSource, Replica};
 use crate::meta::{self, CreationState, Desired, MemberState, Presence};
+use crate::proto::v1;
 use crate::raft::{Role, Status};
 use crate::types::{GroupId, LogKey, NodeId, PartitionId};
 pub(super) use replicas::missing_entries;
@@ -26,8 +27,8 @@ const WITHOUT_LEADER: &str = "PARTITION_WITHOUT_LEADER";
 pub(super) const HALTED: &str = "PARTITION_HALTED";
 
 /// Adds a problem to the list. If another node has already reported the same problem, the two are merged.
-pub(super) fn merge(problems: &mut Vec<ClusterProblem>, new: ClusterProblem) {
-    let same = |one: &&mut ClusterProblem| (&one.reason, &one.message) == (&new.reason, &new.message);
+pub(super) fn merge(problems: &mut Vec<v1::Problem>, new: v1::Problem) {
+    let same = |one: &&mut v1::Problem| (&one.reason, &one.message) == (&new.reason, &new.message);
     match problems.iter_mut().find(same) {
         Some(known) => {
             for node in new.nodes {
@@ -42,10 +43,10 @@ pub(super) fn merge(problems: &mut Vec<ClusterProblem>, new: ClusterProblem) {
 }
 
 /// Removes the partitions that a node has already reported as having no leader.
-fn remove_reported(leaderless: &mut Vec<PartitionId>, problems: &[ClusterProblem]) {
+fn remove_reported(leaderless: &mut Vec<PartitionId>, problems: &[v1::Problem]) {
     let reports = problems.iter().filter(|problem| problem.reason == WITHOUT_LEADER);
-    let reported: BTreeSet<PartitionId> = reports.flat_map(|report| &report.partitions).copied().collect();
-    leaderless.retain(|id| !reported.contains(id));
+    let reported: BTreeSet<u32> = reports.flat_map(|report| &report.partitions).copied().collect();
+    leaderless.retain(|id| !reported.contains(&id.0));
 }
 
 /// Returns the numbers and names of the members that are leaving the cluster.
@@ -137,22 +138,18 @@ impl Node {
     }
 
     /// Returns the problems on this node and in the groups that it leads, and the members that are leaving.
-    pub(super) fn reported_problems(&self) -> Vec<ClusterProblem> {
-        let nodes = vec![self.options.name.clone()];
+    pub(super) fn reported_problems(&self) -> Vec<v1::Problem> {
         let own = self.problems().into_iter().chain(self.minor_problems());
-        let own = own.map(|Problem { reason, message, partitions }| ClusterProblem {
-            reason: reason.to_string(),
-            message,
-            nodes: nodes.clone(),
-            since_unix_ms: self.problem_tracker.since(Subject::Own(reason)),
-            partitions,
+        let own = own.map(|problem| {
+            let since = self.problem_tracker.since(Subject::Own(problem.reason));
+            problem.on_node(self.name(), since)
         });
-        let mut problems: Vec<ClusterProblem> = own.collect();
+        let mut problems: Vec<v1::Problem> = own.collect();
         let Some(cluster) = self.cluster().filter(|_| self.exclusion().is_none()) else {
             return problems;
         };
         for (number, name) in leaving_members(&cluster.state) {
-            problems.push(ClusterProblem {
+            problems.push(v1::Problem {
                 reason: "REPLICAS_MOVING".into(),
                 message: format!("{name} is leaving: its replicas move to other nodes"),
                 nodes: vec![name.into()],
@@ -162,7 +159,7 @@ impl Node {
         }
         problems.extend(self.absent_members(&cluster.state));
         if cluster.state.is_paused() {
-            problems.push(ClusterProblem {
+            problems.push(v1::Problem {
                 reason: "MOVES_PAUSED".into(),
                 message: "all moves are paused, and failed nodes are not replaced; to continue, use rushkvctl moves resume"
                     .into(),
@@ -173,7 +170,7 @@ impl Node {
         }
         let led = self.led_groups();
         if self.has_moving_replicas(&led) {
-            problems.push(ClusterProblem {
+            problems.push(v1::Problem {
                 reason: "REPLICAS_MOVING".into(),
                 message: "replicas are moving; rushkvctl moves --watch shows the progress".into(),
                 nodes: Vec::new(),
@@ -192,18 +189,17 @@ impl Node {
             let why = format!("{name} {description}");
             let since =
                 groups.iter().map(|group| self.problem_tracker.since(Subject::Missing(*group, node))).min();
-            let mut report = |reason: &str, message: String, partitions: Vec<PartitionId>| {
+            let mut report = |reason: &str, message: String, partitions: Vec<u32>| {
                 let since_unix_ms = since.unwrap_or_else(unix_ms);
                 let (reason, nodes) = (reason.into(), vec![name.clone()]);
-                problems.push(ClusterProblem { reason, message, nodes, since_unix_ms, partitions });
+                problems.push(v1::Problem { reason, message, nodes, since_unix_ms, partitions });
             };
             if groups.contains(&GroupId::META) {
                 let message = format!("the metadata group lacks a replica: {why}");
                 report("GROUP0_DEGRADED", message, Vec::new());
             }
-            let partitions = groups.iter().filter_map(|group| group.0.checked_sub(1).map(PartitionId));
-            let partitions: Vec<PartitionId> = partitions.collect();
-            let numbers: Vec<String> = partitions.iter().map(|partition| partition.0.to_string()).collect();
+            let partitions: Vec<u32> = groups.iter().filter_map(|group| group.0.checked_sub(1)).collect();
+            let numbers: Vec<String> = partitions.iter().map(u32::to_string).collect();
             let message = match &numbers[..] {
                 [] => continue,
                 [one] => format!("partition {one} lacks a replica: {why}"),
@@ -219,11 +215,11 @@ impl Node {
     pub(super) fn unknown_leaders(
         &self,
         state: &meta::State,
-        partitions: &[PartitionInfo],
-        problems: &[ClusterProblem],
-    ) -> Option<ClusterProblem> {
-        let unknown = partitions.iter().filter(|partition| partition.leader.is_none());
-        let mut unknown: Vec<PartitionId> = unknown.map(|partition| partition.id).collect();
+        partitions: &[v1::Partition],
+        problems: &[v1::Problem],
+    ) -> Option<v1::Problem> {
+        let unknown = partitions.iter().filter(|partition| partition.leader.is_empty());
+        let mut unknown: Vec<PartitionId> = unknown.map(|partition| PartitionId(partition.id)).collect();
         remove_reported(&mut unknown, problems);
         // The leader may have been on the last node that became unreachable.
         let since = |id: &PartitionId| {
@@ -232,12 +228,12 @@ impl Node {
         };
         let since_unix_ms = unknown.iter().filter_map(since).min()?;
         let ids: Vec<String> = unknown.iter().map(PartitionId::to_string).collect();
-        Some(ClusterProblem {
+        Some(v1::Problem {
             reason: WITHOUT_LEADER.into(),
             message: format!("no known leader for partition {}", ids.join(", ")),
             nodes: Vec::new(),
             since_unix_ms,
-            partitions: unknown,
+            partitions: unknown.iter().map(|id| id.0).collect(),
         })
     }
 
@@ -376,12 +372,12 @@ mod tests {
 
     #[test]
     fn partitions_that_a_node_has_reported_are_not_listed_again() {
-        let problem = |reason: &str, partitions: &[u32]| ClusterProblem {
+        let problem = |reason: &str, partitions: &[u32]| v1::Problem {
             reason: reason.into(),
             message: "any text".into(),
             nodes: Vec::new(),
             since_unix_ms: 0,
-            partitions: partitions.iter().copied().map(PartitionId).collect(),
+            partitions: partitions.to_vec(),
         };
         let problems = [
             problem("PARTITION_WITHOUT_LEADER", &[1, 12]),
@@ -395,7 +391,7 @@ mod tests {
 
     #[test]
     fn a_problem_of_two_nodes_is_listed_once_with_the_earlier_time() {
-        let problem = |node: &str, since_unix_ms| ClusterProblem {
+        let problem = |node: &str, since_unix_ms| v1::Problem {
             reason: "GROUP0_WITHOUT_LEADER".into(),
             message: "no leader".into(),
             nodes: vec![node.into()],
@@ -406,6 +402,6 @@ mod tests {
         merge(&mut problems, problem("a", 7));
         merge(&mut problems, problem("b", 5));
         merge(&mut problems, problem("b", 6));
-        assert_eq!(problems, [ClusterProblem { nodes: vec!["a".into(), "b".into()], ..problem("", 5) }]);
+        assert_eq!(problems, [v1::Problem { nodes: vec!["a".into(), "b".into()], ..problem("", 5) }]);
     }
 }

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::problems::{Subject, merge};
-use super::{ClusterInfo, ClusterProblem, Node, NodeInfo, PartitionInfo, ReplicaInfo, Role, clock, unix_ms};
+use super::{ClusterInfo, Node, clock, unix_ms};
 use crate::error::{Error, Reason, Result};
 use crate::meta::Presence;
 use crate::proto::v1;
@@ -16,17 +16,6 @@ use crate::{dev_build, meta, raft};
 
 /// Timeout for responses from the other nodes.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_millis(500);
-
-impl From<raft::Role> for Role {
-    fn from(role: raft::Role) -> Role {
-        match role {
-            raft::Role::Leader => Role::Leader,
-            raft::Role::Follower => Role::Follower,
-            raft::Role::Learner => Role::Learner,
-            raft::Role::Candidate => Role::Candidate,
-        }
-    }
-}
 
 impl Node {
     /// Returns the state of the cluster, based on what this node knows and on what other nodes report within
@@ -39,8 +28,8 @@ impl Node {
         let others = state.members.keys().copied().filter(|number| *number != local_member.number());
         let asked =
             others.map(|number| async move { (number, self.describe_remote(number, deadline).await) });
-        let mut responses: BTreeMap<NodeId, NodeInfo> = BTreeMap::new();
-        let mut led: BTreeMap<PartitionId, PartitionInfo> = BTreeMap::new();
+        let mut responses: BTreeMap<NodeId, v1::Node> = BTreeMap::new();
+        let mut led: BTreeMap<PartitionId, v1::Partition> = BTreeMap::new();
         let mut problems = self.reported_problems();
         for (number, answer) in join_all(asked).await {
             match answer {
@@ -48,17 +37,9 @@ impl Node {
                     let name = self.member_name(number);
                     let clocks = [(self.name(), unix_ms()), (name.as_str(), answer.clock_unix_ms)];
                     problems.extend(clock::difference(clocks));
-                    answer.problems.into_iter().for_each(|one| {
-                        let v1::Problem { reason, message, nodes, since_unix_ms, partitions } = one;
-                        let partitions = partitions.into_iter().map(PartitionId).collect();
-                        let reported = ClusterProblem { reason, message, nodes, since_unix_ms, partitions };
-                        merge(&mut problems, reported);
-                    });
-                    let reached = |node| NodeInfo { is_reachable: true, ..node_from(node) };
-                    responses.extend(answer.node.map(|node| (number, reached(node))));
-                    led.extend(
-                        answer.partitions.into_iter().map(|one| (PartitionId(one.id), partition_from(one))),
-                    );
+                    answer.problems.into_iter().for_each(|problem| merge(&mut problems, problem));
+                    responses.extend(answer.node.map(|node| (number, node)));
+                    led.extend(answer.partitions.into_iter().map(|one| (PartitionId(one.id), one)));
                 }
                 Err(error) => {
                     let name = name_of(state, number).unwrap_or_default();
@@ -66,29 +47,31 @@ impl Node {
                     let since_unix_ms = self.problem_tracker.since(Subject::Unreachable(number));
                     let reason = "NODE_UNREACHABLE".to_string();
                     let (nodes, partitions) = (vec![name], Vec::new());
-                    let unreachable = ClusterProblem { reason, message, nodes, since_unix_ms, partitions };
+                    let unreachable = v1::Problem { reason, message, nodes, since_unix_ms, partitions };
                     merge(&mut problems, unreachable);
                 }
             }
         }
         let (mine, mine_led) = self.describe()?;
-        responses.insert(local_member.number(), NodeInfo { is_reachable: true, ..mine });
-        led.extend(mine_led.into_iter().map(|one| (one.id, one)));
+        responses.insert(local_member.number(), mine);
+        led.extend(mine_led.into_iter().map(|one| (PartitionId(one.id), one)));
         let group0 = local_member.meta.status();
         let leader = group0.live_leader().and_then(|leader| name_of(state, leader.node()));
-        let nodes = (state.members.iter())
+        let nodes: Vec<v1::Node> = (state.members.iter())
             .map(|(number, member)| {
-                let mut info =
-                    responses.remove(number).unwrap_or_else(|| member_info(state, *number, member));
+                let mut info = match responses.remove(number) {
+                    Some(info) => v1::Node { is_reachable: true, ..info },
+                    None => member_info(state, *number, member),
+                };
                 info.is_group0_leader = leader.as_deref() == Some(&member.name);
-                info.group0_role = role_in(&group0, *number);
-                info.state = node_state(state, *number, member);
+                info.set_group0_role(role_in(&group0, *number));
+                info.set_state(node_state(state, *number, member));
                 info
             })
             .collect();
         // An excluded node has no current information about the partitions.
         let is_excluded = self.exclusion().is_some();
-        let partitions: Vec<PartitionInfo> = (cluster.routing.routes().iter())
+        let partitions: Vec<v1::Partition> = (cluster.routing.routes().iter())
             .filter(|_| !is_excluded)
             .map(|route| {
                 let by_leader = led.remove(&route.partition);
@@ -98,24 +81,26 @@ impl Node {
             .collect();
         let unknown = self.unknown_leaders(state, &partitions, &problems);
         problems.extend(unknown);
-        Ok(ClusterInfo {
+        let summary = v1::InfoResponse {
             cluster_id: state.cluster_id.clone(),
             cluster_name: state.cluster_name.clone(),
             cluster_version: state.version,
-            epoch: state.epoch,
-            leader,
+            epoch: state.epoch.0,
+            leader: leader.unwrap_or_default(),
+            node_count: count(nodes.len()),
+            partition_count: count(partitions.len()),
+            partitions_with_leader: count(partitions.iter().filter(|one| !one.leader.is_empty()).count()),
             replicas: state.replicas,
-            settings: self.current_settings(),
-            nodes,
-            partitions,
-            answered_by: self.options.name.clone(),
+            answered_by: nodes.iter().find(|node| node.name == self.options.name).cloned(),
             problems,
-            url: self.cluster_url().map(|url| url.expose()).unwrap_or_default(),
-        })
+            settings: self.current_settings(),
+            cluster_url: self.cluster_url().map(|url| url.expose()).unwrap_or_default(),
+        };
+        Ok(ClusterInfo { summary, nodes, partitions })
     }
 
     /// Returns information about this node and the partitions that it leads.
-    pub(super) fn describe(&self) -> Result<(NodeInfo, Vec<PartitionInfo>)> {
+    pub(super) fn describe(&self) -> Result<(v1::Node, Vec<v1::Partition>)> {
         let cluster = self.require_cluster()?;
         let local_member = self.local_member().ok_or_else(|| self.no_leader(GroupId::META))?;
         let number = local_member.number();
@@ -141,8 +126,8 @@ impl Node {
         info.started_at_unix_ms = self.started_at_unix_ms;
         info.disk_free_bytes = self.disk.free_bytes();
         info.disk_total_bytes = self.disk.total_bytes();
-        info.replica_count = u32::try_from(replicas.len()).unwrap_or(u32::MAX);
-        info.leader_count = u32::try_from(led.len()).unwrap_or(u32::MAX);
+        info.replica_count = count(replicas.len());
+        info.leader_count = count(led.len());
         info.engine_disk_bytes = self.store.engine().sizes().map_or(0, |sizes| sizes.disk_bytes);
         info.wal_bytes = self.wal.disk_bytes();
         info.security = Some(self.options.security.describe());
@@ -158,26 +143,14 @@ impl Node {
         state: &meta::State,
         id: PartitionId,
         (first_hash, last_hash): (u64, u64),
-    ) -> PartitionInfo {
-        let mut info = PartitionInfo {
-            id,
-            first_hash,
-            last_hash,
-            replicas: Vec::new(),
-            leader: None,
-            term: 0,
-            commit_index: 0,
-            applied_index: 0,
-            key_count: 0,
-            data_bytes: 0,
-            is_degraded: false,
-            is_joint: false,
-        };
+    ) -> v1::Partition {
+        let mut info = v1::Partition { id: id.0, first_hash, last_hash, ..v1::Partition::default() };
         let Some(replica) = self.replica(id) else {
             return info;
         };
         let status = replica.group.status();
-        info.leader = status.live_leader().and_then(|leader| name_of(state, leader.node()));
+        info.leader =
+            status.live_leader().and_then(|leader| name_of(state, leader.node())).unwrap_or_default();
         info.term = status.term;
         info.commit_index = status.committed.map_or(0, |id| id.index);
         info.applied_index = status.applied.map_or(0, |id| id.index);
@@ -191,16 +164,20 @@ impl Node {
         // Only the leader is certain to know the current voters.
         let voters: &[ReplicaId] = if status.role == raft::Role::Leader { &status.voters } else { &[] };
         info.replicas = (listed_replicas(state.current_replicas(id), voters).iter())
-            .map(|replica| ReplicaInfo {
-                id: *replica,
+            .map(|replica| v1::Replica {
+                id: replica.0,
                 node: name_of(state, replica.node()).unwrap_or_default(),
-                role: role_of(*replica, here, &status),
+                role: role_of(*replica, here, &status).into(),
                 match_index: match_of(*replica, here, &status),
-                silent: silence_of(*replica, &status),
+                silent_ms: silent_ms(*replica, &status),
             })
             .collect();
         info
     }
+}
+
+fn count(items: usize) -> u32 {
+    u32::try_from(items).unwrap_or(u32::MAX)
 }
 
 /// Describes a member that does not respond. The error of a remote call starts with the member's name.
@@ -210,28 +187,15 @@ fn unreachable_message(name: &str, error: &Error) -> String {
 }
 
 /// Returns the information that group 0 has about a member. All other fields are empty.
-fn member_info(state: &meta::State, number: NodeId, member: &meta::Member) -> NodeInfo {
-    NodeInfo {
+fn member_info(state: &meta::State, number: NodeId, member: &meta::Member) -> v1::Node {
+    v1::Node {
         name: member.name.clone(),
-        number,
+        number: number.0.into(),
         address: member.address.clone(),
         zone: member.zone.clone(),
         weight: state.weight_of(number),
-        is_group0_leader: false,
-        version: String::new(),
-        engine: String::new(),
-        started_at_unix_ms: 0,
-        disk_free_bytes: 0,
-        disk_total_bytes: 0,
-        replica_count: 0,
-        leader_count: 0,
-        engine_disk_bytes: 0,
-        wal_bytes: 0,
-        state: node_state(state, number, member),
-        is_reachable: false,
-        group0_role: None,
-        security: None,
-        is_unoptimised: false,
+        state: node_state(state, number, member).into(),
+        ..v1::Node::default()
     }
 }
 
@@ -241,60 +205,6 @@ fn node_state(state: &meta::State, number: NodeId, member: &meta::Member) -> v1:
         (meta::MemberState::Active, Presence::Present) => v1::NodeState::Active,
         (meta::MemberState::Active, Presence::Drained) => v1::NodeState::Drained,
         (meta::MemberState::Active, Presence::Away | Presence::Lost) => v1::NodeState::Away,
-    }
-}
-
-fn node_from(node: v1::Node) -> NodeInfo {
-    NodeInfo {
-        state: node.state(),
-        is_reachable: node.is_reachable,
-        group0_role: None,
-        name: node.name,
-        number: NodeId(u32::try_from(node.number).unwrap_or(u32::MAX)),
-        address: node.address,
-        zone: node.zone,
-        weight: node.weight,
-        is_group0_leader: node.is_group0_leader,
-        version: node.version,
-        engine: node.engine,
-        started_at_unix_ms: node.started_at_unix_ms,
-        disk_free_bytes: node.disk_free_bytes,
-        disk_total_bytes: node.disk_total_bytes,
-        replica_count: node.replica_count,
-        leader_count: node.leader_count,
-        engine_disk_bytes: node.engine_disk_bytes,
-        wal_bytes: node.wal_bytes,
-        security: node.security,
-        is_unoptimised: node.is_unoptimised,
-    }
-}
-
-pub(super) fn partition_from(partition: v1::Partition) -> PartitionInfo {
-    let replica = |replica: v1::Replica| ReplicaInfo {
-        id: ReplicaId(replica.id),
-        role: match replica.role() {
-            v1::ReplicaRole::Leader => Role::Leader,
-            v1::ReplicaRole::Learner => Role::Learner,
-            v1::ReplicaRole::Candidate => Role::Candidate,
-            v1::ReplicaRole::Follower | v1::ReplicaRole::Unspecified => Role::Follower,
-        },
-        node: replica.node,
-        match_index: replica.match_index,
-        silent: replica.silent_ms.map(Duration::from_millis),
-    };
-    PartitionInfo {
-        id: PartitionId(partition.id),
-        first_hash: partition.first_hash,
-        last_hash: partition.last_hash,
-        replicas: partition.replicas.into_iter().map(replica).collect(),
-        leader: Some(partition.leader).filter(|leader| !leader.is_empty()),
-        term: partition.term,
-        commit_index: partition.commit_index,
-        applied_index: partition.applied_index,
-        key_count: partition.key_count,
-        data_bytes: partition.data_bytes,
-        is_degraded: partition.is_degraded,
-        is_joint: partition.is_joint,
     }
 }
 
@@ -317,30 +227,36 @@ fn listed_replicas(desired: &[ReplicaId], voters: &[ReplicaId]) -> Vec<ReplicaId
 }
 
 /// Returns the role of a replica, as seen by the local replica (`here`).
-fn role_of(replica: ReplicaId, here: ReplicaId, status: &raft::Status) -> Role {
+fn role_of(replica: ReplicaId, here: ReplicaId, status: &raft::Status) -> v1::ReplicaRole {
     if replica == here {
-        return status.role.into();
+        return match status.role {
+            raft::Role::Leader => v1::ReplicaRole::Leader,
+            raft::Role::Follower => v1::ReplicaRole::Follower,
+            raft::Role::Learner => v1::ReplicaRole::Learner,
+            raft::Role::Candidate => v1::ReplicaRole::Candidate,
+        };
     }
     match status.live_leader() {
-        Some(leader) if leader == replica => Role::Leader,
-        _ if status.learners.contains(&replica) => Role::Learner,
-        _ => Role::Follower,
+        Some(leader) if leader == replica => v1::ReplicaRole::Leader,
+        _ if status.learners.contains(&replica) => v1::ReplicaRole::Learner,
+        _ => v1::ReplicaRole::Follower,
     }
 }
 
 /// Returns a node's role in group 0, as seen by this node.
-fn role_in(group0: &raft::Status, number: NodeId) -> Option<Role> {
+fn role_in(group0: &raft::Status, number: NodeId) -> v1::ReplicaRole {
     let of = |replicas: &[ReplicaId]| replicas.iter().any(|replica| replica.node() == number);
     match group0.live_leader() {
-        Some(leader) if leader.node() == number => Some(Role::Leader),
-        _ if of(&group0.voters) => Some(Role::Follower),
-        _ if of(&group0.learners) => Some(Role::Learner),
-        _ => None,
+        Some(leader) if leader.node() == number => v1::ReplicaRole::Leader,
+        _ if of(&group0.voters) => v1::ReplicaRole::Follower,
+        _ if of(&group0.learners) => v1::ReplicaRole::Learner,
+        _ => v1::ReplicaRole::Unspecified,
     }
 }
 
-fn silence_of(replica: ReplicaId, status: &raft::Status) -> Option<Duration> {
-    status.answered.iter().find(|(id, _)| *id == replica).map(|(_, ago)| *ago)
+fn silent_ms(replica: ReplicaId, status: &raft::Status) -> Option<u64> {
+    let (_, ago) = status.answered.iter().find(|(id, _)| *id == replica)?;
+    Some(u64::try_from(ago.as_millis()).unwrap_or(u64::MAX))
 }
 
 fn match_of(replica: ReplicaId, here: ReplicaId, status: &raft::Status) -> u64 {

@@ -13,9 +13,10 @@ use crate::error::Result;
 use crate::kv;
 use crate::meta::{Actor, TokenIndex};
 use crate::node::{
-    ClusterInfo, Consistency, Deadline, Joined, Node, Problem, ProblemSource, Routed, RoutedBatch, ScanPage,
+    ClusterInfo, Consistency, Deadline, Node, Problem, ProblemSource, Routed, RoutedBatch, ScanPage,
     ScanQuery, Write, WriteBatch,
 };
+use crate::proto::v1;
 use crate::tls::Tls;
 use crate::types::{Epoch, PartitionId};
 
@@ -81,7 +82,7 @@ pub trait Backend: Send + Sync + 'static {
         name: Option<&str>,
         by: &Actor,
         deadline: Deadline,
-    ) -> impl Future<Output = Result<Joined>> + Send;
+    ) -> impl Future<Output = Result<v1::JoinResponse>> + Send;
     fn leave(&self, name: &str, by: &Actor, deadline: Deadline) -> impl Future<Output = Result<()>> + Send;
     /// Returns the TLS configurations of the port, or `None` if it only accepts plaintext.
     fn tls(&self) -> Option<Arc<Tls>> {
@@ -207,7 +208,7 @@ impl Backend for Node {
         name: Option<&str>,
         by: &Actor,
         deadline: Deadline,
-    ) -> impl Future<Output = Result<Joined>> + Send {
+    ) -> impl Future<Output = Result<v1::JoinResponse>> + Send {
         Node::join(self, address, name, by, deadline)
     }
 

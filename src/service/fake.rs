@@ -17,8 +17,8 @@ use crate::kv::{Op, Outcome, Precondition, Record};
 use crate::limits::{SCAN_MESSAGE_BYTES, SCAN_MESSAGE_RECORDS};
 use crate::meta::{self, TokenIndex, User, Users};
 use crate::node::{
-    ClusterInfo, ClusterProblem, Consistency, Deadline, Joined, NodeInfo, PartitionInfo, Problem,
-    ProblemSource, ReplicaInfo, Role, Routed, RoutedBatch, ScanPage, ScanQuery, Write, WriteBatch,
+    ClusterInfo, Consistency, Deadline, Problem, ProblemSource, Routed, RoutedBatch, ScanPage, ScanQuery,
+    Write, WriteBatch,
 };
 use crate::proto::v1;
 use crate::tls::Tls;
@@ -256,11 +256,11 @@ impl Backend for Fake {
 
     async fn cluster_info(&self) -> Result<ClusterInfo> {
         self.ready().await;
-        Ok(ClusterInfo {
-            epoch: Epoch(*self.epoch.borrow()),
-            problems: self.cluster_problems(),
-            ..cluster_info()
-        })
+        let mut info = cluster_info();
+        info.summary.epoch = *self.epoch.borrow();
+        info.summary.problems =
+            self.unready().into_iter().map(|problem| problem.on_node("node1", 1)).collect();
+        Ok(info)
     }
 
     fn locate(&self, key: &[u8]) -> Result<(u64, PartitionId)> {
@@ -276,10 +276,10 @@ impl Backend for Fake {
         name: Option<&str>,
         _by: &meta::Actor,
         _deadline: Deadline,
-    ) -> Result<Joined> {
+    ) -> Result<v1::JoinResponse> {
         match (address, name) {
             ("localhost:8080" | "[::1]:8080", name) => {
-                Ok(Joined { node: name.unwrap_or("node1").to_string(), is_member: true })
+                Ok(v1::JoinResponse { node: name.unwrap_or("node1").to_string(), is_member: true })
             }
             (address, _) => Err(Error::new(Reason::Unavailable, format!("no node responds at {address}"))),
         }
@@ -298,24 +298,11 @@ impl Backend for Fake {
     }
 }
 
-impl Fake {
-    fn cluster_problems(&self) -> Vec<ClusterProblem> {
-        let in_cluster = |problem: Problem| ClusterProblem {
-            reason: problem.reason.into(),
-            message: problem.message,
-            nodes: vec!["node1".into()],
-            since_unix_ms: 1,
-            partitions: problem.partitions,
-        };
-        self.unready().into_iter().map(in_cluster).collect()
-    }
-}
-
 /// Describes a cluster of one node.
 pub(super) fn cluster_info() -> ClusterInfo {
-    let node = NodeInfo {
+    let node = v1::Node {
         name: "node1".into(),
-        number: NodeId(1),
+        number: 1,
         address: "localhost:8080".into(),
         zone: String::new(),
         weight: 1,
@@ -329,25 +316,25 @@ pub(super) fn cluster_info() -> ClusterInfo {
         leader_count: 2,
         engine_disk_bytes: 4,
         wal_bytes: 5,
-        state: v1::NodeState::Active,
+        state: v1::NodeState::Active.into(),
         is_reachable: true,
-        group0_role: Some(Role::Leader),
+        group0_role: v1::ReplicaRole::Leader.into(),
         security: None,
         is_unoptimised: false,
     };
-    let id = ReplicaId::new(NodeId(1), 1);
-    let partition = PartitionInfo {
-        id: PartitionId(0),
+    let id = ReplicaId::new(NodeId(1), 1).0;
+    let partition = v1::Partition {
+        id: 0,
         first_hash: 0,
         last_hash: u64::MAX,
-        replicas: vec![ReplicaInfo {
+        replicas: vec![v1::Replica {
             id,
             node: "node1".into(),
-            role: Role::Leader,
+            role: v1::ReplicaRole::Leader.into(),
             match_index: 9,
-            silent: None,
+            silent_ms: None,
         }],
-        leader: Some("node1".into()),
+        leader: "node1".into(),
         term: 1,
         commit_index: 9,
         applied_index: 9,
@@ -356,18 +343,18 @@ pub(super) fn cluster_info() -> ClusterInfo {
         is_degraded: false,
         is_joint: false,
     };
-    ClusterInfo {
+    let summary = v1::InfoResponse {
         cluster_id: "c1".into(),
         cluster_name: "rushkv".into(),
         cluster_version: 1,
-        epoch: Epoch(1),
-        leader: Some("node1".into()),
+        epoch: 1,
+        leader: "node1".into(),
+        node_count: 1,
+        partition_count: 1,
+        partitions_with_leader: 1,
         replicas: 1,
-        settings: Vec::new(),
-        nodes: vec![node],
-        partitions: vec![partition],
-        answered_by: "node1".into(),
-        problems: Vec::new(),
-        url: String::new(),
-    }
+        answered_by: Some(node.clone()),
+        ..v1::InfoResponse::default()
+    };
+    ClusterInfo { summary, nodes: vec![node], partitions: vec![partition] }
 }

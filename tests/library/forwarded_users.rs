@@ -44,7 +44,8 @@ async fn newer_users_on_the_leader_and_in_group_0_decide() {
     let add =
         UserChange::Add { rules: rules(), token: Some(Token { hash, created_at: 1, expires_at: None }) };
     nodes[0].node.change_user("alice", add, &root, after(30_000)).await.unwrap();
-    let leader = nodes[0].node.cluster_info().await.unwrap().partitions[0].leader.clone().unwrap();
+    let leader = nodes[0].node.cluster_info().await.unwrap().partitions[0].leader.clone();
+    assert!(!leader.is_empty());
     let sender = &nodes.iter().find(|one| one.node.name() != leader).unwrap().node;
     let login =
         sender.tokens().wait_for(|it| it.users().revision == 1).await.unwrap().find(&hash, unix_ms()).ok();

@@ -81,8 +81,8 @@ async fn data_survives_planned_stops() {
             let node = open(dir.path(), engine).await;
             ready(&node).await;
             let info = node.cluster_info().await.unwrap();
-            assert!(round == 0 || info.cluster_id == cluster_id, "the cluster was created twice");
-            cluster_id = info.cluster_id;
+            assert!(round == 0 || info.summary.cluster_id == cluster_id, "the cluster was created twice");
+            cluster_id = info.summary.cluster_id;
             assert_eq!(info.partitions.iter().map(|p| p.key_count).sum::<u64>(), u64::from(round * 50));
             for at in 0..round * 50 {
                 assert_eq!(get(&node, &format!("k{at}")).await.unwrap(), format!("v{at}"));

@@ -10,7 +10,7 @@ use super::join::HELLO_INTERVAL;
 use super::standalone::in_use_message;
 use crate::error::{Error, Reason, Result, excerpt};
 use crate::node::membership::standing::has_removed;
-use crate::node::{Deadline, Joined, Node};
+use crate::node::{Deadline, Node};
 use crate::proto::v1;
 use crate::proto::v1::peer_client::PeerClient;
 use crate::transport::{GatedChannel, Kind, Limit};
@@ -210,7 +210,7 @@ impl Node {
         address: &str,
         node: v1::PeerState,
         deadline: Deadline,
-    ) -> Result<Joined> {
+    ) -> Result<v1::JoinResponse> {
         let state = self.require_cluster()?.state.clone();
         let info = node.node.clone().unwrap_or_default();
         if decide(&state, address, None, &node)? == Step::Dissolve {
@@ -220,7 +220,7 @@ impl Node {
             // The node restarts with another disk id.
             let is_member = self.member_number(&info.name).is_ok();
             if is_member || Instant::now() + HELLO_INTERVAL >= deadline {
-                return Ok(Joined { node: info.name, is_member });
+                return Ok(v1::JoinResponse { node: info.name, is_member });
             }
             sleep(HELLO_INTERVAL).await;
         }

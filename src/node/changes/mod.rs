@@ -13,9 +13,9 @@ use futures_util::future::join_all;
 use rushkv_client::OUTDATED_PLAN;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::Node;
 use super::cluster_version::APPLY_TIMEOUT;
 use super::healing::plan::Report;
-use super::{Joined, Node};
 use crate::error::{Error, Reason, Result, excerpt};
 use crate::meta::{self, Actor, Command, MoveControl};
 use crate::proto::v1;
@@ -74,7 +74,12 @@ impl Node {
     /// # Errors
     /// Returns [`Reason::ClusterRefused`] if the cluster has changed since the plan was made, or if the change is not
     /// possible.
-    pub async fn apply_plan(&self, id: &str, by: &Actor, deadline: Instant) -> Result<Option<Joined>> {
+    pub async fn apply_plan(
+        &self,
+        id: &str,
+        by: &Actor,
+        deadline: Instant,
+    ) -> Result<Option<v1::JoinResponse>> {
         let change = Change::of_plan(id).map_err(|why| Error::new(Reason::InvalidArgument, why))?;
         self.apply_change(&change, Some(id), None, by, deadline).await
     }
@@ -86,7 +91,7 @@ impl Node {
         name: Option<&str>,
         by: &Actor,
         deadline: Instant,
-    ) -> Result<Joined> {
+    ) -> Result<v1::JoinResponse> {
         let joined = self.apply_change(&Change::Join(address.into()), None, name, by, deadline).await?;
         Ok(joined.expect("the change has an address"))
     }
@@ -145,7 +150,7 @@ impl Node {
         name: Option<&str>,
         by: &Actor,
         deadline: Instant,
-    ) -> Result<Option<Joined>> {
+    ) -> Result<Option<v1::JoinResponse>> {
         let node = self.node_of(change, name, deadline).await?;
         self.propose_change(change, id, node.as_ref().map_or(Joining::None, Joining::Invited), by, deadline)
             .await?;

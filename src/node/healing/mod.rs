@@ -13,13 +13,13 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
+use super::Node;
 use super::membership::local_member::leads;
 use super::problems::{HALTED, Subject};
-use super::status::partition_from;
-use super::{ClusterProblem, Node, PartitionInfo, ReplicaInfo, Role};
 use crate::error::{Reason, Result};
 use crate::meta::{Actor, Command, Presence, Setting};
-use crate::types::{NodeId, PartitionId};
+use crate::proto::v1::{self, ReplicaRole};
+use crate::types::{NodeId, PartitionId, ReplicaId};
 use crate::{dev_build, meta, raft};
 use plan::{Copies, Decision, Report, View, decide, describe};
 
@@ -185,7 +185,7 @@ impl Node {
                 unreachable: answer.unreachable_ms.iter().map(silence).collect(),
                 disk_free_bytes: answer.node.as_ref().map_or(0, |node| node.disk_free_bytes),
                 disk_reserve_bytes: answer.disk_reserve_bytes,
-                led: copies(answer.partitions.into_iter().map(partition_from), &halted),
+                led: copies(answer.partitions, &halted),
             };
             Some((*number, report))
         });
@@ -197,7 +197,7 @@ impl Node {
             unreachable: self.unreachable(),
             disk_free_bytes: self.disk.free_bytes(),
             disk_reserve_bytes: self.disk.reserve_bytes(),
-            led: copies(led.into_iter(), &halted),
+            led: copies(led, &halted),
         };
         reports.insert(me, own);
         reports
@@ -217,7 +217,7 @@ impl Node {
     }
 
     /// Describes the members that are not present. Only the leader of group 0 knows why their replicas don't move.
-    pub(super) fn absent_members(&self, state: &meta::State) -> Vec<ClusterProblem> {
+    pub(super) fn absent_members(&self, state: &meta::State) -> Vec<v1::Problem> {
         if !self.local_member().is_some_and(|local_member| leads(&local_member.meta)) {
             return Vec::new();
         }
@@ -227,7 +227,7 @@ impl Node {
                 Presence::Drained => ("NODE_DRAINED", Subject::Drained(*number)),
                 _ => ("NODE_AWAY", Subject::Unreachable(*number)),
             };
-            Some(ClusterProblem {
+            Some(v1::Problem {
                 reason: reason.into(),
                 message: describe(state, *number, obstacles.get(number))?,
                 nodes: vec![self.member_name(*number)],
@@ -257,33 +257,34 @@ impl Node {
 
 /// Returns the state of the copies for each partition whose leader has a majority. Partitions in `halted` are marked as
 /// halted.
-fn copies(
-    led: impl Iterator<Item = PartitionInfo>,
-    halted: &BTreeSet<PartitionId>,
-) -> BTreeMap<PartitionId, Copies> {
-    let with_majority = led.filter(|partition| partition.leader.is_some());
-    let copies = |partition: PartitionInfo| {
-        let is_complete = |replica: &&ReplicaInfo| {
+fn copies(led: Vec<v1::Partition>, halted: &BTreeSet<PartitionId>) -> BTreeMap<PartitionId, Copies> {
+    let with_majority = led.into_iter().filter(|partition| !partition.leader.is_empty());
+    let copies = |partition: v1::Partition| {
+        let is_complete = |replica: &&v1::Replica| {
             let lacks = partition.commit_index.saturating_sub(replica.match_index);
-            let responds =
-                replica.role == Role::Leader || replica.silent.is_some_and(|silent| silent <= SILENCE_MAX);
+            let responds = replica.role() == ReplicaRole::Leader
+                || replica.silent_ms.is_some_and(|ms| Duration::from_millis(ms) <= SILENCE_MAX);
             // If the log holds just a few large entries, even an empty replica is only a few entries behind, so also
             // check that the replica has received some data.
             responds && replica.match_index > 0 && lacks <= LACKING_ENTRIES_MAX
         };
-        let (complete, others): (Vec<&ReplicaInfo>, Vec<&ReplicaInfo>) =
+        let (complete, others): (Vec<&v1::Replica>, Vec<&v1::Replica>) =
             partition.replicas.iter().partition(is_complete);
-        let nodes = |replicas: Vec<&ReplicaInfo>| replicas.iter().map(|replica| replica.id.node()).collect();
-        let copying = others.into_iter().filter(|replica| replica.role == Role::Learner).collect();
-        let voters = partition.replicas.iter().filter(|replica| replica.role != Role::Learner).collect();
+        let nodes = |replicas: Vec<&v1::Replica>| {
+            replicas.iter().map(|replica| ReplicaId(replica.id).node()).collect()
+        };
+        let copying = others.into_iter().filter(|replica| replica.role() == ReplicaRole::Learner).collect();
+        let voters =
+            partition.replicas.iter().filter(|replica| replica.role() != ReplicaRole::Learner).collect();
+        let id = PartitionId(partition.id);
         let copies = Copies {
             voters: nodes(voters),
             complete: nodes(complete),
             copying: nodes(copying),
             bytes: partition.data_bytes,
-            is_halted: halted.contains(&partition.id),
+            is_halted: halted.contains(&id),
         };
-        (partition.id, copies)
+        (id, copies)
     };
     with_majority.map(copies).collect()
 }
@@ -291,27 +292,26 @@ fn copies(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::ReplicaId;
 
     #[test]
     fn a_new_replica_is_no_complete_copy_even_if_the_log_is_short() {
-        let replica = |node: u32, role: Role, match_index: u64| ReplicaInfo {
-            id: ReplicaId::new(NodeId(node), 1),
+        let replica = |node: u32, role: ReplicaRole, match_index: u64| v1::Replica {
+            id: ReplicaId::new(NodeId(node), 1).0,
             node: format!("node{node}"),
-            role,
+            role: role.into(),
             match_index,
-            silent: Some(Duration::ZERO),
+            silent_ms: Some(0),
         };
-        let partition = PartitionInfo {
-            id: PartitionId(7),
+        let partition = v1::Partition {
+            id: 7,
             first_hash: 0,
             last_hash: u64::MAX,
             replicas: vec![
-                replica(1, Role::Leader, 500),
-                replica(2, Role::Follower, 490),
-                replica(3, Role::Learner, 0),
+                replica(1, ReplicaRole::Leader, 500),
+                replica(2, ReplicaRole::Follower, 490),
+                replica(3, ReplicaRole::Learner, 0),
             ],
-            leader: Some("node1".into()),
+            leader: "node1".into(),
             term: 1,
             commit_index: 500,
             applied_index: 500,
@@ -320,7 +320,7 @@ mod tests {
             is_degraded: false,
             is_joint: false,
         };
-        let led = copies([partition].into_iter(), &BTreeSet::new());
+        let led = copies(vec![partition], &BTreeSet::new());
         let copies = &led[&PartitionId(7)];
         assert_eq!(copies.complete, BTreeSet::from([1, 2].map(NodeId)));
         assert_eq!(copies.copying, BTreeSet::from([NodeId(3)]));

@@ -11,7 +11,7 @@ use tonic::{Request, Response, Status};
 use super::request;
 use crate::access::Action;
 use crate::error::{Error, Reason, Result, to_status};
-use crate::node::{ClusterInfo, ClusterProblem, Joined, NodeInfo, PartitionInfo, ReplicaInfo, Role};
+use crate::node::ClusterInfo;
 use crate::proto::v1;
 use crate::proto::v1::cluster_server::Cluster;
 use crate::service::Backend;
@@ -44,7 +44,7 @@ fn respond<T>(result: Result<T>) -> RpcResult<T> {
 impl<N: Backend> Cluster for Service<N> {
     async fn info(&self, request: Request<v1::InfoRequest>) -> RpcResult<v1::InfoResponse> {
         // A removed node responds, too, so that the operator sees its problem.
-        respond(Clock::of(&request).unary().read(self.node.cluster_info()).await.map(info))
+        respond(Clock::of(&request).unary().read(self.node.cluster_info()).await.map(|info| info.summary))
     }
 
     async fn identify(&self, _: Request<v1::IdentifyRequest>) -> RpcResult<v1::IdentifyResponse> {
@@ -53,7 +53,7 @@ impl<N: Backend> Cluster for Service<N> {
     }
 
     async fn list_nodes(&self, request: Request<v1::ListNodesRequest>) -> RpcResult<v1::ListNodesResponse> {
-        respond(self.info_for(&request).await.map(|info| v1::ListNodesResponse { nodes: nodes(info.nodes) }))
+        respond(self.info_for(&request).await.map(|info| v1::ListNodesResponse { nodes: info.nodes }))
     }
 
     async fn list_partitions(
@@ -63,7 +63,7 @@ impl<N: Backend> Cluster for Service<N> {
         respond(
             self.info_for(&request)
                 .await
-                .map(|info| v1::ListPartitionsResponse { partitions: partitions(info.partitions) }),
+                .map(|info| v1::ListPartitionsResponse { partitions: info.partitions }),
         )
     }
 
@@ -75,12 +75,11 @@ impl<N: Backend> Cluster for Service<N> {
                 let key = request::key_to_locate(request.into_inner().key)?;
                 let (hash, id) = self.node.locate(&key)?;
                 let info = limit.read(self.node.cluster_info()).await?.of_member()?;
-                let found = info.partitions.into_iter().find(|partition| partition.id == id);
+                let found = info.partitions.into_iter().find(|partition| partition.id == id.0);
                 // The routing table may have changed between the two calls.
-                let found = found.ok_or_else(|| {
+                let mut partition = found.ok_or_else(|| {
                     Error::new(Reason::Unavailable, format!("partition {id} has just moved; try again"))
                 })?;
-                let mut partition = partition(found);
                 if !is_monitor {
                     partition = without_state(partition);
                 }
@@ -93,8 +92,7 @@ impl<N: Backend> Cluster for Service<N> {
     async fn join(&self, request: Request<v1::JoinRequest>) -> RpcResult<v1::JoinResponse> {
         let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
         let address = request.into_inner().address;
-        let joined = limit.write(self.node.join(&address, None, &by, limit.node)).await;
-        respond(joined.map(|Joined { node, is_member }| v1::JoinResponse { node, is_member }))
+        respond(limit.write(self.node.join(&address, None, &by, limit.node)).await)
     }
 
     async fn leave(&self, request: Request<v1::LeaveRequest>) -> RpcResult<v1::LeaveResponse> {
@@ -145,7 +143,7 @@ impl<N: Backend> Watch<N> {
         };
         let item = match result {
             Ok(info) => {
-                self.seen = Some(info.epoch);
+                self.seen = Some(Epoch(info.summary.epoch));
                 Ok(topology(info, self.is_monitor))
             }
             Err(error) => {
@@ -164,44 +162,18 @@ impl<N: Backend> Watch<N> {
     }
 }
 
-fn info(info: ClusterInfo) -> v1::InfoResponse {
-    let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
-    let answered_by = info.nodes.iter().find(|node| node.name == info.answered_by).cloned();
-    v1::InfoResponse {
-        cluster_id: info.cluster_id,
-        cluster_name: info.cluster_name,
-        cluster_version: info.cluster_version,
-        epoch: info.epoch.0,
-        leader: info.leader.unwrap_or_default(),
-        node_count: count(info.nodes.len()),
-        partition_count: count(info.partitions.len()),
-        partitions_with_leader: count(info.partitions.iter().filter(|one| one.leader.is_some()).count()),
-        replicas: info.replicas,
-        answered_by: answered_by.map(node),
-        problems: info.problems.into_iter().map(problem).collect(),
-        settings: info.settings,
-        cluster_url: info.url,
-    }
-}
-
-pub(in crate::service) fn problem(problem: ClusterProblem) -> v1::Problem {
-    let ClusterProblem { reason, message, nodes, since_unix_ms, partitions } = problem;
-    let partitions = partitions.into_iter().map(|partition| partition.0).collect();
-    v1::Problem { reason, message, nodes, since_unix_ms, partitions }
-}
-
 fn topology(info: ClusterInfo, is_monitor: bool) -> v1::Topology {
-    let (mut nodes, mut partitions) = (nodes(info.nodes), partitions(info.partitions));
+    let ClusterInfo { summary, mut nodes, mut partitions } = info;
     if !is_monitor {
         nodes = nodes.into_iter().map(only_address).collect();
         partitions = partitions.into_iter().map(without_state).collect();
     }
     v1::Topology {
-        epoch: info.epoch.0,
+        epoch: summary.epoch,
         nodes,
         partitions,
-        cluster_id: info.cluster_id,
-        cluster_version: info.cluster_version,
+        cluster_id: summary.cluster_id,
+        cluster_version: summary.cluster_version,
     }
 }
 
@@ -217,73 +189,4 @@ fn without_state(partition: v1::Partition) -> v1::Partition {
     let replica = |replica: v1::Replica| v1::Replica { match_index: 0, silent_ms: None, ..replica };
     let replicas = replicas.into_iter().map(replica).collect();
     v1::Partition { id, first_hash, last_hash, leader, replicas, applied_index, ..v1::Partition::default() }
-}
-
-fn nodes(nodes: Vec<NodeInfo>) -> Vec<v1::Node> {
-    nodes.into_iter().map(node).collect()
-}
-
-pub(in crate::service) fn node(node: NodeInfo) -> v1::Node {
-    v1::Node {
-        name: node.name,
-        number: u64::from(node.number.0),
-        address: node.address,
-        zone: node.zone,
-        weight: node.weight,
-        is_group0_leader: node.is_group0_leader,
-        version: node.version,
-        engine: node.engine,
-        started_at_unix_ms: node.started_at_unix_ms,
-        disk_free_bytes: node.disk_free_bytes,
-        disk_total_bytes: node.disk_total_bytes,
-        replica_count: node.replica_count,
-        leader_count: node.leader_count,
-        engine_disk_bytes: node.engine_disk_bytes,
-        wal_bytes: node.wal_bytes,
-        state: node.state.into(),
-        is_reachable: node.is_reachable,
-        group0_role: node.group0_role.map_or(v1::ReplicaRole::Unspecified, role).into(),
-        security: node.security,
-        is_unoptimised: node.is_unoptimised,
-    }
-}
-
-pub(in crate::service) fn partitions(partitions: Vec<PartitionInfo>) -> Vec<v1::Partition> {
-    partitions.into_iter().map(partition).collect()
-}
-
-fn partition(partition: PartitionInfo) -> v1::Partition {
-    v1::Partition {
-        id: partition.id.0,
-        first_hash: partition.first_hash,
-        last_hash: partition.last_hash,
-        replicas: partition.replicas.into_iter().map(replica).collect(),
-        leader: partition.leader.unwrap_or_default(),
-        term: partition.term,
-        commit_index: partition.commit_index,
-        applied_index: partition.applied_index,
-        key_count: partition.key_count,
-        data_bytes: partition.data_bytes,
-        is_degraded: partition.is_degraded,
-        is_joint: partition.is_joint,
-    }
-}
-
-fn role(role: Role) -> v1::ReplicaRole {
-    match role {
-        Role::Leader => v1::ReplicaRole::Leader,
-        Role::Follower => v1::ReplicaRole::Follower,
-        Role::Learner => v1::ReplicaRole::Learner,
-        Role::Candidate => v1::ReplicaRole::Candidate,
-    }
-}
-
-fn replica(replica: ReplicaInfo) -> v1::Replica {
-    v1::Replica {
-        id: replica.id.0,
-        node: replica.node,
-        role: role(replica.role).into(),
-        match_index: replica.match_index,
-        silent_ms: replica.silent.map(|silent| u64::try_from(silent.as_millis()).unwrap_or(u64::MAX)),
-    }
 }

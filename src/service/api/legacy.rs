@@ -153,8 +153,8 @@ fn join_address(request: &JoinRequest) -> Result<String> {
 }
 
 fn cluster_info(info: ClusterInfo) -> ClusterInfoResponse {
-    let leader = info.leader.unwrap_or_default();
-    let node = |node: crate::node::NodeInfo| {
+    let leader = info.summary.leader;
+    let node = |node: crate::proto::v1::Node| {
         // The fallback is never used, because every member's address has a host and a port.
         let HostPort { host, port } = HostPort::parse(&node.address, Some(0))
             .unwrap_or_else(|_| HostPort { host: node.address.clone(), port: 0 });

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
 use crate::error::{Result, to_status};
-use crate::node::{Joined, Node};
+use crate::node::Node;
 use crate::proto::v1;
 use crate::proto::v1::maintenance_server::Maintenance;
 use crate::service::admission::caller::Origin;
@@ -60,7 +60,7 @@ impl Maintenance for Service {
     async fn apply_plan(&self, request: Request<v1::ApplyPlanRequest>) -> RpcResult<v1::ApplyPlanResponse> {
         let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
         let applied = limit.write(self.node.apply_plan(&request.get_ref().id, &by, limit.node)).await;
-        let response = |Joined { node, is_member }| v1::ApplyPlanResponse { node, is_member };
+        let response = |v1::JoinResponse { node, is_member }| v1::ApplyPlanResponse { node, is_member };
         respond(applied.map(|joined| joined.map(response).unwrap_or_default()))
     }
 

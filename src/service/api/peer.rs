@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tonic::{Request, Response, Status};
 
-use super::{cluster, kv, request as validate};
+use super::{kv, request as validate};
 use crate::error::{Error, Reason, Result, to_status};
 use crate::node::{Consistency, Node, unix_ms};
 use crate::proto::v1;
@@ -161,9 +161,9 @@ impl Peer for Service {
         let (unreachable_ms, disk_reserve_bytes) = self.node.peer_report();
         respond(described.map(|(node, partitions, problems)| v1::DescribeResponse {
             cluster_version_max: crate::meta::supported_version(),
-            node: Some(cluster::node(node)),
-            partitions: cluster::partitions(partitions),
-            problems: problems.into_iter().map(cluster::problem).collect(),
+            node: Some(node),
+            partitions,
+            problems,
             users_revision: self.node.users_revision(),
             unreachable_ms,
             disk_reserve_bytes,
