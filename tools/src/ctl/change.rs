@@ -1,7 +1,6 @@
 //! Implements the commands that change the cluster: `cluster join`, `leave`, `set`, `rebalance` and `node replace`. Each
 //! of them prints its plan, and then carries out exactly that plan.
 
-use std::fmt;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -26,148 +25,133 @@ const COLUMNS: [Column; 4] = [
     column("SIZE", "total_bytes"),
 ];
 
-pub(super) enum Change {
-    Join(String),
-    Leave(String),
-    Replace(String, Option<String>),
-    Set(String),
-    Rebalance,
+/// Plans and makes a change. `change` contains the words of [`v1::PlanChangeRequest::change`], such as `leave` and
+/// `node4`. Only the cluster validates them.
+pub(super) async fn make(
+    change: &[&str],
+    flags: &PlanFlags,
+    client: &Client,
+    printer: &mut Printer,
+) -> Outcome {
+    // Check for a secret first, because the responding node may be the one that leaves.
+    let retired = match change {
+        ["leave" | "replace", node, ..] if is_secured(client).await => Some(node),
+        _ => None,
+    };
+    let mut attempts = 1..ATTEMPTS_MAX;
+    let (plan, joined) = loop {
+        let plan = client.plan_change(&change.join(" ")).await?;
+        if flags.dry_run {
+            return preview(&plan, printer);
+        }
+        match client.apply_plan(approve(&plan, flags, printer)?).await {
+            Err(error)
+                if error.metadata.contains_key(OUTDATED_PLAN)
+                    && flags.plan.is_none()
+                    && attempts.next().is_some() =>
+            {
+                printer.message("the cluster has just changed, so here is a new plan");
+            }
+            applied => break (plan, applied?),
+        }
+    };
+    if let Some(node) = retired {
+        printer.message(&format!(
+            "{node} still has the cluster secret; if its machine is passed on or was stolen, replace the secret: \
+             rushkvctl secret rotate FILE"
+        ));
+    }
+    if flags.wait {
+        wait(change, &joined, client, printer).await?;
+    }
+    let (text, mut object) = result(change, &plan, &joined, flags.wait);
+    match printer.format() {
+        Format::Json => {
+            object.as_object_mut().into_iter().for_each(|fields| fields.extend(plan_json(&plan, true)));
+            printer.json(&object)?;
+        }
+        Format::Table | Format::Plain if flags.wait || plan.moves.is_empty() => printer.line(&text)?,
+        Format::Table | Format::Plain => {
+            printer.line(&format!("{text}; rushkvctl moves --watch shows the progress"))?
+        }
+    }
+    Ok(0)
 }
 
-/// Writes a change in the form that the cluster expects.
-impl fmt::Display for Change {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Change::Join(address) => write!(f, "join {address}"),
-            Change::Leave(node) => write!(f, "leave {node}"),
-            Change::Replace(node, None) => write!(f, "replace {node}"),
-            Change::Replace(node, Some(address)) => write!(f, "replace {node} {address}"),
-            Change::Set(setting) => write!(f, "set {setting}"),
-            Change::Rebalance => f.write_str("rebalance"),
+/// Describes what has happened, as text and as JSON.
+fn result(
+    change: &[&str],
+    plan: &v1::Plan,
+    joined: &v1::ApplyPlanResponse,
+    is_done: bool,
+) -> (String, Value) {
+    let is_member = joined.is_member || is_done;
+    let joining = format!("{} {}", joined.node, if is_member { "is a member" } else { "is joining" });
+    match *change {
+        ["join", _] => (joining, json!({ "node": joined.node, "is_member": is_member })),
+        ["leave", node] => (
+            format!("{node} {}", if is_done { "has left, and can be stopped" } else { "is leaving" }),
+            json!({ "node": node, "leaving": !is_done, "tolerated_failures": plan.tolerated_after }),
+        ),
+        ["replace", node, ref address @ ..] => (
+            format!(
+                "{}the replicas of {node} {} to other nodes; it stays a member until you run rushkvctl cluster leave {node}",
+                address.first().map_or(String::new(), |_| format!("{joining}; ")),
+                if is_done { "have moved" } else { "move" }
+            ),
+            json!({ "node": node, "replacing": !is_done }),
+        ),
+        ["set", setting] => {
+            let (name, value) = setting.split_once('=').unwrap_or_default();
+            (format!("{name} is now {value}"), json!({ "setting": name, "value": value }))
         }
+        _ if is_done || plan.moves.is_empty() => ("the replicas are balanced".into(), json!({})),
+        _ => ("the replicas are being balanced".into(), json!({})),
     }
 }
 
-impl Change {
-    pub async fn make(&self, flags: &PlanFlags, client: &Client, printer: &mut Printer) -> Outcome {
-        // Check for a secret first, because the responding node may be the one that leaves.
-        let retired = match self {
-            Change::Leave(node) | Change::Replace(node, _) if is_secured(client).await => Some(node),
-            _ => None,
-        };
-        let mut attempts = 1..ATTEMPTS_MAX;
-        let (plan, joined) = loop {
-            let plan = client.plan_change(&self.to_string()).await?;
-            if flags.dry_run {
-                return preview(&plan, printer);
-            }
-            match client.apply_plan(approve(&plan, flags, printer)?).await {
-                Err(error)
-                    if error.metadata.contains_key(OUTDATED_PLAN)
-                        && flags.plan.is_none()
-                        && attempts.next().is_some() =>
-                {
-                    printer.message("the cluster has just changed, so here is a new plan");
-                }
-                applied => break (plan, applied?),
-            }
-        };
-        if let Some(node) = retired {
-            printer.message(&format!(
-                "{node} still has the cluster secret; if its machine is passed on or was stolen, replace the secret: \
-                 rushkvctl secret rotate FILE"
-            ));
-        }
-        if flags.wait {
-            self.wait(&joined, client, printer).await?;
-        }
-        let (text, mut object) = self.result(&plan, &joined, flags.wait);
-        match printer.format() {
-            Format::Json => {
-                object.as_object_mut().into_iter().for_each(|fields| fields.extend(plan_json(&plan, true)));
-                printer.json(&object)?;
-            }
-            Format::Table | Format::Plain if flags.wait || plan.moves.is_empty() => printer.line(&text)?,
-            Format::Table | Format::Plain => {
-                printer.line(&format!("{text}; rushkvctl moves --watch shows the progress"))?
-            }
-        }
-        Ok(0)
+/// Waits until a joining node is a member, all replicas have moved, and a leaving node is removed. Fails if someone
+/// cancels the change.
+async fn wait(
+    change: &[&str],
+    joined: &v1::ApplyPlanResponse,
+    client: &Client,
+    printer: &mut Printer,
+) -> Result<(), Fault> {
+    let find =
+        async |name: &str| Ok::<_, Error>(client.nodes().await?.into_iter().find(|it| it.name == name));
+    let text = change.join(" ");
+    let cancelled =
+        || Error::new(Reason::ClusterRefused, format!("the change \"{text}\" was cancelled")).into();
+    let is_joining = !joined.node.is_empty();
+    while is_joining && !joined.is_member && find(&joined.node).await?.is_none() {
+        tokio::time::sleep(moves::INTERVAL).await;
     }
-
-    /// Describes what has happened, as text and as JSON.
-    fn result(&self, plan: &v1::Plan, joined: &v1::ApplyPlanResponse, is_done: bool) -> (String, Value) {
-        let is_member = joined.is_member || is_done;
-        let joining = format!("{} {}", joined.node, if is_member { "is a member" } else { "is joining" });
-        match self {
-            Change::Join(_) => (joining, json!({ "node": joined.node, "is_member": is_member })),
-            Change::Leave(node) => (
-                format!("{node} {}", if is_done { "has left, and can be stopped" } else { "is leaving" }),
-                json!({ "node": node, "leaving": !is_done, "tolerated_failures": plan.tolerated_after }),
-            ),
-            Change::Replace(node, address) => (
-                format!(
-                    "{}the replicas of {node} {} to other nodes; it stays a member until you run rushkvctl cluster leave {node}",
-                    address.as_ref().map_or(String::new(), |_| format!("{joining}; ")),
-                    if is_done { "have moved" } else { "move" }
-                ),
-                json!({ "node": node, "replacing": !is_done }),
-            ),
-            Change::Set(setting) => {
-                let (name, value) = setting.split_once('=').unwrap_or_default();
-                (format!("{name} is now {value}"), json!({ "setting": name, "value": value }))
+    let ["leave", node] = *change else {
+        moves::wait(client, printer).await?;
+        let is_made = match *change {
+            ["set", _] | ["rebalance"] => client.plan_change(&text).await?.moves.is_empty(),
+            _ if is_joining => {
+                find(&joined.node).await?.is_some_and(|it| it.state() != v1::NodeState::Leaving)
             }
-            Change::Rebalance if is_done || plan.moves.is_empty() => {
-                ("the replicas are balanced".into(), json!({}))
+            _ => true,
+        };
+        return if is_made { Ok(()) } else { Err(cancelled()) };
+    };
+    let has_left = async {
+        moves::wait(client, printer).await?;
+        while let Some(member) = find(node).await? {
+            if member.state() != v1::NodeState::Leaving {
+                return Err(cancelled());
             }
-            Change::Rebalance => ("the replicas are being balanced".into(), json!({})),
-        }
-    }
-
-    /// Waits until a joining node is a member, all replicas have moved, and a leaving node is removed. Fails if someone
-    /// cancels the change.
-    async fn wait(
-        &self,
-        joined: &v1::ApplyPlanResponse,
-        client: &Client,
-        printer: &mut Printer,
-    ) -> Result<(), Fault> {
-        let find =
-            async |name: &str| Ok::<_, Error>(client.nodes().await?.into_iter().find(|it| it.name == name));
-        let cancelled =
-            || Error::new(Reason::ClusterRefused, format!("the change \"{self}\" was cancelled")).into();
-        let is_joining = !joined.node.is_empty();
-        while is_joining && !joined.is_member && find(&joined.node).await?.is_none() {
             tokio::time::sleep(moves::INTERVAL).await;
         }
-        let Change::Leave(node) = self else {
-            moves::wait(client, printer).await?;
-            let is_made = match self {
-                Change::Set(_) | Change::Rebalance => {
-                    client.plan_change(&self.to_string()).await?.moves.is_empty()
-                }
-                _ if is_joining => {
-                    find(&joined.node).await?.is_some_and(|it| it.state() != v1::NodeState::Leaving)
-                }
-                _ => true,
-            };
-            return if is_made { Ok(()) } else { Err(cancelled()) };
-        };
-        let has_left = async {
-            moves::wait(client, printer).await?;
-            while let Some(member) = find(node).await? {
-                if member.state() != v1::NodeState::Leaving {
-                    return Err(cancelled());
-                }
-                tokio::time::sleep(moves::INTERVAL).await;
-            }
-            Ok(())
-        };
-        let Err(fault) = has_left.await else { return Ok(()) };
-        // The responding node may be the one that has left.
-        let info = client.cluster_info().await?;
-        if removed(&info).is_some_and(|it| it.nodes.contains(node)) { Ok(()) } else { Err(fault) }
-    }
+        Ok(())
+    };
+    let Err(fault) = has_left.await else { return Ok(()) };
+    // The responding node may be the one that has left.
+    let info = client.cluster_info().await?;
+    removed(&info).filter(|it| it.nodes.iter().any(|name| name == node)).map(drop).ok_or(fault)
 }
 
 /// Prints a plan with all its moves, and changes nothing.

@@ -26,7 +26,6 @@ use clap::CommandFactory as _;
 use super::terminal::{Fault, Outcome, Printer};
 use crate::terminal;
 use args::{Args, Cluster, Command, Moves, Node, Partition, Secret, Security};
-use change::Change;
 use rushkv_client::Client;
 
 /// Returns the definition of the command line, for generated documentation.
@@ -85,21 +84,24 @@ async fn run_command(command: Command, client: &Client, printer: &mut Printer) -
         }
         Command::Cluster(Cluster::Settings) => settings::list(client, printer).await,
         Command::Cluster(Cluster::Set { setting, flags }) => {
-            Change::Set(setting.join(" ")).make(&flags, client, printer).await
+            change::make(&["set", &setting.join(" ")], &flags, client, printer).await
         }
-        Command::Cluster(Cluster::Rebalance(flags)) => Change::Rebalance.make(&flags, client, printer).await,
+        Command::Cluster(Cluster::Rebalance(flags)) => {
+            change::make(&["rebalance"], &flags, client, printer).await
+        }
         Command::Join(join) | Command::Cluster(Cluster::Join(join)) => {
-            Change::Join(join.address).make(&join.flags, client, printer).await
+            change::make(&["join", &join.address], &join.flags, client, printer).await
         }
         Command::Leave(leave) | Command::Cluster(Cluster::Leave(leave)) => {
-            Change::Leave(leave.node).make(&leave.flags, client, printer).await
+            change::make(&["leave", &leave.node], &leave.flags, client, printer).await
         }
         Command::Node(Node::List) => node::list(client, printer).await,
         Command::Node(Node::Compact { node }) => node::compact(&node, client, printer).await,
         Command::Node(Node::Drain { node }) => drain::drain(node, client, printer).await,
         Command::Node(Node::Undrain { node }) => drain::undrain(node, client, printer).await,
         Command::Node(Node::Replace { node, address, flags }) => {
-            Change::Replace(node, address).make(&flags, client, printer).await
+            let words: Vec<&str> = ["replace", &node].into_iter().chain(address.as_deref()).collect();
+            change::make(&words, &flags, client, printer).await
         }
         Command::Node(Node::Unfence { node }) => node::unfence(node, client, printer).await,
         Command::Moves { control: Some(Moves::Pause), .. } => moves::pause(client, printer).await,
