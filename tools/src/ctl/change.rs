@@ -12,10 +12,15 @@ use crate::terminal::text::rounded;
 use crate::terminal::{Cell, Fault, Format, Outcome, Printer};
 use rushkv_client::error::{Error, Reason};
 use rushkv_client::proto::v1;
+use rushkv_client::rpc::HAS_HINT;
 use rushkv_client::{Client, OUTDATED_PLAN, removed};
 
 /// How often a change is planned again because another one came first.
 const ATTEMPTS_MAX: usize = 10;
+
+/// How many consecutive checks of a joining node have to fail before `--wait` fails. The node restarts before it is
+/// admitted, so it may miss one.
+const FAILED_CHECKS_MAX: usize = 3;
 
 /// The columns for the partitions whose replicas would move.
 const COLUMNS: [Column; 4] = [
@@ -124,8 +129,8 @@ async fn wait(
     let cancelled =
         || Error::new(Reason::ClusterRefused, format!("the change \"{text}\" was cancelled")).into();
     let is_joining = !joined.node.is_empty();
-    while is_joining && !joined.is_member && find(&joined.node).await?.is_none() {
-        tokio::time::sleep(moves::INTERVAL).await;
+    if is_joining && !joined.is_member {
+        wait_for_admission(&joined.node, &text, client).await?;
     }
     let ["leave", node] = *change else {
         moves::wait(client, printer).await?;
@@ -152,6 +157,28 @@ async fn wait(
     // The responding node may be the one that has left.
     let info = client.cluster_info().await?;
     removed(&info).filter(|it| it.nodes.iter().any(|name| name == node)).map(drop).ok_or(fault)
+}
+
+/// Waits until the node that `change` adds is a member. Fails if it stops responding, because only the node itself can
+/// request its admission.
+async fn wait_for_admission(node: &str, change: &str, client: &Client) -> Result<(), Error> {
+    let mut failures = Vec::new();
+    while !client.nodes().await?.iter().any(|it| it.name == node) {
+        if let Some(error) = failures.get(FAILED_CHECKS_MAX - 1) {
+            let message = format!(
+                "{node} was approved, but has not joined: {error}; check its log and start it again, and it \
+                 continues to join"
+            );
+            return Err(Error::new(Reason::Unavailable, message).with(HAS_HINT, true));
+        }
+        tokio::time::sleep(moves::INTERVAL).await;
+        // The cluster contacts the node for each plan. This machine may be unable to reach it.
+        match client.plan_change(change).await {
+            Ok(_) => failures.clear(),
+            Err(error) => failures.push(error),
+        }
+    }
+    Ok(())
 }
 
 /// Prints a plan with all its moves, and changes nothing.

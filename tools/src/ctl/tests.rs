@@ -1,5 +1,6 @@
 //! Tests the rushkvctl commands against an in-memory server.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::CommandFactory as _;
@@ -7,9 +8,10 @@ use clap::CommandFactory as _;
 use super::args::Args;
 use crate::terminal::testing::{ToolOutput, run_program};
 use rushkv_client::cluster_url::ClusterUrl;
+use rushkv_client::error::{Error, Reason, to_status};
 use rushkv_client::secret;
 use rushkv_client::secret::Authority;
-use rushkv_client::testing::{Fake, refusing};
+use rushkv_client::testing::{Act, Fake, refusing};
 
 async fn ctl(fake: &Fake, words: &[&str]) -> ToolOutput {
     run_program(super::run, &fake.address, words).await
@@ -79,6 +81,25 @@ async fn join_retries_until_the_timeout_if_no_server_can_be_reached() {
     let output = run_program(super::run, &refusing(), &words).await;
     assert!(output.exit != 0 && output.err.contains("Connection refused"), "{output:?}");
     assert!(started.elapsed() >= Duration::from_secs(1), "{:?}", started.elapsed());
+}
+
+#[tokio::test]
+async fn waiting_for_a_join_fails_if_the_node_stops_before_it_is_admitted() {
+    let is_approved = AtomicBool::new(false);
+    let fake = Fake::with(Box::new(move |call, _| {
+        is_approved.fetch_or(call == "apply_plan", Ordering::Relaxed);
+        match call == "plan_change" && is_approved.load(Ordering::Relaxed) {
+            true => Act::Fail(to_status(&Error::new(Reason::Unavailable, "no node responds at alone:8080"))),
+            false => Act::Work,
+        }
+    }))
+    .await;
+    let output = ctl(&fake, &["--timeout=1s", "cluster", "join", "alone:8080", "--wait"]).await;
+    assert_eq!(output.exit, Reason::Unavailable.row().exit, "{output:?}");
+    for part in ["node2 was approved, but has not joined", "no node responds at alone:8080", "start it again"]
+    {
+        assert!(output.err.contains(part), "{output:?}");
+    }
 }
 
 #[tokio::test]
