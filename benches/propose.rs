@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
-use rushkv::kv::{Op, Precondition};
+use rushkv::kv::Write;
 use rushkv::meta::Settings;
 use rushkv::node::memory::Memory;
 use rushkv::node::{BootstrapOptions, Node, Options, Security};
@@ -78,12 +78,7 @@ async fn write(node: Arc<Node>, client: u64, count: u64) {
     let mut state = client.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     for _ in 0..count {
         state = next(state);
-        let op = Op::Put {
-            key: format!("bench:{}", (state >> 32) % KEYS).into(),
-            value: value(state),
-            precondition: Precondition::None,
-            ttl_ms: 0,
-        };
+        let op = Write::put(format!("bench:{}", (state >> 32) % KEYS), value(state));
         node.write(op, tokio::time::Instant::now() + WAIT_MAX).await.expect("the write failed");
     }
 }

@@ -1,7 +1,6 @@
 //! The cluster versions that this program supports. A cluster version determines which commands and formats may be used.
 
-/// The cluster version of the first release.
-pub const FIRST_VERSION: u32 = 2;
+pub use crate::types::FIRST_VERSION;
 
 /// Returns the newest cluster version that this program supports.
 pub fn supported_version() -> u32 {

@@ -11,7 +11,7 @@ use rushkv_client::proto::v1::write_outcome::Outcome;
 use rushkv_client::proto::{original, v1};
 use rushkv_client::tls::Tls;
 use rushkv_client::token::Token;
-use rushkv_client::{Client, ScanOptions, WriteOp};
+use rushkv_client::{Client, ScanOptions, Write};
 use tonic::Request;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
@@ -225,8 +225,8 @@ impl Target {
     pub async fn batch(&mut self, records: Vec<Record>) -> Result<()> {
         match self {
             Target::RushKv(client) => {
-                let put = |(key, value)| WriteOp::put(key, value);
-                let ops: Vec<WriteOp> = records.into_iter().map(put).collect();
+                let put = |(key, value)| Write::put(key, value);
+                let ops: Vec<Write> = records.into_iter().map(put).collect();
                 for outcome in client.batch_write(&ops).await? {
                     outcome?;
                 }

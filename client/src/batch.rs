@@ -6,9 +6,9 @@ use prost::Message as _;
 use tokio::time::{Instant, sleep};
 
 use super::call::{self, BatchStatus, Kind, may_retry};
-use super::values::{self, Record, WriteOp, WriteOutcome};
-use super::writes::{Next, Progress, pause};
-use super::{Client, Inner, consistency, kv_client};
+use super::safe_retries::{Next, Progress, pause};
+use super::values::Record;
+use super::{Client, Inner, Outcome, Write, consistency, kv_client};
 use crate::backoff::jittered;
 use crate::error::{Error, Happened, Reason, Result, from_operation};
 use crate::limits;
@@ -19,16 +19,15 @@ use crate::proto::v1;
 type Results<T> = Vec<Result<T>>;
 
 /// Writes `ops`, with one request to each leader. The requests are sent concurrently.
-pub(super) async fn write(client: &Client, ops: &[WriteOp]) -> Result<Results<WriteOutcome>> {
+pub(super) async fn write(client: &Client, ops: &[Write]) -> Result<Results<Outcome>> {
     // Validate the whole batch before it is split, so that nothing is written if an operation is invalid.
-    ops.iter().try_for_each(values::check)?;
-    limits::check_touches(ops.iter().filter(|op| matches!(op, WriteOp::Touch { .. })).count())?;
-    let operations = ops.iter().map(WriteOp::to_wire).collect();
+    Write::check_batch(ops)?;
+    let operations = ops.iter().map(to_wire).collect();
     let whole = v1::BatchWriteRequest { operations, ..Default::default() };
     limits::check_batch(ops.len(), whole.encoded_len())?;
 
     let deadline = client.deadline();
-    let parts = client.inner.routes.group_by_leader(ops.iter().map(|op| partitioning::hash(op.key())));
+    let parts = client.inner.routes.group_by_leader(ops.iter().map(|op| partitioning::hash(&op.key)));
     let written = parts.into_iter().map(|part| async move {
         let outcomes = write_part(client, ops, &part, deadline).await;
         (part, outcomes)
@@ -43,23 +42,23 @@ pub(super) async fn write(client: &Client, ops: &[WriteOp]) -> Result<Results<Wr
 /// could then overwrite the result of a retried one.
 async fn write_part(
     client: &Client,
-    ops: &[WriteOp],
+    ops: &[Write],
     part: &[usize],
     deadline: Instant,
-) -> Result<Results<WriteOutcome>> {
+) -> Result<Results<Outcome>> {
     let Inner { revisions, request_ids, .. } = &*client.inner;
-    let request_id = request_ids.next();
-    let hash = |at: usize| partitioning::hash(ops[part[at]].key());
+    let request_id = Bytes::copy_from_slice(&request_ids.next());
+    let hash = |at: usize| partitioning::hash(&ops[part[at]].key);
     let mut progress: Vec<Progress> =
         (0..part.len()).map(|at| Progress::new(revisions.of(hash(at)))).collect();
     let mut backoff = call::backoff();
-    let mut outcomes: Vec<Option<Result<WriteOutcome>>> = vec![None; part.len()];
+    let mut outcomes: Vec<Option<Result<Outcome>>> = vec![None; part.len()];
     let mut pending: Vec<usize> = (0..part.len()).collect();
     while let Some(least) = pending.iter().map(|&at| &progress[at]).min_by_key(|one| one.known_revision) {
         let caller = client.caller();
         let until = caller.attempt_deadline(least, deadline);
         let request = v1::BatchWriteRequest {
-            operations: pending.iter().map(|&at| ops[part[at]].to_wire()).collect(),
+            operations: pending.iter().map(|&at| to_wire(&ops[part[at]])).collect(),
             request_id: request_id.clone(),
             known_revisions: pending.iter().map(|&at| progress[at].known_revision).collect(),
         };
@@ -96,9 +95,9 @@ async fn write_part(
         };
         let mut repeated = Vec::new();
         for ((at, hash), outcome) in pending.into_iter().zip(hashes).zip(response.outcomes) {
-            let outcome = match write_outcome(outcome, &endpoint) {
+            let outcome = match write_outcome(outcome, &ops[part[at]], &endpoint) {
                 Ok(outcome) => {
-                    revisions.advance(hash, outcome.revision());
+                    revisions.advance(hash, outcome.revision);
                     Ok(outcome)
                 }
                 Err(error) => {
@@ -272,15 +271,16 @@ fn request_error<R>(answer: Result<(R, String)>, expected: usize, count: impl Fn
     }
 }
 
-fn write_outcome(outcome: v1::WriteOutcome, endpoint: &str) -> Result<WriteOutcome> {
-    use v1::write_outcome::Outcome;
+fn to_wire(write: &Write) -> v1::WriteOperation {
+    v1::WriteOperation { operation: Some(write.to_wire(None)) }
+}
+
+fn write_outcome(outcome: v1::WriteOutcome, write: &Write, endpoint: &str) -> Result<Outcome> {
     match outcome.outcome {
-        Some(Outcome::Put(response)) => Ok(WriteOutcome::Put(response.into())),
-        Some(Outcome::Delete(response)) => Ok(WriteOutcome::Deleted(response.into())),
-        Some(Outcome::Touch(response)) => Ok(WriteOutcome::Touched(response.into())),
-        Some(Outcome::Add(response)) => Ok(WriteOutcome::Added(response.into())),
-        Some(Outcome::Error(error)) => Err(operation_error(error, endpoint)),
-        None => Err(invalid_response(endpoint, "an outcome is empty")),
+        Some(v1::write_outcome::Outcome::Error(error)) => Err(operation_error(error, endpoint)),
+        other => other
+            .and_then(|response| Outcome::from_wire(&response, &write.action))
+            .ok_or_else(|| invalid_response(endpoint, "an outcome is empty or belongs to another operation")),
     }
 }
 
@@ -288,8 +288,8 @@ fn write_outcome(outcome: v1::WriteOutcome, endpoint: &str) -> Result<WriteOutco
 fn write_error(outcome: &v1::WriteOutcome) -> Option<Error> {
     use v1::write_outcome::Outcome;
     match &outcome.outcome {
-        Some(Outcome::Put(_) | Outcome::Delete(_) | Outcome::Touch(_) | Outcome::Add(_)) => None,
         Some(Outcome::Error(error)) => Some(from_operation(error.clone())),
+        Some(_) => None,
         None => Some(Error::new(Reason::Internal, "an outcome is empty")),
     }
 }

@@ -9,8 +9,8 @@ use crate::discovery::Discovery;
 use crate::endpoints::Pool;
 use crate::error::{Error, Reason, Result};
 use crate::routes::Routes;
+use crate::safe_retries::{RequestIds, Revisions};
 use crate::token::{self, Token};
-use crate::writes::{RequestIds, Revisions};
 use crate::{CONNECT_TIMEOUT_DEFAULT, CONNECTIONS_DEFAULT, Client, Inner, TIMEOUT_DEFAULT};
 
 /// Settings for a new [`Client`].

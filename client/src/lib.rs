@@ -79,6 +79,7 @@ pub mod proto;
 pub mod random;
 mod routes;
 pub mod rpc;
+mod safe_retries;
 mod scan;
 #[cfg(feature = "secret")]
 #[doc(hidden)]
@@ -102,7 +103,8 @@ pub mod types;
 #[doc(hidden)]
 pub mod units;
 mod values;
-mod writes;
+#[doc(hidden)]
+pub mod write;
 
 use std::fmt;
 use std::sync::Arc;
@@ -120,12 +122,13 @@ use call::{Caller, Kind};
 use endpoints::Pool;
 pub use lock::{Lock, LockOptions};
 use routes::Routes;
+use safe_retries::{RequestIds, Revisions};
 pub use scan::{MISSING_PARTITIONS, missing_partitions};
 pub use values::{
-    Added, Deleted, Etag, Precondition, PutOptions, Record, ScanOptions, Touched, WriteOp, WriteOutcome,
-    Written, check, prefix_end, removed,
+    Added, Deleted, Etag, Precondition, PutOptions, Record, ScanOptions, Touched, Written, prefix_end,
+    removed,
 };
-use writes::{RequestIds, Revisions};
+pub use write::{Action, Outcome, Write};
 
 use crate::error::Result;
 use crate::proto::v1;
@@ -325,15 +328,8 @@ impl Client {
         value: impl Into<Bytes>,
         options: PutOptions,
     ) -> Result<Written> {
-        let PutOptions { precondition, ttl } = options;
-        let op = WriteOp::Put { key: key.into(), value: value.into(), precondition, ttl };
-        values::check(&op)?;
-        let WriteOp::Put { key, value, .. } = op else { unreachable!("`op` was constructed above") };
-        let deadline = self.deadline();
-        let (precondition, ttl_ms) = (precondition.to_wire(), values::ttl_to_wire(ttl));
-        let request = v1::PutRequest { key, value, precondition, ttl_ms, ..Default::default() };
-        let send = |channel, request| async move { kv_client(channel).put(request).await };
-        Ok(self.caller().write(request, deadline, send).await?.into())
+        let Outcome { version, revision, .. } = self.write(Write::put_with(key, value, options)).await?;
+        Ok(Written { version, revision })
     }
 
     /// Sets an existing key to expire after `ttl`, replacing any previous expiry time. The value and the version stay
@@ -359,13 +355,9 @@ impl Client {
         ttl: Duration,
         precondition: Precondition,
     ) -> Result<Touched> {
-        let op = WriteOp::Touch { key: key.into(), precondition, ttl };
-        values::check(&op)?;
-        let WriteOp::Touch { key, .. } = op else { unreachable!("`op` was constructed above") };
-        let (precondition, ttl_ms) = (precondition.to_wire(), values::ttl_to_wire(Some(ttl)));
-        let request = v1::TouchRequest { key, ttl_ms, precondition, ..Default::default() };
-        let send = |channel, request| async move { kv_client(channel).touch(request).await };
-        Ok(self.caller().write(request, self.deadline(), send).await?.into())
+        let Outcome { existed, revision, .. } =
+            self.write(Write::touch(key, ttl).only_if(precondition)).await?;
+        Ok(Touched { existed, revision })
     }
 
     /// Adds a number to the value of a key, and returns the sum.
@@ -386,11 +378,19 @@ impl Client {
     ///   into 64 bits. Nothing was written.
     /// - [`OutcomeUnknown`](error::Reason::OutcomeUnknown): the addition may have happened, or may still happen.
     pub async fn add(&self, key: impl Into<Bytes>, delta: i64) -> Result<Added> {
-        let key = key.into();
-        limits::check_key(&key)?;
-        let request = v1::AddRequest { key, delta, ..Default::default() };
-        let send = |channel, request| async move { kv_client(channel).add(request).await };
-        Ok(self.caller().write(request, self.deadline(), send).await?.into())
+        let Outcome { sum, version, revision, .. } =
+            self.write(Write::new(key, Action::Add { delta })).await?;
+        Ok(Added { value: sum.unwrap_or(0), version, revision })
+    }
+
+    /// Makes any write. The methods for each kind of write, such as [`put`](Client::put), call this one.
+    ///
+    /// # Errors
+    ///
+    /// The same errors as the method for this kind of write.
+    pub async fn write(&self, write: Write) -> Result<Outcome> {
+        write.check()?;
+        self.caller().write(write, self.deadline()).await
     }
 
     /// Reads a key. Returns `None` if the key does not exist.
@@ -475,13 +475,8 @@ impl Client {
     ///   no sense for a delete.
     /// - All errors that [`delete`](Client::delete) can return.
     pub async fn delete_if(&self, key: impl Into<Bytes>, precondition: Precondition) -> Result<Deleted> {
-        let op = WriteOp::Delete { key: key.into(), precondition };
-        values::check(&op)?;
-        let WriteOp::Delete { key, .. } = op else { unreachable!("`op` was constructed above") };
-        let precondition = precondition.to_wire();
-        let request = v1::DeleteRequest { key, precondition, ..Default::default() };
-        let send = |channel, request| async move { kv_client(channel).delete(request).await };
-        Ok(self.caller().write(request, self.deadline(), send).await?.into())
+        let Outcome { existed, revision, .. } = self.write(Write::delete(key).only_if(precondition)).await?;
+        Ok(Deleted { existed, revision })
     }
 
     /// Streams the records of a range in key order.
@@ -515,13 +510,13 @@ impl Client {
     /// together and in order.
     ///
     /// ```no_run
-    /// use rushkv_client::WriteOp;
+    /// use rushkv_client::Write;
     ///
     /// # async fn example(client: rushkv_client::Client) -> rushkv_client::error::Result<()> {
-    /// let ops = [WriteOp::put("{user:1}:name", "Alice"), WriteOp::delete("{user:1}:email")];
+    /// let ops = [Write::put("{user:1}:name", "Alice"), Write::delete("{user:1}:email")];
     /// for (op, outcome) in ops.iter().zip(client.batch_write(&ops).await?) {
     ///     if let Err(error) = outcome {
-    ///         eprintln!("{:?}: {error}", op.key());
+    ///         eprintln!("{:?}: {error}", &op.key);
     ///     }
     /// }
     /// # Ok(())
@@ -538,7 +533,7 @@ impl Client {
     ///   version without expiry. Nothing was written.
     /// - Otherwise, no node returned a usable response. If [`happened`](error::Error::happened) returns `Unknown`, each
     ///   operation may have happened, or may still happen. If it returns `No`, none did.
-    pub async fn batch_write(&self, ops: &[WriteOp]) -> Result<Vec<Result<WriteOutcome>>> {
+    pub async fn batch_write(&self, ops: &[Write]) -> Result<Vec<Result<Outcome>>> {
         batch::write(self, ops).await
     }
 

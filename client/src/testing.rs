@@ -33,10 +33,12 @@ pub use sockets::{closing_after, forward_from_unix, refusing, unconnectable};
 #[cfg(feature = "secret")]
 pub use tls::{authority, forward_from_tls, forward_with_certificate};
 
-use crate::error::{Error, Reason, to_status};
+use crate::error::to_status;
 use crate::proto::v1;
 use crate::rpc::Leader;
 use crate::types::{Epoch, PartitionId};
+use crate::write::effect::{Effect, Moment, Record};
+use crate::write::{Outcome, Write};
 
 /// A status with this message breaks the pipeline instead of being sent to the client.
 const BREAK: &str = "break";
@@ -240,38 +242,8 @@ impl Fake {
 
     /// Writes a key directly, without a request.
     pub fn put(&self, key: &str, value: &str) {
-        self.state.write_put(put_request(key, value)).unwrap();
+        self.state.write(Write::put(key.to_string(), value.to_string())).unwrap();
     }
-}
-
-pub fn put_request(key: &str, value: &str) -> v1::PutRequest {
-    let (key, value) = (Bytes::from(key.to_string()), Bytes::from(value.to_string()));
-    v1::PutRequest { key, value, ..Default::default() }
-}
-
-/// Checks the precondition of a write to a record.
-fn check(precondition: Option<&v1::Precondition>, record: Option<&v1::Record>) -> Result<(), Status> {
-    use v1::precondition::Condition;
-    let current = record.map_or(0, |record| record.version);
-    let holds = match precondition.and_then(|p| p.condition) {
-        None => true,
-        Some(Condition::Version(version)) => version == current,
-        Some(Condition::Etag(etag)) => {
-            record.is_some_and(|it| (it.create_revision, it.version) == (etag.create_revision, etag.version))
-        }
-        Some(Condition::Absent(_)) => current == 0,
-        Some(Condition::CreateRevision(revision)) => {
-            record.is_some_and(|record| record.create_revision == revision)
-        }
-    };
-    if holds {
-        return Ok(());
-    }
-    let message = match current {
-        0 => "precondition failed: the key does not exist".to_string(),
-        version => format!("precondition failed: the key exists with version {version}"),
-    };
-    Err(to_status(&Error::new(Reason::PreconditionFailed, message).with("current_version", current)))
 }
 
 impl State {
@@ -326,64 +298,18 @@ impl State {
         self.revision.fetch_add(1, Ordering::SeqCst) + 1
     }
 
-    fn write_put(&self, request: v1::PutRequest) -> Result<v1::PutResponse, Status> {
-        let mut records = self.records.lock();
-        let revision = self.next_revision();
-        let old = records.get(&request.key);
-        let version = old.map_or(0, |record| record.version);
-        check(request.precondition.as_ref(), old)?;
-        let record = v1::Record {
-            key: request.key.clone(),
-            value: request.value,
-            version: version + 1,
-            create_revision: old.map_or(revision, |record| record.create_revision),
-            mod_revision: revision,
-            ttl_ms: request.ttl_ms,
-        };
-        records.insert(request.key, record);
-        Ok(v1::PutResponse { version: version + 1, revision })
-    }
-
-    fn write_delete(&self, request: v1::DeleteRequest) -> Result<v1::DeleteResponse, Status> {
-        let mut records = self.records.lock();
-        check(request.precondition.as_ref(), records.get(&request.key))?;
-        let existed = records.remove(&request.key).is_some();
-        Ok(v1::DeleteResponse { existed, revision: self.next_revision() })
-    }
-
-    /// Sets the time to live. The records of this server never expire.
-    fn write_touch(&self, request: v1::TouchRequest) -> Result<v1::TouchResponse, Status> {
-        let mut records = self.records.lock();
-        check(request.precondition.as_ref(), records.get(&request.key))?;
-        let revision = self.next_revision();
-        let record = records.get_mut(&request.key);
-        let existed = record.is_some();
-        if let Some(record) = record {
-            (record.ttl_ms, record.mod_revision) = (request.ttl_ms, revision);
+    /// Applies a write. The time stands still, so records never expire.
+    fn write(&self, write: Write) -> Result<Outcome, Status> {
+        let (mut records, key) = (self.records.lock(), write.key.clone());
+        let at = Moment { index: self.next_revision(), ..Moment::default() };
+        let stored = records.get(&key).map(|record| Record::from_wire(record.clone()).1);
+        let (outcome, effect) = write.apply(stored.as_ref(), at).map_err(|why| to_status(&why.into()))?;
+        match effect {
+            Effect::Store(record) => drop(records.insert(key.clone(), record.to_wire(key))),
+            Effect::Remove => drop(records.remove(&key)),
+            Effect::Nothing => {}
         }
-        Ok(v1::TouchResponse { existed, revision })
-    }
-
-    fn write_add(&self, request: v1::AddRequest) -> Result<v1::AddResponse, Status> {
-        let mut records = self.records.lock();
-        let old = records.get(&request.key);
-        check(request.precondition.as_ref(), old)?;
-        let key = request.key.clone();
-        let missing = || v1::Record { key, value: "0".into(), ..Default::default() };
-        let mut record = old.cloned().unwrap_or_else(missing);
-        let number = std::str::from_utf8(&record.value).ok().and_then(|text| text.parse::<i64>().ok());
-        let Some(value) = number.and_then(|number| number.checked_add(request.delta)) else {
-            let error = Error::new(Reason::PreconditionFailed, "nothing was added");
-            return Err(to_status(&error.with("current_version", record.version)));
-        };
-        let (version, revision) = (record.version + 1, self.next_revision());
-        record.value = value.to_string().into();
-        (record.version, record.mod_revision) = (version, revision);
-        if version == 1 {
-            record.create_revision = revision;
-        }
-        records.insert(request.key, record);
-        Ok(v1::AddResponse { value, version, revision })
+        Ok(outcome)
     }
 
     fn select(request: &v1::ScanRequest, records: &BTreeMap<Bytes, v1::Record>) -> Vec<v1::Record> {

@@ -223,10 +223,9 @@ async fn limits_are_checked_before_sending() {
         let error = client.put(vec![b'k'; key], vec![0; value]).await.unwrap_err();
         assert_eq!(error.reason, reason);
     }
-    let many = vec![WriteOp::put("k", "v"); limits::BATCH_OPERATIONS_MAX + 1];
+    let many = vec![Write::put("k", "v"); limits::BATCH_OPERATIONS_MAX + 1];
     assert_eq!(client.batch_write(&many).await.unwrap_err().reason, Reason::TooLarge);
-    let touch =
-        WriteOp::Touch { key: "k".into(), precondition: Precondition::None, ttl: Duration::from_secs(1) };
+    let touch = Write::touch("k", Duration::from_secs(1));
     let touches = vec![touch; limits::BATCH_TOUCHES_MAX + 1];
     assert_eq!(client.batch_write(&touches).await.unwrap_err().reason, Reason::TooLarge);
 }

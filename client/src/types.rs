@@ -2,6 +2,9 @@
 
 use std::fmt;
 
+/// The cluster version of the first release.
+pub const FIRST_VERSION: u32 = 2;
+
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident($inner:ty), $prefix:literal) => {
         $(#[$doc])*

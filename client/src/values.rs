@@ -7,12 +7,12 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::error::{Error, Reason, Result};
-use crate::limits;
 use crate::proto::v1;
 
 /// A condition for a write. If it does not hold, the write fails with
 /// [`PreconditionFailed`](crate::error::Reason::PreconditionFailed) and has no effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[cfg_attr(feature = "server", derive(borsh::BorshSerialize, borsh::BorshDeserialize))]
 pub enum Precondition {
     /// Always write.
     #[default]
@@ -58,26 +58,6 @@ impl FromStr for Etag {
     }
 }
 
-impl From<Etag> for v1::Etag {
-    fn from(Etag { create_revision, version }: Etag) -> v1::Etag {
-        v1::Etag { create_revision, version }
-    }
-}
-
-impl Precondition {
-    pub(super) fn to_wire(self) -> Option<v1::Precondition> {
-        use v1::precondition::Condition;
-        let condition = match self {
-            Precondition::None => return None,
-            Precondition::Version(version) => Condition::Version(version),
-            Precondition::Absent => Condition::Absent(true),
-            Precondition::CreateRevision(revision) => Condition::CreateRevision(revision),
-            Precondition::Etag(etag) => Condition::Etag(etag.into()),
-        };
-        Some(v1::Precondition { condition: Some(condition) })
-    }
-}
-
 /// The options of [`put_with`](crate::Client::put_with).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct PutOptions {
@@ -86,11 +66,6 @@ pub struct PutOptions {
     /// The time until the key expires, rounded down to milliseconds. If `None`, the key never expires, even if it
     /// previously had a time to live.
     pub ttl: Option<Duration>,
-}
-
-/// Converts a time to live to milliseconds. `None` becomes 0.
-pub(super) fn ttl_to_wire(ttl: Option<Duration>) -> u64 {
-    ttl.map_or(0, |ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX))
 }
 
 /// A key with its value and version.
@@ -133,76 +108,6 @@ impl From<v1::Record> for Record {
     }
 }
 
-/// An operation in a [batch](crate::Client::batch_write).
-///
-/// ```
-/// use rushkv_client::{Precondition, WriteOp};
-///
-/// let put = WriteOp::put("user:1", "Alice");
-/// let precondition = Precondition::Absent;
-/// let create = WriteOp::Put { key: "user:2".into(), value: "Bob".into(), precondition, ttl: None };
-/// assert_eq!(create.key(), "user:2");
-/// ```
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum WriteOp {
-    /// Sets a key to a value. See [`PutOptions::ttl`].
-    Put { key: Bytes, value: Bytes, precondition: Precondition, ttl: Option<Duration> },
-    /// Deletes a key.
-    Delete { key: Bytes, precondition: Precondition },
-    /// Makes an existing key expire after `ttl`.
-    Touch { key: Bytes, precondition: Precondition, ttl: Duration },
-    /// Adds a number to a value. See [`add`](crate::Client::add).
-    Add { key: Bytes, precondition: Precondition, delta: i64 },
-}
-
-impl WriteOp {
-    /// Returns a put without a precondition.
-    pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> WriteOp {
-        WriteOp::Put { key: key.into(), value: value.into(), precondition: Precondition::None, ttl: None }
-    }
-
-    /// Returns a delete without a precondition.
-    pub fn delete(key: impl Into<Bytes>) -> WriteOp {
-        WriteOp::Delete { key: key.into(), precondition: Precondition::None }
-    }
-
-    /// Returns the key that the operation writes.
-    pub fn key(&self) -> &Bytes {
-        match self {
-            WriteOp::Put { key, .. }
-            | WriteOp::Delete { key, .. }
-            | WriteOp::Touch { key, .. }
-            | WriteOp::Add { key, .. } => key,
-        }
-    }
-
-    pub(super) fn to_wire(&self) -> v1::WriteOperation {
-        use v1::write_operation::Operation;
-        let operation = match self.clone() {
-            WriteOp::Put { key, value, precondition, ttl } => {
-                let (precondition, ttl_ms) = (precondition.to_wire(), ttl_to_wire(ttl));
-                Operation::Put(v1::PutRequest { key, value, precondition, ttl_ms, ..Default::default() })
-            }
-            WriteOp::Delete { key, precondition } => Operation::Delete(v1::DeleteRequest {
-                key,
-                precondition: precondition.to_wire(),
-                ..Default::default()
-            }),
-            WriteOp::Touch { key, precondition, ttl } => {
-                let (precondition, ttl_ms) = (precondition.to_wire(), ttl_to_wire(Some(ttl)));
-                Operation::Touch(v1::TouchRequest { key, ttl_ms, precondition, ..Default::default() })
-            }
-            WriteOp::Add { key, precondition, delta } => Operation::Add(v1::AddRequest {
-                key,
-                delta,
-                precondition: precondition.to_wire(),
-                ..Default::default()
-            }),
-        };
-        v1::WriteOperation { operation: Some(operation) }
-    }
-}
-
 /// The result of a successful put.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Written {
@@ -239,54 +144,6 @@ pub struct Added {
     pub version: u64,
     /// The revision of the addition, which becomes the key's [`mod_revision`](Record::mod_revision).
     pub revision: u64,
-}
-
-/// The result of a successful operation in a batch.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum WriteOutcome {
-    /// The operation was a put.
-    Put(Written),
-    /// The operation was a delete.
-    Deleted(Deleted),
-    /// The operation was a touch.
-    Touched(Touched),
-    /// The operation was an addition.
-    Added(Added),
-}
-
-impl WriteOutcome {
-    pub(super) fn revision(&self) -> u64 {
-        match self {
-            WriteOutcome::Put(written) => written.revision,
-            WriteOutcome::Deleted(deleted) => deleted.revision,
-            WriteOutcome::Touched(touched) => touched.revision,
-            WriteOutcome::Added(added) => added.revision,
-        }
-    }
-}
-
-impl From<v1::PutResponse> for Written {
-    fn from(response: v1::PutResponse) -> Written {
-        Written { version: response.version, revision: response.revision }
-    }
-}
-
-impl From<v1::DeleteResponse> for Deleted {
-    fn from(response: v1::DeleteResponse) -> Deleted {
-        Deleted { existed: response.existed, revision: response.revision }
-    }
-}
-
-impl From<v1::TouchResponse> for Touched {
-    fn from(response: v1::TouchResponse) -> Touched {
-        Touched { existed: response.existed, revision: response.revision }
-    }
-}
-
-impl From<v1::AddResponse> for Added {
-    fn from(response: v1::AddResponse) -> Added {
-        Added { value: response.value, version: response.version, revision: response.revision }
-    }
 }
 
 /// The range and the options of a [scan](crate::Client::scan).
@@ -359,39 +216,6 @@ pub fn removed(info: &v1::InfoResponse) -> Option<&v1::Problem> {
     })
 }
 
-/// Checks an operation against the server's limits. The client does this before it sends a request.
-///
-/// # Errors
-///
-/// - [`InvalidArgument`](Reason::InvalidArgument): the key is empty, the precondition is not valid for the operation,
-///   or the time to live is too short.
-/// - [`TooLarge`](Reason::TooLarge): the key or the value exceeds its limit. The message contains the limit.
-pub fn check(op: &WriteOp) -> Result<()> {
-    limits::check_key(op.key())?;
-    let (precondition, ttl) = match op {
-        WriteOp::Put { value, precondition, ttl, .. } => {
-            limits::check_value(value)?;
-            (precondition, *ttl)
-        }
-        WriteOp::Delete { precondition, .. } => (precondition, None),
-        WriteOp::Touch { precondition, ttl, .. } => (precondition, Some(*ttl)),
-        WriteOp::Add { precondition, .. } => (precondition, None),
-    };
-    if ttl.is_some_and(|ttl| ttl < Duration::from_millis(1)) {
-        return Err(Error::new(Reason::InvalidArgument, "the time to live is shorter than 1 ms"));
-    }
-    if matches!(precondition, Precondition::Version(0) | Precondition::CreateRevision(0)) {
-        let message = "the precondition requires the version or revision 0, which no key has; to require that the key \
-                       does not exist, use Precondition::Absent (--if-absent)";
-        return Err(Error::new(Reason::InvalidArgument, message));
-    }
-    if let WriteOp::Delete { precondition: Precondition::Absent, .. } = op {
-        let message = "a delete of a key that must not exist would do nothing; omit the precondition";
-        return Err(Error::new(Reason::InvalidArgument, message));
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -408,22 +232,5 @@ mod tests {
         ] {
             assert_eq!(prefix_end(prefix).as_deref(), end, "{prefix:?}");
         }
-    }
-
-    #[test]
-    fn checks_values_at_and_above_the_limits() {
-        let op = |key: usize, value: usize| WriteOp::put(vec![b'k'; key], vec![0; value]);
-        assert!(check(&op(limits::KEY_BYTES_MAX, limits::VALUE_BYTES_MAX)).is_ok());
-        let reason = |op: WriteOp| check(&op).unwrap_err().reason;
-        assert_eq!(reason(op(0, 0)), Reason::InvalidArgument);
-        assert_eq!(reason(op(limits::KEY_BYTES_MAX + 1, 0)), Reason::TooLarge);
-        assert_eq!(reason(op(1, limits::VALUE_BYTES_MAX + 1)), Reason::TooLarge);
-        let zero = WriteOp::Delete { key: "k".into(), precondition: Precondition::Version(0) };
-        assert_eq!(reason(zero), Reason::InvalidArgument);
-        let absent = WriteOp::Delete { key: "k".into(), precondition: Precondition::Absent };
-        assert_eq!(reason(absent), Reason::InvalidArgument);
-        let touch = |ttl| WriteOp::Touch { key: "k".into(), precondition: Precondition::None, ttl };
-        assert_eq!(reason(touch(Duration::from_micros(999))), Reason::InvalidArgument);
-        assert!(check(&touch(Duration::from_millis(1))).is_ok());
     }
 }

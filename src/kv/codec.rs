@@ -3,7 +3,7 @@
 use bytes::{Buf as _, BufMut, Bytes, BytesMut};
 
 use super::read::ReadError;
-use super::{Answer, Command, Op, Record};
+use super::{Answer, Command, Record};
 use crate::codec::{Malformed, decode, encode};
 
 /// The value that the engine stores for a key: its record or, after a delete, a tombstone until the next checkpoint.
@@ -171,10 +171,10 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, Malformed> {
         return malformed("the flag for the stamp does not match the operations".into());
     }
     let longest_key = match &command {
-        Command::Writes(ops) if ops.iter().any(|op| matches!(op, Op::Touch { ttl_ms: 0, .. })) => {
+        Command::Writes(ops) if ops.iter().any(|op| op.action.properties().ttl_ms == Some(0)) => {
             return malformed("the time to live is 0".into());
         }
-        Command::Writes(ops) => ops.iter().map(|op| op.key().len()).max(),
+        Command::Writes(ops) => ops.iter().map(|op| op.key.len()).max(),
         Command::RemoveExpired(expired) => expired.iter().map(|one| one.key.len()).max(),
         Command::Seal | Command::Unseal | Command::Mark | Command::Verdict(_) | Command::Assign(_) => None,
     };
@@ -200,14 +200,14 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::kv::{Assignment, Expired, Precondition, Verdict};
+    use crate::kv::{Action, Assignment, Expired, Precondition, Verdict, Write};
     use rushkv_client::Etag;
 
     fn any_bytes() -> impl Strategy<Value = Bytes> {
         proptest::collection::vec(any::<u8>(), 0..40).prop_map(Bytes::from)
     }
 
-    fn any_op() -> impl Strategy<Value = Op> {
+    fn any_op() -> impl Strategy<Value = Write> {
         let precondition = prop_oneof![
             Just(Precondition::None),
             any::<u64>().prop_map(Precondition::Version),
@@ -218,10 +218,13 @@ mod tests {
         ];
         (any_bytes(), proptest::option::of(any_bytes()), precondition, 0u64..4).prop_map(
             |(key, value, precondition, ttl_ms)| match (value, ttl_ms) {
-                (Some(value), _) => Op::Put { key, value, precondition, ttl_ms },
-                (None, 0) => Op::Delete { key, precondition },
-                (None, 1) => Op::Add { key, precondition, delta: i64::MIN },
-                (None, _) => Op::Touch { key, precondition, ttl_ms },
+                (Some(value), _) => {
+                    Write::new(key, Action::Put { value, ttl_ms: (ttl_ms > 0).then_some(ttl_ms) })
+                        .only_if(precondition)
+                }
+                (None, 0) => Write::delete(key).only_if(precondition),
+                (None, 1) => Write::new(key, Action::Add { delta: i64::MIN }).only_if(precondition),
+                (None, _) => Write::new(key, Action::Touch { ttl_ms }).only_if(precondition),
             },
         )
     }
@@ -238,8 +241,7 @@ mod tests {
     /// panic on such a key.
     #[test]
     fn commands_with_oversized_keys_are_rejected() {
-        let delete =
-            |key: usize| Op::Delete { key: vec![b'k'; key].into(), precondition: Precondition::None };
+        let delete = |key: usize| Write::delete(vec![b'k'; key]);
         let ops = vec![delete(KEY_BYTES_HARD_MAX)];
         assert_eq!(decode_command(&encode_command(&Command::Writes(ops.clone()))), Ok(Command::Writes(ops)));
         let error = decode_command(&encode_command(&Command::Writes(vec![
@@ -254,8 +256,8 @@ mod tests {
     /// immediately.
     #[test]
     fn writes_that_set_an_expiry_are_flagged() {
-        let touch = Op::Touch { key: "k".into(), precondition: Precondition::None, ttl_ms: 1 };
-        let plain = Op::Delete { key: "k".into(), precondition: Precondition::None };
+        let touch = Write::new("k", Action::Touch { ttl_ms: 1 });
+        let plain = Write::delete("k");
         for op in [touch, plain] {
             let mut command = encode_command(&Command::Writes(vec![op])).to_vec();
             command[0] ^= 1;
@@ -322,7 +324,7 @@ mod tests {
         #[test]
         fn commands_round_trip(ops in proptest::collection::vec(any_op(), 0..20)) {
             let command = encode_command(&Command::Writes(ops.clone()));
-            prop_assert_eq!(needs_time(&command), ops.iter().any(Op::sets_expiry));
+            prop_assert_eq!(needs_time(&command), ops.iter().any(|op| op.action.properties().ttl_ms.is_some()));
             prop_assert_eq!(decode_command(&command).unwrap(), Command::Writes(ops));
         }
 

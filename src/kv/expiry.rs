@@ -106,11 +106,6 @@ impl Time {
     }
 }
 
-/// Returns the partition time at which a record that is written at `now` expires, or 0 if it does not expire.
-pub(super) fn expiry(now: u64, ttl_ms: u64) -> u64 {
-    if ttl_ms == 0 { 0 } else { now.saturating_add(ttl_ms) }
-}
-
 /// Advances the partition time and removes expired records while this replica is the leader and has records with an
 /// expiry. All replicas of a node share `turns`. Returns when the group has stopped.
 pub async fn expire(group: Group, totals: Arc<Totals>, turns: RemovalTurns) {
@@ -313,23 +308,5 @@ fn split_index_key(mut index_key: Bytes) -> Result<(u64, Bytes), Malformed> {
             index_key.advance(1);
             Ok((index_key.get_u64(), index_key))
         }
-    }
-}
-
-impl Record {
-    /// Returns whether a stored record has expired at partition time `now`. Stamps are rounded down, so a record lives
-    /// until the end of the millisecond in which it expires.
-    pub(super) fn has_expired(&self, now: u64) -> bool {
-        self.expiry != 0 && self.expiry < now
-    }
-
-    /// Converts the expiry of a stored record to the remaining time. Returns `None` if the record has expired.
-    pub(super) fn at(self, now: u64) -> Option<Record> {
-        if self.expiry == 0 {
-            return Some(self);
-        }
-        let left = self.expiry.checked_sub(now)?;
-        // In the last millisecond, the remaining time would be 0, which means that the record does not expire.
-        Some(Record { expiry: left.max(1), ..self })
     }
 }

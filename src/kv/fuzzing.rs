@@ -12,7 +12,7 @@ use super::codec::{
 use super::expiry::{Expired, Time};
 use super::seals::Seals;
 use super::totals::Summary;
-use super::{Answer, Command, Mark, Op, Outcome, Precondition, Verdict};
+use super::{Action, Answer, Command, Mark, Outcome, Precondition, Rejection, Verdict, Write};
 use crate::codec::encode;
 
 pub fn command(input: &[u8]) -> bool {
@@ -68,22 +68,17 @@ pub fn record(input: &[u8]) -> bool {
 
 pub fn command_seeds() -> Vec<Vec<u8>> {
     let key = Bytes::from_static(b"key");
-    let put = |precondition| Op::Put { key: key.clone(), value: "value".into(), precondition, ttl_ms: 0 };
-    let delete = Op::Delete { key: key.clone(), precondition: Precondition::Version(3) };
+    let put = |precondition| Write::put(key.clone(), "value").only_if(precondition);
+    let delete = Write::delete(key.clone()).only_if(Precondition::Version(3));
     let ops = [put(Precondition::None), put(Precondition::Absent), put(Precondition::Version(7)), delete];
-    let expiring =
-        Op::Put { key: key.clone(), value: "value".into(), precondition: Precondition::None, ttl_ms: 1000 };
-    let touch = Op::Touch { key: key.clone(), precondition: Precondition::None, ttl_ms: 1000 };
-    let add = Op::Add { key: key.clone(), precondition: Precondition::CreateRevision(3), delta: -1 };
+    let expiring = Write::new(key.clone(), Action::Put { value: "value".into(), ttl_ms: Some(1000) });
+    let touch = Write::new(key.clone(), Action::Touch { ttl_ms: 1000 });
+    let add = Write::new(key.clone(), Action::Add { delta: -1 }).only_if(Precondition::CreateRevision(3));
     let tagged = put(Precondition::Etag(rushkv_client::Etag { create_revision: 3, version: 2 }));
     let outcomes = [
-        Outcome::Put { version: 1, revision: 2 },
-        Outcome::Deleted { existed: true, revision: 3 },
-        Outcome::PreconditionFailed { current_version: 4 },
-        Outcome::Touched { existed: true, revision: 5 },
-        Outcome::Added { value: -1, version: 6, revision: 7 },
-        Outcome::NotANumber { current_version: 8 },
-        Outcome::Overflow { current_version: 9 },
+        Ok(Outcome { revision: 1, existed: true, version: 2, sum: Some(-3) }),
+        Err(Rejection { current_version: 4, problem: None }),
+        Err(Rejection { current_version: 5, problem: Some("why".into()) }),
     ];
     let commands = [
         Command::Writes(ops.to_vec()),

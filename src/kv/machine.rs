@@ -18,17 +18,18 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::RwLock;
+use rushkv_client::write::effect::{Effect, Moment};
 
 use super::assignment::{Assignment, Assignments};
 use super::checksums::Marks;
 use super::codec::{
     Stored, decode_command, decode_stored, decode_value, encode_stored, is_refusal, needs_time,
 };
-use super::expiry::{Expired, Time, expiry, index_key, index_value};
+use super::expiry::{Expired, Time, index_key, index_value};
 use super::read::{check_assigned, live, verify};
 use super::seals::Seals;
 use super::totals::{Summary, count};
-use super::{Answer, Command, Mark, Op, Outcome, Precondition, Record, Verdict};
+use super::{Answer, Command, Mark, Outcome, Record, Rejection, Verdict, Write};
 use crate::codec::{Malformed, encode};
 use crate::placement;
 use crate::raft::{ApplyError, Clock, Key, Space, Txn};
@@ -172,65 +173,26 @@ impl Machine {
         *self.totals.assignment.write() = newest;
     }
 
-    fn apply_op(&mut self, index: u64, op: Op, txn: &mut Txn<'_>) -> Result<Outcome, ApplyError> {
-        let key = op.key().clone();
+    fn apply_write(
+        &mut self,
+        index: u64,
+        write: Write,
+        txn: &mut Txn<'_>,
+    ) -> Result<Result<Outcome, Rejection>, ApplyError> {
+        let key = write.key.clone();
         let record_key = txn.key([&[RECORD], &key]);
         let stored = live(&key, txn.get(&record_key)?, 0)?;
         // The entry has no stamp if no record of the partition has an expiry.
-        let now = txn.time().unwrap_or(0);
-        let current = stored.as_ref().filter(|record| !record.has_expired(now));
-        let current_version = current.map_or(0, |record| record.version);
-        let base = self.assignments.revision_base();
-        let create_revision = current.map(|record| record.create_revision.wrapping_add(base));
-        let holds = match op.precondition() {
-            Precondition::None => true,
-            Precondition::Version(version) => current_version == version,
-            Precondition::Absent => current_version == 0,
-            Precondition::CreateRevision(revision) => create_revision == Some(revision),
-            Precondition::Etag(etag) => {
-                create_revision == Some(etag.create_revision) && current_version == etag.version
+        let at =
+            Moment { index, revision_base: self.assignments.revision_base(), now: txn.time().unwrap_or(0) };
+        Ok(write.apply(stored.as_ref(), at).map(|(outcome, effect)| {
+            match effect {
+                Effect::Store(record) => self.replace(index, (key, record_key), stored, Some(record), txn),
+                Effect::Remove => self.replace(index, (key, record_key), stored, None, txn),
+                Effect::Nothing => {}
             }
-        };
-        if !holds {
-            return Ok(Outcome::PreconditionFailed { current_version });
-        }
-        let existed = current.is_some();
-        let revision = base + index;
-        let (new, outcome) = match op {
-            Op::Put { value, ttl_ms, .. } => {
-                let version = current_version + 1;
-                let create_revision = current.map_or(index, |record| record.create_revision);
-                let expiry = expiry(now, ttl_ms);
-                let record = Record { value, version, create_revision, mod_revision: index, expiry };
-                (Some(record), Outcome::Put { version, revision })
-            }
-            Op::Delete { .. } => (None, Outcome::Deleted { existed, revision }),
-            Op::Touch { ttl_ms, .. } => {
-                let outcome = Outcome::Touched { existed, revision };
-                let Some(current) = current else { return Ok(outcome) };
-                let expiry = expiry(now, ttl_ms);
-                (Some(Record { mod_revision: index, expiry, ..current.clone() }), outcome)
-            }
-            Op::Add { delta, .. } => {
-                let Some(before) = current.map_or(Some(0), |record| number(&record.value)) else {
-                    return Ok(Outcome::NotANumber { current_version });
-                };
-                let Some(value) = before.checked_add(delta) else {
-                    return Ok(Outcome::Overflow { current_version });
-                };
-                let version = current_version + 1;
-                let record = Record {
-                    value: value.to_string().into(),
-                    version,
-                    create_revision: current.map_or(index, |record| record.create_revision),
-                    mod_revision: index,
-                    expiry: current.map_or(0, |record| record.expiry),
-                };
-                (Some(record), Outcome::Added { value, version, revision })
-            }
-        };
-        self.replace(index, (key, record_key), stored, new, txn);
-        Ok(outcome)
+            outcome
+        }))
     }
 
     /// Replaces the stored record of a key, and updates the totals and the expiry index.
@@ -298,10 +260,15 @@ impl Machine {
 
     /// During a replay, returns the operations that have not taken effect yet, according to the records of their keys.
     /// All other operations can be skipped, because no client is waiting for their outcomes.
-    fn not_yet_applied(&self, index: u64, ops: Vec<Op>, txn: &mut Txn<'_>) -> Result<Vec<Op>, ApplyError> {
+    fn not_yet_applied(
+        &self,
+        index: u64,
+        ops: Vec<Write>,
+        txn: &mut Txn<'_>,
+    ) -> Result<Vec<Write>, ApplyError> {
         let mut left = Vec::with_capacity(ops.len());
         for op in ops {
-            let key = op.key();
+            let key = &op.key;
             let stored =
                 txn.get(&txn.key([&[RECORD], key]))?.map(|bytes| decode_stored(key, &bytes)).transpose()?;
             match stored {
@@ -495,7 +462,7 @@ impl crate::raft::Machine for Machine {
         }
         let mut outcomes = Vec::with_capacity(ops.len());
         for op in ops {
-            outcomes.push(self.apply_op(index, op, txn)?);
+            outcomes.push(self.apply_write(index, op, txn)?);
         }
         self.written |= self.changed;
         Ok(encode(&Answer::Outcomes(outcomes)))
@@ -551,11 +518,6 @@ impl crate::raft::Machine for Machine {
     }
 }
 
-/// Parses a value as a number: decimal digits with an optional sign.
-fn number(value: &[u8]) -> Option<i64> {
-    std::str::from_utf8(value).ok()?.parse().ok()
-}
-
 /// Adds a record to the expiry index if it has an expiry.
 fn index_expiry(key: &[u8], record: &Record, txn: &mut Txn<'_>) {
     if record.expiry != 0 {
@@ -563,6 +525,6 @@ fn index_expiry(key: &[u8], record: &Record, txn: &mut Txn<'_>) {
     }
 }
 
-fn holds_all(assignment: &Assignment, ops: &[Op]) -> bool {
-    ops.iter().all(|op| assignment.contains(placement::hash(op.key())))
+fn holds_all(assignment: &Assignment, ops: &[Write]) -> bool {
+    ops.iter().all(|op| assignment.contains(placement::hash(&op.key)))
 }

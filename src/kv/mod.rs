@@ -18,7 +18,6 @@ pub(crate) mod tests;
 mod totals;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use bytes::Bytes;
 
 pub use assignment::Assignment;
 pub use codec::{decode_answer, decode_command, encode_command};
@@ -30,78 +29,17 @@ pub use read::{ReadError, get, get_in, hash_at, scan, verify};
 pub use removal_turns::RemovalTurns;
 pub use totals::Summary;
 
+pub use rushkv_client::write::effect::{Record, Rejection};
+pub use rushkv_client::{Action, Outcome, Precondition, Write};
+
 use crate::dev_build;
 use crate::version::FIRST_VERSION;
-
-/// Condition that a key must meet for a write to take effect.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub enum Precondition {
-    None,
-    /// The key must exist and have this version. Versions start at 1.
-    Version(u64),
-    /// The key must not exist.
-    Absent,
-    /// The key must exist and have this [create revision](Record::create_revision).
-    CreateRevision(u64),
-    /// The key exists with this create revision and this version.
-    Etag(rushkv_client::Etag),
-}
-
-/// A write to one key.
-#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub enum Op {
-    /// `ttl_ms` is the time until the record expires, in milliseconds, or 0 if it does not expire.
-    Put {
-        key: Bytes,
-        value: Bytes,
-        precondition: Precondition,
-        ttl_ms: u64,
-    },
-    Delete {
-        key: Bytes,
-        precondition: Precondition,
-    },
-    /// Sets an existing record to expire after `ttl_ms`, which must not be 0. Changes nothing else.
-    Touch {
-        key: Bytes,
-        precondition: Precondition,
-        ttl_ms: u64,
-    },
-    /// Adds a number to a value stored as decimal text. A missing key counts as 0.
-    Add {
-        key: Bytes,
-        precondition: Precondition,
-        delta: i64,
-    },
-}
-
-impl Op {
-    pub fn key(&self) -> &Bytes {
-        match self {
-            Op::Put { key, .. } | Op::Delete { key, .. } | Op::Touch { key, .. } | Op::Add { key, .. } => key,
-        }
-    }
-
-    pub fn precondition(&self) -> Precondition {
-        match self {
-            Op::Put { precondition, .. }
-            | Op::Delete { precondition, .. }
-            | Op::Touch { precondition, .. }
-            | Op::Add { precondition, .. } => *precondition,
-        }
-    }
-
-    /// Returns whether the operation sets an expiry, and therefore needs a stamp with the partition time.
-    fn sets_expiry(&self) -> bool {
-        matches!(self, Op::Put { ttl_ms: 1.., .. } | Op::Touch { .. })
-    }
-}
 
 /// A command in a partition's log. The order of the variants is part of the format, so add new ones at the end.
 #[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum Command {
     /// Writes that share one log index and are applied in order.
-    Writes(Vec<Op>),
+    Writes(Vec<Write>),
     /// Seals the partition while its single-node cluster is being dissolved. Later writes are rejected.
     Seal,
     /// Unseals the partition, because its cluster will not be dissolved after all.
@@ -135,7 +73,7 @@ impl Command {
     /// Returns whether the command needs a stamp with the partition time.
     fn needs_time(&self) -> bool {
         match self {
-            Command::Writes(ops) => ops.iter().any(Op::sets_expiry),
+            Command::Writes(ops) => ops.iter().any(|write| write.action.properties().ttl_ms.is_some()),
             Command::RemoveExpired(_) => true,
             Command::Seal | Command::Unseal | Command::Mark | Command::Verdict(_) | Command::Assign(_) => {
                 false
@@ -145,8 +83,9 @@ impl Command {
 }
 
 /// Returns the lowest cluster version that allows a write.
-pub fn needed_version(op: &Op) -> u32 {
-    FIRST_VERSION + u32::from(dev_build::is_next_release() && op.key().starts_with(b"next-release"))
+pub fn needed_version(write: &Write) -> u32 {
+    let is_next_feature = dev_build::is_next_release() && write.key.starts_with(b"next-release");
+    write.action.properties().cluster_version + u32::from(is_next_feature)
 }
 
 /// The hash of a replica's records at a log index.
@@ -172,7 +111,7 @@ pub enum Verdict {
 #[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum Answer {
     /// One outcome for each operation, in order.
-    Outcomes(Vec<Outcome>),
+    Outcomes(Vec<Result<Outcome, Rejection>>),
     /// The partition is sealed, so no write took effect.
     Sealed,
     /// The partition is halted, so no write took effect.
@@ -185,56 +124,4 @@ pub enum Answer {
     Mark(Mark),
     /// Response to all other commands.
     Done,
-}
-
-/// Outcome of one operation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub enum Outcome {
-    /// `version` is the key's new [version](Record::version). `revision` is the log index of the write plus the
-    /// partition's [base](Assignment::revision_base).
-    Put {
-        version: u64,
-        revision: u64,
-    },
-    Deleted {
-        existed: bool,
-        revision: u64,
-    },
-    Touched {
-        existed: bool,
-        revision: u64,
-    },
-    /// `value` is the sum.
-    Added {
-        value: i64,
-        version: u64,
-        revision: u64,
-    },
-    /// Nothing was written. `current_version` is 0 if the key does not exist.
-    PreconditionFailed {
-        current_version: u64,
-    },
-    /// Nothing was added, because the value is not a 64-bit integer.
-    NotANumber {
-        current_version: u64,
-    },
-    /// Nothing was added, because the sum does not fit into 64 bits.
-    Overflow {
-        current_version: u64,
-    },
-}
-
-/// The current state of a key.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Record {
-    pub value: Bytes,
-    /// Number of puts and additions since the key was created, including the one that created it.
-    pub version: u64,
-    /// Revision of the write that created the key.
-    pub create_revision: u64,
-    /// Revision of the last write.
-    pub mod_revision: u64,
-    /// Time until the record expires, in milliseconds, or 0 if it does not expire. In stored records, this is the
-    /// partition time at which the record expires.
-    pub expiry: u64,
 }

@@ -15,17 +15,13 @@ use crate::raft::ProposeError;
 use crate::raft::testing::{Bench, StoredReplica};
 use crate::storage::{Kind, Order};
 
-fn put(key: &str, value: &str, precondition: Precondition) -> Op {
-    Op::Put {
-        key: Bytes::copy_from_slice(key.as_bytes()),
-        value: Bytes::copy_from_slice(value.as_bytes()),
-        precondition,
-        ttl_ms: 0,
-    }
+fn put(key: &str, value: &str, precondition: Precondition) -> Write {
+    Write::put(Bytes::copy_from_slice(key.as_bytes()), Bytes::copy_from_slice(value.as_bytes()))
+        .only_if(precondition)
 }
 
-fn delete(key: &str, precondition: Precondition) -> Op {
-    Op::Delete { key: Bytes::copy_from_slice(key.as_bytes()), precondition }
+fn delete(key: &str, precondition: Precondition) -> Write {
+    Write::delete(Bytes::copy_from_slice(key.as_bytes())).only_if(precondition)
 }
 
 pub(crate) fn mark_of(response: Bytes) -> Mark {
@@ -33,6 +29,25 @@ pub(crate) fn mark_of(response: Bytes) -> Mark {
         Ok(Answer::Mark(mark)) => mark,
         other => panic!("a mark returned {other:?}"),
     }
+}
+
+type Applied = Result<Outcome, Rejection>;
+
+fn written(version: u64, revision: u64) -> Applied {
+    Ok(Outcome { revision, existed: version > 1, version, sum: None })
+}
+
+fn added(sum: i64, version: u64, revision: u64) -> Applied {
+    written(version, revision).map(|outcome| Outcome { sum: Some(sum), ..outcome })
+}
+
+/// Returns the outcome of a delete or a touch.
+fn found(existed: bool, revision: u64) -> Applied {
+    Ok(Outcome { revision, existed, ..Outcome::default() })
+}
+
+fn refused(current_version: u64) -> Applied {
+    Err(Rejection { current_version, problem: None })
 }
 
 /// An assignment of the whole hash space.
@@ -46,7 +61,7 @@ fn assigned_machine(bench: &mut Bench, recovers_prefix: bool) -> Machine {
     machine
 }
 
-fn run(bench: &mut Bench, machine: &mut Machine, index: u64, ops: &[Op]) -> Vec<Outcome> {
+fn run(bench: &mut Bench, machine: &mut Machine, index: u64, ops: &[Write]) -> Vec<Applied> {
     match decode_answer(&bench.apply(machine, index, encode_command(&Command::Writes(ops.to_vec())))).unwrap()
     {
         Answer::Outcomes(outcomes) => outcomes,
@@ -60,16 +75,16 @@ fn versions_revisions_and_preconditions() {
     let mut machine = assigned_machine(&mut bench, true);
     let mut run = |index, op| run(&mut bench, &mut machine, index, &[op]).remove(0);
     use Precondition::{Absent, None, Version};
-    assert_eq!(run(5, put("k", "a", None)), Outcome::Put { version: 1, revision: 5 });
-    assert_eq!(run(6, put("k", "b", None)), Outcome::Put { version: 2, revision: 6 });
-    assert_eq!(run(7, put("k", "c", Absent)), Outcome::PreconditionFailed { current_version: 2 });
-    assert_eq!(run(8, put("k", "c", Version(1))), Outcome::PreconditionFailed { current_version: 2 });
-    assert_eq!(run(9, put("k", "c", Version(2))), Outcome::Put { version: 3, revision: 9 });
-    assert_eq!(run(10, delete("k", Version(1))), Outcome::PreconditionFailed { current_version: 3 });
-    assert_eq!(run(11, delete("k", Version(3))), Outcome::Deleted { existed: true, revision: 11 });
-    assert_eq!(run(12, delete("k", None)), Outcome::Deleted { existed: false, revision: 12 });
-    assert_eq!(run(13, put("k", "d", Version(3))), Outcome::PreconditionFailed { current_version: 0 });
-    assert_eq!(run(14, put("k", "e", Absent)), Outcome::Put { version: 1, revision: 14 });
+    assert_eq!(run(5, put("k", "a", None)), written(1, 5));
+    assert_eq!(run(6, put("k", "b", None)), written(2, 6));
+    assert_eq!(run(7, put("k", "c", Absent)), refused(2));
+    assert_eq!(run(8, put("k", "c", Version(1))), refused(2));
+    assert_eq!(run(9, put("k", "c", Version(2))), written(3, 9));
+    assert_eq!(run(10, delete("k", Version(1))), refused(3));
+    assert_eq!(run(11, delete("k", Version(3))), found(true, 11));
+    assert_eq!(run(12, delete("k", None)), found(false, 12));
+    assert_eq!(run(13, put("k", "d", Version(3))), refused(0));
+    assert_eq!(run(14, put("k", "e", Absent)), written(1, 14));
     let record = get(&bench.space(), b"k", 0).unwrap().unwrap();
     assert_eq!((record.version, record.create_revision, record.mod_revision), (1, 14, 14));
     assert_eq!(record.value, "e");
@@ -87,7 +102,7 @@ fn operations_of_one_command_see_each_other() {
         put("k", "c", Precondition::Absent),
     ];
     let outcomes = run(&mut bench, &mut machine, 3, &ops);
-    assert_eq!(outcomes[3], Outcome::Put { version: 1, revision: 3 });
+    assert_eq!(outcomes[3], written(1, 3));
     assert_eq!(get(&bench.space(), b"k", 0).unwrap().unwrap().value, "c");
 }
 
@@ -118,7 +133,7 @@ fn tombstones_are_invisible_and_deleted_after_a_checkpoint() {
     assert_eq!(scan(&view, all, Order::Descending, 0).count(), 1);
 }
 
-fn any_op() -> impl Strategy<Value = Op> {
+fn any_op() -> impl Strategy<Value = Write> {
     let key = prop_oneof![Just("a"), Just("b"), Just("c")];
     let precondition = prop_oneof![
         3 => Just(Precondition::None),
@@ -130,11 +145,12 @@ fn any_op() -> impl Strategy<Value = Op> {
         let key = Bytes::from_static(key.as_bytes());
         let value = Bytes::from(number.to_string());
         match kind {
-            0..3 => Op::Put { key, value, precondition, ttl_ms: 0 },
-            3 | 4 => Op::Put { key, value, precondition, ttl_ms },
-            5 => Op::Touch { key, precondition, ttl_ms },
-            6 => Op::Add { key, precondition, delta: number },
-            _ => Op::Delete { key, precondition },
+            0..3 => Write::put(key, value).only_if(precondition),
+            3 | 4 => Write::new(key, Action::Put { value, ttl_ms: (ttl_ms > 0).then_some(ttl_ms) })
+                .only_if(precondition),
+            5 => Write::new(key, Action::Touch { ttl_ms }).only_if(precondition),
+            6 => Write::new(key, Action::Add { delta: number }).only_if(precondition),
+            _ => Write::delete(key).only_if(precondition),
         }
     })
 }
@@ -198,7 +214,7 @@ fn a_partition_rejects_keys_that_it_does_not_hold() {
     let mut apply = |index, command| decode_answer(&bench.apply(&mut machine, index, command)).unwrap();
     let write = |keys: &[&str]| {
         encode_command(&Command::Writes(
-            keys.iter().map(|key| put(key, "1", Precondition::None)).collect::<Vec<Op>>().to_vec(),
+            keys.iter().map(|key| put(key, "1", Precondition::None)).collect::<Vec<Write>>().to_vec(),
         ))
     };
     assert_eq!(apply(1, write(&["a"])), Answer::Moved, "no range is assigned yet");
@@ -207,7 +223,7 @@ fn a_partition_rejects_keys_that_it_does_not_hold() {
     let lower = Assignment { last: u64::MAX / 2, generation: 2, ..WHOLE };
     apply(4, encode_command(&Command::Assign(lower)));
     assert_eq!(apply(5, write(&["b", "a"])), Answer::Moved, "all or nothing");
-    let written = Outcome::Put { version: 2, revision: 106 };
+    let written = written(2, 106);
     assert_eq!(apply(6, write(&["b"])), Answer::Outcomes(vec![written]));
     apply(7, encode_command(&Command::Assign(WHOLE)));
     assert_eq!(apply(8, write(&["a"])), Answer::Moved, "an older assignment changes nothing");

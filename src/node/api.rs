@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+pub use rushkv_client::write::Attempt;
 use tokio::time::Instant;
 
 use crate::error::{Error, Reason, Result};
 use crate::kv;
 use crate::proto::v1;
-use crate::raft::RequestId;
 use crate::transport::Leader;
 use crate::types::PartitionId;
 
@@ -20,38 +20,16 @@ pub enum Consistency {
     Stale,
 }
 
-/// Identifies a write that the client may send again, so that it takes effect only once.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Attempt {
-    pub id: RequestId,
-    /// A revision of the partition from before the first attempt, or 0 if the client knows none.
-    pub known_revision: u64,
-}
-
-/// A write to one key.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Write {
-    pub op: kv::Op,
-    /// `None` if the client does not retry the write.
-    pub attempt: Option<Attempt>,
-}
-
-impl From<kv::Op> for Write {
-    fn from(op: kv::Op) -> Write {
-        Write { op, attempt: None }
-    }
-}
-
 /// Writes to several keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WriteBatch {
-    pub ops: Vec<kv::Op>,
+    pub ops: Vec<kv::Write>,
     /// One attempt for each operation, all with the same id. Empty if the client does not retry the batch.
     pub attempts: Vec<Attempt>,
 }
 
-impl From<Vec<kv::Op>> for WriteBatch {
-    fn from(ops: Vec<kv::Op>) -> WriteBatch {
+impl From<Vec<kv::Write>> for WriteBatch {
+    fn from(ops: Vec<kv::Write>) -> WriteBatch {
         WriteBatch { ops, attempts: Vec::new() }
     }
 }

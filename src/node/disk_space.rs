@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::compaction::Space;
 use crate::error::{Error, Reason, Result};
-use crate::kv::Op;
+use crate::kv::Write;
 use crate::limits::VALUE_BYTES_MAX;
 use crate::storage::{self, DataDir};
 
@@ -134,24 +134,15 @@ impl Disk {
         }
     }
 
-    /// Rejects puts while disk space is low. Rejects deletes and touches only while less than half of the reserve is
-    /// free, because a delete needs space in the log before it frees any.
-    pub(super) fn check(&self, op: &Op) -> Result<()> {
-        match op {
-            Op::Put { key, value, .. } => self.count((key.len() + value.len()) as u64),
-            Op::Add { key, .. } => self.count(key.len() as u64),
-            Op::Delete { key, .. } => {
-                self.count(key.len() as u64);
-                return self.check_delete();
-            }
-            // A touch writes the whole record again. Touches are still accepted whenever deletes are, because the
-            // record would otherwise expire.
-            Op::Touch { .. } => {
-                self.count(VALUE_BYTES_MAX as u64);
-                return self.check_delete();
-            }
+    /// Rejects writes that add data while disk space is low. Rejects others only while less than half of the reserve is
+    /// free: a delete needs space in the log before it frees any, and without a touch, a record would expire.
+    pub(super) fn check(&self, write: &Write) -> Result<()> {
+        let properties = write.action.properties();
+        self.count(if properties.copies_value { VALUE_BYTES_MAX } else { write.bytes() } as u64);
+        match properties.adds_data {
+            true => self.problem().map_or(Ok(()), |message| Err(Error::new(Reason::DiskLow, message))),
+            false => self.check_delete(),
         }
-        self.problem().map_or(Ok(()), |message| Err(Error::new(Reason::DiskLow, message)))
     }
 
     /// Returns why puts are rejected and what the operator can do about it, or `None` if they are accepted.
@@ -218,7 +209,7 @@ impl Disk {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kv::Precondition;
+
     use crate::storage::Kind;
 
     #[test]
@@ -227,8 +218,8 @@ mod tests {
         let data_dir = Arc::new(DataDir::open(dir.path(), Kind::Memory).unwrap());
         let disk = Disk::new(data_dir, 0);
         let free = disk.free_bytes();
-        let put = Op::Put { key: "k".into(), value: "v".into(), precondition: Precondition::None, ttl_ms: 0 };
-        let delete = Op::Delete { key: "k".into(), precondition: Precondition::None };
+        let put = Write::put("k", "v");
+        let delete = Write::delete("k");
         for (reserve, puts, others) in
             [(0, true, true), (free / 2 * 3, false, true), (free * 3, false, false)]
         {
@@ -244,7 +235,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let disk = Disk::new(Arc::new(DataDir::open(dir.path(), Kind::Memory).unwrap()), 0);
         disk.free_bytes.store(0, Ordering::Relaxed);
-        let touch = Op::Touch { key: "k".into(), precondition: Precondition::None, ttl_ms: 1 };
+        let touch = Write::new("k", crate::kv::Action::Touch { ttl_ms: 1 });
         for _ in 0..CHECK_BYTES / VALUE_BYTES_MAX as u64 {
             disk.check(&touch).unwrap();
         }

@@ -118,7 +118,7 @@ impl Node {
             && let Ok(kv::Answer::Moved) = kv::decode_answer(&answer)
             && let Ok(kv::Command::Writes(ops)) = kv::decode_command(&command)
         {
-            return Err(self.moved_error(partition, ops.iter().map(kv::Op::key)));
+            return Err(self.moved_error(partition, ops.iter().map(|op| &op.key)));
         }
         Ok(answer)
     }

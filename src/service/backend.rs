@@ -10,11 +10,11 @@ use bytes::Bytes;
 use tokio::sync::watch;
 
 use crate::error::Result;
-use crate::kv;
+use crate::kv::{self, Write};
 use crate::meta::{Actor, TokenIndex};
 use crate::node::{
-    ClusterInfo, Consistency, Deadline, Node, Problem, ProblemSource, Routed, RoutedBatch, ScanPage,
-    ScanQuery, Write, WriteBatch,
+    Attempt, ClusterInfo, Consistency, Deadline, Node, Problem, ProblemSource, Routed, RoutedBatch, ScanPage,
+    ScanQuery, WriteBatch,
 };
 use crate::proto::v1;
 use crate::tls::Tls;
@@ -40,11 +40,17 @@ pub trait Backend: Send + Sync + 'static {
     fn knows_all_tokens(&self) -> bool;
     /// Checks the revision of the users that another node has authorized a forwarded call with.
     fn check_users_revision(&self, revision: u64) -> Result<()>;
-    fn write(&self, write: Write, deadline: Deadline) -> impl Future<Output = Routed<kv::Outcome>> + Send;
+    fn write(
+        &self,
+        write: Write,
+        attempt: Option<Attempt>,
+        deadline: Deadline,
+    ) -> impl Future<Output = Routed<kv::Outcome>> + Send;
     /// Executes or rejects a write that another node has forwarded.
     fn write_forwarded(
         &self,
         write: Write,
+        attempt: Option<Attempt>,
         deadline: Deadline,
     ) -> impl Future<Output = Result<kv::Outcome>> + Send;
     fn write_batch(
@@ -135,16 +141,22 @@ impl Backend for Node {
         Node::knows_all_tokens(self)
     }
 
-    fn write(&self, write: Write, deadline: Deadline) -> impl Future<Output = Routed<kv::Outcome>> + Send {
-        Node::write_routed(self, write, deadline)
+    fn write(
+        &self,
+        write: Write,
+        attempt: Option<Attempt>,
+        deadline: Deadline,
+    ) -> impl Future<Output = Routed<kv::Outcome>> + Send {
+        Node::write_routed(self, write, attempt, deadline)
     }
 
     fn write_forwarded(
         &self,
         write: Write,
+        attempt: Option<Attempt>,
         deadline: Deadline,
     ) -> impl Future<Output = Result<kv::Outcome>> + Send {
-        Node::write_forwarded(self, write, deadline)
+        Node::write_forwarded(self, write, attempt, deadline)
     }
 
     fn write_batch(

@@ -8,17 +8,18 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rushkv_client::token::Token;
+use rushkv_client::write::effect::{Effect, Moment};
 use tokio::sync::watch;
 
 use super::Backend;
 use crate::access::{Rule, Rules};
 use crate::error::{Error, Reason, Result};
-use crate::kv::{Op, Outcome, Precondition, Record};
+use crate::kv::{Outcome, Record, Write};
 use crate::limits::{SCAN_MESSAGE_BYTES, SCAN_MESSAGE_RECORDS};
 use crate::meta::{self, TokenIndex, User, Users};
 use crate::node::{
-    ClusterInfo, Consistency, Deadline, Problem, ProblemSource, Routed, RoutedBatch, ScanPage, ScanQuery,
-    Write, WriteBatch,
+    Attempt, ClusterInfo, Consistency, Deadline, Problem, ProblemSource, Routed, RoutedBatch, ScanPage,
+    ScanQuery, WriteBatch,
 };
 use crate::proto::v1;
 use crate::tls::Tls;
@@ -86,59 +87,20 @@ impl Fake {
         }
     }
 
-    fn apply(&self, op: &Op) -> Result<Outcome> {
+    fn apply(&self, write: &Write) -> Result<Outcome> {
         if let Some(error) = self.write_error.lock().clone() {
             return Err(error);
         }
         let mut records = self.records.lock();
-        let revision = self.revision.fetch_add(1, Ordering::Relaxed) as u64 + 1;
-        let current = records.get(op.key()).map_or(0, |record| record.version);
-        let holds = match op.precondition() {
-            Precondition::None => true,
-            Precondition::Absent => current == 0,
-            Precondition::Version(version) => current == version,
-            Precondition::Etag(etag) => current == etag.version,
-            Precondition::CreateRevision(revision) => {
-                records.get(op.key()).is_some_and(|record| record.create_revision == revision)
-            }
-        };
-        if !holds {
-            return Ok(Outcome::PreconditionFailed { current_version: current });
+        let at =
+            Moment { index: self.revision.fetch_add(1, Ordering::Relaxed) as u64 + 1, ..Moment::default() };
+        let (outcome, effect) = write.clone().apply(records.get(&write.key), at)?;
+        match effect {
+            Effect::Store(record) => drop(records.insert(write.key.clone(), record)),
+            Effect::Remove => drop(records.remove(&write.key)),
+            Effect::Nothing => {}
         }
-        match op {
-            Op::Put { key, value, ttl_ms, .. } => {
-                let version = current + 1;
-                let create_revision = records.get(key).map_or(revision, |record| record.create_revision);
-                let (value, expiry) = (value.clone(), *ttl_ms);
-                let record = Record { value, version, create_revision, mod_revision: revision, expiry };
-                records.insert(key.clone(), record);
-                Ok(Outcome::Put { version, revision })
-            }
-            Op::Delete { key, .. } => {
-                Ok(Outcome::Deleted { existed: records.remove(key).is_some(), revision })
-            }
-            Op::Touch { key, ttl_ms, .. } => {
-                let record = records.get_mut(key);
-                let existed = record.is_some();
-                if let Some(record) = record {
-                    (record.expiry, record.mod_revision) = (*ttl_ms, revision);
-                }
-                Ok(Outcome::Touched { existed, revision })
-            }
-            Op::Add { key, delta, .. } => {
-                let number = |record: &Record| -> i64 {
-                    String::from_utf8(record.value.to_vec()).unwrap().parse().unwrap()
-                };
-                let old = records.get(key);
-                let (value, version) = (old.map_or(0, number) + delta, current + 1);
-                let create_revision = old.map_or(revision, |record| record.create_revision);
-                let expiry = old.map_or(0, |record| record.expiry);
-                let text = value.to_string().into();
-                let record = Record { value: text, version, create_revision, mod_revision: revision, expiry };
-                records.insert(key.clone(), record);
-                Ok(Outcome::Added { value, version, revision })
-            }
-        }
+        Ok(outcome)
     }
 }
 
@@ -184,13 +146,18 @@ impl Backend for Fake {
         !self.is_isolated.load(Ordering::Relaxed)
     }
 
-    async fn write(&self, write: Write, _deadline: Deadline) -> Routed<Outcome> {
+    async fn write(&self, write: Write, _attempt: Option<Attempt>, _deadline: Deadline) -> Routed<Outcome> {
         self.ready().await;
-        Routed { result: self.apply(&write.op), leader: self.leader.lock().clone() }
+        Routed { result: self.apply(&write), leader: self.leader.lock().clone() }
     }
 
-    async fn write_forwarded(&self, write: Write, deadline: Deadline) -> Result<Outcome> {
-        self.write(write, deadline).await.result
+    async fn write_forwarded(
+        &self,
+        write: Write,
+        attempt: Option<Attempt>,
+        deadline: Deadline,
+    ) -> Result<Outcome> {
+        self.write(write, attempt, deadline).await.result
     }
 
     async fn write_batch(&self, batch: WriteBatch, _deadline: Deadline) -> RoutedBatch<Outcome> {

@@ -7,18 +7,17 @@ use tonic::codegen::http::{HeaderMap, HeaderName, HeaderValue};
 use super::api::request;
 use crate::error::{Error, Happened, Result};
 use crate::error::{from_status, to_status};
-use crate::kv::Op;
+use crate::kv::Write;
 use crate::limits::{BATCH_OPERATIONS_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::proto::v1;
+use crate::proto::v1::write_operation::Operation;
 use crate::service::admission::caller::Caller;
 use crate::service::api::page::Range;
 use crate::service::server::deadline::Clock;
 
-fn within_limits(op: &Op) {
-    assert!((1..=KEY_BYTES_MAX).contains(&op.key().len()));
-    if let Op::Put { value, .. } = op {
-        assert!(value.len() <= VALUE_BYTES_MAX);
-    }
+fn within_limits(op: &Write) {
+    assert!((1..=KEY_BYTES_MAX).contains(&op.key.len()));
+    assert!(op.action.properties().value.len() <= VALUE_BYTES_MAX);
 }
 
 /// Returns the value of `result`, or `None` if it is an error. Asserts that the error is unchanged after it has been
@@ -33,14 +32,17 @@ pub fn run(input: &[u8]) -> bool {
     let caller = &Caller::Anyone;
     match kind % 6 {
         0 => {
-            let put = v1::PutRequest::decode(bytes).ok().and_then(|put| accepted(request::put(put, caller)));
-            put.iter().for_each(|write| within_limits(&write.op));
+            let put = v1::PutRequest::decode(bytes)
+                .ok()
+                .and_then(|put| accepted(request::write(Operation::Put(put), caller)));
+            put.iter().for_each(|write| within_limits(&write.0));
             put.is_some()
         }
         1 => {
-            let delete =
-                v1::DeleteRequest::decode(bytes).ok().and_then(|one| accepted(request::delete(one, caller)));
-            delete.iter().for_each(|write| within_limits(&write.op));
+            let delete = v1::DeleteRequest::decode(bytes)
+                .ok()
+                .and_then(|one| accepted(request::write(Operation::Delete(one), caller)));
+            delete.iter().for_each(|write| within_limits(&write.0));
             delete.is_some()
         }
         2 => {
@@ -108,10 +110,10 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let absent = v1::PutRequest { precondition: precondition(Absent(true)), ..put.clone() };
     let operation = |operation| v1::WriteOperation { operation: Some(operation) };
     let operations = vec![
-        operation(v1::write_operation::Operation::Put(put.clone())),
-        operation(v1::write_operation::Operation::Delete(delete.clone())),
-        operation(v1::write_operation::Operation::Touch(touch)),
-        operation(v1::write_operation::Operation::Add(add)),
+        operation(Operation::Put(put.clone())),
+        operation(Operation::Delete(delete.clone())),
+        operation(Operation::Touch(touch)),
+        operation(Operation::Add(add)),
     ];
     let whole = Range { start: Some(key.clone()), end: None, reverse: false };
     let scan = v1::ScanRequest { start: key.clone(), page_token: whole.token(&key), ..Default::default() };

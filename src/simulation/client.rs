@@ -12,7 +12,7 @@ use super::rng::Rng;
 use super::trace::{Event, hash_of};
 use super::{PARTITIONS, sim};
 use crate::history::{Answer, Call, Condition, Operation};
-use crate::kv::{self, Op, Outcome, Precondition};
+use crate::kv::{self, Action, Outcome, Precondition, Rejection, Write};
 use crate::placement::{self, RoutingTable};
 use crate::raft::{self, ProposeError, ReadError};
 use crate::types::{GroupId, NodeId, ReplicaId};
@@ -43,14 +43,14 @@ const REPEATABLE_PERCENT: u64 = 80;
 #[derive(Debug, Clone)]
 pub(super) enum Request {
     Get(Bytes),
-    Write(Op),
+    Write(Write),
 }
 
 impl Request {
     fn key(&self) -> &Bytes {
         match self {
             Request::Get(key) => key,
-            Request::Write(op) => op.key(),
+            Request::Write(op) => &op.key,
         }
     }
 
@@ -64,6 +64,7 @@ impl Request {
 pub(super) enum Reply {
     Record(Option<kv::Record>),
     Outcome(Outcome),
+    Rejected(Rejection),
     /// The outcome of a write is unknown, or a read got no response.
     Unknown,
 }
@@ -189,7 +190,7 @@ impl Client {
             Call::Get => Request::Get(name(key)),
             write => Request::Write(operation(key, write)),
         };
-        self.request(request).await.map(|reply| answer(key, reply))
+        self.request(request).await.map(|reply| answer(key, call, reply))
     }
 
     /// Sends a request, retrying only if there is no risk of executing it twice. Returns `None` if the request was
@@ -248,10 +249,8 @@ impl Client {
                 }
                 Ok(Ok(Response::Reply(reply))) => {
                     self.leaders.insert(group, node);
-                    if let Reply::Outcome(outcome) = &reply
-                        && let Some(revision) = revision(outcome)
-                    {
-                        self.revisions.insert(group, revision);
+                    if let Reply::Outcome(outcome) = &reply {
+                        self.revisions.insert(group, outcome.revision);
                     }
                     sleep(self.rng.ms(1, 3)).await;
                     return Some(reply);
@@ -294,7 +293,7 @@ fn send_to(
                 match replica.propose_request(command, attempt, deadline).await {
                     Ok(answer) => outcome(group, hash, answer)
                         .map_or(Response::NotExecuted(None), |outcome| {
-                            Response::Reply(Reply::Outcome(outcome))
+                            Response::Reply(outcome.map_or_else(Reply::Rejected, Reply::Outcome))
                         }),
                     Err(ProposeError::NotLeader { leader }) => Response::NotExecuted(leader),
                     Err(ProposeError::Unknown(_)) => Response::Reply(Reply::Unknown),
@@ -321,7 +320,7 @@ fn number_in(key: u64, value: &[u8]) -> u64 {
     }
 }
 
-fn operation(key: u64, call: Call) -> Op {
+fn operation(key: u64, call: Call) -> Write {
     let precondition = |condition| match condition {
         Condition::None => Precondition::None,
         Condition::Version(version) => Precondition::Version(version),
@@ -337,36 +336,22 @@ fn operation(key: u64, call: Call) -> Op {
     match call {
         Call::Put { value: number, condition } => {
             let precondition = precondition(condition);
-            Op::Put { key: name(key), value: value(number), precondition, ttl_ms: 0 }
+            Write::put(name(key), value(number)).only_if(precondition)
         }
         Call::PutExpiring { value: number, .. } => {
             let precondition = Precondition::None;
-            Op::Put { key: name(key), value: value(number), precondition, ttl_ms: ttl_ms() }
+            Write::new(name(key), Action::Put { value: value(number), ttl_ms: Some(ttl_ms()) })
+                .only_if(precondition)
         }
-        Call::Delete { condition } => Op::Delete { key: name(key), precondition: precondition(condition) },
-        Call::Touch { .. } => {
-            Op::Touch { key: name(key), precondition: Precondition::None, ttl_ms: ttl_ms() }
-        }
-        Call::Add { delta } => {
-            Op::Add { key: name(key), precondition: Precondition::None, delta: delta.cast_signed() }
-        }
+        Call::Delete { condition } => Write::delete(name(key)).only_if(precondition(condition)),
+        Call::Touch { .. } => Write::new(name(key), Action::Touch { ttl_ms: ttl_ms() }),
+        Call::Add { delta } => Write::new(name(key), Action::Add { delta: delta.cast_signed() }),
         Call::Get => unreachable!("reads are not proposed to the log"),
     }
 }
 
-/// Returns the revision of a write, or `None` if it had no effect.
-fn revision(outcome: &Outcome) -> Option<u64> {
-    match outcome {
-        Outcome::Put { revision, .. }
-        | Outcome::Deleted { revision, .. }
-        | Outcome::Touched { revision, .. }
-        | Outcome::Added { revision, .. } => Some(*revision),
-        _ => None,
-    }
-}
-
 /// Converts a result to a response in the history.
-fn answer(key: u64, reply: Reply) -> Answer {
+fn answer(key: u64, call: Call, reply: Reply) -> Answer {
     let outcome = match reply {
         Reply::Record(None) => return Answer::Missing,
         Reply::Record(Some(record)) => {
@@ -374,30 +359,31 @@ fn answer(key: u64, reply: Reply) -> Answer {
             return Answer::Found { value, version: record.version, revision: record.mod_revision };
         }
         Reply::Unknown => return Answer::Unknown,
+        Reply::Rejected(Rejection { current_version, problem: None }) => {
+            return Answer::Refused { current_version };
+        }
+        Reply::Rejected(rejection) => panic!("key {key}: {rejection:?}"),
         Reply::Outcome(outcome) => outcome,
     };
-    match outcome {
-        Outcome::Put { version, revision } => Answer::Written { version, revision },
-        Outcome::Deleted { existed, revision } => Answer::Deleted { existed, revision },
-        Outcome::Touched { existed, revision } => Answer::Touched { existed, revision },
-        Outcome::Added { value, version, revision } => {
-            Answer::Added { value: value.cast_unsigned(), version, revision }
-        }
-        Outcome::PreconditionFailed { current_version } => Answer::Refused { current_version },
-        failed => panic!("key {key}: {failed:?}"),
+    let Outcome { revision, existed, version, sum } = outcome;
+    match (call, sum) {
+        (Call::Delete { .. }, _) => Answer::Deleted { existed, revision },
+        (Call::Touch { .. }, _) => Answer::Touched { existed, revision },
+        (_, Some(sum)) => Answer::Added { value: sum.cast_unsigned(), version, revision },
+        (_, None) => Answer::Written { version, revision },
     }
 }
 
 /// Decodes the response to a write, and checks that an acknowledged write was committed. Returns `None` if the
 /// partition does not know its key range yet.
-fn outcome(group: GroupId, command: u64, answer: Bytes) -> Option<Outcome> {
+fn outcome(group: GroupId, command: u64, answer: Bytes) -> Option<Result<Outcome, Rejection>> {
     let outcomes = match kv::decode_answer(&answer).unwrap() {
         kv::Answer::Outcomes(outcomes) => outcomes,
         kv::Answer::Moved => return None,
         refused => unreachable!("unexpected answer: {refused:?}"),
     };
-    let [outcome] = outcomes[..] else { panic!("expected a single outcome: {outcomes:?}") };
-    if let Some(revision) = revision(&outcome) {
+    let [outcome] = <[_; 1]>::try_from(outcomes).unwrap();
+    if let Ok(Outcome { revision, .. }) = outcome {
         let sim = sim();
         let mut invariants = sim.invariants.borrow_mut();
         let invariants = &mut *invariants;

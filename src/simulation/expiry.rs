@@ -12,7 +12,7 @@ use super::node::Node;
 use super::rng::Rng;
 use super::{INITIAL_NODES, PARTITIONS, operator, sim};
 use crate::history::{Answer, Call};
-use crate::kv::{Op, Outcome, Precondition};
+use crate::kv::{Action, Outcome, Precondition, Write};
 use crate::placement::{self, RoutingTable};
 use crate::raft::Role;
 use crate::types::{GroupId, NodeId};
@@ -66,7 +66,7 @@ pub(super) async fn replace_leaders() -> Vec<Duration> {
     start_cluster().await;
     let key = Bytes::from_static(b"session");
     let group = RoutingTable::equal(PARTITIONS).partition_of(placement::hash(&key)).group();
-    let put = Op::Put { key, value: "v".into(), precondition: Precondition::None, ttl_ms: 3_600_000 };
+    let put = Write::new(key, Action::Put { value: "v".into(), ttl_ms: Some(3_600_000) });
     let mut client = Client::new(1, Rng::new(1, "client"));
     write(&mut client, put).await;
     let mut delays = Vec::new();
@@ -94,7 +94,12 @@ pub(super) async fn stall_all() -> Outcome {
     start_cluster().await;
     let (key, precondition, ttl_ms) = (Bytes::from_static(b"session"), Precondition::None, 10_000);
     let mut client = Client::new(1, Rng::new(1, "client"));
-    write(&mut client, Op::Put { key: key.clone(), value: "v".into(), precondition, ttl_ms }).await;
+    write(
+        &mut client,
+        Write::new(key.clone(), Action::Put { value: "v".into(), ttl_ms: Some(ttl_ms) })
+            .only_if(precondition),
+    )
+    .await;
     for node in (1..=INITIAL_NODES).map(NodeId) {
         sim().executor.stall(node);
     }
@@ -102,11 +107,11 @@ pub(super) async fn stall_all() -> Outcome {
     for node in (1..=INITIAL_NODES).map(NodeId) {
         sim().executor.resume(node);
     }
-    write(&mut client, Op::Touch { key, precondition, ttl_ms }).await
+    write(&mut client, Write::new(key, Action::Touch { ttl_ms }).only_if(precondition)).await
 }
 
 /// Repeats a write until it has an outcome. The partition may not have been created yet, or may have no leader.
-async fn write(client: &mut Client, op: Op) -> Outcome {
+async fn write(client: &mut Client, op: Write) -> Outcome {
     loop {
         if let Some(Reply::Outcome(outcome)) = client.request(Request::Write(op.clone())).await {
             return outcome;

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use super::client::{Client, Reply, Request};
 use super::rng::Rng;
 use super::sim;
-use crate::kv::{Op, Outcome, Precondition};
+use crate::kv::{Action, Outcome, Precondition, Write};
 use crate::runtime::InjectedBug;
 
 const CONTENDERS: u32 = 3;
@@ -61,9 +61,10 @@ async fn contend(mut client: Client, rng: Rng, resource: &Resource, end: Instant
         sleep(rng.ms(200, 1000)).await;
         let mut held_until = Instant::now() + HELD;
         let value = Bytes::from_static(b"holder");
-        let put = Op::Put { key: key(), value, precondition: Precondition::Absent, ttl_ms };
+        let put =
+            Write::new(key(), Action::Put { value, ttl_ms: Some(ttl_ms) }).only_if(Precondition::Absent);
         let acquired = client.request(Request::Write(put)).await;
-        let Some(Reply::Outcome(Outcome::Put { revision: token, .. })) = acquired else { continue };
+        let Some(Reply::Outcome(Outcome { revision: token, .. })) = acquired else { continue };
         let precondition = Precondition::CreateRevision(token);
         let renewals = rng.below(4);
         for _ in 0..renewals {
@@ -73,12 +74,12 @@ async fn contend(mut client: Client, rng: Rng, resource: &Resource, end: Instant
             resource.used_by(token, held_until);
             sleep(rng.ms(100, 900)).await;
             let renewed_until = Instant::now() + HELD;
-            let touch = Op::Touch { key: key(), precondition, ttl_ms };
+            let touch = Write::new(key(), Action::Touch { ttl_ms }).only_if(precondition);
             let renewed = client.request(Request::Write(touch)).await;
             let is_held = Instant::now() < held_until;
             match renewed {
-                Some(Reply::Outcome(Outcome::Touched { .. })) if is_held => held_until = renewed_until,
-                Some(Reply::Outcome(refused @ Outcome::PreconditionFailed { .. })) => {
+                Some(Reply::Outcome(_)) if is_held => held_until = renewed_until,
+                Some(Reply::Rejected(refused)) => {
                     assert!(!is_held, "the lock with token {token} was lost early: {refused:?}");
                 }
                 _ => {}
@@ -97,7 +98,7 @@ async fn contend(mut client: Client, rng: Rng, resource: &Resource, end: Instant
             false => precondition,
         };
         for _ in 0..RELEASE_ATTEMPTS {
-            let delete = Op::Delete { key: key(), precondition };
+            let delete = Write::delete(key()).only_if(precondition);
             if !matches!(client.request(Request::Write(delete)).await, Some(Reply::Unknown)) {
                 break;
             }

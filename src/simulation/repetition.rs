@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use super::client::{Client, Reply, Request};
 use super::rng::Rng;
 use super::{healing, sim};
-use crate::kv::{Op, Outcome, Precondition};
+use crate::kv::{Action, Outcome, Write};
 use crate::types::NodeId;
 
 const NODES: u32 = 3;
@@ -23,7 +23,7 @@ pub(super) async fn restart_all(seed: u64) {
     let rng = Rng::new(seed, "repetition");
     healing::start_nodes(NODES, rng.chance(50)).await;
     let mut client = Client::new(1, Rng::new(seed, "client"));
-    let add = Op::Add { key: Bytes::from_static(b"counter"), precondition: Precondition::None, delta: 1 };
+    let add = Write::new(Bytes::from_static(b"counter"), Action::Add { delta: 1 });
     let add = Request::Write(add);
     for round in 1..=ROUNDS {
         let attempt = Some(client.first_attempt(&add));
@@ -54,7 +54,7 @@ pub(super) async fn restart_all(seed: u64) {
 /// Returns the result of an addition, or `None` if its outcome is unknown.
 fn sum_in(reply: &Reply) -> Option<u64> {
     match reply {
-        Reply::Outcome(Outcome::Added { value, .. }) => u64::try_from(*value).ok(),
+        Reply::Outcome(Outcome { sum: Some(value), .. }) => u64::try_from(*value).ok(),
         _ => None,
     }
 }

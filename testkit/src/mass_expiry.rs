@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
 use rushkv::Client;
-use rushkv::client::{Precondition, WriteOp};
+use rushkv::client::{Precondition, Write};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, sleep_until};
 
@@ -84,13 +84,14 @@ async fn write(client: &Client, keys: usize, expires: Instant) {
         let started = Instant::now();
         loop {
             let ttl = Some(expires.saturating_duration_since(Instant::now()));
-            let put = |number: usize| WriteOp::Put {
-                key: format!("session:{number}").into(),
-                value: vec![b'x'; VALUE_BYTES].into(),
-                precondition: Precondition::None,
-                ttl,
+            let put = |number: usize| {
+                Write::put_with(
+                    format!("session:{number}"),
+                    vec![b'x'; VALUE_BYTES],
+                    rushkv::client::PutOptions { precondition: Precondition::None, ttl: ttl },
+                )
             };
-            let ops: Vec<WriteOp> = (first..keys.min(first + BATCH_KEYS)).map(put).collect();
+            let ops: Vec<Write> = (first..keys.min(first + BATCH_KEYS)).map(put).collect();
             let written = client.batch_write(&ops).await;
             if matches!(&written, Ok(outcomes) if outcomes.iter().all(Result::is_ok)) {
                 return;

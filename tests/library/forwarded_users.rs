@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rushkv::access::{Rule, Rules};
 use rushkv::error::{Reason, Result};
-use rushkv::kv::{Op, Precondition};
+use rushkv::kv::Write;
 use rushkv::meta::{Actor, Token, UserChange};
 use rushkv::node::{Consistency, Node, ScanQuery, on_behalf_of, unix_ms};
 use rushkv::storage::Kind;
@@ -16,8 +16,8 @@ fn after(millis: u64) -> Instant {
     Instant::now() + Duration::from_millis(millis)
 }
 
-fn put() -> Op {
-    Op::Put { key: "k".into(), value: "v".into(), precondition: Precondition::None, ttl_ms: 0 }
+fn put() -> Write {
+    Write::put("k", "v")
 }
 
 /// Makes a call of each kind that is forwarded in its own way.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use rushkv::access::Rules;
 use rushkv::error::Reason;
-use rushkv::kv::{Op, Outcome, Precondition};
+use rushkv::kv::Write;
 use rushkv::limits::MESSAGE_BYTES_MAX;
 use rushkv::meta::{Settings, Token, UserChange};
 use rushkv::node::memory::Memory;
@@ -58,13 +58,8 @@ async fn ready(node: &Node) {
     }
 }
 
-fn put(key: &str, value: impl Into<Bytes>) -> Op {
-    Op::Put {
-        key: Bytes::copy_from_slice(key.as_bytes()),
-        value: value.into(),
-        precondition: Precondition::None,
-        ttl_ms: 0,
-    }
+fn put(key: &str, value: impl Into<Bytes>) -> Write {
+    Write::put(Bytes::copy_from_slice(key.as_bytes()), value)
 }
 
 async fn get(node: &Node, key: &str) -> Option<Bytes> {
@@ -276,10 +271,7 @@ async fn concurrent_writes_of_one_key_are_counted_once() {
     });
     let mut versions = Vec::new();
     for writer in writers.collect::<Vec<_>>() {
-        match writer.await.unwrap() {
-            Outcome::Put { version, .. } => versions.push(version),
-            other => panic!("{other:?}"),
-        }
+        versions.push(writer.await.unwrap().version);
     }
     versions.sort_unstable();
     assert_eq!(versions, (1..=64).collect::<Vec<u64>>());

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use rushkv::Client;
-use rushkv::client::WriteOp;
+use rushkv::client::Write;
 use rushkv::error::{Happened, from_status};
 use rushkv::proto::v1::PutRequest;
 use rushkv::proto::v1::kv_client::KvClient;
@@ -146,7 +146,7 @@ async fn batch_client(cluster: &Cluster) -> Client {
 /// Repeats a batch that spans all partitions until it succeeds completely. Returns how long that took.
 async fn wait_for_batches(client: &Client) -> Duration {
     let keys: Vec<Bytes> = (0..BATCH_KEYS).map(|number| format!("batch-{number}").into()).collect();
-    let ops: Vec<WriteOp> = keys.iter().map(|key| WriteOp::put(key.clone(), "v")).collect();
+    let ops: Vec<Write> = keys.iter().map(|key| Write::put(key.clone(), "v")).collect();
     let started = Instant::now();
     loop {
         let written = client.batch_write(&ops).await;

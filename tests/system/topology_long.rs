@@ -19,7 +19,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use rushkv::Client;
-use rushkv::client::WriteOp;
+use rushkv::client::Write;
 use rushkv::error::Error;
 use rushkv::proto::v1;
 use rushkv_client::random::Random;
@@ -79,8 +79,7 @@ impl Dataset {
         let batches = (mib << 20) / (VALUE_BYTES as u64 * BATCH);
         let writes = (0..batches).map(|batch| async move {
             let record = |at| record(batch * BATCH + at);
-            let ops: Vec<WriteOp> =
-                (0..BATCH).map(record).map(|(key, value)| WriteOp::put(key, value)).collect();
+            let ops: Vec<Write> = (0..BATCH).map(record).map(|(key, value)| Write::put(key, value)).collect();
             let written = client.batch_write(&ops).await.unwrap();
             assert!(written.iter().all(Result::is_ok), "{written:?}");
         });

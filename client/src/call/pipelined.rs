@@ -16,6 +16,7 @@ use crate::proto::v1::pipeline_request::Call;
 use crate::proto::v1::pipeline_response::Outcome;
 use crate::rpc::{Failed, Leader};
 use crate::types::{Epoch, PartitionId};
+use crate::write::{Attempt, Write};
 
 impl Caller<'_> {
     /// Waits for the response to a call that was sent through a pipeline. Returns the same result as
@@ -87,67 +88,19 @@ impl<M, R> Codec<M, R> {
     }
 }
 
-impl Pipelined for v1::PutRequest {
-    type Answer = v1::PutResponse;
+impl Pipelined for (Write, Attempt) {
+    type Answer = v1::write_outcome::Outcome;
 
     fn bytes(&self) -> usize {
-        self.key.len() + self.value.len()
+        self.0.bytes()
     }
 
     fn call(&self) -> Call {
-        Call::Put(self.clone())
+        self.0.to_wire(Some(self.1)).into()
     }
 
-    fn answer(outcome: Outcome) -> Option<v1::PutResponse> {
-        if let Outcome::Put(answer) = outcome { Some(answer) } else { None }
-    }
-}
-
-impl Pipelined for v1::DeleteRequest {
-    type Answer = v1::DeleteResponse;
-
-    fn bytes(&self) -> usize {
-        self.key.len()
-    }
-
-    fn call(&self) -> Call {
-        Call::Delete(self.clone())
-    }
-
-    fn answer(outcome: Outcome) -> Option<v1::DeleteResponse> {
-        if let Outcome::Delete(answer) = outcome { Some(answer) } else { None }
-    }
-}
-
-impl Pipelined for v1::TouchRequest {
-    type Answer = v1::TouchResponse;
-
-    fn bytes(&self) -> usize {
-        self.key.len()
-    }
-
-    fn call(&self) -> Call {
-        Call::Touch(self.clone())
-    }
-
-    fn answer(outcome: Outcome) -> Option<v1::TouchResponse> {
-        if let Outcome::Touch(answer) = outcome { Some(answer) } else { None }
-    }
-}
-
-impl Pipelined for v1::AddRequest {
-    type Answer = v1::AddResponse;
-
-    fn bytes(&self) -> usize {
-        self.key.len()
-    }
-
-    fn call(&self) -> Call {
-        Call::Add(self.clone())
-    }
-
-    fn answer(outcome: Outcome) -> Option<v1::AddResponse> {
-        if let Outcome::Add(answer) = outcome { Some(answer) } else { None }
+    fn answer(outcome: Outcome) -> Option<Self::Answer> {
+        outcome.of_write()
     }
 }
 
@@ -179,13 +132,13 @@ fn convert_response<R>(
     }
     let result = match answer.outcome {
         Some(Outcome::Error(error)) => Err(from_operation(error)),
-        // Use `Internal`, because it also means that the outcome of a write is unknown.
-        outcome => outcome.and_then(decode).ok_or_else(|| {
-            Error::new(
-                Reason::Internal,
-                "invalid response: the outcome is missing or belongs to another call",
-            )
-        }),
+        outcome => outcome.and_then(decode).ok_or_else(mismatched),
     };
     (result, metadata)
+}
+
+/// Returns the error for a response that does not belong to its call. Its reason also means that the outcome of a write is
+/// unknown.
+pub(crate) fn mismatched() -> Error {
+    Error::new(Reason::Internal, "invalid response: the outcome is missing or belongs to another call")
 }

@@ -354,6 +354,14 @@ impl Error {
         self
     }
 
+    /// Adds the position of an operation or a key in its batch.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn in_batch(mut self, what: &str, index: usize) -> Error {
+        self.message = format!("{what} {index} of the batch: {}", self.message);
+        self.with("index", index)
+    }
+
     /// Returns whether the failed write may have happened. For reads, the result is meaningless.
     pub fn happened(&self) -> Happened {
         self.reason.row().happened

@@ -8,6 +8,7 @@ use tonic::Status;
 
 use super::State;
 use crate::proto::v1;
+use crate::{Action, Outcome, Precondition, Write};
 
 /// A bug in the server. It affects only some of the calls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,7 +62,7 @@ pub struct BugState {
     /// The bug affects the first suitable call whose number is at least this high.
     next_failure: u64,
     /// A put to repeat, and a call number. The put is repeated just before that call.
-    repeat: Option<(u64, v1::PutRequest)>,
+    repeat: Option<(u64, Write)>,
 }
 
 impl BugState {
@@ -82,8 +83,12 @@ const TWO_LEADERS_DURATION: u64 = 200;
 /// The number of calls between two copies of the records.
 const COPY_INTERVAL: u64 = 64;
 
+fn is_put(write: &Write) -> bool {
+    matches!(write.action, Action::Put { .. })
+}
+
 impl State {
-    /// Counts a get, put, delete or scan before it is executed. Returns the bug, if there is one, and the number of the
+    /// Counts a get, write or scan before it is executed. Returns the bug, if there is one, and the number of the
     /// call.
     fn count_call(&self) -> (Option<Bug>, u64) {
         let mut state = self.bug_state.lock();
@@ -110,7 +115,7 @@ impl State {
         drop(records);
         if let Some((_, request)) = state.repeat.take_if(|(at, _)| *at <= call) {
             // Ignore the response, because no client is waiting for it.
-            let _ = self.write_put(request);
+            let _ = self.write(request);
         }
         (Some(bug), call)
     }
@@ -147,35 +152,39 @@ impl State {
         is_due
     }
 
-    pub(super) fn buggy_put(&self, mut request: v1::PutRequest) -> Result<v1::PutResponse, Status> {
+    pub(super) fn buggy_write(&self, mut request: Write) -> Result<Outcome, Status> {
         let (bug, call) = self.count_call();
-        match bug {
+        match bug.filter(|_| is_put(&request)) {
             Some(Bug::LostWrite) if self.should_fail(call) => return self.lose_put(request),
-            Some(Bug::DuplicateWrite) if request.precondition.is_none() && self.should_fail(call) => {
+            Some(Bug::DuplicateWrite)
+                if request.precondition == Precondition::None && self.should_fail(call) =>
+            {
                 self.bug_state.lock().repeat = Some((call + 20, request.clone()));
             }
-            Some(Bug::IgnoresPrecondition) if call.is_multiple_of(20) => request.precondition = None,
+            Some(Bug::IgnoresPrecondition) if call.is_multiple_of(20) => {
+                request.precondition = Precondition::None
+            }
             _ => {}
         }
-        self.run_on_leader(call, || self.write_put(request))
+        self.run_on_leader(call, || self.write(request))
     }
 
     /// Returns the response to a put without applying it.
-    fn lose_put(&self, request: v1::PutRequest) -> Result<v1::PutResponse, Status> {
+    fn lose_put(&self, request: Write) -> Result<Outcome, Status> {
         let before = self.records.lock().clone();
-        let answer = self.write_put(request);
+        let answer = self.write(request);
         *self.records.lock() = before;
         answer
     }
 
-    pub(super) fn buggy_put_of_batch(&self, request: v1::PutRequest) -> Result<v1::PutResponse, Status> {
+    pub(super) fn buggy_write_of_batch(&self, request: Write) -> Result<Outcome, Status> {
         let (bug, calls) = {
             let state = self.bug_state.lock();
             (state.bug, state.calls)
         };
-        match bug {
+        match bug.filter(|_| is_put(&request)) {
             Some(Bug::LostBatchWrite) if self.should_fail(calls) => self.lose_put(request),
-            _ => self.buggy_put(request),
+            _ => self.buggy_write(request),
         }
     }
 
@@ -190,10 +199,5 @@ impl State {
             found.remove(0);
         }
         found
-    }
-
-    pub(super) fn buggy_delete(&self, request: v1::DeleteRequest) -> Result<v1::DeleteResponse, Status> {
-        let (_, call) = self.count_call();
-        self.run_on_leader(call, || self.write_delete(request))
     }
 }

@@ -7,10 +7,12 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
 use tonic::{Request, Response, Status};
 
-use super::{BREAK, CLUSTER_ID, State, put_request};
+use super::{BREAK, CLUSTER_ID, State};
 use crate::error::{Error, Reason, to_status};
 use crate::proto::v1;
+use crate::proto::v1::write_operation::Operation;
 use crate::rpc::Leader;
+use crate::write::{Action, Attempt, Outcome, Write};
 
 impl State {
     fn planned_move() -> v1::Move {
@@ -44,21 +46,23 @@ impl State {
         .await
     }
 
+    /// Handles a single write. The name of the call is that of its method, in lower case.
+    async fn handle_write(&self, operation: Operation) -> Result<Response<(Outcome, Action)>, Status> {
+        let (write, attempt) = Write::from_wire(operation).unwrap();
+        let ((id, known), action) = (Attempt::to_wire(attempt), write.action.clone());
+        let call = action.properties().path.rsplit('/').next().unwrap().to_lowercase().leak();
+        self.act(call, |state| Ok((state.requests.once(id, known, || state.buggy_write(write))?, action)))
+            .await
+    }
+
     /// Handles a request from a pipeline.
     async fn handle_pipelined(&self, request: v1::PipelineRequest) -> Result<v1::PipelineResponse, Status> {
         use v1::kv_server::Kv as _;
-        use v1::pipeline_request::Call;
         use v1::pipeline_response::Outcome;
-        let answered = match request.call.unwrap() {
-            Call::Put(put) => self.put(Request::new(put)).await.map(|answer| answer.map(Outcome::Put)),
-            Call::Delete(delete) => {
-                self.delete(Request::new(delete)).await.map(|answer| answer.map(Outcome::Delete))
-            }
-            Call::Touch(touch) => {
-                self.touch(Request::new(touch)).await.map(|answer| answer.map(Outcome::Touch))
-            }
-            Call::Add(add) => self.add(Request::new(add)).await.map(|answer| answer.map(Outcome::Add)),
-            Call::Get(get) => self.get(Request::new(get)).await.map(|answer| answer.map(Outcome::Get)),
+        let answered = match Operation::try_from(request.call.unwrap()) {
+            Ok(write) => (self.handle_write(write).await)
+                .map(|done| done.map(|(it, action)| it.to_wire(&action).into())),
+            Err(get) => self.get(Request::new(get)).await.map(|answer| answer.map(Outcome::Get)),
         };
         let metadata = match &answered {
             Ok(answer) => answer.metadata(),
@@ -91,30 +95,30 @@ impl State {
 #[tonic::async_trait]
 impl v1::kv_server::Kv for State {
     async fn put(&self, request: Request<v1::PutRequest>) -> Result<Response<v1::PutResponse>, Status> {
-        let put = request.into_inner();
-        let (id, known) = (put.request_id.clone(), put.known_revision);
-        self.act("put", |state| state.requests.once(id, known, || state.buggy_put(put))).await
+        let done = self.handle_write(Operation::Put(request.into_inner())).await?;
+        Ok(done.map(|(it, _)| v1::PutResponse { version: it.version, revision: it.revision }))
     }
 
     async fn delete(
         &self,
         request: Request<v1::DeleteRequest>,
     ) -> Result<Response<v1::DeleteResponse>, Status> {
-        let delete = request.into_inner();
-        let (id, known) = (delete.request_id.clone(), delete.known_revision);
-        self.act("delete", |state| state.requests.once(id, known, || state.buggy_delete(delete))).await
+        let done = self.handle_write(Operation::Delete(request.into_inner())).await?;
+        Ok(done.map(|(it, _)| v1::DeleteResponse { existed: it.existed, revision: it.revision }))
     }
 
     async fn touch(&self, request: Request<v1::TouchRequest>) -> Result<Response<v1::TouchResponse>, Status> {
-        let touch = request.into_inner();
-        let (id, known) = (touch.request_id.clone(), touch.known_revision);
-        self.act("touch", |state| state.requests.once(id, known, || state.write_touch(touch))).await
+        let done = self.handle_write(Operation::Touch(request.into_inner())).await?;
+        Ok(done.map(|(it, _)| v1::TouchResponse { existed: it.existed, revision: it.revision }))
     }
 
     async fn add(&self, request: Request<v1::AddRequest>) -> Result<Response<v1::AddResponse>, Status> {
-        let add = request.into_inner();
-        let (id, known) = (add.request_id.clone(), add.known_revision);
-        self.act("add", |state| state.requests.once(id, known, || state.write_add(add))).await
+        let done = self.handle_write(Operation::Add(request.into_inner())).await?;
+        Ok(done.map(|(it, _)| v1::AddResponse {
+            value: it.sum.unwrap(),
+            version: it.version,
+            revision: it.revision,
+        }))
     }
 
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
@@ -178,36 +182,28 @@ impl v1::kv_server::Kv for State {
         &self,
         request: Request<v1::BatchWriteRequest>,
     ) -> Result<Response<v1::BatchWriteResponse>, Status> {
-        use v1::write_operation::Operation;
         use v1::write_outcome::Outcome;
         let v1::BatchWriteRequest { operations, request_id, known_revisions } = request.into_inner();
         self.act("batch_write", |state| {
             let outcomes = operations.into_iter().enumerate().map(|(at, operation)| {
                 let is_disconnected = state.is_disconnected.load(Ordering::SeqCst);
-                let operation = operation.operation.unwrap();
-                let key = match &operation {
-                    Operation::Put(put) => &put.key,
-                    Operation::Delete(delete) => &delete.key,
-                    Operation::Touch(touch) => &touch.key,
-                    Operation::Add(add) => &add.key,
-                };
+                let (write, _) = Write::from_wire(operation.operation.unwrap()).unwrap();
+                let (key, action) = (write.key.clone(), write.action.clone());
                 // A repeated batch can contain fewer operations, so the id includes the key.
                 let id = match request_id.is_empty() {
                     true => Bytes::new(),
                     false => [&request_id[..], &key[..]].concat().into(),
                 };
-                let write = || match operation {
-                    _ if is_disconnected => Err(to_status(&Error::new(Reason::Unavailable, "no leader"))),
-                    Operation::Put(put) if put.key.starts_with(b"unlucky") => {
-                        // The first attempt fails.
-                        let first = state.write_put(put_request("unlucky", "")).unwrap().version == 1;
-                        let status = to_status(&Error::new(Reason::Unavailable, "no leader"));
-                        if first { Err(status) } else { state.write_put(put).map(Outcome::Put) }
+                let write = || {
+                    // The first attempt at an unlucky key fails.
+                    let is_unlucky = || {
+                        key.starts_with(b"unlucky")
+                            && !state.write(Write::put("unlucky", "")).unwrap().existed
+                    };
+                    match is_disconnected || is_unlucky() {
+                        true => Err(to_status(&Error::new(Reason::Unavailable, "no leader"))),
+                        false => state.buggy_write_of_batch(write).map(|outcome| outcome.to_wire(&action)),
                     }
-                    Operation::Put(put) => state.buggy_put_of_batch(put).map(Outcome::Put),
-                    Operation::Delete(delete) => state.buggy_delete(delete).map(Outcome::Delete),
-                    Operation::Touch(touch) => state.write_touch(touch).map(Outcome::Touch),
-                    Operation::Add(add) => state.write_add(add).map(Outcome::Add),
                 };
                 let known = known_revisions.get(at).copied().unwrap_or(0);
                 let outcome = state.requests.once(id, known, write).unwrap_or_else(|status| {

@@ -7,11 +7,11 @@ use crate::call::BatchStatus;
 async fn only_failed_operations_of_a_batch_are_retried() {
     let fake = Fake::start().await;
     let client = client(&fake.address);
-    let ops = [WriteOp::put("a", "1"), WriteOp::put("unlucky2", "2"), WriteOp::delete("none")];
+    let ops = [Write::put("a", "1"), Write::put("unlucky2", "2"), Write::delete("none")];
     let outcomes = client.batch_write(&ops).await.unwrap();
-    assert!(matches!(outcomes[0], Ok(WriteOutcome::Put(Written { version: 1, .. }))), "{outcomes:?}");
-    assert!(matches!(outcomes[1], Ok(WriteOutcome::Put(_))), "{outcomes:?}");
-    assert!(matches!(outcomes[2], Ok(WriteOutcome::Deleted(Deleted { existed: false, .. }))));
+    assert!(matches!(outcomes[0], Ok(Outcome { version: 1, .. })), "{outcomes:?}");
+    assert!(outcomes[1].is_ok(), "{outcomes:?}");
+    assert!(matches!(outcomes[2], Ok(Outcome { existed: false, .. })));
     assert_eq!(fake.calls(), ["batch_write", "batch_write"]);
     assert_eq!(client.get("a").await.unwrap().unwrap().version, 1, "the key is written once");
 }
@@ -21,8 +21,8 @@ async fn every_operation_of_a_batch_has_its_own_error() {
     let fake = Fake::start().await;
     fake.put("a", "1");
     let precondition = Precondition::Absent;
-    let conditional = WriteOp::Put { key: "a".into(), value: "2".into(), precondition, ttl: None };
-    let outcomes = client(&fake.address).batch_write(&[conditional, WriteOp::put("b", "2")]).await.unwrap();
+    let conditional = Write::put("a", "2").only_if(precondition);
+    let outcomes = client(&fake.address).batch_write(&[conditional, Write::put("b", "2")]).await.unwrap();
     let error = outcomes[0].as_ref().unwrap_err();
     assert_eq!((error.reason, error.metadata["current_version"].as_str()), (Reason::PreconditionFailed, "1"));
     assert!(outcomes[1].is_ok());
@@ -43,7 +43,7 @@ async fn a_batch_get_requests_missing_keys_again() {
 
 /// Returns a client that has fetched a routing table with two leaders from `server`, and a batch with keys for both
 /// leaders.
-async fn client_with_table(server: &Fake) -> (Client, Vec<WriteOp>) {
+async fn client_with_table(server: &Fake) -> (Client, Vec<Write>) {
     let client = client(&server.address);
     let since = Instant::now();
     let routes = &client.inner.routes;
@@ -55,12 +55,12 @@ async fn client_with_table(server: &Fake) -> (Client, Vec<WriteOp>) {
         // The slot of this key, 12706, belongs to the second leader.
         client.get("k1").await.unwrap();
     }
-    (client, (0..40).map(|number| WriteOp::put(format!("k{number:02}"), "v")).collect())
+    (client, (0..40).map(|number| Write::put(format!("k{number:02}"), "v")).collect())
 }
 
 /// Starts a server that leads the first half of the hash space, while `second` leads the other half. Returns a client
 /// that knows both leaders, the started server, and a batch with keys for both leaders.
-async fn client_of_two_leaders(second: &str) -> (Client, Fake, Vec<WriteOp>) {
+async fn client_of_two_leaders(second: &str) -> (Client, Fake, Vec<Write>) {
     let first = hinting_at(second).await;
     first.set_topology(4, &[&first.address, second]);
     let (client, ops) = client_with_table(&first).await;
@@ -118,7 +118,7 @@ async fn batches_use_other_nodes_if_the_leader_is_disconnected() {
         first.set_topology(4, &[&first.address, &second.address, &second.address]);
         let (client, ops) = client_with_table(&first).await;
         second.state.is_disconnected.store(true, Ordering::SeqCst);
-        let keys: Vec<Bytes> = ops.iter().map(|op| op.key().clone()).collect();
+        let keys: Vec<Bytes> = ops.iter().map(|op| op.key.clone()).collect();
         for _ in 0..2 {
             if of_reads {
                 let found = client.batch_get(&keys).await.unwrap();
@@ -184,13 +184,12 @@ async fn leaders_are_updated_for_each_operation_of_a_batch() {
 async fn an_invalid_batch_is_rejected_before_sending() {
     let second = Fake::start().await;
     let (client, first, mut ops) = client_of_two_leaders(&second.address).await;
-    ops.push(WriteOp::Delete { key: "k".into(), precondition: Precondition::Absent });
+    ops.push(Write::delete("k").only_if(Precondition::Absent));
     assert_eq!(client.batch_write(&ops).await.unwrap_err().reason, Reason::InvalidArgument);
     ops.pop();
     // The keys and values alone would fit into a message, but the encoded batch does not.
     let large = crate::limits::MESSAGE_BYTES_MAX / 3 - 8;
-    let ops: Vec<WriteOp> =
-        ops.iter().take(3).map(|op| WriteOp::put(op.key().clone(), vec![0; large])).collect();
+    let ops: Vec<Write> = ops.iter().take(3).map(|op| Write::put(op.key.clone(), vec![0; large])).collect();
     let error = client.batch_write(&ops).await.unwrap_err();
     assert_eq!(error.reason, Reason::TooLarge);
     assert_eq!((first.count("batch_write"), second.count("batch_write")), (0, 0));
@@ -205,7 +204,7 @@ async fn a_failed_part_does_not_affect_the_others() {
     }));
     let failing = failing.await;
     let (client, first, ops) = client_of_two_leaders(&failing.address).await;
-    let keys: Vec<Bytes> = ops.iter().map(|op| op.key().clone()).collect();
+    let keys: Vec<Bytes> = ops.iter().map(|op| op.key.clone()).collect();
     for (key, found) in keys.iter().zip(client.batch_get(&keys).await.unwrap()) {
         assert_eq!(found.is_ok(), crate::partitioning::hash(key) <= u64::MAX / 2, "{found:?}");
     }
@@ -214,9 +213,9 @@ async fn a_failed_part_does_not_affect_the_others() {
     assert_eq!(done.len() + of_failing.len(), 40, "no key is written twice");
     for (op, outcome) in ops.iter().zip(outcomes) {
         match outcome {
-            Ok(_) => assert!(done.contains(op.key())),
+            Ok(_) => assert!(done.contains(&op.key)),
             Err(error) => {
-                assert!(of_failing.contains(op.key()));
+                assert!(of_failing.contains(&op.key));
                 assert_eq!(error.happened(), crate::error::Happened::Unknown);
             }
         }
@@ -238,7 +237,7 @@ async fn batches_use_leader_hints() {
     let since = Instant::now();
     while leader.count("batch_write") == 0 {
         assert!(since.elapsed() < Duration::from_secs(10), "the client never contacts the leader directly");
-        client.batch_write(&[WriteOp::put("k", "v")]).await.unwrap();
+        client.batch_write(&[Write::put("k", "v")]).await.unwrap();
     }
 }
 

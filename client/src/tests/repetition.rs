@@ -29,11 +29,10 @@ async fn a_write_takes_effect_once_although_responses_are_lost() {
 #[tokio::test]
 async fn a_batch_takes_effect_once_although_its_response_is_lost() {
     let fake = losing_responses(&[1]).await;
-    let add =
-        |key: &'static str| WriteOp::Add { key: key.into(), precondition: Precondition::None, delta: 1 };
+    let add = |key: &'static str| Write::new(key, Action::Add { delta: 1 });
     let outcomes = client(&fake.address).batch_write(&[add("a"), add("b")]).await.unwrap();
     for outcome in outcomes {
-        assert!(matches!(outcome, Ok(WriteOutcome::Added(Added { value: 1, .. }))), "{outcome:?}");
+        assert!(matches!(outcome, Ok(Outcome { sum: Some(1), .. })), "{outcome:?}");
     }
     assert_eq!(fake.calls(), ["batch_write"; 3]);
 }

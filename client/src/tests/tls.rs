@@ -33,7 +33,7 @@ async fn a_url_is_sufficient_for_all_calls() {
         client.put("k", "v").await.unwrap();
     }
     assert!(client.exists("k").await.unwrap());
-    client.batch_write(&[WriteOp::put("k", "w")]).await.unwrap();
+    client.batch_write(&[Write::put("k", "w")]).await.unwrap();
     let records: Vec<Record> = client.scan(ScanOptions::all()).try_collect().await.unwrap();
     assert_eq!(records[0].value, "w");
     client.nodes().await.unwrap();

@@ -2,8 +2,8 @@
 
 use super::*;
 
-fn add(delta: i64) -> Op {
-    Op::Add { key: "k".into(), precondition: Precondition::None, delta }
+fn add(delta: i64) -> Write {
+    Write::new("k", Action::Add { delta })
 }
 
 fn value(bench: &Bench) -> Bytes {
@@ -15,12 +15,15 @@ fn additions_change_the_number_in_the_value() {
     let mut bench = Bench::new(Kind::Memory);
     let mut machine = assigned_machine(&mut bench, true);
     for (index, (delta, sum)) in (1..).zip([(5, 5), (-7, -2), (0, -2), (i64::MAX, i64::MAX - 2)]) {
-        let added = Outcome::Added { value: sum, version: index, revision: index };
+        let added = added(sum, index, index);
         assert_eq!(run(&mut bench, &mut machine, index, &[add(delta)]), [added]);
         assert_eq!(value(&bench), sum.to_string());
     }
-    let overflow = Outcome::Overflow { current_version: 4 };
-    assert_eq!(run(&mut bench, &mut machine, 5, &[add(3), add(i64::MAX)]), [overflow; 2]);
+    let overflow = Err(Rejection {
+        current_version: 4,
+        problem: Some("nothing was added: the sum exceeds the range of 64-bit integers".into()),
+    });
+    assert_eq!(run(&mut bench, &mut machine, 5, &[add(3), add(i64::MAX)]), [overflow.clone(), overflow]);
     assert_eq!(value(&bench), (i64::MAX - 2).to_string());
 }
 
@@ -31,19 +34,19 @@ fn nothing_is_added_to_a_value_that_is_not_a_number() {
     let texts = ["", "-", "five", "5\n", " 5", "5.0", "0x5", "9223372036854775808"];
     for (index, text) in (1..).zip(texts) {
         let outcomes = run(&mut bench, &mut machine, index, &[put("k", text, Precondition::None), add(1)]);
-        assert_eq!(outcomes[1], Outcome::NotANumber { current_version: index }, "{text:?}");
+        let problem = Some("nothing was added: the value is not a 64-bit integer".into());
+        assert_eq!(outcomes[1], Err(Rejection { current_version: index, problem }), "{text:?}");
         assert_eq!(value(&bench), text);
     }
     let outcomes = run(&mut bench, &mut machine, 20, &[put("k", "+07", Precondition::None), add(1)]);
-    assert!(matches!(outcomes[1], Outcome::Added { value: 8, .. }), "{outcomes:?}");
+    assert!(matches!(outcomes[1], Ok(Outcome { sum: Some(8), .. })), "{outcomes:?}");
 }
 
 #[test]
 fn an_addition_keeps_the_expiry() {
     let mut bench = Bench::new(Kind::Memory);
     let mut machine = assigned_machine(&mut bench, true);
-    let expiring =
-        Op::Put { key: "k".into(), value: "1".into(), precondition: Precondition::None, ttl_ms: 50 };
+    let expiring = Write::new("k", Action::Put { value: "1".into(), ttl_ms: Some(50) });
     bench.time = Some(1000);
     run(&mut bench, &mut machine, 1, &[expiring]);
     bench.time = Some(1030);
@@ -52,7 +55,7 @@ fn an_addition_keeps_the_expiry() {
     assert!(expiry::is_indexed(&bench));
     bench.time = Some(1051);
     let outcomes = run(&mut bench, &mut machine, 3, &[add(1)]);
-    assert_eq!(outcomes, [Outcome::Added { value: 1, version: 1, revision: 3 }], "the key had expired");
+    assert_eq!(outcomes, [added(1, 1, 3)], "the key had expired");
     assert_eq!(get(&bench.space(), b"k", 0).unwrap().unwrap().expiry, 0);
 }
 
@@ -68,17 +71,14 @@ fn a_create_revision_identifies_a_key_until_it_is_deleted() {
         encode_command(&Command::Assign(Assignment { revision_base: 100, ..WHOLE })),
     );
     let mut run = |index, op| run(&mut bench, &mut machine, index, &[op]).remove(0);
-    assert_eq!(run(1, put("k", "first", Absent)), Outcome::Put { version: 1, revision: 101 });
-    assert_eq!(run(2, put("k", "again", None)), Outcome::Put { version: 2, revision: 102 });
-    assert_eq!(
-        run(3, put("k", "x", CreateRevision(102))),
-        Outcome::PreconditionFailed { current_version: 2 }
-    );
-    assert_eq!(run(4, put("k", "x", CreateRevision(101))), Outcome::Put { version: 3, revision: 104 });
-    assert_eq!(run(5, delete("k", CreateRevision(101))), Outcome::Deleted { existed: true, revision: 105 });
-    assert_eq!(run(6, put("k", "next", Absent)), Outcome::Put { version: 1, revision: 106 });
+    assert_eq!(run(1, put("k", "first", Absent)), written(1, 101));
+    assert_eq!(run(2, put("k", "again", None)), written(2, 102));
+    assert_eq!(run(3, put("k", "x", CreateRevision(102))), refused(2));
+    assert_eq!(run(4, put("k", "x", CreateRevision(101))), written(3, 104));
+    assert_eq!(run(5, delete("k", CreateRevision(101))), found(true, 105));
+    assert_eq!(run(6, put("k", "next", Absent)), written(1, 106));
     // A late release by the first holder of a lock.
-    assert_eq!(run(7, delete("k", CreateRevision(101))), Outcome::PreconditionFailed { current_version: 1 });
-    assert_eq!(run(8, delete("k", CreateRevision(106))), Outcome::Deleted { existed: true, revision: 108 });
-    assert_eq!(run(9, delete("k", CreateRevision(106))), Outcome::PreconditionFailed { current_version: 0 });
+    assert_eq!(run(7, delete("k", CreateRevision(101))), refused(1));
+    assert_eq!(run(8, delete("k", CreateRevision(106))), found(true, 108));
+    assert_eq!(run(9, delete("k", CreateRevision(106))), refused(0));
 }

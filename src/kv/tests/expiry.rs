@@ -9,12 +9,13 @@ use crate::kv::codec::{Stored, decode_stored};
 use crate::kv::expiry::{Due, Progress, find_expired, index_key, index_value};
 use crate::raft::Group;
 
-fn put_for(ttl_ms: u64, precondition: Precondition) -> Op {
-    Op::Put { key: "k".into(), value: "v".into(), precondition, ttl_ms }
+fn put_for(ttl_ms: u64, precondition: Precondition) -> Write {
+    Write::new("k", Action::Put { value: "v".into(), ttl_ms: (ttl_ms > 0).then_some(ttl_ms) })
+        .only_if(precondition)
 }
 
-fn touch(ttl_ms: u64) -> Op {
-    Op::Touch { key: "k".into(), precondition: Precondition::None, ttl_ms }
+fn touch(ttl_ms: u64) -> Write {
+    Write::new("k", Action::Touch { ttl_ms })
 }
 
 /// Returns `command`, or, if it is empty, the removal of all records that have expired so far.
@@ -51,7 +52,7 @@ fn read(bench: &Bench) -> Option<(u64, u64)> {
 }
 
 /// A partition time, an operation that is applied at this time, its outcome, and the result of later reads.
-type Step = (u64, Op, Outcome, Option<(u64, u64)>);
+type Step = (u64, Write, Applied, Option<(u64, u64)>);
 
 fn check_steps(steps: &[Step]) {
     let mut bench = Bench::new(Kind::Memory);
@@ -59,7 +60,7 @@ fn check_steps(steps: &[Step]) {
     for (index, (now, op, outcome, expected)) in (1..).zip(steps) {
         bench.time = Some(*now);
         let outcomes = run(&mut bench, &mut machine, index, std::slice::from_ref(op));
-        assert_eq!(outcomes, [*outcome], "entry {index}");
+        assert_eq!(outcomes, std::slice::from_ref(outcome), "entry {index}");
         assert_eq!(read(&bench), *expected, "after entry {index}");
         assert!(is_indexed(&bench), "after entry {index}");
     }
@@ -69,29 +70,27 @@ fn check_steps(steps: &[Step]) {
 fn an_expired_record_does_not_exist() {
     use Precondition::{Absent, Version};
     let always = Precondition::None;
-    let written = |version, revision| Outcome::Put { version, revision };
-    let refused = |current_version| Outcome::PreconditionFailed { current_version };
     check_steps(&[
         (1000, put_for(50, Absent), written(1, 1), Some((1, 50))),
         (1050, put_for(50, Absent), refused(1), Some((1, 1))),
         (1051, put_for(50, Version(1)), refused(0), None),
-        (1052, touch(50), Outcome::Touched { existed: false, revision: 4 }, None),
+        (1052, touch(50), found(false, 4), None),
         (1053, put_for(50, Absent), written(1, 5), Some((1, 50))),
         (1060, put_for(0, always), written(2, 6), Some((2, 0))),
         (9999, put_for(50, always), written(3, 7), Some((3, 50))),
-        (10_050, delete("k", always), Outcome::Deleted { existed: false, revision: 8 }, None),
+        (10_050, delete("k", always), found(false, 8), None),
     ]);
 }
 
 #[test]
 fn a_touch_changes_only_the_expiry() {
-    let touched = |revision| Outcome::Touched { existed: true, revision };
+    let touched = |revision| found(true, revision);
     check_steps(&[
-        (10, put_for(0, Precondition::None), Outcome::Put { version: 1, revision: 1 }, Some((1, 0))),
+        (10, put_for(0, Precondition::None), written(1, 1), Some((1, 0))),
         (20, touch(100), touched(2), Some((1, 100))),
         (120, touch(30), touched(3), Some((1, 30))),
         (130, touch(5), touched(4), Some((1, 5))),
-        (136, touch(5), Outcome::Touched { existed: false, revision: 5 }, None),
+        (136, touch(5), found(false, 5), None),
     ]);
 }
 
@@ -112,7 +111,7 @@ fn nothing_expires_without_a_stamp() {
     run(&mut bench, &mut machine, 1, &[put_for(10, Precondition::None)]);
     bench.time = None;
     let outcomes = run(&mut bench, &mut machine, 2, &[put_for(0, Precondition::Version(1))]);
-    assert_eq!(outcomes, [Outcome::Put { version: 2, revision: 2 }]);
+    assert_eq!(outcomes, [written(2, 2)]);
 }
 
 /// A partition can apply a stamp before it is assigned a range. In a crash, its engine may keep the stamp but lose the
@@ -139,13 +138,10 @@ fn machine_with_ttls(ttls: &[u64]) -> (Bench, Machine) {
     let mut bench = Bench::new(Kind::Memory);
     let mut machine = assigned_machine(&mut bench, true);
     bench.time = Some(1000);
-    let op = |(number, ttl_ms): (usize, &u64)| Op::Put {
-        key: format!("k{number}").into(),
-        value: "v".into(),
-        precondition: Precondition::None,
-        ttl_ms: *ttl_ms,
+    let op = |(number, ttl_ms): (usize, &u64)| {
+        Write::new(format!("k{number}"), Action::Put { value: "v".into(), ttl_ms: Some(*ttl_ms) })
     };
-    run(&mut bench, &mut machine, 1, &ttls.iter().enumerate().map(op).collect::<Vec<Op>>());
+    run(&mut bench, &mut machine, 1, &ttls.iter().enumerate().map(op).collect::<Vec<Write>>());
     (bench, machine)
 }
 
@@ -201,8 +197,8 @@ fn a_removal_contains_only_a_few_large_records() {
     let mut machine = assigned_machine(&mut bench, true);
     bench.time = Some(1000);
     for (index, key) in (1..).zip(["a", "b", "c"]) {
-        let (key, value) = (key.into(), vec![0; 600 * 1024].into());
-        let large = Op::Put { key, value, precondition: Precondition::None, ttl_ms: 10 };
+        let value = vec![0; 600 * 1024].into();
+        let large = Write::new(key, Action::Put { value, ttl_ms: Some(10) });
         run(&mut bench, &mut machine, index, &[large]);
     }
     let first = find_expired(&bench.space(), 1011, index_key(0, b""), 1).unwrap();
@@ -260,7 +256,7 @@ fn a_removal_keeps_records_that_were_written_again() {
     bench.time = Some(1011);
     let again = [
         put("k0", "new", Precondition::None),
-        Op::Put { key: "k1".into(), value: "new".into(), precondition: Precondition::None, ttl_ms: 10 },
+        Write::new("k1", Action::Put { value: "new".into(), ttl_ms: Some(10) }),
     ];
     run(&mut bench, &mut machine, 2, &again);
     bench.apply(&mut machine, 3, encode_command(&Command::RemoveExpired(due.clone())));

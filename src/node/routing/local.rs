@@ -11,35 +11,21 @@ use super::read_budget;
 use super::router::PARTITION;
 use crate::codec::Malformed;
 use crate::error::{Error, Reason, Result};
-use crate::kv::{Op, Outcome};
+use crate::kv::{Outcome, Write};
 use crate::limits::MESSAGE_BYTES_MAX;
 use crate::node::clock::set_time;
 use crate::node::{Attempt, Consistency, Deadline, Node, Replica, unix_ms};
 use crate::raft::{Group, ProposeError, ReadError, Request, Space};
 use crate::transport::KnownRevision;
 use crate::types::{GroupId, PartitionId, ReplicaId};
-use crate::{kv, limits, meta, placement, storage};
-
-/// Checks operations against the limits that apply to clients. Operations that another node has forwarded must respect
-/// them, too.
-fn check_limits(ops: &[Op]) -> Result<()> {
-    limits::check_size("the batch has", ops.len(), limits::BATCH_OPERATIONS_MAX, "operations")?;
-    limits::check_touches(ops.iter().filter(|op| matches!(op, Op::Touch { .. })).count())?;
-    for op in ops {
-        limits::check_key(op.key())?;
-        if let Op::Put { value, .. } = op {
-            limits::check_value(value)?;
-        }
-    }
-    Ok(())
-}
+use crate::{kv, meta, placement, storage};
 
 impl Node {
     /// Proposes a write to this node's replica. The outer result is an error if the write did not enter the log.
     pub(super) async fn write_here(
         &self,
         partition: PartitionId,
-        op: &Op,
+        op: &Write,
         attempt: Option<Attempt>,
         deadline: Deadline,
     ) -> Result<Result<Outcome>> {
@@ -88,7 +74,8 @@ impl Node {
                 return Err(Error::new(Reason::InvalidArgument, message));
             }
             if let kv::Command::Writes(ops) = decoded {
-                check_limits(&ops)?;
+                // Another node may have sent these writes.
+                Write::check_batch(&ops)?;
                 // The replicas would reject the command anyway, but its stamp would advance the partition time. Records
                 // could then expire before clients can renew them.
                 if replica.totals.is_halted() {
@@ -352,38 +339,6 @@ fn read_keys(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::limits::{BATCH_OPERATIONS_MAX, BATCH_TOUCHES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
-
-    #[test]
-    fn operations_over_the_limits_are_refused() {
-        let put = |key: usize, value: usize| Op::Put {
-            key: vec![b'k'; key].into(),
-            value: vec![b'v'; value].into(),
-            precondition: kv::Precondition::None,
-            ttl_ms: 0,
-        };
-        let delete =
-            |key: usize| Op::Delete { key: vec![b'k'; key].into(), precondition: kv::Precondition::None };
-        let touch = Op::Touch { key: "k".into(), precondition: kv::Precondition::None, ttl_ms: 1 };
-        for ops in [
-            vec![put(KEY_BYTES_MAX, VALUE_BYTES_MAX), delete(KEY_BYTES_MAX), put(1, 0)],
-            vec![put(1, 1); BATCH_OPERATIONS_MAX],
-            vec![touch.clone(); BATCH_TOUCHES_MAX],
-        ] {
-            assert_eq!(check_limits(&ops), Ok(()));
-        }
-        for (ops, reason) in [
-            (vec![put(1, 1), put(0, 1)], Reason::InvalidArgument),
-            (vec![delete(0)], Reason::InvalidArgument),
-            (vec![put(KEY_BYTES_MAX + 1, 1)], Reason::TooLarge),
-            (vec![put(1, 1), delete(70_000)], Reason::TooLarge),
-            (vec![put(1, VALUE_BYTES_MAX + 1)], Reason::TooLarge),
-            (vec![put(1, 1); BATCH_OPERATIONS_MAX + 1], Reason::TooLarge),
-            (vec![touch; BATCH_TOUCHES_MAX + 1], Reason::TooLarge),
-        ] {
-            assert_eq!(check_limits(&ops).unwrap_err().reason, reason);
-        }
-    }
 
     #[test]
     fn records_of_a_newer_version_are_unavailable_and_not_corrupted() {

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::forward_limit::CallKind;
 use super::router::is_worth_repeating;
 use crate::error::{Error, Reason, Result, from_operation};
-use crate::kv::{Op, Outcome, Precondition};
+use crate::kv::{Outcome, Write};
 use crate::limits::DECODE_BYTES_MAX;
 use crate::meta::Generations;
 use crate::node::reconcile::plan::Confirmed;
@@ -36,27 +36,17 @@ impl Node {
         &self,
         node: NodeId,
         partition: PartitionId,
-        op: &Op,
+        op: &Write,
         attempt: Option<Attempt>,
         deadline: Deadline,
     ) -> Result<Result<Outcome>> {
         let _forward = self.forward_limit.reserve(node, CallKind::SingleKey, partition)?;
-        let bytes = op.key().len() + if let Op::Put { value, .. } = op { value.len() } else { 0 };
-        let key = (partition, op.key());
-        match self.forward(node, key, Kind::Write, || call(op, attempt), bytes, deadline).await? {
-            Some(Response::Put(v1::PutResponse { version, revision })) => {
-                Ok(Ok(Outcome::Put { version, revision }))
-            }
-            Some(Response::Delete(v1::DeleteResponse { existed, revision })) => {
-                Ok(Ok(Outcome::Deleted { existed, revision }))
-            }
-            Some(Response::Touch(v1::TouchResponse { existed, revision })) => {
-                Ok(Ok(Outcome::Touched { existed, revision }))
-            }
-            Some(Response::Add(v1::AddResponse { value, version, revision })) => {
-                Ok(Ok(Outcome::Added { value, version, revision }))
-            }
-            Some(_) => Err(mismatched(&self.member_name(node))),
+        let (key, call) = ((partition, &op.key), || op.to_wire(attempt).into());
+        match self.forward(node, key, Kind::Write, call, op.bytes(), deadline).await? {
+            Some(response) => (response.of_write())
+                .and_then(|response| Outcome::from_wire(&response, &op.action))
+                .map(Ok)
+                .ok_or_else(|| mismatched(&self.member_name(node))),
             None => {
                 let command = kv::encode_command(&kv::Command::Writes(vec![op.clone()]));
                 let group = partition.group();
@@ -122,7 +112,7 @@ impl Node {
         attempt: Option<Attempt>,
         deadline: Deadline,
     ) -> Result<Bytes> {
-        let (request_id, known_revision) = to_wire(attempt);
+        let (request_id, known_revision) = Attempt::to_wire(attempt);
         // Group 0 checks the actor of a command when it applies it.
         let users_revision = if group == GroupId::META { 0 } else { self.authorize_again()? };
         let (cluster_id, group) = (self.cluster_id()?, group.0);
@@ -183,7 +173,10 @@ impl Node {
         };
         let send = |channel, request| async move { peer(channel).read_range(request).await };
         let answer: v1::ReadRangeResponse = self.ask_node(node, Kind::Read, request, deadline, &send).await?;
-        Ok(ScanPage { records: answer.records.into_iter().map(record).collect(), more: answer.more })
+        Ok(ScanPage {
+            records: answer.records.into_iter().map(kv::Record::from_wire).collect(),
+            more: answer.more,
+        })
     }
 
     /// Requests another node's description of itself and of the partitions that it leads.
@@ -306,42 +299,6 @@ fn mismatched(node: &str) -> Error {
     Error::new(Reason::Internal, format!("{node}: the response does not match the request"))
 }
 
-/// Returns the request id and the known revision.
-fn to_wire(attempt: Option<Attempt>) -> (Bytes, u64) {
-    attempt.map_or((Bytes::new(), 0), |attempt| (Bytes::copy_from_slice(&attempt.id), attempt.known_revision))
-}
-
-fn call(op: &Op, attempt: Option<Attempt>) -> Call {
-    use v1::precondition::Condition;
-    let condition = match op.precondition() {
-        Precondition::None => None,
-        Precondition::Absent => Some(Condition::Absent(true)),
-        Precondition::Version(version) => Some(Condition::Version(version)),
-        Precondition::CreateRevision(revision) => Some(Condition::CreateRevision(revision)),
-        Precondition::Etag(etag) => Some(Condition::Etag(etag.into())),
-    };
-    let precondition = condition.map(|condition| v1::Precondition { condition: Some(condition) });
-    let (request_id, known_revision) = to_wire(attempt);
-    let key = op.key().clone();
-    match op {
-        Op::Put { value, ttl_ms, .. } => {
-            let (value, ttl_ms) = (value.clone(), *ttl_ms);
-            Call::Put(v1::PutRequest { key, value, precondition, ttl_ms, request_id, known_revision })
-        }
-        Op::Delete { .. } => {
-            Call::Delete(v1::DeleteRequest { key, precondition, request_id, known_revision })
-        }
-        Op::Touch { ttl_ms, .. } => {
-            let ttl_ms = *ttl_ms;
-            Call::Touch(v1::TouchRequest { key, ttl_ms, precondition, request_id, known_revision })
-        }
-        Op::Add { delta, .. } => {
-            let delta = *delta;
-            Call::Add(v1::AddRequest { key, delta, precondition, request_id, known_revision })
-        }
-    }
-}
-
 fn peer(channel: GatedChannel) -> Peer {
     PeerClient::new(channel)
         .max_decoding_message_size(DECODE_BYTES_MAX)
@@ -351,10 +308,5 @@ fn peer(channel: GatedChannel) -> Peer {
 /// Converts the records that another node has returned, if the budget of the call has room for them.
 fn counted(records: Vec<Option<v1::Record>>) -> Result<Vec<Result<Option<kv::Record>>>> {
     super::read_budget::current()(records.iter().flatten().map(|one| one.value.len()).sum())?;
-    Ok(records.into_iter().map(|found| Ok(found.map(|one| record(one).1))).collect())
-}
-
-fn record(one: v1::Record) -> (Bytes, kv::Record) {
-    let v1::Record { key, value, version, create_revision, mod_revision, ttl_ms } = one;
-    (key, kv::Record { value, version, create_revision, mod_revision, expiry: ttl_ms })
+    Ok(records.into_iter().map(|found| Ok(found.map(|one| kv::Record::from_wire(one).1))).collect())
 }

@@ -11,9 +11,9 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use crate::error::{Error, Reason, Result};
-use crate::kv::{Op, Outcome};
+use crate::kv::{Outcome, Write};
 use crate::limits::MESSAGE_BYTES_MAX;
-use crate::node::{Attempt, Consistency, Deadline, Node, Routed, RoutedBatch, Write, WriteBatch};
+use crate::node::{Attempt, Consistency, Deadline, Node, Routed, RoutedBatch, WriteBatch};
 use crate::transport::{Kind, Leader};
 use crate::types::{GroupId, NodeId, PartitionId};
 use crate::{kv, placement};
@@ -35,13 +35,17 @@ pub(in crate::node) fn is_worth_repeating(error: &Error) -> bool {
 
 impl Node {
     /// Writes one key. Returns once the write is durable and applied.
-    pub async fn write(&self, write: impl Into<Write>, deadline: Deadline) -> Result<Outcome> {
-        self.write_routed(write.into(), deadline).await.result
+    pub async fn write(&self, write: Write, deadline: Deadline) -> Result<Outcome> {
+        self.write_routed(write, None, deadline).await.result
     }
 
     /// Like [`Node::write`], but also returns the leader if the request was forwarded to it.
-    pub async fn write_routed(&self, write: Write, deadline: Deadline) -> Routed<Outcome> {
-        let Write { op, attempt } = write;
+    pub async fn write_routed(
+        &self,
+        op: Write,
+        attempt: Option<Attempt>,
+        deadline: Deadline,
+    ) -> Routed<Outcome> {
         let mut last_target = None;
         let result = async {
             let _call = self.enter()?;
@@ -65,12 +69,16 @@ impl Node {
             }
         };
         let result = result.await;
-        self.routed(op.key(), result, last_target)
+        self.routed(&op.key, result, last_target)
     }
 
     /// Writes one key that another node has forwarded to this one. The key's partition must be led by this node.
-    pub async fn write_forwarded(&self, write: Write, deadline: Deadline) -> Result<Outcome> {
-        let Write { op, attempt } = write;
+    pub async fn write_forwarded(
+        &self,
+        op: Write,
+        attempt: Option<Attempt>,
+        deadline: Deadline,
+    ) -> Result<Outcome> {
         let _call = self.enter()?;
         let partition = self.locate_write(&op, deadline).await?;
         let written = self.write_here(partition, &op, attempt, deadline).await;
@@ -92,9 +100,9 @@ impl Node {
     }
 
     /// Decodes a partition's response to a proposal with a single write.
-    pub(super) fn write_outcome(&self, partition: PartitionId, op: &Op, answer: Bytes) -> Result<Outcome> {
+    pub(super) fn write_outcome(&self, partition: PartitionId, op: &Write, answer: Bytes) -> Result<Outcome> {
         let mut outcomes = self.write_outcomes(partition, std::slice::from_ref(op), answer)?;
-        check_precondition(outcomes.pop().ok_or_else(|| missing_results(partition))?)
+        outcomes.pop().ok_or_else(|| missing_results(partition))?
     }
 
     /// Writes many keys and returns one outcome per operation, in order. The writes to each partition are atomic.
@@ -116,7 +124,7 @@ impl Node {
             Ok(call) => call,
             Err(error) => return refused(error),
         };
-        let first = ops.first().map(|op| op.key().clone()).unwrap_or_default();
+        let first = ops.first().map(|op| op.key.clone()).unwrap_or_default();
         let mut batch = BatchResults::new(count);
         let ops = ops.into_iter().enumerate();
         let mut moved = match self.write_parts(ops, &attempts, deadline, &mut batch).await {
@@ -145,12 +153,12 @@ impl Node {
     /// too. Returns the operations whose keys are no longer held by their partitions.
     async fn write_parts(
         &self,
-        ops: impl Iterator<Item = (usize, Op)>,
+        ops: impl Iterator<Item = (usize, Write)>,
         attempts: &[Attempt],
         deadline: Deadline,
         batch: &mut BatchResults<Outcome>,
-    ) -> Result<Vec<(usize, Op)>> {
-        let mut parts: BTreeMap<PartitionId, (Vec<usize>, Vec<Op>)> = BTreeMap::new();
+    ) -> Result<Vec<(usize, Write)>> {
+        let mut parts: BTreeMap<PartitionId, (Vec<usize>, Vec<Write>)> = BTreeMap::new();
         for (position, op) in ops {
             let partition = self.locate_write(&op, deadline).await?;
             let part = parts.entry(partition).or_default();
@@ -165,9 +173,7 @@ impl Node {
             let attempt = attempts.max_by_key(|attempt| attempt.known_revision).copied();
             let written = self.write_partition(partition, &ops, attempt, deadline, &mut last_target);
             let results = match written.await {
-                Ok(outcomes) if outcomes.len() == ops.len() => {
-                    Ok(outcomes.into_iter().map(check_precondition).collect())
-                }
+                Ok(outcomes) if outcomes.len() == ops.len() => Ok(outcomes),
                 Ok(_) => Err(missing_results(partition)),
                 Err(error) => Err(error),
             };
@@ -341,28 +347,33 @@ impl Node {
     /// # Errors
     /// Returns [`Reason::ClusterRefused`] if not all members support the operation. The partition's leader can't always
     /// detect this, because an older version ignores unknown fields in forwarded calls.
-    async fn locate_write(&self, op: &Op, deadline: Deadline) -> Result<PartitionId> {
+    async fn locate_write(&self, op: &Write, deadline: Deadline) -> Result<PartitionId> {
         let cluster = self.cluster_at_version(kv::needed_version(op), deadline).await?;
-        Ok(cluster.routing.partition_of(placement::hash(op.key())))
+        Ok(cluster.routing.partition_of(placement::hash(&op.key)))
     }
 
     async fn write_partition(
         &self,
         partition: PartitionId,
-        ops: &[Op],
+        ops: &[Write],
         attempt: Option<Attempt>,
         deadline: Deadline,
         last_target: &mut Option<Target>,
-    ) -> Result<Vec<Outcome>> {
+    ) -> Result<Vec<Result<Outcome>>> {
         let (group, command) = (partition.group(), kv::encode_command(&kv::Command::Writes(ops.to_vec())));
         let answer = self.propose_routed(group, command, attempt, deadline, last_target).await?;
         self.write_outcomes(partition, ops, answer)
     }
 
     /// Decodes a partition's response to a write proposal.
-    fn write_outcomes(&self, partition: PartitionId, ops: &[Op], answer: Bytes) -> Result<Vec<Outcome>> {
+    fn write_outcomes(
+        &self,
+        partition: PartitionId,
+        ops: &[Write],
+        answer: Bytes,
+    ) -> Result<Vec<Result<Outcome>>> {
         match kv::decode_answer(&answer) {
-            Ok(kv::Answer::Outcomes(outcomes)) => Ok(outcomes),
+            Ok(kv::Answer::Outcomes(outcomes)) => Ok(outcomes.into_iter().map(|it| Ok(it?)).collect()),
             Ok(kv::Answer::Sealed) => {
                 let message = format!(
                     "node \"{}\" is dissolving its cluster to join another one; the write did not take place; try \
@@ -372,7 +383,7 @@ impl Node {
                 Err(Error::new(Reason::Unavailable, message))
             }
             Ok(kv::Answer::Halted) => Err(crate::node::repair::consistency_check::halted_error(partition)),
-            Ok(kv::Answer::Moved) => Err(self.moved_error(partition, ops.iter().map(Op::key))),
+            Ok(kv::Answer::Moved) => Err(self.moved_error(partition, ops.iter().map(|op| &op.key))),
             Ok(_) => Err(missing_results(partition)),
             Err(error) => Err(Error::new(Reason::Internal, error.to_string())),
         }
@@ -594,25 +605,6 @@ fn results_that_fit(
         results.push(found);
     }
     results
-}
-
-fn check_precondition(outcome: Outcome) -> Result<Outcome> {
-    let (message, current_version) = match outcome {
-        Outcome::PreconditionFailed { current_version: 0 } => {
-            ("precondition failed: the key does not exist".to_string(), 0)
-        }
-        Outcome::PreconditionFailed { current_version } => {
-            (format!("precondition failed: the key exists with version {current_version}"), current_version)
-        }
-        Outcome::NotANumber { current_version } => {
-            ("nothing was added: the value is not a 64-bit integer".to_string(), current_version)
-        }
-        Outcome::Overflow { current_version } => {
-            ("nothing was added: the sum exceeds the range of 64-bit integers".to_string(), current_version)
-        }
-        done => return Ok(done),
-    };
-    Err(Error::new(Reason::PreconditionFailed, message).with("current_version", current_version))
 }
 
 fn missing_results(partition: PartitionId) -> Error {

@@ -9,7 +9,7 @@ use prometheus::Registry;
 use tokio::time::{Instant, sleep};
 
 use crate::error::{Reason, Result};
-use crate::kv::{self, Assignment, Op, Outcome, Precondition};
+use crate::kv::{self, Assignment, Outcome, Write};
 use crate::node::memory::Memory;
 use crate::node::{BootstrapOptions, Cluster, Consistency, Node, Options, Replica, Security};
 use crate::{meta, storage};
@@ -18,16 +18,13 @@ fn soon() -> Instant {
     Instant::now() + Duration::from_secs(20)
 }
 
-fn put(key: &str) -> Op {
+fn put(key: &str) -> Write {
     let key = Bytes::copy_from_slice(key.as_bytes());
-    Op::Put { key, value: "v".into(), precondition: Precondition::None, ttl_ms: 0 }
+    Write::put(key, "v")
 }
 
 fn version(outcome: Result<Outcome>) -> u64 {
-    match outcome.unwrap() {
-        Outcome::Put { version, .. } => version,
-        other => panic!("a put returned {other:?}"),
-    }
+    outcome.unwrap().version
 }
 
 /// Returns how often the router has sent a call to a partition.

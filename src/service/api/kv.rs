@@ -25,6 +25,7 @@ use crate::metrics;
 use crate::node::{Consistency, Routed, RoutedBatch, ScanQuery, on_behalf_of};
 use crate::proto::v1;
 use crate::proto::v1::kv_server::Kv;
+use crate::proto::v1::write_operation::Operation;
 use crate::service::Backend;
 use crate::service::admission::caller::{Caller, Origin};
 use crate::service::admission::fair_share::{Grant, Resource, Share};
@@ -82,42 +83,41 @@ fn respond_with_leader<T, R>(done: Result<Routed<T>>, outcome: impl FnOnce(T) ->
     response
 }
 
+impl<N: Backend> Service<N> {
+    async fn write<R>(&self, request: Request<Operation>, response: fn(kv::Outcome) -> R) -> RpcResult<R> {
+        let (limit, caller) = (Clock::of(&request).unary(), Caller::of(&request));
+        let written = async {
+            let (write, attempt) = request::write(request.into_inner(), &caller)?;
+            limit.write(async { Ok(self.node.write(write, attempt, limit.node).await) }).await
+        };
+        respond_with_leader(written.await, |outcome| Ok(response(outcome)))
+    }
+}
+
 #[tonic::async_trait]
 impl<N: Backend> Kv for Service<N> {
     async fn put(&self, request: Request<v1::PutRequest>) -> RpcResult<v1::PutResponse> {
-        let (limit, caller) = (Clock::of(&request).unary(), Caller::of(&request));
-        let written = async {
-            let write = request::put(request.into_inner(), &caller)?;
-            limit.write(async { Ok(self.node.write(write, limit.node).await) }).await
-        };
-        respond_with_leader(written.await, put_outcome)
+        let response = |it: kv::Outcome| v1::PutResponse { version: it.version, revision: it.revision };
+        self.write(request.map(Operation::Put), response).await
     }
 
     async fn delete(&self, request: Request<v1::DeleteRequest>) -> RpcResult<v1::DeleteResponse> {
-        let (limit, caller) = (Clock::of(&request).unary(), Caller::of(&request));
-        let written = async {
-            let write = request::delete(request.into_inner(), &caller)?;
-            limit.write(async { Ok(self.node.write(write, limit.node).await) }).await
-        };
-        respond_with_leader(written.await, delete_outcome)
+        let response = |it: kv::Outcome| v1::DeleteResponse { existed: it.existed, revision: it.revision };
+        self.write(request.map(Operation::Delete), response).await
     }
 
     async fn touch(&self, request: Request<v1::TouchRequest>) -> RpcResult<v1::TouchResponse> {
-        let (limit, caller) = (Clock::of(&request).unary(), Caller::of(&request));
-        let written = async {
-            let write = request::touch(request.into_inner(), &caller)?;
-            limit.write(async { Ok(self.node.write(write, limit.node).await) }).await
-        };
-        respond_with_leader(written.await, touch_outcome)
+        let response = |it: kv::Outcome| v1::TouchResponse { existed: it.existed, revision: it.revision };
+        self.write(request.map(Operation::Touch), response).await
     }
 
     async fn add(&self, request: Request<v1::AddRequest>) -> RpcResult<v1::AddResponse> {
-        let (limit, caller) = (Clock::of(&request).unary(), Caller::of(&request));
-        let written = async {
-            let write = request::add(request.into_inner(), &caller)?;
-            limit.write(async { Ok(self.node.write(write, limit.node).await) }).await
+        let response = |it: kv::Outcome| v1::AddResponse {
+            value: it.sum.unwrap_or(0),
+            version: it.version,
+            revision: it.revision,
         };
-        respond_with_leader(written.await, add_outcome)
+        self.write(request.map(Operation::Add), response).await
     }
 
     async fn get(&self, request: Request<v1::GetRequest>) -> RpcResult<v1::GetResponse> {
@@ -132,7 +132,7 @@ impl<N: Backend> Kv for Service<N> {
         respond_with_leader(read.await, |found| {
             // Don't copy a value that would be refused.
             share.check_room(Resource::Responses, found.as_ref().map_or(0, |found| found.value.len()))?;
-            Ok(v1::GetResponse { record: found.map(|found| record(request.key, found)) })
+            Ok(v1::GetResponse { record: found.map(|found| found.to_wire(request.key)) })
         })
     }
 
@@ -218,76 +218,12 @@ impl<N: Backend> Kv for Service<N> {
     }
 }
 
-pub(in crate::service) fn record(key: Bytes, record: kv::Record) -> v1::Record {
-    v1::Record {
-        key,
-        value: record.value,
-        version: record.version,
-        create_revision: record.create_revision,
-        mod_revision: record.mod_revision,
-        ttl_ms: record.expiry,
-    }
-}
-
-fn precondition_failed(current_version: u64) -> Error {
-    let message = match current_version {
-        0 => "precondition failed: the key does not exist".to_string(),
-        version => format!("precondition failed: the key exists with version {version}"),
-    };
-    Error::new(Reason::PreconditionFailed, message).with("current_version", current_version)
-}
-
-/// Converts the outcome of a failed `operation` to an error. An outcome of a different kind of operation is an internal
-/// error. It is not shown, because it may contain a value.
-fn failed_outcome(operation: &str, outcome: kv::Outcome) -> Error {
-    match outcome {
-        kv::Outcome::PreconditionFailed { current_version } => precondition_failed(current_version),
-        _ => Error::new(Reason::Internal, format!("a {operation} returned the outcome of another operation")),
-    }
-}
-
-pub(super) fn put_outcome(outcome: kv::Outcome) -> Result<v1::PutResponse> {
-    match outcome {
-        kv::Outcome::Put { version, revision } => Ok(v1::PutResponse { version, revision }),
-        _ => Err(failed_outcome("put", outcome)),
-    }
-}
-
-pub(super) fn delete_outcome(outcome: kv::Outcome) -> Result<v1::DeleteResponse> {
-    match outcome {
-        kv::Outcome::Deleted { existed, revision } => Ok(v1::DeleteResponse { existed, revision }),
-        _ => Err(failed_outcome("delete", outcome)),
-    }
-}
-
-pub(super) fn touch_outcome(outcome: kv::Outcome) -> Result<v1::TouchResponse> {
-    match outcome {
-        kv::Outcome::Touched { existed, revision } => Ok(v1::TouchResponse { existed, revision }),
-        _ => Err(failed_outcome("touch", outcome)),
-    }
-}
-
-pub(super) fn add_outcome(outcome: kv::Outcome) -> Result<v1::AddResponse> {
-    match outcome {
-        kv::Outcome::Added { value, version, revision } => Ok(v1::AddResponse { value, version, revision }),
-        _ => Err(failed_outcome("add", outcome)),
-    }
-}
-
-fn write_outcome(op: &kv::Op, outcome: Result<kv::Outcome>) -> v1::WriteOutcome {
-    use v1::write_outcome::Outcome;
-    let outcome = outcome.and_then(|outcome| match op {
-        kv::Op::Put { .. } => put_outcome(outcome).map(Outcome::Put),
-        kv::Op::Delete { .. } => delete_outcome(outcome).map(Outcome::Delete),
-        kv::Op::Touch { .. } => touch_outcome(outcome).map(Outcome::Touch),
-        kv::Op::Add { .. } => add_outcome(outcome).map(Outcome::Add),
+fn write_outcome(write: &kv::Write, outcome: Result<kv::Outcome>) -> v1::WriteOutcome {
+    let outcome = outcome.map(|outcome| outcome.to_wire(&write.action)).unwrap_or_else(|error| {
+        let happened = error.happened();
+        v1::write_outcome::Outcome::Error(operation_error(error, happened))
     });
-    v1::WriteOutcome {
-        outcome: Some(outcome.unwrap_or_else(|error| {
-            let happened = error.happened();
-            Outcome::Error(operation_error(error, happened))
-        })),
-    }
+    v1::WriteOutcome { outcome: Some(outcome) }
 }
 
 /// Converts an error to its wire format. `happened` says whether the operation may have taken place. For a write, it
@@ -320,7 +256,7 @@ fn fill(keys: Vec<Bytes>, found: Vec<Result<Option<kv::Record>>>) -> Vec<v1::Bat
         let result = match found.next() {
             None => Found::NotRead(true),
             Some(Ok(None)) => Found::NotFound(true),
-            Some(Ok(Some(one))) => Found::Record(record(key, one)),
+            Some(Ok(Some(one))) => Found::Record(one.to_wire(key)),
             Some(Err(error)) => Found::Error(operation_error(error, Happened::No)),
         };
         let result = v1::BatchGetResult { result: Some(result) };
@@ -416,7 +352,7 @@ impl Scan {
         }
         let last = !page.more || self.remaining == 0;
         let records = page.records.into_iter().map(|(key, found)| {
-            let mut record = record(key, found);
+            let mut record = found.to_wire(key);
             if self.keys_only {
                 record.value = Bytes::new();
             }
@@ -510,18 +446,5 @@ mod unit {
         let Found::Error(error) = &results[0] else { panic!("{results:?}") };
         assert_eq!((error.reason.as_str(), error.code), ("UNAVAILABLE", 14));
         assert_eq!(results[1..], [Found::NotFound(true), Found::NotRead(true)]);
-    }
-
-    #[test]
-    fn mismatched_outcomes_are_internal_errors() {
-        let deleted = kv::Outcome::Deleted { existed: true, revision: 1 };
-        assert_eq!(put_outcome(deleted).unwrap_err().reason, Reason::Internal);
-        let put = kv::Outcome::Put { version: 1, revision: 1 };
-        assert_eq!(delete_outcome(put).unwrap_err().reason, Reason::Internal);
-        let failed = put_outcome(kv::Outcome::PreconditionFailed { current_version: 3 }).unwrap_err();
-        assert_eq!(
-            (failed.reason, failed.metadata["current_version"].as_str()),
-            (Reason::PreconditionFailed, "3")
-        );
     }
 }

@@ -10,7 +10,7 @@ use tonic::{Request, Response, Status};
 use super::request;
 use crate::access::Action;
 use crate::error::{Error, Reason, Result, excerpt};
-use crate::kv::{Op, Outcome, Precondition};
+use crate::kv::Write;
 use crate::limits::ORIGINAL_CALL_DEADLINE;
 use crate::node::{ClusterInfo, Consistency};
 use crate::proto::original::rush_kv_server::RushKv;
@@ -19,6 +19,7 @@ use crate::proto::original::{
     JoinRequest, JoinResponse, LeaveRequest, LeaveResponse, NodeInfo, PutRequest, PutResponse,
 };
 use crate::proto::v1;
+use crate::proto::v1::write_operation::Operation;
 use crate::service::Backend;
 use crate::service::admission::caller::{Caller, Origin};
 use crate::service::server::deadline::{Clock, Limit};
@@ -64,8 +65,8 @@ impl<N: Backend> RushKv for Service<N> {
         let PutRequest { key, value } = request.into_inner();
         let result = async {
             let put = v1::PutRequest { key: Bytes::from(key), value, ..Default::default() };
-            let write = request::put(put, &caller)?;
-            limit.write(async { self.node.write(write, limit.node).await.result }).await
+            let (write, _) = request::write(Operation::Put(put), &caller)?;
+            limit.write(async { self.node.write(write, None, limit.node).await.result }).await
         };
         let (success, error) = body(result.await);
         Ok(Response::new(PutResponse { success, error }))
@@ -91,12 +92,8 @@ impl<N: Backend> RushKv for Service<N> {
         let key = request.into_inner().key;
         let result = async {
             let key = request::key(Bytes::from(key), Action::Write, &caller)?;
-            let op = Op::Delete { key, precondition: Precondition::None };
-            match limit.write(async { self.node.write(op.into(), limit.node).await.result }).await? {
-                Outcome::Deleted { existed: false, .. } => Err(not_found()),
-                Outcome::Deleted { existed: true, .. } => Ok(()),
-                _ => Err(Error::new(Reason::Internal, "a delete returned the outcome of another operation")),
-            }
+            let delete = async { self.node.write(Write::delete(key), None, limit.node).await.result };
+            limit.write(delete).await?.existed.then_some(()).ok_or_else(not_found)
         };
         let (success, error) = body(result.await);
         Ok(Response::new(DeleteResponse { success, error }))

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use tonic::{Request, Response, Status};
 
-use super::{kv, request as validate};
+use super::request as validate;
 use crate::error::{Error, Reason, Result, to_status};
-use crate::node::{Consistency, Node, unix_ms};
+use crate::node::{Attempt, Consistency, Node, unix_ms};
 use crate::proto::v1;
 use crate::proto::v1::peer_server::Peer;
 use crate::service::admission::caller::{Caller, Origin};
@@ -78,7 +78,7 @@ impl Peer for Service {
             request.into_inner();
         let proposed = async {
             self.node.check_users_revision(users_revision)?;
-            let attempt = validate::attempt(&request_id, known_revision, &Caller::Node)?;
+            let attempt = Attempt::from_wire(&request_id, known_revision)?;
             self.node.peer_propose(&cluster_id, GroupId(group), command, attempt, limit.node).await
         };
         respond(limit.write(proposed).await.map(|answer| v1::ProposeResponse { answer }))
@@ -96,7 +96,7 @@ impl Peer for Service {
             let records = keys
                 .into_iter()
                 .zip(found)
-                .map(|(key, found)| v1::FoundRecord { record: found.map(|record| kv::record(key, record)) });
+                .map(|(key, found)| v1::FoundRecord { record: found.map(|record| record.to_wire(key)) });
             Ok(v1::ReadKeysResponse { records: records.collect() })
         };
         respond(limit.read(origin.count_records(read)).await)
@@ -113,7 +113,7 @@ impl Peer for Service {
             self.node.peer_read_range(&cluster_id, &partitions, &query, limit.node).await
         };
         respond(limit.read(read).await.map(|page| v1::ReadRangeResponse {
-            records: page.records.into_iter().map(|(key, record)| kv::record(key, record)).collect(),
+            records: page.records.into_iter().map(|(key, record)| record.to_wire(key)).collect(),
             more: page.more,
         }))
     }

@@ -26,15 +26,16 @@ use tonic::{Code, Request, Status, Streaming};
 use super::{kv, request};
 use crate::access::Action;
 use crate::error::{Error, Happened, Reason, Result, to_status};
+use crate::kv::Write;
 use crate::limits::{
     CALL_BYTES, FORWARDED_CALLS_MAX, PIPELINE_CALLS_MAX, PIPELINE_MESSAGE_BYTES_MAX,
     PIPELINES_PER_CONNECTION_MAX, STREAM_BYTES, STREAM_WINDOW,
 };
 use crate::metrics;
-use crate::node::{Routed, Write, on_behalf_of};
+use crate::node::{Attempt, Routed, on_behalf_of};
 use crate::proto::v1;
-use crate::proto::v1::pipeline_request::Call;
 use crate::proto::v1::pipeline_response::Outcome;
+use crate::proto::v1::write_operation::Operation;
 use crate::service::Backend;
 use crate::service::admission::caller::{Caller, Origin};
 use crate::service::admission::fair_share::{Grant, Resource, Share};
@@ -331,22 +332,18 @@ impl<N: Backend> Worker<N> {
             return Err(to_status(&Error::new(Reason::InvalidArgument, message)));
         }
         let before = std::mem::replace(&mut self.last_id, id);
-        let (path, bytes) = match &call {
-            Some(Call::Put(put)) => ("/rushkv.v1.Kv/Put", put.key.len() + put.value.len()),
-            Some(Call::Delete(delete)) => ("/rushkv.v1.Kv/Delete", delete.key.len()),
-            Some(Call::Touch(touch)) => ("/rushkv.v1.Kv/Touch", touch.key.len()),
-            Some(Call::Add(add)) => ("/rushkv.v1.Kv/Add", add.key.len()),
-            Some(Call::Get(get)) => ("/rushkv.v1.Kv/Get", get.key.len()),
-            None => ("", 0),
-        };
-        let path = match (self.is_forwarded, &call) {
-            (true, Some(Call::Get(_))) => "/rushkv.v1.Peer/ReadKeys",
-            (true, Some(_)) => "/rushkv.v1.Peer/Propose",
-            _ => path,
+        let call = call.map(Operation::try_from);
+        let is_read = matches!(call, Some(Err(_)));
+        let parsed = Op::of(id, call);
+        let path = match &parsed {
+            _ if self.is_forwarded && is_read => "/rushkv.v1.Peer/ReadKeys",
+            _ if self.is_forwarded => "/rushkv.v1.Peer/Propose",
+            _ if is_read => "/rushkv.v1.Kv/Get",
+            Ok(Op::Write(write, _)) => write.action.properties().path,
+            _ => "",
         };
         // Count the whole buffer that the request arrived in, because the request keeps it allocated.
-        let bytes = bytes.max(received);
-        let is_read = matches!(call, Some(Call::Get(_)));
+        let bytes = parsed.as_ref().map_or(0, Op::bytes).max(received);
         self.count_buffers(bytes);
         let counted = self.metrics.call(path);
         let limit = Clock::with_timeout_ms(timeout_ms).unary();
@@ -360,11 +357,7 @@ impl<N: Backend> Worker<N> {
             if self.is_forwarded {
                 self.node.check_users_revision(users_revision)?;
             }
-            let call = call.ok_or_else(|| {
-                let message = format!("request {id} is not a put, delete, touch, add or get");
-                Error::new(Reason::InvalidArgument, message)
-            })?;
-            Ok((Op::of(call, &self.share, &self.caller)?, grants))
+            Ok((parsed?.check(&self.share, &self.caller)?, grants))
         });
         match admitted {
             Ok((op, grants)) => {
@@ -416,30 +409,42 @@ async fn run_in_task(call: impl Future<Output = BufferedResponse> + Send + 'stat
     }
 }
 
-/// A validated call.
+/// A call of a pipeline.
 enum Op {
-    Put(Write),
-    Delete(Write),
-    Touch(Write),
-    Add(Write),
+    Write(Write, Option<Attempt>),
     Get(bytes::Bytes, crate::node::Consistency),
 }
 
 impl Op {
-    fn of(call: Call, share: &Arc<Share>, caller: &Caller) -> Result<Op> {
-        Ok(match call {
-            Call::Put(put) => Op::Put(request::put(put, caller)?),
-            Call::Delete(delete) => Op::Delete(request::delete(delete, caller)?),
-            Call::Touch(touch) => Op::Touch(request::touch(touch, caller)?),
-            Call::Add(add) => Op::Add(request::add(add, caller)?),
-            Call::Get(get) => {
-                share.check_room(Resource::Responses, 0)?;
-                // Copy the key. A slice of the request would keep the whole buffer allocated until the response is
-                // read.
-                let key = bytes::Bytes::copy_from_slice(&request::key(get.key, Action::Read, caller)?);
-                Op::Get(key, request::consistency(get.consistency)?)
+    fn of(id: u64, call: Option<Result<Operation, v1::GetRequest>>) -> Result<Op> {
+        match call {
+            Some(Ok(write)) => Write::from_wire(write).map(|(write, attempt)| Op::Write(write, attempt)),
+            // Copy the key. A slice of the request would keep the whole buffer allocated until the response is read.
+            Some(Err(get)) => {
+                Ok(Op::Get(bytes::Bytes::copy_from_slice(&get.key), request::consistency(get.consistency)?))
             }
-        })
+            None => Err(request::invalid(format!("request {id} is not a put, delete, touch, add or get"))),
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        match self {
+            Op::Write(write, _) => write.bytes(),
+            Op::Get(key, _) => key.len(),
+        }
+    }
+
+    fn check(self, share: &Arc<Share>, caller: &Caller) -> Result<Op> {
+        match self {
+            Op::Write(write, attempt) => {
+                let attempt = request::check_write(&write, attempt, caller)?;
+                Ok(Op::Write(write, attempt))
+            }
+            Op::Get(key, consistency) => {
+                share.check_room(Resource::Responses, 0)?;
+                Ok(Op::Get(request::key(key, Action::Read, caller)?, consistency))
+            }
+        }
     }
 
     async fn execute(
@@ -450,11 +455,8 @@ impl Op {
         share: &Arc<Share>,
         (id, counted): (u64, metrics::Call),
     ) -> BufferedResponse {
-        let (write, outcome): (_, fn(crate::kv::Outcome) -> Result<Outcome>) = match self {
-            Op::Put(write) => (write, |outcome| kv::put_outcome(outcome).map(Outcome::Put)),
-            Op::Delete(write) => (write, |outcome| kv::delete_outcome(outcome).map(Outcome::Delete)),
-            Op::Touch(write) => (write, |outcome| kv::touch_outcome(outcome).map(Outcome::Touch)),
-            Op::Add(write) => (write, |outcome| kv::add_outcome(outcome).map(Outcome::Add)),
+        let (write, attempt) = match self {
+            Op::Write(write, attempt) => (write, attempt),
             Op::Get(key, consistency) => {
                 let read = async {
                     Ok(match is_forwarded {
@@ -465,7 +467,7 @@ impl Op {
                 let read = limit.read(read).await;
                 let (result, leader) = split_leader(read);
                 let held = result.and_then(|found| {
-                    let record = found.map(|found| kv::record(key, found));
+                    let record = found.map(|found| found.to_wire(key));
                     let bytes =
                         size_of::<BufferedResponse>() + record.as_ref().map_or(0, v1::Record::encoded_len);
                     Ok((Outcome::Get(v1::GetResponse { record }), share.reserve(Resource::Responses, bytes)?))
@@ -481,14 +483,17 @@ impl Op {
                 };
             }
         };
+        let action = write.action.clone();
         let written = async {
             Ok(match is_forwarded {
-                true => unrouted(node.write_forwarded(write, limit.node).await),
-                false => node.write(write, limit.node).await,
+                true => unrouted(node.write_forwarded(write, attempt, limit.node).await),
+                false => node.write(write, attempt, limit.node).await,
             })
         };
         let (result, leader) = split_leader(limit.write(written).await);
-        let outcome = result.and_then(outcome).map_err(|error| (error.clone(), error.happened()));
+        let outcome = result
+            .map(|outcome| outcome.to_wire(&action).into())
+            .map_err(|error| (error.clone(), error.happened()));
         BufferedResponse::unchecked(response(id, outcome, leader, counted), share)
     }
 }

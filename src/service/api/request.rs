@@ -12,15 +12,14 @@ use rushkv_client::token::bind_request_id;
 
 use crate::access::Action;
 use crate::error::{Error, Reason, Result};
-use crate::kv::{Op, Precondition};
+use crate::kv::Write;
 use crate::limits::{
-    BATCH_OPERATIONS_MAX, KEY_BYTES_MAX, PARTITIONS_MAX, check_batch, check_key, check_size, check_touches,
-    check_value,
+    BATCH_OPERATIONS_MAX, KEY_BYTES_MAX, PARTITIONS_MAX, check_batch, check_key, check_size,
 };
 use crate::meta::Generations;
-use crate::node::{Attempt, Consistency, ScanQuery, Write, WriteBatch};
+use crate::node::{Attempt, Consistency, ScanQuery, WriteBatch};
 use crate::proto::v1;
-use crate::raft::RequestId;
+use crate::proto::v1::write_operation::Operation;
 use crate::service::admission::caller::Caller;
 use crate::types::PartitionId;
 
@@ -43,94 +42,35 @@ pub(in crate::service) fn key_to_locate(key: Bytes) -> Result<Bytes> {
     Ok(key)
 }
 
-fn value(value: Bytes) -> Result<Bytes> {
-    check_value(&value)?;
-    Ok(value)
+/// Binds a request id to the caller's user. Only the node that the client has called knows the user, so a forwarded id is
+/// not bound again.
+fn bind(attempt: Attempt, caller: &Caller) -> Attempt {
+    let id = caller.login().map_or(attempt.id, |login| bind_request_id(&attempt.id, &login.user.name));
+    Attempt { id, ..attempt }
 }
 
-fn precondition(precondition: Option<v1::Precondition>) -> Result<Precondition> {
-    use v1::precondition::Condition;
-    let Some(precondition) = precondition else { return Ok(Precondition::None) };
-    match precondition.condition {
-        None => {
-            Err(invalid("the precondition is empty; set etag or absent = true, or omit the precondition"))
-        }
-        Some(Condition::Version(0)) => {
-            Err(invalid("the precondition requires version 0, which no key has; use absent = true instead"))
-        }
-        Some(Condition::Version(version)) => Ok(Precondition::Version(version)),
-        Some(Condition::Absent(true)) => Ok(Precondition::Absent),
-        Some(Condition::Absent(false)) => {
-            Err(invalid("the precondition has absent = false; set etag, or omit the precondition"))
-        }
-        Some(Condition::CreateRevision(0)) => {
-            Err(invalid("the precondition requires create_revision 0, which no key has; use absent = true"))
-        }
-        Some(Condition::CreateRevision(revision)) => Ok(Precondition::CreateRevision(revision)),
-        Some(Condition::Etag(v1::Etag { create_revision: 0, .. } | v1::Etag { version: 0, .. })) => {
-            Err(invalid("the etag of the precondition contains 0, which no key has; use absent = true"))
-        }
-        Some(Condition::Etag(v1::Etag { create_revision, version })) => {
-            Ok(Precondition::Etag(rushkv_client::Etag { create_revision, version }))
-        }
+fn check_rights(write: &Write, caller: &Caller) -> Result<()> {
+    caller.check_key(Action::Write, &write.key)?;
+    match write.action.properties().reveals_value {
+        true => caller.check_key(Action::Read, &write.key),
+        false => Ok(()),
     }
 }
 
-/// Validates a request id, and binds it to the caller's user. Only the node that the client has called knows the user,
-/// so a forwarded id is not bound again.
-fn request_id(id: &Bytes, caller: &Caller) -> Result<Option<RequestId>> {
-    match id[..].try_into() {
-        Ok(id) => Ok(Some(caller.login().map_or(id, |login| bind_request_id(&id, &login.user.name)))),
-        Err(_) if id.is_empty() => Ok(None),
-        Err(_) => Err(invalid(format!(
-            "the request id has {} bytes; it must have {}",
-            id.len(),
-            size_of::<RequestId>()
-        ))),
-    }
+pub(in crate::service) fn write(operation: Operation, caller: &Caller) -> Result<(Write, Option<Attempt>)> {
+    let (write, attempt) = Write::from_wire(operation)?;
+    let attempt = check_write(&write, attempt, caller)?;
+    Ok((write, attempt))
 }
 
-pub(super) fn attempt(id: &Bytes, known_revision: u64, caller: &Caller) -> Result<Option<Attempt>> {
-    Ok(request_id(id, caller)?.map(|id| Attempt { id, known_revision }))
-}
-
-pub(in crate::service) fn put(request: v1::PutRequest, caller: &Caller) -> Result<Write> {
-    let op = Op::Put {
-        key: key(request.key, Action::Write, caller)?,
-        value: value(request.value)?,
-        precondition: precondition(request.precondition)?,
-        ttl_ms: request.ttl_ms,
-    };
-    Ok(Write { op, attempt: attempt(&request.request_id, request.known_revision, caller)? })
-}
-
-pub(in crate::service) fn delete(request: v1::DeleteRequest, caller: &Caller) -> Result<Write> {
-    let key = key(request.key, Action::Write, caller)?;
-    let op = Op::Delete { key, precondition: precondition(request.precondition)? };
-    if let Op::Delete { precondition: Precondition::Absent, .. } = op {
-        return Err(invalid("a delete with absent = true would do nothing; omit the precondition"));
-    }
-    Ok(Write { op, attempt: attempt(&request.request_id, request.known_revision, caller)? })
-}
-
-pub(in crate::service) fn touch(request: v1::TouchRequest, caller: &Caller) -> Result<Write> {
-    if request.ttl_ms == 0 {
-        return Err(invalid("ttl_ms is 0; set the time until the key expires, in milliseconds"));
-    }
-    let op = Op::Touch {
-        key: key(request.key, Action::Write, caller)?,
-        precondition: precondition(request.precondition)?,
-        ttl_ms: request.ttl_ms,
-    };
-    Ok(Write { op, attempt: attempt(&request.request_id, request.known_revision, caller)? })
-}
-
-/// Also checks that the caller may read the key, because the response contains the value.
-pub(in crate::service) fn add(request: v1::AddRequest, caller: &Caller) -> Result<Write> {
-    let key = key(request.key, Action::Write, caller)?;
-    caller.check_key(Action::Read, &key)?;
-    let op = Op::Add { key, precondition: precondition(request.precondition)?, delta: request.delta };
-    Ok(Write { op, attempt: attempt(&request.request_id, request.known_revision, caller)? })
+pub(super) fn check_write(
+    write: &Write,
+    attempt: Option<Attempt>,
+    caller: &Caller,
+) -> Result<Option<Attempt>> {
+    write.check()?;
+    check_rights(write, caller)?;
+    Ok(attempt.map(|attempt| bind(attempt, caller)))
 }
 
 /// Converts a consistency level from the wire format. Returns an error for an unknown level, which a newer client may
@@ -146,26 +86,20 @@ pub(in crate::service) fn consistency(number: i32) -> Result<Consistency> {
 /// Converts all operations, or returns the first error, because a batch with an invalid operation is rejected as a
 /// whole.
 pub(in crate::service) fn batch(mut request: v1::BatchWriteRequest, caller: &Caller) -> Result<WriteBatch> {
-    use v1::write_operation::Operation;
     // Only the operations count towards the size of the batch.
     let (id, known_revisions) = (take(&mut request.request_id), take(&mut request.known_revisions));
     check_batch(request.operations.len(), prost::Message::encoded_len(&request))?;
-    let op = |operation: v1::WriteOperation| {
-        let write = match operation.operation {
-            Some(Operation::Put(request)) => put(request, caller),
-            Some(Operation::Delete(request)) => delete(request, caller),
-            Some(Operation::Touch(request)) => touch(request, caller),
-            Some(Operation::Add(request)) => add(request, caller),
-            None => Err(invalid("expected a put, a delete, a touch or an add")),
-        };
-        match write? {
-            Write { op, attempt: None } => Ok(op),
-            Write { .. } => Err(invalid("only the whole batch can have a request id")),
+    let convert = |operation: v1::WriteOperation| {
+        let operation =
+            operation.operation.ok_or_else(|| invalid("expected a put, a delete, a touch or an add"))?;
+        match Write::from_wire(operation)? {
+            (write, None) => Ok(write),
+            (_, Some(_)) => Err(invalid("only the whole batch can have a request id")),
         }
     };
-    let attempts = match request_id(&id, caller)? {
+    let attempts = match Attempt::from_wire(&id, 0)?.map(|attempt| bind(attempt, caller)) {
         None => Vec::new(),
-        Some(id) if known_revisions.len() == request.operations.len() => {
+        Some(Attempt { id, .. }) if known_revisions.len() == request.operations.len() => {
             known_revisions.into_iter().map(|known_revision| Attempt { id, known_revision }).collect()
         }
         Some(_) => {
@@ -173,9 +107,13 @@ pub(in crate::service) fn batch(mut request: v1::BatchWriteRequest, caller: &Cal
         }
     };
     let numbered = request.operations.into_iter().enumerate();
-    let ops = numbered.map(|(index, operation)| op(operation).map_err(|error| at(error, "operation", index)));
-    let ops = ops.collect::<Result<Vec<Op>>>()?;
-    check_touches(ops.iter().filter(|op| matches!(op, Op::Touch { .. })).count())?;
+    let ops = numbered
+        .map(|(index, operation)| convert(operation).map_err(|error| error.in_batch("operation", index)));
+    let ops = ops.collect::<Result<Vec<Write>>>()?;
+    Write::check_batch(&ops)?;
+    for (index, write) in ops.iter().enumerate() {
+        check_rights(write, caller).map_err(|error| error.in_batch("operation", index))?;
+    }
     Ok(WriteBatch { ops, attempts })
 }
 
@@ -183,13 +121,7 @@ pub(in crate::service) fn batch_keys(keys: Vec<Bytes>, caller: &Caller) -> Resul
     check_size("the batch has", keys.len(), BATCH_OPERATIONS_MAX, "keys")?;
     let numbered = keys.into_iter().enumerate();
     let check = |one| key(one, Action::Read, caller);
-    numbered.map(|(index, one)| check(one).map_err(|error| at(error, "key", index))).collect()
-}
-
-/// Adds the position in the batch to an error.
-fn at(mut error: Error, what: &str, index: usize) -> Error {
-    error.message = format!("{what} {index} of the batch: {}", error.message);
-    error.with("index", index)
+    numbered.map(|(index, one)| check(one).map_err(|error| error.in_batch("key", index))).collect()
 }
 
 /// Returns the range that a scan requests, regardless of its page token. The caller must have the right to read all of
@@ -245,8 +177,21 @@ pub(super) fn partial_scan(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::kv::Precondition;
     use crate::limits::VALUE_BYTES_MAX;
     use v1::precondition::Condition;
+
+    fn put(request: v1::PutRequest, caller: &Caller) -> Result<Write> {
+        Ok(write(Operation::Put(request), caller)?.0)
+    }
+
+    fn delete(request: v1::DeleteRequest, caller: &Caller) -> Result<Write> {
+        Ok(write(Operation::Delete(request), caller)?.0)
+    }
+
+    fn touch(request: v1::TouchRequest, caller: &Caller) -> Result<Write> {
+        Ok(write(Operation::Touch(request), caller)?.0)
+    }
 
     fn put_of(key: usize, value: usize) -> v1::PutRequest {
         let (key, value) = (vec![b'k'; key].into(), vec![b'v'; value].into());
@@ -290,7 +235,7 @@ mod tests {
             assert_eq!(reason(on_put(bad)), Some(Reason::InvalidArgument), "{bad:?}");
             assert_eq!(reason(on_delete(bad)), Some(Reason::InvalidArgument), "{bad:?}");
         }
-        let of = |write: Write| write.op.precondition();
+        let of = |write: Write| write.precondition;
         assert_eq!(on_put(Some(Condition::Version(7))).map(of), Ok(Precondition::Version(7)));
         assert_eq!(on_put(Some(Condition::Absent(true))).map(of), Ok(Precondition::Absent));
         assert_eq!(on_delete(Some(Condition::Version(7))).map(of), Ok(Precondition::Version(7)));
@@ -307,13 +252,11 @@ mod tests {
             touch(request, &Caller::Anyone)
         };
         assert_eq!(reason(of(0)), Some(Reason::InvalidArgument));
-        let op = Op::Touch { key: "k".into(), precondition: Precondition::None, ttl_ms: 7 };
-        assert_eq!(of(7), Ok(op.into()));
+        assert_eq!(of(7), Ok(Write::new("k", crate::kv::Action::Touch { ttl_ms: 7 })));
     }
 
     #[test]
     fn a_batch_is_refused_as_a_whole_and_the_error_names_the_operation() {
-        use v1::write_operation::Operation;
         let op = |operation| v1::WriteOperation { operation };
         let of = |operations| {
             let request = v1::BatchWriteRequest { operations, ..Default::default() };
@@ -347,7 +290,7 @@ mod tests {
 
     #[test]
     fn request_ids() {
-        let of = |id: &'static [u8]| attempt(&id.into(), 7, &Caller::Anyone);
+        let of = |id: &'static [u8]| Attempt::from_wire(id, 7);
         assert_eq!(of(b""), Ok(None));
         let id = *b"0123456789abcdef";
         assert_eq!(of(b"0123456789abcdef"), Ok(Some(Attempt { id, known_revision: 7 })));
@@ -372,7 +315,7 @@ mod tests {
     #[test]
     fn request_ids_belong_to_their_user() {
         let id = Bytes::from_static(b"0123456789abcdef");
-        let of = |caller: &Caller| attempt(&id, 7, caller).unwrap().unwrap().id;
+        let of = |caller: &Caller| bind(Attempt::from_wire(&id, 7).unwrap().unwrap(), caller).id;
         let app = of(&Caller::user(&["write a*"]));
         assert_eq!(app, of(&Caller::user(&["write b*"])), "only the name matters");
         assert_eq!(app, bind_request_id(b"0123456789abcdef", "app"));
@@ -403,7 +346,6 @@ mod tests {
 
     #[test]
     fn a_user_needs_a_right_for_every_key() {
-        use v1::write_operation::Operation;
         let app = &Caller::user(&["read,write app/*", "read other/*"]);
         let write = |key: &'static str| v1::PutRequest { key: key.into(), ..put_of(1, 1) };
         let remove = |key: &'static str| v1::DeleteRequest { key: key.into(), ..Default::default() };
@@ -439,7 +381,7 @@ mod tests {
             ("out/1", Some(Reason::PermissionDenied)),
         ] {
             let request = v1::AddRequest { key: key.into(), delta: 1, ..Default::default() };
-            assert_eq!(reason(add(request, user)), expected, "{key}");
+            assert_eq!(reason(write(Operation::Add(request), user)), expected, "{key}");
         }
     }
 

@@ -4,7 +4,6 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use super::{JOIN_AND_LEAVE, run_seeds};
-use crate::kv::Outcome;
 use crate::runtime::InjectedBug;
 use crate::simulation::{
     drain, expiry, healing, healing_limits, healing_rules, moves, repetition, run, settings, simulate,
@@ -109,7 +108,7 @@ fn records_expire_in_time() {
 fn records_do_not_expire_while_all_nodes_stall() {
     for seed in 1..=2 {
         let touched = simulate(seed, None, false, expiry::stall_all());
-        assert!(matches!(touched, Outcome::Touched { existed: true, .. }), "seed {seed}: {touched:?}");
+        assert!(touched.existed, "seed {seed}: {touched:?}");
     }
 }
 

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use rushkv::Client;
-use rushkv::client::{CONNECTIONS_DEFAULT, WriteOp};
+use rushkv::client::{CONNECTIONS_DEFAULT, Write};
 use rushkv::error::{Happened, Reason, from_status};
-use rushkv::kv::{Op, Precondition, encode_command};
+use rushkv::kv::encode_command;
 use rushkv::proto::v1::cluster_client::ClusterClient;
 use rushkv::proto::v1::peer_client::PeerClient;
 use rushkv::proto::v1::{
@@ -169,7 +169,7 @@ async fn calls_go_directly_to_the_leaders() {
         // The metric counts a batch once per partition.
         let read = client.batch_get(&keys).await.unwrap();
         assert!(read.iter().all(|one| matches!(one, Ok(Some(_)))), "{read:?}");
-        let ops: Vec<WriteOp> = keys.iter().map(|key| WriteOp::put(key.clone(), "w")).collect();
+        let ops: Vec<Write> = keys.iter().map(|key| Write::put(key.clone(), "w")).collect();
         let written = client.batch_write(&ops).await.unwrap();
         assert!(written.iter().all(Result::is_ok), "{written:?}");
         let (detours, local) = (observed.detours().await - detours, observed.sum(LOCAL).await - local);
@@ -242,8 +242,7 @@ async fn calls_are_forwarded_only_once() {
     let located = cluster.locate_key(LocateKeyRequest { key: "k".into() }).await.unwrap().into_inner();
     let partition = located.partition.unwrap();
     let group = partition.id + 1;
-    let op =
-        Op::Put { key: "k".into(), value: "passed on".into(), precondition: Precondition::None, ttl_ms: 0 };
+    let op = Write::put("k", "passed on");
     let command = encode_command(&rushkv::kv::Command::Writes(vec![op]));
     let mut refusals = Vec::new();
     for (at, channel) in channels.iter().enumerate() {

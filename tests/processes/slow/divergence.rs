@@ -246,9 +246,8 @@ async fn corrupted_engine_is_rebuilt_and_receives_missing_data() {
 async fn rebuilds_engine() -> bool {
     let mut cluster = Cluster::start(3, "sled").await;
     let client = client(&cluster);
-    let puts: Vec<_> = (0..LARGE_VALUES)
-        .map(|n| rushkv::client::WriteOp::put(format!("large-{n}"), large_value(n)))
-        .collect();
+    let puts: Vec<_> =
+        (0..LARGE_VALUES).map(|n| rushkv::client::Write::put(format!("large-{n}"), large_value(n))).collect();
     for written in client.batch_write(&puts).await.unwrap() {
         written.unwrap();
     }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use rushkv::Client;
-use rushkv::client::WriteOp;
+use rushkv::client::Write;
 use rushkv::proto::v1::Agreement;
 
 use super::fault_scenarios::{replace_node, wait_for_all_voters};
@@ -138,8 +138,8 @@ async fn write_cold_data(testbed: &Testbed<'_>) {
         return;
     }
     for first in (0..COLD_KEYS).step_by(BATCH) {
-        let puts: Vec<WriteOp> =
-            (first..first + BATCH).map(|number| WriteOp::put(cold_key(number), cold_value(number))).collect();
+        let puts: Vec<Write> =
+            (first..first + BATCH).map(|number| Write::put(cold_key(number), cold_value(number))).collect();
         for written in client.batch_write(&puts).await.unwrap() {
             written.unwrap();
         }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use prost::Message as _;
 use rushkv::error::{Happened, Reason, from_status};
-use rushkv::kv::{self, Op, Precondition};
+use rushkv::kv::{self, Write};
 use rushkv::limits::{BATCH_OPERATIONS_MAX, KEY_BYTES_MAX, PARTITIONS_MAX, VALUE_BYTES_MAX};
 use rushkv::proto::v1;
 use rushkv::proto::v1::cluster_client::ClusterClient;
@@ -183,7 +183,7 @@ async fn requests_for_moved_keys_are_rejected() {
     let cluster_id = target.cluster_id().await;
     let partition = write_and_locate(&target.daemon, "k").await;
     let mut peer = PeerClient::new(target.daemon.channel());
-    let op = Op::Put { key: "k".into(), value: "2".into(), precondition: Precondition::None, ttl_ms: 0 };
+    let op = Write::put("k", "2");
     let command = kv::encode_command(&kv::Command::Writes(vec![op]));
     for other in (0..4).filter(|other| *other != partition) {
         let (cluster_id, command) = (cluster_id.clone(), command.clone());
@@ -219,14 +219,9 @@ async fn oversized_requests_are_rejected() {
     let mut target = AttackTarget::start().await;
     let cluster_id = target.cluster_id().await;
     let mut peer = PeerClient::new(target.daemon.channel());
-    let put = |key: usize, value: usize| Op::Put {
-        key: vec![b'k'; key].into(),
-        value: vec![b'v'; value].into(),
-        precondition: Precondition::None,
-        ttl_ms: 0,
-    };
-    let delete = |key: usize| Op::Delete { key: vec![b'k'; key].into(), precondition: Precondition::None };
-    let propose = |group, ops: &[Op]| v1::ProposeRequest {
+    let put = |key: usize, value: usize| Write::put(vec![b'k'; key], vec![b'v'; value]);
+    let delete = |key: usize| Write::delete(vec![b'k'; key]);
+    let propose = |group, ops: &[Write]| v1::ProposeRequest {
         cluster_id: cluster_id.clone(),
         group,
         command: kv::encode_command(&kv::Command::Writes(ops.to_vec())),

@@ -24,9 +24,7 @@ use crate::history::{self, Answer, Call, Condition, InFlight, Recorder, Report};
 use crate::terminal::Printer;
 use rushkv_client::error::{Error, Happened, Reason, Result};
 use rushkv_client::random::Random;
-use rushkv_client::{
-    Added, Deleted, Precondition, PutOptions, Record, ScanOptions, Touched, WriteOp, WriteOutcome, Written,
-};
+use rushkv_client::{Action, Outcome, Precondition, PutOptions, Record, ScanOptions, Write};
 
 /// Maximum number of calls in a history. The history is kept in memory, and needs about 100 bytes per call and key.
 pub(super) const CALLS_MAX: u64 = 10_000_000;
@@ -93,7 +91,7 @@ impl<'a> Client<'a> {
         let call = if is_get { Call::Get } else { self.random_write(at, rng) };
         let operation = self.begin(at, call);
         let began = Instant::now();
-        let result = self.send(&operation.key, call).await;
+        let result = self.send(&operation).await;
         let took = began.elapsed();
         let kind = if is_get { Kind::Get } else { Kind::Put };
         self.record(vec![(operation, result)])?;
@@ -106,18 +104,11 @@ impl<'a> Client<'a> {
         let calls: Vec<Call> = numbers.iter().map(|at| self.random_write(*at, rng)).collect();
         let operations: Vec<Operation> =
             numbers.iter().zip(&calls).map(|(at, call)| self.begin(*at, *call)).collect();
-        let ops: Vec<WriteOp> = operations.iter().filter_map(|one| self.op(one)).collect();
+        let ops: Vec<Write> = operations.iter().filter_map(|one| self.op(one)).collect();
         let began = Instant::now();
         let outcomes = self.client.batch_write(&ops).await;
         let took = began.elapsed();
-        let answered = |outcome| match outcome {
-            Ok(WriteOutcome::Put(it)) => Ok(written(it)),
-            Ok(WriteOutcome::Deleted(it)) => Ok(deleted(it)),
-            Ok(WriteOutcome::Touched(it)) => Ok(touched(it)),
-            Ok(WriteOutcome::Added(it)) => Ok(added(it)),
-            Err(error) => failed_precondition(&error).ok_or(error),
-        };
-        self.record(per_key(operations, outcomes, answered))?;
+        self.record(per_key(operations, outcomes, answer_to_write))?;
         measurements.record(Kind::Batch, took, ops.len() as u64);
         Ok(())
     }
@@ -129,7 +120,7 @@ impl<'a> Client<'a> {
         let began = Instant::now();
         let found = self.client.batch_get(&keys).await;
         let took = began.elapsed();
-        let read = per_key(operations, found, |found| found.map(|record| self.read(record.as_ref())));
+        let read = per_key(operations, found, |_, found| found.map(|record| self.read(record.as_ref())));
         self.record(read)?;
         measurements.record(Kind::BatchGet, took, keys.len() as u64);
         Ok(())
@@ -246,47 +237,31 @@ impl<'a> Client<'a> {
         u64::from(self.number) << 40 | self.puts
     }
 
-    /// Converts a write to an operation of a batch. Returns `None` for a read.
-    fn op(&self, operation: &Operation) -> Option<WriteOp> {
-        let key = operation.key.clone().into();
-        match operation.call {
-            Call::Get => None,
+    /// Returns `None` for a read.
+    fn op(&self, operation: &Operation) -> Option<Write> {
+        let key = operation.key.clone();
+        Some(match operation.call {
+            Call::Get => return None,
             Call::Put { value, condition } => {
-                let (value, precondition) = (self.value(value), precondition(condition));
-                Some(WriteOp::Put { key, value, precondition, ttl: None })
+                Write::put(key, self.value(value)).only_if(precondition(condition))
             }
-            Call::PutExpiring { value, .. } => {
-                let (value, precondition) = (self.value(value), Precondition::None);
-                Some(WriteOp::Put { key, value, precondition, ttl: Some(TTL) })
-            }
-            Call::Touch { .. } => Some(WriteOp::Touch { key, precondition: Precondition::None, ttl: TTL }),
-            Call::Delete { condition } => {
-                Some(WriteOp::Delete { key, precondition: precondition(condition) })
-            }
-            Call::Add { delta } => {
-                Some(WriteOp::Add { key, precondition: Precondition::None, delta: delta.cast_signed() })
-            }
-        }
+            Call::PutExpiring { value, .. } => Write::put_with(
+                key,
+                self.value(value),
+                PutOptions { ttl: Some(TTL), ..PutOptions::default() },
+            ),
+            Call::Touch { .. } => Write::touch(key, TTL),
+            Call::Delete { condition } => Write::delete(key).only_if(precondition(condition)),
+            Call::Add { delta } => Write::new(key, Action::Add { delta: delta.cast_signed() }),
+        })
     }
 
-    /// Sends a call on one key. A failed precondition is a valid response.
-    async fn send(&self, key: &str, call: Call) -> Result<Answer> {
-        let client = self.client;
-        let key = key.to_string();
-        let answer = match call {
-            Call::Get => client.get(key).await.map(|record| self.read(record.as_ref())),
-            Call::Put { value, condition } => {
-                client.put_if(key, self.value(value), precondition(condition)).await.map(written)
-            }
-            Call::Delete { condition } => client.delete_if(key, precondition(condition)).await.map(deleted),
-            Call::PutExpiring { value, .. } => {
-                let options = PutOptions { ttl: Some(TTL), ..PutOptions::default() };
-                client.put_with(key, self.value(value), options).await.map(written)
-            }
-            Call::Touch { .. } => client.touch(key, TTL).await.map(touched),
-            Call::Add { delta } => client.add(key, delta.cast_signed()).await.map(added),
-        };
-        answer.or_else(|error| failed_precondition(&error).ok_or(error))
+    /// Sends a call on one key.
+    async fn send(&self, operation: &Operation) -> Result<Answer> {
+        match self.op(operation) {
+            Some(write) => answer_to_write(operation.call, self.client.write(write).await),
+            None => self.client.get(operation.key.clone()).await.map(|record| self.read(record.as_ref())),
+        }
     }
 
     fn read(&self, record: Option<&Record>) -> Answer {
@@ -329,28 +304,32 @@ struct Operation {
 fn per_key<T>(
     operations: Vec<Operation>,
     outcomes: Result<Vec<Result<T>>>,
-    answer: impl Fn(Result<T>) -> Result<Answer>,
+    answer: impl Fn(Call, Result<T>) -> Result<Answer>,
 ) -> Vec<(Operation, Result<Answer>)> {
     match outcomes {
-        Ok(outcomes) => operations.into_iter().zip(outcomes.into_iter().map(answer)).collect(),
+        Ok(outcomes) => {
+            let answered = |(one, outcome): (Operation, _)| {
+                let answer = answer(one.call, outcome);
+                (one, answer)
+            };
+            operations.into_iter().zip(outcomes).map(answered).collect()
+        }
         Err(error) => operations.into_iter().map(|one| (one, Err(error.clone()))).collect(),
     }
 }
 
-fn written(it: Written) -> Answer {
-    Answer::Written { version: it.version, revision: it.revision }
-}
-
-fn deleted(it: Deleted) -> Answer {
-    Answer::Deleted { existed: it.existed, revision: it.revision }
-}
-
-fn touched(it: Touched) -> Answer {
-    Answer::Touched { existed: it.existed, revision: it.revision }
-}
-
-fn added(it: Added) -> Answer {
-    Answer::Added { value: it.value.cast_unsigned(), version: it.version, revision: it.revision }
+/// A failed precondition is a valid response.
+fn answer_to_write(call: Call, outcome: Result<Outcome>) -> Result<Answer> {
+    let Outcome { revision, existed, version, sum } = match outcome {
+        Ok(outcome) => outcome,
+        Err(error) => return failed_precondition(&error).ok_or(error),
+    };
+    Ok(match (call, sum) {
+        (Call::Delete { .. }, _) => Answer::Deleted { existed, revision },
+        (Call::Touch { .. }, _) => Answer::Touched { existed, revision },
+        (_, Some(sum)) => Answer::Added { value: sum.cast_unsigned(), version, revision },
+        (_, None) => Answer::Written { version, revision },
+    })
 }
 
 fn precondition(condition: Condition) -> Precondition {

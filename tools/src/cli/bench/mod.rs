@@ -30,7 +30,7 @@ use report::{Kind, Measurements};
 use rushkv_client::error::{Error, Happened, Reason};
 use rushkv_client::limits::{BATCH_OPERATIONS_MAX, MESSAGE_BYTES_MAX};
 use rushkv_client::random::Random;
-use rushkv_client::{Client, ScanOptions, WriteOp};
+use rushkv_client::{Client, ScanOptions, Write};
 
 /// How long a client pauses after a failed call. Without this pause, clients would run in a busy loop while a server is
 /// down.
@@ -66,11 +66,11 @@ pub(super) async fn run(session: &mut Session, args: Bench) -> Outcome {
     if args.check {
         // The check assumes that no key exists at the start.
         if args.reuse {
-            write_all_keys(&client, &args, 1, |_, key| WriteOp::delete(key)).await?;
+            write_all_keys(&client, &args, 1, |_, key| Write::delete(key)).await?;
         }
     } else if matches!(args.workload, Workload::Get | Workload::Mixed | Workload::Scan) {
         printer.message(&format!("writing {} keys for the reads", args.keys));
-        write_all_keys(&client, &args, 1, |number, key| WriteOp::put(key, values.pick(number))).await?;
+        write_all_keys(&client, &args, 1, |number, key| Write::put(key, values.pick(number))).await?;
     }
     let shared = Arc::new(Shared {
         client: client.clone(),
@@ -100,8 +100,7 @@ pub(super) async fn run(session: &mut Session, args: Bench) -> Outcome {
     let mut keys_left = None;
     if !args.keep {
         printer.progress("deleting the keys");
-        let deletion =
-            write_all_keys(&client, &args, DELETE_ATTEMPTS_MAX, |_, key| WriteOp::delete(key)).await;
+        let deletion = write_all_keys(&client, &args, DELETE_ATTEMPTS_MAX, |_, key| Write::delete(key)).await;
         printer.progress("");
         if let Err(fault) = deletion {
             let Settings { args: Bench { prefix, .. }, keys, .. } = &args;
@@ -337,8 +336,8 @@ async fn batch(
     measurements: &mut Measurements,
 ) -> rushkv_client::error::Result<()> {
     let numbers = spread(rng.below(shared.keys), shared.records, shared.keys);
-    let put = |number| WriteOp::put(key(&shared.prefix, number), shared.values.pick(rng.next_u64()));
-    let puts: Vec<WriteOp> = numbers.map(put).collect();
+    let put = |number| Write::put(key(&shared.prefix, number), shared.values.pick(rng.next_u64()));
+    let puts: Vec<Write> = numbers.map(put).collect();
     let started = Instant::now();
     for outcome in shared.client.batch_write(&puts).await? {
         outcome?;
@@ -405,7 +404,7 @@ async fn write_all_keys(
     client: &Client,
     args: &Settings,
     attempts_max: usize,
-    op: impl Fn(u64, String) -> WriteOp,
+    op: impl Fn(u64, String) -> Write,
 ) -> Result<(), Fault> {
     // Limit the size of a batch to about 1 MiB.
     let batch = (1024 * 1024 / (args.value_size + args.prefix.len() as u64 + 64)).clamp(1, 1000);
@@ -413,7 +412,7 @@ async fn write_all_keys(
     stream::iter(starts)
         .map(|start| {
             let keys = start..(start + batch).min(args.keys);
-            let ops: Vec<WriteOp> = keys.map(|number| op(number, key(&args.prefix, number))).collect();
+            let ops: Vec<Write> = keys.map(|number| op(number, key(&args.prefix, number))).collect();
             async move {
                 let mut attempts = 1;
                 loop {

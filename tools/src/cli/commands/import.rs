@@ -29,7 +29,7 @@ use crate::terminal::text::{rounded, unix_ms};
 use crate::terminal::{Fault, Format, Outcome};
 use rushkv_client::backoff::Backoff;
 use rushkv_client::error::{Error, Happened, Reason};
-use rushkv_client::{Client, Precondition, WriteOp, input};
+use rushkv_client::{Client, PutOptions, Write, input};
 
 /// A batch is sent when it reaches this size in bytes, even if it could contain more keys.
 const BATCH_BYTES: usize = 1024 * 1024;
@@ -45,7 +45,7 @@ const PAUSE_FIRST: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 struct Batch {
-    ops: Vec<WriteOp>,
+    ops: Vec<Write>,
     /// The line number of each operation.
     lines: Vec<u64>,
     bytes: usize,
@@ -325,8 +325,8 @@ impl Reader {
             let ttl = ttl.map(|ttl| ttl.saturating_sub(age.unwrap_or_default()));
             let has_expired = age.is_some() && ttl == Some(Duration::ZERO);
             if !has_expired {
-                let op = WriteOp::Put { key, value, precondition: Precondition::None, ttl };
-                rushkv_client::check(&op).map_err(|error| self.lines.invalid(&error.message))?;
+                let op = Write::put_with(key, value, PutOptions { ttl, ..PutOptions::default() });
+                op.check().map_err(|error| self.lines.invalid(&error.message))?;
                 if !self.add(op, self.lines.end.lines) {
                     return Ok(());
                 }
@@ -343,9 +343,9 @@ impl Reader {
 
     /// Adds an operation to the batch of its lane, and sends the batch if it is full. Returns false if the lane has
     /// failed.
-    fn add(&mut self, op: WriteOp, line: u64) -> bool {
-        let lane = (xxh3_64(op.key()) % self.senders.len() as u64) as usize;
-        let bytes = op.key().len() + if let WriteOp::Put { value, .. } = &op { value.len() } else { 0 };
+    fn add(&mut self, op: Write, line: u64) -> bool {
+        let lane = (xxh3_64(&op.key) % self.senders.len() as u64) as usize;
+        let bytes = op.bytes();
         if self.batches[lane].as_ref().is_some_and(|batch| batch.bytes + bytes > BATCH_BYTES)
             && !self.send(lane)
         {

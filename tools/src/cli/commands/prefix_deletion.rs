@@ -3,7 +3,7 @@
 //! Each key is deleted with the ETag from the count, so that a value that was written later is kept. The keys may not fit
 //! into memory, so they are stored in a temporary file.
 
-use std::io::{self, BufReader, BufWriter, Read, Seek as _, Write};
+use std::io::{self, BufReader, BufWriter, Read, Seek as _, Write as _};
 
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
@@ -14,7 +14,7 @@ use crate::cli::Session;
 use crate::terminal::text::escape;
 use crate::terminal::{Fault, Format, Outcome};
 use rushkv_client::error::{Error, Reason};
-use rushkv_client::{Client, Etag, Precondition, Record, ScanOptions, WriteOp};
+use rushkv_client::{Client, Etag, Precondition, Record, ScanOptions, Write};
 
 /// Number of keys per batch. Even with keys of maximum length, a batch fits into a message.
 const BATCH_KEYS: u64 = 500;
@@ -90,23 +90,20 @@ impl Count {
     }
 }
 
-fn write_key(file: &mut impl Write, record: &Record) -> io::Result<()> {
+fn write_key(file: &mut impl io::Write, record: &Record) -> io::Result<()> {
     let numbers = [record.create_revision, record.version, record.key.len() as u64];
     file.write_all(numbers.map(u64::to_le_bytes).as_flattened())?;
     file.write_all(&record.key)
 }
 
 /// Reads what [`write_key`] has written.
-fn read_delete(file: &mut impl Read) -> io::Result<WriteOp> {
+fn read_delete(file: &mut impl Read) -> io::Result<Write> {
     let mut numbers = [[0; 8]; 3];
     file.read_exact(numbers.as_flattened_mut())?;
     let [create_revision, version, length] = numbers.map(u64::from_le_bytes);
     let mut key = vec![0; length as usize];
     file.read_exact(&mut key)?;
-    Ok(WriteOp::Delete {
-        key: key.into(),
-        precondition: Precondition::Etag(Etag { create_revision, version }),
-    })
+    Ok(Write::delete(key).only_if(Precondition::Etag(Etag { create_revision, version })))
 }
 
 fn file_fault(error: io::Error) -> Fault {

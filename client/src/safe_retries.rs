@@ -8,16 +8,19 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 
-use super::call::{Caller, Kind, Pipelined, UNREACHED, backoff, divide_deadline, limit_attempt, may_retry};
+use super::call::{Caller, Kind, UNREACHED, backoff, divide_deadline, limit_attempt, may_retry, mismatched};
+use super::kv_client;
 use crate::backoff::{Backoff, jittered};
 use crate::error::{Error, Reason, Result};
 use crate::proto::v1;
+use crate::proto::v1::write_operation::Operation;
+use crate::proto::v1::write_outcome::Outcome as WriteResponse;
 use crate::rpc::{GatedChannel, KnownRevision};
+use crate::write::{Attempt, Outcome, Write};
 use crate::{hex, partitioning};
 
 /// Number of rejected attempts that are repeated without a pause.
@@ -37,9 +40,9 @@ impl RequestIds {
         Ok(RequestIds { client: number(&random[..8]), next: AtomicU64::new(number(&random[8..16])) })
     }
 
-    pub fn next(&self) -> Bytes {
+    pub fn next(&self) -> [u8; 16] {
         let id = u128::from(self.client) << 64 | u128::from(self.next.fetch_add(1, Ordering::Relaxed));
-        Bytes::copy_from_slice(&id.to_le_bytes())
+        id.to_le_bytes()
     }
 }
 
@@ -163,58 +166,22 @@ impl Progress {
     }
 }
 
-/// A write to one key.
-pub(super) trait Write: Pipelined {
-    fn key(&self) -> &Bytes;
-    fn set_request_id(&mut self, id: Bytes);
-    fn set_known_revision(&mut self, revision: u64);
-    fn revision(answer: &Self::Answer) -> u64;
-}
-
-macro_rules! writes {
-    ($($request:ident),*) => {
-        $(impl Write for v1::$request {
-            fn key(&self) -> &Bytes {
-                &self.key
-            }
-
-            fn set_request_id(&mut self, id: Bytes) {
-                self.request_id = id;
-            }
-
-            fn set_known_revision(&mut self, revision: u64) {
-                self.known_revision = revision;
-            }
-
-            fn revision(answer: &Self::Answer) -> u64 {
-                answer.revision
-            }
-        })*
-    };
-}
-
-writes!(PutRequest, DeleteRequest, TouchRequest, AddRequest);
-
 impl Caller<'_> {
     /// Writes one key. Repeats attempts until the deadline, as long as the write is certain to take effect only once.
-    pub(super) async fn write<M, S, F>(self, mut message: M, deadline: Instant, send: S) -> Result<M::Answer>
-    where
-        M: Write,
-        S: Fn(GatedChannel, Request<M>) -> F,
-        F: Future<Output = Result<Response<M::Answer>, Status>>,
-    {
+    pub(super) async fn write(self, write: Write, deadline: Instant) -> Result<Outcome> {
         let revisions = &self.inner.revisions;
-        let hash = partitioning::hash(message.key());
-        message.set_request_id(self.inner.request_ids.next());
+        let hash = partitioning::hash(&write.key);
         let mut progress = Progress::new(revisions.of(hash));
+        let mut message = (write, Attempt { id: self.inner.request_ids.next(), known_revision: 0 });
         let mut backoff = backoff();
         loop {
-            message.set_known_revision(progress.known_revision);
+            message.1.known_revision = progress.known_revision;
             let until = limit_attempt(self.attempt_deadline(&progress, deadline), deadline);
-            let error = match self.call_leader(Kind::Write, hash, &message, until, &send).await {
-                Ok(answer) => {
-                    revisions.advance(hash, M::revision(&answer));
-                    return Ok(answer);
+            let error = match self.call_leader(Kind::Write, hash, &message, until, &send_write).await {
+                Ok(response) => {
+                    let outcome = Outcome::from_wire(&response, &message.0.action).ok_or_else(mismatched)?;
+                    revisions.advance(hash, outcome.revision);
+                    return Ok(outcome);
                 }
                 Err(error) => error,
             };
@@ -235,6 +202,21 @@ impl Caller<'_> {
             false => deadline,
         }
     }
+}
+
+/// Sends a write as a call of its own.
+async fn send_write(
+    channel: GatedChannel,
+    request: Request<(Write, Attempt)>,
+) -> Result<Response<WriteResponse>, Status> {
+    let (metadata, extensions, (write, attempt)) = request.into_parts();
+    let (mut kv, request) = (kv_client(channel), Request::from_parts(metadata, extensions, ()));
+    Ok(match write.to_wire(Some(attempt)) {
+        Operation::Put(it) => kv.put(request.map(|()| it)).await?.map(WriteResponse::Put),
+        Operation::Delete(it) => kv.delete(request.map(|()| it)).await?.map(WriteResponse::Delete),
+        Operation::Touch(it) => kv.touch(request.map(|()| it)).await?.map(WriteResponse::Touch),
+        Operation::Add(it) => kv.add(request.map(|()| it)).await?.map(WriteResponse::Add),
+    })
 }
 
 /// Pauses before the next attempt. Returns false if a retry is not allowed, or if there is no time for one.
@@ -336,7 +318,6 @@ mod tests {
     fn request_ids_are_unique() {
         let (one, other) = (RequestIds::new().unwrap(), RequestIds::new().unwrap());
         let ids = [one.next(), one.next(), other.next()];
-        assert!(ids.iter().all(|id| id.len() == 16));
         assert!(ids[0] != ids[1] && ids[0] != ids[2]);
     }
 }

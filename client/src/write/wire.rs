@@ -1,0 +1,207 @@
+//! Converts writes and their outcomes to and from gRPC messages, for the client and the server. The messages of a batch
+//! are the common form: those of single calls and of pipelines only wrap them differently.
+
+use bytes::Bytes;
+
+use super::{Action, Attempt, Outcome, Write};
+use crate::error::{Error, Reason, Result};
+use crate::proto::v1;
+use crate::proto::v1::pipeline_request::Call;
+use crate::proto::v1::pipeline_response::Outcome as PipelineOutcome;
+use crate::proto::v1::precondition::Condition;
+use crate::proto::v1::write_operation::Operation;
+use crate::proto::v1::write_outcome::Outcome as Response;
+use crate::{Etag, Precondition};
+
+fn invalid<T>(message: impl Into<String>) -> Result<T> {
+    Err(Error::new(Reason::InvalidArgument, message))
+}
+
+#[doc(hidden)]
+impl Write {
+    pub fn to_wire(&self, attempt: Option<Attempt>) -> Operation {
+        let (key, precondition) = (self.key.clone(), precondition_to_wire(self.precondition));
+        let (request_id, known_revision) = Attempt::to_wire(attempt);
+        match self.action.clone() {
+            Action::Put { value, ttl_ms } => {
+                let ttl_ms = ttl_ms.unwrap_or(0);
+                Operation::Put(v1::PutRequest {
+                    key,
+                    value,
+                    precondition,
+                    ttl_ms,
+                    request_id,
+                    known_revision,
+                })
+            }
+            Action::Delete => {
+                Operation::Delete(v1::DeleteRequest { key, precondition, request_id, known_revision })
+            }
+            Action::Touch { ttl_ms } => {
+                Operation::Touch(v1::TouchRequest { key, ttl_ms, precondition, request_id, known_revision })
+            }
+            Action::Add { delta } => {
+                Operation::Add(v1::AddRequest { key, delta, precondition, request_id, known_revision })
+            }
+        }
+    }
+
+    /// Converts a message. The result still has to be [checked](Write::check).
+    pub fn from_wire(operation: Operation) -> Result<(Write, Option<Attempt>)> {
+        let (action, key, precondition, request_id, known_revision) = match operation {
+            Operation::Put(v1::PutRequest {
+                key,
+                value,
+                precondition,
+                ttl_ms,
+                request_id,
+                known_revision,
+            }) => {
+                let ttl_ms = (ttl_ms > 0).then_some(ttl_ms);
+                (Action::Put { value, ttl_ms }, key, precondition, request_id, known_revision)
+            }
+            Operation::Delete(v1::DeleteRequest { key, precondition, request_id, known_revision }) => {
+                (Action::Delete, key, precondition, request_id, known_revision)
+            }
+            Operation::Touch(v1::TouchRequest { key, ttl_ms, precondition, request_id, known_revision }) => {
+                (Action::Touch { ttl_ms }, key, precondition, request_id, known_revision)
+            }
+            Operation::Add(v1::AddRequest { key, delta, precondition, request_id, known_revision }) => {
+                (Action::Add { delta }, key, precondition, request_id, known_revision)
+            }
+        };
+        let write = Write { key, precondition: precondition_from_wire(precondition)?, action };
+        Ok((write, Attempt::from_wire(&request_id, known_revision)?))
+    }
+}
+
+impl Attempt {
+    /// Returns the fields `request_id` and `known_revision`.
+    pub fn to_wire(attempt: Option<Attempt>) -> (Bytes, u64) {
+        attempt.map_or((Bytes::new(), 0), |it| (Bytes::copy_from_slice(&it.id), it.known_revision))
+    }
+
+    /// Returns `None` if the request id is empty.
+    pub fn from_wire(request_id: &[u8], known_revision: u64) -> Result<Option<Attempt>> {
+        match request_id.try_into() {
+            Ok(id) => Ok(Some(Attempt { id, known_revision })),
+            Err(_) if request_id.is_empty() => Ok(None),
+            Err(_) => invalid(format!("the request id has {} bytes; it must have 16", request_id.len())),
+        }
+    }
+}
+
+fn precondition_to_wire(precondition: Precondition) -> Option<v1::Precondition> {
+    let condition = match precondition {
+        Precondition::None => return None,
+        Precondition::Version(version) => Condition::Version(version),
+        Precondition::Absent => Condition::Absent(true),
+        Precondition::CreateRevision(revision) => Condition::CreateRevision(revision),
+        Precondition::Etag(Etag { create_revision, version }) => {
+            Condition::Etag(v1::Etag { create_revision, version })
+        }
+    };
+    Some(v1::Precondition { condition: Some(condition) })
+}
+
+fn precondition_from_wire(precondition: Option<v1::Precondition>) -> Result<Precondition> {
+    let Some(precondition) = precondition else { return Ok(Precondition::None) };
+    match precondition.condition {
+        None => invalid("the precondition is empty; set etag or absent = true, or omit the precondition"),
+        Some(Condition::Absent(false)) => {
+            invalid("the precondition has absent = false; set etag, or omit the precondition")
+        }
+        Some(Condition::Absent(true)) => Ok(Precondition::Absent),
+        Some(Condition::Version(version)) => Ok(Precondition::Version(version)),
+        Some(Condition::CreateRevision(revision)) => Ok(Precondition::CreateRevision(revision)),
+        Some(Condition::Etag(v1::Etag { create_revision, version })) => {
+            Ok(Precondition::Etag(Etag { create_revision, version }))
+        }
+    }
+}
+
+#[doc(hidden)]
+impl Outcome {
+    /// Returns the response to a write with this action.
+    pub fn to_wire(self, action: &Action) -> Response {
+        let Outcome { revision, existed, version, sum } = self;
+        match action {
+            Action::Put { .. } => Response::Put(v1::PutResponse { version, revision }),
+            Action::Delete => Response::Delete(v1::DeleteResponse { existed, revision }),
+            Action::Touch { .. } => Response::Touch(v1::TouchResponse { existed, revision }),
+            Action::Add { .. } => {
+                Response::Add(v1::AddResponse { value: sum.unwrap_or(0), version, revision })
+            }
+        }
+    }
+
+    /// Converts the response to a write with this action. Returns `None` for an error, or the response to another action.
+    pub fn from_wire(response: &Response, action: &Action) -> Option<Outcome> {
+        let with_value = |version, revision, sum| Outcome { revision, existed: version > 1, version, sum };
+        let outcome = match *response {
+            Response::Put(v1::PutResponse { version, revision }) => with_value(version, revision, None),
+            Response::Delete(v1::DeleteResponse { existed, revision })
+            | Response::Touch(v1::TouchResponse { existed, revision }) => {
+                Outcome { revision, existed, ..Outcome::default() }
+            }
+            Response::Add(v1::AddResponse { value, version, revision }) => {
+                with_value(version, revision, Some(value))
+            }
+            Response::Error(_) => return None,
+        };
+        (outcome.to_wire(action) == *response).then_some(outcome)
+    }
+}
+
+impl From<Operation> for Call {
+    fn from(operation: Operation) -> Call {
+        match operation {
+            Operation::Put(request) => Call::Put(request),
+            Operation::Delete(request) => Call::Delete(request),
+            Operation::Touch(request) => Call::Touch(request),
+            Operation::Add(request) => Call::Add(request),
+        }
+    }
+}
+
+impl TryFrom<Call> for Operation {
+    /// The only call that is not a write.
+    type Error = v1::GetRequest;
+
+    fn try_from(call: Call) -> Result<Operation, v1::GetRequest> {
+        match call {
+            Call::Put(request) => Ok(Operation::Put(request)),
+            Call::Delete(request) => Ok(Operation::Delete(request)),
+            Call::Touch(request) => Ok(Operation::Touch(request)),
+            Call::Add(request) => Ok(Operation::Add(request)),
+            Call::Get(request) => Err(request),
+        }
+    }
+}
+
+impl From<Response> for PipelineOutcome {
+    fn from(response: Response) -> PipelineOutcome {
+        match response {
+            Response::Put(response) => PipelineOutcome::Put(response),
+            Response::Delete(response) => PipelineOutcome::Delete(response),
+            Response::Touch(response) => PipelineOutcome::Touch(response),
+            Response::Add(response) => PipelineOutcome::Add(response),
+            Response::Error(error) => PipelineOutcome::Error(error),
+        }
+    }
+}
+
+impl PipelineOutcome {
+    /// Returns `None` unless this is the response to a write.
+    #[doc(hidden)]
+    pub fn of_write(self) -> Option<Response> {
+        match self {
+            PipelineOutcome::Put(response) => Some(Response::Put(response)),
+            PipelineOutcome::Delete(response) => Some(Response::Delete(response)),
+            PipelineOutcome::Touch(response) => Some(Response::Touch(response)),
+            PipelineOutcome::Add(response) => Some(Response::Add(response)),
+            PipelineOutcome::Error(error) => Some(Response::Error(error)),
+            PipelineOutcome::Get(_) | PipelineOutcome::Closed(_) => None,
+        }
+    }
+}
