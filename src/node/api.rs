@@ -42,6 +42,24 @@ pub struct Routed<T> {
     pub leader: Option<Leader>,
 }
 
+impl<T> From<Result<T>> for Routed<T> {
+    fn from(result: Result<T>) -> Routed<T> {
+        Routed { result, leader: None }
+    }
+}
+
+impl<T> Routed<T> {
+    /// Converts a successful result, and keeps the hint.
+    pub fn and_then<U>(self, convert: impl FnOnce(T) -> Result<U>) -> Routed<U> {
+        Routed { result: self.result.and_then(convert), leader: self.leader }
+    }
+
+    /// Like [`Routed::and_then`], for a conversion that can't fail.
+    pub fn map<U>(self, convert: impl FnOnce(T) -> U) -> Routed<U> {
+        self.and_then(|value| Ok(convert(value)))
+    }
+}
+
 /// The results of a batch, with a leader hint for its first key.
 #[derive(Debug)]
 pub struct RoutedBatch<T> {

@@ -12,7 +12,8 @@ use crate::limits::{BATCH_OPERATIONS_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::proto::v1;
 use crate::proto::v1::write_operation::Operation;
 use crate::service::admission::caller::Caller;
-use crate::service::api::page::Range;
+use crate::service::entry::page_token::Range;
+use crate::service::entry::{self, Request as _};
 use crate::service::server::deadline::Clock;
 
 fn within_limits(op: &Write) {
@@ -32,23 +33,23 @@ pub fn run(input: &[u8]) -> bool {
     let caller = &Caller::Anyone;
     match kind % 6 {
         0 => {
-            let put = v1::PutRequest::decode(bytes)
-                .ok()
-                .and_then(|put| accepted(request::write(Operation::Put(put), caller)));
+            let put = v1::PutRequest::decode(bytes).ok().and_then(|put| {
+                accepted(Write::from_wire(Operation::Put(put)).and_then(|write| write.check(caller)))
+            });
             put.iter().for_each(|write| within_limits(&write.0));
             put.is_some()
         }
         1 => {
-            let delete = v1::DeleteRequest::decode(bytes)
-                .ok()
-                .and_then(|one| accepted(request::write(Operation::Delete(one), caller)));
+            let delete = v1::DeleteRequest::decode(bytes).ok().and_then(|one| {
+                accepted(Write::from_wire(Operation::Delete(one)).and_then(|write| write.check(caller)))
+            });
             delete.iter().for_each(|write| within_limits(&write.0));
             delete.is_some()
         }
         2 => {
             let batch = v1::BatchWriteRequest::decode(bytes)
                 .ok()
-                .and_then(|all| accepted(request::batch(all, caller)));
+                .and_then(|all| accepted(request::batch(all).and_then(|batch| batch.check(caller))));
             assert!(batch.as_ref().is_none_or(|batch| batch.ops.len() <= BATCH_OPERATIONS_MAX));
             batch.iter().flat_map(|batch| &batch.ops).for_each(within_limits);
             batch.is_some()
@@ -56,13 +57,14 @@ pub fn run(input: &[u8]) -> bool {
         3 => {
             let Ok(request_message) = v1::BatchGetRequest::decode(bytes) else { return false };
             accepted(request::consistency(request_message.consistency));
-            let keys = accepted(request::batch_keys(request_message.keys, caller));
+            let keys =
+                accepted(entry::check_keys(&request_message.keys, caller).map(|()| request_message.keys));
             assert!(keys.iter().flatten().all(|key| (1..=KEY_BYTES_MAX).contains(&key.len())));
             keys.is_some()
         }
         4 => {
             let Ok(request_message) = v1::ScanRequest::decode(bytes) else { return false };
-            accepted(request::range(&request_message, caller))
+            accepted(entry::scan::range(&request_message, caller))
                 .is_some_and(|range| scan(&range, &request_message.page_token))
         }
         _ => {

@@ -10,6 +10,7 @@
 mod admission;
 mod api;
 mod backend;
+mod entry;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
 pub mod server;

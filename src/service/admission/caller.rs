@@ -44,6 +44,8 @@ pub(in crate::service) struct Origin {
     /// The share of the caller on this connection.
     pub share: Arc<Share>,
     pub grants: Arc<CallGrants>,
+    /// Whether another node has forwarded the call. It is not forwarded again.
+    pub is_forwarded: bool,
 }
 
 impl Origin {

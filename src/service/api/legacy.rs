@@ -7,8 +7,6 @@ use bytes::Bytes;
 use rushkv_client::address::HostPort;
 use tonic::{Request, Response, Status};
 
-use super::request;
-use crate::access::Action;
 use crate::error::{Error, Reason, Result, excerpt};
 use crate::kv::Write;
 use crate::limits::ORIGINAL_CALL_DEADLINE;
@@ -18,10 +16,9 @@ use crate::proto::original::{
     ClusterInfoRequest, ClusterInfoResponse, DeleteRequest, DeleteResponse, GetRequest, GetResponse,
     JoinRequest, JoinResponse, LeaveRequest, LeaveResponse, NodeInfo, PutRequest, PutResponse,
 };
-use crate::proto::v1;
-use crate::proto::v1::write_operation::Operation;
 use crate::service::Backend;
-use crate::service::admission::caller::{Caller, Origin};
+use crate::service::admission::caller::Origin;
+use crate::service::entry::{self, Api, Get};
 use crate::service::server::deadline::{Clock, Limit};
 
 /// The original server's error text. The original clients compare errors with this text.
@@ -29,12 +26,21 @@ const KEY_NOT_FOUND: &str = "key not found";
 
 #[derive(Debug)]
 pub(in crate::service) struct Service<N> {
-    node: Arc<N>,
+    api: Api<N>,
 }
 
-impl<N> Service<N> {
+impl<N: Backend> Service<N> {
     pub fn new(node: Arc<N>) -> Service<N> {
-        Service { node }
+        Service { api: Api { node } }
+    }
+
+    async fn execute<M, R: entry::Request>(
+        &self,
+        request: Request<M>,
+        convert: fn(M) -> R,
+    ) -> Result<R::Response> {
+        let (limit, origin) = (limit(&request), Origin::of(&request).clone());
+        self.api.execute(&origin, convert(request.into_inner()), limit).await.result
     }
 }
 
@@ -61,41 +67,23 @@ fn not_found() -> Error {
 #[tonic::async_trait]
 impl<N: Backend> RushKv for Service<N> {
     async fn put(&self, request: Request<PutRequest>) -> RpcResult<PutResponse> {
-        let (limit, caller) = (limit(&request), Caller::of(&request));
-        let PutRequest { key, value } = request.into_inner();
-        let result = async {
-            let put = v1::PutRequest { key: Bytes::from(key), value, ..Default::default() };
-            let (write, _) = request::write(Operation::Put(put), &caller)?;
-            limit.write(async { self.node.write(write, None, limit.node).await.result }).await
-        };
-        let (success, error) = body(result.await);
+        let put = |put: PutRequest| (Write::put(put.key, put.value), None);
+        let (success, error) = body(self.execute(request, put).await);
         Ok(Response::new(PutResponse { success, error }))
     }
 
     async fn get(&self, request: Request<GetRequest>) -> RpcResult<GetResponse> {
-        let (limit, caller) = (limit(&request), Caller::of(&request));
-        let key = request.into_inner().key;
-        let result = async {
-            let key = request::key(Bytes::from(key), Action::Read, &caller)?;
-            let read = async { self.node.get(key, Consistency::Linearizable, limit.node).await.result };
-            let found = limit.read(read).await?;
-            found.map(|record| record.value).ok_or_else(not_found)
-        };
-        Ok(Response::new(match result.await {
+        let found = self.execute(request, |get| Get(get.key.into(), Consistency::Linearizable)).await;
+        Ok(Response::new(match found.and_then(|found| Ok(found.ok_or_else(not_found)?.value)) {
             Ok(value) => GetResponse { success: true, value, error: String::new() },
             Err(error) => GetResponse { success: false, value: Bytes::new(), error: text(&error) },
         }))
     }
 
     async fn delete(&self, request: Request<DeleteRequest>) -> RpcResult<DeleteResponse> {
-        let (limit, caller) = (limit(&request), Caller::of(&request));
-        let key = request.into_inner().key;
-        let result = async {
-            let key = request::key(Bytes::from(key), Action::Write, &caller)?;
-            let delete = async { self.node.write(Write::delete(key), None, limit.node).await.result };
-            limit.write(delete).await?.existed.then_some(()).ok_or_else(not_found)
-        };
-        let (success, error) = body(result.await);
+        let deleted = self.execute(request, |delete| (Write::delete(delete.key), None)).await;
+        let (success, error) =
+            body(deleted.and_then(|deleted| deleted.existed.then_some(()).ok_or_else(not_found)));
         Ok(Response::new(DeleteResponse { success, error }))
     }
 
@@ -104,7 +92,7 @@ impl<N: Backend> RushKv for Service<N> {
         let request = request.into_inner();
         let result = async {
             let address = join_address(&request)?;
-            limit.write(self.node.join(&address, Some(&request.node_id), &by, limit.node)).await
+            limit.write(self.api.node.join(&address, Some(&request.node_id), &by, limit.node)).await
         };
         let (success, error) = body(result.await);
         Ok(Response::new(JoinResponse { success, error }))
@@ -114,7 +102,7 @@ impl<N: Backend> RushKv for Service<N> {
         let limit = limit(&request);
         let by = Origin::of(&request).actor();
         let request = request.into_inner();
-        let result = limit.write(self.node.leave(&request.node_id, &by, limit.node));
+        let result = limit.write(self.api.node.leave(&request.node_id, &by, limit.node));
         let (success, error) = body(result.await);
         Ok(Response::new(LeaveResponse { success, error }))
     }
@@ -122,7 +110,7 @@ impl<N: Backend> RushKv for Service<N> {
     async fn get_cluster_info(&self, request: Request<ClusterInfoRequest>) -> RpcResult<ClusterInfoResponse> {
         let limit = limit(&request);
         // This response message has no field for errors, so return the error as a gRPC status.
-        match limit.read(self.node.cluster_info()).await.and_then(ClusterInfo::of_member) {
+        match limit.read(self.api.node.cluster_info()).await.and_then(ClusterInfo::of_member) {
             Ok(info) => Ok(Response::new(cluster_info(info))),
             Err(error) => Err(crate::error::to_status(&error)),
         }

@@ -5,7 +5,6 @@ pub(super) mod health;
 pub(super) mod kv;
 pub(super) mod legacy;
 pub(super) mod maintenance;
-pub(super) mod page;
 pub(super) mod peer;
 pub(super) mod pipeline;
 pub(super) mod request;

@@ -10,6 +10,7 @@ use crate::node::{Attempt, Consistency, Node, unix_ms};
 use crate::proto::v1;
 use crate::proto::v1::peer_server::Peer;
 use crate::service::admission::caller::{Caller, Origin};
+use crate::service::entry;
 use crate::service::server::deadline::Clock;
 use crate::types::{GroupId, PartitionId};
 
@@ -91,7 +92,7 @@ impl Peer for Service {
             self.node.check_users_revision(users_revision)?;
             let consistency = freshness(stale);
             // The node that received the call from the client has already checked the client's rights.
-            let keys = validate::batch_keys(keys, &Caller::Node)?;
+            entry::check_keys(&keys, &Caller::Node)?;
             let found = self.node.peer_read_keys(&cluster_id, keys.clone(), consistency, limit.node).await?;
             let records = keys
                 .into_iter()

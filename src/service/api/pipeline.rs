@@ -24,7 +24,6 @@ use tokio::task::{JoinHandle, JoinSet};
 use tonic::{Code, Request, Status, Streaming};
 
 use super::{kv, request};
-use crate::access::Action;
 use crate::error::{Error, Happened, Reason, Result, to_status};
 use crate::kv::Write;
 use crate::limits::{
@@ -32,14 +31,15 @@ use crate::limits::{
     PIPELINES_PER_CONNECTION_MAX, STREAM_BYTES, STREAM_WINDOW,
 };
 use crate::metrics;
-use crate::node::{Attempt, Routed, on_behalf_of};
+use crate::node::{Attempt, Routed};
 use crate::proto::v1;
 use crate::proto::v1::pipeline_response::Outcome;
 use crate::proto::v1::write_operation::Operation;
 use crate::service::Backend;
-use crate::service::admission::caller::{Caller, Origin};
+use crate::service::admission::caller::Origin;
 use crate::service::admission::fair_share::{Grant, Resource, Share};
 use crate::service::admission::request_body::PartialMessage;
+use crate::service::entry::{Api, Get};
 use crate::service::server::deadline::{Clock, Limit};
 use crate::service::server::listen::stopped;
 use crate::transport::{CLUSTER, FORWARDED, Leader};
@@ -88,7 +88,7 @@ struct UnreadResponses {
 
 impl Pipeline {
     pub(in crate::service) fn new<N: Backend>(
-        node: Arc<N>,
+        api: Api<N>,
         metrics: Arc<metrics::Grpc>,
         request: Request<Streaming<v1::PipelineRequest>>,
     ) -> Result<Pipeline> {
@@ -113,15 +113,13 @@ impl Pipeline {
         let (sender, responses) = mpsc::channel(calls_max + 1);
         let unread = Arc::new(UnreadResponses::default());
         let worker = Worker {
-            node,
+            api,
             metrics,
             buffers: share.empty_grant(Resource::Streams),
             backlog: None,
             read_bytes: connection.read_bytes.subscribe(),
-            share,
-            caller,
+            origin: Origin { is_forwarded, ..Origin::of(&request).clone() },
             _permit: permit,
-            is_forwarded,
             calls_max,
             cluster_id: cluster_id.map(|id| String::from_utf8_lossy(id.as_bytes()).into_owned()),
             partial: request.extensions().get::<Arc<PartialMessage>>().cloned(),
@@ -159,13 +157,10 @@ impl Stream for Pipeline {
 
 /// Runs the calls of one stream.
 struct Worker<N> {
-    node: Arc<N>,
+    api: Api<N>,
     metrics: Arc<metrics::Grpc>,
-    share: Arc<Share>,
-    caller: Caller,
+    origin: Origin,
     _permit: OwnedSemaphorePermit,
-    /// Whether another node has forwarded the calls. They are not forwarded again.
-    is_forwarded: bool,
     /// Maximum number of calls that are in flight or whose responses are unread.
     calls_max: usize,
     /// The cluster that the calls are addressed to.
@@ -227,7 +222,7 @@ impl<N: Backend> Worker<N> {
         if !matches!(reason, StopReason::Read) {
             // The ID of the last request shows the client which requests were not started.
             let response = Response { id: self.last_id, outcome: Some(Outcome::Closed(true)), leader: None };
-            self.send(Ok(BufferedResponse::unchecked(response, &self.share)));
+            self.send(Ok(BufferedResponse::unchecked(response, &self.origin.share)));
         }
         if let StopReason::Failed(status) = reason {
             self.send(Err(status));
@@ -282,13 +277,13 @@ impl<N: Backend> Worker<N> {
     /// Stops reading until calls have finished, if there is memory for the requests that arrive in the meantime.
     fn pause(&mut self, cx: &mut Context<'_>) -> Poll<StopReason> {
         self.partial.iter().for_each(|partial| partial.reset_timeout());
-        if self.is_forwarded {
+        if self.origin.is_forwarded {
             return Poll::Pending;
         }
         let backlog = match &mut self.backlog {
             Some(backlog) => backlog,
             none => {
-                let Ok(_grant) = self.share.reserve(Resource::Streams, BACKLOG_BYTES_MAX) else {
+                let Ok(_grant) = self.origin.share.reserve(Resource::Streams, BACKLOG_BYTES_MAX) else {
                     return Poll::Ready(StopReason::Closed);
                 };
                 let read_bytes_max = *self.read_bytes.borrow() + BACKLOG_BYTES_MAX;
@@ -310,10 +305,10 @@ impl<N: Backend> Worker<N> {
     /// Returns whether to end the stream after a large message. A stream between nodes only ends while it is idle, because
     /// otherwise all forwarded calls would have to wait for the slowest one.
     fn must_free_buffers(&self) -> bool {
-        match self.is_forwarded {
+        match self.origin.is_forwarded {
             true => self.had_large && self.in_flight.is_empty(),
             // The responses to writes are never refused, so only the end of the stream can limit them.
-            false => self.had_large || self.share.part(Resource::Responses) == 0,
+            false => self.had_large || self.origin.share.part(Resource::Responses) == 0,
         }
     }
 
@@ -336,8 +331,8 @@ impl<N: Backend> Worker<N> {
         let is_read = matches!(call, Some(Err(_)));
         let parsed = Op::of(id, call);
         let path = match &parsed {
-            _ if self.is_forwarded && is_read => "/rushkv.v1.Peer/ReadKeys",
-            _ if self.is_forwarded => "/rushkv.v1.Peer/Propose",
+            _ if self.origin.is_forwarded && is_read => "/rushkv.v1.Peer/ReadKeys",
+            _ if self.origin.is_forwarded => "/rushkv.v1.Peer/Propose",
             _ if is_read => "/rushkv.v1.Kv/Get",
             Ok(Op::Write(write, _)) => write.action.properties().path,
             _ => "",
@@ -349,27 +344,31 @@ impl<N: Backend> Worker<N> {
         let limit = Clock::with_timeout_ms(timeout_ms).unary();
         let admitted = self.admit(bytes).and_then(|grants| {
             // The user may have lost rights since the stream was opened.
-            self.caller.refresh()?;
+            self.origin.caller.refresh()?;
             if self.is_stopping {
                 return Err(Error::new(Reason::ShuttingDown, "the node is stopping"));
             }
-            kv::check_cluster(&*self.node, self.cluster_id.as_deref())?;
-            if self.is_forwarded {
-                self.node.check_users_revision(users_revision)?;
+            kv::check_cluster(&*self.api.node, self.cluster_id.as_deref())?;
+            if self.origin.is_forwarded {
+                self.api.node.check_users_revision(users_revision)?;
             }
-            Ok((parsed?.check(&self.share, &self.caller)?, grants))
+            let op = parsed?;
+            // Refuse reads here while there is no room, so that their errors count towards the limit, too.
+            if is_read {
+                self.origin.share.check_room(Resource::Responses, 0)?;
+            }
+            Ok((op, grants))
         });
         match admitted {
             Ok((op, grants)) => {
-                let (node, share) = (self.node.clone(), self.share.clone());
-                let is_forwarded = self.is_forwarded;
-                let work = on_behalf_of(self.caller.login().cloned(), async move {
+                let (api, origin) = (self.api.clone(), self.origin.clone());
+                let work = async move {
                     let _grants = grants;
-                    op.execute(&*node, is_forwarded, limit, &share, (id, counted)).await
-                });
+                    op.execute(api, origin, limit, (id, counted)).await
+                };
                 // A read from a slow disk blocks its task. The calls that another node forwards come from many clients, which
                 // must not wait for each other's reads.
-                let work = match is_read && self.is_forwarded && !self.node.is_disk_fast() {
+                let work = match is_read && self.origin.is_forwarded && !self.api.node.is_disk_fast() {
                     true => run_in_task(work).boxed(),
                     false => work.boxed(),
                 };
@@ -377,7 +376,7 @@ impl<N: Backend> Worker<N> {
             }
             Err(error) => {
                 let response = response(id, Err((error, Happened::No)), None, counted);
-                match self.share.reserve(Resource::Responses, BufferedResponse::bytes(&response)) {
+                match self.origin.share.reserve(Resource::Responses, BufferedResponse::bytes(&response)) {
                     Ok(_grant) => self.send(Ok(BufferedResponse { response, _grant })),
                     Err(error) => {
                         self.last_id = before;
@@ -392,9 +391,9 @@ impl<N: Backend> Worker<N> {
     /// Reserves a call slot, and memory for the request.
     fn admit(&self, bytes: usize) -> Result<(Grant, Grant)> {
         // The number of forwarded calls has a limit of its own, and each of them stands for another client.
-        let task_bytes = if self.is_forwarded { 0 } else { CALL_BYTES / 2 };
-        let call = self.share.reserve(Resource::Calls, 1)?;
-        Ok((call, self.share.reserve(Resource::Requests, bytes + task_bytes)?))
+        let task_bytes = if self.origin.is_forwarded { 0 } else { CALL_BYTES / 2 };
+        let call = self.origin.share.reserve(Resource::Calls, 1)?;
+        Ok((call, self.origin.share.reserve(Resource::Requests, bytes + task_bytes)?))
     }
 }
 
@@ -434,45 +433,32 @@ impl Op {
         }
     }
 
-    fn check(self, share: &Arc<Share>, caller: &Caller) -> Result<Op> {
-        match self {
-            Op::Write(write, attempt) => {
-                let attempt = request::check_write(&write, attempt, caller)?;
-                Ok(Op::Write(write, attempt))
-            }
-            Op::Get(key, consistency) => {
-                share.check_room(Resource::Responses, 0)?;
-                Ok(Op::Get(request::key(key, Action::Read, caller)?, consistency))
-            }
-        }
-    }
-
     async fn execute(
         self,
-        node: &impl Backend,
-        is_forwarded: bool,
+        api: Api<impl Backend>,
+        origin: Origin,
         limit: Limit,
-        share: &Arc<Share>,
         (id, counted): (u64, metrics::Call),
     ) -> BufferedResponse {
-        let (write, attempt) = match self {
-            Op::Write(write, attempt) => (write, attempt),
+        let share = &origin.share;
+        match self {
+            Op::Write(write, attempt) => {
+                let action = write.action.clone();
+                let Routed { result, leader } = api.execute(&origin, (write, attempt), limit).await;
+                let outcome = result.map(|outcome| outcome.to_wire(&action).into());
+                let outcome = outcome.map_err(|error| (error.clone(), error.happened()));
+                BufferedResponse::unchecked(response(id, outcome, leader, counted), share)
+            }
             Op::Get(key, consistency) => {
-                let read = async {
-                    Ok(match is_forwarded {
-                        true => unrouted(node.get_forwarded(key.clone(), consistency, limit.node).await),
-                        false => node.get(key.clone(), consistency, limit.node).await,
-                    })
-                };
-                let read = limit.read(read).await;
-                let (result, leader) = split_leader(read);
+                let Routed { result, leader } =
+                    api.execute(&origin, Get(key.clone(), consistency), limit).await;
                 let held = result.and_then(|found| {
                     let record = found.map(|found| found.to_wire(key));
                     let bytes =
                         size_of::<BufferedResponse>() + record.as_ref().map_or(0, v1::Record::encoded_len);
                     Ok((Outcome::Get(v1::GetResponse { record }), share.reserve(Resource::Responses, bytes)?))
                 });
-                return match held {
+                match held {
                     Ok((found, _grant)) => {
                         BufferedResponse { response: response(id, Ok(found), leader, counted), _grant }
                     }
@@ -480,32 +466,9 @@ impl Op {
                         let response = response(id, Err((error, Happened::No)), leader, counted);
                         BufferedResponse::unchecked(response, share)
                     }
-                };
+                }
             }
-        };
-        let action = write.action.clone();
-        let written = async {
-            Ok(match is_forwarded {
-                true => unrouted(node.write_forwarded(write, attempt, limit.node).await),
-                false => node.write(write, attempt, limit.node).await,
-            })
-        };
-        let (result, leader) = split_leader(limit.write(written).await);
-        let outcome = result
-            .map(|outcome| outcome.to_wire(&action).into())
-            .map_err(|error| (error.clone(), error.happened()));
-        BufferedResponse::unchecked(response(id, outcome, leader, counted), share)
-    }
-}
-
-fn unrouted<T>(result: Result<T>) -> Routed<T> {
-    Routed { result, leader: None }
-}
-
-fn split_leader<T>(done: Result<Routed<T>>) -> (Result<T>, Option<Leader>) {
-    match done {
-        Ok(Routed { result, leader }) => (result, leader),
-        Err(error) => (Err(error), None),
+        }
     }
 }
 

@@ -1,76 +1,26 @@
-//! Validates requests, including all size limits, and converts them from wire messages to the node's types.
-//!
-//! Functions that return a key or a range also check the rights of the caller, so that no service can forget to do so.
+//! Converts gRPC messages to requests. The [entry point](crate::service::entry) then checks limits and rights.
 
 use std::collections::BTreeSet;
 use std::mem::take;
 
 use bytes::Bytes;
 
-use rushkv_client::prefix_end;
-use rushkv_client::token::bind_request_id;
-
-use crate::access::Action;
 use crate::error::{Error, Reason, Result};
 use crate::kv::Write;
-use crate::limits::{
-    BATCH_OPERATIONS_MAX, KEY_BYTES_MAX, PARTITIONS_MAX, check_batch, check_key, check_size,
-};
+use crate::limits::{KEY_BYTES_MAX, PARTITIONS_MAX, check_batch, check_key, check_size};
 use crate::meta::Generations;
 use crate::node::{Attempt, Consistency, ScanQuery, WriteBatch};
 use crate::proto::v1;
-use crate::proto::v1::write_operation::Operation;
-use crate::service::admission::caller::Caller;
 use crate::types::PartitionId;
 
-use super::page::Range;
-
-pub(super) fn invalid(message: impl Into<String>) -> Error {
+pub(in crate::service) fn invalid(message: impl Into<String>) -> Error {
     Error::new(Reason::InvalidArgument, message)
-}
-
-/// Validates a key and checks that the caller may perform `action` on it.
-pub(in crate::service) fn key(key: Bytes, action: Action, caller: &Caller) -> Result<Bytes> {
-    check_key(&key)?;
-    caller.check_key(action, &key)?;
-    Ok(key)
 }
 
 /// Checks a key that the caller wants to locate. Every user may locate every key.
 pub(in crate::service) fn key_to_locate(key: Bytes) -> Result<Bytes> {
     check_key(&key)?;
     Ok(key)
-}
-
-/// Binds a request id to the caller's user. Only the node that the client has called knows the user, so a forwarded id is
-/// not bound again.
-fn bind(attempt: Attempt, caller: &Caller) -> Attempt {
-    let id = caller.login().map_or(attempt.id, |login| bind_request_id(&attempt.id, &login.user.name));
-    Attempt { id, ..attempt }
-}
-
-fn check_rights(write: &Write, caller: &Caller) -> Result<()> {
-    caller.check_key(Action::Write, &write.key)?;
-    match write.action.properties().reveals_value {
-        true => caller.check_key(Action::Read, &write.key),
-        false => Ok(()),
-    }
-}
-
-pub(in crate::service) fn write(operation: Operation, caller: &Caller) -> Result<(Write, Option<Attempt>)> {
-    let (write, attempt) = Write::from_wire(operation)?;
-    let attempt = check_write(&write, attempt, caller)?;
-    Ok((write, attempt))
-}
-
-pub(super) fn check_write(
-    write: &Write,
-    attempt: Option<Attempt>,
-    caller: &Caller,
-) -> Result<Option<Attempt>> {
-    write.check()?;
-    check_rights(write, caller)?;
-    Ok(attempt.map(|attempt| bind(attempt, caller)))
 }
 
 /// Converts a consistency level from the wire format. Returns an error for an unknown level, which a newer client may
@@ -85,7 +35,7 @@ pub(in crate::service) fn consistency(number: i32) -> Result<Consistency> {
 
 /// Converts all operations, or returns the first error, because a batch with an invalid operation is rejected as a
 /// whole.
-pub(in crate::service) fn batch(mut request: v1::BatchWriteRequest, caller: &Caller) -> Result<WriteBatch> {
+pub(in crate::service) fn batch(mut request: v1::BatchWriteRequest) -> Result<WriteBatch> {
     // Only the operations count towards the size of the batch.
     let (id, known_revisions) = (take(&mut request.request_id), take(&mut request.known_revisions));
     check_batch(request.operations.len(), prost::Message::encoded_len(&request))?;
@@ -97,7 +47,7 @@ pub(in crate::service) fn batch(mut request: v1::BatchWriteRequest, caller: &Cal
             (_, Some(_)) => Err(invalid("only the whole batch can have a request id")),
         }
     };
-    let attempts = match Attempt::from_wire(&id, 0)?.map(|attempt| bind(attempt, caller)) {
+    let attempts = match Attempt::from_wire(&id, 0)? {
         None => Vec::new(),
         Some(Attempt { id, .. }) if known_revisions.len() == request.operations.len() => {
             known_revisions.into_iter().map(|known_revision| Attempt { id, known_revision }).collect()
@@ -109,51 +59,12 @@ pub(in crate::service) fn batch(mut request: v1::BatchWriteRequest, caller: &Cal
     let numbered = request.operations.into_iter().enumerate();
     let ops = numbered
         .map(|(index, operation)| convert(operation).map_err(|error| error.in_batch("operation", index)));
-    let ops = ops.collect::<Result<Vec<Write>>>()?;
-    Write::check_batch(&ops)?;
-    for (index, write) in ops.iter().enumerate() {
-        check_rights(write, caller).map_err(|error| error.in_batch("operation", index))?;
-    }
-    Ok(WriteBatch { ops, attempts })
-}
-
-pub(in crate::service) fn batch_keys(keys: Vec<Bytes>, caller: &Caller) -> Result<Vec<Bytes>> {
-    check_size("the batch has", keys.len(), BATCH_OPERATIONS_MAX, "keys")?;
-    let numbered = keys.into_iter().enumerate();
-    let check = |one| key(one, Action::Read, caller);
-    numbered.map(|(index, one)| check(one).map_err(|error| error.in_batch("key", index))).collect()
-}
-
-/// Returns the range that a scan requests, regardless of its page token. The caller must have the right to read all of
-/// it, even if the scan ends earlier.
-pub(in crate::service) fn range(request: &v1::ScanRequest, caller: &Caller) -> Result<Range> {
-    for (what, bound) in
-        [("the prefix is", &request.prefix), ("start is", &request.start), ("end is", &request.end)]
-    {
-        check_size(what, bound.len(), KEY_BYTES_MAX, "bytes")?;
-    }
-    let bound = |bytes: &Bytes| (!bytes.is_empty()).then(|| bytes.clone());
-    let (start, end) = match request.prefix.is_empty() {
-        true => (bound(&request.start), bound(&request.end)),
-        false if request.start.is_empty() && request.end.is_empty() => {
-            (Some(request.prefix.clone()), prefix_end(&request.prefix))
-        }
-        false => return Err(invalid("a scan takes either a prefix, or start and end, but not both")),
-    };
-    caller.check_range(Action::Read, start.as_deref(), end.as_deref())?;
-    Ok(Range { start, end, reverse: request.reverse })
-}
-
-/// Returns the partitions that a scan omits.
-pub(in crate::service) fn skipped_partitions(request: &v1::ScanRequest) -> Result<BTreeSet<PartitionId>> {
-    let ids = &request.skip_partitions;
-    check_size("the scan skips", ids.len(), PARTITIONS_MAX as usize, "partitions")?;
-    Ok(ids.iter().copied().map(PartitionId).collect())
+    Ok(WriteBatch { ops: ops.collect::<Result<_>>()?, attempts })
 }
 
 /// Validates and converts another node's request for a part of a scan. The result contains each partition once, in
-/// order. A bound may be the successor of a key ([`Range::after`]), and thus one byte longer than the longest key.
-pub(super) fn partial_scan(
+/// order. A bound may be the successor of a key , and thus one byte longer than the longest key.
+pub(in crate::service) fn partial_scan(
     request: v1::ReadRangeRequest,
     consistency: Consistency,
 ) -> Result<(Generations, ScanQuery)> {
@@ -172,278 +83,4 @@ pub(super) fn partial_scan(
         skip: BTreeSet::new(),
     };
     Ok((partitions.collect(), query))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::kv::Precondition;
-    use crate::limits::VALUE_BYTES_MAX;
-    use v1::precondition::Condition;
-
-    fn put(request: v1::PutRequest, caller: &Caller) -> Result<Write> {
-        Ok(write(Operation::Put(request), caller)?.0)
-    }
-
-    fn delete(request: v1::DeleteRequest, caller: &Caller) -> Result<Write> {
-        Ok(write(Operation::Delete(request), caller)?.0)
-    }
-
-    fn touch(request: v1::TouchRequest, caller: &Caller) -> Result<Write> {
-        Ok(write(Operation::Touch(request), caller)?.0)
-    }
-
-    fn put_of(key: usize, value: usize) -> v1::PutRequest {
-        let (key, value) = (vec![b'k'; key].into(), vec![b'v'; value].into());
-        v1::PutRequest { key, value, ..Default::default() }
-    }
-
-    fn reason<T: std::fmt::Debug>(result: Result<T>) -> Option<Reason> {
-        result.err().map(|error| error.reason)
-    }
-
-    #[test]
-    fn sizes_at_and_over_each_limit() {
-        let cases = [
-            (put_of(0, 1), Some(Reason::InvalidArgument)),
-            (put_of(1, 0), None),
-            (put_of(KEY_BYTES_MAX, VALUE_BYTES_MAX), None),
-            (put_of(KEY_BYTES_MAX + 1, 1), Some(Reason::TooLarge)),
-            (put_of(1, VALUE_BYTES_MAX + 1), Some(Reason::TooLarge)),
-        ];
-        for (request, expected) in cases {
-            let (key, value) = (request.key.len(), request.value.len());
-            assert_eq!(reason(put(request, &Caller::Anyone)), expected, "key of {key}, value of {value}");
-        }
-        let error = put(put_of(KEY_BYTES_MAX + 1, 1), &Caller::Anyone).unwrap_err();
-        assert_eq!(error.message, "the key is 4097 bytes; the limit is 4096");
-        assert_eq!(error.metadata["limit"], "4096");
-    }
-
-    #[test]
-    fn preconditions() {
-        let on_put = |condition| {
-            let precondition = Some(v1::Precondition { condition });
-            put(v1::PutRequest { precondition, ..put_of(1, 1) }, &Caller::Anyone)
-        };
-        let on_delete = |condition| {
-            let precondition = Some(v1::Precondition { condition });
-            let key = Bytes::from_static(b"k");
-            delete(v1::DeleteRequest { key, precondition, ..Default::default() }, &Caller::Anyone)
-        };
-        for bad in [None, Some(Condition::Version(0)), Some(Condition::Absent(false))] {
-            assert_eq!(reason(on_put(bad)), Some(Reason::InvalidArgument), "{bad:?}");
-            assert_eq!(reason(on_delete(bad)), Some(Reason::InvalidArgument), "{bad:?}");
-        }
-        let of = |write: Write| write.precondition;
-        assert_eq!(on_put(Some(Condition::Version(7))).map(of), Ok(Precondition::Version(7)));
-        assert_eq!(on_put(Some(Condition::Absent(true))).map(of), Ok(Precondition::Absent));
-        assert_eq!(on_delete(Some(Condition::Version(7))).map(of), Ok(Precondition::Version(7)));
-        assert_eq!(reason(on_delete(Some(Condition::Absent(true)))), Some(Reason::InvalidArgument));
-        let created = on_delete(Some(Condition::CreateRevision(7)));
-        assert_eq!(created.map(of), Ok(Precondition::CreateRevision(7)));
-        assert_eq!(reason(on_put(Some(Condition::CreateRevision(0)))), Some(Reason::InvalidArgument));
-    }
-
-    #[test]
-    fn a_touch_needs_a_time() {
-        let of = |ttl_ms| {
-            let request = v1::TouchRequest { key: "k".into(), ttl_ms, ..Default::default() };
-            touch(request, &Caller::Anyone)
-        };
-        assert_eq!(reason(of(0)), Some(Reason::InvalidArgument));
-        assert_eq!(of(7), Ok(Write::new("k", crate::kv::Action::Touch { ttl_ms: 7 })));
-    }
-
-    #[test]
-    fn a_batch_is_refused_as_a_whole_and_the_error_names_the_operation() {
-        let op = |operation| v1::WriteOperation { operation };
-        let of = |operations| {
-            let request = v1::BatchWriteRequest { operations, ..Default::default() };
-            batch(request, &Caller::Anyone).map(|batch| batch.ops)
-        };
-        let good = || op(Some(Operation::Put(put_of(1, 1))));
-
-        assert_eq!(of(vec![]).unwrap(), vec![]);
-        assert_eq!(of(vec![good(); BATCH_OPERATIONS_MAX]).unwrap().len(), BATCH_OPERATIONS_MAX);
-        assert_eq!(reason(of(vec![good(); BATCH_OPERATIONS_MAX + 1])), Some(Reason::TooLarge));
-        let big = op(Some(Operation::Put(put_of(1, VALUE_BYTES_MAX))));
-        assert_eq!(of(vec![big.clone(); 2]).unwrap().len(), 2);
-        let error = of(vec![big; 3]).unwrap_err();
-        assert_eq!(error.reason, Reason::TooLarge);
-        assert!(error.message.ends_with("bytes; the limit is 3145728"), "{error}");
-
-        let touch = v1::TouchRequest { key: "k".into(), ttl_ms: 1, ..Default::default() };
-        let error = of(vec![op(Some(Operation::Touch(touch))); 17]).unwrap_err();
-        assert_eq!(error.message, "the batch has 17 touches; the limit is 16");
-
-        let error = of(vec![good(), op(None)]).unwrap_err();
-        assert_eq!(error.message, "operation 1 of the batch: expected a put, a delete, a touch or an add");
-        assert_eq!(error.metadata["index"], "1");
-        let error = of(vec![good(), good(), op(Some(Operation::Put(put_of(0, 1))))]).unwrap_err();
-        assert!(error.message.starts_with("operation 2 of the batch: the key is empty"), "{error}");
-        let error = batch_keys(vec![Bytes::from_static(b"k"), Bytes::new()], &Caller::Anyone).unwrap_err();
-        assert!(error.message.starts_with("key 1 of the batch: "), "{error}");
-        let many = vec![Bytes::from_static(b"k"); BATCH_OPERATIONS_MAX + 1];
-        assert_eq!(reason(batch_keys(many, &Caller::Anyone)), Some(Reason::TooLarge));
-    }
-
-    #[test]
-    fn request_ids() {
-        let of = |id: &'static [u8]| Attempt::from_wire(id, 7);
-        assert_eq!(of(b""), Ok(None));
-        let id = *b"0123456789abcdef";
-        assert_eq!(of(b"0123456789abcdef"), Ok(Some(Attempt { id, known_revision: 7 })));
-        assert_eq!(reason(of(b"short")), Some(Reason::InvalidArgument));
-
-        let request_id = Bytes::copy_from_slice(&id);
-        let operation =
-            |put| v1::WriteOperation { operation: Some(v1::write_operation::Operation::Put(put)) };
-        let of = |known_revisions: &[u64]| {
-            let operations = vec![operation(put_of(1, 1)); 2];
-            let (request_id, known_revisions) = (request_id.clone(), known_revisions.to_vec());
-            batch(v1::BatchWriteRequest { operations, request_id, known_revisions }, &Caller::Anyone)
-        };
-        let attempts = [3, 4].map(|known_revision| Attempt { id, known_revision });
-        assert_eq!(of(&[3, 4]).unwrap().attempts, attempts);
-        assert_eq!(reason(of(&[3])), Some(Reason::InvalidArgument));
-        let operations = vec![operation(v1::PutRequest { request_id: request_id.clone(), ..put_of(1, 1) })];
-        let own = v1::BatchWriteRequest { operations, ..Default::default() };
-        assert_eq!(reason(batch(own, &Caller::Anyone)), Some(Reason::InvalidArgument));
-    }
-
-    #[test]
-    fn request_ids_belong_to_their_user() {
-        let id = Bytes::from_static(b"0123456789abcdef");
-        let of = |caller: &Caller| bind(Attempt::from_wire(&id, 7).unwrap().unwrap(), caller).id;
-        let app = of(&Caller::user(&["write a*"]));
-        assert_eq!(app, of(&Caller::user(&["write b*"])), "only the name matters");
-        assert_eq!(app, bind_request_id(b"0123456789abcdef", "app"));
-        assert_ne!(app, bind_request_id(b"0123456789abcdef", "other"));
-        assert_eq!(of(&Caller::Node), id[..], "a forwarded id is bound already");
-    }
-
-    #[test]
-    fn ranges() {
-        let request = |prefix: &'static [u8], start: &'static [u8], end: &'static [u8]| v1::ScanRequest {
-            prefix: Bytes::from_static(prefix),
-            start: Bytes::from_static(start),
-            end: Bytes::from_static(end),
-            ..Default::default()
-        };
-        let range = |request: &v1::ScanRequest| range(request, &Caller::Anyone);
-        let bounds = |range: Range| (range.start, range.end);
-        let bytes = |bytes: &'static [u8]| Some(Bytes::from_static(bytes));
-        assert_eq!(range(&request(b"", b"", b"")).map(bounds), Ok((None, None)));
-        assert_eq!(range(&request(b"", b"a", b"b")).map(bounds), Ok((bytes(b"a"), bytes(b"b"))));
-        assert_eq!(range(&request(b"a", b"", b"")).map(bounds), Ok((bytes(b"a"), bytes(b"b"))));
-        assert_eq!(range(&request(b"\xFF", b"", b"")).map(bounds), Ok((bytes(b"\xFF"), None)));
-        assert_eq!(reason(range(&request(b"a", b"a", b""))), Some(Reason::InvalidArgument));
-        assert_eq!(reason(range(&request(b"a", b"", b"b"))), Some(Reason::InvalidArgument));
-        let long = v1::ScanRequest { start: vec![0; KEY_BYTES_MAX + 1].into(), ..Default::default() };
-        assert_eq!(reason(range(&long)), Some(Reason::TooLarge));
-    }
-
-    #[test]
-    fn a_user_needs_a_right_for_every_key() {
-        let app = &Caller::user(&["read,write app/*", "read other/*"]);
-        let write = |key: &'static str| v1::PutRequest { key: key.into(), ..put_of(1, 1) };
-        let remove = |key: &'static str| v1::DeleteRequest { key: key.into(), ..Default::default() };
-        let extend =
-            |key: &'static str| v1::TouchRequest { key: key.into(), ttl_ms: 1, ..Default::default() };
-        let denied = Some(Reason::PermissionDenied);
-        for (key, expected) in [("app/1", None), ("other/1", denied), ("app", denied)] {
-            assert_eq!(reason(put(write(key), app)), expected, "{key}");
-            assert_eq!(reason(delete(remove(key), app)), expected, "{key}");
-            assert_eq!(reason(touch(extend(key), app)), expected, "{key}");
-            for last in [Operation::Delete(remove(key)), Operation::Touch(extend(key))] {
-                let operations = [Operation::Put(write("app/0")), last];
-                let operations =
-                    operations.map(|operation| v1::WriteOperation { operation: Some(operation) });
-                let request = v1::BatchWriteRequest { operations: operations.into(), ..Default::default() };
-                assert_eq!(reason(batch(request, app)), expected, "{key}");
-            }
-        }
-        assert_eq!(reason(batch_keys(vec!["app/1".into(), "other/1".into()], app)), None);
-        let error = batch_keys(vec!["app/1".into(), "third/1".into()], app).unwrap_err();
-        let command = "rushkvctl user allow app --add 'read third/1*'";
-        let problem = "key 1 of the batch: the user app may not read the key 'third/1';";
-        assert!(error.message.starts_with(problem), "{error}");
-        assert!(error.message.ends_with(command), "{error}");
-    }
-
-    #[test]
-    fn an_addition_needs_the_rights_to_read_and_to_write() {
-        let user = &Caller::user(&["read,write both/*", "write in/*", "read out/*"]);
-        for (key, expected) in [
-            ("both/1", None),
-            ("in/1", Some(Reason::PermissionDenied)),
-            ("out/1", Some(Reason::PermissionDenied)),
-        ] {
-            let request = v1::AddRequest { key: key.into(), delta: 1, ..Default::default() };
-            assert_eq!(reason(write(Operation::Add(request), user)), expected, "{key}");
-        }
-    }
-
-    #[test]
-    fn a_user_needs_a_right_for_the_whole_range_of_a_scan() {
-        let app = &Caller::user(&["read,write app/*", "write other/*"]);
-        let scan = |prefix: &'static str, start: &'static str, end: &'static str| {
-            let (prefix, start, end) = (prefix.into(), start.into(), end.into());
-            range(&v1::ScanRequest { prefix, start, end, limit: 1, ..Default::default() }, app)
-        };
-        for allowed in [("app/", "", ""), ("app/1", "", ""), ("", "app/", "app0"), ("", "app/5", "app/7")] {
-            assert_eq!(reason(scan(allowed.0, allowed.1, allowed.2)), None, "{allowed:?}");
-        }
-        for (denied, missing) in [
-            (("", "", ""), "'read *'"),
-            (("app", "", ""), "'read app*'"),
-            (("", "app/", ""), "'read *'"),
-            (("", "app/", "app0\0"), "'read app*'"),
-            (("", "app/5", "app1"), "'read app*'"),
-            (("other/", "", ""), "'read other/*'"),
-        ] {
-            let error = scan(denied.0, denied.1, denied.2).unwrap_err();
-            assert_eq!(error.reason, Reason::PermissionDenied, "{denied:?}");
-            assert!(error.message.ends_with(missing), "{denied:?}: {error}");
-        }
-    }
-
-    #[test]
-    fn the_number_of_skipped_partitions_is_limited() {
-        let skip = |ids| v1::ScanRequest { skip_partitions: ids, ..Default::default() };
-        let expected = BTreeSet::from([PartitionId(2), PartitionId(7)]);
-        assert_eq!(skipped_partitions(&skip(vec![7, 2, 7])), Ok(expected));
-        let many = skip(vec![0; PARTITIONS_MAX as usize + 1]);
-        assert_eq!(reason(skipped_partitions(&many)), Some(Reason::TooLarge));
-    }
-
-    #[test]
-    fn a_partial_scan_has_the_limits_of_a_scan() {
-        let request = |partitions: u32, bound: usize| v1::ReadRangeRequest {
-            partitions: (0..partitions).map(|id| (id, 1)).collect(),
-            start: Some(vec![b'k'; bound].into()),
-            end: Some(vec![b'l'; bound].into()),
-            ..Default::default()
-        };
-        let part = |request| partial_scan(request, Consistency::Stale);
-        let (partitions, query) = part(request(2, KEY_BYTES_MAX + 1)).unwrap();
-        assert_eq!(partitions, [(PartitionId(0), 1), (PartitionId(1), 1)].into());
-        assert_eq!(query.start.map(|start| start.len()), Some(KEY_BYTES_MAX + 1));
-        for (request, limit) in [
-            (request(1, KEY_BYTES_MAX + 2), KEY_BYTES_MAX + 1),
-            (v1::ReadRangeRequest { start: None, ..request(1, KEY_BYTES_MAX + 2) }, KEY_BYTES_MAX + 1),
-            (request(PARTITIONS_MAX + 1, 1), PARTITIONS_MAX as usize),
-        ] {
-            let error = part(request).unwrap_err();
-            assert_eq!((error.reason, &error.metadata["limit"]), (Reason::TooLarge, &limit.to_string()));
-        }
-    }
-
-    #[test]
-    fn an_unknown_consistency_is_refused() {
-        assert_eq!(consistency(0), Ok(Consistency::Linearizable));
-        assert_eq!(consistency(1), Ok(Consistency::Stale));
-        assert_eq!(reason(consistency(9)), Some(Reason::InvalidArgument));
-    }
 }

@@ -23,7 +23,7 @@ use tonic::{Code, Status};
 use super::connection::{self, Remote};
 use super::deadline::Clock;
 use super::{listen, local_socket};
-use crate::access::{self, Lifetime, Method, Pool};
+use crate::access::{self, Lifetime, Method, Pool, Right};
 use crate::error::{Error, Happened, Reason, excerpt, from_status, to_status};
 use crate::limits;
 use crate::metrics;
@@ -373,7 +373,7 @@ impl Dispatch {
         let share = caller.share(connection).clone();
         response::check_room(method, &share)?;
         let grants = Arc::new(CallGrants::new(method, &share, request.headers())?);
-        Ok((method, Origin { connection: connection.clone(), caller, share, grants }))
+        Ok((method, Origin { connection: connection.clone(), caller, share, grants, is_forwarded: false }))
     }
 
     async fn respond(
@@ -384,12 +384,13 @@ impl Dispatch {
         call: metrics::Call,
         stopping: watch::Receiver<bool>,
     ) -> Result<Response<ResponseBody>, Infallible> {
-        let Origin { connection, caller, share, grants } = origin.clone();
+        let Origin { connection, caller, share, grants, .. } = origin.clone();
         let (service, _) = method.path[1..].split_once('/').expect("METHODS holds /service/method");
         let mut response = match self.services.get(service) {
             Some(handler) => {
-                on_behalf_of(caller.login().cloned(), handler(prepare(request, method, origin, &stopping)))
-                    .await?
+                // For calls on keys, the entry point does this.
+                let login = caller.login().filter(|_| method.right != Right::Keys).cloned();
+                on_behalf_of(login, handler(prepare(request, method, origin, &stopping))).await?
             }
             None => to_status(&unknown_method(method.path)).into_http(),
         };
