@@ -79,7 +79,7 @@ async fn write(node: Arc<Node>, client: u64, count: u64) {
     for _ in 0..count {
         state = next(state);
         let op = Write::put(format!("bench:{}", (state >> 32) % KEYS), value(state));
-        node.write(op, tokio::time::Instant::now() + WAIT_MAX).await.expect("the write failed");
+        node.router.write(op, tokio::time::Instant::now() + WAIT_MAX).await.expect("the write failed");
     }
 }
 

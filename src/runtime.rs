@@ -7,7 +7,7 @@
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 #[cfg(test)]
 pub use world::{InjectedBug, World, WorldGuard, enter, is_injected};
@@ -30,6 +30,25 @@ pub enum TaskError {
     Panicked(String),
     #[error("a task was cancelled")]
     Cancelled,
+}
+
+impl<T> Task<T> {
+    /// Cancels the task. A simulation ends tasks only by crashing their node.
+    pub fn abort(&self) {
+        self.handle().iter().for_each(|handle| handle.abort());
+    }
+
+    pub fn is_finished(&self) -> bool {
+        self.handle().is_some_and(|handle| handle.is_finished())
+    }
+
+    fn handle(&self) -> Option<&tokio::task::JoinHandle<T>> {
+        match &self.0 {
+            Inner::Tokio(handle) => Some(handle),
+            #[cfg(test)]
+            Inner::Simulated(_) => None,
+        }
+    }
 }
 
 impl<T> Future for Task<T> {
@@ -71,6 +90,16 @@ where
         return Task(Inner::Simulated(world::spawn_in(world.as_ref(), async move { work() })));
     }
     Task(Inner::Tokio(tokio::task::spawn_blocking(work)))
+}
+
+/// Returns the current time in milliseconds since the Unix epoch.
+pub fn unix_ms() -> u64 {
+    #[cfg(test)]
+    if let Some(world) = world::current() {
+        return world.unix_ms();
+    }
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Scales a duration to the speed of this node's clock. In a simulation, clocks can run fast or slow.
@@ -153,6 +182,7 @@ mod world {
     pub trait World {
         fn spawn(&self, future: BoxFuture<'static, ()>);
         fn random(&self) -> u64;
+        fn unix_ms(&self) -> u64;
         fn paced(&self, duration: Duration) -> Duration;
         fn measured(&self, duration: Duration) -> Duration;
         fn is_injected(&self, bug: InjectedBug) -> bool;

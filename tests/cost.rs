@@ -179,7 +179,7 @@ async fn forwarded_cost(nodes: &[TestNode], work: &str) -> Cost {
         let mut client = ClusterClient::new(nodes[0].channel().await);
         let partitions =
             client.list_partitions(ListPartitionsRequest {}).await.unwrap().into_inner().partitions;
-        let entry = nodes.iter().find(|node| node.node.name() != partitions[0].leader).unwrap();
+        let entry = nodes.iter().find(|node| node.node.replicas.name() != partitions[0].leader).unwrap();
         let run_by_entry =
             || metrics::sample(entry.http.port(), "rushkv_routing_calls_total{target=\"local\"}");
         let before = run_by_entry().await;

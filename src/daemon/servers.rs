@@ -26,11 +26,11 @@ impl ManagedNode for Node {
     }
 
     fn failed(&self) -> impl Future<Output = String> + Send {
-        Node::failed(self)
+        self.replicas.failed()
     }
 
     fn probe(&self) -> impl Future<Output = Result<()>> + Send {
-        Node::probe(self)
+        self.replicas.probe()
     }
 
     fn restart_required(&self) -> impl Future<Output = ()> + Send {
@@ -50,7 +50,7 @@ impl ManagedNode for Node {
             Ok(info) => info,
             Err(error) => return format!("serving; cluster status unavailable: {error}"),
         };
-        let own = self.name();
+        let own = self.replicas.name();
         let held = info.partitions.iter().filter(|p| p.replicas.iter().any(|r| r.node == own)).count();
         let led = info.partitions.iter().filter(|p| p.leader == own).count();
         format!("serving {held} partitions, leading {led}")

@@ -26,7 +26,10 @@ pub(super) async fn run(node: Weak<Node>, mut events: mpsc::Receiver<Event>) {
     while let Some((actor, action)) = events.recv().await {
         loop {
             let Some(node) = node.upgrade() else { return };
-            match node.change_audited(&actor, &action, Command::Record, Instant::now() + COMMIT_TIMEOUT).await
+            match node
+                .router
+                .change_audited(&actor, &action, Command::Record, Instant::now() + COMMIT_TIMEOUT)
+                .await
             {
                 Err(error) if !matches!(error.reason, Reason::ClusterRefused | Reason::InvalidArgument) => {}
                 _ => break,
@@ -45,7 +48,10 @@ pub(super) async fn watch_secrets(node: Weak<Node>, tls: Arc<Tls>) {
         // These digits appear in the names of the CAs, and in `rushkvctl security status`.
         let id = |hash: &[u8; 32]| hash[..8].iter().map(|byte| format!("{byte:02x}")).collect::<String>();
         let ids: Vec<String> = tls.ca_hashes().iter().map(id).collect();
-        node.record(Actor::node(node.name()), format!("secret rotate: the CAs are now {}", ids.join(",")));
+        node.record(
+            Actor::node(node.replicas.name()),
+            format!("secret rotate: the CAs are now {}", ids.join(",")),
+        );
     }
 }
 

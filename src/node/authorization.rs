@@ -4,12 +4,9 @@
 //! again, and sends its revision with the call. A node with a newer revision rejects the call, so the sender retries it
 //! until it has caught up. Calls that need no token have the revision 0, which every node accepts.
 
-use super::{Node, unix_ms};
+use super::{Router, unix_ms};
 use crate::error::{Error, Reason, Result};
 use crate::meta::Login;
-
-/// Error metadata key that holds the revision of the node that has rejected a call.
-const USERS_REVISION: &str = "users_revision";
 
 tokio::task_local! {
     /// The user whose call is being executed.
@@ -21,7 +18,7 @@ pub fn on_behalf_of<F: Future>(login: Option<Login>, call: F) -> impl Future<Out
     LOGIN.scope(login, call)
 }
 
-impl Node {
+impl Router {
     /// Checks that the user of the current call still has the rights that the call was authorized with. Returns the
     /// revision of the users that confirms this, or 0 if the caller needs no token.
     pub(super) fn authorize_again(&self) -> Result<u64> {
@@ -42,27 +39,5 @@ impl Node {
             }
         };
         LOGIN.try_with(check).unwrap_or(Ok(0))
-    }
-
-    /// Checks the revision of the users that another node has authorized a forwarded call with.
-    ///
-    /// # Errors
-    /// Returns [`Reason::Unavailable`] if this node has a newer one.
-    pub fn check_users_revision(&self, theirs: u64) -> Result<()> {
-        let revisions = self.transport.users_revision();
-        revisions.report(theirs);
-        let own = revisions.own();
-        if theirs == 0 || theirs >= own {
-            return Ok(());
-        }
-        let message = "the node that received the call lacks changes to the users; try another node";
-        Err(Error::new(Reason::Unavailable, message).with(USERS_REVISION, own))
-    }
-
-    /// Records the revision in another node's error, if it has rejected a call because of outdated users.
-    pub(super) fn learn_users_revision(&self, error: &Error) {
-        if let Some(Ok(revision)) = error.metadata.get(USERS_REVISION).map(|text| text.parse()) {
-            self.transport.users_revision().report(revision);
-        }
     }
 }

@@ -13,7 +13,7 @@ use futures_util::future::{BoxFuture, join_all};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::membership::local_member::leads;
-use super::{Cluster, Node, unix_ms};
+use super::{Cluster, Router, unix_ms};
 use crate::error::{Error, Reason, Result};
 use crate::meta;
 use crate::types::NodeId;
@@ -48,13 +48,15 @@ pub(super) struct Refusal {
 }
 
 /// Raises the cluster version a day after an upgrade.
-pub(super) async fn run(node: Weak<Node>) {
+pub(super) async fn run(node: Weak<Router>) {
     loop {
         sleep(CHECK_INTERVAL).await;
         let Some(node) = node.upgrade() else { return };
-        let cluster =
-            node.cluster().filter(|cluster| cluster.check_version(meta::supported_version()).is_err());
-        let is_leader = node.local_member().is_some_and(|local_member| leads(&local_member.meta));
+        let cluster = node
+            .replicas
+            .cluster()
+            .filter(|cluster| cluster.check_version(meta::supported_version()).is_err());
+        let is_leader = node.replicas.local_member().is_some_and(|local_member| leads(&local_member.meta));
         let Some(cluster) = cluster.filter(|_| is_leader) else { continue };
         let known = node.supported_versions(&cluster.state, UPTIME_MIN).await;
         let Some(newest) = cluster.state.common_version(&known) else { continue };
@@ -70,13 +72,13 @@ fn has_run_for(minimum: Duration, started_at: u64, now: u64) -> bool {
     Duration::from_millis(now.saturating_sub(started_at)) >= minimum
 }
 
-impl Node {
+impl Router {
     /// Returns the cluster once it has at least the version `needed`. Raises the version if necessary.
     ///
     /// # Errors
     /// Returns [`Reason::ClusterRefused`] if a member does not support this version, or does not respond.
     pub(super) async fn cluster_at_version(&self, needed: u32, deadline: Instant) -> Result<Arc<Cluster>> {
-        let cluster = self.require_cluster()?;
+        let cluster = self.replicas.require_cluster()?;
         match cluster.check_version(needed) {
             Ok(()) => Ok(cluster),
             Err(_) => self.raise_version(needed, deadline).await,
@@ -87,7 +89,7 @@ impl Node {
     fn raise_version(&self, needed: u32, deadline: Instant) -> BoxFuture<'_, Result<Arc<Cluster>>> {
         let raised = async move {
             self.propose_version(needed).await?;
-            self.wait_for_version(needed).await
+            self.replicas.wait_for_version(needed).await
         };
         Box::pin(async move {
             let late = |_| {
@@ -108,7 +110,7 @@ impl Node {
             return Err(known.error.clone());
         }
         loop {
-            let cluster = self.require_cluster()?;
+            let cluster = self.replicas.require_cluster()?;
             if cluster.check_version(needed).is_ok() {
                 return Ok(());
             }
@@ -130,7 +132,7 @@ impl Node {
                 }
                 Err(error) if error.reason == Reason::ClusterRefused => {
                     // If the cluster has changed in the meantime, it may have a new member, which must be asked, too.
-                    if timeout(APPLY_TIMEOUT, self.topology_changed(state.epoch)).await.is_err() {
+                    if timeout(APPLY_TIMEOUT, self.replicas.topology_changed(state.epoch)).await.is_err() {
                         return Err(error);
                     }
                 }
@@ -146,35 +148,19 @@ impl Node {
     /// Returns the newest cluster version that each member supports. Omits members that do not respond or have been
     /// running for less than `uptime_min`.
     async fn supported_versions(&self, state: &meta::State, uptime_min: Duration) -> BTreeMap<NodeId, u32> {
-        let me = self.local_member().map(|local_member| local_member.number());
+        let me = self.replicas.local_member().map(|local_member| local_member.number());
         let deadline = Instant::now() + QUERY_TIMEOUT;
         let asked = state.members.keys().map(|number| async move {
             if Some(*number) == me {
                 let has_run = has_run_for(uptime_min, self.started_at_unix_ms, unix_ms());
                 return has_run.then_some((*number, meta::supported_version()));
             }
-            let answer = self.describe_remote(*number, deadline).await.ok()?;
+            let answer = self.peers.describe(*number, deadline).await.ok()?;
             let started_at = answer.node.map_or(0, |node| node.started_at_unix_ms);
             has_run_for(uptime_min, started_at, answer.clock_unix_ms)
                 .then_some((*number, answer.cluster_version_max))
         });
         join_all(asked).await.into_iter().flatten().collect()
-    }
-
-    /// Waits until this node has applied a cluster version that another node may know already.
-    ///
-    /// # Errors
-    /// Returns [`Reason::ClusterRefused`] if the cluster does not reach this version.
-    pub(super) async fn wait_for_version(&self, needed: u32) -> Result<Arc<Cluster>> {
-        let has_version = |cluster: &Option<Arc<Cluster>>| {
-            cluster.as_ref().is_some_and(|cluster| cluster.check_version(needed).is_ok())
-        };
-        let mut clusters = self.cluster.subscribe();
-        // If this takes too long, the check below returns the reason.
-        let _ = timeout(APPLY_TIMEOUT, clusters.wait_for(has_version)).await;
-        let cluster = self.require_cluster()?;
-        cluster.check_version(needed)?;
-        Ok(cluster)
     }
 }
 

@@ -114,16 +114,16 @@ pub(super) async fn run(node: Weak<Node>, seconds: Histogram) {
     loop {
         let Some(node) = node.upgrade() else { return };
         let is_requested = timeout(CHECK_INTERVAL, node.compaction_requested.notified()).await.is_ok();
-        let before = node.disk.engine_space();
+        let before = node.replicas.disk.engine_space();
         if !is_requested && !schedule.is_due(before, Instant::now()) {
             continue;
         }
         let started = Instant::now();
         // Run a checkpoint first. It frees old log segments, and data that the engine keeps for a replay.
         if let Err(error) = node.checkpoint().await {
-            return node.fail(format!("checkpoint failed: {error}"));
+            return node.replicas.fail(format!("checkpoint failed: {error}"));
         }
-        let store = node.store.clone();
+        let store = node.replicas.store.clone();
         let trigger = if is_requested { Trigger::Operator } else { Trigger::Automatic };
         // A join error means that the runtime is shutting down.
         let Ok(compacted) =
@@ -135,13 +135,13 @@ pub(super) async fn run(node: Weak<Node>, seconds: Histogram) {
             Ok(()) => {}
             // The engine is closed, because the node is shutting down.
             Err(storage::Error::Refused(_)) => return,
-            Err(error) => return node.fail(format!("compaction failed: {error}")),
+            Err(error) => return node.replicas.fail(format!("compaction failed: {error}")),
         }
         let took = started.elapsed();
         seconds.observe(took.as_secs_f64());
         node.measure_engine();
-        node.disk.refresh();
-        let after = node.disk.engine_space();
+        node.replicas.disk.refresh();
+        let after = node.replicas.disk.engine_space();
         schedule.record(before, after, took, Instant::now());
         let returned_mib = before.disk.saturating_sub(after.disk) >> 20;
         if is_requested || returned_mib > 0 {
@@ -156,31 +156,36 @@ impl Node {
     /// # Errors
     /// Returns [`crate::error::Reason::NotFound`] if there is no such member.
     pub async fn compact(&self, name: &str, by: Actor, deadline: Deadline) -> Result<()> {
-        let _call = self.enter()?;
-        let number = self.member_number(name)?;
+        let _call = self.router.enter()?;
+        let number = self.replicas.member_number(name)?;
         // Don't wait for the entry: a full disk may keep group 0 from accepting it until the compaction has freed space.
         self.record(by, format!("node compact {name}"));
-        match self.local_member().is_some_and(|local_member| local_member.number() == number) {
+        match self.replicas.local_member().is_some_and(|local_member| local_member.number() == number) {
             true => self.compaction_requested.notify_one(),
-            false => self.compact_remote(number, deadline).await?,
+            false => self.grpc_peers.compact_remote(number, deadline).await?,
         }
         Ok(())
     }
 
     pub fn peer_compact(&self, cluster_id: &str) -> Result<()> {
-        let _call = self.enter()?;
-        self.check_cluster_id(cluster_id)?;
+        let _call = self.router.enter()?;
+        self.replicas.check_cluster_id(cluster_id)?;
         self.compaction_requested.notify_one();
         Ok(())
     }
 
     /// Measures the engine's files, and updates the disk statistics with the result.
     pub(super) fn measure_engine(&self) -> Option<Sizes> {
-        let sizes = self.store.engine().sizes().ok()?;
-        let replicas = self.replicas();
+        let sizes = self.replicas.store.engine().sizes().ok()?;
+        let replicas = self.replicas.all();
         let keys = replicas.iter().map(|(_, replica)| replica.totals.keys()).sum();
         let bytes = replicas.iter().map(|(_, replica)| replica.totals.bytes()).sum();
-        self.disk.set_engine(sizes.disk_bytes, self.store.engine().reusable_file_bytes(), keys, bytes);
+        self.replicas.disk.set_engine(
+            sizes.disk_bytes,
+            self.replicas.store.engine().reusable_file_bytes(),
+            keys,
+            bytes,
+        );
         Some(sizes)
     }
 }

@@ -47,7 +47,7 @@ const BUCKETS: usize = 100;
 
 /// The current rate, and the latencies of the last second.
 #[derive(Debug)]
-pub(super) struct CopyRate {
+pub(crate) struct CopyRate {
     latencies: [AtomicU64; BUCKETS],
     controller: Mutex<Controller>,
 }
@@ -84,24 +84,25 @@ impl Node {
     /// Returns the rate at which this node may send replicas, in bytes per second.
     pub(super) fn copy_rate(&self) -> u64 {
         match self.setting(Setting::MoveRate) {
-            0 => self.copy_rate.get(),
-            limit => self.copy_rate.get_up_to(limit),
+            0 => self.replicas.copy_rate.get(),
+            limit => self.replicas.copy_rate.get_up_to(limit),
         }
     }
 
     /// Updates the rate. Called once a second.
     pub(super) fn update_copy_rate(&self) {
-        let latencies = self.copy_rate.latencies.iter().map(|count| count.swap(0, Ordering::Relaxed));
+        let latencies =
+            self.replicas.copy_rate.latencies.iter().map(|count| count.swap(0, Ordering::Relaxed));
         let latencies: Vec<u64> = latencies.collect();
-        let largest = self.replicas().iter().map(|(_, replica)| replica.totals.bytes()).max();
+        let largest = self.replicas.all().iter().map(|(_, replica)| replica.totals.bytes()).max();
         let second = Second {
             latencies: &latencies,
             copied_bytes: self.transport.take_snapshot_bytes(),
-            log_bytes: self.wal.written_bytes(),
+            log_bytes: self.replicas.wal.written_bytes(),
             largest_replica_bytes: largest.unwrap_or(0),
         };
-        self.copy_rate.controller.lock().update(&second);
-        self.transport.set_snapshot_rates(self.copy_rate(), self.copy_rate.get());
+        self.replicas.copy_rate.controller.lock().update(&second);
+        self.transport.set_snapshot_rates(self.copy_rate(), self.replicas.copy_rate.get());
     }
 }
 

@@ -12,6 +12,7 @@
 //! Free space is checked once a second, and after every [`CHECK_BYTES`] of accepted writes, because a fast disk can
 //! write more than the reserve in a second.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -31,10 +32,31 @@ const RECORD_BYTES: u64 = 64;
 /// this factor can certainly be reused.
 const REFILLED_FACTOR: u64 = 3;
 
+/// The file system of the data directory.
+pub trait Volume: std::fmt::Debug + Send + Sync {
+    fn path(&self) -> &Path;
+    fn free_bytes(&self) -> Result<u64, String>;
+    fn total_bytes(&self) -> Result<u64, String>;
+}
+
+impl Volume for DataDir {
+    fn path(&self) -> &Path {
+        self.path()
+    }
+
+    fn free_bytes(&self) -> Result<u64, String> {
+        self.free_bytes().map_err(|error| error.to_string())
+    }
+
+    fn total_bytes(&self) -> Result<u64, String> {
+        storage::total_bytes(self.path()).map_err(|error| error.to_string())
+    }
+}
+
 /// Disk space as of the last check.
 #[derive(Debug)]
-pub(super) struct Disk {
-    data_dir: Arc<DataDir>,
+pub struct Disk {
+    data_dir: Arc<dyn Volume>,
     free_bytes: AtomicU64,
     total_bytes: AtomicU64,
     /// Puts are rejected when there is less free space than this. The setting can change while the node is running.
@@ -53,7 +75,7 @@ pub(super) struct Disk {
 }
 
 impl Disk {
-    pub(super) fn new(data_dir: Arc<DataDir>, reserve_bytes: u64) -> Disk {
+    pub(super) fn new(data_dir: Arc<dyn Volume>, reserve_bytes: u64) -> Disk {
         let disk = Disk {
             data_dir,
             free_bytes: AtomicU64::new(0),
@@ -113,7 +135,7 @@ impl Disk {
     /// Reads the free space from the file system. This takes only two system calls, so it is cheap.
     pub(super) fn refresh(&self) {
         self.accepted_bytes.store(0, Ordering::Relaxed);
-        match (self.data_dir.free_bytes(), storage::total_bytes(self.data_dir.path())) {
+        match (self.data_dir.free_bytes(), self.data_dir.total_bytes()) {
             (Ok(free), Ok(total)) => {
                 self.free_bytes.store(free, Ordering::Relaxed);
                 self.total_bytes.store(total, Ordering::Relaxed);

@@ -73,8 +73,8 @@ impl Node {
     /// Updates the impairment level. Called once a second.
     pub(super) fn update_impairment(&self) {
         let mut history = self.impairment.history.lock();
-        let fsync = history.fsync(self.wal.fsyncs()).max(self.wal.writer_blocked_for());
-        let seen = match self.disk.is_low() {
+        let fsync = history.fsync(self.replicas.wal.fsyncs()).max(self.replicas.wal.writer_blocked_for());
+        let seen = match self.replicas.disk.is_low() {
             true => Some(CANT_WRITE),
             false => fsync.map(slowness),
         };

@@ -9,8 +9,6 @@ use tokio::time::Instant;
 use super::metrics::Gauges;
 use super::{Node, compaction};
 use crate::error::{Error, Reason, Result};
-use crate::hint::START_OVER;
-use crate::raft;
 use crate::types::{GroupId, LogKey, PartitionId};
 
 /// Maximum time until an applied entry is covered by a checkpoint.
@@ -44,58 +42,33 @@ pub(super) fn start(node: &Arc<Node>, registry: &Registry) -> Result<()> {
     let checkpoint_seconds = register(registry).map_err(taken)?;
     let compaction_seconds = compaction::register(registry).map_err(taken)?;
     check(node, &mut gauges);
-    node.spawn(run_checks(Arc::downgrade(node), gauges));
-    node.spawn(run_checkpoints(Arc::downgrade(node), checkpoint_seconds));
-    node.spawn(compaction::run(Arc::downgrade(node), compaction_seconds));
-    node.spawn(watch_log(Arc::downgrade(node), node.wal.clone()));
+    node.replicas.spawn(run_checks(Arc::downgrade(node), gauges));
+    node.replicas.spawn(run_checkpoints(Arc::downgrade(node), checkpoint_seconds));
+    node.replicas.spawn(compaction::run(Arc::downgrade(node), compaction_seconds));
+    node.replicas.spawn(watch_log(Arc::downgrade(node), node.replicas.wal.clone()));
     Ok(())
 }
 
 impl Node {
-    /// Watches a group, and makes the process exit if the group stops unexpectedly. The process keeps running if only
-    /// this replica of a partition is corrupted, or if the node no longer holds this instance of the group. `is_held`
-    /// returns whether it still does.
-    pub(super) fn watch_group(
-        self: &Arc<Node>,
-        group: &raft::Group,
-        is_held: fn(&Node, &raft::Group) -> bool,
-    ) {
-        let group = group.clone();
-        let node = Arc::downgrade(self);
-        self.spawn(async move {
-            let why = group.stopped().await;
-            let Some(node) = node.upgrade() else { return };
-            match group.damage() {
-                Some(_) if group.key().group != GroupId::META => {
-                    // Shut the replica down: it may still be running, and if it is the leader, it must not keep the
-                    // leadership, because it can't serve requests.
-                    group.shutdown().await;
-                    tracing::error!(why, "replica quarantined and stopped; other replicas continue");
-                }
-                // The replica was destroyed or replaced in the meantime.
-                _ if !is_held(&node, &group) => {}
-                // Nothing repairs group 0 at run time. With an outdated state, the node would move the replicas of the
-                // partitions that it leads to the wrong nodes.
-                Some(_) => node.fail(format!("{why}: {START_OVER}")),
-                None => node.fail(why),
-            }
-        });
-    }
-
     /// Returns why a replica on this node can't be read, or `None` if it can.
     fn damage_of(&self, key: LogKey) -> Option<String> {
         match key.group {
-            GroupId::META => self.local_member()?.meta.damage().map(str::to_string),
-            GroupId(group) => self.replica(PartitionId(group - 1))?.group.damage().map(str::to_string),
+            GroupId::META => self.replicas.local_member()?.meta.damage().map(str::to_string),
+            GroupId(group) => {
+                self.replicas.replica(PartitionId(group - 1))?.group.damage().map(str::to_string)
+            }
         }
     }
 
     fn holds(&self, key: LogKey) -> bool {
         match key.group {
-            GroupId::META => self.local_member().is_some_and(|local_member| local_member.meta.key() == key),
-            GroupId(group) => {
-                self.replica(PartitionId(group - 1)).is_some_and(|replica| replica.group.key() == key)
+            GroupId::META => {
+                self.replicas.local_member().is_some_and(|local_member| local_member.meta.key() == key)
             }
+            GroupId(group) => self
+                .replicas
+                .replica(PartitionId(group - 1))
+                .is_some_and(|replica| replica.group.key() == key),
         }
     }
 }
@@ -103,7 +76,7 @@ impl Node {
 async fn watch_log(node: Weak<Node>, wal: crate::wal::Wal) {
     let failed = wal.failed().await;
     if let Some(node) = node.upgrade() {
-        node.failure.send_replace(Some(failed.to_string()));
+        node.replicas.failure.send_replace(Some(failed.to_string()));
     }
 }
 
@@ -135,15 +108,15 @@ async fn run_checkpoints(node: Weak<Node>, checkpoint_seconds: Histogram) {
         let Some(node) = node.upgrade() else {
             return;
         };
-        let store = node.store.clone();
+        let store = node.replicas.store.clone();
         // A join error means that the runtime is shutting down.
         let _ = tokio::task::spawn_blocking(move || store.sync_commit_records()).await;
-        let written = node.wal.written_bytes();
+        let written = node.replicas.wal.written_bytes();
         let now_applied = node.applied_sum();
         // Limit the size of the log, and how much of it has to be replayed after a restart.
-        let grown = written.saturating_sub(log_bytes) >= node.options.memory.checkpoint_log_bytes;
-        let is_low = node.disk.is_low();
-        node.wal.set_disk_low(is_low);
+        let grown = written.saturating_sub(log_bytes) >= node.replicas.memory.checkpoint_log_bytes;
+        let is_low = node.replicas.disk.is_low();
+        node.replicas.wal.set_disk_low(is_low);
         let (interval, has_news) = match is_low {
             true => (CHECKPOINT_INTERVAL_LOW, now_applied != applied || !is_purged),
             false => (CHECKPOINT_INTERVAL, now_applied != applied),
@@ -154,16 +127,16 @@ async fn run_checkpoints(node: Weak<Node>, checkpoint_seconds: Histogram) {
         let timer = checkpoint_seconds.start_timer();
         if let Err(error) = node.checkpoint().await {
             // The process must exit, because the contents of the disk are unknown after a failed fsync.
-            node.failure.send_replace(Some(format!("checkpoint failed: {error}")));
+            node.replicas.failure.send_replace(Some(format!("checkpoint failed: {error}")));
             return;
         }
         timer.observe_duration();
         is_purged = now_applied == applied;
         (last_checkpoint, log_bytes, applied) = (Instant::now(), written, now_applied);
-        let store = node.store.clone();
+        let store = node.replicas.store.clone();
         // A join error means that the runtime is shutting down.
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || store.sweep_retired()).await {
-            node.failure.send_replace(Some(format!("failed to delete replaced data: {error}")));
+            node.replicas.failure.send_replace(Some(format!("failed to delete replaced data: {error}")));
             return;
         }
     }
@@ -171,7 +144,7 @@ async fn run_checkpoints(node: Weak<Node>, checkpoint_seconds: Histogram) {
 
 fn check(node: &Node, gauges: &mut Gauges) {
     let engine = node.measure_engine();
-    node.disk.refresh();
+    node.replicas.disk.refresh();
     node.update_impairment();
     node.update_copy_rate();
     node.update_problems();
@@ -181,20 +154,25 @@ fn check(node: &Node, gauges: &mut Gauges) {
 impl Node {
     /// Makes all applied entries durable in the engine, and purges them from the log.
     pub async fn checkpoint(&self) -> std::result::Result<(), String> {
-        let store = self.store.clone();
+        let store = self.replicas.store.clone();
         let reached = tokio::task::spawn_blocking(move || store.checkpoint())
             .await
             .map_err(|error| error.to_string())?
             .map_err(|error| error.to_string())?;
-        let is_low = self.disk.is_low();
-        let meta = self.local_member().map(|local_member| local_member.meta.lagging_entries());
-        let data = self.replicas().into_iter().map(|(_, replica)| replica.group.lagging_entries());
-        let lagging_entries_max = self.options.memory.lagging_entries_per_group(data.chain(meta).collect());
+        let is_low = self.replicas.disk.is_low();
+        let meta = self.replicas.local_member().map(|local_member| local_member.meta.lagging_entries());
+        let data = self.replicas.all().into_iter().map(|(_, replica)| replica.group.lagging_entries());
+        let lagging_entries_max = self.replicas.memory.lagging_entries_per_group(data.chain(meta).collect());
         // While a slow node receives a large replica, the log can grow beyond its usual limit. It may use half of the
         // disk space that this node can spare.
-        let used_bytes = self.disk.reserve_bytes().saturating_mul(2).saturating_add(self.wal.disk_bytes());
-        let spare_bytes = self.disk.free_bytes().saturating_sub(used_bytes);
-        for (_, replica) in self.replicas() {
+        let used_bytes = self
+            .replicas
+            .disk
+            .reserve_bytes()
+            .saturating_mul(2)
+            .saturating_add(self.replicas.wal.disk_bytes());
+        let spare_bytes = self.replicas.disk.free_bytes().saturating_sub(used_bytes);
+        for (_, replica) in self.replicas.all() {
             replica.group.set_snapshot_log_bytes(replica.totals.bytes().min(spare_bytes));
         }
         for (key, applied) in reached {
@@ -202,13 +180,13 @@ impl Node {
                 continue;
             };
             let noted = match key.group {
-                GroupId::META => match self.local_member() {
+                GroupId::META => match self.replicas.local_member() {
                     Some(local_member) if local_member.meta.key() == key => {
                         local_member.meta.checkpointed(applied, is_low, lagging_entries_max).await
                     }
                     _ => Ok(()),
                 },
-                GroupId(group) => match self.replica(PartitionId(group - 1)) {
+                GroupId(group) => match self.replicas.replica(PartitionId(group - 1)) {
                     Some(replica) if replica.group.key() == key => {
                         replica.group.checkpointed(applied, is_low, lagging_entries_max).await
                     }
@@ -229,8 +207,8 @@ impl Node {
 
     /// Returns a number that changes whenever an entry is applied.
     fn applied_sum(&self) -> u64 {
-        let meta = self.local_member().and_then(|local_member| local_member.meta.status().applied);
-        let data = self.replicas().into_iter().map(|(_, replica)| replica.group.status().applied);
+        let meta = self.replicas.local_member().and_then(|local_member| local_member.meta.status().applied);
+        let data = self.replicas.all().into_iter().map(|(_, replica)| replica.group.status().applied);
         data.chain([meta]).flatten().map(|id| id.index).sum()
     }
 }
@@ -244,9 +222,9 @@ mod tests {
     async fn the_process_ends_if_its_replica_of_group_0_is_corrupted() {
         let dir = tempfile::tempdir().unwrap();
         let node = start(dir.path(), &Registry::new()).await;
-        node.local_member().unwrap().meta.quarantine("a test".into()).await.unwrap();
+        node.replicas.local_member().unwrap().meta.quarantine("a test".into()).await.unwrap();
         let limit = Duration::from_secs(60);
-        let why = tokio::time::timeout(limit, node.failed()).await.expect("the process ends");
+        let why = tokio::time::timeout(limit, node.replicas.failed()).await.expect("the process ends");
         assert!(why.contains("is quarantined: a test"), "{why}");
         // Ignore the result, because the node has failed.
         let _ = node.shutdown(Instant::now() + limit).await;

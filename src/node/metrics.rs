@@ -163,13 +163,13 @@ impl Gauges {
 
     /// Updates the gauges from the current state of the node and its engine.
     pub fn set(&mut self, node: &Node, engine: Option<Sizes>) {
-        set(&self.disk_free, node.disk.free_bytes());
-        set(&self.disk_total, node.disk.total_bytes());
+        set(&self.disk_free, node.replicas.disk.free_bytes());
+        set(&self.disk_total, node.replicas.disk.total_bytes());
         if let Some(sizes) = engine {
             set(&self.engine_disk, sizes.disk_bytes);
             set(&self.engine_memory, sizes.memory_bytes);
         }
-        let replicas = node.replicas();
+        let replicas = node.replicas.all();
         let data: Vec<(LogKey, Status)> =
             replicas.iter().map(|(_, replica)| (replica.group.key(), replica.group.status())).collect();
         set(&self.keys, replicas.iter().map(|(_, replica)| replica.totals.keys()).sum());
@@ -179,8 +179,8 @@ impl Gauges {
         set(&self.leaders, data.iter().filter(|(_, status)| status.role == Role::Leader).count() as u64);
         set(&self.partitions_without_leader, node.partitions_without_leader().len() as u64);
         set(&self.degraded, node.degraded_partitions().len() as u64);
-        set(&self.disk_reserve, node.disk.reserve_bytes());
-        set(&self.disk_low, u64::from(node.disk.is_low()));
+        set(&self.disk_reserve, node.replicas.disk.reserve_bytes());
+        set(&self.disk_low, u64::from(node.replicas.disk.is_low()));
         let is_damaged =
             |replica: &super::Replica| replica.group.damage().is_some() || replica.group.is_suspect();
         let damaged = replicas.iter().filter(|(_, replica)| is_damaged(replica));
@@ -188,10 +188,10 @@ impl Gauges {
         let halted =
             |replica: &super::Replica| replica.totals.is_halted() && replica.group.damage().is_none();
         set(&self.halted, replicas.iter().filter(|(_, replica)| halted(replica)).count() as u64);
-        let (cluster, local_member) = (node.cluster(), node.local_member());
+        let (cluster, local_member) = (node.replicas.cluster(), node.replicas.local_member());
         let state = cluster.as_ref().map(|cluster| &*cluster.state);
         let identity = local_member.as_ref().map(|local_member| &local_member.identity);
-        export_identity(&self.info, identity, state, node.is_removed());
+        export_identity(&self.info, identity, state, node.replicas.is_removed());
         let (members, epoch) = state.map_or((0, 0), |state| (state.members.len() as u64, state.epoch.0));
         set(&self.members, members);
         set(&self.epoch, epoch);

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::startup::unix_ms;
+use super::unix_ms;
 use super::{Node, Problem, ProblemSource, Replica};
 use crate::meta::{self, CreationState, Desired, MemberState, Presence};
 use crate::proto::v1;
@@ -62,7 +62,7 @@ impl Node {
         let own = self.problems().into_iter().chain(self.minor_problems());
         let own = own.map(|problem| Subject::Own(problem.reason));
         let mut present: Vec<(Subject, Duration)> = own.map(immediate).collect();
-        if let (Some(cluster), Some(local_member)) = (self.cluster(), self.local_member()) {
+        if let (Some(cluster), Some(local_member)) = (self.replicas.cluster(), self.replicas.local_member()) {
             let others = cluster.state.members.keys().filter(|number| **number != local_member.number());
             let unreachable = others.filter(|number| !self.transport.is_connected(**number));
             present.extend(unreachable.map(|number| immediate(Subject::Unreachable(*number))));
@@ -75,7 +75,7 @@ impl Node {
         if self.has_moving_replicas(&led) {
             present.push(immediate(Subject::Moving));
         }
-        if self.cluster().is_some_and(|cluster| cluster.state.is_paused()) {
+        if self.replicas.cluster().is_some_and(|cluster| cluster.state.is_paused()) {
             present.push(immediate(Subject::Paused));
         }
         for (key, desired, status) in led {
@@ -87,11 +87,12 @@ impl Node {
 
     /// Returns the groups that this node leads, with their desired members.
     fn led_groups(&self) -> Vec<(LogKey, Desired, Status)> {
-        let (Some(cluster), Some(local_member)) = (self.cluster(), self.local_member()) else {
+        let (Some(cluster), Some(local_member)) = (self.replicas.cluster(), self.replicas.local_member())
+        else {
             return Vec::new();
         };
         let data =
-            self.replicas().into_iter().map(|(_, replica)| (replica.group.key(), replica.group.status()));
+            self.replicas.all().into_iter().map(|(_, replica)| (replica.group.key(), replica.group.status()));
         let groups = data.chain([(local_member.meta.key(), local_member.meta.status())]);
         let led = groups.filter(|(_, status)| status.role == Role::Leader);
         let with_desired = |(key, status): (LogKey, Status)| {
@@ -105,11 +106,11 @@ impl Node {
     /// Returns whether replicas are moving in any of these groups, which this node leads, or whether a partition is
     /// waiting to move.
     fn has_moving_replicas(&self, led: &[(LogKey, Desired, Status)]) -> bool {
-        let is_waiting = self.cluster().is_some_and(|cluster| !cluster.state.waiting.is_empty());
+        let is_waiting = self.replicas.cluster().is_some_and(|cluster| !cluster.state.waiting.is_empty());
         is_waiting
             || led.iter().any(|(key, desired, status)| {
                 let partition = key.group.0.checked_sub(1).map(PartitionId);
-                let replica = partition.and_then(|id| self.replica(id));
+                let replica = partition.and_then(|id| self.replicas.replica(id));
                 is_moving(desired, status, replica.is_some_and(|replica| replica.totals.is_halted()))
             })
     }
@@ -142,10 +143,10 @@ impl Node {
         let own = self.problems().into_iter().chain(self.minor_problems());
         let own = own.map(|problem| {
             let since = self.problem_tracker.since(Subject::Own(problem.reason));
-            problem.on_node(self.name(), since)
+            problem.on_node(self.replicas.name(), since)
         });
         let mut problems: Vec<v1::Problem> = own.collect();
-        let Some(cluster) = self.cluster().filter(|_| self.exclusion().is_none()) else {
+        let Some(cluster) = self.replicas.cluster().filter(|_| self.replicas.exclusion().is_none()) else {
             return problems;
         };
         for (number, name) in leaving_members(&cluster.state) {
@@ -185,7 +186,7 @@ impl Node {
             }
         }
         for ((node, description), groups) in groups {
-            let name = self.member_name(node);
+            let name = self.replicas.member_name(node);
             let why = format!("{name} {description}");
             let since =
                 groups.iter().map(|group| self.problem_tracker.since(Subject::Missing(*group, node))).min();
@@ -240,25 +241,28 @@ impl Node {
     /// Returns the problems that keep this node from serving all its partitions.
     pub fn problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
-        if let Some(failure) = self.failure.borrow().clone() {
+        if let Some(failure) = self.replicas.failure.borrow().clone() {
             problems.push(Problem::new("NODE_FAILED", failure));
         }
-        if self.calls.is_closed() {
+        if self.router.is_closed() {
             problems.push(Problem::new("SHUTTING_DOWN", "the node is stopping"));
         }
-        if let Some(exclusion) = self.exclusion() {
+        if let Some(exclusion) = self.replicas.exclusion() {
             // All other problems are consequences of this one.
             problems.push(exclusion);
             return problems;
         }
-        let Some(local_member) = self.local_member() else {
-            let message = format!("no cluster yet: waiting for {}", self.waiting_for.borrow().as_str());
+        let Some(local_member) = self.replicas.local_member() else {
+            let message =
+                format!("no cluster yet: waiting for {}", self.replicas.waiting_for.borrow().as_str());
             problems.push(Problem::new("NO_CLUSTER", message));
             return problems;
         };
-        if self.cluster().is_none() {
-            let message =
-                format!("the cluster is being created: waiting for {}", self.waiting_for.borrow().as_str());
+        if self.replicas.cluster().is_none() {
+            let message = format!(
+                "the cluster is being created: waiting for {}",
+                self.replicas.waiting_for.borrow().as_str()
+            );
             problems.push(Problem::new("NO_CLUSTER", message));
             return problems;
         }
@@ -272,7 +276,7 @@ impl Node {
             }
             problems.push(Problem::new("GROUP0_WITHOUT_LEADER", message));
         }
-        for (id, replica) in self.replicas() {
+        for (id, replica) in self.replicas.all() {
             if let Some(why) = replica.group.damage() {
                 problems.push(Problem {
                     reason: "REPLICA_QUARANTINED",
@@ -281,7 +285,7 @@ impl Node {
                 });
             }
         }
-        for (id, replica) in self.replicas() {
+        for (id, replica) in self.replicas.all() {
             if let Some(why) = replica.group.suspicion().filter(|_| replica.group.damage().is_none()) {
                 problems.push(Problem {
                     reason: "REPLICA_SUSPECT",
@@ -309,14 +313,14 @@ impl Node {
             let message = format!("no leader for partition {}", ids.join(", "));
             problems.push(Problem { reason: WITHOUT_LEADER, message, partitions });
         }
-        if let Some(stuck) = self.wal.writer_blocked_for().filter(|stuck| *stuck > STALL_MIN) {
+        if let Some(stuck) = self.replicas.wal.writer_blocked_for().filter(|stuck| *stuck > STALL_MIN) {
             let seconds = stuck.as_secs();
             problems.push(Problem::new(
                 "DISK_STALLED",
                 format!("the disk has not completed an fsync for {seconds} s: writes are waiting"),
             ));
         }
-        if let Some(message) = self.disk.problem() {
+        if let Some(message) = self.replicas.disk.problem() {
             problems.push(Problem::new("DISK_LOW", message));
         }
         problems
@@ -325,7 +329,7 @@ impl Node {
     /// Returns the problems that don't keep this node from serving all its partitions.
     fn minor_problems(&self) -> Vec<Problem> {
         let is_affected = |replica: &Replica| replica.totals.is_expiry_index_corrupted();
-        let replicas = self.replicas().into_iter().filter(|(_, replica)| is_affected(replica));
+        let replicas = self.replicas.all().into_iter().filter(|(_, replica)| is_affected(replica));
         let indexes = replicas.map(|(id, _)| Problem {
             reason: "EXPIRY_INDEX_CORRUPTED",
             message: format!(
@@ -345,12 +349,12 @@ impl Node {
     /// Returns the partitions that have a replica on this node, but no live leader that this node knows of. Ignores
     /// quarantined replicas, which receive no messages and are reported as a separate problem.
     pub(super) fn partitions_without_leader(&self) -> Vec<PartitionId> {
-        let cluster = self.cluster();
+        let cluster = self.replicas.cluster();
         let is_created = |id: &PartitionId| {
             let partition = cluster.as_ref().and_then(|cluster| cluster.state.partitions.get(id));
             partition.is_some_and(|partition| partition.creation == CreationState::Created)
         };
-        (self.replicas().into_iter())
+        (self.replicas.all().into_iter())
             .filter(|(_, replica)| replica.group.damage().is_none())
             .filter(|(id, replica)| {
                 let status = replica.group.status();

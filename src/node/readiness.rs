@@ -14,10 +14,14 @@ impl Node {
     /// Returns the reasons why another node would serve clients better. The node is ready if there are none.
     pub fn unready(&self) -> Vec<Problem> {
         let mut problems = self.problems();
-        let (Some(cluster), Some(me), None) = (self.cluster(), self.local_member(), self.exclusion()) else {
+        let (Some(cluster), Some(me), None) =
+            (self.replicas.cluster(), self.replicas.local_member(), self.replicas.exclusion())
+        else {
             return problems;
         };
-        if !problems.iter().any(Problem::blocks_startup) || unix_ms() > self.started_at_unix_ms + START_MS {
+        if !problems.iter().any(Problem::blocks_startup)
+            || unix_ms() > self.router.started_at_unix_ms + START_MS
+        {
             self.has_started.store(true, Ordering::Relaxed);
         }
         let (is_starting, group0) = (!self.has_started.load(Ordering::Relaxed), me.meta.status());
@@ -29,12 +33,14 @@ impl Node {
             "GROUP0_WITHOUT_LEADER" => is_starting || is_cut_off,
             _ => is_starting && problem.blocks_startup(),
         });
-        if self.is_stopping.load(Ordering::Relaxed) || self.calls.is_closed() {
+        if self.is_stopping.load(Ordering::Relaxed) || self.router.is_closed() {
             problems.push(Problem::new("SHUTTING_DOWN", "the node is stopping"));
         }
         if cluster.state.presence(me.number()) == Presence::Drained {
-            let hint =
-                format!("the node is drained; to end this, use rushkvctl node undrain {}", self.name());
+            let hint = format!(
+                "the node is drained; to end this, use rushkvctl node undrain {}",
+                self.replicas.name()
+            );
             problems.push(Problem::new("NODE_DRAINED", hint));
         }
         if cluster.state.members.get(&me.number()).is_some_and(|it| it.state == MemberState::Leaving) {

@@ -22,10 +22,10 @@ pub(super) async fn run(node: Weak<Node>) {
 
 impl Node {
     async fn reset_backoff(&self, peer: NodeId) {
-        if let Some(local_member) = self.local_member() {
+        if let Some(local_member) = self.replicas.local_member() {
             local_member.meta.resume_replication(peer).await;
         }
-        for (_, replica) in self.replicas() {
+        for (_, replica) in self.replicas.all() {
             replica.group.resume_replication(peer).await;
         }
     }

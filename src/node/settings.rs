@@ -14,7 +14,7 @@ use crate::proto::v1;
 impl Node {
     /// Returns the current value of a setting.
     pub(super) fn setting(&self, setting: Setting) -> u64 {
-        let value = self.cluster().and_then(|cluster| cluster.state.setting(setting));
+        let value = self.replicas.cluster().and_then(|cluster| cluster.state.setting(setting));
         value.unwrap_or_else(|| self.configured(setting))
     }
 
@@ -40,7 +40,7 @@ impl Node {
     pub(super) async fn seed_settings(&self, state: &State) {
         for setting in Setting::ALL.into_iter().filter(|setting| state.setting(*setting).is_none()) {
             let seed = Command::ChangeSetting { setting, from: None, to: self.configured(setting) };
-            if let Err(error) = self.change(&seed, Instant::now() + COMMIT_TIMEOUT).await {
+            if let Err(error) = self.router.change(&seed, Instant::now() + COMMIT_TIMEOUT).await {
                 tracing::debug!(%error, setting = setting.name(), "failed to seed a setting, retrying");
             }
         }
@@ -64,7 +64,7 @@ impl Node {
                 "cluster.partitions has no effect: the cluster exists already"
             );
         }
-        let number = self.local_member().map(|local_member| local_member.number());
+        let number = self.replicas.local_member().map(|local_member| local_member.number());
         let weight = number.and_then(|number| state.weights.get(&number).copied());
         if let Some(actual) = weight.filter(|actual| *actual != self.options.weight) {
             tracing::warn!(

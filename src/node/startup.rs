@@ -8,10 +8,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use std::time::{SystemTime, UNIX_EPOCH};
 
-use parking_lot::{Mutex, RwLock};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::bootstrap::intent::{BOOTSTRAP, FENCE, JOINING};
@@ -23,11 +21,11 @@ use super::membership::local_member::Group0Origin;
 use super::membership::{addresses, standing};
 use super::reconcile::{execute, ranges, replicas};
 use super::repair::{consistency_check, rebuild_engine, replace_replica, scrub};
-use super::routing::forward_limit::ForwardLimit;
+use super::replica_set::Foundation;
 use super::users_lag::Lag;
 use super::{
-    CALLS_MAX, Deadline, Node, Options, audit, cluster_version, copy_rate, healing, impairment, maintenance,
-    problems, reconnection, recovery, routing, users,
+    Deadline, GrpcPeers, Node, Options, Replicas, Router, audit, cluster_version, healing, impairment,
+    maintenance, problems, reconnection, recovery, users,
 };
 use crate::error::{Error, Reason, Result};
 use crate::hint::START_OVER;
@@ -75,7 +73,6 @@ impl Node {
             .map_err(|error| Error::new(Reason::Internal, error.to_string()))??;
         let RecoveredState { data_dir, wal, store, identity, bootstrap, join_intent } = opened;
         raft::complete_deletions(&store, &wal).await.map_err(refused)?;
-        let routing_metrics = routing::metrics::Metrics::register(metrics).map_err(register)?;
         let check_metrics = consistency_check::Metrics::register(metrics).map_err(register)?;
         let scrub_metrics = scrub::Metrics::register(metrics).map_err(register)?;
         let transport_metrics = transport::Metrics::register(metrics).map_err(register)?;
@@ -85,23 +82,23 @@ impl Node {
         let is_current =
             |fence: &Fence| identity.as_ref().is_some_and(|it| it.cluster_id == fence.cluster_id);
         let fence = FENCE.read(data_dir.path()).map_err(refused)?.filter(is_current).unwrap_or_default();
+        let disk = Disk::new(data_dir.clone(), options.disk_reserve_bytes);
+        let foundation = Foundation { wal, store, metrics: raft_metrics, carrier: transport.clone() };
+        let replicas = Replicas::new(options.name.clone(), options.memory, disk, foundation);
+        replicas.exclusion.send_replace(standing::fence_problem(&fence));
+        let (grpc_peers, tokens) =
+            (GrpcPeers::new(replicas.clone(), transport.clone()), watch::Sender::default());
+        let router = Router::new(replicas.clone(), grpc_peers.clone(), tokens.subscribe(), metrics)
+            .map_err(register)?;
         let node = Arc::new(Node {
-            key_readers: Arc::new(Semaphore::new(options.memory.key_readers_max)),
-            page_readers: Arc::new(Semaphore::new(options.memory.page_readers_max)),
-            disk: Disk::new(data_dir.clone(), options.disk_reserve_bytes),
+            replicas,
+            router,
+            grpc_peers,
             options,
-            started_at_unix_ms: unix_ms(),
             process_id: random_id()?,
             data_dir,
-            wal,
-            store,
-            raft_metrics,
-            routing_metrics,
-            forward_limit: ForwardLimit::default(),
             transport,
             announcements: addresses::Announcements::default(),
-            local_member: watch::Sender::new(None),
-            cluster: watch::Sender::new(None),
             seen: watch::Sender::new(Vec::new()),
             join_intent: join_intent.filter(|_| identity.is_none()),
             dissolution: watch::Sender::new(Dissolution::Undecided),
@@ -109,25 +106,15 @@ impl Node {
             state_lock: tokio::sync::Mutex::default(),
             has_started: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
-            version_refusal: tokio::sync::Mutex::default(),
-            waiting_for: watch::Sender::new("the node to start".to_string()),
-            replicas: RwLock::default(),
-            hints: Mutex::default(),
-            tokens: watch::Sender::default(),
+            tokens,
             audit_events,
             problem_tracker: problems::Tracker::default(),
             port_problems: std::sync::OnceLock::new(),
             obstacles: healing::Obstacles::default(),
             impairment: impairment::Impairment::default(),
-            copy_rate: copy_rate::CopyRate::default(),
             removal_turns: kv::RemovalTurns::default(),
-            calls: Arc::new(Semaphore::new(CALLS_MAX as usize)),
-            failure: watch::Sender::new(None),
-            exclusion: watch::Sender::new(standing::fence_problem(&fence)),
             fence: tokio::sync::Mutex::new(fence),
-            tasks: Mutex::new(Vec::new()),
             check_metrics,
-            scrub_requests: scrub::Asked::default(),
             compaction_requested: tokio::sync::Notify::new(),
         });
         match (identity, bootstrap) {
@@ -152,25 +139,25 @@ impl Node {
         // The first calls may arrive before the task below runs.
         let mut lag = Lag::new(Instant::now());
         node.publish_users(&mut lag);
-        node.spawn(users::run(Arc::downgrade(&node), lag));
-        node.spawn(audit::run(Arc::downgrade(&node), events));
-        node.spawn(replicas::run(Arc::downgrade(&node)));
-        node.spawn(ranges::run(Arc::downgrade(&node)));
-        node.spawn(join::run(Arc::downgrade(&node)));
-        node.spawn(addresses::run(Arc::downgrade(&node)));
-        node.spawn(execute::run(Arc::downgrade(&node)));
-        node.spawn(standalone::run(Arc::downgrade(&node)));
-        node.spawn(standing::run(Arc::downgrade(&node)));
-        node.spawn(reconnection::run(Arc::downgrade(&node)));
-        node.spawn(consistency_check::run(Arc::downgrade(&node)));
-        node.spawn(scrub::run(Arc::downgrade(&node), scrub_metrics));
-        node.spawn(replace_replica::run(Arc::downgrade(&node)));
-        node.spawn(healing::run(Arc::downgrade(&node)));
-        node.spawn(cluster_version::run(Arc::downgrade(&node)));
+        node.replicas.spawn(users::run(Arc::downgrade(&node), lag));
+        node.replicas.spawn(audit::run(Arc::downgrade(&node), events));
+        node.replicas.spawn(replicas::run(Arc::downgrade(&node)));
+        node.replicas.spawn(ranges::run(Arc::downgrade(&node)));
+        node.replicas.spawn(join::run(Arc::downgrade(&node)));
+        node.replicas.spawn(addresses::run(Arc::downgrade(&node)));
+        node.replicas.spawn(execute::run(Arc::downgrade(&node)));
+        node.replicas.spawn(standalone::run(Arc::downgrade(&node)));
+        node.replicas.spawn(standing::run(Arc::downgrade(&node)));
+        node.replicas.spawn(reconnection::run(Arc::downgrade(&node)));
+        node.replicas.spawn(consistency_check::run(Arc::downgrade(&node)));
+        node.replicas.spawn(scrub::run(Arc::downgrade(&node), scrub_metrics));
+        node.replicas.spawn(replace_replica::run(Arc::downgrade(&node)));
+        node.replicas.spawn(healing::run(Arc::downgrade(&node)));
+        node.replicas.spawn(cluster_version::run(Arc::downgrade(&node.router)));
         if let Some(tls) = node.tls() {
-            node.spawn(node.transport.clone().replace_connections_after(tls.removals()));
-            node.spawn(audit::watch_secrets(Arc::downgrade(&node), tls.clone()));
-            node.spawn(tls::run(tls));
+            node.replicas.spawn(node.transport.clone().replace_connections_after(tls.removals()));
+            node.replicas.spawn(audit::watch_secrets(Arc::downgrade(&node), tls.clone()));
+            node.replicas.spawn(tls::run(tls));
         }
         maintenance::start(&node, metrics)?;
         Ok(node)
@@ -180,8 +167,8 @@ impl Node {
     /// take over. After that, this node can stop without making clients wait for an election.
     pub async fn transfer_leaderships(&self, deadline: Deadline) {
         self.is_stopping.store(true, Ordering::Relaxed);
-        let local_member = self.local_member();
-        let replicas = self.replicas();
+        let local_member = self.replicas.local_member();
+        let replicas = self.replicas.all();
         let meta = async {
             if let Some(local_member) = &local_member {
                 transfer_leaderships(&local_member.meta, deadline).await;
@@ -194,39 +181,30 @@ impl Node {
     /// Rejects new calls, waits for those in flight, checkpoints the engine and closes everything. If this takes longer
     /// than the deadline, the next start runs a recovery.
     pub async fn shutdown(&self, deadline: Deadline) -> Result<()> {
-        let all = self.calls.clone().acquire_many_owned(CALLS_MAX);
-        // New calls are rejected because no permit is free, and later because the semaphore is closed. Wait only for
-        // half of the remaining time, so that a call that hangs does not use up the time needed to close the data
-        // directory.
+        // Wait only for half of the remaining time, so that a call that hangs does not use up the time needed to close the
+        // data directory.
         let now = Instant::now();
-        let drained = tokio::time::timeout_at(now + deadline.saturating_duration_since(now) / 2, all).await;
-        self.calls.close();
-        if drained.is_err() {
+        if !self.router.close(now + deadline.saturating_duration_since(now) / 2).await {
             tracing::warn!(
                 "calls were still in flight at the deadline; their callers will not receive a response"
             );
         }
-        let tasks = std::mem::take(&mut *self.tasks.lock());
-        for task in tasks {
-            task.abort();
-            // Ignore the result: an aborted task returns an error.
-            let _ = task.await;
-        }
+        self.replicas.stop_tasks().await;
         // During a replay, the engine contains data from different points in time until every replica has been opened
         // again. If the node stops before that, don't mark the stop as clean: the next start has to repeat the replay,
         // and must not trust the engine's own records of what was applied.
-        let local_member = self.local_member();
-        let replicas = self.replicas();
+        let local_member = self.replicas.local_member();
+        let replicas = self.replicas.all();
         // Ignore unopened replicas of group 0. They belong to bootstraps that never completed, and are no longer used.
-        let recovered = self.store.unopened().iter().all(|key| key.group == GroupId::META);
+        let recovered = self.replicas.store.unopened().iter().all(|key| key.group == GroupId::META);
         // A replica that was still being opened has not been recovered either.
         let recovered = recovered && {
             let meta = local_member.as_ref().map(|local_member| local_member.meta.key());
             let held: Vec<LogKey> =
                 replicas.iter().map(|(_, replica)| replica.group.key()).chain(meta).collect();
-            self.store.opened().iter().all(|key| held.contains(key))
+            self.replicas.store.opened().iter().all(|key| held.contains(key))
         };
-        let whole = recovered || !self.store.is_redo();
+        let whole = recovered || !self.replicas.store.is_redo();
         let stopping = async {
             if let Some(local_member) = &local_member {
                 local_member.meta.shutdown().await;
@@ -239,7 +217,8 @@ impl Node {
         if tokio::time::timeout_at(deadline, stopping).await.is_err() {
             return Err(refused("the groups did not stop before the deadline; the next start will recover"));
         }
-        let (store, wal, data_dir) = (self.store.clone(), self.wal.clone(), self.data_dir.clone());
+        let (store, wal, data_dir) =
+            (self.replicas.store.clone(), self.replicas.wal.clone(), self.data_dir.clone());
         let closing = tokio::task::spawn_blocking(move || -> Result<()> {
             store.checkpoint().map_err(refused)?;
             store.engine().close().map_err(refused)?;
@@ -362,15 +341,9 @@ pub(super) fn random_id() -> Result<String> {
     Ok(id.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-/// Returns the current time in milliseconds since the Unix epoch.
-pub fn unix_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
-}
-
 impl Node {
     /// Sets how much free disk space puts require.
     pub fn set_disk_reserve_bytes(&self, bytes: u64) {
-        self.disk.set_reserve_bytes(bytes);
+        self.replicas.disk.set_reserve_bytes(bytes);
     }
 }

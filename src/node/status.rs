@@ -21,21 +21,22 @@ impl Node {
     /// Returns the state of the cluster, based on what this node knows and on what other nodes report within
     /// [`DESCRIBE_TIMEOUT`].
     pub async fn cluster_info(&self) -> Result<ClusterInfo> {
-        let cluster = self.require_cluster()?;
-        let local_member = self.local_member().ok_or_else(|| self.no_leader(GroupId::META))?;
+        let cluster = self.replicas.require_cluster()?;
+        let local_member =
+            self.replicas.local_member().ok_or_else(|| self.replicas.no_leader(GroupId::META))?;
         let state = &cluster.state;
         let deadline = Instant::now() + DESCRIBE_TIMEOUT;
         let others = state.members.keys().copied().filter(|number| *number != local_member.number());
         let asked =
-            others.map(|number| async move { (number, self.describe_remote(number, deadline).await) });
+            others.map(|number| async move { (number, self.router.peers.describe(number, deadline).await) });
         let mut responses: BTreeMap<NodeId, v1::Node> = BTreeMap::new();
         let mut led: BTreeMap<PartitionId, v1::Partition> = BTreeMap::new();
         let mut problems = self.reported_problems();
         for (number, answer) in join_all(asked).await {
             match answer {
                 Ok(answer) => {
-                    let name = self.member_name(number);
-                    let clocks = [(self.name(), unix_ms()), (name.as_str(), answer.clock_unix_ms)];
+                    let name = self.replicas.member_name(number);
+                    let clocks = [(self.replicas.name(), unix_ms()), (name.as_str(), answer.clock_unix_ms)];
                     problems.extend(clock::difference(clocks));
                     answer.problems.into_iter().for_each(|problem| merge(&mut problems, problem));
                     responses.extend(answer.node.map(|node| (number, node)));
@@ -70,7 +71,7 @@ impl Node {
             })
             .collect();
         // An excluded node has no current information about the partitions.
-        let is_excluded = self.exclusion().is_some();
+        let is_excluded = self.replicas.exclusion().is_some();
         let partitions: Vec<v1::Partition> = (cluster.routing.routes().iter())
             .filter(|_| !is_excluded)
             .map(|route| {
@@ -101,8 +102,9 @@ impl Node {
 
     /// Returns information about this node and the partitions that it leads.
     pub(super) fn describe(&self) -> Result<(v1::Node, Vec<v1::Partition>)> {
-        let cluster = self.require_cluster()?;
-        let local_member = self.local_member().ok_or_else(|| self.no_leader(GroupId::META))?;
+        let cluster = self.replicas.require_cluster()?;
+        let local_member =
+            self.replicas.local_member().ok_or_else(|| self.replicas.no_leader(GroupId::META))?;
         let number = local_member.number();
         let member = cluster.state.members.get(&number).ok_or_else(|| {
             let name = &self.options.name;
@@ -112,7 +114,7 @@ impl Node {
             };
             Error::new(Reason::Unavailable, why)
         })?;
-        let replicas = self.replicas();
+        let replicas = self.replicas.all();
         let led: Vec<PartitionId> = replicas
             .iter()
             .filter(|(_, replica)| replica.group.status().role == raft::Role::Leader)
@@ -122,14 +124,14 @@ impl Node {
         info.is_group0_leader = local_member.meta.status().role == raft::Role::Leader;
         info.version = env!("CARGO_PKG_VERSION").to_string();
         info.is_unoptimised = dev_build::IS_UNOPTIMISED;
-        info.engine = self.store.engine().kind().to_string();
-        info.started_at_unix_ms = self.started_at_unix_ms;
-        info.disk_free_bytes = self.disk.free_bytes();
-        info.disk_total_bytes = self.disk.total_bytes();
+        info.engine = self.replicas.store.engine().kind().to_string();
+        info.started_at_unix_ms = self.router.started_at_unix_ms;
+        info.disk_free_bytes = self.replicas.disk.free_bytes();
+        info.disk_total_bytes = self.replicas.disk.total_bytes();
         info.replica_count = count(replicas.len());
         info.leader_count = count(led.len());
-        info.engine_disk_bytes = self.store.engine().sizes().map_or(0, |sizes| sizes.disk_bytes);
-        info.wal_bytes = self.wal.disk_bytes();
+        info.engine_disk_bytes = self.replicas.store.engine().sizes().map_or(0, |sizes| sizes.disk_bytes);
+        info.wal_bytes = self.replicas.wal.disk_bytes();
         info.security = Some(self.options.security.describe());
         let partitions = (cluster.routing.routes().iter())
             .filter(|route| led.contains(&route.partition))
@@ -145,7 +147,7 @@ impl Node {
         (first_hash, last_hash): (u64, u64),
     ) -> v1::Partition {
         let mut info = v1::Partition { id: id.0, first_hash, last_hash, ..v1::Partition::default() };
-        let Some(replica) = self.replica(id) else {
+        let Some(replica) = self.replicas.replica(id) else {
             return info;
         };
         let status = replica.group.status();
@@ -205,14 +207,6 @@ fn node_state(state: &meta::State, number: NodeId, member: &meta::Member) -> v1:
         (meta::MemberState::Active, Presence::Present) => v1::NodeState::Active,
         (meta::MemberState::Active, Presence::Drained) => v1::NodeState::Drained,
         (meta::MemberState::Active, Presence::Away | Presence::Lost) => v1::NodeState::Away,
-    }
-}
-
-impl Node {
-    /// Returns the name of a member, or its number if there is no such member.
-    pub(super) fn member_name(&self, number: NodeId) -> String {
-        let name = self.cluster().and_then(|cluster| name_of(&cluster.state, number));
-        name.unwrap_or_else(|| number.to_string())
     }
 }
 

@@ -17,7 +17,7 @@ use super::users_lag::{Lag, Revisions};
 use crate::error::{Error, Reason, Result, excerpt};
 use crate::meta;
 use crate::meta::{Actor, MemberState, TokenIndex, User, UserChange};
-use crate::types::{GroupId, NodeId};
+use crate::types::NodeId;
 
 /// How long a change waits for the nodes to apply it.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -34,14 +34,14 @@ pub(in crate::node) async fn run(node: Weak<Node>, mut lag: Lag) {
     let mut is_review_due = node.upgrade().is_some_and(|node| node.options.is_newly_secured);
     loop {
         let Some(strong) = node.upgrade() else { return };
-        let mut local_members = strong.local_member.subscribe();
+        let mut local_members = strong.replicas.local_member.subscribe();
         let local_member = local_members.borrow_and_update().clone();
         let mut states = local_member.map(|local_member| local_member.state.clone());
         if let Some(states) = &mut states {
             states.mark_unchanged();
         }
         let (mut reported, mut removed) =
-            (strong.transport.users_revision().newest(), strong.exclusion.subscribe());
+            (strong.transport.users_revision().newest(), strong.replicas.exclusion.subscribe());
         if strong.publish_users(&mut lag) && std::mem::take(&mut is_review_due) {
             strong.list_users_for_review();
         }
@@ -76,7 +76,7 @@ impl Node {
     /// Returns whether this node has applied all changes to users that were committed before the last message from the
     /// leader of group 0. Returns false if there is no such leader.
     pub fn knows_all_tokens(&self) -> bool {
-        self.local_member().is_some_and(|local_member| {
+        self.replicas.local_member().is_some_and(|local_member| {
             local_member.meta.has_caught_up()
                 && local_member.state.borrow().users.revision == self.users_revision()
         })
@@ -85,7 +85,7 @@ impl Node {
     /// Returns the URL for clients, without a token. `None` if clients can't connect with TLS.
     pub fn cluster_url(&self) -> Option<ClusterUrl> {
         let tls = self.tls()?;
-        let state = self.metadata().ok()?;
+        let state = self.replicas.metadata().ok()?;
         let members = state.members.values().filter(|member| member.state == MemberState::Active);
         let addresses = members.filter_map(|member| HostPort::parse(&member.address, None).ok());
         let addresses: Vec<HostPort> = addresses.take(URL_ADDRESSES_MAX).collect();
@@ -94,7 +94,7 @@ impl Node {
 
     /// Publishes the users in this node's copy of group 0, unless they are unchanged. Returns whether they are current.
     pub(in crate::node) fn publish_users(&self, lag: &mut Lag) -> bool {
-        let local_member = self.local_member();
+        let local_member = self.replicas.local_member();
         let state = local_member.as_ref().map(|it| it.state.borrow().clone()).unwrap_or_default();
         if !state.has_cluster() {
             // A node that joins receives the whole history of the users, including those that were removed since.
@@ -109,9 +109,9 @@ impl Node {
         });
         let (own, newest) = (state.users.revision, *self.transport.users_revision().newest().borrow());
         let why = lag.update(Revisions { own, newest, is_complete }, Instant::now());
-        let outdated = match self.is_removed() {
+        let outdated = match self.replicas.is_removed() {
             true => Some(self.removed_message()),
-            false => why.map(|why| format!("node \"{}\" serves no users: it {why}", self.name())),
+            false => why.map(|why| format!("node \"{}\" serves no users: it {why}", self.replicas.name())),
         };
         // Open nodes don't check tokens.
         let outdated = outdated.filter(|_| self.tls().is_some());
@@ -146,24 +146,12 @@ impl Node {
         self.tokens.borrow().users().revision
     }
 
-    /// Returns the latest state of group 0 that this node has applied.
-    ///
-    /// # Errors
-    /// Returns [`Reason::Unavailable`] if this node does not belong to a cluster yet, or was removed.
-    pub fn metadata(&self) -> Result<Arc<meta::State>> {
-        self.require_member()?;
-        self.require_cluster()?;
-        let local_member = self.local_member().ok_or_else(|| self.no_leader(GroupId::META))?;
-        let state = local_member.state.borrow().clone();
-        Ok(state)
-    }
-
     /// Returns the user named `name`.
     ///
     /// # Errors
     /// Returns [`Reason::NotFound`] if there is no such user.
     pub fn user(&self, name: &str) -> Result<Arc<User>> {
-        let user = self.metadata()?.users.by_name.get(name).cloned();
+        let user = self.replicas.metadata()?.users.by_name.get(name).cloned();
         user.ok_or_else(|| {
             Error::new(Reason::NotFound, format!("the cluster has no user \"{}\"", excerpt(name)))
         })
@@ -182,7 +170,7 @@ impl Node {
         by: &Actor,
         deadline: Instant,
     ) -> Result<Vec<String>> {
-        let _call = self.enter()?;
+        let _call = self.router.enter()?;
         let action = change.describe(name);
         let is_new = matches!(change, UserChange::Add { .. });
         let command = meta::Command::ChangeUser { name: name.into(), change };
@@ -190,7 +178,9 @@ impl Node {
         if !is_new {
             self.user(name)?;
         }
-        let meta::Answer::Users(revision) = self.change_audited(by, &action, command, deadline).await? else {
+        let meta::Answer::Users(revision) =
+            self.router.change_audited(by, &action, command, deadline).await?
+        else {
             return Err(Error::new(Reason::Internal, "group 0 did not return the revision of the users"));
         };
         Ok(self.outdated_nodes(revision, deadline).await)
@@ -199,7 +189,8 @@ impl Node {
     /// Waits until all reachable nodes have this revision of the users. Returns the names of the others.
     async fn outdated_nodes(&self, revision: u64, deadline: Instant) -> Vec<String> {
         let until = deadline.min(Instant::now() + PROPAGATION_TIMEOUT);
-        let (Some(cluster), Some(local_member)) = (self.cluster(), self.local_member()) else {
+        let (Some(cluster), Some(local_member)) = (self.replicas.cluster(), self.replicas.local_member())
+        else {
             return Vec::new();
         };
         let me = local_member.number();
@@ -208,7 +199,7 @@ impl Node {
                 loop {
                     let known = match *number == me {
                         true => self.users_revision(),
-                        false => match self.describe_remote(*number, until).await {
+                        false => match self.router.peers.describe(*number, until).await {
                             Ok(answer) => answer.users_revision,
                             Err(_) => return false,
                         },

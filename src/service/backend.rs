@@ -102,7 +102,7 @@ pub trait Backend: Send + Sync + 'static {
 
 impl Backend for Node {
     fn name(&self) -> &str {
-        Node::name(self)
+        self.replicas.name()
     }
 
     fn unready(&self) -> Vec<Problem> {
@@ -110,7 +110,7 @@ impl Backend for Node {
     }
 
     fn served_cluster(&self) -> Result<String> {
-        Node::served_cluster(self)
+        self.replicas.served_cluster()
     }
 
     fn report_problems_of_port(&self, problems: Arc<dyn ProblemSource>) {
@@ -118,11 +118,11 @@ impl Backend for Node {
     }
 
     fn probe(&self) -> impl Future<Output = Result<()>> + Send {
-        Node::probe(self)
+        self.replicas.probe()
     }
 
     fn is_disk_fast(&self) -> bool {
-        Node::is_disk_fast(self)
+        self.replicas.is_disk_fast()
     }
 
     fn tokens(&self) -> watch::Receiver<Arc<TokenIndex>> {
@@ -130,11 +130,11 @@ impl Backend for Node {
     }
 
     fn belongs_to_cluster(&self, id: &str) -> bool {
-        Node::belongs_to_cluster(self, id)
+        self.replicas.belongs_to_cluster(id)
     }
 
     fn check_users_revision(&self, revision: u64) -> Result<()> {
-        Node::check_users_revision(self, revision)
+        self.grpc_peers.check_users_revision(revision)
     }
 
     fn knows_all_tokens(&self) -> bool {
@@ -147,7 +147,7 @@ impl Backend for Node {
         attempt: Option<Attempt>,
         deadline: Deadline,
     ) -> impl Future<Output = Routed<kv::Outcome>> + Send {
-        Node::write_routed(self, write, attempt, deadline)
+        self.router.write_routed(write, attempt, deadline)
     }
 
     fn write_forwarded(
@@ -156,7 +156,7 @@ impl Backend for Node {
         attempt: Option<Attempt>,
         deadline: Deadline,
     ) -> impl Future<Output = Result<kv::Outcome>> + Send {
-        Node::write_forwarded(self, write, attempt, deadline)
+        self.router.write_forwarded(write, attempt, deadline)
     }
 
     fn write_batch(
@@ -164,7 +164,7 @@ impl Backend for Node {
         batch: WriteBatch,
         deadline: Deadline,
     ) -> impl Future<Output = RoutedBatch<kv::Outcome>> + Send {
-        Node::write_batch_routed(self, batch, deadline)
+        self.router.write_batch_routed(batch, deadline)
     }
 
     fn get(
@@ -173,7 +173,7 @@ impl Backend for Node {
         consistency: Consistency,
         deadline: Deadline,
     ) -> impl Future<Output = Routed<Option<kv::Record>>> + Send {
-        Node::get_routed(self, key, consistency, deadline)
+        self.router.get_routed(key, consistency, deadline)
     }
 
     fn get_forwarded(
@@ -182,7 +182,7 @@ impl Backend for Node {
         consistency: Consistency,
         deadline: Deadline,
     ) -> impl Future<Output = Result<Option<kv::Record>>> + Send {
-        Node::get_forwarded(self, key, consistency, deadline)
+        self.router.get_forwarded(key, consistency, deadline)
     }
 
     fn get_batch(
@@ -191,11 +191,11 @@ impl Backend for Node {
         consistency: Consistency,
         deadline: Deadline,
     ) -> impl Future<Output = RoutedBatch<Option<kv::Record>>> + Send {
-        Node::get_batch_routed(self, keys, consistency, deadline)
+        self.router.get_batch_routed(keys, consistency, deadline)
     }
 
     fn scan(&self, query: ScanQuery, deadline: Deadline) -> impl Future<Output = Result<ScanPage>> + Send {
-        Node::scan(self, query, deadline)
+        self.router.scan(query, deadline)
     }
 
     fn cluster_info(&self) -> impl Future<Output = Result<ClusterInfo>> + Send {
@@ -203,14 +203,14 @@ impl Backend for Node {
     }
 
     fn locate(&self, key: &[u8]) -> Result<(u64, PartitionId)> {
-        Node::locate(self, key)
+        self.replicas.locate(key)
     }
 
     async fn topology_changed(&self, seen: Epoch) {
         // The watches of a removed or fenced node have to end, although its epoch does not rise.
         tokio::select! {
-            () = Node::topology_changed(self, seen) => {}
-            () = self.excluded() => {}
+            () = self.replicas.topology_changed(seen) => {}
+            () = self.replicas.excluded() => {}
         }
     }
 

@@ -120,6 +120,10 @@ impl runtime::World for SimulatedRuntime {
         sim().raft_rng.draw()
     }
 
+    fn unix_ms(&self) -> u64 {
+        sim().started.elapsed().as_millis() as u64
+    }
+
     fn paced(&self, duration: Duration) -> Duration {
         duration * sim().clock_percent() / 100
     }

@@ -313,6 +313,11 @@ impl Transport {
         peer.pipeline.start(call, users_revision, bytes, timeout, open)
     }
 
+    /// Returns the `host:port` of a peer.
+    pub fn address(&self, node: NodeId) -> Option<String> {
+        Some(self.peers().get(&node)?.address.to_string())
+    }
+
     /// Returns whether the connection to this peer for votes and heartbeats is established.
     pub fn is_connected(&self, node: NodeId) -> bool {
         self.peers().get(&node).is_some_and(|peer| peer.links[index(Class::Control)].is_up())

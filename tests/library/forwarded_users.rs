@@ -26,11 +26,11 @@ async fn calls(node: &Node, millis: u64) -> [Result<()>; 5] {
     let query =
         ScanQuery { start: None, end: None, reverse: false, limit: 1, keys_only: false, consistency, skip };
     let (write, mut batch, get, mut gets, scan) = tokio::join!(
-        node.write(put(), deadline),
-        node.write_batch(vec![put()], deadline),
-        node.get("k".into(), consistency, deadline),
-        node.get_batch(vec!["k".into(), "l".into()], consistency, deadline),
-        node.scan(query, deadline),
+        node.router.write(put(), deadline),
+        node.router.write_batch(vec![put()], deadline),
+        node.router.get("k".into(), consistency, deadline),
+        node.router.get_batch(vec!["k".into(), "l".into()], consistency, deadline),
+        node.router.scan(query, deadline),
     );
     [write.map(drop), batch.remove(0).map(drop), get.map(drop), gets.remove(0).map(drop), scan.map(drop)]
 }
@@ -46,7 +46,7 @@ async fn newer_users_on_the_leader_and_in_group_0_decide() {
     nodes[0].node.change_user("alice", add, &root, after(30_000)).await.unwrap();
     let leader = nodes[0].node.cluster_info().await.unwrap().partitions[0].leader.clone();
     assert!(!leader.is_empty());
-    let sender = &nodes.iter().find(|one| one.node.name() != leader).unwrap().node;
+    let sender = &nodes.iter().find(|one| one.node.replicas.name() != leader).unwrap().node;
     let login =
         sender.tokens().wait_for(|it| it.users().revision == 1).await.unwrap().find(&hash, unix_ms()).ok();
     // After these calls, those for single keys use the pipeline.
@@ -55,7 +55,7 @@ async fn newer_users_on_the_leader_and_in_group_0_decide() {
     }
 
     // Both other nodes act as if they had applied another change.
-    let others = nodes.iter().filter(|one| one.node.name() != sender.name());
+    let others = nodes.iter().filter(|one| one.node.replicas.name() != sender.replicas.name());
     others.for_each(|other| other.node.transport().users_revision().set_own(2));
     for result in on_behalf_of(login.clone(), calls(sender, 300)).await {
         result.unwrap_err();

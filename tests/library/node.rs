@@ -64,7 +64,7 @@ fn put(key: &str, value: impl Into<Bytes>) -> Write {
 
 async fn get(node: &Node, key: &str) -> Option<Bytes> {
     let key = Bytes::copy_from_slice(key.as_bytes());
-    node.get(key, Consistency::Linearizable, soon()).await.unwrap().map(|record| record.value)
+    node.router.get(key, Consistency::Linearizable, soon()).await.unwrap().map(|record| record.value)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -83,11 +83,11 @@ async fn data_survives_planned_stops() {
                 assert_eq!(get(&node, &format!("k{at}")).await.unwrap(), format!("v{at}"));
             }
             for at in round * 50..(round + 1) * 50 {
-                node.write(put(&format!("k{at}"), format!("v{at}")), soon()).await.unwrap();
+                node.router.write(put(&format!("k{at}"), format!("v{at}")), soon()).await.unwrap();
             }
             node.checkpoint().await.unwrap();
             node.shutdown(soon()).await.unwrap();
-            let refused = node.write(put("late", "x"), soon()).await.unwrap_err();
+            let refused = node.router.write(put("late", "x"), soon()).await.unwrap_err();
             assert_eq!(refused.reason, Reason::ShuttingDown);
         }
     }
@@ -129,7 +129,7 @@ async fn pages_are_in_key_order_in_both_directions() {
     let node = open(dir.path(), Kind::Fjall).await;
     ready(&node).await;
     let ops: Vec<_> = (0..300).map(|at| put(&format!("k{at:03}"), "v")).collect();
-    assert!(node.write_batch(ops, soon()).await.iter().all(Result::is_ok));
+    assert!(node.router.write_batch(ops, soon()).await.iter().all(Result::is_ok));
     for reverse in [false, true] {
         let mut seen: Vec<Bytes> = Vec::new();
         loop {
@@ -141,7 +141,7 @@ async fn pages_are_in_key_order_in_both_directions() {
             };
             let (consistency, skip) = (Consistency::Linearizable, BTreeSet::new());
             let query = ScanQuery { start, end, reverse, limit: 17, keys_only: true, consistency, skip };
-            let page = node.scan(query, soon()).await.unwrap();
+            let page = node.router.scan(query, soon()).await.unwrap();
             assert!(page.records.len() <= 17);
             seen.extend(page.records.into_iter().map(|(key, _)| key));
             if !page.more {
@@ -163,10 +163,10 @@ async fn batch_of_reads_fits_into_a_message() {
     ready(&node).await;
     let value = Bytes::from(vec![1; 1 << 20]);
     for at in 0..6 {
-        node.write(put(&format!("k{at}"), value.clone()), soon()).await.unwrap();
+        node.router.write(put(&format!("k{at}"), value.clone()), soon()).await.unwrap();
     }
     let keys = (0..6).map(|at| Bytes::from(format!("k{at}"))).collect();
-    let read = node.get_batch(keys, Consistency::Linearizable, soon()).await;
+    let read = node.router.get_batch(keys, Consistency::Linearizable, soon()).await;
     assert_eq!(read.len(), MESSAGE_BYTES_MAX.div_ceil(value.len()), "the batch stops when a message is full");
     assert!(read.iter().all(|record| record.as_ref().unwrap().as_ref().unwrap().value == value));
 }
@@ -224,9 +224,10 @@ async fn unreadable_record_stops_only_its_partition() {
         let node = open(dir.path(), engine).await;
         ready(&node).await;
         for key in ["good", "spoilt"] {
-            node.write(put(key, "value"), soon()).await.unwrap();
+            node.router.write(put(key, "value"), soon()).await.unwrap();
         }
-        let (good, spoilt) = (node.locate(b"good").unwrap().1, node.locate(b"spoilt").unwrap().1);
+        let (good, spoilt) =
+            (node.replicas.locate(b"good").unwrap().1, node.replicas.locate(b"spoilt").unwrap().1);
         assert_ne!(good, spoilt);
         node.shutdown(soon()).await.unwrap();
         drop(node);
@@ -235,17 +236,17 @@ async fn unreadable_record_stops_only_its_partition() {
         // With sled, the records are counted when the node starts, which reveals the corruption.
         let node = open(dir.path(), engine).await;
         wait_until_others_serve(&node).await;
-        let read = node.get("spoilt".into(), Consistency::Linearizable, soon()).await.unwrap_err();
+        let read = node.router.get("spoilt".into(), Consistency::Linearizable, soon()).await.unwrap_err();
         assert_eq!(read.reason, Reason::ReplicaCorrupted, "{read}");
         // To apply a write, the replica reads the old record. This reveals the corruption, so the replica stops.
-        let written = node.write(put("spoilt", "new"), soon()).await.unwrap_err();
+        let written = node.router.write(put("spoilt", "new"), soon()).await.unwrap_err();
         assert!(matches!(written.reason, Reason::OutcomeUnknown | Reason::ReplicaCorrupted), "{written:?}");
-        let refused = node.write(put("spoilt", "new"), soon()).await.unwrap_err();
+        let refused = node.router.write(put("spoilt", "new"), soon()).await.unwrap_err();
         assert_eq!(refused.reason, Reason::ReplicaCorrupted, "{refused:?}");
         assert!(node.problems().iter().any(|problem| problem.reason == "REPLICA_QUARANTINED"));
         assert_eq!(get(&node, "good").await.unwrap(), "value");
-        node.write(put("good", "better"), soon()).await.unwrap();
-        node.probe().await.unwrap();
+        node.router.write(put("good", "better"), soon()).await.unwrap();
+        node.replicas.probe().await.unwrap();
         node.checkpoint().await.unwrap();
         node.shutdown(soon()).await.unwrap();
         drop(node);
@@ -254,7 +255,7 @@ async fn unreadable_record_stops_only_its_partition() {
         let node = open(dir.path(), engine).await;
         wait_until_others_serve(&node).await;
         assert_eq!(get(&node, "good").await.unwrap(), "better");
-        let refused = node.write(put("spoilt", "new"), soon()).await.unwrap_err();
+        let refused = node.router.write(put("spoilt", "new"), soon()).await.unwrap_err();
         assert_eq!(refused.reason, Reason::ReplicaCorrupted, "{refused:?}");
         node.shutdown(soon()).await.unwrap();
     }
@@ -267,7 +268,7 @@ async fn concurrent_writes_of_one_key_are_counted_once() {
     ready(&node).await;
     let writers = (0..64).map(|at| {
         let node = node.clone();
-        tokio::spawn(async move { node.write(put("one", format!("{at}")), soon()).await.unwrap() })
+        tokio::spawn(async move { node.router.write(put("one", format!("{at}")), soon()).await.unwrap() })
     });
     let mut versions = Vec::new();
     for writer in writers.collect::<Vec<_>>() {

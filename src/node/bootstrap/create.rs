@@ -34,7 +34,7 @@ impl Node {
         channels: &mut Channels,
     ) -> Result<()> {
         let lock = self.bootstrap_lock.lock().await;
-        let mine = self.local_member().and_then(|local_member| local_member.bootstrap.clone());
+        let mine = self.replicas.local_member().and_then(|local_member| local_member.bootstrap.clone());
         let (bootstrap, replaces) = match mine {
             Some(mine) if mine.initial_members == members => (mine, replaces),
             other => {
@@ -58,8 +58,10 @@ impl Node {
         self.prepare_all(&bootstrap, replaces.unwrap_or_default(), channels).await?;
         crash_point::reached("bootstrap.all-prepared");
         let _lock = self.bootstrap_lock.lock().await;
-        let local_member =
-            self.local_member().ok_or_else(|| refused("the local member was lost during the bootstrap"))?;
+        let local_member = self
+            .replicas
+            .local_member()
+            .ok_or_else(|| refused("the local member was lost during the bootstrap"))?;
         if local_member.bootstrap.as_ref() != Some(&bootstrap) {
             return Err(refused(format!("another bootstrap has replaced {}", bootstrap.cluster_id)));
         }
@@ -136,7 +138,7 @@ impl Node {
         if bootstrap.settings.as_ref() != Some(&self.settings()) {
             return refuse(format!("the settings of the bootstrap differ from those of \"{name}\""));
         }
-        if let Some(local_member) = self.local_member() {
+        if let Some(local_member) = self.replicas.local_member() {
             let Some(mine) = &local_member.bootstrap else {
                 return refuse(format!(
                     "\"{name}\" is a member of cluster {}",

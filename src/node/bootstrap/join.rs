@@ -49,7 +49,7 @@ pub(in crate::node) async fn run(node: Weak<Node>) {
     let mut channels = Channels::new();
     loop {
         let Some(node) = node.upgrade() else { return };
-        let done = match node.local_member() {
+        let done = match node.replicas.local_member() {
             None => node.find_cluster(&mut channels).await.map(|()| false),
             Some(local_member) => node.continue_bootstrap(&local_member, &mut channels).await,
         };
@@ -67,7 +67,7 @@ pub(in crate::node) async fn run(node: Weak<Node>) {
 impl Node {
     /// Records what this node is waiting for, and logs it whenever it changes.
     fn set_waiting_for(&self, what: String) {
-        let changed = self.waiting_for.send_if_modified(|waiting| {
+        let changed = self.replicas.waiting_for.send_if_modified(|waiting| {
             let changed = *waiting != what;
             waiting.clone_from(&what);
             changed
@@ -79,7 +79,7 @@ impl Node {
 
     pub(in crate::node) fn own_member(&self) -> Member {
         Member {
-            number: self.local_member().map_or(0, |local_member| local_member.number().0),
+            number: self.replicas.local_member().map_or(0, |local_member| local_member.number().0),
             name: self.options.name.clone(),
             address: self.options.advertise_addr.clone(),
             update_number: 0,
@@ -109,12 +109,12 @@ impl Node {
             protocol_min: PROTOCOL_MIN,
             protocol_max: PROTOCOL_MAX,
             process_id: self.process_id.clone(),
-            written: self.replicas().iter().any(|(_, replica)| replica.totals.is_written()),
-            disk_free_bytes: self.disk.free_bytes(),
-            disk_reserve_bytes: self.disk.reserve_bytes(),
+            written: self.replicas.all().iter().any(|(_, replica)| replica.totals.is_written()),
+            disk_free_bytes: self.replicas.disk.free_bytes(),
+            disk_reserve_bytes: self.replicas.disk.reserve_bytes(),
             ..v1::PeerState::default()
         };
-        let Some(local_member) = self.local_member() else {
+        let Some(local_member) = self.replicas.local_member() else {
             peer_state.joining_id =
                 self.join_intent.as_ref().map_or(String::new(), |it| it.cluster_id.clone());
             return peer_state;
@@ -134,7 +134,7 @@ impl Node {
         }
         if state.has_cluster() {
             peer_state.has_leader = local_member.meta.status().live_leader().is_some();
-            peer_state.is_excluded = self.exclusion().is_some();
+            peer_state.is_excluded = self.replicas.exclusion().is_some();
             peer_state.sealed = state.sealed.is_some();
             peer_state.members = self.members(&state);
             if let Some(settings) = &mut peer_state.settings {
@@ -153,7 +153,7 @@ impl Node {
         };
         match step {
             Step::Wait(what) => self.set_waiting_for(what),
-            Step::Refuse(why) => self.fail(why),
+            Step::Refuse(why) => self.replicas.fail(why),
             Step::Bootstrap { members, replaces } => self.create_cluster(members, replaces, channels).await?,
             Step::Join { address } => self.request_admission(&address, channels).await?,
             // There is nothing to do. This node has persisted the bootstrap, so the other members will send it the log
@@ -224,7 +224,7 @@ impl Node {
         if leads(&local_member.meta) {
             let form = self.create_cluster_command(local_member);
             self.set_waiting_for("group 0 to commit the bootstrap".into());
-            self.change(&meta::Command::CreateCluster(form), Instant::now() + COMMAND_TIMEOUT).await?;
+            self.router.change(&meta::Command::CreateCluster(form), Instant::now() + COMMAND_TIMEOUT).await?;
             crash_point::reached("bootstrap.create-committed");
             return Ok(false);
         }
@@ -303,7 +303,7 @@ impl Node {
             return Ok(true);
         }
         if let Err(copy) = self.reject_copies().await {
-            self.fail(copy.to_string());
+            self.replicas.fail(copy.to_string());
             return Ok(false);
         }
         let command = meta::Command::UpdateMember {
@@ -314,7 +314,7 @@ impl Node {
             weight: mine.weight,
             impairment: mine.impairment,
         };
-        self.change(&command, Instant::now() + COMMAND_TIMEOUT).await?;
+        self.router.change(&command, Instant::now() + COMMAND_TIMEOUT).await?;
         Ok(true)
     }
 
@@ -332,7 +332,7 @@ impl Node {
                     // Keep trying: the cluster may cancel its dissolution, and then admit this node.
                     return Err(error);
                 }
-                self.fail(format!("the cluster does not admit this node: {error}"));
+                self.replicas.fail(format!("the cluster does not admit this node: {error}"));
                 return Ok(());
             }
             Err(error) => return Err(error),

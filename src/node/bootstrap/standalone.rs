@@ -72,7 +72,7 @@ impl Node {
         deadline: Deadline,
     ) -> Result<()> {
         // A fenced node may join the cluster that it was mistaken for.
-        let cluster = self.require_cluster()?;
+        let cluster = self.replicas.require_cluster()?;
         let refuse = |why: String| Err(Error::new(Reason::ClusterRefused, why));
         let name = &self.options.name;
         if request.cluster_name != cluster.state.cluster_name {
@@ -83,8 +83,8 @@ impl Node {
             ));
         }
         // Refuse early if the cluster is in use. The partitions are checked again when they are sealed.
-        if self.replicas().iter().any(|(_, replica)| replica.totals.is_written()) {
-            return refuse(in_use_message(self.name()));
+        if self.replicas.all().iter().any(|(_, replica)| replica.totals.is_written()) {
+            return refuse(in_use_message(self.replicas.name()));
         }
         self.dissolution.send_if_modified(|state| {
             let again = matches!(state, Dissolution::Cancelled(_));
@@ -95,7 +95,7 @@ impl Node {
         });
         let mut outcome = self.dissolution.subscribe();
         let target = JoinTarget { cluster_id: request.cluster_id, addresses: request.addresses };
-        self.change(&Command::Seal(target), deadline).await?;
+        self.router.change(&Command::Seal(target), deadline).await?;
         let decided = outcome.wait_for(|state| *state != Dissolution::Undecided);
         match timeout_at(deadline, decided).await {
             Ok(Ok(state)) => match &*state {
@@ -122,7 +122,7 @@ impl Node {
 
     /// Continues the dissolution if group 0 is sealed. Returns whether the decision to leave is durable.
     async fn continue_dissolution(&self) -> Result<bool> {
-        let Some(local_member) = self.local_member() else { return Ok(false) };
+        let Some(local_member) = self.replicas.local_member() else { return Ok(false) };
         let is_sealed = must_dissolve(&local_member.state.borrow(), self.data_dir.disk_id());
         if !is_sealed || !leads(&local_member.meta) {
             return Ok(false);
@@ -144,6 +144,7 @@ impl Node {
         let mut is_written = false;
         for id in state.partitions.keys() {
             let answer = self
+                .router
                 .propose_to(id.group(), kv::encode_command(&kv::Command::Seal), Instant::now() + STEP_TIMEOUT)
                 .await?;
             // Any other response counts as written, which keeps the cluster.
@@ -152,7 +153,7 @@ impl Node {
         }
         crash_point::reached("dissolve.partitions-sealed");
         let refusal = match is_written {
-            true => Some(in_use_message(self.name())),
+            true => Some(in_use_message(self.replicas.name())),
             false => self.target_refusal(target).await,
         };
         if let Some(why) = refusal {
@@ -173,7 +174,7 @@ impl Node {
             }
             // The file may exist despite the error. If it does, the next start empties the data directory, so this
             // process must neither unseal the cluster nor acknowledge another write.
-            self.fail(format!("it is unknown whether this node has dissolved its cluster: {why}"));
+            self.replicas.fail(format!("it is unknown whether this node has dissolved its cluster: {why}"));
             return std::future::pending().await;
         }
         tracing::info!(cluster_id = target.cluster_id, "dissolving this single-node cluster to join another");
@@ -219,15 +220,16 @@ impl Node {
     /// start resumes the dissolution and can cancel it again.
     async fn cancel_dissolution(&self, state: &meta::State, why: String) -> Result<()> {
         for id in state.partitions.keys() {
-            self.propose_to(
-                id.group(),
-                kv::encode_command(&kv::Command::Unseal),
-                Instant::now() + STEP_TIMEOUT,
-            )
-            .await?;
+            self.router
+                .propose_to(
+                    id.group(),
+                    kv::encode_command(&kv::Command::Unseal),
+                    Instant::now() + STEP_TIMEOUT,
+                )
+                .await?;
         }
         crash_point::reached("dissolve.partitions-unsealed");
-        self.change(&Command::Unseal, Instant::now() + STEP_TIMEOUT).await?;
+        self.router.change(&Command::Unseal, Instant::now() + STEP_TIMEOUT).await?;
         tracing::warn!(why, "the dissolution of this cluster was cancelled");
         self.dissolution.send_replace(Dissolution::Cancelled(why));
         Ok(())

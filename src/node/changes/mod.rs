@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::Node;
 use super::cluster_version::APPLY_TIMEOUT;
 use super::healing::plan::Report;
-use crate::error::{Error, Reason, Result, excerpt};
+use crate::error::{Error, Reason, Result};
 use crate::meta::{self, Actor, Command, MoveControl};
 use crate::proto::v1;
 use crate::raft::Role;
@@ -106,7 +106,7 @@ impl Node {
     /// # Errors
     /// Returns [`Reason::ClusterRefused`] only if the node should not ask again.
     pub async fn peer_admit(&self, node: v1::Member, deadline: Instant) -> Result<v1::AdmitResponse> {
-        self.require_cluster()?;
+        self.replicas.require_cluster()?;
         let claimed = v1::PeerState { node: Some(node.clone()), ..v1::PeerState::default() };
         meta::check_bounds(&Command::Join(joining(&claimed).0))
             .map_err(|why| Error::new(Reason::InvalidArgument, why))?;
@@ -114,7 +114,7 @@ impl Node {
         let (change, by) = (Change::Join(node.address.clone()), Actor::node(&node.name));
         let made = self.propose_change(&change, None, Joining::Asking(&reached), &by, deadline).await;
         // This fails for a node that can never join. For a member, it returns the number.
-        let state = self.metadata()?;
+        let state = self.replicas.metadata()?;
         let answer = meta::State::clone(&state).apply(Command::Join(joining(&reached).0));
         let answer = answer.map_err(|why| Error::new(Reason::ClusterRefused, why))?;
         made.map_err(|error| Error::new(Reason::Unavailable, error.message))?;
@@ -135,10 +135,10 @@ impl Node {
         name: Option<&str>,
         deadline: Instant,
     ) -> Result<Option<v1::PeerState>> {
-        self.require_member()?;
+        self.replicas.require_member()?;
         match change.address() {
             Some(address) => self.joining_node(address, name, deadline).await.map(Some),
-            None => self.require_cluster().map(|_| None),
+            None => self.replicas.require_cluster().map(|_| None),
         }
     }
 
@@ -170,7 +170,7 @@ impl Node {
         by: &Actor,
         deadline: Instant,
     ) -> Result<()> {
-        let _call = self.enter()?;
+        let _call = self.router.enter()?;
         let node = match joining {
             Joining::None => None,
             Joining::Invited(node) | Joining::Asking(node) => Some(node),
@@ -206,11 +206,11 @@ impl Node {
                         (Command::Planned { basis: state.basis(), command: Box::new(command) }, action)
                     }
                 };
-                match self.change_audited(by, &action, command, deadline).await {
+                match self.router.change_audited(by, &action, command, deadline).await {
                     Err(error)
                         if error.reason == Reason::ClusterRefused && Instant::now() + PAUSE < deadline =>
                     {
-                        timeout(APPLY_TIMEOUT, self.topology_changed(state.epoch))
+                        timeout(APPLY_TIMEOUT, self.replicas.topology_changed(state.epoch))
                             .await
                             .map_err(|_| error)?;
                         continue 'plan;
@@ -245,10 +245,11 @@ impl Node {
         let settled_by = (Instant::now() + SETTLE_TIMEOUT).min(deadline - 2 * DESCRIBE_TIMEOUT);
         loop {
             if let Change::Leave(name) | Change::Replace(name, _) | Change::SetWeight(name, _) = change {
-                self.member_number(name)?;
+                self.replicas.member_number(name)?;
             }
-            let state = self.require_cluster()?.state.clone();
-            let planner = self.local_member().ok_or_else(|| self.no_leader(GroupId::META))?.number();
+            let state = self.replicas.require_cluster()?.state.clone();
+            let planner =
+                self.replicas.local_member().ok_or_else(|| self.replicas.no_leader(GroupId::META))?.number();
             let reports = self.reports(&state).await;
             let led: usize = reports.values().map(|report| report.led.len()).sum();
             let is_settled = reports.len() == state.members.len() && led >= state.partitions.len();
@@ -268,40 +269,35 @@ impl Node {
         }
     }
 
-    pub(in crate::node) fn member_number(&self, name: &str) -> Result<NodeId> {
-        let cluster = self.require_cluster()?;
-        let member = cluster.state.members.iter().find(|(_, member)| member.name == name);
-        let not_found =
-            || Error::new(Reason::NotFound, format!("the cluster has no node \"{}\"", excerpt(name)));
-        member.map(|(number, _)| *number).ok_or_else(not_found)
-    }
-
     /// Waits until this node has applied all changes that the leader of group 0 has applied. Otherwise, a follower
     /// could accept a plan that an acknowledged change has made obsolete.
     ///
     /// # Errors
     /// Fails if no leader responds, or if this node does not catch up within [`CATCH_UP_TIMEOUT`].
     async fn catch_up(&self) -> Result<()> {
-        let no_leader = || self.no_leader(GroupId::META);
-        let local_member = self.local_member().ok_or_else(no_leader)?;
+        let no_leader = || self.replicas.no_leader(GroupId::META);
+        let local_member = self.replicas.local_member().ok_or_else(no_leader)?;
         let leader = local_member.meta.status().leader.ok_or_else(no_leader)?.node();
         let deadline = Instant::now() + DESCRIBE_TIMEOUT;
         let epoch = if leader == local_member.number() {
             // A new leader may not have applied the entries of its predecessor yet.
             local_member.meta.read(deadline).await.map_err(|_| no_leader())?;
-            self.metadata()?.epoch.0
+            self.replicas.metadata()?.epoch.0
         } else {
-            let answer = self.describe_remote(leader, deadline).await.ok();
+            let answer = self.router.peers.describe(leader, deadline).await.ok();
             let leads =
                 |it: &v1::DescribeResponse| it.node.as_ref().is_some_and(|node| node.is_group0_leader);
             answer.filter(leads).ok_or_else(no_leader)?.epoch
         };
-        timeout(CATCH_UP_TIMEOUT, self.topology_changed(Epoch(epoch.saturating_sub(1)))).await.map_err(|_| {
-            let name = &self.options.name;
-            let why =
-                format!("node \"{name}\" has not applied the latest changes to the cluster yet; try again");
-            Error::new(Reason::Unavailable, why)
-        })
+        timeout(CATCH_UP_TIMEOUT, self.replicas.topology_changed(Epoch(epoch.saturating_sub(1))))
+            .await
+            .map_err(|_| {
+                let name = &self.options.name;
+                let why = format!(
+                    "node \"{name}\" has not applied the latest changes to the cluster yet; try again"
+                );
+                Error::new(Reason::Unavailable, why)
+            })
     }
 
     /// Pauses, resumes or cancels moves on behalf of `by`. Repeated calls have no effect.
@@ -324,21 +320,21 @@ impl Node {
             (v1::MoveControl::Cancel, change) => (MoveControl::Cancel(Epoch(change)), "cancel"),
             (v1::MoveControl::Unspecified, _) => return missing("control"),
         };
-        let (_call, command) = (self.enter()?, Command::ControlMoves(control));
-        self.change_audited(by, &format!("moves {action}"), command, deadline).await.map(drop)
+        let (_call, command) = (self.router.enter()?, Command::ControlMoves(control));
+        self.router.change_audited(by, &format!("moves {action}"), command, deadline).await.map(drop)
     }
 
     /// Returns all moves, based on what the nodes report within [`DESCRIBE_TIMEOUT`].
     pub async fn moves(&self) -> Result<v1::ListMovesResponse> {
-        self.require_member()?;
-        let cluster = self.require_cluster()?;
+        self.replicas.require_member()?;
+        let cluster = self.replicas.require_cluster()?;
         let state = &cluster.state;
-        let own = self.local_member().map(|local_member| local_member.number());
+        let own = self.replicas.local_member().map(|local_member| local_member.number());
         let deadline = Instant::now() + DESCRIBE_TIMEOUT;
         let others: Vec<NodeId> =
             state.members.keys().copied().filter(|number| Some(*number) != own).collect();
         let answers =
-            join_all(others.iter().copied().map(|number| self.describe_remote(number, deadline))).await;
+            join_all(others.iter().copied().map(|number| self.router.peers.describe(number, deadline))).await;
         // A node that has just joined is connected before it can describe itself.
         let running = (others.into_iter().zip(&answers))
             .filter(|(number, answer)| answer.is_ok() || self.transport.is_connected(*number))
@@ -355,7 +351,7 @@ impl Node {
         moves.extend(unknown.filter_map(|id| {
             progress::describe_without_leader(state, *id).or_else(|| progress::describe_lost(state, *id))
         }));
-        let meta = self.local_member().map(|local_member| local_member.meta.status());
+        let meta = self.replicas.local_member().map(|local_member| local_member.meta.status());
         let has_leader = meta.is_some_and(|status| status.live_leader().is_some());
         for it in &mut moves {
             let why = stuck.remove(&it.partition);
@@ -376,9 +372,9 @@ impl Node {
 
     /// Returns the moves of the partitions that this node leads.
     pub fn led_moves(&self) -> Vec<v1::Move> {
-        let Some(cluster) = self.cluster() else { return Vec::new() };
-        let replicas = self.replicas();
-        let own = self.local_member().map(|local_member| local_member.number());
+        let Some(cluster) = self.replicas.cluster() else { return Vec::new() };
+        let replicas = self.replicas.all();
+        let own = self.replicas.local_member().map(|local_member| local_member.number());
         let is_connected = |number| Some(number) == own || self.transport.is_connected(number);
         let led = replicas.iter().filter_map(|(id, replica)| {
             let status = replica.group.status();

@@ -65,7 +65,7 @@ pub(in crate::node) async fn run(node: Weak<Node>) {
     loop {
         sleep(dev_build::pause(CHECK_INTERVAL)).await;
         let Some(node) = node.upgrade() else { return };
-        let Some(local_member) = node.local_member() else { continue };
+        let Some(local_member) = node.replicas.local_member() else { continue };
         let status = local_member.meta.status();
         if status.role != raft::Role::Leader {
             leads_since = None;
@@ -133,7 +133,7 @@ impl Node {
             // If the copy rejects the command, so does group 0.
             let _ = expected.apply(command.clone());
             // If this fails, the next decision takes the current state into account.
-            match self.change(&planned, Instant::now() + COMMAND_TIMEOUT).await {
+            match self.router.change(&planned, Instant::now() + COMMAND_TIMEOUT).await {
                 Ok(_) => self.log_change(command),
                 Err(error) => {
                     tracing::debug!(%error, ?command, "failed to heal the cluster, retrying");
@@ -149,7 +149,7 @@ impl Node {
     fn log_change(&self, command: &Command) {
         match command {
             Command::SetPresence { number, to, .. } => {
-                let node = self.member_name(*number);
+                let node = self.replicas.member_name(*number);
                 match to {
                     Presence::Present => tracing::info!(node, "node returned"),
                     Presence::Away => tracing::warn!(node, "node away: it receives no new replicas"),
@@ -158,7 +158,7 @@ impl Node {
                 }
             }
             Command::MoveReplica { partition, from, to } => {
-                let (from, to) = (self.member_name(*from), self.member_name(*to));
+                let (from, to) = (self.replicas.member_name(*from), self.replicas.member_name(*to));
                 tracing::info!(%partition, from, to, "moving a replica");
             }
             Command::StartMoves(partitions) => {
@@ -170,14 +170,14 @@ impl Node {
 
     /// Returns the reports of all members that respond in time, including this one.
     pub(in crate::node) async fn reports(&self, state: &meta::State) -> BTreeMap<NodeId, Report> {
-        let Some(me) = self.local_member().map(|local_member| local_member.number()) else {
+        let Some(me) = self.replicas.local_member().map(|local_member| local_member.number()) else {
             return BTreeMap::new();
         };
         let deadline = Instant::now() + REPORT_TIMEOUT;
         let others = state.members.keys().filter(|number| **number != me);
         // Without a connection, a request would only wait for its deadline.
         let asked = others.filter(|number| self.transport.is_connected(**number)).map(|number| async move {
-            let answer = self.describe_remote(*number, deadline).await.ok()?;
+            let answer = self.router.peers.describe(*number, deadline).await.ok()?;
             let halted = answer.problems.iter().filter(|problem| problem.reason == HALTED);
             let halted = halted.flat_map(|problem| &problem.partitions).map(|id| PartitionId(*id)).collect();
             let silence = |(number, ms): (&u32, &u64)| (NodeId(*number), Duration::from_millis(*ms));
@@ -191,12 +191,12 @@ impl Node {
         });
         let mut reports: BTreeMap<NodeId, Report> = join_all(asked).await.into_iter().flatten().collect();
         let led = self.describe().map(|(_, partitions)| partitions).unwrap_or_default();
-        let halted = self.replicas().into_iter().filter(|(_, replica)| replica.totals.is_halted());
+        let halted = self.replicas.all().into_iter().filter(|(_, replica)| replica.totals.is_halted());
         let halted = halted.map(|(id, _)| id).collect();
         let own = Report {
             unreachable: self.unreachable(),
-            disk_free_bytes: self.disk.free_bytes(),
-            disk_reserve_bytes: self.disk.reserve_bytes(),
+            disk_free_bytes: self.replicas.disk.free_bytes(),
+            disk_reserve_bytes: self.replicas.disk.reserve_bytes(),
             led: copies(led, &halted),
         };
         reports.insert(me, own);
@@ -213,12 +213,12 @@ impl Node {
     pub fn peer_report(&self) -> (HashMap<u32, u64>, u64) {
         let ms = |silence: Duration| u64::try_from(silence.as_millis()).unwrap_or(u64::MAX);
         let unreachable = self.unreachable().into_iter().map(|(number, silence)| (number.0, ms(silence)));
-        (unreachable.collect(), self.disk.reserve_bytes())
+        (unreachable.collect(), self.replicas.disk.reserve_bytes())
     }
 
     /// Describes the members that are not present. Only the leader of group 0 knows why their replicas don't move.
     pub(super) fn absent_members(&self, state: &meta::State) -> Vec<v1::Problem> {
-        if !self.local_member().is_some_and(|local_member| leads(&local_member.meta)) {
+        if !self.replicas.local_member().is_some_and(|local_member| leads(&local_member.meta)) {
             return Vec::new();
         }
         let obstacles = self.obstacles.of_members();
@@ -230,7 +230,7 @@ impl Node {
             Some(v1::Problem {
                 reason: reason.into(),
                 message: describe(state, *number, obstacles.get(number))?,
-                nodes: vec![self.member_name(*number)],
+                nodes: vec![self.replicas.member_name(*number)],
                 since_unix_ms: self.problem_tracker.since(subject),
                 partitions: Vec::new(),
             })
@@ -244,14 +244,14 @@ impl Node {
     /// # Errors
     /// Returns [`Reason::NotFound`] if there is no such member, and [`Reason::ClusterRefused`] if it is away.
     pub async fn drain(&self, name: &str, cancel: bool, by: &Actor, deadline: Instant) -> Result<()> {
-        let _call = self.enter()?;
-        let number = self.member_number(name)?;
+        let _call = self.router.enter()?;
+        let number = self.replicas.member_number(name)?;
         let (action, from, to) = match cancel {
             true => ("undrain", Some(Presence::Drained), Presence::Present),
             false => ("drain", None, Presence::Drained),
         };
         let command = Command::SetPresence { number, from, to };
-        self.change_audited(by, &format!("node {action} {name}"), command, deadline).await.map(drop)
+        self.router.change_audited(by, &format!("node {action} {name}"), command, deadline).await.map(drop)
     }
 }
 

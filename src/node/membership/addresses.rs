@@ -56,7 +56,7 @@ pub(in crate::node) async fn run(node: Weak<Node>) {
             continue;
         }
         // Without a leader, the report would wait for seconds, and delay the exchange that makes an election possible.
-        if let Some(local_member) = node.local_member()
+        if let Some(local_member) = node.replicas.local_member()
             && local_member.meta.status().live_leader().is_some()
             && let Err(error) = node.report_changes(&local_member, &state).await
         {
@@ -68,13 +68,15 @@ pub(in crate::node) async fn run(node: Weak<Node>) {
 
 impl Node {
     fn cluster_state(&self) -> Option<std::sync::Arc<meta::State>> {
-        let state = self.local_member()?.state.borrow().clone();
+        let state = self.replicas.local_member()?.state.borrow().clone();
         state.has_cluster().then_some(state)
     }
 
     /// Returns whether every member is connected, and group 0 has this node's current announcement.
     fn is_up_to_date(&self, state: &meta::State) -> bool {
-        let Some(me) = self.local_member().map(|local_member| local_member.number()) else { return true };
+        let Some(me) = self.replicas.local_member().map(|local_member| local_member.number()) else {
+            return true;
+        };
         let own = self.own_announcement(state);
         let is_recorded = state.members.get(&me).is_none_or(|known| known.update_number == own.update_number);
         is_recorded
@@ -106,7 +108,8 @@ impl Node {
     /// Adopts newer announcements from another member's state: its own, and those of other members that it knows.
     /// Returns whether there were any.
     pub(in crate::node) fn learn_addresses(&self, peer_state: &v1::PeerState) -> bool {
-        let Some(me) = self.local_member().filter(|me| me.identity.cluster_id == peer_state.cluster_id)
+        let Some(me) =
+            self.replicas.local_member().filter(|me| me.identity.cluster_id == peer_state.cluster_id)
         else {
             return false;
         };
@@ -158,12 +161,6 @@ impl Node {
             newer.cloned().unwrap_or(recorded)
         };
         state.members.iter().map(newest).collect()
-    }
-
-    /// Returns the address of a member, or `None` if it is unknown.
-    pub(in crate::node) fn address_of(&self, state: &meta::State, number: NodeId) -> Option<String> {
-        let member = self.members(state).into_iter().find(|one| one.number == number.0);
-        member.map(|one| one.address).filter(|address| !address.is_empty())
     }
 
     /// Connects to the members at their newest addresses, and drops the announcements that group 0 has recorded.

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use rushkv_client::address::canonical;
-use rushkv_client::rpc::{HAS_HINT, addresses};
+use rushkv_client::rpc::addresses;
 use tokio::time::sleep;
 
 use super::local_member::LocalMember;
@@ -35,7 +35,7 @@ pub(in crate::node) async fn run(node: Weak<Node>) {
     let (mut silent, mut had_leader, mut has_joined) = (0, false, false);
     loop {
         let Some(node) = node.upgrade() else { return };
-        if let Some(local_member) = node.local_member() {
+        if let Some(local_member) = node.replicas.local_member() {
             let has_leader = local_member.meta.status().live_leader().is_some();
             (silent, had_leader) = if has_leader { (0, true) } else { (silent + 1, had_leader) };
             let state = local_member.state.borrow().clone();
@@ -47,9 +47,9 @@ pub(in crate::node) async fn run(node: Weak<Node>) {
                 tracing::error!("{why}");
                 if !had_leader {
                     // The node had already been removed when it started, so make the start fail.
-                    node.fail(&why);
+                    node.replicas.fail(&why);
                 }
-                node.exclusion.send_replace(Some(Problem::new(NODE_REMOVED, why)));
+                node.replicas.exclusion.send_replace(Some(Problem::new(NODE_REMOVED, why)));
                 return;
             }
         }
@@ -103,7 +103,7 @@ impl Node {
     /// Fences this node if it has created its own cluster in the place of a member of the caller's cluster.
     pub(in crate::node) async fn check_caller(&self, caller: &v1::PeerState) {
         if is_stand_in(&self.peer_state(), caller) {
-            let (name, dir) = (self.name(), self.data_dir.path().display());
+            let (name, dir) = (self.replicas.name(), self.data_dir.path().display());
             let message = format!(
                 "node \"{name}\" serves no clients: it has created a cluster of its own, but the cluster of \"{}\" has a \
                  member with its name and address and another data directory; if {dir} is not mounted, stop the node, \
@@ -118,7 +118,7 @@ impl Node {
     }
 
     fn replaced_message(&self, reporter: &str, is_removed: bool) -> String {
-        let (name, dir) = (self.name(), self.data_dir.path().display());
+        let (name, dir) = (self.replicas.name(), self.data_dir.path().display());
         let hint = match is_removed {
             true => format!(
                 "the recovery has left this node out, and {dir} may hold the only copy of some writes, so keep it; to \
@@ -138,7 +138,7 @@ impl Node {
     /// Stops serving clients because of another cluster, unless an operator has lifted the fence for that cluster.
     async fn fence(&self, other_cluster_id: &str, message: String) {
         let mut fence = self.fence.lock().await;
-        let Some(me) = self.local_member() else { return };
+        let Some(me) = self.replicas.local_member() else { return };
         let is_known = fence.message == message || fence.lifted.iter().any(|id| id == other_cluster_id);
         if is_known || meta::check_id("the cluster id", other_cluster_id).is_err() {
             return;
@@ -147,7 +147,7 @@ impl Node {
         (fence.cluster_id, fence.other_cluster_id) =
             (me.identity.cluster_id.clone(), other_cluster_id.into());
         fence.message = message;
-        self.exclusion.send_replace(fence_problem(&fence));
+        self.replicas.exclusion.send_replace(fence_problem(&fence));
         if let Err(error) = self.write_fence(fence.clone()).await {
             tracing::warn!(%error, "failed to persist the fence: after a restart, the node may serve clients again");
         }
@@ -158,8 +158,8 @@ impl Node {
     /// # Errors
     /// Returns [`Reason::InvalidArgument`] if this is another node.
     pub async fn unfence(&self, name: &str, by: &meta::Actor) -> Result<bool> {
-        if name != self.name() {
-            let (own, name) = (self.name(), excerpt(name));
+        if name != self.replicas.name() {
+            let (own, name) = (self.replicas.name(), excerpt(name));
             let why =
                 format!("this is node \"{own}\"; run the command on \"{name}\", or give its address with -s");
             return Err(Error::new(Reason::InvalidArgument, why));
@@ -175,7 +175,7 @@ impl Node {
         // The audit log may not have a leader, and belongs to a cluster that is about to be discarded.
         tracing::warn!(target: "audit", user = by.name, other_cluster_id = fence.other_cluster_id, "fence lifted");
         *fence = lifted;
-        self.exclusion.send_if_modified(|it| it.take_if(|it| it.reason == NODE_FENCED).is_some());
+        self.replicas.exclusion.send_if_modified(|it| it.take_if(|it| it.reason == NODE_FENCED).is_some());
         Ok(true)
     }
 
@@ -189,37 +189,7 @@ impl Node {
 
     /// Returns whether the node with this disk id was removed from this node's cluster.
     pub(in crate::node) fn has_removed(&self, disk_id: &str) -> bool {
-        self.cluster().is_some_and(|cluster| has_removed(&cluster.state, disk_id))
-    }
-
-    /// Returns why this node serves no clients, if it was removed or is fenced.
-    pub(in crate::node) fn exclusion(&self) -> Option<Problem> {
-        self.exclusion.borrow().clone()
-    }
-
-    pub(in crate::node) fn is_removed(&self) -> bool {
-        self.exclusion().is_some_and(|problem| problem.reason == NODE_REMOVED)
-    }
-
-    /// Fails if this node was removed or is fenced, so that clients ask another node.
-    pub(in crate::node) fn require_member(&self) -> Result<()> {
-        let error = |problem: Problem| Error::new(Reason::Unavailable, problem.message).with(HAS_HINT, true);
-        self.exclusion().map(error).map_or(Ok(()), Err)
-    }
-
-    /// Returns the id of the cluster whose clients this node serves.
-    ///
-    /// # Errors
-    /// Returns [`Reason::Unavailable`] if it serves none.
-    pub fn served_cluster(&self) -> Result<String> {
-        self.require_member()?;
-        Ok(self.require_cluster()?.state.cluster_id.clone())
-    }
-
-    /// Resolves once this node was removed or is fenced.
-    pub async fn excluded(&self) {
-        // The sender is part of the node, so it outlives this call.
-        let _ = self.exclusion.subscribe().wait_for(Option::is_some).await;
+        self.replicas.cluster().is_some_and(|cluster| has_removed(&cluster.state, disk_id))
     }
 
     pub(in crate::node) fn removed_message(&self) -> String {

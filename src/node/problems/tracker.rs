@@ -6,7 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::node::startup::unix_ms;
+use crate::node::unix_ms;
 use crate::types::{GroupId, NodeId};
 
 /// What a problem is about.

@@ -50,9 +50,12 @@ pub(in crate::node) async fn run(node: Weak<Node>) {
     loop {
         sleep(dev_build::pause(CHECK_INTERVAL)).await;
         let Some(node) = node.upgrade() else { return };
-        let (Some(local_member), Some(cluster)) = (node.local_member(), node.cluster()) else { continue };
+        let (Some(local_member), Some(cluster)) = (node.replicas.local_member(), node.replicas.cluster())
+        else {
+            continue;
+        };
         let state = &cluster.state;
-        let replicas = node.replicas();
+        let replicas = node.replicas.all();
 
         let mut steps = Vec::new();
         if let Some(step) = memory.next_step(&local_member.meta, state, false) {
@@ -79,7 +82,7 @@ pub(in crate::node) async fn run(node: Weak<Node>) {
         if leads(&local_member.meta) {
             for number in state.removable() {
                 let removed = meta::Command::RemoveMember(number);
-                if let Err(error) = node.change(&removed, Instant::now() + STEP_TIMEOUT).await {
+                if let Err(error) = node.router.change(&removed, Instant::now() + STEP_TIMEOUT).await {
                     tracing::debug!(%error, %number, "failed to remove a member, retrying");
                 }
             }
@@ -199,7 +202,7 @@ impl Node {
             Step::TransferLeader(to) => group.transfer_leader(to, deadline).await.map(drop),
             Step::Report { holders, index } => {
                 let moved = meta::Command::ReportHolders { group: id, holders, index };
-                if let Err(error) = self.change(&moved, deadline).await {
+                if let Err(error) = self.router.change(&moved, deadline).await {
                     tracing::debug!(%error, group = %id, "failed to report a membership, retrying");
                 }
                 return;
@@ -221,7 +224,7 @@ impl Node {
         state: &meta::State,
     ) {
         let mut to_query = Vec::new();
-        for (partition, replica) in self.replicas() {
+        for (partition, replica) in self.replicas.all() {
             let key = replica.group.key();
             let is_discarded = state.has_discarded(partition, key.replica);
             // Ask the group's leader, because a group sends nothing to a replica that it has excluded.
@@ -244,7 +247,7 @@ impl Node {
         loop {
             let _lock = self.state_lock.lock().await;
             let state = local_member.state.borrow().clone();
-            let present: Vec<Present> = (self.replicas().iter())
+            let present: Vec<Present> = (self.replicas.all().iter())
                 .map(|(partition, replica)| Present {
                     confirmed: reports.get(&replica.group.key()).cloned(),
                     ..memory.present(*partition, &replica.group)
@@ -258,7 +261,7 @@ impl Node {
         }
         // A newer replica of the same partition can be opened now.
         if is_any && let Err(error) = super::replicas::catch_up(self).await {
-            self.fail(error.to_string());
+            self.replicas.fail(error.to_string());
         }
     }
 
@@ -270,14 +273,14 @@ impl Node {
         let nodes: BTreeSet<NodeId> = holders.map(|replica| replica.node()).collect();
         let deadline = Instant::now() + QUERY_TIMEOUT;
         let others = nodes.into_iter().filter(|node| *node != key.replica.node());
-        let asked = others.map(|node| self.membership_remote(node, key.group, deadline));
+        let asked = others.map(|node| self.router.peers.membership(node, key.group, deadline));
         // A stale leader may respond, too. The current leader has the highest term.
         join_all(asked).await.into_iter().flatten().max_by_key(|word| word.term)
     }
 
     async fn destroy_replica(&self, partition: PartitionId, replica: ReplicaId) {
         let held = {
-            let mut replicas = self.replicas.write();
+            let mut replicas = self.replicas.open.write();
             match replicas.get(&partition) {
                 Some(held) if held.group.key().replica == replica => replicas.remove(&partition),
                 _ => None,
@@ -286,7 +289,8 @@ impl Node {
         let Some(held) = held else { return };
         tracing::info!(%partition, %replica, "destroying a replica that its group has excluded");
         if let Err(error) = held.group.destroy().await {
-            self.fail(format!("failed to destroy replica {replica} of partition {partition}: {error}"));
+            self.replicas
+                .fail(format!("failed to destroy replica {replica} of partition {partition}: {error}"));
         }
     }
 }

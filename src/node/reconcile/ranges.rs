@@ -24,7 +24,7 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(1);
 pub(in crate::node) async fn run(node: Weak<Node>) {
     loop {
         let Some(strong) = node.upgrade() else { return };
-        let mut cluster = strong.cluster.subscribe();
+        let mut cluster = strong.replicas.cluster.subscribe();
         cluster.mark_unchanged();
         let pause = if strong.assign_ranges().await { PAUSE } else { PAUSE_MAX };
         drop(strong);
@@ -37,11 +37,11 @@ impl Node {
     /// Proposes the ranges that are missing from the partitions that this node leads. Returns whether any replica on
     /// this node lacked its range.
     async fn assign_ranges(&self) -> bool {
-        let Some(cluster) = self.cluster() else { return false };
+        let Some(cluster) = self.replicas.cluster() else { return false };
         let deadline = Instant::now() + PROPOSAL_TIMEOUT;
         let mut is_any = false;
         let mut proposals = Vec::new();
-        for (id, replica) in self.replicas() {
+        for (id, replica) in self.replicas.all() {
             if replica.group.damage().is_some() {
                 continue;
             }

@@ -16,7 +16,6 @@ use crate::error::Result;
 use crate::node::membership::local_member::LocalMember;
 use crate::node::startup::refused;
 use crate::node::{Cluster, LocalReplica, Node, Replica};
-use crate::raft::{Carrier, Group};
 use crate::types::{LogKey, NodeId, PartitionId, ReplicaId};
 use crate::{crash_point, kv, meta};
 
@@ -36,7 +35,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Applies the newest state of group 0 that this node has.
 pub(in crate::node) async fn catch_up(node: &Arc<Node>) -> Result<()> {
-    match node.local_member() {
+    match node.replicas.local_member() {
         Some(local_member) => node.apply_state(&local_member).await,
         None => Ok(()),
     }
@@ -46,7 +45,7 @@ pub(in crate::node) async fn run(node: Weak<Node>) {
     let mut waiting_since = BTreeMap::new();
     loop {
         let Some(strong) = node.upgrade() else { return };
-        let mut local_members = strong.local_member.subscribe();
+        let mut local_members = strong.replicas.local_member.subscribe();
         let Some(local_member) = local_members.borrow_and_update().clone() else {
             drop(strong);
             if local_members.changed().await.is_err() {
@@ -57,7 +56,7 @@ pub(in crate::node) async fn run(node: Weak<Node>) {
         let mut states = local_member.state.clone();
         states.mark_unchanged();
         if let Err(error) = strong.apply_state(&local_member).await {
-            strong.fail(error.to_string());
+            strong.replicas.fail(error.to_string());
             return;
         }
         // `|` does not short-circuit, so both functions run.
@@ -83,26 +82,26 @@ impl Node {
             return Ok(());
         }
         let me = local_member.number();
-        let known = self.cluster().map(|cluster| cluster.state.clone());
+        let known = self.replicas.cluster().map(|cluster| cluster.state.clone());
         if known.is_none_or(|known| addresses_differ(&known, state)) {
             self.persist_addresses().await?;
         }
         self.connect_members(state);
         let routing = state.routing().map_err(refused)?;
         self.open_excluded(state, me).await?;
-        let present = self.replicas().into_iter().map(|(id, replica)| (id, replica.group.key().replica));
+        let present = self.replicas.all().into_iter().map(|(id, replica)| (id, replica.group.key().replica));
         let present: BTreeSet<(PartitionId, ReplicaId)> = present.collect();
         for open in plan::replicas_to_open(state, me, &present, &self.tombstones()?) {
             // A node holds one replica of a partition at a time, so an older one has to be closed first.
-            if self.replica(open.partition).is_none() {
+            if self.replicas.replica(open.partition).is_none() {
                 self.open_replica(state, open).await?;
             }
         }
-        let first = self.cluster().is_none();
+        let first = self.replicas.cluster().is_none();
         if first {
             self.warn_of_ignored_settings(state);
         }
-        self.cluster.send_replace(Some(Arc::new(Cluster { state: state.clone(), routing })));
+        self.replicas.cluster.send_replace(Some(Arc::new(Cluster { state: state.clone(), routing })));
         Ok(())
     }
 
@@ -110,10 +109,10 @@ impl Node {
     /// the node was offline. Once they are open, the usual checks destroy them, and newer replicas can take their
     /// place. Otherwise the write-ahead log would keep copying their entries to new segments forever.
     async fn open_excluded(self: &Arc<Node>, state: &meta::State, me: NodeId) -> Result<()> {
-        for key in self.store.unopened() {
+        for key in self.replicas.store.unopened() {
             let Some(partition) = key.group.0.checked_sub(1).map(PartitionId) else { continue };
             let is_its = key.replica.node() == me && state.has_discarded(partition, key.replica);
-            if is_its && self.replica(partition).is_none() {
+            if is_its && self.replicas.replica(partition).is_none() {
                 let open = plan::Open { partition, replica: key.replica, initialize: None };
                 self.open_replica(state, open).await?;
             }
@@ -124,7 +123,7 @@ impl Node {
     /// Makes the state of group 0 durable in the engine, including the members' addresses. If all nodes are killed at
     /// the same time, they need these addresses to find each other before any of them can apply its log.
     pub(in crate::node) async fn persist_addresses(&self) -> Result<()> {
-        let store = self.store.clone();
+        let store = self.replicas.store.clone();
         let made = tokio::task::spawn_blocking(move || store.checkpoint()).await.map_err(refused)?;
         made.map(drop).map_err(refused)
     }
@@ -132,13 +131,9 @@ impl Node {
     async fn open_replica(self: &Arc<Node>, state: &meta::State, open: plan::Open) -> Result<()> {
         let plan::Open { partition: id, replica, initialize } = open;
         let key = LogKey { group: id.group(), replica };
-        let machine = kv::Machine::new(self.store.engine().recovers_prefix());
+        let machine = kv::Machine::new(self.replicas.store.engine().recovers_prefix());
         let totals = machine.totals();
-        let carrier: Arc<dyn Carrier> = self.transport.clone();
-        let log = self.wal.log(key);
-        let group = Group::open(key, self.store.clone(), log, machine, &self.raft_metrics, carrier)
-            .await
-            .map_err(refused)?;
+        let group = self.replicas.open_group(key, machine).await?;
         if let Some(partition) = state.partitions.get(&id)
             && group.damage().is_none()
             && !group.is_initialized().await.map_err(refused)?
@@ -154,20 +149,20 @@ impl Node {
             }
         }
         group.elect_if_alone().await;
-        self.spawn(kv::expire(group.clone(), totals.clone(), self.removal_turns.clone()));
-        self.replicas.write().insert(id, Arc::new(LocalReplica { group: group.clone(), totals }));
+        self.replicas.spawn(kv::expire(group.clone(), totals.clone(), self.removal_turns.clone()));
+        self.replicas.open.write().insert(id, Arc::new(LocalReplica { group: group.clone(), totals }));
         // Insert the replica before watching its group: if the group stops, the process exits only if the node holds
         // the replica.
-        self.watch_group(&group, |node, group| {
+        self.replicas.watch_group(&group, |node, group| {
             let held = |(_, replica): &(PartitionId, Replica)| replica.group.is_same(group);
-            node.replicas().iter().any(held)
+            node.all().iter().any(held)
         });
         Ok(())
     }
 
     /// Returns the replicas that were destroyed on this node.
     fn tombstones(&self) -> Result<BTreeSet<(PartitionId, ReplicaId)>> {
-        let keys = self.store.tombstones().map_err(refused)?;
+        let keys = self.replicas.store.tombstones().map_err(refused)?;
         let data = keys.into_iter().filter_map(|key| Some((key.group.0.checked_sub(1)?, key.replica)));
         Ok(data.map(|(number, replica)| (PartitionId(number), replica)).collect())
     }
@@ -176,13 +171,13 @@ impl Node {
     /// group 0. Returns whether anything is left to do. `since` contains the time at which this node started to wait
     /// for each group.
     async fn report_created(&self, since: &mut BTreeMap<LogKey, Instant>) -> bool {
-        let Some(cluster) = self.cluster() else { return false };
+        let Some(cluster) = self.replicas.cluster() else { return false };
         let mut more = false;
         for (id, partition) in &cluster.state.partitions {
             if partition.creation == meta::CreationState::Created {
                 continue;
             }
-            let Some(replica) = self.replica(*id) else { continue };
+            let Some(replica) = self.replicas.replica(*id) else { continue };
             let key = replica.group.key();
             let voters = partition.initial_voters();
             if !voters.contains(&key.replica) {
@@ -208,7 +203,7 @@ impl Node {
                 continue;
             }
             let command = meta::Command::PartitionCreated(*id);
-            if let Err(error) = self.change(&command, Instant::now() + REPORT_TIMEOUT).await {
+            if let Err(error) = self.router.change(&command, Instant::now() + REPORT_TIMEOUT).await {
                 tracing::debug!(%error, partition = %id, "failed to report a new group, retrying");
                 more = true;
             }
@@ -225,7 +220,10 @@ impl Node {
     /// Reports replicas that group 0 wants on this node, but that were destroyed here earlier. Returns whether a report
     /// failed.
     async fn report_destroyed(&self) -> bool {
-        let (Some(cluster), Some(local_member)) = (self.cluster(), self.local_member()) else { return false };
+        let (Some(cluster), Some(local_member)) = (self.replicas.cluster(), self.replicas.local_member())
+        else {
+            return false;
+        };
         let tombstones = match self.tombstones() {
             Ok(tombstones) => tombstones,
             Err(error) => {
@@ -240,7 +238,7 @@ impl Node {
             plan::replicas_to_replace(&cluster.state, local_member.number(), &tombstones)
         {
             let command = meta::Command::ReplaceDestroyed { partition, replica };
-            match self.change(&command, Instant::now() + REPORT_TIMEOUT).await {
+            match self.router.change(&command, Instant::now() + REPORT_TIMEOUT).await {
                 Ok(_) => tracing::info!(%partition, %replica, "replacing a destroyed replica with a new one"),
                 Err(error) => {
                     tracing::debug!(%error, %partition, %replica, "failed to report a destroyed replica");

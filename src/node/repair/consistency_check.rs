@@ -16,6 +16,7 @@ use super::quorum::{self, Agreement, others_agree};
 use crate::error::{Error, Reason, Result};
 use crate::kv;
 use crate::kv::Verdict;
+use crate::node::routing::local::suspect_error;
 use crate::node::routing::router::Target;
 use crate::node::{Deadline, Node, Replica};
 use crate::proto::v1;
@@ -103,7 +104,7 @@ pub(in crate::node) async fn run(node: Weak<Node>) {
     loop {
         sleep(POLL_INTERVAL).await;
         let Some(node) = node.upgrade() else { return };
-        let led: BTreeMap<PartitionId, Replica> = (node.replicas().into_iter())
+        let led: BTreeMap<PartitionId, Replica> = (node.replicas.all().into_iter())
             .filter(|(_, replica)| replica.group.status().role == Role::Leader)
             .collect();
         last_checks.retain(|partition, _| led.contains_key(partition));
@@ -135,24 +136,6 @@ fn applied(replica: &Replica) -> u64 {
     replica.group.status().applied.map_or(0, |applied| applied.index)
 }
 
-/// Returns the error for reads and writes in a halted partition.
-pub(in crate::node) fn halted_error(partition: PartitionId) -> Error {
-    let message = format!(
-        "partition {partition} is halted: its replicas differ, and no majority shows which are correct; nothing was \
-         changed; see rushkvctl partition check"
-    );
-    Error::new(Reason::PartitionHalted, message)
-}
-
-/// Returns the error for requests to a suspect replica.
-pub(in crate::node) fn suspect_error(partition: PartitionId) -> Error {
-    let message = format!(
-        "the leader's replica of partition {partition} failed verification, and no other replicas are known to \
-         agree; nothing was changed; see rushkvctl cluster health"
-    );
-    Error::new(Reason::PartitionHalted, message)
-}
-
 impl Node {
     /// Compares the replicas of the given partitions, or of all partitions if none are given. Each partition's leader
     /// runs the comparison.
@@ -161,8 +144,8 @@ impl Node {
         partitions: Vec<PartitionId>,
         deadline: Deadline,
     ) -> Result<Vec<v1::Comparison>> {
-        let _call = self.enter()?;
-        let state = self.require_cluster()?;
+        let _call = self.router.enter()?;
+        let state = self.replicas.require_cluster()?;
         let known = &state.state.partitions;
         if let Some(unknown) = partitions.iter().find(|partition| !known.contains_key(partition)) {
             return Err(Error::new(Reason::NotFound, format!("there is no partition {unknown}")));
@@ -199,11 +182,11 @@ impl Node {
         let attempt = |target| async move {
             match target {
                 Target::Local => self.compare_local(partition, deadline).await,
-                Target::Remote(node) => self.compare_remote(node, partition, deadline).await,
+                Target::Remote(node) => self.grpc_peers.compare_remote(node, partition, deadline).await,
             }
         };
         // This call can be retried like a read, because an additional mark does no harm.
-        self.call_leader(partition.group(), Kind::Read, deadline, attempt, &mut None).await
+        self.router.call_leader(partition.group(), Kind::Read, deadline, attempt, &mut None).await
     }
 
     /// Compares the replicas of a partition that this node leads, and writes the verdict to the log.
@@ -212,7 +195,8 @@ impl Node {
         partition: PartitionId,
         deadline: Deadline,
     ) -> Result<v1::Comparison> {
-        let replica = self.replica(partition).ok_or_else(|| self.no_leader(partition.group()))?;
+        let replica =
+            self.replicas.replica(partition).ok_or_else(|| self.replicas.no_leader(partition.group()))?;
         // Fail before a mark is written, so that the caller can retry.
         if replica.group.status().joint {
             return Err(Error::new(
@@ -221,6 +205,7 @@ impl Node {
             ));
         }
         let marked = self
+            .replicas
             .propose_local(partition.group(), kv::encode_command(&kv::Command::Mark), None, deadline)
             .await?;
         let Ok(kv::Answer::Mark(kv::Mark { index: mark, hash: own })) = kv::decode_answer(&marked) else {
@@ -235,7 +220,7 @@ impl Node {
             let response = match *member == here {
                 true if replica.group.is_suspect() => Err(suspect_error(partition)),
                 true => Ok(own),
-                false => self.hash_remote(partition, *member, mark, mark_deadline).await,
+                false => self.grpc_peers.hash_remote(partition, *member, mark, mark_deadline).await,
             };
             (*member, response)
         });
@@ -268,6 +253,7 @@ impl Node {
         let already_halted = matches!(agreement, Agreement::None) && replica.totals.is_halted();
         if let Some(verdict) = verdict.or(resumed).filter(|_| !already_halted) {
             let result = self
+                .replicas
                 .propose_local(
                     partition.group(),
                     kv::encode_command(&kv::Command::Verdict(verdict)),
@@ -308,7 +294,7 @@ impl Node {
             let is_voter = voters.contains(&replica);
             v1::ReplicaHash {
                 replica: replica.0,
-                node: self.member_name(replica.node()),
+                node: self.replicas.member_name(replica.node()),
                 hash,
                 problem,
                 is_voter,
@@ -332,7 +318,7 @@ impl Node {
         deadline: Deadline,
     ) -> Result<u128> {
         loop {
-            let held = self.replica(partition).filter(|held| held.group.key().replica == replica);
+            let held = self.replicas.replica(partition).filter(|held| held.group.key().replica == replica);
             let held = held.ok_or_else(|| {
                 Error::new(
                     Reason::Unavailable,
@@ -350,7 +336,8 @@ impl Node {
             if applied >= mark {
                 let space = held.group.stale();
                 let space = space.map_err(|error| Error::new(Reason::Unavailable, error.to_string()))?;
-                let hash = kv::hash_at(&space, mark).map_err(|error| self.read_error(partition, &error))?;
+                let hash =
+                    kv::hash_at(&space, mark).map_err(|error| self.replicas.read_error(partition, &error))?;
                 return hash.ok_or_else(|| {
                     Error::new(Reason::Unavailable, format!("the replica has no hash for log index {mark}"))
                 });
@@ -369,8 +356,8 @@ impl Node {
         asked: v1::HashAtRequest,
         deadline: Deadline,
     ) -> Result<v1::HashAtResponse> {
-        let _call = self.enter()?;
-        self.check_cluster_id(&asked.cluster_id)?;
+        let _call = self.router.enter()?;
+        self.replicas.check_cluster_id(&asked.cluster_id)?;
         let (partition, replica) = (PartitionId(asked.partition), ReplicaId(asked.replica));
         let hash = self.hash_local(partition, replica, asked.log_index, deadline).await?;
         Ok(v1::HashAtResponse { hash: format!("{hash:032x}") })
@@ -382,8 +369,8 @@ impl Node {
         partition: PartitionId,
         deadline: Deadline,
     ) -> Result<v1::Comparison> {
-        let _call = self.enter()?;
-        self.check_cluster_id(cluster_id)?;
+        let _call = self.router.enter()?;
+        self.replicas.check_cluster_id(cluster_id)?;
         self.compare_local(partition, deadline).await
     }
 }

@@ -140,7 +140,7 @@ impl Node {
     /// Removes the old engine after a rebuild, once no replica on this node is missing data that the old engine may
     /// still contain. Blocks on disk I/O.
     pub(super) fn remove_replaced_engine(&self) -> Result<()> {
-        if !self.data_dir.has_old_engine() || self.store.has_damage().map_err(refused)? {
+        if !self.data_dir.has_old_engine() || self.replicas.store.has_damage().map_err(refused)? {
             return Ok(());
         }
         self.data_dir.remove_old_engine().map_err(refused)?;

@@ -35,7 +35,7 @@ async fn replace(node: Weak<Node>) {
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || cleanup.remove_replaced_engine()).await {
             tracing::warn!(%error, "failed to remove the corrupted storage engine that was replaced; will retry");
         }
-        for (partition, replica) in node.replicas() {
+        for (partition, replica) in node.replicas.all() {
             let key = replica.group.key();
             let is_due =
                 tried.get(&key).is_none_or(|last| last.elapsed() >= dev_build::pause(RETRY_INTERVAL));
@@ -59,7 +59,7 @@ async fn step_down(node: Weak<Node>) {
     loop {
         sleep(dev_build::pause(CHECK_INTERVAL)).await;
         let Some(node) = node.upgrade() else { return };
-        let led = node.replicas().into_iter().filter(|(_, replica)| {
+        let led = node.replicas.all().into_iter().filter(|(_, replica)| {
             replica.group.is_suspect() && replica.group.status().role == raft::Role::Leader
         });
         let transfers = led.map(|(partition, replica)| async move {
@@ -75,7 +75,7 @@ async fn step_down(node: Weak<Node>) {
 
 impl Node {
     async fn replace_corrupted(self: &Arc<Node>, partition: PartitionId, key: LogKey) {
-        let Some(cluster) = self.cluster() else { return };
+        let Some(cluster) = self.replicas.cluster() else { return };
         if !cluster.state.current_replicas(partition).contains(&key.replica) {
             // The replica is already being removed.
             return;
@@ -88,7 +88,7 @@ impl Node {
         // Group 0 uses the time only to limit how often replicas are rebuilt.
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let command = meta::Command::ReplaceCorrupted { partition, replica: key.replica, at: now };
-        match self.change(&command, Instant::now() + REQUEST_TIMEOUT).await {
+        match self.router.change(&command, Instant::now() + REQUEST_TIMEOUT).await {
             Ok(_) => tracing::warn!(%partition, %key, "replacing corrupted replica"),
             Err(error) => tracing::warn!(%partition, %key, %error, "failed to replace corrupted replica"),
         }

@@ -101,7 +101,7 @@ impl Drop for StopOnDrop {
 
 /// Requests to read replicas before the next regular scrub.
 #[derive(Debug, Default)]
-pub(in crate::node) struct Asked {
+pub(crate) struct Asked {
     notify: Notify,
     pending: Mutex<PendingChecks>,
 }
@@ -124,7 +124,7 @@ impl Asked {
     }
 
     /// Requests a check of one partition. Returns false if a request for it is already pending.
-    fn check(&self, partition: PartitionId) -> bool {
+    pub(crate) fn check(&self, partition: PartitionId) -> bool {
         let is_new = self.lock().unreadable.insert(partition);
         self.notify.notify_one();
         is_new
@@ -137,9 +137,9 @@ pub(in crate::node) async fn run(node: Weak<Node>, metrics: Metrics) {
     loop {
         let Some(node) = node.upgrade() else { return };
         // Wake up periodically, because a waiting task must not keep the node alive.
-        let _ = timeout(Duration::from_secs(2), node.scrub_requests.notify.notified()).await;
-        let PendingChecks { all, unreadable } = std::mem::take(&mut *node.scrub_requests.lock());
-        let replicas = node.replicas();
+        let _ = timeout(Duration::from_secs(2), node.replicas.scrub_requests.notify.notified()).await;
+        let PendingChecks { all, unreadable } = std::mem::take(&mut *node.replicas.scrub_requests.lock());
+        let replicas = node.replicas.all();
         for (partition, replica) in replicas.iter().filter(|(partition, _)| unreadable.contains(partition)) {
             check(&node, *partition, replica, &metrics).await;
         }
@@ -205,7 +205,7 @@ async fn read(node: &Node, replica: &Replica, metrics: &Metrics) -> ReadResult {
         });
         let reading = loop {
             // Stop when disk space is low, because the view keeps deleted records on disk.
-            if node.disk.is_low() {
+            if node.replicas.disk.is_low() {
                 return ReadResult::Skipped;
             }
             if let Ok(reading) = timeout(RETRY_INTERVAL, &mut reading).await {
@@ -228,7 +228,7 @@ async fn read(node: &Node, replica: &Replica, metrics: &Metrics) -> ReadResult {
                 tracing::debug!(%error, attempt, "failed to read a replica")
             }
             Ok(Err(error @ ReadError::Unsupported(_))) => {
-                node.fail(format!("{}: {error}", replica.group.key()));
+                node.replicas.fail(format!("{}: {error}", replica.group.key()));
                 return ReadResult::Skipped;
             }
             Ok(Ok(None)) | Err(_) => {}
@@ -240,16 +240,16 @@ async fn read(node: &Node, replica: &Replica, metrics: &Metrics) -> ReadResult {
 impl Node {
     /// Starts a scrub on every node.
     pub async fn scrub(&self) -> Result<v1::ScrubResponse> {
-        let _call = self.enter()?;
-        let state = self.require_cluster()?;
-        let me = self.local_member().map(|local_member| local_member.number());
+        let _call = self.router.enter()?;
+        let state = self.replicas.require_cluster()?;
+        let me = self.replicas.local_member().map(|local_member| local_member.number());
         let deadline: Deadline = Instant::now() + REQUEST_TIMEOUT;
         let asked = state.state.members.iter().map(|(number, member)| async move {
             if Some(*number) == me {
-                self.scrub_requests.all();
+                self.replicas.scrub_requests.all();
                 return None;
             }
-            let failed = self.scrub_remote(*number, deadline).await.err();
+            let failed = self.grpc_peers.scrub_remote(*number, deadline).await.err();
             failed.map(|error| format!("{}: {}", member.name, error.message))
         });
         let unreachable: Vec<String> =
@@ -259,24 +259,10 @@ impl Node {
     }
 
     pub fn peer_scrub(&self, cluster_id: &str) -> Result<()> {
-        let _call = self.enter()?;
-        self.check_cluster_id(cluster_id)?;
-        self.scrub_requests.all();
+        let _call = self.router.enter()?;
+        self.replicas.check_cluster_id(cluster_id)?;
+        self.replicas.scrub_requests.all();
         Ok(())
-    }
-
-    /// Requests a check of the whole replica after a record could not be read. Does nothing if the partition has too
-    /// few replicas to replace this one, because the replica should then serve its other records for as long as
-    /// possible.
-    pub(in crate::node) fn request_check(&self, partition: PartitionId) {
-        let partition_state =
-            self.cluster().and_then(|cluster| cluster.state.partitions.get(&partition).cloned());
-        if partition_state.is_none_or(|state| !state.can_be_rebuilt()) {
-            return;
-        }
-        if self.scrub_requests.check(partition) {
-            tracing::warn!(%partition, "failed to read a record: checking the whole replica");
-        }
     }
 
     /// Handles a replica that failed verification. Quarantines the replica if the other replicas have all of its data,
@@ -293,7 +279,9 @@ impl Node {
         let is_new = match replica.group.mark_suspect(space, &why).await {
             Ok(is_new) => is_new,
             Err(error) => {
-                return self.fail(format!("partition {partition}: failed to record the corruption: {error}"));
+                return self
+                    .replicas
+                    .fail(format!("partition {partition}: failed to record the corruption: {error}"));
             }
         };
         if !self.replace_suspect(partition, replica).await && is_new {
@@ -316,7 +304,7 @@ impl Node {
 
     async fn quarantine(&self, partition: PartitionId, replica: &Replica, why: String) {
         if let Err(error) = replica.group.quarantine(why).await {
-            self.fail(format!("partition {partition}: failed to record the corruption: {error}"));
+            self.replicas.fail(format!("partition {partition}: failed to record the corruption: {error}"));
         }
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use crate::error::{Error, Reason};
-use crate::node::Node;
+use crate::node::Router;
 use crate::transport::Kind;
 use crate::types::{GroupId, NodeId, PartitionId};
 
@@ -17,7 +17,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// leadership transfer, these requests are already committed, so the former leader responds immediately.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-impl Node {
+impl Router {
     /// Resolves when `asked` has not been the leader for a while, according to this node's own replica of the group.
     /// Returns the error for the call. Never resolves if this node has no replica of the group.
     pub(in crate::node) async fn wait_until_deposed(
@@ -49,8 +49,8 @@ impl Node {
 
     fn known_leader(&self, group: GroupId) -> Option<NodeId> {
         let status = match group {
-            GroupId::META => self.local_member()?.meta.status(),
-            GroupId(number) => self.replica(PartitionId(number - 1))?.group.status(),
+            GroupId::META => self.replicas.local_member()?.meta.status(),
+            GroupId(number) => self.replicas.replica(PartitionId(number - 1))?.group.status(),
         };
         status.live_leader().map(|leader| leader.node())
     }

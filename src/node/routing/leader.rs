@@ -1,13 +1,11 @@
 //! Finds the leader of a group: from this node's own replica, or from the answers of other nodes.
 
+use super::local::LEADER;
 use super::router::Target;
-use crate::error::{Error, Reason, Result};
-use crate::node::Node;
+use crate::error::{Error, Result};
+use crate::node::Router;
 use crate::raft;
 use crate::types::{GroupId, NodeId, PartitionId};
-
-/// Key in an error's metadata for the node number of the group's leader.
-pub(super) const LEADER: &str = "leader_number";
 
 /// Returns the leader known to this node's replica of the group. If no leader is known, the flag says whether the
 /// replica is a voter.
@@ -18,16 +16,16 @@ fn known_leader(group: &raft::Group, here: NodeId) -> (Option<NodeId>, bool) {
     }
 }
 
-impl Node {
+impl Router {
     /// Returns the leader of a group, as far as this node knows.
     pub(super) fn leader_target(&self, group: GroupId) -> Result<Target> {
-        let local_member = self.local_member().ok_or_else(|| self.no_leader(group))?;
+        let local_member = self.replicas.local_member().ok_or_else(|| self.replicas.no_leader(group))?;
         let number = local_member.number();
         let mut is_corrupted = false;
         let (known, votes) = match group {
             GroupId::META => known_leader(&local_member.meta, number),
             GroupId(of) => {
-                let replica = self.replica(PartitionId(of - 1));
+                let replica = self.replicas.replica(PartitionId(of - 1));
                 is_corrupted = replica.as_ref().is_some_and(|replica| replica.group.damage().is_some());
                 replica
                     .filter(|_| !is_corrupted)
@@ -41,7 +39,7 @@ impl Node {
             });
         }
         if votes {
-            return Err(self.no_leader(group));
+            return Err(self.replicas.no_leader(group));
         }
         // This node has no voter in the group, so it does not know the leader. Ask another node.
         let hint = self.hints.lock().get(&group).copied();
@@ -49,7 +47,7 @@ impl Node {
             Some(node) => Ok(Target::Remote(node)),
             // No other node has a replica, so use the local one. Its error message says what is wrong with it.
             None if is_corrupted => Ok(Target::Local),
-            None => Err(self.no_leader(group)),
+            None => Err(self.replicas.no_leader(group)),
         }
     }
 
@@ -77,8 +75,8 @@ impl Node {
 
     /// Returns the other nodes that hold a replica of the group. Returns `None` if the group does not exist.
     pub(super) fn other_holders(&self, group: GroupId) -> Option<Vec<NodeId>> {
-        let cluster = self.cluster()?;
-        let me = self.local_member()?.number();
+        let cluster = self.replicas.cluster()?;
+        let me = self.replicas.local_member()?.number();
         let holders: Vec<NodeId> = match group {
             GroupId::META => cluster.state.members.keys().copied().collect(),
             GroupId(number) => {
@@ -99,16 +97,5 @@ impl Node {
             }
         }
         Some(others)
-    }
-
-    pub(in crate::node) fn no_leader(&self, group: GroupId) -> Error {
-        let name = match group {
-            GroupId::META => "group 0".to_string(),
-            GroupId(number) => format!("partition {}", PartitionId(number - 1)),
-        };
-        Error::new(
-            Reason::Unavailable,
-            format!("node \"{}\" does not know the leader of {name}", self.options.name),
-        )
     }
 }

@@ -6,37 +6,28 @@ use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
-use super::leader::LEADER;
 use super::read_budget;
-use super::router::PARTITION;
 use crate::codec::Malformed;
 use crate::error::{Error, Reason, Result};
-use crate::kv::{Outcome, Write};
+use crate::kv::Write;
 use crate::limits::MESSAGE_BYTES_MAX;
 use crate::node::clock::set_time;
-use crate::node::{Attempt, Consistency, Deadline, Node, Replica, unix_ms};
+use crate::node::{Attempt, Consistency, Deadline, Replica, Replicas, unix_ms};
 use crate::raft::{Group, ProposeError, ReadError, Request, Space};
 use crate::transport::KnownRevision;
 use crate::types::{GroupId, PartitionId, ReplicaId};
 use crate::{kv, meta, placement, storage};
 
-impl Node {
-    /// Proposes a write to this node's replica. The outer result is an error if the write did not enter the log.
-    pub(super) async fn write_here(
-        &self,
-        partition: PartitionId,
-        op: &Write,
-        attempt: Option<Attempt>,
-        deadline: Deadline,
-    ) -> Result<Result<Outcome>> {
-        let command = kv::encode_command(&kv::Command::Writes(vec![op.clone()]));
-        let answer = self.propose_local(partition.group(), command, attempt, deadline).await?;
-        Ok(self.write_outcome(partition, op, answer))
-    }
+/// Error metadata key that holds the number of the affected partition.
+pub(super) const PARTITION: &str = "partition";
 
+/// Key in an error's metadata for the node number of the group's leader.
+pub(super) const LEADER: &str = "leader_number";
+
+impl Replicas {
     /// Proposes a command to a group that this node leads. For group 0, `attempt` has no effect, because only
     /// partitions recognize repeated commands.
-    pub(in crate::node) async fn propose_local(
+    pub(crate) async fn propose_local(
         &self,
         group: GroupId,
         command: Bytes,
@@ -79,11 +70,11 @@ impl Node {
                 // The replicas would reject the command anyway, but its stamp would advance the partition time. Records
                 // could then expire before clients can renew them.
                 if replica.totals.is_halted() {
-                    return Err(crate::node::repair::consistency_check::halted_error(partition));
+                    return Err(halted_error(partition));
                 }
                 // A suspect replica could check preconditions against corrupted records.
                 if replica.group.is_suspect() {
-                    return Err(crate::node::repair::consistency_check::suspect_error(partition));
+                    return Err(suspect_error(partition));
                 }
                 ops.iter().try_for_each(|op| self.disk.check(op))?;
             }
@@ -143,7 +134,7 @@ impl Node {
     }
 
     /// Reads keys of one partition from one consistent view. Stops when the records fill a message.
-    pub(in crate::node) async fn read_local(
+    pub(crate) async fn read_local(
         &self,
         partition: PartitionId,
         keys: Vec<Bytes>,
@@ -171,7 +162,8 @@ impl Node {
         let (asked, base) = (keys.clone(), replica.totals.revision_base());
         let permit = wait_to_read(&self.key_readers, deadline).await?;
         let read =
-            tokio::task::spawn_blocking(move || (read_keys(&space, &asked, base, reserve), permit).0).await;
+            crate::runtime::spawn_blocking(move || (read_keys(&space, &asked, base, reserve), permit).0)
+                .await;
         let read =
             read.map_err(|error| Error::new(Reason::Internal, format!("the read was aborted: {error}")))?;
         let records = read.map_err(|error| self.read_error(partition, &error))??;
@@ -194,7 +186,7 @@ impl Node {
 
     /// Converts the error from a failed read. Also requests a check of the whole replica if a record is corrupted, or
     /// makes the process exit if a newer version wrote the record.
-    pub(in crate::node) fn read_error(&self, partition: PartitionId, error: &kv::ReadError) -> Error {
+    pub(crate) fn read_error(&self, partition: PartitionId, error: &kv::ReadError) -> Error {
         if let kv::ReadError::Unsupported(_) = error {
             self.fail(format!("partition {partition}: {error}"));
         }
@@ -206,7 +198,7 @@ impl Node {
     }
 
     /// Returns this node's replica of a partition, and a [`Space`] with its records at the requested consistency level.
-    pub(super) async fn readable_replica(
+    pub(crate) async fn readable_replica(
         &self,
         partition: PartitionId,
         consistency: Consistency,
@@ -217,18 +209,14 @@ impl Node {
         match consistency {
             // Check this after obtaining the space. If the partition is not halted at this point, the records in the
             // space are from before any halt.
-            Consistency::Linearizable if replica.totals.is_halted() => {
-                Err(crate::node::repair::consistency_check::halted_error(partition))
-            }
-            Consistency::Linearizable if replica.group.is_suspect() => {
-                Err(crate::node::repair::consistency_check::suspect_error(partition))
-            }
+            Consistency::Linearizable if replica.totals.is_halted() => Err(halted_error(partition)),
+            Consistency::Linearizable if replica.group.is_suspect() => Err(suspect_error(partition)),
             _ => Ok((replica, space)),
         }
     }
 
     /// Returns a group's records at the requested consistency level, even if the partition is halted.
-    pub(in crate::node) async fn space(
+    pub(crate) async fn space(
         &self,
         partition: PartitionId,
         group: &Group,
@@ -261,7 +249,7 @@ impl Node {
     fn no_replica(&self, partition: PartitionId) -> Error {
         Error::new(
             Reason::Unavailable,
-            format!("node \"{}\" holds no replica of partition {partition}", self.options.name),
+            format!("node \"{}\" holds no replica of partition {partition}", self.name()),
         )
         .with(PARTITION, partition.0)
     }
@@ -278,6 +266,24 @@ impl Node {
             None => error,
         }
     }
+}
+
+/// Returns the error for reads and writes in a halted partition.
+pub(in crate::node) fn halted_error(partition: PartitionId) -> Error {
+    let message = format!(
+        "partition {partition} is halted: its replicas differ, and no majority shows which are correct; nothing was \
+         changed; see rushkvctl partition check"
+    );
+    Error::new(Reason::PartitionHalted, message)
+}
+
+/// Returns the error for requests to a suspect replica.
+pub(in crate::node) fn suspect_error(partition: PartitionId) -> Error {
+    let message = format!(
+        "the leader's replica of partition {partition} failed verification, and no other replicas are known to \
+         agree; nothing was changed; see rushkvctl cluster health"
+    );
+    Error::new(Reason::PartitionHalted, message)
 }
 
 /// Waits until another thread may read from the engine.
@@ -341,7 +347,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_of_a_newer_version_are_unavailable_and_not_corrupted() {
+    pub(crate) fn records_of_a_newer_version_are_unavailable_and_not_corrupted() {
         let malformed = || Malformed::new("record", "unknown format: kind 9");
         let error = convert_read_error(PartitionId(3), &kv::ReadError::Unsupported(malformed()));
         assert_eq!(error.reason, Reason::Unavailable);

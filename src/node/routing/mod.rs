@@ -2,9 +2,14 @@
 
 pub(super) mod deposed_leader;
 pub(super) mod forward_limit;
+mod forwarded;
+pub(super) mod grpc_peers;
 mod leader;
 pub(super) mod local;
+mod local_scan;
+mod metadata;
 pub(super) mod metrics;
+pub(super) mod peers;
 pub(super) mod read_budget;
 pub(super) mod remote;
 pub(super) mod router;

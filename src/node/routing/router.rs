@@ -2,18 +2,26 @@
 //! requests until the deadline, as long as they certainly had no effect. [`super::local`] and [`super::remote`] make
 //! the individual attempts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use tokio::sync::OwnedSemaphorePermit;
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::Instant;
 
+use super::forward_limit::ForwardLimit;
+use super::metrics::Metrics;
+use super::peers::Peers;
 use crate::error::{Error, Reason, Result};
 use crate::kv::{Outcome, Write};
 use crate::limits::MESSAGE_BYTES_MAX;
-use crate::node::{Attempt, Consistency, Deadline, Node, Routed, RoutedBatch, WriteBatch};
+use crate::meta::TokenIndex;
+use crate::node::Replicas;
+use crate::node::cluster_version::Refusal;
+use crate::node::{Attempt, Consistency, Deadline, Routed, RoutedBatch, WriteBatch};
 use crate::transport::{Kind, Leader};
 use crate::types::{GroupId, NodeId, PartitionId};
 use crate::{kv, placement};
@@ -33,13 +41,68 @@ pub(in crate::node) fn is_worth_repeating(error: &Error) -> bool {
     matches!(error.reason, Reason::Unavailable | Reason::ShuttingDown)
 }
 
-impl Node {
+/// Maximum number of concurrent calls. Each call holds a permit, so that a shutdown can wait until all calls have
+/// finished.
+const CALLS_MAX: u32 = 1 << 20;
+
+/// Runs each request where its partition is led.
+#[derive(Debug)]
+pub struct Router {
+    pub(in crate::node) replicas: Arc<Replicas>,
+    pub(crate) peers: Arc<dyn Peers>,
+    /// The tokens of all users, to check the rights of a call again while it waits.
+    pub(in crate::node) tokens: watch::Receiver<Arc<TokenIndex>>,
+    pub(in crate::node) routing_metrics: Metrics,
+    pub(in crate::node) forward_limit: ForwardLimit,
+    /// Last known leaders of partitions without a replica on this node.
+    pub(in crate::node) hints: Mutex<HashMap<GroupId, NodeId>>,
+    /// Has one permit per concurrent call. Closed during a shutdown.
+    calls: Arc<Semaphore>,
+    /// The last failed attempt to raise the cluster version. Locked during each attempt.
+    pub(in crate::node) version_refusal: tokio::sync::Mutex<Option<Refusal>>,
+    pub(crate) started_at_unix_ms: u64,
+}
+
+impl Router {
+    /// # Errors
+    /// Returns an error if `registry` already has the metrics of a router.
+    pub fn new(
+        replicas: Arc<Replicas>,
+        peers: Arc<dyn Peers>,
+        tokens: watch::Receiver<Arc<TokenIndex>>,
+        registry: &prometheus::Registry,
+    ) -> prometheus::Result<Arc<Router>> {
+        Ok(Arc::new(Router {
+            replicas,
+            peers,
+            tokens,
+            routing_metrics: Metrics::register(registry)?,
+            forward_limit: ForwardLimit::default(),
+            hints: Mutex::default(),
+            calls: Arc::new(Semaphore::new(CALLS_MAX as usize)),
+            version_refusal: tokio::sync::Mutex::default(),
+            started_at_unix_ms: crate::runtime::unix_ms(),
+        }))
+    }
+
+    /// Rejects new calls, and waits for those in flight. Returns false if some are left at the deadline.
+    pub(crate) async fn close(&self, deadline: Deadline) -> bool {
+        // New calls are rejected because no permit is free, and later because the semaphore is closed.
+        let drained = tokio::time::timeout_at(deadline, self.calls.acquire_many(CALLS_MAX)).await;
+        self.calls.close();
+        drained.is_ok()
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.calls.is_closed()
+    }
+
     /// Writes one key. Returns once the write is durable and applied.
     pub async fn write(&self, write: Write, deadline: Deadline) -> Result<Outcome> {
         self.write_routed(write, None, deadline).await.result
     }
 
-    /// Like [`Node::write`], but also returns the leader if the request was forwarded to it.
+    /// Like [`Router::write`], but also returns the leader if the request was forwarded to it.
     pub async fn write_routed(
         &self,
         op: Write,
@@ -72,31 +135,17 @@ impl Node {
         self.routed(&op.key, result, last_target)
     }
 
-    /// Writes one key that another node has forwarded to this one. The key's partition must be led by this node.
-    pub async fn write_forwarded(
+    /// Proposes a write to this node's replica. The outer result is an error if the write did not enter the log.
+    pub(super) async fn write_here(
         &self,
-        op: Write,
+        partition: PartitionId,
+        op: &Write,
         attempt: Option<Attempt>,
         deadline: Deadline,
-    ) -> Result<Outcome> {
-        let _call = self.enter()?;
-        let partition = self.locate_write(&op, deadline).await?;
-        let written = self.write_here(partition, &op, attempt, deadline).await;
-        self.routing_metrics.count_refusal(written)?
-    }
-
-    /// Reads one key for another node. Unless a stale read is requested, the key's partition must be led by this node.
-    pub async fn get_forwarded(
-        &self,
-        key: Bytes,
-        consistency: Consistency,
-        deadline: Deadline,
-    ) -> Result<Option<kv::Record>> {
-        let _call = self.enter()?;
-        let (_, partition) = self.locate(&key)?;
-        let read = self.read_local(partition, vec![key], consistency, deadline).await;
-        let mut found = self.routing_metrics.count_refusal(read)?;
-        found.pop().unwrap_or_else(|| Err(missing_results(partition)))
+    ) -> Result<Result<Outcome>> {
+        let command = kv::encode_command(&kv::Command::Writes(vec![op.clone()]));
+        let answer = self.replicas.propose_local(partition.group(), command, attempt, deadline).await?;
+        Ok(self.write_outcome(partition, op, answer))
     }
 
     /// Decodes a partition's response to a proposal with a single write.
@@ -114,7 +163,7 @@ impl Node {
         self.write_batch_routed(batch.into(), deadline).await.results
     }
 
-    /// Like [`Node::write_batch`], but also returns the leader of the first key's partition if the request was
+    /// Like [`Router::write_batch`], but also returns the leader of the first key's partition if the request was
     /// forwarded to it.
     pub async fn write_batch_routed(&self, writes: WriteBatch, deadline: Deadline) -> RoutedBatch<Outcome> {
         let WriteBatch { ops, attempts } = writes;
@@ -198,7 +247,7 @@ impl Node {
         self.get_routed(key, consistency, deadline).await.result
     }
 
-    /// Like [`Node::get`], but also returns the leader if the request was forwarded to it.
+    /// Like [`Router::get`], but also returns the leader if the request was forwarded to it.
     pub async fn get_routed(
         &self,
         key: Bytes,
@@ -209,7 +258,7 @@ impl Node {
         let result = async {
             let _call = self.enter()?;
             loop {
-                let (_, partition) = self.locate(&key)?;
+                let (_, partition) = self.replicas.locate(&key)?;
                 let keys = vec![key.clone()];
                 match self.read_partition(partition, keys, consistency, deadline, &mut last_target).await {
                     Err(error) if self.wait_to_reroute(&error, deadline).await => {}
@@ -240,19 +289,13 @@ impl Node {
 
     fn leader_at(&self, key: &[u8], target: Target) -> Option<Leader> {
         let Target::Remote(node) = target else { return None };
-        let cluster = self.cluster()?;
+        let cluster = self.replicas.cluster()?;
         Some(Leader {
             cluster_id: cluster.state.cluster_id.clone(),
             epoch: cluster.state.epoch,
             partition: cluster.routing.partition_of(placement::hash(key)),
-            address: self.address_of(&cluster.state, node)?,
+            address: self.peers.address(node)?,
         })
-    }
-
-    /// Returns whether this node belongs to the cluster with this id. Also returns true if the node has no cluster yet,
-    /// because the call then fails with a more specific error.
-    pub fn belongs_to_cluster(&self, id: &str) -> bool {
-        self.local_member().is_none_or(|local_member| local_member.identity.cluster_id == id)
     }
 
     /// Reads many keys and returns one result per key, in order. Each partition is read from one consistent view. Stops
@@ -266,7 +309,7 @@ impl Node {
         self.get_batch_routed(keys, consistency, deadline).await.results
     }
 
-    /// Like [`Node::get_batch`], but also returns the leader of the first key's partition if the request was forwarded
+    /// Like [`Router::get_batch`], but also returns the leader of the first key's partition if the request was forwarded
     /// to it.
     pub async fn get_batch_routed(
         &self,
@@ -316,7 +359,7 @@ impl Node {
     ) -> Result<Vec<usize>> {
         let mut parts: BTreeMap<PartitionId, (Vec<usize>, Vec<Bytes>)> = BTreeMap::new();
         for position in positions {
-            let (_, partition) = self.locate(&keys[position])?;
+            let (_, partition) = self.replicas.locate(&keys[position])?;
             let part = parts.entry(partition).or_default();
             part.0.push(position);
             part.1.push(keys[position].clone());
@@ -336,18 +379,12 @@ impl Node {
         Ok(moved)
     }
 
-    /// Returns the hash of a key and the partition that holds it.
-    pub fn locate(&self, key: &[u8]) -> Result<(u64, PartitionId)> {
-        let hash = placement::hash(key);
-        Ok((hash, self.require_cluster()?.routing.partition_of(hash)))
-    }
-
     /// Returns the partition that holds the key of a write.
     ///
     /// # Errors
     /// Returns [`Reason::ClusterRefused`] if not all members support the operation. The partition's leader can't always
     /// detect this, because an older version ignores unknown fields in forwarded calls.
-    async fn locate_write(&self, op: &Write, deadline: Deadline) -> Result<PartitionId> {
+    pub(super) async fn locate_write(&self, op: &Write, deadline: Deadline) -> Result<PartitionId> {
         let cluster = self.cluster_at_version(kv::needed_version(op), deadline).await?;
         Ok(cluster.routing.partition_of(placement::hash(&op.key)))
     }
@@ -378,12 +415,12 @@ impl Node {
                 let message = format!(
                     "node \"{}\" is dissolving its cluster to join another one; the write did not take place; try \
                      again shortly",
-                    self.options.name
+                    self.replicas.name()
                 );
                 Err(Error::new(Reason::Unavailable, message))
             }
-            Ok(kv::Answer::Halted) => Err(crate::node::repair::consistency_check::halted_error(partition)),
-            Ok(kv::Answer::Moved) => Err(self.moved_error(partition, ops.iter().map(|op| &op.key))),
+            Ok(kv::Answer::Halted) => Err(super::local::halted_error(partition)),
+            Ok(kv::Answer::Moved) => Err(self.replicas.moved_error(partition, ops.iter().map(|op| &op.key))),
             Ok(_) => Err(missing_results(partition)),
             Err(error) => Err(Error::new(Reason::Internal, error.to_string())),
         }
@@ -411,7 +448,7 @@ impl Node {
             let command = command.clone();
             async move {
                 match target {
-                    Target::Local => self.propose_local(group, command, attempt, deadline).await,
+                    Target::Local => self.replicas.propose_local(group, command, attempt, deadline).await,
                     Target::Remote(node) => {
                         self.propose_remote(node, group, command, attempt, deadline).await
                     }
@@ -433,7 +470,7 @@ impl Node {
             let keys = keys.clone();
             async move {
                 match target {
-                    Target::Local => self.read_local(partition, keys, consistency, deadline).await,
+                    Target::Local => self.replicas.read_local(partition, keys, consistency, deadline).await,
                     Target::Remote(node) => {
                         self.read_remote(node, partition, keys, consistency, deadline).await
                     }
@@ -492,26 +529,6 @@ impl Node {
         }
     }
 
-    /// Returns the error for a call to a partition that does not hold all of `keys`.
-    pub(in crate::node) fn moved_error<'a>(
-        &self,
-        partition: PartitionId,
-        keys: impl Iterator<Item = &'a Bytes>,
-    ) -> Error {
-        let mut holders = keys.filter_map(|key| self.locate(key).ok()).map(|(_, holder)| holder);
-        match holders.find(|holder| *holder != partition) {
-            Some(holder) => Error::new(
-                Reason::Moved,
-                format!("partition {partition} no longer holds the key, partition {holder} does; nothing was changed"),
-            )
-            .with("partition", holder.0),
-            None => Error::new(
-                Reason::Moved,
-                format!("partition {partition} does not hold the key yet; nothing was changed"),
-            ),
-        }
-    }
-
     /// Returns whether to route a call again because its key has moved to another partition. If so, first waits
     /// briefly, so that the routing table can change.
     async fn wait_to_reroute(&self, error: &Error, deadline: Deadline) -> bool {
@@ -526,15 +543,12 @@ impl Node {
     /// Registers a call, so that a shutdown waits for it. Returns an error if the node is already stopping, or
     /// was removed. A removed node must not forward calls, because it no longer learns which tokens are revoked.
     pub(in crate::node) fn enter(&self) -> Result<OwnedSemaphorePermit> {
-        self.require_member()?;
+        self.replicas.require_member()?;
         self.calls.clone().try_acquire_owned().map_err(|_| {
-            Error::new(Reason::ShuttingDown, format!("node \"{}\" is stopping", self.options.name))
+            Error::new(Reason::ShuttingDown, format!("node \"{}\" is stopping", self.replicas.name()))
         })
     }
 }
-
-/// Error metadata key that holds the number of the affected partition.
-pub(super) const PARTITION: &str = "partition";
 
 /// One partition's results in a call for several keys.
 struct PartitionResults<T> {
@@ -607,6 +621,6 @@ fn results_that_fit(
     results
 }
 
-fn missing_results(partition: PartitionId) -> Error {
+pub(super) fn missing_results(partition: PartitionId) -> Error {
     Error::new(Reason::Internal, format!("partition {partition} returned fewer results than requested"))
 }

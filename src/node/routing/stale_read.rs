@@ -15,7 +15,7 @@ use super::scan::failed_partitions;
 use crate::error::{Error, Reason, Result};
 use crate::kv;
 use crate::meta::Generations;
-use crate::node::{Cluster, Deadline, Node, ScanPage, ScanQuery};
+use crate::node::{Cluster, Deadline, Router, ScanPage, ScanQuery};
 use crate::placement::{self, RoutingTable};
 use crate::types::{NodeId, PartitionId};
 
@@ -28,7 +28,7 @@ const MISSING_MAX: usize = 256;
 /// The result for each key of a read.
 type Records = Vec<Result<Option<kv::Record>>>;
 
-impl Node {
+impl Router {
     /// Sends a read to the replicas of a partition until one of them can read all keys.
     pub(super) async fn call_replicas<F>(
         &self,
@@ -44,7 +44,7 @@ impl Node {
             attempt(target, deadline)
         };
         let read = read_in_turn(&self.replica_targets(partition), deadline, attempt).await;
-        read.unwrap_or_else(|| Err(self.no_leader(partition.group())))
+        read.unwrap_or_else(|| Err(self.replicas.no_leader(partition.group())))
     }
 
     /// Reads the pages of a stale scan. Together, they contain every partition once. `cluster` must be the one that
@@ -72,7 +72,9 @@ impl Node {
     /// Returns the replicas that can serve a stale read of a partition, in the order in which to try them.
     fn replica_targets(&self, partition: PartitionId) -> Vec<Target> {
         let others = self.other_holders(partition.group()).unwrap_or_default();
-        order_targets(self.replica(partition).is_some(), others, |node| self.transport.is_connected(node))
+        order_targets(self.replicas.replica(partition).is_some(), others, |node| {
+            self.peers.is_connected(node)
+        })
     }
 }
 

@@ -91,27 +91,30 @@ pub(in crate::node) async fn start(dir: &Path, metrics: &Registry) -> Arc<Node> 
 async fn commands_that_need_a_newer_cluster_version_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path(), &Registry::new()).await;
-    let group = node.locate(b"k").unwrap().1.group();
+    let group = node.replicas.locate(b"k").unwrap().1.group();
     // While this lock is held, the node does not replace its view of the cluster.
     let lock = node.state_lock.lock().await;
-    let cluster = node.cluster().unwrap();
+    let cluster = node.replicas.cluster().unwrap();
     let at_version = |version| {
         let mut state = meta::State::clone(&cluster.state);
         state.version = version;
         Some(Arc::new(Cluster { state: Arc::new(state), routing: cluster.routing.clone() }))
     };
-    node.cluster.send_replace(at_version(1));
-    let written = node.write(put("k"), soon()).await.unwrap_err();
-    let in_batch = node.write_batch(vec![put("k")], soon()).await.remove(0).unwrap_err();
-    let proposed =
-        node.propose_local(group, kv::encode_command(&kv::Command::Mark), None, soon()).await.unwrap_err();
+    node.replicas.cluster.send_replace(at_version(1));
+    let written = node.router.write(put("k"), soon()).await.unwrap_err();
+    let in_batch = node.router.write_batch(vec![put("k")], soon()).await.remove(0).unwrap_err();
+    let proposed = node
+        .replicas
+        .propose_local(group, kv::encode_command(&kv::Command::Mark), None, soon())
+        .await
+        .unwrap_err();
     for error in [written, in_batch, proposed] {
         assert_eq!(error.reason, Reason::ClusterRefused, "{error}");
         assert!(error.message.contains("this needs cluster version 2"), "{error}");
     }
-    node.cluster.send_replace(Some(cluster));
+    node.replicas.cluster.send_replace(Some(cluster));
     drop(lock);
-    assert_eq!(version(node.write(put("k"), soon()).await), 1);
+    assert_eq!(version(node.router.write(put("k"), soon()).await), 1);
     node.shutdown(soon()).await.unwrap();
 }
 
@@ -120,25 +123,25 @@ async fn calls_for_moved_keys_are_retried() {
     let dir = tempfile::tempdir().unwrap();
     let metrics = Registry::new();
     let node = start(dir.path(), &metrics).await;
-    let partition_of = |key: &str| node.locate(key.as_bytes()).unwrap().1;
-    let replica = node.replica(partition_of("k")).unwrap();
+    let partition_of = |key: &str| node.replicas.locate(key.as_bytes()).unwrap().1;
+    let replica = node.replicas.replica(partition_of("k")).unwrap();
     let mut keys = (0..100).map(|number| number.to_string());
     let elsewhere = keys.find(|key| partition_of(key) != partition_of("k")).unwrap();
     for key in ["k", elsewhere.as_str()] {
-        assert_eq!(version(node.write(put(key), soon()).await), 1);
+        assert_eq!(version(node.router.write(put(key), soon()).await), 1);
     }
 
-    let written = run_while_moved(&replica, &metrics, node.write(put("k"), soon())).await;
+    let written = run_while_moved(&replica, &metrics, node.router.write(put("k"), soon())).await;
     assert_eq!(version(written), 2);
-    let batch = node.write_batch(vec![put(&elsewhere), put("k")], soon());
+    let batch = node.router.write_batch(vec![put(&elsewhere), put("k")], soon());
     let written = run_while_moved(&replica, &metrics, batch).await;
     let versions: Vec<u64> = written.into_iter().map(version).collect();
     assert_eq!(versions, [2, 3], "each key is written once");
 
-    let get = node.get("k".into(), Consistency::Linearizable, soon());
+    let get = node.router.get("k".into(), Consistency::Linearizable, soon());
     let found = run_while_moved(&replica, &metrics, get).await;
     assert_eq!(found.unwrap().unwrap().version, 3);
-    let batch = node.get_batch(vec![elsewhere.into(), "k".into()], Consistency::Linearizable, soon());
+    let batch = node.router.get_batch(vec![elsewhere.into(), "k".into()], Consistency::Linearizable, soon());
     let found = run_while_moved(&replica, &metrics, batch).await;
     let versions: Vec<u64> = found.into_iter().map(|found| found.unwrap().unwrap().version).collect();
     assert_eq!(versions, [2, 3]);
@@ -149,12 +152,12 @@ async fn calls_for_moved_keys_are_retried() {
 async fn writes_to_a_halted_partition_do_not_enter_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path(), &Registry::new()).await;
-    let group = node.locate(b"k").unwrap().1.group();
-    let propose = async |command| node.propose_local(group, command, None, soon()).await.unwrap();
+    let group = node.replicas.locate(b"k").unwrap().1.group();
+    let propose = async |command| node.replicas.propose_local(group, command, None, soon()).await.unwrap();
     let next_index = async || kv::tests::mark_of(propose(kv::encode_command(&kv::Command::Mark)).await).index;
     propose(kv::encode_command(&kv::Command::Verdict(kv::Verdict::NoMajority { mark: 0 }))).await;
     let before = next_index().await;
-    assert_eq!(node.write(put("k"), soon()).await.unwrap_err().reason, Reason::PartitionHalted);
+    assert_eq!(node.router.write(put("k"), soon()).await.unwrap_err().reason, Reason::PartitionHalted);
     assert_eq!(next_index().await, before + 1);
     node.shutdown(soon()).await.unwrap();
 }

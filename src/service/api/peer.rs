@@ -78,9 +78,9 @@ impl Peer for Service {
         let v1::ProposeRequest { cluster_id, group, command, request_id, known_revision, users_revision } =
             request.into_inner();
         let proposed = async {
-            self.node.check_users_revision(users_revision)?;
+            self.node.grpc_peers.check_users_revision(users_revision)?;
             let attempt = Attempt::from_wire(&request_id, known_revision)?;
-            self.node.peer_propose(&cluster_id, GroupId(group), command, attempt, limit.node).await
+            self.node.router.peer_propose(&cluster_id, GroupId(group), command, attempt, limit.node).await
         };
         respond(limit.write(proposed).await.map(|answer| v1::ProposeResponse { answer }))
     }
@@ -89,11 +89,12 @@ impl Peer for Service {
         let (limit, origin) = (Clock::of(&request).unary(), Origin::of(&request).clone());
         let v1::ReadKeysRequest { cluster_id, keys, stale, users_revision } = request.into_inner();
         let read = async {
-            self.node.check_users_revision(users_revision)?;
+            self.node.grpc_peers.check_users_revision(users_revision)?;
             let consistency = freshness(stale);
             // The node that received the call from the client has already checked the client's rights.
             entry::check_keys(&keys, &Caller::Node)?;
-            let found = self.node.peer_read_keys(&cluster_id, keys.clone(), consistency, limit.node).await?;
+            let found =
+                self.node.router.peer_read_keys(&cluster_id, keys.clone(), consistency, limit.node).await?;
             let records = keys
                 .into_iter()
                 .zip(found)
@@ -107,11 +108,11 @@ impl Peer for Service {
         let limit = Clock::of(&request).unary();
         let read = async {
             let request = request.into_inner();
-            self.node.check_users_revision(request.users_revision)?;
+            self.node.grpc_peers.check_users_revision(request.users_revision)?;
             let consistency = freshness(request.stale);
             let cluster_id = request.cluster_id.clone();
             let (partitions, query) = validate::partial_scan(request, consistency)?;
-            self.node.peer_read_range(&cluster_id, &partitions, &query, limit.node).await
+            self.node.router.peer_read_range(&cluster_id, &partitions, &query, limit.node).await
         };
         respond(limit.read(read).await.map(|page| v1::ReadRangeResponse {
             records: page.records.into_iter().map(|(key, record)| record.to_wire(key)).collect(),
@@ -122,7 +123,7 @@ impl Peer for Service {
     async fn membership(&self, request: Request<v1::MembershipRequest>) -> RpcResult<v1::MembershipResponse> {
         let limit = Clock::of(&request).unary();
         let v1::MembershipRequest { cluster_id, group } = request.into_inner();
-        let membership = self.node.peer_membership(&cluster_id, GroupId(group), limit.node);
+        let membership = self.node.replicas.peer_membership(&cluster_id, GroupId(group), limit.node);
         respond(limit.read(membership).await.map(|confirmed| v1::MembershipResponse {
             members: confirmed.members.into_iter().map(|replica| replica.0).collect(),
             term: confirmed.term,
@@ -171,7 +172,7 @@ impl Peer for Service {
             clock_unix_ms: unix_ms(),
             moves: self.node.led_moves(),
             stuck_partitions: self.node.stuck_partitions(),
-            epoch: self.node.metadata().map_or(0, |state| state.epoch.0),
+            epoch: self.node.replicas.metadata().map_or(0, |state| state.epoch.0),
         }))
     }
 }

@@ -55,7 +55,8 @@ impl Service {
 #[tonic::async_trait]
 impl Users for Service {
     async fn list_users(&self, _: Request<v1::ListUsersRequest>) -> RpcResult<v1::ListUsersResponse> {
-        let users = self.node.metadata().map(|state| state.users.by_name.values().map(user).collect());
+        let users =
+            self.node.replicas.metadata().map(|state| state.users.by_name.values().map(user).collect());
         respond(users.map(|users| v1::ListUsersResponse { users }))
     }
 
@@ -120,7 +121,7 @@ impl Users for Service {
             address: entry.actor.address.clone(),
             action: entry.action.clone(),
         };
-        let entries = self.node.metadata().map(|state| state.audit_log.iter().map(entry).collect());
+        let entries = self.node.replicas.metadata().map(|state| state.audit_log.iter().map(entry).collect());
         respond(entries.map(|entries| v1::ListAuditLogResponse { entries }))
     }
 }

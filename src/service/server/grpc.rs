@@ -278,7 +278,7 @@ impl Dispatch {
             ),
         ];
         if let Some(node) = node.peer() {
-            let transport = node.transport().server(node.clone());
+            let transport = node.transport().server(node.replicas.clone());
             services.push(("rushkv.v1.Transport", handler!(transport)));
             let maintenance = MaintenanceServer::new(maintenance::Service::new(node.clone()))
                 .max_decoding_message_size(max);
