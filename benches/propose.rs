@@ -52,8 +52,8 @@ async fn open(dir: &tempfile::TempDir, engine: Kind) -> Arc<Node> {
     };
     let node = Node::open(options, &prometheus::Registry::new()).await.expect("can't open the node");
     let started = Instant::now();
-    while !node.problems().is_empty() {
-        assert!(started.elapsed() < WAIT_MAX, "not ready: {:?}", node.problems());
+    while !node.status.problems().is_empty() {
+        assert!(started.elapsed() < WAIT_MAX, "not ready: {:?}", node.status.problems());
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     node

@@ -22,7 +22,7 @@ pub const DRAIN: Duration = limits::CALL_DEADLINE_DEFAULT;
 
 impl ManagedNode for Node {
     fn problems(&self) -> Vec<Problem> {
-        Node::problems(self)
+        self.status.problems()
     }
 
     fn failed(&self) -> impl Future<Output = String> + Send {
@@ -34,7 +34,7 @@ impl ManagedNode for Node {
     }
 
     fn restart_required(&self) -> impl Future<Output = ()> + Send {
-        Node::restart_required(self)
+        self.membership.restart_required()
     }
 
     fn transfer_leaderships(&self, deadline: Deadline) -> impl Future<Output = ()> + Send {
@@ -46,7 +46,7 @@ impl ManagedNode for Node {
     }
 
     async fn status(&self) -> String {
-        let info = match self.cluster_info().await {
+        let info = match self.status.cluster_info().await {
             Ok(info) => info,
             Err(error) => return format!("serving; cluster status unavailable: {error}"),
         };

@@ -1,12 +1,13 @@
 //! Records events in the audit log that must not wait for group 0: compactions, and changes to the cluster secret.
 
+use crate::node::Replicas;
+use crate::node::Router;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
-use super::Node;
 use super::cluster_version::COMMIT_TIMEOUT;
 use crate::error::Reason;
 use crate::meta::{Actor, Command};
@@ -21,12 +22,30 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Who caused an event, and its description.
 pub(super) type Event = (Actor, String);
 
+/// Queues the events for the audit log.
+#[derive(Debug)]
+pub struct Audit {
+    replicas: Arc<Replicas>,
+    router: Arc<Router>,
+    audit_events: mpsc::Sender<Event>,
+}
+
+impl Audit {
+    pub(crate) fn new(
+        replicas: Arc<Replicas>,
+        router: Arc<Router>,
+        audit_events: mpsc::Sender<Event>,
+    ) -> Arc<Audit> {
+        Arc::new(Audit { replicas, router, audit_events })
+    }
+}
+
 /// Proposes the events in order, each until group 0 has accepted or rejected it.
-pub(super) async fn run(node: Weak<Node>, mut events: mpsc::Receiver<Event>) {
+pub(super) async fn run(audit: Weak<Audit>, mut events: mpsc::Receiver<Event>) {
     while let Some((actor, action)) = events.recv().await {
         loop {
-            let Some(node) = node.upgrade() else { return };
-            match node
+            let Some(audit) = audit.upgrade() else { return };
+            match audit
                 .router
                 .change_audited(&actor, &action, Command::Record, Instant::now() + COMMIT_TIMEOUT)
                 .await
@@ -34,28 +53,28 @@ pub(super) async fn run(node: Weak<Node>, mut events: mpsc::Receiver<Event>) {
                 Err(error) if !matches!(error.reason, Reason::ClusterRefused | Reason::InvalidArgument) => {}
                 _ => break,
             }
-            drop(node);
+            drop(audit);
             sleep(PAUSE).await;
         }
     }
 }
 
 /// Records each change to the secrets of this node.
-pub(super) async fn watch_secrets(node: Weak<Node>, tls: Arc<Tls>) {
+pub(super) async fn watch_secrets(audit: Weak<Audit>, tls: Arc<Tls>) {
     let mut changes = tls.secret_changes();
     while changes.changed().await.is_ok() {
-        let Some(node) = node.upgrade() else { return };
+        let Some(audit) = audit.upgrade() else { return };
         // These digits appear in the names of the CAs, and in `rushkvctl security status`.
         let id = |hash: &[u8; 32]| hash[..8].iter().map(|byte| format!("{byte:02x}")).collect::<String>();
         let ids: Vec<String> = tls.ca_hashes().iter().map(id).collect();
-        node.record(
-            Actor::node(node.replicas.name()),
+        audit.record(
+            Actor::node(audit.replicas.name()),
             format!("secret rotate: the CAs are now {}", ids.join(",")),
         );
     }
 }
 
-impl Node {
+impl Audit {
     /// Logs an event, and adds it to the audit log as soon as group 0 has a leader.
     pub(super) fn record(&self, actor: Actor, action: String) {
         tracing::info!(target: "audit", user = actor.name, client = actor.address, action, "proposing an entry");

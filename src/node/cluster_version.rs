@@ -48,19 +48,19 @@ pub(super) struct Refusal {
 }
 
 /// Raises the cluster version a day after an upgrade.
-pub(super) async fn run(node: Weak<Router>) {
+pub(super) async fn run(router: Weak<Router>) {
     loop {
         sleep(CHECK_INTERVAL).await;
-        let Some(node) = node.upgrade() else { return };
-        let cluster = node
+        let Some(router) = router.upgrade() else { return };
+        let cluster = router
             .replicas
             .cluster()
             .filter(|cluster| cluster.check_version(meta::supported_version()).is_err());
-        let is_leader = node.replicas.local_member().is_some_and(|local_member| leads(&local_member.meta));
+        let is_leader = router.replicas.local_member().is_some_and(|local_member| leads(&local_member.meta));
         let Some(cluster) = cluster.filter(|_| is_leader) else { continue };
-        let known = node.supported_versions(&cluster.state, UPTIME_MIN).await;
+        let known = router.supported_versions(&cluster.state, UPTIME_MIN).await;
         let Some(newest) = cluster.state.common_version(&known) else { continue };
-        if let Err(error) = node.cluster_at_version(newest, Instant::now() + COMMIT_TIMEOUT).await {
+        if let Err(error) = router.cluster_at_version(newest, Instant::now() + COMMIT_TIMEOUT).await {
             tracing::debug!(%error, "failed to raise the cluster version, retrying");
         }
     }

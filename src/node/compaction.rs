@@ -1,13 +1,19 @@
 //! Returns the space of deleted records to the file system: on request, after many deletes, and when disk space is low.
 
+use crate::node::Audit;
+use crate::node::GrpcPeers;
+use crate::node::Replicas;
+use crate::node::Router;
+use std::sync::Arc;
 use std::sync::Weak;
 use std::time::Duration;
+use tokio::sync::Notify;
 
 use prometheus::{Histogram, HistogramOpts, Registry};
 use rushkv_client::backoff::Backoff;
 use tokio::time::{Instant, timeout};
 
-use super::{Deadline, Node};
+use super::Deadline;
 use crate::error::Result;
 use crate::meta::Actor;
 use crate::storage::{self, Sizes, Trigger};
@@ -109,21 +115,42 @@ impl Space {
     }
 }
 
-pub(super) async fn run(node: Weak<Node>, seconds: Histogram) {
+/// Compacts this node's engine, and starts compactions on other nodes.
+#[derive(Debug)]
+pub struct Compaction {
+    replicas: Arc<Replicas>,
+    router: Arc<Router>,
+    grpc_peers: Arc<GrpcPeers>,
+    audit: Arc<Audit>,
+    compaction_requested: Notify,
+}
+
+impl Compaction {
+    pub(crate) fn new(
+        replicas: Arc<Replicas>,
+        router: Arc<Router>,
+        grpc_peers: Arc<GrpcPeers>,
+        audit: Arc<Audit>,
+    ) -> Arc<Compaction> {
+        Arc::new(Compaction { replicas, router, grpc_peers, audit, compaction_requested: Notify::new() })
+    }
+}
+
+pub(super) async fn run(compaction: Weak<Compaction>, seconds: Histogram) {
     let mut schedule = Schedule::new(Instant::now());
     loop {
-        let Some(node) = node.upgrade() else { return };
-        let is_requested = timeout(CHECK_INTERVAL, node.compaction_requested.notified()).await.is_ok();
-        let before = node.replicas.disk.engine_space();
+        let Some(compaction) = compaction.upgrade() else { return };
+        let is_requested = timeout(CHECK_INTERVAL, compaction.compaction_requested.notified()).await.is_ok();
+        let before = compaction.replicas.disk.engine_space();
         if !is_requested && !schedule.is_due(before, Instant::now()) {
             continue;
         }
         let started = Instant::now();
         // Run a checkpoint first. It frees old log segments, and data that the engine keeps for a replay.
-        if let Err(error) = node.checkpoint().await {
-            return node.replicas.fail(format!("checkpoint failed: {error}"));
+        if let Err(error) = compaction.replicas.checkpoint().await {
+            return compaction.replicas.fail(format!("checkpoint failed: {error}"));
         }
-        let store = node.replicas.store.clone();
+        let store = compaction.replicas.store.clone();
         let trigger = if is_requested { Trigger::Operator } else { Trigger::Automatic };
         // A join error means that the runtime is shutting down.
         let Ok(compacted) =
@@ -135,13 +162,13 @@ pub(super) async fn run(node: Weak<Node>, seconds: Histogram) {
             Ok(()) => {}
             // The engine is closed, because the node is shutting down.
             Err(storage::Error::Refused(_)) => return,
-            Err(error) => return node.replicas.fail(format!("compaction failed: {error}")),
+            Err(error) => return compaction.replicas.fail(format!("compaction failed: {error}")),
         }
         let took = started.elapsed();
         seconds.observe(took.as_secs_f64());
-        node.measure_engine();
-        node.replicas.disk.refresh();
-        let after = node.replicas.disk.engine_space();
+        compaction.measure_engine();
+        compaction.replicas.disk.refresh();
+        let after = compaction.replicas.disk.engine_space();
         schedule.record(before, after, took, Instant::now());
         let returned_mib = before.disk.saturating_sub(after.disk) >> 20;
         if is_requested || returned_mib > 0 {
@@ -150,7 +177,7 @@ pub(super) async fn run(node: Weak<Node>, seconds: Histogram) {
     }
 }
 
-impl Node {
+impl Compaction {
     /// Starts a compaction on the node with this name.
     ///
     /// # Errors
@@ -159,7 +186,7 @@ impl Node {
         let _call = self.router.enter()?;
         let number = self.replicas.member_number(name)?;
         // Don't wait for the entry: a full disk may keep group 0 from accepting it until the compaction has freed space.
-        self.record(by, format!("node compact {name}"));
+        self.audit.record(by, format!("node compact {name}"));
         match self.replicas.local_member().is_some_and(|local_member| local_member.number() == number) {
             true => self.compaction_requested.notify_one(),
             false => self.grpc_peers.compact_remote(number, deadline).await?,

@@ -4,13 +4,16 @@
 //! periods. If writes have become too slow, the node reduces the rate. Otherwise, it increases the rate. A fixed limit
 //! would either slow down clients or fall below the write rate, in which case moves would never finish.
 
+use crate::node::ClusterSettings;
+use crate::node::Replicas;
+use crate::transport::Transport;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::Node;
 use crate::meta::Setting;
 use crate::raft::ProposeError;
 
@@ -80,10 +83,26 @@ impl CopyRate {
     }
 }
 
-impl Node {
+/// Applies the rate at which replicas are copied to the transport.
+#[derive(Debug)]
+pub struct Throttle {
+    replicas: Arc<Replicas>,
+    settings: Arc<ClusterSettings>,
+    transport: Arc<Transport>,
+}
+
+impl Throttle {
+    pub(crate) fn new(
+        replicas: Arc<Replicas>,
+        settings: Arc<ClusterSettings>,
+        transport: Arc<Transport>,
+    ) -> Arc<Throttle> {
+        Arc::new(Throttle { replicas, settings, transport })
+    }
+
     /// Returns the rate at which this node may send replicas, in bytes per second.
     pub(super) fn copy_rate(&self) -> u64 {
-        match self.setting(Setting::MoveRate) {
+        match self.settings.setting(Setting::MoveRate) {
             0 => self.replicas.copy_rate.get(),
             limit => self.replicas.copy_rate.get_up_to(limit),
         }

@@ -92,6 +92,10 @@ impl Disk {
         disk
     }
 
+    pub(super) fn path(&self) -> &Path {
+        self.data_dir.path()
+    }
+
     pub(super) fn free_bytes(&self) -> u64 {
         self.free_bytes.load(Ordering::Relaxed)
     }

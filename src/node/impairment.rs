@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use rushkv_client::backoff::Backoff;
 use tokio::time::Instant;
 
-use super::Node;
+use super::Replicas;
 use crate::meta::{CANT_WRITE, IMPAIRMENT_MARGIN};
 
 /// How long writes must be slow before the node reports it.
@@ -28,7 +28,7 @@ const BETTER_AFTER_MAX: Duration = Duration::from_secs(600);
 const NORMAL_MS: u128 = 10;
 
 #[derive(Debug, Default)]
-pub(super) struct Impairment {
+pub(crate) struct Impairment {
     level: AtomicU32,
     history: Mutex<History>,
 }
@@ -69,12 +69,12 @@ impl Impairment {
     }
 }
 
-impl Node {
+impl Impairment {
     /// Updates the impairment level. Called once a second.
-    pub(super) fn update_impairment(&self) {
-        let mut history = self.impairment.history.lock();
-        let fsync = history.fsync(self.replicas.wal.fsyncs()).max(self.replicas.wal.writer_blocked_for());
-        let seen = match self.replicas.disk.is_low() {
+    pub(super) fn update(&self, replicas: &Replicas) {
+        let mut history = self.history.lock();
+        let fsync = history.fsync(replicas.wal.fsyncs()).max(replicas.wal.writer_blocked_for());
+        let seen = match replicas.disk.is_low() {
             true => Some(CANT_WRITE),
             false => fsync.map(slowness),
         };
@@ -93,7 +93,7 @@ impl Node {
                 false => tracing::info!(level, fsync_ms, "writes have improved on this node"),
             }
         }
-        self.impairment.level.store(level, Ordering::Relaxed);
+        self.level.store(level, Ordering::Relaxed);
     }
 }
 

@@ -1,14 +1,14 @@
-//! Background tasks of a node: checkpoints, periodic checks and failure detection.
+//! Checkpoints make applied entries durable in the engine, so that the log can be purged.
 
-use std::sync::{Arc, Weak};
+use std::sync::Weak;
 use std::time::Duration;
 
 use prometheus::{Histogram, HistogramOpts, Registry};
 use tokio::time::Instant;
 
-use super::metrics::Gauges;
-use super::{Node, compaction};
-use crate::error::{Error, Reason, Result};
+use super::Replicas;
+use super::startup::refused;
+use crate::error::Result;
 use crate::types::{GroupId, LogKey, PartitionId};
 
 /// Maximum time until an applied entry is covered by a checkpoint.
@@ -18,7 +18,7 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(300);
 const CHECKPOINT_INTERVAL_LOW: Duration = Duration::from_secs(5);
 
 /// Interval between checks of the disk and the log.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Registers the metrics of this module.
 ///
@@ -35,66 +35,33 @@ pub(super) fn register(registry: &Registry) -> prometheus::Result<Histogram> {
     Ok(checkpoint_seconds)
 }
 
-/// Starts the background tasks. They stop when the node is stopped or dropped.
-pub(super) fn start(node: &Arc<Node>, registry: &Registry) -> Result<()> {
-    let taken = |error: prometheus::Error| Error::new(Reason::Internal, error.to_string());
-    let mut gauges = Gauges::register(registry).map_err(taken)?;
-    let checkpoint_seconds = register(registry).map_err(taken)?;
-    let compaction_seconds = compaction::register(registry).map_err(taken)?;
-    check(node, &mut gauges);
-    node.replicas.spawn(run_checks(Arc::downgrade(node), gauges));
-    node.replicas.spawn(run_checkpoints(Arc::downgrade(node), checkpoint_seconds));
-    node.replicas.spawn(compaction::run(Arc::downgrade(node), compaction_seconds));
-    node.replicas.spawn(watch_log(Arc::downgrade(node), node.replicas.wal.clone()));
-    Ok(())
-}
-
-impl Node {
+impl Replicas {
     /// Returns why a replica on this node can't be read, or `None` if it can.
     fn damage_of(&self, key: LogKey) -> Option<String> {
         match key.group {
-            GroupId::META => self.replicas.local_member()?.meta.damage().map(str::to_string),
-            GroupId(group) => {
-                self.replicas.replica(PartitionId(group - 1))?.group.damage().map(str::to_string)
-            }
+            GroupId::META => self.local_member()?.meta.damage().map(str::to_string),
+            GroupId(group) => self.replica(PartitionId(group - 1))?.group.damage().map(str::to_string),
         }
     }
 
     fn holds(&self, key: LogKey) -> bool {
         match key.group {
-            GroupId::META => {
-                self.replicas.local_member().is_some_and(|local_member| local_member.meta.key() == key)
+            GroupId::META => self.local_member().is_some_and(|local_member| local_member.meta.key() == key),
+            GroupId(group) => {
+                self.replica(PartitionId(group - 1)).is_some_and(|replica| replica.group.key() == key)
             }
-            GroupId(group) => self
-                .replicas
-                .replica(PartitionId(group - 1))
-                .is_some_and(|replica| replica.group.key() == key),
         }
     }
 }
 
-async fn watch_log(node: Weak<Node>, wal: crate::wal::Wal) {
+pub(super) async fn watch_log(replicas: Weak<Replicas>, wal: crate::wal::Wal) {
     let failed = wal.failed().await;
-    if let Some(node) = node.upgrade() {
-        node.replicas.failure.send_replace(Some(failed.to_string()));
+    if let Some(replicas) = replicas.upgrade() {
+        replicas.failure.send_replace(Some(failed.to_string()));
     }
 }
 
-/// Runs the periodic checks. They have a task of their own, because a checkpoint can take a long time, especially when
-/// the disk is filling up.
-async fn run_checks(node: Weak<Node>, mut gauges: Gauges) {
-    let mut tick = tokio::time::interval(CHECK_INTERVAL);
-    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    loop {
-        tick.tick().await;
-        match node.upgrade() {
-            Some(node) => check(&node, &mut gauges),
-            None => return,
-        }
-    }
-}
-
-async fn run_checkpoints(node: Weak<Node>, checkpoint_seconds: Histogram) {
+pub(super) async fn run_checkpoints(replicas: Weak<Replicas>, checkpoint_seconds: Histogram) {
     let mut last_checkpoint = Instant::now();
     let mut log_bytes = 0;
     let mut applied = 0;
@@ -105,18 +72,18 @@ async fn run_checkpoints(node: Weak<Node>, checkpoint_seconds: Histogram) {
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
-        let Some(node) = node.upgrade() else {
+        let Some(replicas) = replicas.upgrade() else {
             return;
         };
-        let store = node.replicas.store.clone();
+        let store = replicas.store.clone();
         // A join error means that the runtime is shutting down.
-        let _ = tokio::task::spawn_blocking(move || store.sync_commit_records()).await;
-        let written = node.replicas.wal.written_bytes();
-        let now_applied = node.applied_sum();
+        let _ = crate::runtime::spawn_blocking(move || store.sync_commit_records()).await;
+        let written = replicas.wal.written_bytes();
+        let now_applied = replicas.applied_sum();
         // Limit the size of the log, and how much of it has to be replayed after a restart.
-        let grown = written.saturating_sub(log_bytes) >= node.replicas.memory.checkpoint_log_bytes;
-        let is_low = node.replicas.disk.is_low();
-        node.replicas.wal.set_disk_low(is_low);
+        let grown = written.saturating_sub(log_bytes) >= replicas.memory.checkpoint_log_bytes;
+        let is_low = replicas.disk.is_low();
+        replicas.wal.set_disk_low(is_low);
         let (interval, has_news) = match is_low {
             true => (CHECKPOINT_INTERVAL_LOW, now_applied != applied || !is_purged),
             false => (CHECKPOINT_INTERVAL, now_applied != applied),
@@ -125,54 +92,40 @@ async fn run_checkpoints(node: Weak<Node>, checkpoint_seconds: Histogram) {
             continue;
         }
         let timer = checkpoint_seconds.start_timer();
-        if let Err(error) = node.checkpoint().await {
+        if let Err(error) = replicas.checkpoint().await {
             // The process must exit, because the contents of the disk are unknown after a failed fsync.
-            node.replicas.failure.send_replace(Some(format!("checkpoint failed: {error}")));
+            replicas.failure.send_replace(Some(format!("checkpoint failed: {error}")));
             return;
         }
         timer.observe_duration();
         is_purged = now_applied == applied;
         (last_checkpoint, log_bytes, applied) = (Instant::now(), written, now_applied);
-        let store = node.replicas.store.clone();
+        let store = replicas.store.clone();
         // A join error means that the runtime is shutting down.
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || store.sweep_retired()).await {
-            node.replicas.failure.send_replace(Some(format!("failed to delete replaced data: {error}")));
+        if let Ok(Err(error)) = crate::runtime::spawn_blocking(move || store.sweep_retired()).await {
+            replicas.failure.send_replace(Some(format!("failed to delete replaced data: {error}")));
             return;
         }
     }
 }
 
-fn check(node: &Node, gauges: &mut Gauges) {
-    let engine = node.measure_engine();
-    node.replicas.disk.refresh();
-    node.update_impairment();
-    node.update_copy_rate();
-    node.update_problems();
-    gauges.set(node, engine);
-}
-
-impl Node {
+impl Replicas {
     /// Makes all applied entries durable in the engine, and purges them from the log.
     pub async fn checkpoint(&self) -> std::result::Result<(), String> {
-        let store = self.replicas.store.clone();
-        let reached = tokio::task::spawn_blocking(move || store.checkpoint())
+        let store = self.store.clone();
+        let reached = crate::runtime::spawn_blocking(move || store.checkpoint())
             .await
             .map_err(|error| error.to_string())?
             .map_err(|error| error.to_string())?;
-        let is_low = self.replicas.disk.is_low();
-        let meta = self.replicas.local_member().map(|local_member| local_member.meta.lagging_entries());
-        let data = self.replicas.all().into_iter().map(|(_, replica)| replica.group.lagging_entries());
-        let lagging_entries_max = self.replicas.memory.lagging_entries_per_group(data.chain(meta).collect());
+        let is_low = self.disk.is_low();
+        let meta = self.local_member().map(|local_member| local_member.meta.lagging_entries());
+        let data = self.all().into_iter().map(|(_, replica)| replica.group.lagging_entries());
+        let lagging_entries_max = self.memory.lagging_entries_per_group(data.chain(meta).collect());
         // While a slow node receives a large replica, the log can grow beyond its usual limit. It may use half of the
         // disk space that this node can spare.
-        let used_bytes = self
-            .replicas
-            .disk
-            .reserve_bytes()
-            .saturating_mul(2)
-            .saturating_add(self.replicas.wal.disk_bytes());
-        let spare_bytes = self.replicas.disk.free_bytes().saturating_sub(used_bytes);
-        for (_, replica) in self.replicas.all() {
+        let used_bytes = self.disk.reserve_bytes().saturating_mul(2).saturating_add(self.wal.disk_bytes());
+        let spare_bytes = self.disk.free_bytes().saturating_sub(used_bytes);
+        for (_, replica) in self.all() {
             replica.group.set_snapshot_log_bytes(replica.totals.bytes().min(spare_bytes));
         }
         for (key, applied) in reached {
@@ -180,13 +133,13 @@ impl Node {
                 continue;
             };
             let noted = match key.group {
-                GroupId::META => match self.replicas.local_member() {
+                GroupId::META => match self.local_member() {
                     Some(local_member) if local_member.meta.key() == key => {
                         local_member.meta.checkpointed(applied, is_low, lagging_entries_max).await
                     }
                     _ => Ok(()),
                 },
-                GroupId(group) => match self.replicas.replica(PartitionId(group - 1)) {
+                GroupId(group) => match self.replica(PartitionId(group - 1)) {
                     Some(replica) if replica.group.key() == key => {
                         replica.group.checkpointed(applied, is_low, lagging_entries_max).await
                     }
@@ -207,9 +160,17 @@ impl Node {
 
     /// Returns a number that changes whenever an entry is applied.
     fn applied_sum(&self) -> u64 {
-        let meta = self.replicas.local_member().and_then(|local_member| local_member.meta.status().applied);
-        let data = self.replicas.all().into_iter().map(|(_, replica)| replica.group.status().applied);
+        let meta = self.local_member().and_then(|local_member| local_member.meta.status().applied);
+        let data = self.all().into_iter().map(|(_, replica)| replica.group.status().applied);
         data.chain([meta]).flatten().map(|id| id.index).sum()
+    }
+
+    /// Makes the state of group 0 durable in the engine, including the members' addresses. If all nodes are killed at
+    /// the same time, they need these addresses to find each other before any of them can apply its log.
+    pub(in crate::node) async fn persist_addresses(&self) -> Result<()> {
+        let store = self.store.clone();
+        let made = crate::runtime::spawn_blocking(move || store.checkpoint()).await.map_err(refused)?;
+        made.map(drop).map_err(refused)
     }
 }
 

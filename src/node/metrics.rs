@@ -10,9 +10,9 @@ use std::time::Duration;
 use prometheus::{IntGauge, IntGaugeVec, Opts, Registry};
 use tokio::time::Instant;
 
-use super::Node;
 use super::identity::Identity;
 use super::problems::missing_entries;
+use super::{Changes, ClusterStatus, Replicas, Throttle};
 use crate::meta;
 use crate::proto::v1;
 use crate::raft::{Role, Status};
@@ -51,6 +51,15 @@ pub(super) struct Gauges {
     moves_left: IntGauge,
     copy_rate: IntGauge,
     followers: Followers,
+}
+
+/// The parts whose state the gauges show.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Sources<'a> {
+    pub replicas: &'a Replicas,
+    pub status: &'a ClusterStatus,
+    pub changes: &'a Changes,
+    pub throttle: &'a Throttle,
 }
 
 impl Gauges {
@@ -162,7 +171,7 @@ impl Gauges {
     }
 
     /// Updates the gauges from the current state of the node and its engine.
-    pub fn set(&mut self, node: &Node, engine: Option<Sizes>) {
+    pub fn set(&mut self, node: Sources<'_>, engine: Option<Sizes>) {
         set(&self.disk_free, node.replicas.disk.free_bytes());
         set(&self.disk_total, node.replicas.disk.total_bytes());
         if let Some(sizes) = engine {
@@ -177,8 +186,8 @@ impl Gauges {
         set(&self.data_bytes, replicas.iter().map(|(_, replica)| replica.totals.bytes()).sum());
         set(&self.replicas, data.len() as u64);
         set(&self.leaders, data.iter().filter(|(_, status)| status.role == Role::Leader).count() as u64);
-        set(&self.partitions_without_leader, node.partitions_without_leader().len() as u64);
-        set(&self.degraded, node.degraded_partitions().len() as u64);
+        set(&self.partitions_without_leader, node.status.partitions_without_leader().len() as u64);
+        set(&self.degraded, node.status.degraded_partitions().len() as u64);
         set(&self.disk_reserve, node.replicas.disk.reserve_bytes());
         set(&self.disk_low, u64::from(node.replicas.disk.is_low()));
         let is_damaged =
@@ -201,12 +210,12 @@ impl Gauges {
         let groups: Vec<(LogKey, Status)> = data.into_iter().chain(meta).collect();
         let purged = groups.iter().filter_map(|(_, status)| status.purged).map(|id| id.index).max();
         set(&self.purged, purged.unwrap_or(0));
-        let moves = node.led_moves();
+        let moves = node.changes.led_moves();
         let count = |state: v1::MoveState| moves.iter().filter(|it| it.state() == state).count() as u64;
         set(&self.moves_waiting, count(v1::MoveState::Waiting));
         set(&self.moves_copying, count(v1::MoveState::Copying));
         set(&self.moves_left, moves.iter().map(|it| it.total_bytes.saturating_sub(it.copied_bytes)).sum());
-        set(&self.copy_rate, node.copy_rate());
+        set(&self.copy_rate, node.throttle.copy_rate());
         let led = groups.iter().filter(|(_, status)| status.role == Role::Leader);
         let (lag, silent) = self.followers.observe(led.map(|(key, status)| (*key, status)), Instant::now());
         set(&self.lag, lag);

@@ -60,69 +60,52 @@ mod status;
 mod users;
 mod users_lag;
 
-use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, OnceLock};
-
-use tokio::sync::{Notify, watch};
+use std::sync::Arc;
 
 pub use crate::runtime::unix_ms;
 use crate::storage::DataDir;
 use crate::tls::Tls;
 use crate::transport::Transport;
-use crate::{kv, meta};
 pub use api::*;
+pub use audit::Audit;
 pub use authorization::on_behalf_of;
+pub use changes::Changes;
+pub use compaction::Compaction;
+pub use copy_rate::Throttle;
+pub use healing::Healer;
+pub use membership::Membership;
 pub use options::{BootstrapOptions, Options, Security};
+pub use reconcile::Reconciler;
+pub use repair::Integrity;
 pub use replica_set::Replicas;
 use replica_set::{Cluster, LocalReplica, Replica};
 pub use routing::grpc_peers::GrpcPeers;
 pub use routing::read_budget::within_budget;
 pub use routing::router::Router;
+pub use settings::ClusterSettings;
 pub use startup::has_cluster;
+pub use status::ClusterStatus;
+pub use users::UserDirectory;
 
-/// A running node, shared behind an `Arc`.
+/// A running node: its parts, which hold only the parts that they need.
 #[derive(Debug)]
 pub struct Node {
     pub replicas: Arc<Replicas>,
     pub router: Arc<Router>,
     pub grpc_peers: Arc<GrpcPeers>,
-    options: Options,
-    /// A random id that identifies this process.
-    process_id: String,
+    pub reconciler: Arc<Reconciler>,
+    pub membership: Arc<Membership>,
+    pub status: Arc<ClusterStatus>,
+    pub healer: Arc<Healer>,
+    pub changes: Arc<Changes>,
+    pub integrity: Arc<Integrity>,
+    pub compaction: Arc<Compaction>,
+    pub throttle: Arc<Throttle>,
+    pub settings: Arc<ClusterSettings>,
+    pub audit: Arc<Audit>,
+    pub users: Arc<UserDirectory>,
+    pub transport: Arc<Transport>,
+    /// `None` if the node is open.
+    pub tls: Option<Arc<Tls>>,
     data_dir: Arc<DataDir>,
-    transport: Arc<Transport>,
-    announcements: membership::addresses::Announcements,
-    /// Disk ids of the nodes that responded to the last round of `Hello` requests, including this node. Peers that did
-    /// not respond are listed by address.
-    seen: watch::Sender<Vec<String>>,
-    /// The cluster to join, if this node has dissolved its own.
-    join_intent: Option<crate::proto::v1::JoinIntent>,
-    /// Progress of dissolving this node's own cluster.
-    dissolution: watch::Sender<bootstrap::standalone::Dissolution>,
-    /// Held while the node accepts a bootstrap, and while a bootstrap initializes group 0.
-    bootstrap_lock: tokio::sync::Mutex<()>,
-    /// Held while the node applies the state of group 0 to its replicas.
-    state_lock: tokio::sync::Mutex<()>,
-    /// Whether the node has finished its start, and whether it is about to stop.
-    has_started: AtomicBool,
-    is_stopping: AtomicBool,
-    /// The tokens of all users, according to this node's copy of group 0.
-    tokens: watch::Sender<Arc<meta::TokenIndex>>,
-    audit_events: tokio::sync::mpsc::Sender<audit::Event>,
-    problem_tracker: problems::Tracker,
-    port_problems: OnceLock<Arc<dyn ProblemSource>>,
-    obstacles: healing::Obstacles,
-    impairment: impairment::Impairment,
-    removal_turns: kv::RemovalTurns,
-    /// The contents of the file `FENCE`. Locked while the file is written.
-    fence: tokio::sync::Mutex<crate::proto::v1::Fence>,
-    check_metrics: repair::consistency_check::Metrics,
-    compaction_requested: Notify,
-}
-
-impl Node {
-    /// Returns the TLS configurations, or `None` if the node is open.
-    pub fn tls(&self) -> Option<Arc<Tls>> {
-        self.options.security.tls().cloned()
-    }
 }

@@ -1,16 +1,11 @@
 //! Handles requests from other nodes. This node executes or rejects them, and never forwards them.
 
-use super::{Deadline, Node};
+use super::Membership;
 use crate::error::{Error, Reason, Result};
 use crate::proto::v1;
 use crate::raft::Inbox;
 
-impl Node {
-    /// Returns the transport for messages between nodes.
-    pub fn transport(&self) -> &std::sync::Arc<crate::transport::Transport> {
-        &self.transport
-    }
-
+impl Membership {
     pub async fn peer_hello(&self, request: v1::HelloRequest) -> v1::HelloResponse {
         let from = request.from.unwrap_or_default();
         self.learn_addresses(&from);
@@ -41,7 +36,7 @@ impl Node {
     /// # Errors
     /// Returns [`Reason::ClusterRefused`] if this node can't take part in the bootstrap.
     pub async fn peer_prepare(
-        self: &std::sync::Arc<Node>,
+        self: &std::sync::Arc<Membership>,
         bootstrap: v1::Bootstrap,
         replaces: &str,
     ) -> Result<()> {
@@ -53,21 +48,5 @@ impl Node {
             let _ = sender.send(node.accept_bootstrap(bootstrap, &replaces).await);
         });
         receiver.await.unwrap_or_else(|_| Err(Error::new(Reason::ShuttingDown, "the node is stopping")))
-    }
-
-    /// # Errors
-    /// Returns [`Reason::ClusterRefused`] if this node's cluster can't be dissolved.
-    pub async fn peer_dissolve(&self, asked: v1::DissolveRequest, deadline: Deadline) -> Result<()> {
-        self.dissolve(asked, deadline).await
-    }
-
-    /// Returns information about this node and the partitions that it leads, and its problems.
-    pub fn peer_describe(
-        &self,
-        cluster_id: &str,
-    ) -> Result<(v1::Node, Vec<v1::Partition>, Vec<v1::Problem>)> {
-        self.replicas.check_cluster_id(cluster_id)?;
-        let (node, partitions) = self.describe()?;
-        Ok((node, partitions, self.reported_problems()))
     }
 }

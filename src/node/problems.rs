@@ -7,8 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::membership::local_member::leads;
 use super::unix_ms;
-use super::{Node, Problem, ProblemSource, Replica};
+use super::{ClusterStatus, Problem, ProblemSource, Replica};
 use crate::meta::{self, CreationState, Desired, MemberState, Presence};
 use crate::proto::v1;
 use crate::raft::{Role, Status};
@@ -55,7 +56,7 @@ fn leaving_members(state: &meta::State) -> impl Iterator<Item = (NodeId, &str)> 
     leaving.map(|(number, member)| (*number, member.name.as_str()))
 }
 
-impl Node {
+impl ClusterStatus {
     /// Updates the list of current problems. Called once a second.
     pub(super) fn update_problems(&self) {
         let immediate = |subject: Subject| (subject, Duration::ZERO);
@@ -64,7 +65,7 @@ impl Node {
         let mut present: Vec<(Subject, Duration)> = own.map(immediate).collect();
         if let (Some(cluster), Some(local_member)) = (self.replicas.cluster(), self.replicas.local_member()) {
             let others = cluster.state.members.keys().filter(|number| **number != local_member.number());
-            let unreachable = others.filter(|number| !self.transport.is_connected(**number));
+            let unreachable = others.filter(|number| !self.router.peers.is_connected(**number));
             present.extend(unreachable.map(|number| immediate(Subject::Unreachable(*number))));
             let leaving = leaving_members(&cluster.state);
             present.extend(leaving.map(|(number, _)| immediate(Subject::Leaving(number))));
@@ -271,7 +272,7 @@ impl Node {
         }
         if local_member.meta.status().live_leader().is_none() {
             let mut message = "the metadata group (group 0) has no leader".to_string();
-            if self.tls().is_some() {
+            if self.security.tls().is_some() {
                 message += "; if it is cut off from the other nodes, this node may accept revoked tokens";
             }
             problems.push(Problem::new("GROUP0_WITHOUT_LEADER", message));
@@ -338,7 +339,7 @@ impl Node {
             partitions: vec![id],
         });
         let of_port = self.port_problems.get().map(|port| port.problems()).unwrap_or_default();
-        self.options.security.problem().into_iter().chain(indexes).chain(of_port).collect()
+        self.security.problem().into_iter().chain(indexes).chain(of_port).collect()
     }
 
     /// Adds the problems of the gRPC port to those that this node reports. Only the first call has an effect.
@@ -367,6 +368,28 @@ impl Node {
             })
             .map(|(id, _)| id)
             .collect()
+    }
+
+    /// Describes the members that are not present. Only the leader of group 0 knows why their replicas don't move.
+    pub(super) fn absent_members(&self, state: &meta::State) -> Vec<v1::Problem> {
+        if !self.replicas.local_member().is_some_and(|local_member| leads(&local_member.meta)) {
+            return Vec::new();
+        }
+        let obstacles = self.obstacles.of_members();
+        let problem = |(number, presence): (&NodeId, &Presence)| {
+            let (reason, subject) = match presence {
+                Presence::Drained => ("NODE_DRAINED", Subject::Drained(*number)),
+                _ => ("NODE_AWAY", Subject::Unreachable(*number)),
+            };
+            Some(v1::Problem {
+                reason: reason.into(),
+                message: super::healing::plan::describe(state, *number, obstacles.get(number))?,
+                nodes: vec![self.replicas.member_name(*number)],
+                since_unix_ms: self.problem_tracker.since(subject),
+                partitions: Vec::new(),
+            })
+        };
+        state.absent.iter().filter_map(problem).collect()
     }
 }
 

@@ -3,14 +3,14 @@
 
 use std::sync::atomic::Ordering;
 
-use super::{Node, Problem, unix_ms};
+use super::{ClusterStatus, Problem, unix_ms};
 use crate::meta::{MemberState, Presence};
 
 /// For this long after its start, a node is not ready while one of its partitions has no leader. After that, the cause is
 /// not the start.
 const START_MS: u64 = 30_000;
 
-impl Node {
+impl ClusterStatus {
     /// Returns the reasons why another node would serve clients better. The node is ready if there are none.
     pub fn unready(&self) -> Vec<Problem> {
         let mut problems = self.problems();
@@ -25,7 +25,7 @@ impl Node {
             self.has_started.store(true, Ordering::Relaxed);
         }
         let (is_starting, group0) = (!self.has_started.load(Ordering::Relaxed), me.meta.status());
-        let is_reached = |node| node == me.number() || self.transport.is_connected(node);
+        let is_reached = |node| node == me.number() || self.router.peers.is_connected(node);
         let is_cut_off =
             group0.voters.iter().filter(|it| is_reached(it.node())).count() * 2 <= group0.voters.len();
         problems.retain(|problem| match problem.reason {

@@ -4,29 +4,29 @@
 
 use std::sync::Weak;
 
-use super::Node;
+use tokio::sync::watch;
+
+use super::Replicas;
+use crate::transport::ConnectionCounts;
 use crate::types::NodeId;
 
-pub(super) async fn run(node: Weak<Node>) {
-    let Some(mut reached) = node.upgrade().map(|node| node.transport.reached()) else { return };
+pub(super) async fn run(replicas: Weak<Replicas>, mut reached: watch::Receiver<ConnectionCounts>) {
     let mut known = reached.borrow_and_update().clone();
     while reached.changed().await.is_ok() {
         let now = reached.borrow_and_update().clone();
-        let Some(node) = node.upgrade() else { return };
+        let Some(replicas) = replicas.upgrade() else { return };
         for (peer, _) in now.iter().filter(|(peer, count)| known.get(peer) != Some(count)) {
-            node.reset_backoff(*peer).await;
+            reset_backoff(&replicas, *peer).await;
         }
         known = now;
     }
 }
 
-impl Node {
-    async fn reset_backoff(&self, peer: NodeId) {
-        if let Some(local_member) = self.replicas.local_member() {
-            local_member.meta.resume_replication(peer).await;
-        }
-        for (_, replica) in self.replicas.all() {
-            replica.group.resume_replication(peer).await;
-        }
+async fn reset_backoff(replicas: &Replicas, peer: NodeId) {
+    if let Some(local_member) = replicas.local_member() {
+        local_member.meta.resume_replication(peer).await;
+    }
+    for (_, replica) in replicas.all() {
+        replica.group.resume_replication(peer).await;
     }
 }

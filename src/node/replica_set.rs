@@ -446,6 +446,15 @@ impl Replicas {
             }
         });
     }
+
+    pub(in crate::node) fn removed_message(&self) -> String {
+        format!(
+            "node \"{}\" was removed from its cluster: stop it, and use another node; to join again, start it with a \
+             new data_dir (it is {} now) and list a member in its peers",
+            self.name,
+            self.disk.path().display()
+        )
+    }
 }
 
 impl Inbox for Replicas {

@@ -4,14 +4,35 @@
 //! The first leader of group 0 seeds them from its configuration. After that, the values in the configuration have no
 //! effect.
 
+use crate::node::BootstrapOptions;
+use crate::node::Replicas;
+use crate::node::Router;
+use std::sync::Arc;
 use tokio::time::Instant;
 
-use super::Node;
 use super::cluster_version::COMMIT_TIMEOUT;
 use crate::meta::{Command, Setting, State};
 use crate::proto::v1;
 
-impl Node {
+/// The settings of the cluster, and this node's configured values.
+#[derive(Debug)]
+pub struct ClusterSettings {
+    replicas: Arc<Replicas>,
+    router: Arc<Router>,
+    bootstrap: BootstrapOptions,
+    weight: u32,
+}
+
+impl ClusterSettings {
+    pub(crate) fn new(
+        replicas: Arc<Replicas>,
+        router: Arc<Router>,
+        bootstrap: BootstrapOptions,
+        weight: u32,
+    ) -> Arc<ClusterSettings> {
+        Arc::new(ClusterSettings { replicas, router, bootstrap, weight })
+    }
+
     /// Returns the current value of a setting.
     pub(super) fn setting(&self, setting: Setting) -> u64 {
         let value = self.replicas.cluster().and_then(|cluster| cluster.state.setting(setting));
@@ -20,7 +41,7 @@ impl Node {
 
     /// Returns the value in the configuration of this node.
     fn configured(&self, setting: Setting) -> u64 {
-        let bootstrap = &self.options.bootstrap;
+        let bootstrap = &self.bootstrap;
         match setting {
             Setting::Replicas => bootstrap.replicas.into(),
             _ => bootstrap.settings.get(&setting).copied().unwrap_or(0),
@@ -48,7 +69,7 @@ impl Node {
 
     /// Logs a warning for each setting in `[cluster]` that differs from the existing cluster's value.
     pub(super) fn warn_of_ignored_settings(&self, state: &State) {
-        let wanted = &self.options.bootstrap;
+        let wanted = &self.bootstrap;
         let partitions = state.partitions.len();
         if wanted.cluster_name != state.cluster_name {
             tracing::warn!(
@@ -66,9 +87,9 @@ impl Node {
         }
         let number = self.replicas.local_member().map(|local_member| local_member.number());
         let weight = number.and_then(|number| state.weights.get(&number).copied());
-        if let Some(actual) = weight.filter(|actual| *actual != self.options.weight) {
+        if let Some(actual) = weight.filter(|actual| *actual != self.weight) {
             tracing::warn!(
-                configured = self.options.weight,
+                configured = self.weight,
                 actual,
                 "weight has no effect: an operator has set another one; to change it, use rushkvctl cluster set weight \
                  NODE=VALUE"

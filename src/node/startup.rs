@@ -5,38 +5,40 @@
 //! the bootstrap. If it is empty, the node creates a single-node cluster, or contacts its peers ([`join`]).
 
 use std::path::Path;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::bootstrap::intent::{BOOTSTRAP, FENCE, JOINING};
-use super::bootstrap::standalone::Dissolution;
 use super::bootstrap::{join, standalone};
 use super::disk_space::Disk;
 use super::identity::Identity;
-use super::membership::local_member::Group0Origin;
 use super::membership::{addresses, standing};
-use super::reconcile::{execute, ranges, replicas};
+use super::metrics::{Gauges, Sources};
+use super::reconcile::OnState;
+use super::reconcile::replicas;
 use super::repair::{consistency_check, rebuild_engine, replace_replica, scrub};
 use super::replica_set::Foundation;
 use super::users_lag::Lag;
 use super::{
-    Deadline, GrpcPeers, Node, Options, Replicas, Router, audit, cluster_version, healing, impairment,
-    maintenance, problems, reconnection, recovery, users,
+    Audit, Changes, ClusterSettings, ClusterStatus, Compaction, Healer, Integrity, Membership, Reconciler,
+    Throttle, UserDirectory, compaction,
+};
+use super::{
+    Deadline, GrpcPeers, Node, Options, Replicas, Router, audit, cluster_version, healing, maintenance,
+    reconnection, recovery, users,
 };
 use crate::error::{Error, Reason, Result};
 use crate::hint::START_OVER;
+use crate::meta;
 use crate::proto::v1::{Bootstrap, Fence, JoinIntent};
 use crate::storage::DataDir;
 use crate::transport::Transport;
-use crate::types::{GroupId, LogKey, NodeId};
-use crate::{kv, raft, tls, transport, wal};
-
-/// The node's number in a new single-node cluster.
-const FIRST_NODE: NodeId = NodeId(1);
+use crate::types::{GroupId, LogKey};
+use crate::{raft, tls, transport, wal};
 
 pub(super) fn refused(message: impl std::fmt::Display) -> Error {
     Error::new(Reason::Unavailable, message.to_string())
@@ -90,83 +92,119 @@ impl Node {
             (GrpcPeers::new(replicas.clone(), transport.clone()), watch::Sender::default());
         let router = Router::new(replicas.clone(), grpc_peers.clone(), tokens.subscribe(), metrics)
             .map_err(register)?;
+        let settings =
+            ClusterSettings::new(replicas.clone(), router.clone(), options.bootstrap.clone(), options.weight);
+        let (tls, is_newly_secured) = (options.security.tls().cloned(), options.is_newly_secured);
+        let status = ClusterStatus::new(
+            replicas.clone(),
+            router.clone(),
+            settings.clone(),
+            options.security.clone(),
+            tokens.subscribe(),
+        );
+        let users =
+            UserDirectory::new(replicas.clone(), router.clone(), transport.clone(), tokens, tls.is_some());
+        let audit = Audit::new(replicas.clone(), router.clone(), audit_events);
+        let healer = Healer::new(replicas.clone(), router.clone(), settings.clone(), status.clone());
+        let throttle = Throttle::new(replicas.clone(), settings.clone(), transport.clone());
+        let compaction = Compaction::new(replicas.clone(), router.clone(), grpc_peers.clone(), audit.clone());
+        let integrity = Integrity::new(
+            replicas.clone(),
+            router.clone(),
+            grpc_peers.clone(),
+            settings.clone(),
+            data_dir.clone(),
+            check_metrics,
+        );
+        let join_intent = join_intent.filter(|_| identity.is_none());
+        let membership = Membership::new(
+            replicas.clone(),
+            router.clone(),
+            transport.clone(),
+            options,
+            data_dir.clone(),
+            random_id()?,
+            join_intent,
+            fence.into(),
+        );
+        let changes = Changes::new(
+            replicas.clone(),
+            router.clone(),
+            membership.clone(),
+            settings.clone(),
+            status.clone(),
+            healer.clone(),
+            throttle.clone(),
+        );
+        let on_state = {
+            let (replicas, membership, settings) = (replicas.clone(), membership.clone(), settings.clone());
+            move |state: &meta::State| {
+                membership.connect_members(state);
+                if replicas.cluster().is_none() {
+                    settings.warn_of_ignored_settings(state);
+                }
+            }
+        };
+        let reconciler = Reconciler::new(replicas.clone(), router.clone(), OnState(Box::new(on_state)));
         let node = Arc::new(Node {
             replicas,
             router,
             grpc_peers,
-            options,
-            process_id: random_id()?,
-            data_dir,
+            reconciler,
+            membership,
+            status,
+            healer,
+            changes,
+            integrity,
+            compaction,
+            throttle,
+            settings,
+            audit,
+            users,
             transport,
-            announcements: addresses::Announcements::default(),
-            seen: watch::Sender::new(Vec::new()),
-            join_intent: join_intent.filter(|_| identity.is_none()),
-            dissolution: watch::Sender::new(Dissolution::Undecided),
-            bootstrap_lock: tokio::sync::Mutex::default(),
-            state_lock: tokio::sync::Mutex::default(),
-            has_started: AtomicBool::new(false),
-            is_stopping: AtomicBool::new(false),
-            tokens,
-            audit_events,
-            problem_tracker: problems::Tracker::default(),
-            port_problems: std::sync::OnceLock::new(),
-            obstacles: healing::Obstacles::default(),
-            impairment: impairment::Impairment::default(),
-            removal_turns: kv::RemovalTurns::default(),
-            fence: tokio::sync::Mutex::new(fence),
-            check_metrics,
-            compaction_requested: tokio::sync::Notify::new(),
+            tls,
+            data_dir,
         });
-        match (identity, bootstrap) {
-            (Some(identity), _) => {
-                BOOTSTRAP.remove(node.data_dir.path()).map_err(refused)?;
-                let origin = match identity.bootstrapped_alone {
-                    true => Group0Origin::Initialize,
-                    false => Group0Origin::Existing,
-                };
-                node.set_local_member(identity, None, origin, &[]).await?;
-                // Check this before the node connects to other nodes as this member.
-                node.reject_copies().await?;
-            }
-            (None, Some(bootstrap)) => node.prepare_bootstrap(bootstrap).await?,
-            (None, None) if node.options.peers.is_empty() && node.join_intent.is_none() => {
-                let identity = bootstrap_alone(&node.data_dir, &node.options)?;
-                node.set_local_member(identity, None, Group0Origin::Initialize, &[]).await?;
-            }
-            (None, None) => {}
-        }
-        replicas::catch_up(&node).await?;
+        node.membership.resume(identity, bootstrap).await?;
+        replicas::catch_up(&node.reconciler).await?;
         // The first calls may arrive before the task below runs.
         let mut lag = Lag::new(Instant::now());
-        node.publish_users(&mut lag);
-        node.replicas.spawn(users::run(Arc::downgrade(&node), lag));
-        node.replicas.spawn(audit::run(Arc::downgrade(&node), events));
-        node.replicas.spawn(replicas::run(Arc::downgrade(&node)));
-        node.replicas.spawn(ranges::run(Arc::downgrade(&node)));
-        node.replicas.spawn(join::run(Arc::downgrade(&node)));
-        node.replicas.spawn(addresses::run(Arc::downgrade(&node)));
-        node.replicas.spawn(execute::run(Arc::downgrade(&node)));
-        node.replicas.spawn(standalone::run(Arc::downgrade(&node)));
-        node.replicas.spawn(standing::run(Arc::downgrade(&node)));
-        node.replicas.spawn(reconnection::run(Arc::downgrade(&node)));
-        node.replicas.spawn(consistency_check::run(Arc::downgrade(&node)));
-        node.replicas.spawn(scrub::run(Arc::downgrade(&node), scrub_metrics));
-        node.replicas.spawn(replace_replica::run(Arc::downgrade(&node)));
-        node.replicas.spawn(healing::run(Arc::downgrade(&node)));
-        node.replicas.spawn(cluster_version::run(Arc::downgrade(&node.router)));
-        if let Some(tls) = node.tls() {
-            node.replicas.spawn(node.transport.clone().replace_connections_after(tls.removals()));
-            node.replicas.spawn(audit::watch_secrets(Arc::downgrade(&node), tls.clone()));
-            node.replicas.spawn(tls::run(tls));
+        node.users.publish_users(&mut lag);
+        // The tasks hold weak references, so that they end when the node is dropped.
+        let tasks = &node.replicas;
+        tasks.spawn(users::run(Arc::downgrade(&node.users), lag, is_newly_secured));
+        tasks.spawn(audit::run(Arc::downgrade(&node.audit), events));
+        node.reconciler.start();
+        tasks.spawn(join::run(Arc::downgrade(&node.membership)));
+        tasks.spawn(addresses::run(Arc::downgrade(&node.membership)));
+        tasks.spawn(standalone::run(Arc::downgrade(&node.membership)));
+        tasks.spawn(standing::run(Arc::downgrade(&node.membership)));
+        tasks.spawn(reconnection::run(Arc::downgrade(&node.replicas), node.transport.reached()));
+        tasks.spawn(consistency_check::run(Arc::downgrade(&node.integrity)));
+        tasks.spawn(scrub::run(Arc::downgrade(&node.integrity), scrub_metrics));
+        tasks.spawn(replace_replica::run(Arc::downgrade(&node.integrity)));
+        tasks.spawn(healing::run(Arc::downgrade(&node.healer)));
+        tasks.spawn(cluster_version::run(Arc::downgrade(&node.router)));
+        if let Some(tls) = node.tls.clone() {
+            tasks.spawn(node.transport.clone().replace_connections_after(tls.removals()));
+            tasks.spawn(audit::watch_secrets(Arc::downgrade(&node.audit), tls.clone()));
+            tasks.spawn(tls::run(tls));
         }
-        maintenance::start(&node, metrics)?;
+        let mut gauges = Gauges::register(metrics).map_err(register)?;
+        let checkpoint_seconds = maintenance::register(metrics).map_err(register)?;
+        let compaction_seconds = compaction::register(metrics).map_err(register)?;
+        check(&node, &mut gauges);
+        tasks.spawn(run_checks(Arc::downgrade(&node), gauges));
+        tasks.spawn(maintenance::run_checkpoints(Arc::downgrade(&node.replicas), checkpoint_seconds));
+        tasks.spawn(compaction::run(Arc::downgrade(&node.compaction), compaction_seconds));
+        tasks.spawn(maintenance::watch_log(Arc::downgrade(&node.replicas), node.replicas.wal.clone()));
         Ok(node)
     }
 
     /// Transfers the leadership of every group that this node leads (invariant 12). Only voters that have caught up can
     /// take over. After that, this node can stop without making clients wait for an election.
     pub async fn transfer_leaderships(&self, deadline: Deadline) {
-        self.is_stopping.store(true, Ordering::Relaxed);
+        self.status.is_stopping.store(true, Ordering::Relaxed);
         let local_member = self.replicas.local_member();
         let replicas = self.replicas.all();
         let meta = async {
@@ -234,6 +272,30 @@ impl Node {
             Err(_) => Err(refused("closing took longer than the deadline; the next start will recover")),
         }
     }
+}
+
+/// Runs the periodic checks. They have a task of their own, because a checkpoint can take a long time, especially when
+/// the disk is filling up.
+async fn run_checks(node: Weak<Node>, mut gauges: Gauges) {
+    let mut tick = tokio::time::interval(maintenance::CHECK_INTERVAL);
+    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        tick.tick().await;
+        match node.upgrade() {
+            Some(node) => check(&node, &mut gauges),
+            None => return,
+        }
+    }
+}
+
+fn check(node: &Node, gauges: &mut Gauges) {
+    let engine = node.compaction.measure_engine();
+    node.replicas.disk.refresh();
+    node.membership.impairment.update(&node.replicas);
+    node.throttle.update_copy_rate();
+    node.status.update_problems();
+    let Node { replicas, status, changes, throttle, .. } = node;
+    gauges.set(Sources { replicas, status, changes, throttle }, engine);
 }
 
 /// How long to wait for the new leader to commit the old leader's entries and to report this.
@@ -316,22 +378,6 @@ fn recover(options: &Options, wal_metrics: wal::Metrics) -> Result<RecoveredStat
     store.limit_requests(options.memory.outcome_bytes);
     tracing::info!(engine = %options.engine, clean, seconds = started.elapsed().as_secs_f64(), "engine opened");
     Ok(RecoveredState { data_dir, wal, store: Arc::new(store), identity, bootstrap, join_intent })
-}
-
-/// Writes this node's identity to an empty data directory when it creates a single-node cluster. The identity is
-/// durable before anything else is written.
-fn bootstrap_alone(data_dir: &DataDir, options: &Options) -> Result<Identity> {
-    let identity = Identity {
-        cluster_id: random_id()?,
-        number: FIRST_NODE,
-        name: options.name.clone(),
-        disk_id: data_dir.disk_id().to_string(),
-        bootstrapped_alone: true,
-        former_cluster_ids: Vec::new(),
-    };
-    identity.write(data_dir.path()).map_err(refused)?;
-    tracing::info!(cluster_id = identity.cluster_id, "creating a single-node cluster");
-    Ok(identity)
 }
 
 /// Returns 128 random bits in hexadecimal.

@@ -1,15 +1,28 @@
 //! Collects information about this node and its cluster.
 
+use crate::meta::TokenIndex;
+use crate::node::ClusterSettings;
+use crate::node::ProblemSource;
+use crate::node::Replicas;
+use crate::node::Router;
+use crate::node::Security;
+use crate::node::healing::Obstacles;
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::OnceLock;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
+use tokio::sync::watch;
 
 use futures_util::future::join_all;
+use rushkv_client::address::HostPort;
+use rushkv_client::cluster_url::ClusterUrl;
 use tokio::time::Instant;
 
 use super::problems::{Subject, merge};
-use super::{ClusterInfo, Node, clock, unix_ms};
+use super::{ClusterInfo, clock, unix_ms};
 use crate::error::{Error, Reason, Result};
-use crate::meta::Presence;
+use crate::meta::{MemberState, Presence};
 use crate::proto::v1;
 use crate::types::{GroupId, NodeId, PartitionId, ReplicaId};
 use crate::{dev_build, meta, raft};
@@ -17,7 +30,48 @@ use crate::{dev_build, meta, raft};
 /// Timeout for responses from the other nodes.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_millis(500);
 
-impl Node {
+/// Maximum number of addresses in the URL for clients. Clients discover the remaining addresses through these nodes.
+const URL_ADDRESSES_MAX: usize = 5;
+
+/// Describes this node and its cluster, with their problems.
+#[derive(Debug)]
+pub struct ClusterStatus {
+    pub(in crate::node) replicas: Arc<Replicas>,
+    pub(in crate::node) router: Arc<Router>,
+    pub(in crate::node) settings: Arc<ClusterSettings>,
+    pub(in crate::node) security: Security,
+    pub(in crate::node) tokens: watch::Receiver<Arc<TokenIndex>>,
+    /// Why replicas can't move. The healer sets this.
+    pub(in crate::node) obstacles: Obstacles,
+    pub(in crate::node) problem_tracker: super::problems::Tracker,
+    pub(in crate::node) port_problems: OnceLock<Arc<dyn ProblemSource>>,
+    /// Whether the node has finished its start, and whether it is about to stop.
+    pub(in crate::node) has_started: AtomicBool,
+    pub(in crate::node) is_stopping: AtomicBool,
+}
+
+impl ClusterStatus {
+    pub(crate) fn new(
+        replicas: Arc<Replicas>,
+        router: Arc<Router>,
+        settings: Arc<ClusterSettings>,
+        security: Security,
+        tokens: watch::Receiver<Arc<TokenIndex>>,
+    ) -> Arc<ClusterStatus> {
+        Arc::new(ClusterStatus {
+            replicas,
+            router,
+            settings,
+            security,
+            tokens,
+            obstacles: Obstacles::default(),
+            problem_tracker: Default::default(),
+            port_problems: OnceLock::new(),
+            has_started: AtomicBool::new(false),
+            is_stopping: AtomicBool::new(false),
+        })
+    }
+
     /// Returns the state of the cluster, based on what this node knows and on what other nodes report within
     /// [`DESCRIBE_TIMEOUT`].
     pub async fn cluster_info(&self) -> Result<ClusterInfo> {
@@ -92,12 +146,41 @@ impl Node {
             partition_count: count(partitions.len()),
             partitions_with_leader: count(partitions.iter().filter(|one| !one.leader.is_empty()).count()),
             replicas: state.replicas,
-            answered_by: nodes.iter().find(|node| node.name == self.options.name).cloned(),
+            answered_by: nodes.iter().find(|node| node.name == self.replicas.name()).cloned(),
             problems,
-            settings: self.current_settings(),
+            settings: self.settings.current_settings(),
             cluster_url: self.cluster_url().map(|url| url.expose()).unwrap_or_default(),
         };
         Ok(ClusterInfo { summary, nodes, partitions })
+    }
+
+    /// Describes this node to another one. The moves are missing.
+    pub fn peer_describe(&self, cluster_id: &str) -> Result<v1::DescribeResponse> {
+        self.replicas.check_cluster_id(cluster_id)?;
+        let (node, partitions) = self.describe()?;
+        let ms = |silence: Duration| u64::try_from(silence.as_millis()).unwrap_or(u64::MAX);
+        let users_revision = self.tokens.borrow().users().revision;
+        Ok(v1::DescribeResponse {
+            cluster_version_max: meta::supported_version(),
+            node: Some(node),
+            partitions,
+            problems: self.reported_problems(),
+            users_revision,
+            unreachable_ms: self
+                .unreachable()
+                .into_iter()
+                .map(|(number, silence)| (number.0, ms(silence)))
+                .collect(),
+            disk_reserve_bytes: self.replicas.disk.reserve_bytes(),
+            clock_unix_ms: unix_ms(),
+            epoch: self.replicas.metadata().map_or(0, |state| state.epoch.0),
+            ..v1::DescribeResponse::default()
+        })
+    }
+
+    /// Returns the members that this node is not connected to, and for how long.
+    pub(crate) fn unreachable(&self) -> BTreeMap<NodeId, Duration> {
+        self.problem_tracker.unreachable()
     }
 
     /// Returns information about this node and the partitions that it leads.
@@ -107,7 +190,7 @@ impl Node {
             self.replicas.local_member().ok_or_else(|| self.replicas.no_leader(GroupId::META))?;
         let number = local_member.number();
         let member = cluster.state.members.get(&number).ok_or_else(|| {
-            let name = &self.options.name;
+            let name = self.replicas.name();
             let why = match cluster.state.removed.contains_key(&number) {
                 true => format!("node \"{name}\" is no longer a member of its cluster"),
                 false => format!("node \"{name}\" does not know yet that it is a member"),
@@ -132,7 +215,7 @@ impl Node {
         info.leader_count = count(led.len());
         info.engine_disk_bytes = self.replicas.store.engine().sizes().map_or(0, |sizes| sizes.disk_bytes);
         info.wal_bytes = self.replicas.wal.disk_bytes();
-        info.security = Some(self.options.security.describe());
+        info.security = Some(self.security.describe());
         let partitions = (cluster.routing.routes().iter())
             .filter(|route| led.contains(&route.partition))
             .map(|route| self.partition_info(&cluster.state, route.partition, (route.first, route.last)))
@@ -175,6 +258,16 @@ impl Node {
             })
             .collect();
         info
+    }
+
+    /// Returns the URL for clients, without a token. `None` if clients can't connect with TLS.
+    pub fn cluster_url(&self) -> Option<ClusterUrl> {
+        let tls = self.security.tls()?;
+        let state = self.replicas.metadata().ok()?;
+        let members = state.members.values().filter(|member| member.state == MemberState::Active);
+        let addresses = members.filter_map(|member| HostPort::parse(&member.address, None).ok());
+        let addresses: Vec<HostPort> = addresses.take(URL_ADDRESSES_MAX).collect();
+        (!addresses.is_empty()).then(|| ClusterUrl { addresses, token: None, ca_hash: tls.ca_hash() })
     }
 }
 

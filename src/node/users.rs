@@ -3,20 +3,20 @@
 //! Each node uses its own copy of group 0, so it accepts tokens with or without a leader. A change is complete when all
 //! reachable nodes have applied it. A node whose copy is outdated serves no users: see [`super::users_lag`].
 
+use crate::node::Replicas;
+use crate::node::Router;
+use crate::transport::Transport;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use rushkv_client::address::HostPort;
-use rushkv_client::cluster_url::ClusterUrl;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::Node;
 use super::users_lag::{Lag, Revisions};
 use crate::error::{Error, Reason, Result, excerpt};
 use crate::meta;
-use crate::meta::{Actor, MemberState, TokenIndex, User, UserChange};
+use crate::meta::{Actor, TokenIndex, User, UserChange};
 use crate::types::NodeId;
 
 /// How long a change waits for the nodes to apply it.
@@ -26,14 +26,32 @@ const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// heartbeat. A node that lacks a change checks its own users at the same interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Maximum number of addresses in the URL for clients. Clients discover the remaining addresses through these nodes.
-const URL_ADDRESSES_MAX: usize = 5;
+/// The users, according to this node's copy of group 0.
+#[derive(Debug)]
+pub struct UserDirectory {
+    replicas: Arc<Replicas>,
+    router: Arc<Router>,
+    transport: Arc<Transport>,
+    tokens: watch::Sender<Arc<TokenIndex>>,
+    is_secured: bool,
+}
 
-/// Publishes the users again whenever they change, or become outdated or current.
-pub(in crate::node) async fn run(node: Weak<Node>, mut lag: Lag) {
-    let mut is_review_due = node.upgrade().is_some_and(|node| node.options.is_newly_secured);
+impl UserDirectory {
+    pub(crate) fn new(
+        replicas: Arc<Replicas>,
+        router: Arc<Router>,
+        transport: Arc<Transport>,
+        tokens: watch::Sender<Arc<TokenIndex>>,
+        is_secured: bool,
+    ) -> Arc<UserDirectory> {
+        Arc::new(UserDirectory { replicas, router, transport, tokens, is_secured })
+    }
+}
+
+/// Publishes the users again whenever they change, or become outdated or current. If `is_review_due`, lists them once.
+pub(crate) async fn run(users: Weak<UserDirectory>, mut lag: Lag, mut is_review_due: bool) {
     loop {
-        let Some(strong) = node.upgrade() else { return };
+        let Some(strong) = users.upgrade() else { return };
         let mut local_members = strong.replicas.local_member.subscribe();
         let local_member = local_members.borrow_and_update().clone();
         let mut states = local_member.map(|local_member| local_member.state.clone());
@@ -66,7 +84,7 @@ pub(in crate::node) async fn run(node: Weak<Node>, mut lag: Lag) {
     }
 }
 
-impl Node {
+impl UserDirectory {
     /// Returns the tokens of all users. The receiver is notified when a user, a rule or a token has changed, but not
     /// when a token expires: see [`expires_at`](meta::Login::expires_at).
     pub fn tokens(&self) -> watch::Receiver<Arc<TokenIndex>> {
@@ -80,16 +98,6 @@ impl Node {
             local_member.meta.has_caught_up()
                 && local_member.state.borrow().users.revision == self.users_revision()
         })
-    }
-
-    /// Returns the URL for clients, without a token. `None` if clients can't connect with TLS.
-    pub fn cluster_url(&self) -> Option<ClusterUrl> {
-        let tls = self.tls()?;
-        let state = self.replicas.metadata().ok()?;
-        let members = state.members.values().filter(|member| member.state == MemberState::Active);
-        let addresses = members.filter_map(|member| HostPort::parse(&member.address, None).ok());
-        let addresses: Vec<HostPort> = addresses.take(URL_ADDRESSES_MAX).collect();
-        (!addresses.is_empty()).then(|| ClusterUrl { addresses, token: None, ca_hash: tls.ca_hash() })
     }
 
     /// Publishes the users in this node's copy of group 0, unless they are unchanged. Returns whether they are current.
@@ -110,11 +118,11 @@ impl Node {
         let (own, newest) = (state.users.revision, *self.transport.users_revision().newest().borrow());
         let why = lag.update(Revisions { own, newest, is_complete }, Instant::now());
         let outdated = match self.replicas.is_removed() {
-            true => Some(self.removed_message()),
+            true => Some(self.replicas.removed_message()),
             false => why.map(|why| format!("node \"{}\" serves no users: it {why}", self.replicas.name())),
         };
         // Open nodes don't check tokens.
-        let outdated = outdated.filter(|_| self.tls().is_some());
+        let outdated = outdated.filter(|_| self.is_secured);
         let (is_current, published) = (outdated.is_none(), self.tokens.borrow().clone());
         if (published.users(), &published.outdated) != (&state.users, &outdated) {
             let mut index = TokenIndex::new(state.users.clone());

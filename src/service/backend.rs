@@ -106,7 +106,7 @@ impl Backend for Node {
     }
 
     fn unready(&self) -> Vec<Problem> {
-        Node::unready(self)
+        self.status.unready()
     }
 
     fn served_cluster(&self) -> Result<String> {
@@ -114,7 +114,7 @@ impl Backend for Node {
     }
 
     fn report_problems_of_port(&self, problems: Arc<dyn ProblemSource>) {
-        Node::report_problems_of_port(self, problems);
+        self.status.report_problems_of_port(problems);
     }
 
     fn probe(&self) -> impl Future<Output = Result<()>> + Send {
@@ -126,7 +126,7 @@ impl Backend for Node {
     }
 
     fn tokens(&self) -> watch::Receiver<Arc<TokenIndex>> {
-        Node::tokens(self)
+        self.users.tokens()
     }
 
     fn belongs_to_cluster(&self, id: &str) -> bool {
@@ -138,7 +138,7 @@ impl Backend for Node {
     }
 
     fn knows_all_tokens(&self) -> bool {
-        Node::knows_all_tokens(self)
+        self.users.knows_all_tokens()
     }
 
     fn write(
@@ -199,7 +199,7 @@ impl Backend for Node {
     }
 
     fn cluster_info(&self) -> impl Future<Output = Result<ClusterInfo>> + Send {
-        Node::cluster_info(self)
+        self.status.cluster_info()
     }
 
     fn locate(&self, key: &[u8]) -> Result<(u64, PartitionId)> {
@@ -221,15 +221,15 @@ impl Backend for Node {
         by: &Actor,
         deadline: Deadline,
     ) -> impl Future<Output = Result<v1::JoinResponse>> + Send {
-        Node::join(self, address, name, by, deadline)
+        self.changes.join(address, name, by, deadline)
     }
 
     fn leave(&self, name: &str, by: &Actor, deadline: Deadline) -> impl Future<Output = Result<()>> + Send {
-        Node::leave(self, name, by, deadline)
+        self.changes.leave(name, by, deadline)
     }
 
     fn tls(&self) -> Option<Arc<Tls>> {
-        Node::tls(self)
+        self.tls.clone()
     }
 
     fn peer(self: &Arc<Self>) -> Option<Arc<Node>> {

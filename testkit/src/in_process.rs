@@ -124,8 +124,8 @@ impl TestNode {
 
     async fn wait_until_ready(&self) {
         let started = tokio::time::Instant::now();
-        while !self.node.problems().is_empty() {
-            assert!(started.elapsed() < WAIT_MAX, "the node is not ready: {:?}", self.node.problems());
+        while !self.node.status.problems().is_empty() {
+            assert!(started.elapsed() < WAIT_MAX, "the node is not ready: {:?}", self.node.status.problems());
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }

@@ -127,7 +127,7 @@ async fn every_reachable_node_knows_a_user_when_the_call_returns() {
         let added = client.add_user(add("app")).await.unwrap().into_inner();
         assert!(added.outdated_nodes.is_empty(), "{added:?}");
         for node in &nodes {
-            let login = node.node.tokens().borrow().find(&token, unix_ms()).unwrap();
+            let login = node.node.users.tokens().borrow().find(&token, unix_ms()).unwrap();
             assert_eq!(login.user.name, "app");
         }
     }
@@ -144,7 +144,7 @@ async fn every_reachable_node_knows_a_user_when_the_call_returns() {
     let revoke = v1::RevokeTokenRequest { user: "app".into(), token: users[0].tokens[0].id.clone() };
     client.revoke_token(revoke).await.unwrap();
     for node in &nodes {
-        let found = node.node.tokens().borrow().find(&token, unix_ms());
+        let found = node.node.users.tokens().borrow().find(&token, unix_ms());
         assert_eq!(found, Err(TokenError::Unknown));
     }
 

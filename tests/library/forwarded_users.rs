@@ -43,12 +43,18 @@ async fn newer_users_on_the_leader_and_in_group_0_decide() {
     let rules = || Rules(vec![Rule::parse(b"admin").unwrap()]);
     let add =
         UserChange::Add { rules: rules(), token: Some(Token { hash, created_at: 1, expires_at: None }) };
-    nodes[0].node.change_user("alice", add, &root, after(30_000)).await.unwrap();
-    let leader = nodes[0].node.cluster_info().await.unwrap().partitions[0].leader.clone();
+    nodes[0].node.users.change_user("alice", add, &root, after(30_000)).await.unwrap();
+    let leader = nodes[0].node.status.cluster_info().await.unwrap().partitions[0].leader.clone();
     assert!(!leader.is_empty());
     let sender = &nodes.iter().find(|one| one.node.replicas.name() != leader).unwrap().node;
-    let login =
-        sender.tokens().wait_for(|it| it.users().revision == 1).await.unwrap().find(&hash, unix_ms()).ok();
+    let login = sender
+        .users
+        .tokens()
+        .wait_for(|it| it.users().revision == 1)
+        .await
+        .unwrap()
+        .find(&hash, unix_ms())
+        .ok();
     // After these calls, those for single keys use the pipeline.
     for _ in 0..10 {
         assert_eq!(on_behalf_of(login.clone(), calls(sender, 30_000)).await, [const { Ok(()) }; 5]);
@@ -56,21 +62,21 @@ async fn newer_users_on_the_leader_and_in_group_0_decide() {
 
     // Both other nodes act as if they had applied another change.
     let others = nodes.iter().filter(|one| one.node.replicas.name() != sender.replicas.name());
-    others.for_each(|other| other.node.transport().users_revision().set_own(2));
+    others.for_each(|other| other.node.transport.users_revision().set_own(2));
     for result in on_behalf_of(login.clone(), calls(sender, 300)).await {
         result.unwrap_err();
     }
-    assert_eq!(*sender.transport().users_revision().newest().borrow(), 2);
+    assert_eq!(*sender.transport.users_revision().newest().borrow(), 2);
     assert_eq!(calls(sender, 30_000).await, [const { Ok(()) }; 5], "these calls need no token");
 
-    let remove = sender.change_user("alice", UserChange::Remove, &root, after(30_000));
+    let remove = sender.users.change_user("alice", UserChange::Remove, &root, after(30_000));
     let (waiting, removed) = tokio::join!(on_behalf_of(login, calls(sender, 30_000)), remove);
     removed.unwrap();
     assert_eq!(waiting.map(|result| result.unwrap_err().reason), [Reason::Unauthenticated; 5]);
 
     let alice = Actor { token: Some(hash), ..Actor::named("alice") };
     let back = UserChange::Add { rules: rules(), token: None };
-    let denied = sender.change_user("back", back, &alice, after(30_000)).await.unwrap_err();
+    let denied = sender.users.change_user("back", back, &alice, after(30_000)).await.unwrap_err();
     assert_eq!(denied.reason, Reason::PermissionDenied, "{denied}");
     for node in nodes {
         node.stop().await;

@@ -52,8 +52,8 @@ async fn open(dir: &Path, engine: Kind) -> Arc<Node> {
 
 async fn ready(node: &Node) {
     let deadline = soon();
-    while !node.problems().is_empty() {
-        assert!(Instant::now() < deadline, "{:?}", node.problems());
+    while !node.status.problems().is_empty() {
+        assert!(Instant::now() < deadline, "{:?}", node.status.problems());
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -75,7 +75,7 @@ async fn data_survives_planned_stops() {
         for round in 0..3u32 {
             let node = open(dir.path(), engine).await;
             ready(&node).await;
-            let info = node.cluster_info().await.unwrap();
+            let info = node.status.cluster_info().await.unwrap();
             assert!(round == 0 || info.summary.cluster_id == cluster_id, "the cluster was created twice");
             cluster_id = info.summary.cluster_id;
             assert_eq!(info.partitions.iter().map(|p| p.key_count).sum::<u64>(), u64::from(round * 50));
@@ -85,7 +85,7 @@ async fn data_survives_planned_stops() {
             for at in round * 50..(round + 1) * 50 {
                 node.router.write(put(&format!("k{at}"), format!("v{at}")), soon()).await.unwrap();
             }
-            node.checkpoint().await.unwrap();
+            node.replicas.checkpoint().await.unwrap();
             node.shutdown(soon()).await.unwrap();
             let refused = node.router.write(put("late", "x"), soon()).await.unwrap_err();
             assert_eq!(refused.reason, Reason::ShuttingDown);
@@ -101,11 +101,14 @@ async fn a_restarted_node_knows_tokens_before_its_first_call() {
     ready(&node).await;
     let token = Some(Token { hash, created_at: 1, expires_at: None });
     let add = UserChange::Add { rules: Rules::default(), token };
-    assert_eq!(node.change_user("app", add, &rushkv::meta::Actor::local(0), soon()).await, Ok(Vec::new()));
+    assert_eq!(
+        node.users.change_user("app", add, &rushkv::meta::Actor::local(0), soon()).await,
+        Ok(Vec::new())
+    );
     node.shutdown(soon()).await.unwrap();
     drop(node);
     let node = open(dir.path(), Kind::Fjall).await;
-    assert_eq!(node.tokens().borrow().find(&hash, unix_ms()).unwrap().user.name, "app");
+    assert_eq!(node.users.tokens().borrow().find(&hash, unix_ms()).unwrap().user.name, "app");
     ready(&node).await;
     node.shutdown(soon()).await.unwrap();
 }
@@ -180,6 +183,7 @@ async fn join_request_for_a_node_that_hangs_fails_at_its_deadline() {
     let hanging = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = hanging.local_addr().unwrap().to_string();
     let error = node
+        .changes
         .join(&address, None, &rushkv::meta::Actor::local(0), Instant::now() + Duration::from_millis(100))
         .await
         .unwrap_err();
@@ -211,8 +215,8 @@ fn corrupt_record(dir: &Path, engine: Kind, key: &str) {
 /// Waits until the node reports no problems other than quarantined replicas.
 async fn wait_until_others_serve(node: &Node) {
     let deadline = soon();
-    while node.problems().iter().any(|problem| problem.reason != "REPLICA_QUARANTINED") {
-        assert!(Instant::now() < deadline, "{:?}", node.problems());
+    while node.status.problems().iter().any(|problem| problem.reason != "REPLICA_QUARANTINED") {
+        assert!(Instant::now() < deadline, "{:?}", node.status.problems());
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -243,11 +247,11 @@ async fn unreadable_record_stops_only_its_partition() {
         assert!(matches!(written.reason, Reason::OutcomeUnknown | Reason::ReplicaCorrupted), "{written:?}");
         let refused = node.router.write(put("spoilt", "new"), soon()).await.unwrap_err();
         assert_eq!(refused.reason, Reason::ReplicaCorrupted, "{refused:?}");
-        assert!(node.problems().iter().any(|problem| problem.reason == "REPLICA_QUARANTINED"));
+        assert!(node.status.problems().iter().any(|problem| problem.reason == "REPLICA_QUARANTINED"));
         assert_eq!(get(&node, "good").await.unwrap(), "value");
         node.router.write(put("good", "better"), soon()).await.unwrap();
         node.replicas.probe().await.unwrap();
-        node.checkpoint().await.unwrap();
+        node.replicas.checkpoint().await.unwrap();
         node.shutdown(soon()).await.unwrap();
         drop(node);
 

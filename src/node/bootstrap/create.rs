@@ -11,7 +11,7 @@ use super::intent::BOOTSTRAP;
 use super::join::{Channels, call_peer, member};
 use crate::error::{Error, Reason, Result};
 use crate::limits::MEMBERS_MAX;
-use crate::node::Node;
+use crate::node::Membership;
 use crate::node::identity::Identity;
 use crate::node::membership::local_member::Group0Origin;
 use crate::node::startup::{random_id, refused};
@@ -24,11 +24,11 @@ use crate::{crash_point, meta};
 /// `Prepare` in time.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl Node {
+impl Membership {
     /// Generates a bootstrap, or resumes the one that this node has persisted. Asks all other initial members to
     /// persist it, too, and then initializes group 0.
     pub(in crate::node) async fn create_cluster(
-        self: &Arc<Node>,
+        self: &Arc<Membership>,
         members: Vec<Member>,
         replaces: Option<String>,
         channels: &mut Channels,
@@ -122,7 +122,7 @@ impl Node {
 
     /// Handles a `Prepare` request from the first node of a bootstrap.
     pub(in crate::node) async fn accept_bootstrap(
-        self: &Arc<Node>,
+        self: &Arc<Membership>,
         bootstrap: Bootstrap,
         replaces: &str,
     ) -> Result<()> {
@@ -167,7 +167,10 @@ impl Node {
     }
 
     /// Persists the bootstrap and sets up this node's membership from it.
-    pub(in crate::node) async fn prepare_bootstrap(self: &Arc<Node>, bootstrap: Bootstrap) -> Result<()> {
+    pub(in crate::node) async fn prepare_bootstrap(
+        self: &Arc<Membership>,
+        bootstrap: Bootstrap,
+    ) -> Result<()> {
         let me = self.data_dir.disk_id();
         let Some(mine) = bootstrap.initial_members.iter().find(|one| one.disk_id == me).cloned() else {
             return Err(refused("the bootstrap does not contain this data directory"));

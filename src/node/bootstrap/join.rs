@@ -23,7 +23,7 @@ use crate::error::{Error, Reason, Result};
 use crate::node::identity::Identity;
 use crate::node::membership::local_member::{Group0Origin, LocalMember, leads};
 use crate::node::startup::refused;
-use crate::node::{Deadline, Node};
+use crate::node::{Deadline, Membership};
 use crate::proto::v1;
 use crate::proto::v1::Member;
 use crate::transport::{Kind, PROTOCOL_MAX, PROTOCOL_MIN};
@@ -45,26 +45,26 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Channels to peers by address, kept between rounds.
 pub(in crate::node) type Channels = HashMap<String, transport::GatedChannel>;
 
-pub(in crate::node) async fn run(node: Weak<Node>) {
+pub(crate) async fn run(membership: Weak<Membership>) {
     let mut channels = Channels::new();
     loop {
-        let Some(node) = node.upgrade() else { return };
-        let done = match node.replicas.local_member() {
-            None => node.find_cluster(&mut channels).await.map(|()| false),
-            Some(local_member) => node.continue_bootstrap(&local_member, &mut channels).await,
+        let Some(membership) = membership.upgrade() else { return };
+        let done = match membership.replicas.local_member() {
+            None => membership.find_cluster(&mut channels).await.map(|()| false),
+            Some(local_member) => membership.continue_bootstrap(&local_member, &mut channels).await,
         };
         match done {
             Ok(true) => break,
             Ok(false) => {}
-            Err(error) => node.set_waiting_for(format!("the next attempt: {error}")),
+            Err(error) => membership.set_waiting_for(format!("the next attempt: {error}")),
         }
-        drop(node);
+        drop(membership);
         sleep(crate::dev_build::pause(HELLO_INTERVAL)).await;
     }
-    peer_check::run(node, channels).await;
+    peer_check::run(membership, channels).await;
 }
 
-impl Node {
+impl Membership {
     /// Records what this node is waiting for, and logs it whenever it changes.
     fn set_waiting_for(&self, what: String) {
         let changed = self.replicas.waiting_for.send_if_modified(|waiting| {
@@ -145,7 +145,7 @@ impl Node {
     }
 
     /// Sends `Hello` to all peers, and takes the next step of the bootstrap.
-    async fn find_cluster(self: &Arc<Node>, channels: &mut Channels) -> Result<()> {
+    async fn find_cluster(self: &Arc<Membership>, channels: &mut Channels) -> Result<()> {
         let responses = self.contact_peers(channels).await;
         let step = match &self.join_intent {
             Some(join_intent) => decide_after_dissolution(join_intent, &self.peer_state(), &responses),
@@ -212,7 +212,7 @@ impl Node {
 
     /// Continues this node's bootstrap. Returns whether it is finished.
     async fn continue_bootstrap(
-        self: &Arc<Node>,
+        self: &Arc<Membership>,
         local_member: &Arc<LocalMember>,
         channels: &mut Channels,
     ) -> Result<bool> {
@@ -278,7 +278,7 @@ impl Node {
         if Identity::read(dir).map_err(refused)?.is_none() {
             // So far, only the bootstrap file contains the other members' addresses. Make them durable as part of group
             // 0's state before the file is deleted.
-            self.persist_addresses().await?;
+            self.replicas.persist_addresses().await?;
             crash_point::reached("bootstrap.cluster-created");
             local_member.identity.write(dir).map_err(refused)?;
             tracing::info!(
@@ -319,7 +319,7 @@ impl Node {
     }
 
     /// Requests admission from a member of a cluster, and joins that cluster.
-    async fn request_admission(self: &Arc<Node>, address: &str, channels: &mut Channels) -> Result<()> {
+    async fn request_admission(self: &Arc<Membership>, address: &str, channels: &mut Channels) -> Result<()> {
         self.set_waiting_for(format!("{address} to admit this node"));
         let channel = self.channel(channels, address);
         let request = v1::AdmitRequest { node: Some(self.own_member()), settings: Some(self.settings()) };

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use super::join::{Channels, HELLO_INTERVAL};
 use super::plan::{PeerCheck, PeerResponse, compare_clusters};
 use crate::error::{Error, Reason, Result};
-use crate::node::Node;
+use crate::node::Membership;
 
 /// If a node finds a conflicting peer within this time after startup, it exits with an error. Later, it only logs the
 /// conflict.
@@ -23,27 +23,27 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const DISSOLVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Checks the peers until all of them are known to belong to this cluster.
-pub(in crate::node) async fn run(node: Weak<Node>, mut channels: Channels) {
+pub(crate) async fn run(membership: Weak<Membership>, mut channels: Channels) {
     let started = Instant::now();
     let mut unconfirmed = usize::MAX;
     let mut reported = PeerCheck::SameCluster;
     while unconfirmed > 0 {
-        let Some(node) = node.upgrade() else { return };
-        match node.check_peers(&mut channels, started.elapsed() < STARTUP_PERIOD, &mut reported).await {
+        let Some(membership) = membership.upgrade() else { return };
+        match membership.check_peers(&mut channels, started.elapsed() < STARTUP_PERIOD, &mut reported).await {
             Ok(left) => unconfirmed = left,
             Err(error) => tracing::warn!(%error, "failed to join the cluster of a peer"),
         }
-        drop(node);
+        drop(membership);
         let pause = if started.elapsed() < STARTUP_PERIOD { HELLO_INTERVAL } else { CHECK_INTERVAL };
         sleep(pause).await;
     }
 }
 
-impl Node {
+impl Membership {
     /// Checks which clusters the peers belong to. Returns the number of peers that are not confirmed as members of this
     /// cluster yet.
     async fn check_peers(
-        self: &Arc<Node>,
+        self: &Arc<Membership>,
         channels: &mut Channels,
         is_new: bool,
         reported: &mut PeerCheck,

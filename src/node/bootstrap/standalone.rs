@@ -23,7 +23,7 @@ use crate::error::{Error, Reason, Result, excerpt};
 use crate::meta::{Command, JoinTarget};
 use crate::node::membership::local_member::leads;
 use crate::node::startup::refused;
-use crate::node::{Deadline, Node};
+use crate::node::{Deadline, Membership};
 use crate::proto::v1;
 use crate::types::PartitionId;
 use crate::{crash_point, kv, meta};
@@ -47,30 +47,26 @@ pub(in crate::node) enum Dissolution {
     Decided,
 }
 
-pub(in crate::node) async fn run(node: Weak<Node>) {
+pub(crate) async fn run(membership: Weak<Membership>) {
     loop {
-        let Some(node) = node.upgrade() else { return };
-        match node.continue_dissolution().await {
+        let Some(membership) = membership.upgrade() else { return };
+        match membership.continue_dissolution().await {
             Ok(true) => return,
             Ok(false) => {}
             Err(error) => tracing::info!(%error, "failed to dissolve the cluster, retrying"),
         }
-        drop(node);
+        drop(membership);
         sleep(HELLO_INTERVAL).await;
     }
 }
 
-impl Node {
+impl Membership {
     /// Dissolves this node's single-node cluster, so that the node can join the cluster that `request` names. Returns
     /// once the decision is durable. Repeated calls have no effect.
     ///
     /// # Errors
     /// Returns [`Reason::ClusterRefused`] if the cluster can't be dissolved. In that case, nothing has changed.
-    pub(in crate::node) async fn dissolve(
-        &self,
-        request: v1::DissolveRequest,
-        deadline: Deadline,
-    ) -> Result<()> {
+    pub(crate) async fn dissolve(&self, request: v1::DissolveRequest, deadline: Deadline) -> Result<()> {
         // A fenced node may join the cluster that it was mistaken for.
         let cluster = self.replicas.require_cluster()?;
         let refuse = |why: String| Err(Error::new(Reason::ClusterRefused, why));

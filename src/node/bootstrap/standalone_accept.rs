@@ -10,7 +10,7 @@ use super::join::HELLO_INTERVAL;
 use super::standalone::in_use_message;
 use crate::error::{Error, Reason, Result, excerpt};
 use crate::node::membership::standing::has_removed;
-use crate::node::{Deadline, Node};
+use crate::node::{Deadline, Membership};
 use crate::proto::v1;
 use crate::proto::v1::peer_client::PeerClient;
 use crate::transport::{GatedChannel, Kind, Limit};
@@ -129,7 +129,7 @@ fn no_cluster(node: &str) -> Error {
     Error::new(Reason::ClusterRefused, message)
 }
 
-impl Node {
+impl Membership {
     /// Returns the state of the node at `address`, which must be able to join or be a member. If `name` is given, the
     /// node must have that name. Waits until the deadline for a node that is still starting.
     ///
@@ -203,7 +203,7 @@ impl Node {
         timeout_at(deadline, self.hello(address)).await.unwrap_or_else(late)
     }
 
-    /// Makes the node at `address` join, after the change was approved. `node` comes from [`Node::joining_node`]. Returns
+    /// Makes the node at `address` join, after the change was approved. `node` comes from [`Membership::joining_node`]. Returns
     /// once the node is a member, or shortly before the deadline if it is certain to become one.
     pub(in crate::node) async fn complete_join(
         &self,

@@ -5,6 +5,13 @@ mod change;
 mod plan;
 mod progress;
 
+use crate::node::ClusterSettings;
+use crate::node::ClusterStatus;
+use crate::node::Healer;
+use crate::node::Membership;
+use crate::node::Replicas;
+use crate::node::Router;
+use crate::node::Throttle;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,11 +20,10 @@ use futures_util::future::join_all;
 use rushkv_client::OUTDATED_PLAN;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Node;
 use super::cluster_version::APPLY_TIMEOUT;
 use super::healing::plan::Report;
 use crate::error::{Error, Reason, Result};
-use crate::meta::{self, Actor, Command, MoveControl};
+use crate::meta::{self, Actor, Command, MoveControl, Presence};
 use crate::proto::v1;
 use crate::raft::Role;
 use crate::types::{Epoch, GroupId, NodeId, PartitionId};
@@ -54,7 +60,31 @@ enum Joining<'a> {
     Asking(&'a v1::PeerState),
 }
 
-impl Node {
+/// Plans and makes the changes that operators and joining nodes ask for.
+#[derive(Debug)]
+pub struct Changes {
+    replicas: Arc<Replicas>,
+    router: Arc<Router>,
+    membership: Arc<Membership>,
+    settings: Arc<ClusterSettings>,
+    status: Arc<ClusterStatus>,
+    healer: Arc<Healer>,
+    throttle: Arc<Throttle>,
+}
+
+impl Changes {
+    pub(crate) fn new(
+        replicas: Arc<Replicas>,
+        router: Arc<Router>,
+        membership: Arc<Membership>,
+        settings: Arc<ClusterSettings>,
+        status: Arc<ClusterStatus>,
+        healer: Arc<Healer>,
+        throttle: Arc<Throttle>,
+    ) -> Arc<Changes> {
+        Arc::new(Changes { replicas, router, membership, settings, status, healer, throttle })
+    }
+
     /// Returns the plan for a change, such as `leave node4`, without applying it.
     ///
     /// # Errors
@@ -110,7 +140,7 @@ impl Node {
         let claimed = v1::PeerState { node: Some(node.clone()), ..v1::PeerState::default() };
         meta::check_bounds(&Command::Join(joining(&claimed).0))
             .map_err(|why| Error::new(Reason::InvalidArgument, why))?;
-        let reached = self.reach(&node, deadline).await?;
+        let reached = self.membership.reach(&node, deadline).await?;
         let (change, by) = (Change::Join(node.address.clone()), Actor::node(&node.name));
         let made = self.propose_change(&change, None, Joining::Asking(&reached), &by, deadline).await;
         // This fails for a node that can never join. For a member, it returns the number.
@@ -122,7 +152,7 @@ impl Node {
             meta::Answer::Number(number) if state.members.contains_key(&number) => Ok(v1::AdmitResponse {
                 cluster_id: state.cluster_id.clone(),
                 number: number.0,
-                members: self.members(&state),
+                members: self.membership.members(&state),
             }),
             _ => Err(Error::new(Reason::Unavailable, "the admission has not been applied on this node yet")),
         }
@@ -137,7 +167,7 @@ impl Node {
     ) -> Result<Option<v1::PeerState>> {
         self.replicas.require_member()?;
         match change.address() {
-            Some(address) => self.joining_node(address, name, deadline).await.map(Some),
+            Some(address) => self.membership.joining_node(address, name, deadline).await.map(Some),
             None => self.replicas.require_cluster().map(|_| None),
         }
     }
@@ -155,7 +185,7 @@ impl Node {
         self.propose_change(change, id, node.as_ref().map_or(Joining::None, Joining::Invited), by, deadline)
             .await?;
         match change.address().zip(node) {
-            Some((address, node)) => self.complete_join(address, node, deadline).await.map(Some),
+            Some((address, node)) => self.membership.complete_join(address, node, deadline).await.map(Some),
             None => Ok(None),
         }
     }
@@ -228,7 +258,7 @@ impl Node {
     fn audit_detail(&self, command: &Command, state: &meta::State) -> String {
         match command {
             Command::ChangeSetting { setting, .. } => {
-                format!(" (was {})", setting.show(self.setting(*setting)))
+                format!(" (was {})", setting.show(self.settings.setting(*setting)))
             }
             Command::SetWeight { number, .. } => format!(" (was {})", state.weight_of(*number)),
             _ => String::new(),
@@ -250,10 +280,11 @@ impl Node {
             let state = self.replicas.require_cluster()?.state.clone();
             let planner =
                 self.replicas.local_member().ok_or_else(|| self.replicas.no_leader(GroupId::META))?.number();
-            let reports = self.reports(&state).await;
+            let reports = self.healer.reports(&state).await;
             let led: usize = reports.values().map(|report| report.led.len()).sum();
             let is_settled = reports.len() == state.members.len() && led >= state.partitions.len();
-            let (change, joining, bytes_per_second) = (change.clone(), node.map(joining), self.copy_rate());
+            let (change, joining, bytes_per_second) =
+                (change.clone(), node.map(joining), self.throttle.copy_rate());
             // Computing the placement of thousands of partitions takes a second.
             let planned = tokio::task::spawn_blocking(move || {
                 let inputs = Inputs { state: &state, planner, reports: &reports, joining, bytes_per_second };
@@ -292,7 +323,7 @@ impl Node {
         timeout(CATCH_UP_TIMEOUT, self.replicas.topology_changed(Epoch(epoch.saturating_sub(1))))
             .await
             .map_err(|_| {
-                let name = &self.options.name;
+                let name = self.replicas.name();
                 let why = format!(
                     "node \"{name}\" has not applied the latest changes to the cluster yet; try again"
                 );
@@ -337,9 +368,9 @@ impl Node {
             join_all(others.iter().copied().map(|number| self.router.peers.describe(number, deadline))).await;
         // A node that has just joined is connected before it can describe itself.
         let running = (others.into_iter().zip(&answers))
-            .filter(|(number, answer)| answer.is_ok() || self.transport.is_connected(*number))
+            .filter(|(number, answer)| answer.is_ok() || self.router.peers.is_connected(*number))
             .map(|(number, _)| state.members[&number].name.as_str());
-        let running: Vec<&str> = running.chain([self.options.name.as_str()]).collect();
+        let running: Vec<&str> = running.chain([self.replicas.name()]).collect();
         let (mut moves, mut stuck) = (self.led_moves(), self.stuck_partitions());
         for answer in answers.into_iter().flatten() {
             moves.extend(answer.moves);
@@ -375,7 +406,7 @@ impl Node {
         let Some(cluster) = self.replicas.cluster() else { return Vec::new() };
         let replicas = self.replicas.all();
         let own = self.replicas.local_member().map(|local_member| local_member.number());
-        let is_connected = |number| Some(number) == own || self.transport.is_connected(number);
+        let is_connected = |number| Some(number) == own || self.router.peers.is_connected(number);
         let led = replicas.iter().filter_map(|(id, replica)| {
             let status = replica.group.status();
             let transfer = |to| replica.group.transfer(to);
@@ -390,7 +421,23 @@ impl Node {
 
     /// Returns the partitions whose moves can't start, with the reasons. Only the leader of group 0 knows the reasons.
     pub fn stuck_partitions(&self) -> HashMap<u32, String> {
-        self.obstacles.of_partitions().into_iter().map(|(id, why)| (id.0, why)).collect()
+        self.status.obstacles.of_partitions().into_iter().map(|(id, why)| (id.0, why)).collect()
+    }
+
+    /// Drains a member on behalf of `by`: other members take over its leadership until the drain is
+    /// cancelled. If `cancel` is set, cancels the drain instead. Repeated calls have no effect.
+    ///
+    /// # Errors
+    /// Returns [`Reason::NotFound`] if there is no such member, and [`Reason::ClusterRefused`] if it is away.
+    pub async fn drain(&self, name: &str, cancel: bool, by: &Actor, deadline: Instant) -> Result<()> {
+        let _call = self.router.enter()?;
+        let number = self.replicas.member_number(name)?;
+        let (action, from, to) = match cancel {
+            true => ("undrain", Some(Presence::Drained), Presence::Present),
+            false => ("drain", None, Presence::Drained),
+        };
+        let command = Command::SetPresence { number, from, to };
+        self.router.change_audited(by, &format!("node {action} {name}"), command, deadline).await.map(drop)
     }
 }
 

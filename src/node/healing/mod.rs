@@ -5,7 +5,12 @@
 
 pub(crate) mod plan;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use crate::node::ClusterSettings;
+use crate::node::ClusterStatus;
+use crate::node::Replicas;
+use crate::node::Router;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::Weak;
 use std::time::Duration;
 
@@ -13,15 +18,13 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::Node;
-use super::membership::local_member::leads;
-use super::problems::{HALTED, Subject};
-use crate::error::{Reason, Result};
-use crate::meta::{Actor, Command, Presence, Setting};
+use super::problems::HALTED;
+use crate::error::Reason;
+use crate::meta::{Command, Presence, Setting};
 use crate::proto::v1::{self, ReplicaRole};
 use crate::types::{NodeId, PartitionId, ReplicaId};
 use crate::{dev_build, meta, raft};
-use plan::{Copies, Decision, Report, View, decide, describe};
+use plan::{Copies, Decision, Report, View, decide};
 
 /// How often the leader of group 0 checks whether a member has returned.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -40,7 +43,7 @@ const LACKING_ENTRIES_MAX: u64 = 1000;
 
 /// The reasons why replicas can't move, from the last decision. Empty unless this node leads group 0.
 #[derive(Debug, Default)]
-pub(super) struct Obstacles(Mutex<Decision>);
+pub(crate) struct Obstacles(Mutex<Decision>);
 
 impl Obstacles {
     fn set(&self, decision: Decision) {
@@ -48,7 +51,7 @@ impl Obstacles {
     }
 
     /// Returns the reasons for each member that is away.
-    fn of_members(&self) -> BTreeMap<NodeId, String> {
+    pub fn of_members(&self) -> BTreeMap<NodeId, String> {
         self.0.lock().obstacles.clone()
     }
 
@@ -58,18 +61,38 @@ impl Obstacles {
     }
 }
 
-pub(in crate::node) async fn run(node: Weak<Node>) {
+/// Collects the reports of the members, and proposes what [`plan`] decides.
+#[derive(Debug)]
+pub struct Healer {
+    replicas: Arc<Replicas>,
+    router: Arc<Router>,
+    settings: Arc<ClusterSettings>,
+    status: Arc<ClusterStatus>,
+}
+
+impl Healer {
+    pub(crate) fn new(
+        replicas: Arc<Replicas>,
+        router: Arc<Router>,
+        settings: Arc<ClusterSettings>,
+        status: Arc<ClusterStatus>,
+    ) -> Arc<Healer> {
+        Arc::new(Healer { replicas, router, settings, status })
+    }
+}
+
+pub(crate) async fn run(healer: Weak<Healer>) {
     // The term in which this node leads group 0, and when it noticed its election.
     let mut leads_since: Option<(u64, Instant)> = None;
     let mut next_report = Instant::now();
     loop {
         sleep(dev_build::pause(CHECK_INTERVAL)).await;
-        let Some(node) = node.upgrade() else { return };
-        let Some(local_member) = node.replicas.local_member() else { continue };
+        let Some(healer) = healer.upgrade() else { return };
+        let Some(local_member) = healer.replicas.local_member() else { continue };
         let status = local_member.meta.status();
         if status.role != raft::Role::Leader {
             leads_since = None;
-            node.obstacles.set(Decision::default());
+            healer.status.obstacles.set(Decision::default());
             continue;
         }
         let (_, since) =
@@ -82,41 +105,41 @@ pub(in crate::node) async fn run(node: Weak<Node>) {
         // Collect reports more often while replicas move. Otherwise, a joining node could wait up to five seconds for
         // each of its replicas.
         let is_moving = !state.is_paused() && (!state.waiting.is_empty() || !state.moves.is_empty());
-        if Instant::now() >= next_report || is_moving || node.has_member_returned(&state) {
-            let is_done = node.heal(&state, local_member.number(), &status, since.elapsed()).await;
+        if Instant::now() >= next_report || is_moving || healer.has_member_returned(&state) {
+            let is_done = healer.heal(&state, local_member.number(), &status, since.elapsed()).await;
             next_report =
                 Instant::now() + if is_done { dev_build::pause(REPORT_INTERVAL) } else { Duration::ZERO };
         }
     }
 }
 
-impl Node {
+impl Healer {
     /// Returns whether this node is connected to a member that counts as away.
     fn has_member_returned(&self, state: &meta::State) -> bool {
         let mut absent = state.absent.iter().filter(|(_, presence)| **presence != Presence::Drained);
-        absent.any(|(number, _)| self.transport.is_connected(*number))
+        absent.any(|(number, _)| self.router.peers.is_connected(*number))
     }
 
     /// Takes the next steps to replace members that are away. Returns whether there was nothing to do. `me` is this
     /// node, and `elected` is the time since it became the leader of group 0.
     async fn heal(&self, state: &meta::State, me: NodeId, status: &raft::Status, elected: Duration) -> bool {
-        self.seed_settings(state).await;
+        self.settings.seed_settings(state).await;
         let is_settled = |number: &NodeId| match state.presence(*number) {
-            Presence::Drained => state.is_in_maintenance(*number) || self.transport.is_connected(*number),
-            Presence::Lost => !self.transport.is_connected(*number) && !state.has_replicas(*number),
+            Presence::Drained => state.is_in_maintenance(*number) || self.router.peers.is_connected(*number),
+            Presence::Lost => !self.router.peers.is_connected(*number) && !state.has_replicas(*number),
             Presence::Present | Presence::Away => false,
         };
         // Usually, there is nothing to do, so don't ask the members for reports.
         let is_idle = state.moves.is_empty()
             && state.waiting.is_empty()
-            && self.unreachable().keys().all(is_settled)
+            && self.status.unreachable().keys().all(is_settled)
             && state.absent.keys().all(is_settled);
         if is_idle {
-            self.obstacles.set(Decision::default());
+            self.status.obstacles.set(Decision::default());
             return true;
         }
         let reports = self.reports(state).await;
-        let replace_after = Duration::from_secs(self.setting(Setting::ReplaceAfter));
+        let replace_after = Duration::from_secs(self.settings.setting(Setting::ReplaceAfter));
         let mut decision = decide(&View {
             state,
             leader: me,
@@ -126,7 +149,7 @@ impl Node {
             reports: &reports,
         });
         let commands = std::mem::take(&mut decision.commands);
-        self.obstacles.set(decision);
+        self.status.obstacles.set(decision);
         let mut expected = state.clone();
         for command in &commands {
             let planned = Command::Planned { basis: expected.basis(), command: Box::new(command.clone()) };
@@ -176,82 +199,33 @@ impl Node {
         let deadline = Instant::now() + REPORT_TIMEOUT;
         let others = state.members.keys().filter(|number| **number != me);
         // Without a connection, a request would only wait for its deadline.
-        let asked = others.filter(|number| self.transport.is_connected(**number)).map(|number| async move {
-            let answer = self.router.peers.describe(*number, deadline).await.ok()?;
-            let halted = answer.problems.iter().filter(|problem| problem.reason == HALTED);
-            let halted = halted.flat_map(|problem| &problem.partitions).map(|id| PartitionId(*id)).collect();
-            let silence = |(number, ms): (&u32, &u64)| (NodeId(*number), Duration::from_millis(*ms));
-            let report = Report {
-                unreachable: answer.unreachable_ms.iter().map(silence).collect(),
-                disk_free_bytes: answer.node.as_ref().map_or(0, |node| node.disk_free_bytes),
-                disk_reserve_bytes: answer.disk_reserve_bytes,
-                led: copies(answer.partitions, &halted),
-            };
-            Some((*number, report))
-        });
+        let asked =
+            others.filter(|number| self.router.peers.is_connected(**number)).map(|number| async move {
+                let answer = self.router.peers.describe(*number, deadline).await.ok()?;
+                let halted = answer.problems.iter().filter(|problem| problem.reason == HALTED);
+                let halted =
+                    halted.flat_map(|problem| &problem.partitions).map(|id| PartitionId(*id)).collect();
+                let silence = |(number, ms): (&u32, &u64)| (NodeId(*number), Duration::from_millis(*ms));
+                let report = Report {
+                    unreachable: answer.unreachable_ms.iter().map(silence).collect(),
+                    disk_free_bytes: answer.node.as_ref().map_or(0, |node| node.disk_free_bytes),
+                    disk_reserve_bytes: answer.disk_reserve_bytes,
+                    led: copies(answer.partitions, &halted),
+                };
+                Some((*number, report))
+            });
         let mut reports: BTreeMap<NodeId, Report> = join_all(asked).await.into_iter().flatten().collect();
-        let led = self.describe().map(|(_, partitions)| partitions).unwrap_or_default();
+        let led = self.status.describe().map(|(_, partitions)| partitions).unwrap_or_default();
         let halted = self.replicas.all().into_iter().filter(|(_, replica)| replica.totals.is_halted());
         let halted = halted.map(|(id, _)| id).collect();
         let own = Report {
-            unreachable: self.unreachable(),
+            unreachable: self.status.unreachable(),
             disk_free_bytes: self.replicas.disk.free_bytes(),
             disk_reserve_bytes: self.replicas.disk.reserve_bytes(),
             led: copies(led, &halted),
         };
         reports.insert(me, own);
         reports
-    }
-
-    /// Returns the members that this node is not connected to, and for how long.
-    fn unreachable(&self) -> BTreeMap<NodeId, Duration> {
-        self.problem_tracker.unreachable()
-    }
-
-    /// Returns the report fields that are not in this node's description: how long other members have been unreachable,
-    /// in milliseconds, and the disk reserve in bytes.
-    pub fn peer_report(&self) -> (HashMap<u32, u64>, u64) {
-        let ms = |silence: Duration| u64::try_from(silence.as_millis()).unwrap_or(u64::MAX);
-        let unreachable = self.unreachable().into_iter().map(|(number, silence)| (number.0, ms(silence)));
-        (unreachable.collect(), self.replicas.disk.reserve_bytes())
-    }
-
-    /// Describes the members that are not present. Only the leader of group 0 knows why their replicas don't move.
-    pub(super) fn absent_members(&self, state: &meta::State) -> Vec<v1::Problem> {
-        if !self.replicas.local_member().is_some_and(|local_member| leads(&local_member.meta)) {
-            return Vec::new();
-        }
-        let obstacles = self.obstacles.of_members();
-        let problem = |(number, presence): (&NodeId, &Presence)| {
-            let (reason, subject) = match presence {
-                Presence::Drained => ("NODE_DRAINED", Subject::Drained(*number)),
-                _ => ("NODE_AWAY", Subject::Unreachable(*number)),
-            };
-            Some(v1::Problem {
-                reason: reason.into(),
-                message: describe(state, *number, obstacles.get(number))?,
-                nodes: vec![self.replicas.member_name(*number)],
-                since_unix_ms: self.problem_tracker.since(subject),
-                partitions: Vec::new(),
-            })
-        };
-        state.absent.iter().filter_map(problem).collect()
-    }
-
-    /// Drains a member on behalf of `by`: other members take over its leadership until the drain is
-    /// cancelled. If `cancel` is set, cancels the drain instead. Repeated calls have no effect.
-    ///
-    /// # Errors
-    /// Returns [`Reason::NotFound`] if there is no such member, and [`Reason::ClusterRefused`] if it is away.
-    pub async fn drain(&self, name: &str, cancel: bool, by: &Actor, deadline: Instant) -> Result<()> {
-        let _call = self.router.enter()?;
-        let number = self.replicas.member_number(name)?;
-        let (action, from, to) = match cancel {
-            true => ("undrain", Some(Presence::Drained), Presence::Present),
-            false => ("drain", None, Presence::Drained),
-        };
-        let command = Command::SetPresence { number, from, to };
-        self.router.change_audited(by, &format!("node {action} {name}"), command, deadline).await.map(drop)
     }
 }
 

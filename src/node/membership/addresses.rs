@@ -22,7 +22,7 @@ use rushkv_client::backoff::Backoff;
 use tokio::time::sleep;
 
 use crate::meta;
-use crate::node::Node;
+use crate::node::Membership;
 use crate::node::bootstrap::join::{Channels, HELLO_INTERVAL, call_peer};
 use crate::proto::v1;
 use crate::proto::v1::Member;
@@ -43,30 +43,30 @@ impl Announcements {
 
 /// Exchanges addresses with the other members while one of them is not connected, or while group 0 has an outdated
 /// record of this node.
-pub(in crate::node) async fn run(node: Weak<Node>) {
+pub(crate) async fn run(membership: Weak<Membership>) {
     let mut channels = Channels::new();
     let mut backoff = Backoff::new(HELLO_INTERVAL, PAUSE_MAX);
     loop {
         sleep(backoff.delay()).await;
-        let Some(node) = node.upgrade() else { return };
-        let Some(state) = node.cluster_state() else { continue };
-        if node.is_up_to_date(&state) {
+        let Some(membership) = membership.upgrade() else { return };
+        let Some(state) = membership.cluster_state() else { continue };
+        if membership.is_up_to_date(&state) {
             backoff.reset();
             channels.clear();
             continue;
         }
         // Without a leader, the report would wait for seconds, and delay the exchange that makes an election possible.
-        if let Some(local_member) = node.replicas.local_member()
+        if let Some(local_member) = membership.replicas.local_member()
             && local_member.meta.status().live_leader().is_some()
-            && let Err(error) = node.report_changes(&local_member, &state).await
+            && let Err(error) = membership.report_changes(&local_member, &state).await
         {
             tracing::debug!(%error, "failed to update this node's record in group 0");
         }
-        backoff.record(node.exchange_addresses(&state, &mut channels).await);
+        backoff.record(membership.exchange_addresses(&state, &mut channels).await);
     }
 }
 
-impl Node {
+impl Membership {
     fn cluster_state(&self) -> Option<std::sync::Arc<meta::State>> {
         let state = self.replicas.local_member()?.state.borrow().clone();
         state.has_cluster().then_some(state)

@@ -6,11 +6,15 @@ use tokio::sync::watch;
 
 use crate::error::Result;
 use crate::hint::START_OVER;
-use crate::node::Node;
+use crate::node::Membership;
+use crate::node::Options;
+use crate::node::bootstrap::intent::BOOTSTRAP;
 use crate::node::identity::Identity;
+use crate::node::startup::random_id;
 use crate::node::startup::refused;
 use crate::proto::v1::{Bootstrap, Member};
 use crate::raft::Group;
+use crate::storage::DataDir;
 use crate::types::{GroupId, LogKey, NodeId};
 use crate::{meta, raft};
 
@@ -45,11 +49,58 @@ pub(in crate::node) enum Group0Origin {
     Existing,
 }
 
-impl Node {
+/// The node's number in a new single-node cluster.
+const FIRST_NODE: NodeId = NodeId(1);
+
+/// Writes this node's identity to an empty data directory when it creates a single-node cluster. The identity is
+/// durable before anything else is written.
+fn bootstrap_alone(data_dir: &DataDir, options: &Options) -> Result<Identity> {
+    let identity = Identity {
+        cluster_id: random_id()?,
+        number: FIRST_NODE,
+        name: options.name.clone(),
+        disk_id: data_dir.disk_id().to_string(),
+        bootstrapped_alone: true,
+        former_cluster_ids: Vec::new(),
+    };
+    identity.write(data_dir.path()).map_err(refused)?;
+    tracing::info!(cluster_id = identity.cluster_id, "creating a single-node cluster");
+    Ok(identity)
+}
+
+impl Membership {
+    /// Continues as the member or with the bootstrap that the data directory names. Without either, and without peers,
+    /// creates a single-node cluster.
+    pub(crate) async fn resume(
+        self: &Arc<Self>,
+        identity: Option<Identity>,
+        bootstrap: Option<Bootstrap>,
+    ) -> Result<()> {
+        match (identity, bootstrap) {
+            (Some(identity), _) => {
+                BOOTSTRAP.remove(self.data_dir.path()).map_err(refused)?;
+                let origin = match identity.bootstrapped_alone {
+                    true => Group0Origin::Initialize,
+                    false => Group0Origin::Existing,
+                };
+                self.set_local_member(identity, None, origin, &[]).await?;
+                // Check this before the node connects to other nodes as this member.
+                self.reject_copies().await?;
+            }
+            (None, Some(bootstrap)) => self.prepare_bootstrap(bootstrap).await?,
+            (None, None) if self.options.peers.is_empty() && self.join_intent.is_none() => {
+                let identity = bootstrap_alone(&self.data_dir, &self.options)?;
+                self.set_local_member(identity, None, Group0Origin::Initialize, &[]).await?;
+            }
+            (None, None) => {}
+        }
+        Ok(())
+    }
+
     /// Opens this node's replica of group 0, as the member described by `identity`. Replaces the previous local member,
     /// if there is one.
     pub(in crate::node) async fn set_local_member(
-        self: &Arc<Node>,
+        self: &Arc<Membership>,
         identity: Identity,
         bootstrap: Option<Bootstrap>,
         origin: Group0Origin,

@@ -19,7 +19,7 @@ use crate::error::{Error, Reason, Result, excerpt};
 use crate::node::api::{NODE_FENCED, NODE_REMOVED};
 use crate::node::bootstrap::intent::{FENCE, JOINING};
 use crate::node::startup::refused;
-use crate::node::{Node, Problem};
+use crate::node::{Membership, Problem};
 use crate::proto::v1;
 use crate::types::NodeId;
 use crate::{dev_build, meta};
@@ -31,40 +31,40 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// time.
 const SILENT_CHECKS: u32 = 2;
 
-pub(in crate::node) async fn run(node: Weak<Node>) {
+pub(crate) async fn run(membership: Weak<Membership>) {
     let (mut silent, mut had_leader, mut has_joined) = (0, false, false);
     loop {
-        let Some(node) = node.upgrade() else { return };
-        if let Some(local_member) = node.replicas.local_member() {
+        let Some(membership) = membership.upgrade() else { return };
+        if let Some(local_member) = membership.replicas.local_member() {
             let has_leader = local_member.meta.status().live_leader().is_some();
             (silent, had_leader) = if has_leader { (0, true) } else { (silent + 1, had_leader) };
             let state = local_member.state.borrow().clone();
             if !has_joined && local_member.is_listed_in(&state) {
-                has_joined = node.forget_join().await.is_ok();
+                has_joined = membership.forget_join().await.is_ok();
             }
-            if node.ask_members(&local_member, &state, silent >= SILENT_CHECKS).await {
-                let why = node.removed_message();
+            if membership.ask_members(&local_member, &state, silent >= SILENT_CHECKS).await {
+                let why = membership.replicas.removed_message();
                 tracing::error!("{why}");
                 if !had_leader {
                     // The node had already been removed when it started, so make the start fail.
-                    node.replicas.fail(&why);
+                    membership.replicas.fail(&why);
                 }
-                node.replicas.exclusion.send_replace(Some(Problem::new(NODE_REMOVED, why)));
+                membership.replicas.exclusion.send_replace(Some(Problem::new(NODE_REMOVED, why)));
                 return;
             }
         }
-        drop(node);
+        drop(membership);
         sleep(dev_build::pause(CHECK_INTERVAL)).await;
     }
 }
 
-impl Node {
+impl Membership {
     /// Deletes the addresses from the time of the admission, once those in group 0 are durable.
     async fn forget_join(&self) -> Result<()> {
         let dir = self.data_dir.path().to_path_buf();
         // A node that is dissolving its cluster still needs the file.
         if JOINING.read(&dir).map_err(refused)?.is_some_and(|intent| intent.left_disk_id.is_empty()) {
-            self.persist_addresses().await?;
+            self.replicas.persist_addresses().await?;
             tokio::task::spawn_blocking(move || JOINING.remove(&dir))
                 .await
                 .map_err(refused)?
@@ -190,15 +190,6 @@ impl Node {
     /// Returns whether the node with this disk id was removed from this node's cluster.
     pub(in crate::node) fn has_removed(&self, disk_id: &str) -> bool {
         self.replicas.cluster().is_some_and(|cluster| has_removed(&cluster.state, disk_id))
-    }
-
-    pub(in crate::node) fn removed_message(&self) -> String {
-        format!(
-            "node \"{}\" was removed from its cluster: stop it, and use another node; to join again, start it with a \
-             new data_dir (it is {} now) and list a member in its peers",
-            self.options.name,
-            self.data_dir.path().display()
-        )
     }
 }
 

@@ -13,7 +13,7 @@ use super::leader_transfer::Transfers;
 use super::plan::{Confirmed, Observed, Present, Step, decide, desired_while_halted, replicas_to_close};
 use crate::meta::MemberState;
 use crate::node::membership::local_member::{LocalMember, leads};
-use crate::node::{Node, Replica};
+use crate::node::{Reconciler, Replica};
 use crate::raft::{Group, MembershipError, Removed, Role, Status};
 use crate::types::{GroupId, LogKey, NodeId, PartitionId, ReplicaId};
 use crate::{dev_build, meta};
@@ -45,17 +45,18 @@ pub(crate) struct ReconcileState {
     asked: HashMap<LogKey, Instant>,
 }
 
-pub(in crate::node) async fn run(node: Weak<Node>) {
+pub(crate) async fn run(reconciler: Weak<Reconciler>) {
     let mut memory = ReconcileState::default();
     loop {
         sleep(dev_build::pause(CHECK_INTERVAL)).await;
-        let Some(node) = node.upgrade() else { return };
-        let (Some(local_member), Some(cluster)) = (node.replicas.local_member(), node.replicas.cluster())
+        let Some(reconciler) = reconciler.upgrade() else { return };
+        let (Some(local_member), Some(cluster)) =
+            (reconciler.replicas.local_member(), reconciler.replicas.cluster())
         else {
             continue;
         };
         let state = &cluster.state;
-        let replicas = node.replicas.all();
+        let replicas = reconciler.replicas.all();
 
         let mut steps = Vec::new();
         if let Some(step) = memory.next_step(&local_member.meta, state, false) {
@@ -69,20 +70,20 @@ pub(in crate::node) async fn run(node: Weak<Node>) {
             }
         }
         let taken = steps.into_iter().map(|(id, step, expect)| {
-            let (node, local_member, group) = (&node, &local_member, groups.get(&id));
+            let (reconciler, local_member, group) = (&reconciler, &local_member, groups.get(&id));
             async move {
                 match group {
-                    Some(replica) => node.run_step(&replica.group, step, expect).await,
-                    None => node.run_step(&local_member.meta, step, expect).await,
+                    Some(replica) => reconciler.run_step(&replica.group, step, expect).await,
+                    None => reconciler.run_step(&local_member.meta, step, expect).await,
                 }
             }
         });
         join_all(taken).await;
-        node.close_excluded(&mut memory, &local_member, state).await;
+        reconciler.close_excluded(&mut memory, &local_member, state).await;
         if leads(&local_member.meta) {
             for number in state.removable() {
                 let removed = meta::Command::RemoveMember(number);
-                if let Err(error) = node.router.change(&removed, Instant::now() + STEP_TIMEOUT).await {
+                if let Err(error) = reconciler.router.change(&removed, Instant::now() + STEP_TIMEOUT).await {
                     tracing::debug!(%error, %number, "failed to remove a member, retrying");
                 }
             }
@@ -185,7 +186,7 @@ fn observed(here: ReplicaId, status: &Status, commit_index: u64, holders: &meta:
     }
 }
 
-impl Node {
+impl Reconciler {
     /// Carries out one step. If it fails, the next round plans again from the current state.
     async fn run_step(&self, group: &Group, step: Step, expect: crate::types::LogId) {
         let id = group.key().group;
@@ -218,7 +219,7 @@ impl Node {
 
     /// Destroys replicas that their groups have excluded. Their ids are never reused.
     async fn close_excluded(
-        self: &Arc<Node>,
+        self: &Arc<Reconciler>,
         memory: &mut ReconcileState,
         local_member: &LocalMember,
         state: &meta::State,

@@ -5,3 +5,47 @@ pub(super) mod leader_transfer;
 pub(crate) mod plan;
 pub(super) mod ranges;
 pub(super) mod replicas;
+
+use crate::node::Replicas;
+use crate::node::Router;
+use crate::{kv, meta};
+use std::sync::Arc;
+
+/// Called with each state of group 0, before the node acts on it.
+pub(crate) struct OnState(pub Box<dyn Fn(&meta::State) + Send + Sync>);
+
+impl std::fmt::Debug for OnState {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("OnState")
+    }
+}
+
+/// Makes the replicas of this node, and the groups that it leads, match the state of group 0.
+#[derive(Debug)]
+pub struct Reconciler {
+    replicas: Arc<Replicas>,
+    router: Arc<Router>,
+    on_state: OnState,
+    /// Held while the state of group 0 is applied to the replicas.
+    pub(crate) state_lock: tokio::sync::Mutex<()>,
+    removal_turns: kv::RemovalTurns,
+}
+
+impl Reconciler {
+    pub(crate) fn new(replicas: Arc<Replicas>, router: Arc<Router>, on_state: OnState) -> Arc<Reconciler> {
+        Arc::new(Reconciler {
+            replicas,
+            router,
+            on_state,
+            state_lock: Default::default(),
+            removal_turns: Default::default(),
+        })
+    }
+
+    /// Starts the loops that open, move and destroy replicas. They end when this value is dropped.
+    pub(crate) fn start(self: &Arc<Self>) {
+        self.replicas.spawn(replicas::run(Arc::downgrade(self)));
+        self.replicas.spawn(ranges::run(Arc::downgrade(self)));
+        self.replicas.spawn(execute::run(Arc::downgrade(self)));
+    }
+}

@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout};
 
 use super::plan;
 use crate::kv;
-use crate::node::Node;
+use crate::node::Reconciler;
 use crate::raft::Role;
 
 /// Interval between checks while a partition has no range. It is short because clients are waiting for the range.
@@ -21,9 +21,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Timeout for one proposal.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(in crate::node) async fn run(node: Weak<Node>) {
+pub(crate) async fn run(reconciler: Weak<Reconciler>) {
     loop {
-        let Some(strong) = node.upgrade() else { return };
+        let Some(strong) = reconciler.upgrade() else { return };
         let mut cluster = strong.replicas.cluster.subscribe();
         cluster.mark_unchanged();
         let pause = if strong.assign_ranges().await { PAUSE } else { PAUSE_MAX };
@@ -33,7 +33,7 @@ pub(in crate::node) async fn run(node: Weak<Node>) {
     }
 }
 
-impl Node {
+impl Reconciler {
     /// Proposes the ranges that are missing from the partitions that this node leads. Returns whether any replica on
     /// this node lacked its range.
     async fn assign_ranges(&self) -> bool {

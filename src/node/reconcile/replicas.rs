@@ -15,7 +15,7 @@ use super::plan;
 use crate::error::Result;
 use crate::node::membership::local_member::LocalMember;
 use crate::node::startup::refused;
-use crate::node::{Cluster, LocalReplica, Node, Replica};
+use crate::node::{Cluster, LocalReplica, Reconciler, Replica};
 use crate::types::{LogKey, NodeId, PartitionId, ReplicaId};
 use crate::{crash_point, kv, meta};
 
@@ -34,17 +34,17 @@ const INITIALIZATION_TIMEOUT: Duration = Duration::from_secs(5);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Applies the newest state of group 0 that this node has.
-pub(in crate::node) async fn catch_up(node: &Arc<Node>) -> Result<()> {
-    match node.replicas.local_member() {
-        Some(local_member) => node.apply_state(&local_member).await,
+pub(crate) async fn catch_up(reconciler: &Arc<Reconciler>) -> Result<()> {
+    match reconciler.replicas.local_member() {
+        Some(local_member) => reconciler.apply_state(&local_member).await,
         None => Ok(()),
     }
 }
 
-pub(in crate::node) async fn run(node: Weak<Node>) {
+pub(crate) async fn run(reconciler: Weak<Reconciler>) {
     let mut waiting_since = BTreeMap::new();
     loop {
-        let Some(strong) = node.upgrade() else { return };
+        let Some(strong) = reconciler.upgrade() else { return };
         let mut local_members = strong.replicas.local_member.subscribe();
         let Some(local_member) = local_members.borrow_and_update().clone() else {
             drop(strong);
@@ -73,8 +73,8 @@ pub(in crate::node) async fn run(node: Weak<Node>) {
     }
 }
 
-impl Node {
-    async fn apply_state(self: &Arc<Node>, local_member: &LocalMember) -> Result<()> {
+impl Reconciler {
+    async fn apply_state(self: &Arc<Reconciler>, local_member: &LocalMember) -> Result<()> {
         // Read the state under the lock, so that an older state never replaces a newer one.
         let _lock = self.state_lock.lock().await;
         let state = &local_member.state.borrow().clone();
@@ -84,9 +84,9 @@ impl Node {
         let me = local_member.number();
         let known = self.replicas.cluster().map(|cluster| cluster.state.clone());
         if known.is_none_or(|known| addresses_differ(&known, state)) {
-            self.persist_addresses().await?;
+            self.replicas.persist_addresses().await?;
         }
-        self.connect_members(state);
+        (self.on_state.0)(state);
         let routing = state.routing().map_err(refused)?;
         self.open_excluded(state, me).await?;
         let present = self.replicas.all().into_iter().map(|(id, replica)| (id, replica.group.key().replica));
@@ -97,10 +97,6 @@ impl Node {
                 self.open_replica(state, open).await?;
             }
         }
-        let first = self.replicas.cluster().is_none();
-        if first {
-            self.warn_of_ignored_settings(state);
-        }
         self.replicas.cluster.send_replace(Some(Arc::new(Cluster { state: state.clone(), routing })));
         Ok(())
     }
@@ -108,7 +104,7 @@ impl Node {
     /// Opens replicas on this node that are no longer in the state of group 0, because their groups excluded them while
     /// the node was offline. Once they are open, the usual checks destroy them, and newer replicas can take their
     /// place. Otherwise the write-ahead log would keep copying their entries to new segments forever.
-    async fn open_excluded(self: &Arc<Node>, state: &meta::State, me: NodeId) -> Result<()> {
+    async fn open_excluded(self: &Arc<Reconciler>, state: &meta::State, me: NodeId) -> Result<()> {
         for key in self.replicas.store.unopened() {
             let Some(partition) = key.group.0.checked_sub(1).map(PartitionId) else { continue };
             let is_its = key.replica.node() == me && state.has_discarded(partition, key.replica);
@@ -120,15 +116,7 @@ impl Node {
         Ok(())
     }
 
-    /// Makes the state of group 0 durable in the engine, including the members' addresses. If all nodes are killed at
-    /// the same time, they need these addresses to find each other before any of them can apply its log.
-    pub(in crate::node) async fn persist_addresses(&self) -> Result<()> {
-        let store = self.replicas.store.clone();
-        let made = tokio::task::spawn_blocking(move || store.checkpoint()).await.map_err(refused)?;
-        made.map(drop).map_err(refused)
-    }
-
-    async fn open_replica(self: &Arc<Node>, state: &meta::State, open: plan::Open) -> Result<()> {
+    async fn open_replica(self: &Arc<Reconciler>, state: &meta::State, open: plan::Open) -> Result<()> {
         let plan::Open { partition: id, replica, initialize } = open;
         let key = LogKey { group: id.group(), replica };
         let machine = kv::Machine::new(self.replicas.store.engine().recovers_prefix());

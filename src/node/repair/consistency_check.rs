@@ -18,7 +18,7 @@ use crate::kv;
 use crate::kv::Verdict;
 use crate::node::routing::local::suspect_error;
 use crate::node::routing::router::Target;
-use crate::node::{Deadline, Node, Replica};
+use crate::node::{Deadline, Integrity, Replica};
 use crate::proto::v1;
 use crate::raft::Role;
 use crate::transport::Kind;
@@ -46,7 +46,7 @@ const MARK_TIMEOUT: Duration = Duration::from_secs(5);
 const MARK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug)]
-pub(in crate::node) struct Metrics {
+pub(crate) struct Metrics {
     compared: IntCounter,
     diverged: IntCounter,
 }
@@ -99,12 +99,12 @@ impl LastCheck {
 /// The number of time slots over which the first checks are spread.
 const FIRST_CHECK_SLOTS: u32 = 32;
 
-pub(in crate::node) async fn run(node: Weak<Node>) {
+pub(crate) async fn run(integrity: Weak<Integrity>) {
     let mut last_checks: HashMap<PartitionId, LastCheck> = HashMap::new();
     loop {
         sleep(POLL_INTERVAL).await;
-        let Some(node) = node.upgrade() else { return };
-        let led: BTreeMap<PartitionId, Replica> = (node.replicas.all().into_iter())
+        let Some(integrity) = integrity.upgrade() else { return };
+        let led: BTreeMap<PartitionId, Replica> = (integrity.replicas.all().into_iter())
             .filter(|(_, replica)| replica.group.status().role == Role::Leader)
             .collect();
         last_checks.retain(|partition, _| led.contains_key(partition));
@@ -114,9 +114,9 @@ pub(in crate::node) async fn run(node: Weak<Node>) {
             last.due <= Instant::now() && has_changed && replica.totals.is_written()
         });
         let deadline = Instant::now() + CHECK_TIMEOUT;
-        let node = &node;
+        let integrity = &integrity;
         let compared = due.map(|(partition, _)| async move {
-            let compared = node.compare_local(partition, deadline).await;
+            let compared = integrity.compare_local(partition, deadline).await;
             let (complete, index) = match compared {
                 Ok(comparison) => (comparison.agreement() == v1::Agreement::Same, comparison.log_index),
                 Err(error) => {
@@ -136,7 +136,7 @@ fn applied(replica: &Replica) -> u64 {
     replica.group.status().applied.map_or(0, |applied| applied.index)
 }
 
-impl Node {
+impl Integrity {
     /// Compares the replicas of the given partitions, or of all partitions if none are given. Each partition's leader
     /// runs the comparison.
     pub async fn compare(

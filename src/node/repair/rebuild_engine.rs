@@ -8,7 +8,7 @@ use std::time::Instant;
 use crate::error::{Error, Result};
 use crate::hint::START_OVER;
 use crate::node::startup::refused;
-use crate::node::{Node, Options};
+use crate::node::{Integrity, Options};
 use crate::storage::{DataDir, Engine};
 use crate::{raft, storage};
 
@@ -136,7 +136,7 @@ fn rebuild(data_dir: &DataDir, options: &Options, old: &dyn Engine, why: &str) -
     Ok(true)
 }
 
-impl Node {
+impl Integrity {
     /// Removes the old engine after a rebuild, once no replica on this node is missing data that the old engine may
     /// still contain. Blocks on disk I/O.
     pub(super) fn remove_replaced_engine(&self) -> Result<()> {

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use crate::node::Node;
+use crate::node::Integrity;
 use crate::types::{LogKey, PartitionId};
 use crate::{dev_build, meta, raft};
 
@@ -21,21 +21,21 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(in crate::node) async fn run(node: Weak<Node>) {
-    tokio::join!(replace(node.clone()), step_down(node));
+pub(crate) async fn run(integrity: Weak<Integrity>) {
+    tokio::join!(replace(integrity.clone()), step_down(integrity));
 }
 
-async fn replace(node: Weak<Node>) {
+async fn replace(integrity: Weak<Integrity>) {
     let mut tried: HashMap<LogKey, Instant> = HashMap::new();
     loop {
         sleep(dev_build::pause(CHECK_INTERVAL)).await;
-        let Some(node) = node.upgrade() else { return };
-        let cleanup = node.clone();
+        let Some(integrity) = integrity.upgrade() else { return };
+        let cleanup = integrity.clone();
         // A join error means that the runtime is shutting down.
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || cleanup.remove_replaced_engine()).await {
             tracing::warn!(%error, "failed to remove the corrupted storage engine that was replaced; will retry");
         }
-        for (partition, replica) in node.replicas.all() {
+        for (partition, replica) in integrity.replicas.all() {
             let key = replica.group.key();
             let is_due =
                 tried.get(&key).is_none_or(|last| last.elapsed() >= dev_build::pause(RETRY_INTERVAL));
@@ -45,8 +45,8 @@ async fn replace(node: Weak<Node>) {
             }
             tried.insert(key, Instant::now());
             match is_corrupted {
-                true => node.replace_corrupted(partition, key).await,
-                false => drop(node.replace_suspect(partition, &replica).await),
+                true => integrity.replace_corrupted(partition, key).await,
+                false => drop(integrity.replace_suspect(partition, &replica).await),
             }
         }
     }
@@ -55,11 +55,11 @@ async fn replace(node: Weak<Node>) {
 /// Makes this node step down as the leader of partitions whose local replica is suspect. A suspect leader rejects
 /// requests that another leader may be able to serve. This runs separately from `replace`, which contacts other nodes
 /// for one partition after another and would delay the transfer.
-async fn step_down(node: Weak<Node>) {
+async fn step_down(integrity: Weak<Integrity>) {
     loop {
         sleep(dev_build::pause(CHECK_INTERVAL)).await;
-        let Some(node) = node.upgrade() else { return };
-        let led = node.replicas.all().into_iter().filter(|(_, replica)| {
+        let Some(integrity) = integrity.upgrade() else { return };
+        let led = integrity.replicas.all().into_iter().filter(|(_, replica)| {
             replica.group.is_suspect() && replica.group.status().role == raft::Role::Leader
         });
         let transfers = led.map(|(partition, replica)| async move {
@@ -73,8 +73,8 @@ async fn step_down(node: Weak<Node>) {
     }
 }
 
-impl Node {
-    async fn replace_corrupted(self: &Arc<Node>, partition: PartitionId, key: LogKey) {
+impl Integrity {
+    async fn replace_corrupted(self: &Arc<Integrity>, partition: PartitionId, key: LogKey) {
         let Some(cluster) = self.replicas.cluster() else { return };
         if !cluster.state.current_replicas(partition).contains(&key.replica) {
             // The replica is already being removed.

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::error::Result;
 use crate::kv::ReadError;
 use crate::meta::Setting;
-use crate::node::{Deadline, Node, Replica};
+use crate::node::{Deadline, Integrity, Replica};
 use crate::proto::v1;
 use crate::raft::Space;
 use crate::types::PartitionId;
@@ -131,26 +131,27 @@ impl Asked {
     }
 }
 
-pub(in crate::node) async fn run(node: Weak<Node>, metrics: Metrics) {
+pub(crate) async fn run(integrity: Weak<Integrity>, metrics: Metrics) {
     let started = Instant::now();
     let mut last: Option<Instant> = None;
     loop {
-        let Some(node) = node.upgrade() else { return };
+        let Some(integrity) = integrity.upgrade() else { return };
         // Wake up periodically, because a waiting task must not keep the node alive.
-        let _ = timeout(Duration::from_secs(2), node.replicas.scrub_requests.notify.notified()).await;
-        let PendingChecks { all, unreadable } = std::mem::take(&mut *node.replicas.scrub_requests.lock());
-        let replicas = node.replicas.all();
+        let _ = timeout(Duration::from_secs(2), integrity.replicas.scrub_requests.notify.notified()).await;
+        let PendingChecks { all, unreadable } =
+            std::mem::take(&mut *integrity.replicas.scrub_requests.lock());
+        let replicas = integrity.replicas.all();
         for (partition, replica) in replicas.iter().filter(|(partition, _)| unreadable.contains(partition)) {
-            check(&node, *partition, replica, &metrics).await;
+            check(&integrity, *partition, replica, &metrics).await;
         }
-        let interval = Duration::from_secs(node.setting(Setting::ScrubInterval));
+        let interval = Duration::from_secs(integrity.settings.setting(Setting::ScrubInterval));
         let is_due = match last {
             None => started.elapsed() >= FIRST_AFTER,
             Some(last) => last.elapsed() >= interval,
         };
         if all || is_due && !interval.is_zero() {
             for (partition, replica) in &replicas {
-                check(&node, *partition, replica, &metrics).await;
+                check(&integrity, *partition, replica, &metrics).await;
             }
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
             metrics.ended.set(i64::try_from(now.as_secs()).unwrap_or(i64::MAX));
@@ -161,22 +162,22 @@ pub(in crate::node) async fn run(node: Weak<Node>, metrics: Metrics) {
     }
 }
 
-async fn check(node: &Node, partition: PartitionId, replica: &Replica, metrics: &Metrics) {
+async fn check(integrity: &Integrity, partition: PartitionId, replica: &Replica, metrics: &Metrics) {
     if replica.group.damage().is_some() {
         return;
     }
-    match read(node, replica, metrics).await {
+    match read(integrity, replica, metrics).await {
         ReadResult::Valid => {}
         ReadResult::Skipped => metrics.skipped.inc(),
         ReadResult::Corrupted(space, why) => {
             tracing::error!(%partition, key = %replica.group.key(), why, "replica failed verification");
             metrics.damaged.inc();
-            node.handle_corruption(partition, replica, &space, why).await;
+            integrity.handle_corruption(partition, replica, &space, why).await;
         }
     }
 }
 
-async fn read(node: &Node, replica: &Replica, metrics: &Metrics) -> ReadResult {
+async fn read(integrity: &Integrity, replica: &Replica, metrics: &Metrics) -> ReadResult {
     for attempt in 1..=ATTEMPTS {
         if attempt > 1 {
             sleep(RETRY_INTERVAL).await;
@@ -205,7 +206,7 @@ async fn read(node: &Node, replica: &Replica, metrics: &Metrics) -> ReadResult {
         });
         let reading = loop {
             // Stop when disk space is low, because the view keeps deleted records on disk.
-            if node.replicas.disk.is_low() {
+            if integrity.replicas.disk.is_low() {
                 return ReadResult::Skipped;
             }
             if let Ok(reading) = timeout(RETRY_INTERVAL, &mut reading).await {
@@ -228,7 +229,7 @@ async fn read(node: &Node, replica: &Replica, metrics: &Metrics) -> ReadResult {
                 tracing::debug!(%error, attempt, "failed to read a replica")
             }
             Ok(Err(error @ ReadError::Unsupported(_))) => {
-                node.replicas.fail(format!("{}: {error}", replica.group.key()));
+                integrity.replicas.fail(format!("{}: {error}", replica.group.key()));
                 return ReadResult::Skipped;
             }
             Ok(Ok(None)) | Err(_) => {}
@@ -237,7 +238,7 @@ async fn read(node: &Node, replica: &Replica, metrics: &Metrics) -> ReadResult {
     ReadResult::Skipped
 }
 
-impl Node {
+impl Integrity {
     /// Starts a scrub on every node.
     pub async fn scrub(&self) -> Result<v1::ScrubResponse> {
         let _call = self.router.enter()?;

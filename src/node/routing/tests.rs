@@ -80,8 +80,8 @@ pub(in crate::node) async fn start(dir: &Path, metrics: &Registry) -> Arc<Node> 
     };
     let node = Node::open(options, metrics).await.unwrap();
     let deadline = soon();
-    while !node.problems().is_empty() {
-        assert!(Instant::now() < deadline, "{:?}", node.problems());
+    while !node.status.problems().is_empty() {
+        assert!(Instant::now() < deadline, "{:?}", node.status.problems());
         sleep(Duration::from_millis(5)).await;
     }
     node
@@ -93,7 +93,7 @@ async fn commands_that_need_a_newer_cluster_version_are_rejected() {
     let node = start(dir.path(), &Registry::new()).await;
     let group = node.replicas.locate(b"k").unwrap().1.group();
     // While this lock is held, the node does not replace its view of the cluster.
-    let lock = node.state_lock.lock().await;
+    let lock = node.reconciler.state_lock.lock().await;
     let cluster = node.replicas.cluster().unwrap();
     let at_version = |version| {
         let mut state = meta::State::clone(&cluster.state);

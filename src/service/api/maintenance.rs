@@ -37,36 +37,36 @@ impl Maintenance for Service {
     ) -> RpcResult<v1::CheckConsistencyResponse> {
         let limit = Clock::of(&request).unary();
         let partitions = request.into_inner().partitions.into_iter().map(PartitionId).collect();
-        let compared = limit.read(self.node.compare(partitions, limit.node)).await;
+        let compared = limit.read(self.node.integrity.compare(partitions, limit.node)).await;
         respond(compared.map(|comparisons| v1::CheckConsistencyResponse { comparisons }))
     }
 
     async fn scrub(&self, request: Request<v1::ScrubRequest>) -> RpcResult<v1::ScrubResponse> {
         let limit = Clock::of(&request).unary();
-        respond(limit.read(self.node.scrub()).await)
+        respond(limit.read(self.node.integrity.scrub()).await)
     }
 
     async fn compact(&self, request: Request<v1::CompactRequest>) -> RpcResult<v1::CompactResponse> {
         let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
-        let started = limit.read(self.node.compact(&request.get_ref().node, by, limit.node)).await;
+        let started = limit.read(self.node.compaction.compact(&request.get_ref().node, by, limit.node)).await;
         respond(started.map(|()| v1::CompactResponse {}))
     }
 
     async fn plan_change(&self, request: Request<v1::PlanChangeRequest>) -> RpcResult<v1::Plan> {
         let limit = Clock::of(&request).unary();
-        respond(limit.read(self.node.plan_change(&request.get_ref().change, limit.node)).await)
+        respond(limit.read(self.node.changes.plan_change(&request.get_ref().change, limit.node)).await)
     }
 
     async fn apply_plan(&self, request: Request<v1::ApplyPlanRequest>) -> RpcResult<v1::ApplyPlanResponse> {
         let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
-        let applied = limit.write(self.node.apply_plan(&request.get_ref().id, &by, limit.node)).await;
+        let applied = limit.write(self.node.changes.apply_plan(&request.get_ref().id, &by, limit.node)).await;
         let response = |v1::JoinResponse { node, is_member }| v1::ApplyPlanResponse { node, is_member };
         respond(applied.map(|joined| joined.map(response).unwrap_or_default()))
     }
 
     async fn list_moves(&self, request: Request<v1::ListMovesRequest>) -> RpcResult<v1::ListMovesResponse> {
         let limit = Clock::of(&request).unary();
-        respond(limit.read(self.node.moves()).await)
+        respond(limit.read(self.node.changes.moves()).await)
     }
 
     async fn control_moves(
@@ -74,20 +74,20 @@ impl Maintenance for Service {
         request: Request<v1::ControlMovesRequest>,
     ) -> RpcResult<v1::ControlMovesResponse> {
         let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
-        let changed = limit.write(self.node.control_moves(request.get_ref(), &by, limit.node)).await;
+        let changed = limit.write(self.node.changes.control_moves(request.get_ref(), &by, limit.node)).await;
         respond(changed.map(|()| v1::ControlMovesResponse {}))
     }
 
     async fn drain(&self, request: Request<v1::DrainRequest>) -> RpcResult<v1::DrainResponse> {
         let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
         let v1::DrainRequest { node, cancel } = request.into_inner();
-        let drained = limit.write(self.node.drain(&node, cancel, &by, limit.node)).await;
+        let drained = limit.write(self.node.changes.drain(&node, cancel, &by, limit.node)).await;
         respond(drained.map(|()| v1::DrainResponse {}))
     }
 
     async fn unfence(&self, request: Request<v1::UnfenceRequest>) -> RpcResult<v1::UnfenceResponse> {
         let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
-        let changed = limit.write(self.node.unfence(&request.get_ref().node, &by)).await;
+        let changed = limit.write(self.node.membership.unfence(&request.get_ref().node, &by)).await;
         respond(changed.map(|changed| v1::UnfenceResponse { changed }))
     }
 }

@@ -6,7 +6,7 @@ use tonic::{Request, Response, Status};
 
 use super::request as validate;
 use crate::error::{Error, Reason, Result, to_status};
-use crate::node::{Attempt, Consistency, Node, unix_ms};
+use crate::node::{Attempt, Consistency, Node};
 use crate::proto::v1;
 use crate::proto::v1::peer_server::Peer;
 use crate::service::admission::caller::{Caller, Origin};
@@ -45,14 +45,14 @@ fn missing(what: &str) -> Error {
 #[tonic::async_trait]
 impl Peer for Service {
     async fn hello(&self, request: Request<v1::HelloRequest>) -> RpcResult<v1::HelloResponse> {
-        Ok(Response::new(self.node.peer_hello(request.into_inner()).await))
+        Ok(Response::new(self.node.membership.peer_hello(request.into_inner()).await))
     }
 
     async fn prepare(&self, request: Request<v1::PrepareRequest>) -> RpcResult<v1::PrepareResponse> {
         let v1::PrepareRequest { bootstrap, replaces } = request.into_inner();
         let prepared = async {
             let bootstrap = bootstrap.ok_or_else(|| missing("bootstrap"))?;
-            self.node.peer_prepare(bootstrap, &replaces).await
+            self.node.membership.peer_prepare(bootstrap, &replaces).await
         };
         respond(prepared.await.map(|()| v1::PrepareResponse {}))
     }
@@ -62,14 +62,14 @@ impl Peer for Service {
         let admitted = async {
             let request = request.into_inner();
             let node = request.node.ok_or_else(|| missing("node"))?;
-            self.node.peer_admit(node, limit.node).await
+            self.node.changes.peer_admit(node, limit.node).await
         };
         respond(limit.write(admitted).await)
     }
 
     async fn dissolve(&self, request: Request<v1::DissolveRequest>) -> RpcResult<v1::DissolveResponse> {
         let limit = Clock::of(&request).unary();
-        let dissolved = self.node.peer_dissolve(request.into_inner(), limit.node);
+        let dissolved = self.node.membership.dissolve(request.into_inner(), limit.node);
         respond(limit.write(dissolved).await.map(|()| v1::DissolveResponse {}))
     }
 
@@ -133,7 +133,7 @@ impl Peer for Service {
 
     async fn hash_at(&self, request: Request<v1::HashAtRequest>) -> RpcResult<v1::HashAtResponse> {
         let limit = Clock::of(&request).unary();
-        respond(limit.read(self.node.peer_hash_at(request.into_inner(), limit.node)).await)
+        respond(limit.read(self.node.integrity.peer_hash_at(request.into_inner(), limit.node)).await)
     }
 
     async fn compare_partition(
@@ -142,11 +142,15 @@ impl Peer for Service {
     ) -> RpcResult<v1::Comparison> {
         let limit = Clock::of(&request).unary();
         let v1::ComparePartitionRequest { cluster_id, partition } = request.into_inner();
-        respond(limit.read(self.node.peer_compare(&cluster_id, PartitionId(partition), limit.node)).await)
+        respond(
+            limit
+                .read(self.node.integrity.peer_compare(&cluster_id, PartitionId(partition), limit.node))
+                .await,
+        )
     }
 
     async fn scrub_here(&self, request: Request<v1::ScrubHereRequest>) -> RpcResult<v1::ScrubHereResponse> {
-        let started = self.node.peer_scrub(&request.get_ref().cluster_id);
+        let started = self.node.integrity.peer_scrub(&request.get_ref().cluster_id);
         respond(started.map(|()| v1::ScrubHereResponse {}))
     }
 
@@ -154,25 +158,17 @@ impl Peer for Service {
         &self,
         request: Request<v1::CompactHereRequest>,
     ) -> RpcResult<v1::CompactHereResponse> {
-        let started = self.node.peer_compact(&request.get_ref().cluster_id);
+        let started = self.node.compaction.peer_compact(&request.get_ref().cluster_id);
         respond(started.map(|()| v1::CompactHereResponse {}))
     }
 
     async fn describe(&self, request: Request<v1::DescribeRequest>) -> RpcResult<v1::DescribeResponse> {
-        let described = self.node.peer_describe(&request.get_ref().cluster_id);
-        let (unreachable_ms, disk_reserve_bytes) = self.node.peer_report();
-        respond(described.map(|(node, partitions, problems)| v1::DescribeResponse {
-            cluster_version_max: crate::meta::supported_version(),
-            node: Some(node),
-            partitions,
-            problems,
-            users_revision: self.node.users_revision(),
-            unreachable_ms,
-            disk_reserve_bytes,
-            clock_unix_ms: unix_ms(),
-            moves: self.node.led_moves(),
-            stuck_partitions: self.node.stuck_partitions(),
-            epoch: self.node.replicas.metadata().map_or(0, |state| state.epoch.0),
+        let Node { status, changes, .. } = &*self.node;
+        let described = status.peer_describe(&request.get_ref().cluster_id);
+        respond(described.map(|it| v1::DescribeResponse {
+            moves: changes.led_moves(),
+            stuck_partitions: changes.stuck_partitions(),
+            ..it
         }))
     }
 }

@@ -42,11 +42,13 @@ impl Service {
         let limit = Clock::of(&request).unary();
         let by = Origin::of(&request).actor();
         let changed = match convert(request.into_inner()) {
-            Ok((name, change)) => limit.write(self.node.change_user(&name, change, &by, limit.node)).await,
+            Ok((name, change)) => {
+                limit.write(self.node.users.change_user(&name, change, &by, limit.node)).await
+            }
             Err(error) => Err(error),
         };
         respond(changed.map(|outdated_nodes| {
-            let cluster_url = self.node.cluster_url().map(|url| url.expose()).unwrap_or_default();
+            let cluster_url = self.node.status.cluster_url().map(|url| url.expose()).unwrap_or_default();
             v1::ChangeUserResponse { outdated_nodes, cluster_url }
         }))
     }
@@ -98,7 +100,7 @@ impl Users for Service {
         request: Request<v1::RevokeTokenRequest>,
     ) -> RpcResult<v1::ChangeUserResponse> {
         self.change(request, |v1::RevokeTokenRequest { user, token: id }| {
-            let known = self.node.user(&user)?;
+            let known = self.node.users.user(&user)?;
             let hash = known.tokens.iter().map(|token| token.hash).find(|hash| hash.id() == id);
             // Leave the ID out of the error, because some people enter the token itself by mistake.
             let message =

@@ -278,7 +278,7 @@ impl Dispatch {
             ),
         ];
         if let Some(node) = node.peer() {
-            let transport = node.transport().server(node.replicas.clone());
+            let transport = node.transport.server(node.replicas.clone());
             services.push(("rushkv.v1.Transport", handler!(transport)));
             let maintenance = MaintenanceServer::new(maintenance::Service::new(node.clone()))
                 .max_decoding_message_size(max);
@@ -289,7 +289,7 @@ impl Dispatch {
             let peers = handler!(peers);
             let checked_peers = move |request: Request<RequestBody>| {
                 let number = request.headers().get(crate::transport::NODE).map(|value| value.to_str());
-                match node.check_recipient(number.map(|number| number.unwrap_or_default())) {
+                match node.membership.check_recipient(number.map(|number| number.unwrap_or_default())) {
                     Ok(()) => peers(request),
                     Err(error) => Box::pin(ready(Ok(to_status(&error).into_http()))),
                 }
