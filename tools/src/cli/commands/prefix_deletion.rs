@@ -3,7 +3,7 @@
 //! Each key is deleted with the ETag from the count, so that a value that was written later is kept. The keys may not fit
 //! into memory, so they are stored in a temporary file.
 
-use std::io::{self, BufReader, BufWriter, Read, Seek as _, Write as _};
+use std::io::{self, BufReader, BufWriter, Read, Seek as _};
 
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
