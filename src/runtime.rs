@@ -208,42 +208,8 @@ mod world {
         ReleaseByVersion,
         /// Lets a leader execute a retried write even though it may have forgotten an earlier attempt.
         ForgottenRequest,
-        /// Keeps lost members as voters in group 0 even though other members could replace them.
-        LostVotersStay,
-        /// Removes lost members' replicas from their groups even though no other member takes them over.
-        AbsentMembersDropped,
-        /// Lets drained members lead groups.
-        DrainIgnored,
-        /// Lets a node overwrite a setting that has changed since the node read it.
-        SettingOverwritten,
-        /// Starts replica moves even though an operator has paused all moves.
-        PauseIgnored,
-        /// Computes a new placement when a change is cancelled, instead of restoring the previous one.
-        CancelRebalances,
-        /// Leaves partitions that have already moved on their new nodes when a change is cancelled.
-        CancelSkipsMoved,
-        /// Marks a member as away even though a majority of the members can reach it.
-        AwayWithoutMajority,
-        /// Marks a member as away even though the leader of group 0 can reach it.
-        AwayWithoutLeader,
-        /// Replaces members even though their whole zone is away.
-        ZoneLimitIgnored,
-        /// Replaces members even though more than one in five is away.
-        NodeLimitIgnored,
-        /// Moves a replica even though its partition has no majority.
-        MoveWithoutMajority,
-        /// Replaces a drained member while it is down.
-        DrainedReplaced,
-        /// Lets a new leader of group 0 count the time before its election towards `replace_after`.
-        ElectionIgnored,
-        /// Moves a replica to a member that then has its disk reserve, but not twice as much.
-        SingleDiskReserve,
-        /// Keeps the target of a move even though it has failed.
-        FailedTargetKept,
-        /// Starts any number of concurrent moves per member.
-        MoveLimitIgnored,
-        /// Moves partitions in the order of their ids, regardless of how many complete copies they have.
-        CopyCountIgnored,
+        /// Lets the router repeat a write without a request id after an unknown outcome.
+        UnknownOutcomeRepeated,
     }
 
     pub fn is_injected(bug: InjectedBug) -> bool {

@@ -192,7 +192,7 @@ pub fn decode_answer(bytes: &[u8]) -> Result<Answer, Malformed> {
 /// Returns whether a write command's response means that none of the writes took effect.
 pub(super) fn is_refusal(response: &[u8]) -> bool {
     response.len() == 1
-        && matches!(decode_answer(&response), Ok(Answer::Sealed | Answer::Halted | Answer::Moved))
+        && matches!(decode_answer(response), Ok(Answer::Sealed | Answer::Halted | Answer::Moved))
 }
 
 #[cfg(test)]

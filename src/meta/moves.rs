@@ -58,11 +58,7 @@ impl State {
 
     /// Returns whether an operator has paused all moves.
     pub fn is_paused(&self) -> bool {
-        #[cfg(test)]
-        let is_ignored = crate::runtime::is_injected(crate::runtime::InjectedBug::PauseIgnored);
-        #[cfg(not(test))]
-        let is_ignored = false;
-        self.paused && !is_ignored
+        self.paused
     }
 
     /// Returns the change that [`MoveControl::Cancel`] can undo, if there is one.
@@ -198,23 +194,7 @@ impl State {
             };
         }
         (self.replicas, self.weights) = (undo.replicas, undo.weights);
-        let placement = undo.placement;
-        #[cfg(test)]
-        let placement = self.with_injected_bug(placement);
-        self.move_to(&placement);
-    }
-
-    /// Returns the placement that [`State::cancel`] restores in the simulation.
-    #[cfg(test)]
-    fn with_injected_bug(&self, mut previous: Placement) -> Placement {
-        use crate::runtime::{InjectedBug, is_injected};
-        if is_injected(InjectedBug::CancelRebalances) {
-            return self.balanced_placement();
-        }
-        if is_injected(InjectedBug::CancelSkipsMoved) {
-            previous.extend(self.placement().into_iter().filter(|(id, _)| self.partitions[id].is_settled()));
-        }
-        previous
+        self.move_to(&undo.placement);
     }
 
     /// Places all partitions after the removal of a member was cancelled. If nothing else has changed since the removal

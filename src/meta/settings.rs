@@ -145,11 +145,7 @@ impl State {
         if now == Some(to) {
             return Ok(());
         }
-        #[cfg(test)]
-        let is_ignored = crate::runtime::is_injected(crate::runtime::InjectedBug::SettingOverwritten);
-        #[cfg(not(test))]
-        let is_ignored = false;
-        if now != from && !is_ignored {
+        if now != from {
             return Err(format!("{} was changed at the same time; try again", setting.name()));
         }
         if setting == Setting::Replicas {

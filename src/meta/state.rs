@@ -127,13 +127,9 @@ pub fn group0_replica(number: NodeId) -> ReplicaId {
 /// replacements, because absent members may be down.
 pub fn group0_voters(state: &State) -> Vec<NodeId> {
     let active: Vec<NodeId> = state.active().map(|(number, _)| number).collect();
-    #[cfg(test)]
-    let lost_voters_stay = crate::runtime::is_injected(crate::runtime::InjectedBug::LostVotersStay);
-    #[cfg(not(test))]
-    let lost_voters_stay = false;
     let count = largest_odd(active.len().min(GROUP0_VOTERS_MAX));
     let rank = |at: usize, number: NodeId| match state.presence(number) {
-        Presence::Lost if !lost_voters_stay => 3,
+        Presence::Lost => 3,
         _ if at < count => 0,
         Presence::Present => 1,
         _ => 2,
@@ -197,12 +193,6 @@ impl State {
             let id = partition_of(group).filter(|id| self.partitions.contains_key(id))?;
             let holders = &self.partitions[&id].holders;
             let mut desired = Desired::without(self.current_replicas(id), holders, |node| self.is_gone(node));
-            #[cfg(test)]
-            if crate::runtime::is_injected(crate::runtime::InjectedBug::AbsentMembersDropped) {
-                let mut replicas = self.current_replicas(id).to_vec();
-                replicas.retain(|replica| !self.is_lost(replica.node()));
-                desired = Desired::without(&replicas, holders, |node| self.is_lost(node));
-            }
             // The target of a move may not have any data yet.
             let target = self.moves.get(&id).map(|it| it.to);
             desired.lost.retain(|replica| Some(replica.node()) != target);
@@ -230,13 +220,9 @@ impl State {
 
     /// Removes the replicas whose nodes are drained or handle writes much worse than the best node.
     fn remove_impaired(&self, replicas: &mut Vec<ReplicaId>) {
-        #[cfg(test)]
-        let is_ignored = crate::runtime::is_injected(crate::runtime::InjectedBug::DrainIgnored);
-        #[cfg(not(test))]
-        let is_ignored = false;
         let impairment = |replica: &ReplicaId| match self.presence(replica.node()) {
             // A drained member leads only if no other member can.
-            Presence::Drained if !is_ignored => CANT_WRITE + IMPAIRMENT_MARGIN,
+            Presence::Drained => CANT_WRITE + IMPAIRMENT_MARGIN,
             _ => self.members.get(&replica.node()).map_or(CANT_WRITE, |member| member.impairment),
         };
         // An unreachable member can't take over, so its last reported impairment must not disqualify other members from

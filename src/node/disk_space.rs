@@ -75,7 +75,7 @@ pub struct Disk {
 }
 
 impl Disk {
-    pub(super) fn new(data_dir: Arc<dyn Volume>, reserve_bytes: u64) -> Disk {
+    pub(crate) fn new(data_dir: Arc<dyn Volume>, reserve_bytes: u64) -> Disk {
         let disk = Disk {
             data_dir,
             free_bytes: AtomicU64::new(0),
@@ -137,7 +137,7 @@ impl Disk {
     }
 
     /// Reads the free space from the file system. This takes only two system calls, so it is cheap.
-    pub(super) fn refresh(&self) {
+    pub(crate) fn refresh(&self) {
         self.accepted_bytes.store(0, Ordering::Relaxed);
         match (self.data_dir.free_bytes(), self.data_dir.total_bytes()) {
             (Ok(free), Ok(total)) => {

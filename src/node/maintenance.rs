@@ -18,7 +18,7 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(300);
 const CHECKPOINT_INTERVAL_LOW: Duration = Duration::from_secs(5);
 
 /// Interval between checks of the disk and the log.
-pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Registers the metrics of this module.
 ///

@@ -3,7 +3,6 @@
 use super::Membership;
 use crate::error::{Error, Reason, Result};
 use crate::proto::v1;
-use crate::raft::Inbox;
 
 impl Membership {
     pub async fn peer_hello(&self, request: v1::HelloRequest) -> v1::HelloResponse {

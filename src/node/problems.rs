@@ -58,7 +58,7 @@ fn leaving_members(state: &meta::State) -> impl Iterator<Item = (NodeId, &str)> 
 
 impl ClusterStatus {
     /// Updates the list of current problems. Called once a second.
-    pub(super) fn update_problems(&self) {
+    pub(crate) fn update_problems(&self) {
         let immediate = |subject: Subject| (subject, Duration::ZERO);
         let own = self.problems().into_iter().chain(self.minor_problems());
         let own = own.map(|problem| Subject::Own(problem.reason));

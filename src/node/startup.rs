@@ -18,7 +18,7 @@ use super::disk_space::Disk;
 use super::identity::Identity;
 use super::membership::{addresses, standing};
 use super::metrics::{Gauges, Sources};
-use super::reconcile::OnState;
+use super::reconcile::Hooks;
 use super::reconcile::replicas;
 use super::repair::{consistency_check, rebuild_engine, replace_replica, scrub};
 use super::replica_set::Foundation;
@@ -145,7 +145,11 @@ impl Node {
                 }
             }
         };
-        let reconciler = Reconciler::new(replicas.clone(), router.clone(), OnState(Box::new(on_state)));
+        let hooks = Hooks {
+            on_state: Box::new(on_state),
+            open: |replicas, key, machine| Box::pin(replicas.open_group(key, machine)),
+        };
+        let reconciler = Reconciler::new(replicas.clone(), router.clone(), hooks);
         let node = Arc::new(Node {
             replicas,
             router,

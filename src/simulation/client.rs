@@ -4,18 +4,18 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::FutureExt as _;
-use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::rng::Rng;
 use super::trace::{Event, hash_of};
 use super::{PARTITIONS, sim};
+use crate::error::{Error, Happened, Reason, Result};
 use crate::history::{Answer, Call, Condition, Operation};
 use crate::kv::{self, Action, Outcome, Precondition, Rejection, Write};
+use crate::node::{Attempt, Consistency, Deadline, Routed, RoutedBatch, Router, ScanQuery, WriteBatch};
 use crate::placement::{self, RoutingTable};
-use crate::raft::{self, ProposeError, ReadError};
-use crate::types::{GroupId, NodeId, ReplicaId};
+use crate::transport::KnownRevision;
+use crate::types::{GroupId, NodeId};
 
 const KEYS: u64 = 12;
 
@@ -69,21 +69,13 @@ pub(super) enum Reply {
     Unknown,
 }
 
-/// A node's response.
-enum Response {
-    Reply(Reply),
-    /// The request was certainly not executed. Contains the leader if the node knows it.
-    NotExecuted(Option<ReplicaId>),
-    /// The request was not executed, because an earlier attempt may already have taken effect. Contains the revision of
-    /// the last applied entry.
-    Forgotten(u64),
-}
-
 /// A client that sends one request at a time.
 pub(super) struct Client {
     number: u32,
     rng: Rng,
     puts: u64,
+    /// The only node that the client calls, if it knows no others.
+    pub(super) endpoint: Option<NodeId>,
     /// The latest known version of each key.
     versions: BTreeMap<u64, u64>,
     leaders: BTreeMap<GroupId, NodeId>,
@@ -103,7 +95,7 @@ fn ttl(key: u64) -> Option<Duration> {
 impl Client {
     pub(super) fn new(number: u32, rng: Rng) -> Client {
         let (versions, leaders, revisions) = Default::default();
-        Client { number, rng, puts: 0, versions, leaders, revisions }
+        Client { number, rng, puts: 0, endpoint: None, versions, leaders, revisions }
     }
 
     /// Sends `calls` requests, spread over the time until `end`.
@@ -112,8 +104,14 @@ impl Client {
             let pause = end.saturating_duration_since(Instant::now()) / u32::try_from(remaining).unwrap();
             sleep(pause.mul_f64(self.rng.below(200) as f64 / 100.0)).await;
             let key = self.rng.below(KEYS);
-            let call = self.draw(key);
-            self.call(key, call).await;
+            match self.rng.below(100) {
+                0..3 => self.scan().await,
+                3..5 => self.get_batch(key).await,
+                _ => {
+                    let call = self.draw(key);
+                    self.call(key, call).await;
+                }
+            }
         }
     }
 
@@ -122,6 +120,64 @@ impl Client {
         for key in 0..KEYS {
             self.call(key, Call::Get).await;
         }
+    }
+
+    /// Scans the keys in small pages. A page counts as a get of each key in its range, including those that it lacks.
+    async fn scan(&self) {
+        let reverse = self.rng.chance(50);
+        let mut unread: Vec<u64> = (0..KEYS).collect();
+        unread.sort_by_key(|key| name(*key));
+        while let (Some(first), Some(last)) = (unread.first(), unread.last()) {
+            let limit = self.rng.between(2, 8) as usize;
+            let query = ScanQuery {
+                start: Some(name(*first)),
+                end: Some(format!("key{last}\0").into()),
+                reverse,
+                limit,
+                keys_only: false,
+                consistency: Consistency::Linearizable,
+                skip: Default::default(),
+            };
+            let invoked_ns = sim().history_ns();
+            let page = send_to(self.any_node(), async |router, deadline| router.scan(query, deadline).await);
+            let Some(Ok(page)) = page.await else { return };
+            assert!(page.records.len() <= limit, "the page is too long: {page:?}");
+            sim().pages.set(sim().pages.get() + 1);
+            let mut records = page.records.into_iter().peekable();
+            while !unread.is_empty() && (records.peek().is_some() || !page.more) {
+                let key = unread.remove(if reverse { unread.len() - 1 } else { 0 });
+                let found = records.next_if(|(found, _)| *found == name(key));
+                self.record_get(key, found.map(|(_, record)| record), invoked_ns);
+            }
+            assert_eq!(records.next(), None, "a record is repeated, out of order or outside the range");
+        }
+    }
+
+    /// Reads the keys from `first` on in one call.
+    async fn get_batch(&self, first: u64) {
+        let invoked_ns = sim().history_ns();
+        let results = send_to(self.any_node(), async move |router, deadline| {
+            router.get_batch((first..KEYS).map(name).collect(), Consistency::Linearizable, deadline).await
+        });
+        for (key, result) in (first..KEYS).zip(results.await.unwrap_or_default()) {
+            if let Ok(found) = result {
+                self.record_get(key, found, invoked_ns);
+            }
+        }
+    }
+
+    fn record_get(&self, key: u64, found: Option<kv::Record>, invoked_ns: u64) {
+        self.record(key, Call::Get, answer(key, Call::Get, Reply::Record(found)), invoked_ns);
+    }
+
+    fn record(&self, key: u64, call: Call, answer: Answer, invoked_ns: u64) {
+        let operation =
+            Operation { client: self.number, call, answer, invoked_ns, answered_ns: sim().history_ns() };
+        sim().history.borrow_mut().entry(format!("key{key}")).or_default().push(operation);
+    }
+
+    fn any_node(&self) -> NodeId {
+        *self.rng.pick(&sim().members())
     }
 
     fn draw(&mut self, key: u64) -> Call {
@@ -154,17 +210,16 @@ impl Client {
     }
 
     /// Returns a number that no other put writes.
-    fn next_value(&mut self) -> u64 {
+    pub(super) fn next_value(&mut self) -> u64 {
         self.puts += 1;
         u64::from(self.number) << 32 | self.puts
     }
 
-    async fn call(&mut self, key: u64, call: Call) {
+    pub(super) async fn call(&mut self, key: u64, call: Call) {
         let invoked_ns = sim().history_ns();
         sim().record(Event::Called(self.number, format!("{key} {call:?}")));
         let answer = self.send(key, call).await;
         sim().record(Event::Returned(self.number, format!("{key} {answer:?}")));
-        let answered_ns = sim().history_ns();
         match answer {
             Some(
                 Answer::Found { version, .. }
@@ -179,8 +234,7 @@ impl Client {
         }
         let has_effect_or_result = |answer: &Answer| call != Call::Get || *answer != Answer::Unknown;
         if let Some(answer) = answer.filter(has_effect_or_result) {
-            let operation = Operation { client: self.number, call, answer, invoked_ns, answered_ns };
-            sim().history.borrow_mut().entry(format!("key{key}")).or_default().push(operation);
+            self.record(key, call, answer, invoked_ns);
         }
     }
 
@@ -202,10 +256,10 @@ impl Client {
     }
 
     /// Returns a request ID for a new write, so that the write can be retried safely.
-    pub(super) fn first_attempt(&self, request: &Request) -> raft::Request {
-        raft::Request {
+    pub(super) fn first_attempt(&self, request: &Request) -> Attempt {
+        Attempt {
             id: (u128::from(self.rng.draw()) << 64 | u128::from(self.rng.draw())).to_le_bytes(),
-            known: self.revisions.get(&request.group()).copied().unwrap_or(0),
+            known_revision: self.revisions.get(&request.group()).copied().unwrap_or(0),
         }
     }
 
@@ -214,46 +268,53 @@ impl Client {
     pub(super) async fn request_as(
         &mut self,
         request: Request,
-        mut attempt: Option<raft::Request>,
+        mut attempt: Option<Attempt>,
         mut is_unknown: bool,
     ) -> Option<Reply> {
         let (group, is_repeatable) = (request.group(), attempt.is_some());
         for _ in 0..ATTEMPTS {
-            let all: Vec<NodeId> = sim().nodes.borrow().keys().copied().collect();
-            let known = self.leaders.get(&group).copied();
-            let node = known.unwrap_or_else(|| *self.rng.pick(&all));
+            // Stock clients ignore leader hints, so their calls are forwarded.
+            let known = self.leaders.remove(&group).filter(|_| self.rng.chance(60));
+            let node = self.endpoint.or(known).unwrap_or_else(|| self.any_node());
             sleep(self.rng.ms(1, 3)).await;
-            let response = send_to(node, group, request.clone(), attempt);
-            match timeout(CLIENT_TIMEOUT, response).await {
-                Ok(Ok(Response::NotExecuted(leader))) => {
-                    match leader {
-                        Some(leader) if leader.node() != node => {
-                            self.leaders.insert(group, leader.node());
-                        }
-                        _ => drop(self.leaders.remove(&group)),
-                    }
-                    sleep(self.rng.ms(20, 200)).await;
-                }
-                Ok(Ok(Response::Forgotten(revision))) => match &mut attempt {
-                    Some(attempt) if !is_unknown => attempt.known = revision,
-                    _ => return Some(Reply::Unknown),
-                },
-                // The outcome is also unknown if the node has crashed.
-                Ok(Ok(Response::Reply(Reply::Unknown)) | Err(_)) | Err(_) => {
-                    self.leaders.remove(&group);
-                    if !is_repeatable {
-                        return Some(Reply::Unknown);
-                    }
-                    is_unknown = true;
-                    sleep(self.rng.ms(20, 200)).await;
-                }
-                Ok(Ok(Response::Reply(reply))) => {
-                    self.leaders.insert(group, node);
-                    if let Reply::Outcome(outcome) = &reply {
+            let (sent, as_batch) = (request.clone(), self.rng.chance(20));
+            let is_running = sim().process(node).is_some();
+            let response = send_to(node, async move |router, deadline| {
+                execute(router, sent, attempt, as_batch, deadline).await
+            });
+            let lost = Error::new(
+                if is_running { Reason::OutcomeUnknown } else { Reason::Unavailable },
+                "no response",
+            );
+            let Routed { result, leader } = response.await.unwrap_or_else(|| Err(lost).into());
+            match result.or_else(rejection) {
+                Ok(reply) => {
+                    sim().forwarded.set(sim().forwarded.get() + u64::from(leader.is_some()));
+                    self.leaders
+                        .insert(group, leader.map_or(node, |leader| NodeId(leader.address.parse().unwrap())));
+                    if let (Request::Write(write), Reply::Outcome(outcome)) = (&request, &reply) {
+                        check_committed(group, write, outcome);
                         self.revisions.insert(group, outcome.revision);
                     }
                     sleep(self.rng.ms(1, 3)).await;
                     return Some(reply);
+                }
+                Err(error) if error.reason == Reason::RequestForgotten => match &mut attempt {
+                    Some(attempt) if !is_unknown => {
+                        attempt.known_revision = KnownRevision::read(&error).unwrap().revision
+                    }
+                    _ => return Some(Reply::Unknown),
+                },
+                Err(error) => {
+                    assert!(
+                        !matches!(error.reason, Reason::Internal | Reason::InvalidArgument),
+                        "{request:?}: {error}"
+                    );
+                    is_unknown |= error.happened() == Happened::Unknown;
+                    if is_unknown && !is_repeatable {
+                        break;
+                    }
+                    sleep(self.rng.ms(20, 200)).await;
                 }
             }
         }
@@ -261,51 +322,42 @@ impl Client {
     }
 }
 
-/// Sends a request to a node.
-fn send_to(
+/// Calls the router of a node. Returns `None` if there is no response.
+async fn send_to<T: 'static>(
     node: NodeId,
-    group: GroupId,
+    call: impl AsyncFnOnce(&Router, Deadline) -> T + 'static,
+) -> Option<T> {
+    let response =
+        sim().run_on(node, async |process| call(&process.router, Instant::now() + REQUEST_TIMEOUT).await);
+    timeout(CLIENT_TIMEOUT, response).await.ok()?
+}
+
+async fn execute(
+    router: &Router,
     request: Request,
-    attempt: Option<raft::Request>,
-) -> oneshot::Receiver<Response> {
-    let (sender, receiver) = oneshot::channel();
-    let sim = sim();
-    let replica = {
-        let nodes = sim.nodes.borrow();
-        let running = nodes.get(&node).and_then(|node| node.running.as_ref());
-        running.and_then(|running| running.groups.get(&group).cloned())
-    };
-    let Some(replica) = replica else {
-        drop(sender.send(Response::NotExecuted(None)));
-        return receiver;
-    };
-    let task = async move {
-        let deadline = Instant::now() + REQUEST_TIMEOUT;
-        let response = match request {
-            Request::Get(key) => match replica.read(deadline).await {
-                Ok(space) => Response::Reply(Reply::Record(kv::get(&space, &key, 0).unwrap())),
-                Err(ReadError::NotLeader { leader }) => Response::NotExecuted(leader),
-                Err(_) => Response::NotExecuted(None),
-            },
-            Request::Write(op) => {
-                let command = kv::encode_command(&kv::Command::Writes(vec![op]));
-                let hash = hash_of(&command);
-                match replica.propose_request(command, attempt, deadline).await {
-                    Ok(answer) => outcome(group, hash, answer)
-                        .map_or(Response::NotExecuted(None), |outcome| {
-                            Response::Reply(outcome.map_or_else(Reply::Rejected, Reply::Outcome))
-                        }),
-                    Err(ProposeError::NotLeader { leader }) => Response::NotExecuted(leader),
-                    Err(ProposeError::Unknown(_)) => Response::Reply(Reply::Unknown),
-                    Err(ProposeError::Forgotten { applied }) => Response::Forgotten(applied),
-                    Err(_) => Response::NotExecuted(None),
-                }
-            }
-        };
-        drop(sender.send(response));
-    };
-    sim.executor.on(Some(node), || sim.executor.spawn(task.boxed_local()));
-    receiver
+    attempt: Option<Attempt>,
+    as_batch: bool,
+    deadline: Deadline,
+) -> Routed<Reply> {
+    match request {
+        Request::Get(key) => {
+            router.get_routed(key, Consistency::Linearizable, deadline).await.map(Reply::Record)
+        }
+        Request::Write(write) if as_batch => {
+            let batch = WriteBatch { ops: vec![write], attempts: Vec::from_iter(attempt) };
+            let RoutedBatch { mut results, leader } = router.write_batch_routed(batch, deadline).await;
+            Routed { result: results.remove(0).map(Reply::Outcome), leader }
+        }
+        Request::Write(write) => router.write_routed(write, attempt, deadline).await.map(Reply::Outcome),
+    }
+}
+
+/// A failed precondition is a result for the history, unlike other errors.
+fn rejection(error: Error) -> Result<Reply> {
+    let Some(version) = error.metadata.get("current_version") else { return Err(error) };
+    let rejection = Rejection { current_version: version.parse().unwrap(), problem: None };
+    assert_eq!(Error::from(rejection.clone()), error);
+    Ok(Reply::Rejected(rejection))
 }
 
 fn name(key: u64) -> Bytes {
@@ -359,10 +411,9 @@ fn answer(key: u64, call: Call, reply: Reply) -> Answer {
             return Answer::Found { value, version: record.version, revision: record.mod_revision };
         }
         Reply::Unknown => return Answer::Unknown,
-        Reply::Rejected(Rejection { current_version, problem: None }) => {
+        Reply::Rejected(Rejection { current_version, .. }) => {
             return Answer::Refused { current_version };
         }
-        Reply::Rejected(rejection) => panic!("key {key}: {rejection:?}"),
         Reply::Outcome(outcome) => outcome,
     };
     let Outcome { revision, existed, version, sum } = outcome;
@@ -374,20 +425,10 @@ fn answer(key: u64, call: Call, reply: Reply) -> Answer {
     }
 }
 
-/// Decodes the response to a write, and checks that an acknowledged write was committed. Returns `None` if the
-/// partition does not know its key range yet.
-fn outcome(group: GroupId, command: u64, answer: Bytes) -> Option<Result<Outcome, Rejection>> {
-    let outcomes = match kv::decode_answer(&answer).unwrap() {
-        kv::Answer::Outcomes(outcomes) => outcomes,
-        kv::Answer::Moved => return None,
-        refused => unreachable!("unexpected answer: {refused:?}"),
-    };
-    let [outcome] = <[_; 1]>::try_from(outcomes).unwrap();
-    if let Ok(Outcome { revision, .. }) = outcome {
-        let sim = sim();
-        let mut invariants = sim.invariants.borrow_mut();
-        let invariants = &mut *invariants;
-        invariants.acknowledged.write(&invariants.safety, group, revision, command);
-    }
-    Some(outcome)
+/// Checks that an acknowledged write is in the log at its revision.
+fn check_committed(group: GroupId, write: &Write, outcome: &Outcome) {
+    let command = hash_of(&kv::encode_command(&kv::Command::Writes(vec![write.clone()])));
+    let sim = sim();
+    let invariants = &mut *sim.invariants.borrow_mut();
+    invariants.acknowledged.write(&invariants.safety, group, outcome.revision, command);
 }

@@ -6,7 +6,7 @@ use futures_util::future::{join, join_all};
 use tokio::time::{Instant, sleep};
 
 use super::client::Client;
-use super::replicas::change;
+use super::operator::change;
 use super::rng::Rng;
 use super::{CLIENTS, healing, sim};
 use crate::meta::{Command, Presence};
@@ -39,7 +39,7 @@ pub(super) async fn maintain(seed: u64) {
             await_handover(node).await;
             let before = placement().await;
             sim().crash(node, true);
-            sleep(healing::REPLACE_AFTER * 3).await;
+            sleep(healing::REACTS_WITHIN).await;
             assert_eq!(placement().await, before, "a replica of the drained {node} has moved");
             sim().start(node);
             sleep(HANDED_OVER_WITHIN).await;

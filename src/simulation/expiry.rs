@@ -8,22 +8,23 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use super::client::{Client, Reply, Request, expiring_keys};
-use super::node::Node;
+use super::node::Host;
 use super::rng::Rng;
 use super::{INITIAL_NODES, PARTITIONS, operator, sim};
 use crate::history::{Answer, Call};
 use crate::kv::{Action, Outcome, Precondition, Write};
 use crate::placement::{self, RoutingTable};
 use crate::raft::Role;
-use crate::types::{GroupId, NodeId};
+use crate::types::{GroupId, NodeId, PartitionId};
 
 /// Number of times that each key expires, and that a leader crashes.
 const ROUNDS: usize = 5;
 
 /// Starts a cluster whose clocks all run at the same speed.
 async fn start_cluster() {
+    sim().network.lost_percent.set(0);
     for number in (1..=INITIAL_NODES).map(NodeId) {
-        sim().nodes.borrow_mut().insert(number, Node::new(number, true));
+        sim().nodes.borrow_mut().insert(number, Host::new(number, true));
         sim().start(number);
     }
     sim().nodes.borrow_mut().values_mut().for_each(|node| node.clock_percent = 100);
@@ -125,8 +126,8 @@ fn leader(group: GroupId) -> Option<(NodeId, usize)> {
     let nodes = sim.nodes.borrow();
     nodes.iter().find_map(|(id, node)| {
         let running = node.running.as_ref()?;
-        let replica = running.groups.get(&group)?;
-        let (status, log) = (replica.status(), running.process.wal.log(replica.key()));
+        let replica = &running.process.replicas.replica(PartitionId(group.0 - 1))?.group;
+        let (status, log) = (replica.status(), running.process.replicas.wal.log(replica.key()));
         let last = log.last().filter(|_| status.role == Role::Leader)?;
         let belongs = |index: &u64| log.id_at(*index).is_some_and(|id| id.term == status.term);
         Some((*id, (0..=last.index).rev().take_while(belongs).count()))

@@ -1,6 +1,6 @@
-//! Simulates clusters that lose nodes. This module corresponds to `node/healing/mod.rs`, and uses its decision logic.
+//! Simulates clusters that lose nodes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,17 +10,19 @@ use futures_util::future::{join, join_all, pending, select};
 use tokio::time::{Instant, sleep};
 
 use super::client::Client;
-use super::node::{DISK_RESERVE_BYTES, Meta, Node};
-use super::replicas::change;
+use super::node::{Host, Meta};
 use super::rng::Rng;
 use super::{CLIENTS, PARTITIONS, Summary, faults, operator, sim};
 use crate::meta::{Presence, State};
-use crate::node::healing::plan::{Copies, Decision, Report, View, decide};
 use crate::raft::{Role, Status};
-use crate::types::{GroupId, NodeId, PartitionId, ReplicaId};
+use crate::types::{GroupId, NodeId, ReplicaId};
 
 /// A node that is unreachable for this long counts as away.
 pub(super) const REPLACE_AFTER: Duration = Duration::from_secs(3);
+
+/// A cluster that is going to replace a node has started to do so after this time. It includes an election, and the five
+/// seconds between two rounds of reports.
+pub(super) const REACTS_WITHIN: Duration = Duration::from_secs(15);
 
 /// The cluster must replace a failed node within this time.
 const HEALS_WITHIN: Duration = Duration::from_secs(60);
@@ -32,12 +34,6 @@ const FAULTS_PER_LOSS: Duration = Duration::from_secs(25);
 const FAULT_INJECTORS: usize = 2;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// A replica counts as complete if it has responded within `SILENCE_MAX`, has received data, and lacks at most
-/// `LACKING_ENTRIES_MAX` entries.
-const SILENCE_MAX: Duration = Duration::from_secs(2);
-const LACKING_ENTRIES_MAX: u64 = 10;
 
 /// The nodes of a cluster of seven fail one after another until three are left. The cluster replaces each of them
 /// before the next one fails, and all responses to clients are linearizable.
@@ -48,14 +44,13 @@ pub(super) async fn lose_nodes(seed: u64) -> Summary {
 /// Does the same as [`lose_nodes`] while faults occur. Many faults last long enough that the cluster starts to replace
 /// a node that then returns.
 pub(super) async fn lose_nodes_during_faults(seed: u64) -> Summary {
-    let replace_after = Rng::new(seed, "replace_after").ms(500, 3000);
+    let replace_after = Rng::new(seed, "replace_after").ms(1000, 3000);
     lose_nodes_with(seed, replace_after, FAULTS_PER_LOSS).await
 }
 
 async fn lose_nodes_with(seed: u64, replace_after: Duration, faults_per_loss: Duration) -> Summary {
     let rng = Rng::new(seed, "healing");
-    start_nodes(7, rng.chance(50)).await;
-    sim().spawn_outside(heal(Some(replace_after)));
+    start_nodes(7, rng.chance(50), replace_after).await;
     let end = Instant::now() + Duration::from_secs(60);
     let clients = (1..=CLIENTS).map(|number| {
         let client = Client::new(number, Rng::new(seed ^ u64::from(number) << 40, "client"));
@@ -107,7 +102,7 @@ pub(super) async fn miss_one_of_three() {
     sim().crash(missing, true);
     let mut presence = Presence::Present;
     for _ in 0..100 {
-        sleep(REPLACE_AFTER / 20).await;
+        sleep(REACTS_WITHIN / 80).await;
         let Some((_, state)) = leader() else { continue };
         assert_eq!(state.placement(), before.placement(), "a replica has moved");
         for group in (0..=PARTITIONS).map(GroupId) {
@@ -125,26 +120,32 @@ pub(super) async fn miss_one_of_three() {
 
 /// Starts a cluster that heals itself.
 pub(super) async fn start(nodes: u32, recovers_prefix: bool) {
-    start_nodes(nodes, recovers_prefix).await;
-    sim().spawn_outside(heal(Some(REPLACE_AFTER)));
+    start_nodes(nodes, recovers_prefix, REPLACE_AFTER).await;
 }
 
 /// Starts a cluster that heals itself, with a node in each of these zones.
-pub(super) async fn start_in_zones(zones: &[&'static str], replicas: u32, partitions: u32) {
+pub(super) async fn start_in_zones(
+    zones: &[&'static str],
+    replicas: u32,
+    partitions: u32,
+    replace_after: Duration,
+) {
     for (number, zone) in (1..).map(NodeId).zip(zones) {
-        let mut node = Node::new(number, true);
-        node.zone = zone;
+        let mut node = Host::new(number, true);
+        (node.zone, node.replace_after) = (zone, replace_after);
         sim().nodes.borrow_mut().insert(number, node);
         sim().start(number);
     }
     sleep(Duration::from_millis(200)).await;
     operator::bootstrap_with(zones.len() as u32, replicas, partitions).await;
-    sim().spawn_outside(heal(Some(REPLACE_AFTER)));
 }
 
-pub(super) async fn start_nodes(nodes: u32, recovers_prefix: bool) {
+/// Starts a cluster. If `replace_after` is zero, no node ever counts as away.
+pub(super) async fn start_nodes(nodes: u32, recovers_prefix: bool, replace_after: Duration) {
     for number in (1..=nodes).map(NodeId) {
-        sim().nodes.borrow_mut().insert(number, Node::new(number, recovers_prefix));
+        let mut node = Host::new(number, recovers_prefix);
+        node.replace_after = replace_after;
+        sim().nodes.borrow_mut().insert(number, node);
         sim().start(number);
     }
     sleep(Duration::from_millis(200)).await;
@@ -209,87 +210,4 @@ fn problem() -> Option<String> {
         }
     }
     None
-}
-
-/// The time at which one node lost its connection to another, keyed by `(node, peer)`.
-type Silence = BTreeMap<(NodeId, NodeId), Instant>;
-
-/// Heals the cluster like `node/healing/mod.rs`, on the leader of group 0. If `replace_after` is `None`, no node counts
-/// as away.
-pub(super) async fn heal(replace_after: Option<Duration>) {
-    let mut silence = Silence::new();
-    let mut elected: Option<(NodeId, u64, Instant)> = None;
-    loop {
-        sleep(CHECK_INTERVAL).await;
-        update(&mut silence);
-        let Some((meta, state)) = leader() else { continue };
-        let (status, number) = (meta.group.status(), meta.group.key().replica.node());
-        let since = elected.filter(|(node, term, _)| (*node, *term) == (number, status.term));
-        let since = since.map_or_else(Instant::now, |(.., since)| since);
-        elected = Some((number, status.term, since));
-        let is_up = |node: &NodeId| *node == number || !silence.contains_key(&(number, *node));
-        let reports =
-            state.members.keys().filter(|node| is_up(node)).map(|node| (*node, report(*node, &silence)));
-        let Decision { commands, .. } = decide(&View {
-            state: &state,
-            leader: number,
-            elected: since.elapsed(),
-            replace_after,
-            voters: &status.voters,
-            reports: &reports.collect(),
-        });
-        for command in commands {
-            sim().log(format!("{command:?}"));
-            // If this fails, the next decision takes the current state into account.
-            let _ = change(number, &command, COMMAND_TIMEOUT).await;
-        }
-    }
-}
-
-fn update(silence: &mut Silence) {
-    let sim = sim();
-    let nodes = sim.nodes.borrow();
-    let is_running = |node: &NodeId| nodes[node].running.is_some();
-    for from in nodes.keys() {
-        for to in nodes.keys() {
-            let is_cut = sim.network.is_cut(*from, *to) || sim.network.is_cut(*to, *from);
-            if from == to || is_running(from) && is_running(to) && !is_cut {
-                silence.remove(&(*from, *to));
-            } else {
-                silence.entry((*from, *to)).or_insert_with(Instant::now);
-            }
-        }
-    }
-}
-
-fn report(node: NodeId, silence: &Silence) -> Report {
-    let own = silence.iter().filter(|((from, _), _)| *from == node);
-    let mut totals = BTreeMap::new();
-    sim().with_running(node, |running| totals.clone_from(&running.totals));
-    let replicas = sim().data_replicas(node);
-    let Node { disk_free_bytes, padding_bytes, .. } = sim().nodes.borrow()[&node];
-    let bytes = |id: PartitionId| totals[&id.group()].bytes() + padding_bytes;
-    let led = replicas.iter().filter_map(|(id, group)| Some((*id, copies(&group.status(), bytes(*id))?)));
-    Report {
-        unreachable: own.map(|((_, to), since)| (*to, since.elapsed())).collect(),
-        disk_free_bytes,
-        disk_reserve_bytes: DISK_RESERVE_BYTES,
-        led: led.collect::<BTreeMap<PartitionId, Copies>>(),
-    }
-}
-
-/// Returns which nodes have copies of a partition. Returns `None` unless this is the status of a leader with a
-/// majority.
-fn copies(status: &Status, bytes: u64) -> Option<Copies> {
-    let is_leader = status.role == Role::Leader && status.live_leader().is_some();
-    let committed = status.committed?.index;
-    let is_complete = |(replica, silent): &&(ReplicaId, Duration)| {
-        let matched = status.matched(*replica);
-        *silent <= SILENCE_MAX && matched > 0 && matched + LACKING_ENTRIES_MAX >= committed
-    };
-    let others = status.answered.iter().filter(is_complete).map(|(replica, _)| *replica);
-    let complete: BTreeSet<NodeId> = others.chain(status.leader).map(ReplicaId::node).collect();
-    let learners = status.learners.iter().map(|replica| replica.node());
-    let copying = learners.filter(|node| !complete.contains(node)).collect();
-    is_leader.then_some(Copies { complete, copying, bytes, ..Copies::default() })
 }

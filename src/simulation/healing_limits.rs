@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 
-use super::healing::{self, REPLACE_AFTER};
+use super::healing::{self, REACTS_WITHIN};
 use super::moves::state_with;
-use super::replicas::change;
+use super::operator::change;
 use super::{PARTITIONS, REPLICAS, sim};
 use crate::meta::{Command, Presence, State};
 use crate::types::{NodeId, PartitionId};
@@ -46,7 +46,7 @@ pub(super) async fn cut_links() {
 /// apply.
 pub(super) async fn lose_zone() {
     let zones = ["a", "a", "a", "a", "b", "b", "b", "c", "c", "c"];
-    healing::start_in_zones(&zones, REPLICAS, PARTITIONS).await;
+    healing::start_in_zones(&zones, REPLICAS, PARTITIONS, healing::REPLACE_AFTER).await;
     healing::await_healthy().await;
     let down = [8, 9, 10].map(NodeId);
     let with_replicas = down.iter().filter(|node| !sim().data_replicas(**node).is_empty());
@@ -93,7 +93,7 @@ async fn await_absence(nodes: &[NodeId]) {
 
 /// Checks that the state of group 0 meets a condition for longer than it takes to start healing.
 async fn assert_stays(holds: impl Fn(&State) -> bool, violation: &str) {
-    let end = Instant::now() + REPLACE_AFTER * 2;
+    let end = Instant::now() + REACTS_WITHIN;
     while Instant::now() < end {
         let state = state_with(|_| true).await;
         assert!(holds(&state), "{violation}: {:?} {:?}", state.absent, state.placement());

@@ -1,11 +1,11 @@
 //! Runs a whole cluster on one thread. Time, random numbers, disks, tasks and the network are simulated.
 //!
-//! The nodes run the production code of `raft/`, `wal/`, `kv/` and `meta/`, and the decision logic of `node/`. A seed
-//! determines every event of a run, so that failures can be replayed. `docs/decisions/0016-simulation.md` explains the
-//! design and its limits.
+//! The nodes run the production code from the log up to the router, and the loops that open, move and heal replicas. A
+//! seed determines every event of a run, so that failures can be replayed. `docs/decisions/0016-simulation.md` explains
+//! the design and its limits.
 //!
 //! ```text
-//! clients ── request ──▶ node: Group ──▶ network ──▶ Group of another node
+//! clients ──▶ Router ──▶ Replicas ──▶ network ──▶ Router or Replicas of another node
 //!                         │  wal, store       faults: crash, power loss, partition, stall, slow disk
 //!                       disk, engine          operator: join, leave
 //! every message, apply, acknowledgement ──▶ invariants          requests and responses ──▶ history
@@ -28,10 +28,10 @@ mod network;
 mod node;
 mod observed_machine;
 mod operator;
-mod reconcile;
+mod peers;
 mod repetition;
-mod replicas;
 mod rng;
+mod routing;
 mod settings;
 mod tests;
 mod trace;
@@ -44,11 +44,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, LocalBoxFuture, join, join_all};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::history::Operation;
-use crate::raft::{Class, Group, Role, Route, Space};
+use crate::raft::{Class, Group, Inbox as _, Role, Route, Space};
 use crate::runtime::InjectedBug;
 use crate::types::{GroupId, LogKey, NodeId, PartitionId};
 use crate::{history, kv, raft, runtime};
@@ -56,10 +56,11 @@ use client::Client;
 use executor::Executor;
 use invariants::Invariants;
 use network::Network;
-use node::{Meta, Node, RunningNode};
+use node::{Host, Meta, Process};
 use rng::Rng;
 use trace::{Event, Trace, hash_of};
 
+const CLUSTER_ID: &str = "simulated";
 const INITIAL_NODES: u32 = 4;
 const PARTITIONS: u32 = 2;
 const REPLICAS: u32 = 3;
@@ -77,7 +78,7 @@ const SEARCH_BUDGET: u64 = 20_000_000;
 struct Simulation {
     executor: Executor,
     network: Network,
-    nodes: RefCell<BTreeMap<NodeId, Node>>,
+    nodes: RefCell<BTreeMap<NodeId, Host>>,
     invariants: RefCell<Invariants>,
     history: RefCell<BTreeMap<String, Vec<Operation>>>,
     trace: Trace,
@@ -91,8 +92,12 @@ struct Simulation {
     faults: Cell<u64>,
     /// Number of nodes that have joined or left the cluster.
     changes: Cell<u64>,
-    /// Number of completed membership changes in Raft groups.
-    steps: Cell<u64>,
+    /// Number of calls of clients that a leader has executed for another node.
+    forwarded: Cell<u64>,
+    /// Number of pages that scans have returned.
+    pages: Cell<u64>,
+    /// While this is false, nodes that start wait with their healing loop, so no moves start.
+    is_healing: watch::Sender<bool>,
     snapshots: Cell<u64>,
     started: Instant,
     /// The latest time in the history.
@@ -159,7 +164,8 @@ struct Summary {
     unknown: usize,
     faults: u64,
     changes: u64,
-    steps: u64,
+    forwarded: u64,
+    pages: u64,
     leaders: usize,
     snapshots: u64,
     /// Number of times that the records of two replicas were compared after both had applied the same entry.
@@ -201,7 +207,9 @@ fn simulate<T: 'static>(
         crash_trigger: Cell::new(None),
         faults: Cell::new(0),
         changes: Cell::new(0),
-        steps: Cell::new(0),
+        forwarded: Cell::new(0),
+        pages: Cell::new(0),
+        is_healing: watch::Sender::new(true),
         snapshots: Cell::new(0),
         started,
         last_ns: Cell::new(0),
@@ -245,13 +253,7 @@ async fn run_scenario(seed: u64) -> Summary {
     let sim = sim();
     // Whether the engine recovers a prefix of its writes after a crash, like fjall, or any subset, like sled.
     let recovers_prefix = rng.chance(50);
-    for number in (1..=INITIAL_NODES).map(NodeId) {
-        sim.nodes.borrow_mut().insert(number, Node::new(number, recovers_prefix));
-        sim.start(number);
-    }
-    sleep(Duration::from_millis(200)).await;
-    operator::bootstrap(INITIAL_NODES).await;
-    sim.spawn_outside(healing::heal(None));
+    healing::start_nodes(INITIAL_NODES, recovers_prefix, Duration::ZERO).await;
     let end = Instant::now() + DURATION;
     sim.spawn_outside(faults::run(Rng::new(seed, "faults"), end - Duration::from_secs(5)));
     sim.spawn_outside(operator::run(Rng::new(seed, "operator"), recovers_prefix));
@@ -274,7 +276,7 @@ impl Simulation {
         self.injected_bug == Some(bug)
     }
 
-    /// Returns the [speed](Node::clock_percent) of the clock that the current task uses.
+    /// Returns the [speed](Host::clock_percent) of the clock that the current task uses.
     fn clock_percent(&self) -> u32 {
         let nodes = self.nodes.borrow();
         self.executor.current().and_then(|id| nodes.get(&id)).map_or(100, |node| node.clock_percent)
@@ -308,16 +310,18 @@ impl Simulation {
         self.executor.on(None, || self.executor.spawn(future));
     }
 
-    /// Runs `work` as a task of `node`. The receiver fails if the node crashes first.
+    /// Runs `work` as a task of `node`. The result is `None` if the node is not running, or crashes first.
     fn run_on<T: 'static>(
         &self,
         node: NodeId,
-        work: impl Future<Output = T> + 'static,
-    ) -> oneshot::Receiver<T> {
+        work: impl AsyncFnOnce(Process) -> T + 'static,
+    ) -> LocalBoxFuture<'static, Option<T>> {
         let (sender, receiver) = oneshot::channel();
-        let task = work.map(move |value| drop(sender.send(value)));
-        self.executor.on(Some(node), || self.executor.spawn(task.boxed_local()));
-        receiver
+        if let Some(process) = self.process(node) {
+            let task = async move { drop(sender.send(work(process).await)) };
+            self.executor.on(Some(node), || self.executor.spawn(task.boxed_local()));
+        }
+        receiver.map(Result::ok).boxed_local()
     }
 
     fn start(&self, node: NodeId) {
@@ -340,23 +344,20 @@ impl Simulation {
         class: Class,
         message: Bytes,
     ) -> Option<BoxFuture<'static, Result<Bytes, String>>> {
-        self.nodes.borrow().get(&route.to.node())?.receive(route, class, message)
+        Some(self.process(route.to.node())?.replicas.receive(route, class, message))
     }
 
-    /// Returns any node that is the leader of at least one group.
+    /// Returns any node that is the leader of at least one partition.
     fn any_leader(&self) -> Option<NodeId> {
-        let nodes = self.nodes.borrow();
-        let groups =
-            nodes.values().filter_map(|node| node.running.as_ref()).flat_map(|it| it.groups.values());
-        let mut led = groups.filter(|group| group.status().role == Role::Leader);
-        led.next().map(|group| group.key().replica.node())
+        let leads = |node: &NodeId| {
+            self.data_replicas(*node).iter().any(|(_, group)| group.status().role == Role::Leader)
+        };
+        self.members().into_iter().find(leads)
     }
 
-    /// Calls `work` with the state of a node, if the node is running.
-    fn with_running(&self, id: NodeId, work: impl FnOnce(&mut RunningNode)) {
-        if let Some(running) = self.nodes.borrow_mut().get_mut(&id).and_then(|node| node.running.as_mut()) {
-            work(running);
-        }
+    /// Returns `None` if the node is not running.
+    fn process(&self, id: NodeId) -> Option<Process> {
+        Some(self.nodes.borrow().get(&id)?.running.as_ref()?.process.clone())
     }
 
     fn members(&self) -> Vec<NodeId> {
@@ -365,28 +366,14 @@ impl Simulation {
     }
 
     fn meta(&self, id: NodeId) -> Option<Meta> {
-        self.nodes.borrow().get(&id)?.running.as_ref()?.meta.clone()
+        let member = self.process(id)?.replicas.local_member()?;
+        Some(Meta { group: member.meta.clone(), state: member.state.clone() })
     }
 
     /// Returns the partition replicas on a node.
     fn data_replicas(&self, id: NodeId) -> Vec<(PartitionId, Group)> {
-        let nodes = self.nodes.borrow();
-        let Some(running) = nodes.get(&id).and_then(|node| node.running.as_ref()) else { return Vec::new() };
-        running.groups.iter().map(|(group, replica)| (PartitionId(group.0 - 1), replica.clone())).collect()
-    }
-
-    /// Returns whether the node is running and holds this replica. Replicas that are being destroyed don't count.
-    fn holds(&self, id: NodeId, key: LogKey) -> bool {
-        match key.group {
-            GroupId::META => self.meta(id).is_some(),
-            _ => self.data_replicas(id).iter().any(|(_, group)| group.key() == key),
-        }
-    }
-
-    /// Logs a step of a membership change, and counts it if it succeeded.
-    fn step(&self, message: String, succeeded: bool) {
-        self.log(message);
-        self.steps.set(self.steps.get() + u64::from(succeeded));
+        let all = self.process(id).map(|process| process.replicas.all()).unwrap_or_default();
+        all.into_iter().map(|(id, replica)| (id, replica.group.clone())).collect()
     }
 
     /// Waits until all replicas match the desired state and have applied all entries.
@@ -472,7 +459,8 @@ impl Simulation {
             unknown: report.unknown,
             faults: self.faults.get(),
             changes: self.changes.get(),
-            steps: self.steps.get(),
+            forwarded: self.forwarded.get(),
+            pages: self.pages.get(),
             leaders: invariants.election.count(),
             snapshots: self.snapshots.get(),
             compared: invariants.same_state.compared,
@@ -500,7 +488,7 @@ impl Simulation {
         let nodes = self.nodes.borrow();
         let running = nodes.get(&route.from.node()).and_then(|node| node.running.as_ref());
         if let Some(running) = running {
-            let log = running.process.wal.log(key);
+            let log = running.process.replicas.wal.log(key);
             invariants::check_completeness(&invariants.safety, key, claim.term, &log);
         }
     }
@@ -535,7 +523,7 @@ impl Simulation {
         self.record(Event::Applied(key, index, command));
         let nodes = self.nodes.borrow();
         let running = nodes.get(&key.replica.node()).and_then(|node| node.running.as_ref());
-        let id = running.and_then(|running| running.process.wal.log(key).id_at(index));
+        let id = running.and_then(|running| running.process.replicas.wal.log(key).id_at(index));
         let Some(id) = id else { panic!("{key} applied entry {index}, which is not in its log") };
         let mut invariants = self.invariants.borrow_mut();
         let newest_term = invariants.election.newest(key.group);
@@ -556,9 +544,10 @@ impl Simulation {
         let nodes = self.nodes.borrow();
         let mut invariants = self.invariants.borrow_mut();
         for running in nodes.values().filter_map(|node| node.running.as_ref()) {
-            let meta = running.meta.iter().map(|meta| meta.group.key());
-            for key in running.groups.values().map(|group| group.key()).chain(meta) {
-                let log = running.process.wal.log(key);
+            let replicas = &running.process.replicas;
+            let meta = replicas.local_member().map(|member| member.meta.key());
+            for key in replicas.open.read().values().map(|replica| replica.group.key()).chain(meta) {
+                let log = running.process.replicas.wal.log(key);
                 let Some(last) = log.last() else { continue };
                 let mut next = invariants.matching.unseen(key, last);
                 let mut previous = next.checked_sub(1).and_then(|before| log.id_at(before));

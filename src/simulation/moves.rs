@@ -27,8 +27,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// none of them starts.
 pub(super) async fn control_moves(seed: u64) {
     let rng = Rng::new(seed, "moves");
-    healing::start_nodes(NODES, rng.chance(50)).await;
-    sim().spawn_outside(healing::heal(None));
+    healing::start_nodes(NODES, rng.chance(50), Duration::ZERO).await;
     let end = Instant::now() + DURATION;
     sim().spawn_outside(faults::run(Rng::new(seed, "faults"), end - Duration::from_secs(5)));
     let clients = (1..=CLIENTS).map(|number| {
@@ -71,7 +70,8 @@ pub(super) async fn control_moves(seed: u64) {
 /// the same partitions as before.
 pub(super) async fn cancel_after_first_move() {
     let rng = Rng::new(1, "moves");
-    healing::start_nodes(NODES, true).await;
+    sim().is_healing.send_replace(false);
+    healing::start_nodes(NODES, true, Duration::ZERO).await;
     healing::await_healthy().await;
     Client::new(1, Rng::new(1, "client")).run(30, Instant::now()).await;
     let before = held_partitions();
@@ -88,7 +88,7 @@ pub(super) async fn cancel_after_first_move() {
     let epoch = state.last_change().expect("the second partition has not moved");
     propose(&rng, Command::ControlMoves(MoveControl::Cancel(epoch))).await;
     sim().changes.set(2);
-    sim().spawn_outside(healing::heal(None));
+    sim().is_healing.send_replace(true);
     sim().converge().await;
     assert_eq!(held_partitions(), before, "the change is not undone");
     Client::new(2, Rng::new(1, "reader")).read_all().await;

@@ -48,7 +48,9 @@ struct Link {
 pub(super) struct Network {
     links: RefCell<BTreeMap<(NodeId, NodeId, Class), Rc<Link>>>,
     cut: watch::Sender<BTreeSet<(NodeId, NodeId)>>,
-    rng: Rng,
+    pub(super) rng: Rng,
+    /// The chance that a call between routers is lost on a healthy link, and likewise its response.
+    pub(super) lost_percent: Cell<u64>,
     /// Factor by which delays are multiplied.
     slowness: Cell<u32>,
 }
@@ -59,6 +61,7 @@ impl Network {
             links: RefCell::default(),
             cut: watch::Sender::new(BTreeSet::new()),
             rng,
+            lost_percent: Cell::new(2),
             slowness: Cell::new(1),
         }
     }
@@ -141,7 +144,7 @@ impl Network {
     }
 }
 
-async fn wait_while_cut(from: NodeId, to: NodeId) {
+pub(super) async fn wait_while_cut(from: NodeId, to: NodeId) {
     let mut cut = sim().network.cut.subscribe();
     // The sender lives as long as the simulation, so this can't fail.
     let _ = cut.wait_for(|cut| !cut.contains(&(from, to))).await;

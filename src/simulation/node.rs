@@ -1,26 +1,37 @@
-//! A simulated node. It consists of a disk and a storage engine and, while it is running, the production log, store and
-//! replicas.
+//! A simulated machine: a disk, a storage engine and a clock. While it is running, it has a process with the production
+//! parts of a node, from the log up to the router and the loops that open, move and heal replicas.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use futures_util::future::BoxFuture;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::disk::{Disk, Image};
 use super::engine::SimEngine;
 use super::network::SimulatedCarrier;
 use super::observed_machine::ObservedMachine;
+use super::peers::SimulatedPeers;
 use super::trace::Event;
-use super::{reconcile, replicas, sim};
-use crate::raft::{self, Class, Group, Machine, Route, Store};
+use super::{CLUSTER_ID, PARTITIONS, REPLICAS, sim};
+use crate::error::Result;
+use crate::meta::Setting;
+use crate::node::disk_space::{self, Volume};
+use crate::node::identity::Identity;
+use crate::node::maintenance::CHECK_INTERVAL;
+use crate::node::membership::local_member::LocalMember;
+use crate::node::memory::Memory;
+use crate::node::reconcile::Hooks;
+use crate::node::replica_set::Foundation;
+use crate::node::{
+    BootstrapOptions, ClusterSettings, ClusterStatus, Healer, Reconciler, Replicas, Router, Security, healing,
+};
+use crate::raft::{self, Group, Machine, Store};
 use crate::runtime::InjectedBug;
 use crate::types::{GroupId, LogKey, NodeId};
-use crate::{kv, meta, storage, wal};
+use crate::{meta, runtime, storage, wal};
 
 /// The setting `storage.disk_reserve` of all nodes.
 pub(super) const DISK_RESERVE_BYTES: u64 = 1 << 30;
@@ -32,6 +43,24 @@ pub(super) struct Meta {
     pub(super) state: watch::Receiver<Arc<meta::State>>,
 }
 
+/// The free disk space that a node sees, in bytes. Writes do not change it.
+#[derive(Debug)]
+pub(super) struct FreeSpace(pub(super) parking_lot::Mutex<u64>);
+
+impl Volume for FreeSpace {
+    fn path(&self) -> &Path {
+        Path::new("/node")
+    }
+
+    fn free_bytes(&self) -> Result<u64, String> {
+        Ok(*self.0.lock())
+    }
+
+    fn total_bytes(&self) -> Result<u64, String> {
+        Ok(1 << 40)
+    }
+}
+
 /// The persistent state of a stopped node.
 #[derive(Debug)]
 struct StoppedNode {
@@ -39,16 +68,12 @@ struct StoppedNode {
     engine: SimEngine,
 }
 
-/// State shared by the tasks of a process.
+/// The parts of a running node that receive calls.
 #[derive(Debug, Clone)]
 pub(super) struct Process {
-    pub(super) id: NodeId,
-    pub(super) wal: wal::Wal,
-    pub(super) store: Arc<Store>,
-    metrics: raft::Metrics,
-    pub(super) removal_turns: kv::RemovalTurns,
-    /// Locked while the state of group 0 is being applied to the replicas.
-    pub(super) reconcile_lock: Arc<Mutex<()>>,
+    pub(super) replicas: Arc<Replicas>,
+    pub(super) router: Arc<Router>,
+    pub(super) status: Arc<ClusterStatus>,
 }
 
 #[derive(Debug)]
@@ -56,25 +81,20 @@ pub(super) struct RunningNode {
     pub(super) process: Process,
     disk: Disk,
     engine: SimEngine,
-    pub(super) meta: Option<Meta>,
-    pub(super) groups: BTreeMap<GroupId, Group>,
-    /// The totals of the latest replica of each partition.
-    pub(super) totals: BTreeMap<GroupId, Arc<kv::Totals>>,
 }
 
 /// A node, running or stopped.
 #[derive(Debug)]
-pub(super) struct Node {
+pub(super) struct Host {
     id: NodeId,
     stopped: Option<StoppedNode>,
     pub(super) running: Option<RunningNode>,
     /// Whether the node is a member. Only members are started.
     pub(super) is_member: bool,
     pub(super) zone: &'static str,
-    /// The free disk space that the node reports. Writes do not change it.
-    pub(super) disk_free_bytes: u64,
-    /// The node adds this to the reported size of each replica, because large replicas are too slow to simulate.
-    pub(super) padding_bytes: u64,
+    pub(super) volume: Arc<FreeSpace>,
+    /// The setting `cluster.replace_after` in the configuration, in whole seconds. 0 means off.
+    pub(super) replace_after: Duration,
     starts: u64,
     /// Factor by which fsyncs are slowed down.
     pub(super) slowness: u32,
@@ -85,17 +105,17 @@ pub(super) struct Node {
     pub(super) clock_stopped_until: Option<Instant>,
 }
 
-impl Node {
-    pub(super) fn new(id: NodeId, recovers_prefix: bool) -> Node {
+impl Host {
+    pub(super) fn new(id: NodeId, recovers_prefix: bool) -> Host {
         let stopped = StoppedNode { image: Image::default(), engine: SimEngine::new(recovers_prefix) };
-        Node {
+        Host {
             id,
             stopped: Some(stopped),
             running: None,
             is_member: true,
             zone: "",
-            disk_free_bytes: 1 << 40,
-            padding_bytes: 0,
+            volume: Arc::new(FreeSpace((1 << 40).into())),
+            replace_after: Duration::ZERO,
             starts: 0,
             slowness: 1,
             clock_percent: 100,
@@ -130,12 +150,32 @@ impl Node {
         // Limit each replica to a few dozen remembered requests, so that it forgets some before they are retried.
         store.limit_requests(8 * 1024);
         let metrics = raft::Metrics::register(&registry).unwrap();
-        let reconcile_lock = Arc::default();
-        let (store, removal_turns) = (Arc::new(store), kv::RemovalTurns::default());
-        let process = Process { id: self.id, wal, store, metrics, removal_turns, reconcile_lock };
-        sim().executor.spawn(run(process.clone()).boxed_local());
-        let (groups, totals) = Default::default();
-        self.running = Some(RunningNode { process, disk, engine, meta: None, groups, totals });
+        let foundation =
+            Foundation { wal, store: Arc::new(store), metrics, carrier: Arc::new(SimulatedCarrier) };
+        let space = disk_space::Disk::new(self.volume.clone(), DISK_RESERVE_BYTES);
+        let replicas = Replicas::new(format!("node{}", self.id.0), Memory::default(), space, foundation);
+        let tokens = watch::Sender::default().subscribe();
+        let router =
+            Router::new(replicas.clone(), Arc::new(SimulatedPeers(self.id)), tokens.clone(), &registry)
+                .unwrap();
+        let configured = BootstrapOptions {
+            cluster_name: CLUSTER_ID.into(),
+            replicas: REPLICAS,
+            partitions: PARTITIONS,
+            settings: [(Setting::ReplaceAfter, self.replace_after.as_secs())].into(),
+        };
+        let settings = ClusterSettings::new(replicas.clone(), router.clone(), configured, 1);
+        let status = ClusterStatus::new(
+            replicas.clone(),
+            router.clone(),
+            settings.clone(),
+            Security::default(),
+            tokens,
+        );
+        let healer = Healer::new(replicas.clone(), router.clone(), settings, status.clone());
+        let process = Process { replicas, router, status };
+        sim().executor.spawn(run(self.id, process.clone(), healer).boxed_local());
+        self.running = Some(RunningNode { process, disk, engine });
     }
 
     /// Stops the process immediately.
@@ -145,19 +185,6 @@ impl Node {
         let image = running.disk.crash(power_loss, rng);
         self.stopped = Some(StoppedNode { image, engine: running.engine.crash(rng) });
         Some(running)
-    }
-
-    pub(super) fn receive(
-        &self,
-        route: Route,
-        class: Class,
-        message: bytes::Bytes,
-    ) -> Option<BoxFuture<'static, Result<bytes::Bytes, String>>> {
-        let running = self.running.as_ref()?;
-        if route.group == GroupId::META {
-            return Some(running.meta.as_ref()?.group.receive(route, class, message));
-        }
-        Some(running.groups.get(&route.group)?.receive(route, class, message))
     }
 }
 
@@ -186,65 +213,80 @@ fn fsync(id: NodeId, disk: &Disk) -> wal::Synced {
     })
 }
 
-/// Recovers and opens the replicas of a node, and starts its background tasks.
-async fn run(process: Process) {
-    raft::complete_deletions(&process.store, &process.wal).await.unwrap();
+/// Starts a node as a member of its cluster, and panics if it fails.
+async fn run(number: NodeId, Process { replicas, router, status }: Process, healer: Arc<Healer>) {
+    raft::complete_deletions(&replicas.store, &replicas.wal).await.unwrap();
     let (machine, state) = meta::Machine::new();
-    let key = LogKey { group: GroupId::META, replica: meta::group0_replica(process.id) };
-    let group = process.open(key, machine).await;
-    group.elect_if_alone().await;
-    sim().with_running(process.id, |running| running.meta = Some(Meta { group, state: state.clone() }));
-    let spawn = |task| sim().executor.spawn(task);
-    spawn(replicas::run(process.clone(), state).boxed_local());
-    spawn(reconcile::run(process.clone()).boxed_local());
-    spawn(run_maintenance(process).boxed_local());
+    let key = LogKey { group: GroupId::META, replica: meta::group0_replica(number) };
+    let meta = open_observed(&replicas, key, machine).await.unwrap();
+    replicas.watch_group(&meta, |_, _| true);
+    let identity = Identity {
+        cluster_id: CLUSTER_ID.into(),
+        number,
+        name: replicas.name().into(),
+        disk_id: format!("disk{}", number.0),
+        bootstrapped_alone: false,
+        former_cluster_ids: Vec::new(),
+    };
+    replicas.local_member.send_replace(Some(Arc::new(LocalMember {
+        identity,
+        meta,
+        state,
+        bootstrap: None,
+    })));
+    let hooks = Hooks {
+        on_state: Box::new(|_| {}),
+        open: |replicas, key, machine| Box::pin(open_observed(replicas, key, machine)),
+    };
+    let reconciler = Reconciler::new(replicas.clone(), router, hooks);
+    reconciler.start();
+    runtime::spawn(write_checkpoints(replicas.clone()));
+    runtime::spawn(run_checks(replicas.clone(), status));
+    let mut is_healing = sim().is_healing.subscribe();
+    runtime::spawn(async move {
+        is_healing.wait_for(|is_healing| *is_healing).await.unwrap();
+        healing::run(Arc::downgrade(&healer)).await;
+    });
+    let why = replicas.failed().await;
+    panic!("{number} has failed: {why}");
 }
 
-impl Process {
-    pub(super) async fn open(&self, key: LogKey, machine: impl Machine) -> Group {
-        let (store, log) = (self.store.clone(), self.wal.log(key));
-        sim().invariants.borrow().votes.remembered(key, raft::testing::voted_term(&log));
-        let machine = ObservedMachine::new(key, machine);
-        let opened = Group::open(key, store, log, machine, &self.metrics, Arc::new(SimulatedCarrier)).await;
-        let group = opened.unwrap_or_else(|error| panic!("{} can't open {key}: {error}", self.id));
-        // Keep only a little of the log, so that lagging replicas need snapshots.
-        raft::testing::retain(&group, 1024, 2 * 1024, 8 * 1024);
-        let (sim, id) = (sim(), self.id);
-        sim.record(Event::Opened(key));
-        sim.invariants.borrow_mut().replica_ids.opened(key, id);
-        let watched_group = group.clone();
-        let watch = async move {
-            let why = watched_group.stopped().await;
-            assert!(!super::sim().holds(id, key), "{id}: a replica stopped: {why}");
-        };
-        sim.executor.spawn(watch.boxed_local());
-        group
+/// Opens a replica whose votes, entries and records are checked against the invariants.
+async fn open_observed(replicas: &Replicas, key: LogKey, machine: impl Machine) -> Result<Group> {
+    sim().invariants.borrow().votes.remembered(key, raft::testing::voted_term(&replicas.wal.log(key)));
+    let group = replicas.open_group(key, ObservedMachine::new(key, machine)).await?;
+    // Keep only a little of the log, so that lagging replicas need snapshots.
+    raft::testing::retain(&group, 1024, 2 * 1024, 8 * 1024);
+    sim().record(Event::Opened(key));
+    sim().invariants.borrow_mut().replica_ids.opened(key, sim().executor.current().unwrap());
+    let (watched, store) = (group.clone(), replicas.store.clone());
+    runtime::spawn(async move {
+        let why = watched.stopped().await;
+        // A node would only quarantine such a replica, but nothing here corrupts data.
+        assert!(watched.damage().is_none(), "{key} is corrupted: {why}");
+        while !store.tombstones().unwrap().contains(&key) {
+            sleep(Duration::from_millis(10)).await;
+        }
+        sim().log(format!("{key} is destroyed"));
+        sim().invariants.borrow_mut().replica_ids.destroyed(key);
+    });
+    Ok(group)
+}
+
+/// Writes checkpoints a hundred times as often as an idle node, so that logs are purged during a run.
+async fn write_checkpoints(replicas: Arc<Replicas>) {
+    loop {
+        let pause = sim().disk_rng.ms(500, 3000);
+        sleep(pause).await;
+        replicas.checkpoint().await.unwrap();
+        replicas.store.sweep_retired().unwrap();
     }
 }
 
-/// Periodically writes checkpoints and purges the logs.
-async fn run_maintenance(process: Process) {
+async fn run_checks(replicas: Arc<Replicas>, status: Arc<ClusterStatus>) {
     loop {
-        sleep(sim().disk_rng.ms(500, 3000)).await;
-        let mut groups = Vec::new();
-        let mut meta = None;
-        sim().with_running(process.id, |running| {
-            groups.extend(running.groups.values().cloned());
-            meta.clone_from(&running.meta);
-        });
-        let checkpointed = process.store.checkpoint().unwrap();
-        process.store.sweep_retired().unwrap();
-        for group in groups {
-            if let Some(Some(applied)) = checkpointed.get(&group.key())
-                && group.checkpointed(*applied, false, u64::MAX).await.is_err()
-            {
-                assert!(!sim().holds(process.id, group.key()), "{} can't purge", group.key());
-            }
-        }
-        if let Some(meta) = meta
-            && let Some(Some(applied)) = checkpointed.get(&meta.group.key())
-        {
-            meta.group.checkpointed(*applied, false, u64::MAX).await.unwrap();
-        }
+        sleep(CHECK_INTERVAL).await;
+        replicas.disk.refresh();
+        status.update_problems();
     }
 }

@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use rushkv_client::token::TokenHash;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
-use super::node::Node;
-use super::replicas::change;
+use super::node::Host;
 use super::rng::Rng;
-use super::{INITIAL_NODES, PARTITIONS, REPLICAS, sim};
+use super::{CLUSTER_ID, INITIAL_NODES, PARTITIONS, REPLICAS, sim};
 use crate::access::{Rule, Rules};
 use crate::meta::{
     self, Actor, Answer, AuditEntry, Command, CreateCluster, Join, Member, MemberState, Token, UserChange,
@@ -41,10 +40,10 @@ pub(super) async fn bootstrap_with(nodes: u32, replicas: u32, partitions: u32) {
     }
     let voters = [1, 2, 3].map(|id| meta::group0_replica(NodeId(id)));
     let first = sim().meta(NodeId(1)).expect("the node is not running").group;
-    sim().run_on(NodeId(1), async move { first.initialize(&voters).await.unwrap() }).await.unwrap();
+    sim().run_on(NodeId(1), async move |_| first.initialize(&voters).await.unwrap()).await.unwrap();
     let form = CreateCluster {
-        cluster_id: "simulated".into(),
-        cluster_name: "simulated".into(),
+        cluster_id: CLUSTER_ID.into(),
+        cluster_name: CLUSTER_ID.into(),
         version: meta::FIRST_VERSION,
         replicas,
         partitions,
@@ -87,25 +86,28 @@ pub(super) async fn propose(rng: &Rng, command: Command) -> Answer {
     let entry = AuditEntry::new(1, Actor::named("operator"), &format!("{command:?}"));
     let command = Command::Audited { entry, command: Box::new(command) };
     loop {
-        let members = sim().members();
-        let node = *rng.pick(&members);
-        let answer = sim().run_on(node, {
-            let command = command.clone();
-            async move { change(node, &command, REQUEST_TIMEOUT).await }
-        });
-        // There is no response if the node crashes in the meantime.
-        if let Ok(Ok(answer)) = answer.await {
+        let node = *rng.pick(&sim().members());
+        if let Some(answer) = change(node, &command, REQUEST_TIMEOUT).await {
             return answer;
         }
         sleep(Duration::from_millis(200)).await;
     }
 }
 
+/// Proposes a command to group 0 through the router of a node. Returns `None` if this fails, or if the node crashes.
+pub(super) async fn change(node: NodeId, command: &Command, within: Duration) -> Option<Answer> {
+    let command = command.clone();
+    sim()
+        .run_on(node, async move |process| process.router.change(&command, Instant::now() + within).await)
+        .await?
+        .ok()
+}
+
 async fn join(rng: &Rng, recovers_prefix: bool) {
     let name = format!("node{}", INITIAL_NODES + 1);
     let join = Join {
         address: format!("{name}:8080"),
-        disk_id: "another disk".into(),
+        disk_id: format!("disk{}", INITIAL_NODES + 1),
         name,
         zone: String::new(),
         weight: 1,
@@ -115,7 +117,7 @@ async fn join(rng: &Rng, recovers_prefix: bool) {
         panic!("a join must return a node number");
     };
     sim().log(format!("{id} joins"));
-    sim().nodes.borrow_mut().insert(id, Node::new(id, recovers_prefix));
+    sim().nodes.borrow_mut().insert(id, Host::new(id, recovers_prefix));
     sim().start(id);
 }
 

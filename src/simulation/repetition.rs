@@ -21,7 +21,7 @@ const PAUSE: Duration = Duration::from_secs(3);
 /// had been lost. The retry must not take effect.
 pub(super) async fn restart_all(seed: u64) {
     let rng = Rng::new(seed, "repetition");
-    healing::start_nodes(NODES, rng.chance(50)).await;
+    healing::start_nodes(NODES, rng.chance(50), Duration::ZERO).await;
     let mut client = Client::new(1, Rng::new(seed, "client"));
     let add = Write::new(Bytes::from_static(b"counter"), Action::Add { delta: 1 });
     let add = Request::Write(add);

@@ -6,7 +6,7 @@ use futures_util::future::{join, join_all};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::client::Client;
-use super::replicas::change;
+use super::operator::change;
 use super::rng::Rng;
 use super::{CALLS, CLIENTS, DURATION, faults, healing, sim};
 use crate::meta::{Command, Setting};
@@ -22,8 +22,7 @@ const REPLACE_AFTER: u64 = 1000;
 /// value, even though several nodes propose their own configured values.
 pub(super) async fn change_settings(seed: u64) {
     let rng = Rng::new(seed, "settings");
-    healing::start_nodes(NODES, rng.chance(50)).await;
-    sim().spawn_outside(healing::heal(None));
+    healing::start_nodes(NODES, rng.chance(50), Duration::ZERO).await;
     let end = Instant::now() + DURATION;
     sim().spawn_outside(faults::run(Rng::new(seed, "faults"), end - Duration::from_secs(5)));
     for node in (1..=NODES).map(NodeId) {
@@ -32,7 +31,8 @@ pub(super) async fn change_settings(seed: u64) {
             // A node that is no longer the leader of group 0 may still propose its configured value.
             sleep(delay).await;
             let setting = Setting::ReplaceAfter;
-            let command = Command::ChangeSetting { setting, from: None, to: node.0.into() };
+            let command =
+                Command::ChangeSetting { setting, from: None, to: REPLACE_AFTER + u64::from(node.0) };
             // The command is rejected if the setting already has a value.
             let _ = change(node, &command, REQUEST_TIMEOUT).await;
         });
@@ -60,16 +60,14 @@ pub(super) async fn change_settings(seed: u64) {
     sim().summarize();
 }
 
-/// Changes a setting like `node/settings.rs`: retries the change if the node's state is outdated.
+/// Changes a setting. Retries the change if the node's state is outdated.
 async fn set(rng: &Rng, setting: Setting, to: u64) {
     loop {
         let node = *rng.pick(&sim().members());
         if let Some(meta) = sim().meta(node) {
             let from = meta.state.borrow().setting(setting);
             let command = Command::ChangeSetting { setting, from, to };
-            let answer = sim().run_on(node, async move { change(node, &command, REQUEST_TIMEOUT).await });
-            // There is no response if the node crashes in the meantime.
-            if let Ok(Ok(_)) = answer.await {
+            if change(node, &command, REQUEST_TIMEOUT).await.is_some() {
                 return;
             }
         }

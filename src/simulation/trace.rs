@@ -18,6 +18,8 @@ pub(super) enum Event {
     Sent(Route, Class, u64),
     Delivered(Route, Class, u64),
     Answered(Route, Class, Result<u64, String>),
+    /// One node has called another.
+    Forwarded(NodeId, NodeId),
     /// Pending disk operations became durable.
     Synced(NodeId, usize),
     Opened(LogKey),

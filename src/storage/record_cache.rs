@@ -13,12 +13,14 @@
 use std::fmt;
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
+// A simulation pauses this clock, so that a busy machine can't make its reads slow.
+use tokio::time::Instant;
 
 use super::{Batch, Engine, KeyRange, Kind, Result, Sizes, Trigger, View, Write};
 

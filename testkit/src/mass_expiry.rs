@@ -88,7 +88,7 @@ async fn write(client: &Client, keys: usize, expires: Instant) {
                 Write::put_with(
                     format!("session:{number}"),
                     vec![b'x'; VALUE_BYTES],
-                    rushkv::client::PutOptions { precondition: Precondition::None, ttl: ttl },
+                    rushkv::client::PutOptions { precondition: Precondition::None, ttl },
                 )
             };
             let ops: Vec<Write> = (first..keys.min(first + BATCH_KEYS)).map(put).collect();

@@ -1,7 +1,7 @@
 //! Decides when a member is away, where its replicas move, and when moves start. The functions have no side effects:
 //! the leader of group 0 collects the reports of the members, and proposes the commands that [`decide`] returns.
 //!
-//! Every rule that keeps a cluster from healing itself too early is here, so that the simulation can check them.
+//! Every rule that keeps a cluster from healing itself too early is here, so that tests can check it without a cluster.
 
 mod load;
 
@@ -11,8 +11,6 @@ use std::time::Duration;
 use crate::hint::START_OR_RECOVER;
 use crate::meta::{Command, MemberState, Move, Presence, State};
 use crate::placement::{Candidate, substitute};
-#[cfg(test)]
-use crate::runtime::{InjectedBug, is_injected};
 use crate::types::{GroupId, NodeId, PartitionId, ReplicaId};
 use load::Load;
 
@@ -156,8 +154,6 @@ impl View<'_> {
         let change = |number: NodeId| {
             let from = self.state.presence(number);
             let is_exempt = self.state.is_in_maintenance(number);
-            #[cfg(test)]
-            let is_exempt = is_exempt && !is_injected(InjectedBug::DrainedReplaced);
             let to = match from {
                 Presence::Away | Presence::Lost if self.is_reachable(number) => Presence::Present,
                 Presence::Present | Presence::Drained if !is_exempt && self.is_away(number) => Presence::Away,
@@ -180,14 +176,6 @@ impl View<'_> {
         let others = self.state.members.keys().filter(|member| counts(member)).count();
         let missing = self.reports.iter().filter(|(member, report)| counts(member) && misses(report)).count();
         let is_silent = self.silence(number).is_some_and(|silence| silence >= limit);
-        #[cfg(test)]
-        let missing = if is_injected(InjectedBug::AwayWithoutMajority) { others } else { missing };
-        #[cfg(test)]
-        let is_silent = is_silent || is_injected(InjectedBug::AwayWithoutLeader);
-        #[cfg(test)]
-        if is_injected(InjectedBug::ElectionIgnored) {
-            return is_silent && missing * 2 > others;
-        }
         self.elected >= limit && is_silent && missing * 2 > others
     }
 
@@ -218,12 +206,6 @@ impl View<'_> {
                 && !zone.iter().any(|number| self.is_reachable(*number))
         };
         let missing_max = (members().count() / 5).max(1);
-        #[cfg(test)]
-        let missing_max = if is_injected(InjectedBug::NodeLimitIgnored) { usize::MAX } else { missing_max };
-        #[cfg(test)]
-        if is_injected(InjectedBug::ZoneLimitIgnored) {
-            zones.clear();
-        }
         let obstacle = match zones.iter().find(|(_, zone)| is_gone(zone)) {
             _ if self.replace_after.is_none() => "replace_after is off".to_string(),
             Some((zone, _)) => format!("the whole zone \"{zone}\" can't be reached"),
@@ -255,14 +237,6 @@ impl View<'_> {
         let mut leaders = Leaders::new();
         for (number, report) in self.reports {
             leaders.extend(report.led.iter().map(|(id, copies)| (*id, (*number, copies))));
-        }
-        #[cfg(test)]
-        let no_copies = Copies::default();
-        #[cfg(test)]
-        if is_injected(InjectedBug::MoveWithoutMajority) {
-            for id in self.state.partitions.keys() {
-                leaders.entry(*id).or_insert((self.leader, &no_copies));
-            }
         }
         let mut load = Load::new(self, &leaders);
         let needed = self.state.partitions.iter().filter(|(_, partition)| partition.is_serving);
@@ -431,8 +405,6 @@ impl View<'_> {
     fn lost_node(&self, id: PartitionId, leaders: &Leaders<'_>) -> Option<NodeId> {
         if let Some(Move { to, .. }) = self.state.moves.get(&id) {
             let is_silent = self.silence(*to).is_some_and(|silence| silence >= TARGET_SILENCE_MAX);
-            #[cfg(test)]
-            let is_silent = is_silent && !is_injected(InjectedBug::FailedTargetKept);
             let is_low = |report: &Report| report.disk_free_bytes < report.disk_reserve_bytes;
             let is_complete = leaders.get(&id).is_none_or(|(_, copies)| copies.complete.contains(to));
             let is_full = !is_complete && self.reports.get(to).is_some_and(is_low);
@@ -449,10 +421,6 @@ pub const PAUSED: &str = "all moves are paused; to continue, use rushkvctl moves
 
 /// Returns the number of complete copies of a partition, or 0 if it has no majority.
 fn complete_copies(leaders: &Leaders<'_>, id: PartitionId) -> usize {
-    #[cfg(test)]
-    if is_injected(InjectedBug::CopyCountIgnored) {
-        return 0;
-    }
     leaders.get(&id).map_or(0, |(_, copies)| copies.complete.len())
 }
 

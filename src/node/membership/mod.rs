@@ -1,7 +1,7 @@
 //! This node's membership in its cluster, and the addresses of the other members.
 
 pub(super) mod addresses;
-pub(super) mod local_member;
+pub(crate) mod local_member;
 pub(super) mod standing;
 
 use crate::node::Options;

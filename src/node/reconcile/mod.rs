@@ -6,17 +6,26 @@ pub(crate) mod plan;
 pub(super) mod ranges;
 pub(super) mod replicas;
 
+use crate::error::Result;
 use crate::node::Replicas;
 use crate::node::Router;
+use crate::raft::Group;
+use crate::types::LogKey;
 use crate::{kv, meta};
+use futures_util::future::BoxFuture;
 use std::sync::Arc;
 
-/// Called with each state of group 0, before the node acts on it.
-pub(crate) struct OnState(pub Box<dyn Fn(&meta::State) + Send + Sync>);
+/// The steps that differ between a real node and a simulated one.
+pub(crate) struct Hooks {
+    /// Called with each state of group 0, before the node acts on it.
+    pub on_state: Box<dyn Fn(&meta::State) + Send + Sync>,
+    /// Opens a replica with [`Replicas::open_group`]. The simulation wraps the state machine, to check its invariants.
+    pub open: fn(&Replicas, LogKey, kv::Machine) -> BoxFuture<'_, Result<Group>>,
+}
 
-impl std::fmt::Debug for OnState {
+impl std::fmt::Debug for Hooks {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("OnState")
+        f.write_str("Hooks")
     }
 }
 
@@ -25,18 +34,18 @@ impl std::fmt::Debug for OnState {
 pub struct Reconciler {
     replicas: Arc<Replicas>,
     router: Arc<Router>,
-    on_state: OnState,
+    hooks: Hooks,
     /// Held while the state of group 0 is applied to the replicas.
     pub(crate) state_lock: tokio::sync::Mutex<()>,
     removal_turns: kv::RemovalTurns,
 }
 
 impl Reconciler {
-    pub(crate) fn new(replicas: Arc<Replicas>, router: Arc<Router>, on_state: OnState) -> Arc<Reconciler> {
+    pub(crate) fn new(replicas: Arc<Replicas>, router: Arc<Router>, hooks: Hooks) -> Arc<Reconciler> {
         Arc::new(Reconciler {
             replicas,
             router,
-            on_state,
+            hooks,
             state_lock: Default::default(),
             removal_turns: Default::default(),
         })

@@ -64,6 +64,7 @@ pub(crate) async fn run(reconciler: Weak<Reconciler>) {
         drop(strong);
         let changed = async {
             tokio::select! {
+                biased;
                 _ = states.changed() => {}
                 _ = local_members.changed() => {}
             }
@@ -86,7 +87,7 @@ impl Reconciler {
         if known.is_none_or(|known| addresses_differ(&known, state)) {
             self.replicas.persist_addresses().await?;
         }
-        (self.on_state.0)(state);
+        (self.hooks.on_state)(state);
         let routing = state.routing().map_err(refused)?;
         self.open_excluded(state, me).await?;
         let present = self.replicas.all().into_iter().map(|(id, replica)| (id, replica.group.key().replica));
@@ -121,7 +122,7 @@ impl Reconciler {
         let key = LogKey { group: id.group(), replica };
         let machine = kv::Machine::new(self.replicas.store.engine().recovers_prefix());
         let totals = machine.totals();
-        let group = self.replicas.open_group(key, machine).await?;
+        let group = (self.hooks.open)(&self.replicas, key, machine).await?;
         if let Some(partition) = state.partitions.get(&id)
             && group.damage().is_none()
             && !group.is_initialized().await.map_err(refused)?

@@ -9,7 +9,7 @@ pub(super) mod local;
 mod local_scan;
 mod metadata;
 pub(super) mod metrics;
-pub(super) mod peers;
+pub(crate) mod peers;
 pub(super) mod read_budget;
 pub(super) mod remote;
 pub(super) mod router;

@@ -22,6 +22,8 @@ use crate::meta::TokenIndex;
 use crate::node::Replicas;
 use crate::node::cluster_version::Refusal;
 use crate::node::{Attempt, Consistency, Deadline, Routed, RoutedBatch, WriteBatch};
+#[cfg(test)]
+use crate::runtime::{InjectedBug, is_injected};
 use crate::transport::{Kind, Leader};
 use crate::types::{GroupId, NodeId, PartitionId};
 use crate::{kv, placement};
@@ -127,6 +129,11 @@ impl Router {
                 let written = self.call_leader(group, Kind::Write, deadline, send, &mut last_target).await;
                 match written.flatten() {
                     Err(error) if self.wait_to_reroute(&error, deadline).await => {}
+                    #[cfg(test)]
+                    Err(Error { reason: Reason::OutcomeUnknown, .. })
+                        if attempt.is_none()
+                            && Instant::now() < deadline
+                            && is_injected(InjectedBug::UnknownOutcomeRepeated) => {}
                     result => return result,
                 }
             }

@@ -25,12 +25,16 @@ const HEALING: Scenario = Scenario {
     run: |seed, verbose| simulate(seed, None, verbose, healing::lose_nodes_during_faults(seed)),
 };
 
+fn message_of(panic: &dyn std::any::Any) -> &str {
+    let formatted = panic.downcast_ref::<String>().map(String::as_str);
+    formatted.or(panic.downcast_ref().copied()).unwrap_or("panic without a message")
+}
+
 /// Runs a seed. If it fails, the panic message contains the command to replay it.
 fn run_replayable(scenario: Scenario, seed: u64, verbose: bool) -> Summary {
     let ran = catch_unwind(AssertUnwindSafe(|| (scenario.run)(seed, verbose)));
     ran.unwrap_or_else(|violation| {
-        let text =
-            violation.downcast::<String>().map_or_else(|_| "panic without a message".into(), |text| *text);
+        let text = message_of(&*violation);
         panic!(
             "seed {seed}: {text}\nTo replay it: RUSHKV_SIM_SEED={seed} cargo test --lib \
              simulation::tests::{} -- --nocapture",
@@ -62,21 +66,23 @@ fn healing_seeds() {
 
 fn run_seeds(scenario: Scenario, from: u64, count: u64) {
     let started = Instant::now();
-    let mut sum = (0, 0, 0, 0, 0, 0);
-    for seed in from..from + count {
+    let run = |seed| {
         let summary = run_replayable(scenario, seed, false);
         println!("{seed}: {summary:?}, {:.1} s", started.elapsed().as_secs_f64());
-        sum.0 += summary.operations;
-        sum.1 += summary.faults;
-        sum.2 += summary.steps;
-        sum.3 += summary.leaders;
-        sum.4 += summary.snapshots;
-        sum.5 += summary.compared;
-    }
-    let (operations, faults, steps, leaders, snapshots, compared) = sum;
+        summary
+    };
+    let summaries: Vec<Summary> = (from..from + count).map(run).collect();
+    let sum = |of: fn(&Summary) -> u64| summaries.iter().map(of).sum::<u64>();
+    let (forwarded, pages) = (sum(|it| it.forwarded), sum(|it| it.pages));
+    assert!(forwarded > 0 && pages > 0, "no call was forwarded, or no scan succeeded");
     println!(
-        "{count} seeds in {:.1} s: {operations} operations, {faults} faults, {steps} membership changes, {leaders} \
-         leaders, {snapshots} snapshots, {compared} states compared",
-        started.elapsed().as_secs_f64()
+        "{count} seeds in {:.1} s: {} operations, {forwarded} forwarded calls, {pages} pages of scans, {} faults, \
+         {} leaders, {} snapshots, {} states compared",
+        started.elapsed().as_secs_f64(),
+        sum(|it| it.operations as u64),
+        sum(|it| it.faults),
+        sum(|it| it.leaders as u64),
+        sum(|it| it.snapshots),
+        sum(|it| it.compared)
     );
 }

@@ -3,14 +3,26 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use super::{JOIN_AND_LEAVE, run_seeds};
+use super::{JOIN_AND_LEAVE, message_of, run_seeds};
 use crate::runtime::InjectedBug;
 use crate::simulation::{
-    drain, expiry, healing, healing_limits, healing_rules, moves, repetition, run, settings, simulate,
+    drain, expiry, healing, healing_limits, healing_rules, moves, repetition, routing, run, settings,
+    simulate,
 };
 
 /// An injected bug must be detected within this many seeds.
 const DETECTION_SEEDS_MAX: u64 = 30;
+
+/// The violations that follow if a replica forgets something.
+const BROKEN_CONSENSUS: &[&str] =
+    &["votes:", "log matching", "leader completeness", "safety:", "committed never lost", "linearizability"];
+
+#[test]
+fn calls_are_linearizable_while_leaders_are_isolated() {
+    for seed in 1..=4 {
+        simulate(seed, None, false, routing::isolate_leaders(seed));
+    }
+}
 
 #[test]
 fn more_seeds_from_3() {
@@ -39,16 +51,22 @@ fn runs_are_deterministic() {
     assert_ne!(first.hash, run(8, None, false).hash);
 }
 
-fn assert_detected(bug: InjectedBug) {
-    assert_detected_by(bug, |seed| {
+fn assert_detected(bug: InjectedBug, violations: &[&str]) {
+    assert_detected_by(bug, violations, |seed| {
         run(seed, Some(bug), false);
     });
 }
 
-fn assert_detected_by(bug: InjectedBug, run: impl Fn(u64)) {
+/// The run has to fail with one of these violations. Otherwise, a broken simulation would seem to detect every bug.
+fn assert_detected_by(bug: InjectedBug, violations: &[&str], run: impl Fn(u64)) {
     for seed in 1..=DETECTION_SEEDS_MAX {
-        if catch_unwind(AssertUnwindSafe(|| run(seed))).is_err() {
-            println!("{bug:?} was detected by seed {seed}");
+        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(seed))) {
+            let text = message_of(&*panic);
+            println!("{bug:?} was detected by seed {seed}: {text:.200}");
+            assert!(
+                violations.iter().any(|violation| text.contains(violation)),
+                "expected one of {violations:?}"
+            );
             return;
         }
     }
@@ -57,22 +75,25 @@ fn assert_detected_by(bug: InjectedBug, run: impl Fn(u64)) {
 
 #[test]
 fn detects_responses_before_fsync() {
-    assert_detected(InjectedBug::AnswerBeforeFsync);
+    assert_detected(InjectedBug::AnswerBeforeFsync, BROKEN_CONSENSUS);
 }
 
 #[test]
 fn detects_votes_that_are_not_durable() {
-    assert_detected(InjectedBug::VoteNotDurable);
+    assert_detected(InjectedBug::VoteNotDurable, &["votes:", "election safety"]);
 }
 
 #[test]
 fn detects_unconfirmed_reads() {
-    assert_detected(InjectedBug::UnconfirmedRead);
+    let bug = InjectedBug::UnconfirmedRead;
+    assert_detected_by(bug, &["linearizability"], |seed| {
+        simulate(seed, Some(bug), false, routing::isolate_leaders(seed))
+    });
 }
 
 #[test]
 fn detects_expiry_by_a_wall_clock() {
-    assert_detected(InjectedBug::WallClockExpiry);
+    assert_detected(InjectedBug::WallClockExpiry, &["the lock", "linearizability"]);
 }
 
 #[test]
@@ -84,18 +105,28 @@ fn a_repeated_write_takes_effect_once_although_all_nodes_restart() {
 
 #[test]
 fn detects_removal_by_each_replica() {
-    assert_detected(InjectedBug::LocalRemoval);
+    assert_detected(InjectedBug::LocalRemoval, &["same state"]);
 }
 
 #[test]
 fn detects_forgotten_requests() {
     let bug = InjectedBug::ForgottenRequest;
-    assert_detected_by(bug, |seed| simulate(seed, Some(bug), false, repetition::restart_all(seed)));
+    assert_detected_by(bug, &["taken effect"], |seed| {
+        simulate(seed, Some(bug), false, repetition::restart_all(seed))
+    });
+}
+
+#[test]
+fn detects_a_router_that_repeats_writes_with_unknown_outcomes() {
+    let bug = InjectedBug::UnknownOutcomeRepeated;
+    assert_detected_by(bug, &["linearizability"], |seed| {
+        simulate(seed, Some(bug), false, routing::isolate_leaders(seed))
+    });
 }
 
 #[test]
 fn detects_release_by_version() {
-    assert_detected(InjectedBug::ReleaseByVersion);
+    assert_detected(InjectedBug::ReleaseByVersion, &["the lock"]);
 }
 
 #[test]
@@ -128,22 +159,8 @@ fn a_cluster_heals_itself_until_three_nodes_are_left() {
 }
 
 #[test]
-fn detects_lost_voters_that_stay() {
-    let bug = InjectedBug::LostVotersStay;
-    assert_detected_by(bug, |seed| {
-        simulate(seed, Some(bug), false, healing::lose_nodes(seed));
-    });
-}
-
-#[test]
 fn three_nodes_wait_for_one_that_is_away() {
     simulate(1, None, false, healing::miss_one_of_three());
-}
-
-#[test]
-fn detects_absent_members_that_are_dropped() {
-    let bug = InjectedBug::AbsentMembersDropped;
-    assert_detected_by(bug, |seed| simulate(seed, Some(bug), false, healing::miss_one_of_three()));
 }
 
 #[test]
@@ -152,26 +169,8 @@ fn a_node_is_away_only_if_the_leader_and_a_majority_agree() {
 }
 
 #[test]
-#[should_panic = "although a majority can reach it"]
-fn detects_absence_without_a_majority() {
-    simulate(1, Some(InjectedBug::AwayWithoutMajority), false, healing_limits::cut_links());
-}
-
-#[test]
-#[should_panic = "although the leader can reach it"]
-fn detects_absence_without_the_leader() {
-    simulate(1, Some(InjectedBug::AwayWithoutLeader), false, healing_limits::cut_links());
-}
-
-#[test]
 fn healing_waits_for_a_zone() {
     simulate(1, None, false, healing_limits::lose_zone());
-}
-
-#[test]
-#[should_panic = "although a whole zone is away"]
-fn detects_healing_while_a_zone_is_away() {
-    simulate(1, Some(InjectedBug::ZoneLimitIgnored), false, healing_limits::lose_zone());
 }
 
 #[test]
@@ -180,55 +179,8 @@ fn healing_waits_for_two_of_five_nodes_and_for_a_majority() {
 }
 
 #[test]
-#[should_panic = "although two of five nodes are away"]
-fn detects_healing_while_many_nodes_are_away() {
-    simulate(1, Some(InjectedBug::NodeLimitIgnored), false, healing_limits::lose_majority());
-}
-
-#[test]
-#[should_panic = "moves without a majority"]
-fn detects_moves_without_a_majority() {
-    simulate(1, Some(InjectedBug::MoveWithoutMajority), false, healing_limits::lose_majority());
-}
-
-#[test]
 fn healing_waits_after_an_election_and_avoids_full_and_failed_targets() {
     simulate(1, None, false, healing_rules::lose_target());
-}
-
-#[test]
-#[should_panic = "too soon after an election"]
-fn detects_absence_counted_from_before_an_election() {
-    simulate(1, Some(InjectedBug::ElectionIgnored), false, healing_rules::lose_target());
-}
-
-#[test]
-#[should_panic = "below twice its disk reserve"]
-fn detects_targets_with_too_little_disk_space() {
-    simulate(1, Some(InjectedBug::SingleDiskReserve), false, healing_rules::lose_target());
-}
-
-#[test]
-#[should_panic = "waits for a target that has failed"]
-fn detects_failed_targets_that_are_kept() {
-    simulate(1, Some(InjectedBug::FailedTargetKept), false, healing_rules::lose_target());
-}
-
-#[test]
-fn two_replicas_move_at_a_time_and_the_fewest_copies_come_first() {
-    simulate(1, None, false, healing_rules::share_one_target());
-}
-
-#[test]
-#[should_panic = "more than two replicas at a time"]
-fn detects_too_many_moves_per_node() {
-    simulate(1, Some(InjectedBug::MoveLimitIgnored), false, healing_rules::share_one_target());
-}
-
-#[test]
-#[should_panic = "before one with fewer copies"]
-fn detects_moves_in_the_wrong_order() {
-    simulate(1, Some(InjectedBug::CopyCountIgnored), false, healing_rules::share_one_target());
 }
 
 #[test]
@@ -239,28 +191,10 @@ fn drained_nodes_lead_nothing() {
 }
 
 #[test]
-fn detects_drained_nodes_that_lead() {
-    let bug = InjectedBug::DrainIgnored;
-    assert_detected_by(bug, |seed| simulate(seed, Some(bug), false, drain::maintain(seed)));
-}
-
-#[test]
-#[should_panic = "a replica of the drained"]
-fn detects_drained_nodes_that_are_replaced() {
-    simulate(1, Some(InjectedBug::DrainedReplaced), false, drain::maintain(1));
-}
-
-#[test]
 fn settings_change_while_faults_occur() {
     for seed in 1..=2 {
         simulate(seed, None, false, settings::change_settings(seed));
     }
-}
-
-#[test]
-fn detects_settings_that_are_overwritten() {
-    let bug = InjectedBug::SettingOverwritten;
-    assert_detected_by(bug, |seed| simulate(seed, Some(bug), false, settings::change_settings(seed)));
 }
 
 #[test]
@@ -271,29 +205,11 @@ fn moves_can_be_paused_and_cancelled_while_faults_occur() {
 }
 
 #[test]
-fn detects_moves_that_ignore_a_pause() {
-    let bug = InjectedBug::PauseIgnored;
-    assert_detected_by(bug, |seed| simulate(seed, Some(bug), false, moves::control_moves(seed)));
-}
-
-#[test]
 fn a_cancel_restores_partitions_that_have_moved() {
     simulate(1, None, false, moves::cancel_after_first_move());
 }
 
 #[test]
-#[should_panic = "the change is not undone"]
-fn detects_cancels_that_rebalance() {
-    simulate(1, Some(InjectedBug::CancelRebalances), false, moves::cancel_after_first_move());
-}
-
-#[test]
-#[should_panic = "the change is not undone"]
-fn detects_cancels_that_skip_moved_partitions() {
-    simulate(1, Some(InjectedBug::CancelSkipsMoved), false, moves::cancel_after_first_move());
-}
-
-#[test]
 fn detects_restored_leaders() {
-    assert_detected(InjectedBug::LeaderRestore);
+    assert_detected(InjectedBug::LeaderRestore, BROKEN_CONSENSUS);
 }

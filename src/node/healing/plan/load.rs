@@ -3,8 +3,6 @@
 use std::collections::BTreeMap;
 
 use super::{Leaders, Report, View};
-#[cfg(test)]
-use crate::runtime::{InjectedBug, is_injected};
 use crate::types::NodeId;
 
 /// Maximum number of concurrent moves per node. More of them would slow down its clients.
@@ -74,10 +72,6 @@ impl Load {
 
     /// Returns whether a node can take part in another move of this size.
     pub(super) fn is_free(&self, node: NodeId, bytes: u64) -> bool {
-        #[cfg(test)]
-        if is_injected(InjectedBug::MoveLimitIgnored) {
-            return true;
-        }
         let is_free = |(count, total): &(usize, u64)| {
             *count < MOVES_PER_NODE_MAX || total.saturating_add(bytes) <= SMALL_MOVES_BYTES
         };
@@ -89,11 +83,6 @@ impl Load {
         let incoming = self.incoming_bytes.get(&node).copied().unwrap_or(0);
         report.is_some_and(|report| {
             let needed = report.disk_reserve_bytes.saturating_mul(2).saturating_add(incoming);
-            #[cfg(test)]
-            let needed = match is_injected(InjectedBug::SingleDiskReserve) {
-                true => needed - report.disk_reserve_bytes,
-                false => needed,
-            };
             report.disk_free_bytes >= needed.saturating_add(bytes)
         })
     }

@@ -163,25 +163,25 @@ fn moves(decision: &Decision) -> Vec<(PartitionId, NodeId, NodeId)> {
 
 #[test]
 fn a_node_is_away_if_the_leader_and_a_majority_miss_it_for_long_enough() {
-    let mut model = Model::new(&[""; 5]);
-    let away = [set(3, Presence::Present, Presence::Away)];
-    model.fail(&[3]);
-    assert_eq!(model.decide().commands, away);
-    assert!(model.decide_with(&model.reports(), None).commands.is_empty(), "replace_after is off");
-    model.elected = LIMIT - Duration::from_secs(1);
-    assert!(model.decide().commands.is_empty(), "the leader counts from its election");
-    model.elected = LIMIT;
-    // Returns the decision if only the nodes from `first` on are connected to node 3.
-    let missed_below = |first: u32| {
+    let (all, short) = (&[1, 2, 4, 5][..], LIMIT - Duration::from_secs(1));
+    for (case, missed_by, silence, elected, replace_after, is_away) in [
+        ("all miss it", all, LIMIT, LIMIT, Some(LIMIT), true),
+        ("the leader and a majority miss it", &[1, 2, 4], LIMIT, LIMIT, Some(LIMIT), true),
+        ("only half miss it", &[1, 2], LIMIT, LIMIT, Some(LIMIT), false),
+        ("only the leader misses it", &[1], LIMIT, LIMIT, Some(LIMIT), false),
+        ("the leader reaches it", &[2, 4, 5], LIMIT, LIMIT, Some(LIMIT), false),
+        ("it has failed recently", all, short, LIMIT, Some(LIMIT), false),
+        ("the leader counts from its election", all, LIMIT, short, Some(LIMIT), false),
+        ("replace_after is off", all, LIMIT, LIMIT, None, false),
+    ] {
+        let model = Model { elected, down: [(n(3), silence)].into(), ..Model::new(&[""; 5]) };
         let mut reports = model.reports();
-        reports.iter_mut().filter(|(number, _)| number.0 >= first).for_each(|(_, it)| it.unreachable.clear());
-        model.decide_with(&reports, Some(LIMIT)).commands
-    };
-    assert_eq!(missed_below(5), away);
-    assert_eq!(missed_below(4), []);
-    assert_eq!(missed_below(2), []);
-    model.down.insert(n(3), LIMIT - Duration::from_secs(1));
-    assert!(model.decide().commands.is_empty());
+        for (number, report) in &mut reports {
+            report.unreachable.retain(|_, _| missed_by.contains(&number.0));
+        }
+        let expected = Vec::from_iter(is_away.then(|| set(3, Presence::Present, Presence::Away)));
+        assert_eq!(model.decide_with(&reports, replace_after).commands, expected, "{case}");
+    }
 }
 
 #[test]
