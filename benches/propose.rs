@@ -9,10 +9,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
+use rushkv::cluster::options::{BootstrapOptions, Options, Security};
 use rushkv::kv::Write;
 use rushkv::meta::Settings;
-use rushkv::node::memory::Memory;
-use rushkv::node::{BootstrapOptions, Node, Options, Security};
+use rushkv::node::Node;
+use rushkv::replicas::memory::Memory;
 use rushkv::storage::Kind;
 
 const KEYS: u64 = 100_000;

@@ -5,7 +5,8 @@
 
 use rushkv_tools::cli;
 
-use crate::{config, daemon, kv, meta, node, raft, service, transport, wal};
+use crate::cluster::membership;
+use crate::{api, config, daemon, kv, meta, raft, transport, wal};
 
 /// A fuzz target.
 #[derive(Debug, Clone, Copy)]
@@ -32,8 +33,8 @@ pub const TARGETS: [Target; 18] = targets! {
     "kv_record": kv::fuzzing::record, kv::fuzzing::record_seeds;
     "meta_history": meta::fuzzing::history, meta::fuzzing::history_seeds;
     "meta_state": meta::fuzzing::state, meta::fuzzing::state_seeds;
-    "forming": node::fuzzing::forming, node::fuzzing::bootstrap_seeds;
-    "request": service::fuzzing::run, service::fuzzing::seeds;
+    "forming": membership::fuzzing::forming, membership::fuzzing::bootstrap_seeds;
+    "request": api::fuzzing::run, api::fuzzing::seeds;
     "frame": transport::fuzzing::frame, transport::fuzzing::frame_seeds;
     "leader": transport::fuzzing::leader, transport::fuzzing::leader_seeds;
     "config_text": config::fuzzing::text, config::fuzzing::text_seeds;

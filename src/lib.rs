@@ -30,14 +30,26 @@ pub mod transport;
 pub mod kv;
 pub mod meta;
 
+// The parts of a node, and what builds them.
+pub mod request;
+
+pub mod replicas;
+
+pub mod router;
+
+pub mod cluster;
+
+pub mod compaction;
+pub mod integrity;
+
 pub mod node;
 #[cfg(test)]
 mod simulation;
 
 // The configuration, the servers and the daemon process.
+pub mod api;
 pub mod config;
 pub mod daemon;
-pub mod service;
 
 #[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]

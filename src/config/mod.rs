@@ -26,15 +26,15 @@ use std::path::{Path, PathBuf};
 
 use rushkv_client::address::{self, HostPort};
 
-pub use keys::Config;
-pub use print::print;
-pub use problem::{Origin, Problem};
-pub use reload::{Change, changes};
-
 use crate::tls;
 use keys::{KEYS, Key};
 use layers::{Entry, Layers};
 use value::{RawValue, Value, ValueError, accept};
+
+pub use keys::Config;
+pub use print::print;
+pub use problem::{Origin, Problem};
+pub use reload::{Change, changes};
 
 /// The default configuration file. It is read if it exists, unless `--config` or a legacy flag is set.
 pub const ETC_FILE: &str = "/etc/rushkv/rushkv.toml";
@@ -287,7 +287,7 @@ impl Sources {
             env: std::env::vars_os().collect(),
             flags,
             host_name: rustix::system::uname().nodename().to_string_lossy().into_owned(),
-            memory_limit: crate::node::memory::limit(),
+            memory_limit: crate::replicas::memory::limit(),
         }
     }
 }

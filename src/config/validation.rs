@@ -6,8 +6,9 @@ use super::keys::{self, Config, Kind};
 use super::layers::{Entry, Layers};
 use super::problem::{Origin, Problem};
 use super::value::{self, RawValue, Value, accept};
+use crate::cluster::options::{BootstrapOptions, Options, Security};
 use crate::meta::{Setting, Settings};
-use crate::node;
+use crate::replicas::memory::Memory;
 
 /// Recommended minimum for the disk reserve, in bytes. Writes can't use up this much space between two checks of the
 /// free space.
@@ -19,9 +20,9 @@ pub const METRICS_PORT_OFFSET: u16 = 1100;
 
 impl Config {
     /// Builds the node's options. `bound_port` is the port that `addr` was bound to.
-    pub fn node_options(&self, bound_port: u16) -> node::Options {
+    pub fn node_options(&self, bound_port: u16) -> Options {
         let own = HostPort { host: self.addr.host.clone(), port: bound_port };
-        node::Options {
+        Options {
             name: self.node_id.clone(),
             advertise_addr: self.advertise_addr.as_ref().unwrap_or(&own).to_string(),
             peers: self.peers.iter().map(HostPort::to_string).collect(),
@@ -29,8 +30,8 @@ impl Config {
             zone: self.zone.clone(),
             weight: self.weight,
             engine: self.engine,
-            memory: node::memory::Memory::of(self.memory_bytes),
-            bootstrap: node::BootstrapOptions {
+            memory: Memory::of(self.memory_bytes),
+            bootstrap: BootstrapOptions {
                 cluster_name: self.cluster_name.clone(),
                 replicas: self.replicas,
                 partitions: self.partitions,
@@ -41,7 +42,7 @@ impl Config {
                 ]),
             },
             disk_reserve_bytes: self.disk_reserve_bytes,
-            security: node::Security::default(),
+            security: Security::default(),
             is_newly_secured: false,
         }
     }

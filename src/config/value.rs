@@ -5,14 +5,14 @@ use std::path::PathBuf;
 
 use rushkv_client::address::{self, HostPort, PORT_DEFAULT};
 use rushkv_client::units;
-pub use rushkv_client::units::show_size as show_bytes;
 
 use super::keys::Kind;
 use super::problem::suggest;
 use crate::limits::NAME_BYTES_MAX;
-use crate::node::memory::{Amount, TOTAL_BYTES_MIN};
+use crate::replicas::memory::{Amount, TOTAL_BYTES_MIN};
 use crate::storage;
 use crate::tls::Transition;
+pub use rushkv_client::units::show_size as show_bytes;
 
 /// A value as written in its source, before validation.
 #[derive(Debug, Clone, PartialEq, Eq)]

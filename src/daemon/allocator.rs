@@ -3,7 +3,7 @@
 use std::io;
 
 use super::process;
-use crate::node::memory::AUTO_BYTES_MAX;
+use crate::replicas::memory::AUTO_BYTES_MAX;
 
 /// jemalloc reads additional settings from this environment variable, but only when the program starts.
 const VARIABLE: &str = "_RJEM_MALLOC_CONF";

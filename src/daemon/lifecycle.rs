@@ -17,12 +17,12 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tracing::{error, info, warn};
 
-use super::hang_detector;
-use super::hang_detector::Heartbeat;
+use super::hang_detector::{self, Heartbeat};
 use super::process::{Request, Requests};
 use super::systemd::{Notifier, State, feed_watchdog};
 use crate::error::Result;
-use crate::node::{Deadline, Problem};
+use crate::replicas::problem::Problem;
+use crate::request::Deadline;
 use crate::storage;
 
 /// The node operations that the lifecycle needs. They are documented at [`crate::node::Node`].

@@ -3,7 +3,7 @@
 //! [`run`] parses the arguments, loads the configuration, starts logging, binds the ports, and opens the node.
 //! [`lifecycle`] then runs the node and its servers until a signal arrives. This module only turns a node into a
 //! process and keeps the service manager informed. See [`crate::config`] for the configuration, [`crate::node`] for the
-//! node and [`crate::service`] for its API.
+//! node and [`crate::api`] for its API.
 
 mod admin_socket;
 mod allocator;
@@ -29,9 +29,11 @@ use std::time::Duration;
 
 use tracing::{Level, error, info, warn};
 
-use crate::config::{self, Config, LoadedConfig, Problem, Sources, keys::Reload};
-use crate::node::{self, Node, Security};
-use crate::service::server::grpc;
+use crate::api::server::grpc;
+use crate::cluster::options::{Options, Security};
+use crate::config::keys::Reload;
+use crate::config::{self, Config, LoadedConfig, Problem, Sources};
+use crate::node::Node;
 use crate::{dev_build, disk, error, limits, metrics};
 use admin_socket::AdminSocket;
 use args::Args;
@@ -241,7 +243,7 @@ async fn serve(
         Err(error) => return failed(format!("can't register metrics: {error}")),
     };
     let is_newly_secured = security::is_newly_secured(&config, &security);
-    let options = node::Options { security: security.clone(), is_newly_secured, ..config.node_options(port) };
+    let options = Options { security: security.clone(), is_newly_secured, ..config.node_options(port) };
     let grpc_ports = 1 + usize::from(config.plaintext_addr.is_some());
     let grpc_options = grpc::Options {
         connections_max,

@@ -10,7 +10,7 @@ use tracing::Level;
 
 use super::args::Recover;
 use super::{EXIT_FAILED, exit_code, logging, runtime};
-use crate::node::recovery::{Plan, apply, inspect, plan};
+use crate::cluster::recovery::{Plan, apply, inspect, plan};
 
 pub const HELP: &str = "\
 Use this only if the disks are permanently lost. If enough nodes can return to form a majority,

@@ -10,9 +10,10 @@ use std::path::{Path, PathBuf};
 
 use tracing::{info, warn};
 
+use crate::cluster::options::Security;
 use crate::config::{Config, LoadedConfig};
 use crate::disk;
-use crate::node::{Security, has_cluster};
+use crate::node::has_cluster;
 use crate::tls::{Tls, Transition};
 
 /// A file in the data directory that marks a node as having required TLS. Such a node must not silently become open if

@@ -11,11 +11,13 @@ use tracing::info;
 use super::admin_socket::AdminSocket;
 use super::lifecycle::{ManagedNode, Servers, Stop, stopped};
 use super::listeners::Port;
+use crate::api::server::{grpc, http};
 use crate::error::Result;
 use crate::limits;
 use crate::metrics::Grpc;
-use crate::node::{Deadline, Node, Problem};
-use crate::service::server::{grpc, http};
+use crate::node::Node;
+use crate::replicas::problem::Problem;
+use crate::request::Deadline;
 
 /// Time for in-flight requests to finish when the servers stop. It equals the default deadline of a request.
 pub const DRAIN: Duration = limits::CALL_DEADLINE_DEFAULT;

@@ -1,7 +1,7 @@
 //! Tracks absent members and moves their replicas to other members.
 //!
 //! A move replaces one member of a partition's group with another, so the numbers of replicas and voters stay the same.
-//! `node/healing/plan.rs` decides when a member counts as absent, and which moves start.
+//! `cluster/healing/plan.rs` decides when a member counts as absent, and which moves start.
 
 use std::fmt;
 

@@ -1,5 +1,5 @@
 //! The cluster version, which determines the commands and formats that may be used. Every member must support it, so
-//! that nodes can be upgraded one by one. `node/cluster_version.rs` decides when to raise the version, which is never
+//! that nodes can be upgraded one by one. `router/cluster_version.rs` decides when to raise the version, which is never
 //! lowered.
 
 use std::collections::BTreeMap;

@@ -38,7 +38,7 @@ pub(super) struct Caller {
 }
 
 /// Limits the memory that a node's replicas use to remember requests. Each replica gets an equal share.
-/// `src/node/memory.rs` sets the limit.
+/// `src/replicas/memory.rs` sets the limit.
 #[derive(Debug)]
 pub struct RequestMemory(AtomicUsize);
 

@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 use prometheus::proto::{MetricFamily, MetricType};
 
 use super::GENERATED;
-use crate::{metrics, node};
+use crate::metrics;
 
 const ABOUT: &str = "\
 # Metrics
@@ -94,6 +94,20 @@ fn all() -> Vec<MetricFamily> {
     let grpc = metrics::Grpc::register(&registry).unwrap();
     grpc.call("/rushkv.v1.Kv/Put").answered(tonic::Code::Ok);
     grpc.connection_refused("limit");
-    node::metrics::register_all(&registry);
+    register_all(&registry);
     registry.gather()
+}
+
+/// Registers all metrics of a node, each with at least one series. This makes it possible to list them in
+/// `docs/reference/metrics.md`.
+fn register_all(registry: &prometheus::Registry) {
+    crate::transport::Metrics::register(registry).unwrap().create_series();
+    crate::raft::Metrics::register(registry).unwrap();
+    crate::wal::Metrics::register(registry).unwrap();
+    crate::replicas::checkpoints::register(registry).unwrap();
+    crate::compaction::register(registry).unwrap();
+    crate::cluster::gauges::Gauges::register(registry).unwrap().info.with_label_values(&["", "", ""]);
+    crate::integrity::consistency_check::Metrics::register(registry).unwrap();
+    crate::integrity::scrub::Metrics::register(registry).unwrap();
+    crate::router::metrics::Metrics::register(registry).unwrap();
 }

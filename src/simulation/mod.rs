@@ -11,30 +11,10 @@
 //! every message, apply, acknowledgement ──▶ invariants          requests and responses ──▶ history
 //! ```
 
-mod client;
-mod disk;
-mod drain;
-mod engine;
-mod executor;
-mod expiry;
-mod faults;
-mod healing;
-mod healing_limits;
-mod healing_rules;
 mod invariants;
-mod locks;
-mod moves;
-mod network;
-mod node;
-mod observed_machine;
-mod operator;
-mod peers;
-mod repetition;
-mod rng;
-mod routing;
-mod settings;
+mod scenarios;
 mod tests;
-mod trace;
+mod world;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -47,18 +27,20 @@ use futures_util::future::{BoxFuture, LocalBoxFuture, join, join_all};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::history::Operation;
-use crate::raft::{Class, Group, Inbox as _, Role, Route, Space};
-use crate::runtime::InjectedBug;
+use crate::history::{self, Operation};
+use crate::kv;
+use crate::raft::{self, Class, Group, Inbox as _, Role, Route, Space};
+use crate::runtime::{self, InjectedBug};
 use crate::types::{GroupId, LogKey, NodeId, PartitionId};
-use crate::{history, kv, raft, runtime};
-use client::Client;
-use executor::Executor;
 use invariants::Invariants;
-use network::Network;
-use node::{Host, Meta, Process};
-use rng::Rng;
-use trace::{Event, Trace, hash_of};
+use scenarios::{healing, locks};
+use world::client::{self, Client};
+use world::executor::Executor;
+use world::host::{Host, Meta, Process};
+use world::network::Network;
+use world::rng::Rng;
+use world::trace::{Event, Trace, hash_of};
+use world::{faults, operator};
 
 const CLUSTER_ID: &str = "simulated";
 const INITIAL_NODES: u32 = 4;
@@ -157,7 +139,7 @@ enum CrashTrigger {
 
 /// The result of a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Summary {
+pub struct Summary {
     hash: u64,
     events: u64,
     operations: usize,

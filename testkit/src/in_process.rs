@@ -5,11 +5,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use rushkv::api::server::{grpc, http};
+use rushkv::cluster::options::{BootstrapOptions, Options, Security};
 use rushkv::meta::Settings;
 use rushkv::metrics::{self, Metrics};
-use rushkv::node::memory::Memory;
-use rushkv::node::{BootstrapOptions, Node, Options, Security};
-use rushkv::service::server::{grpc, http};
+use rushkv::node::Node;
+use rushkv::replicas::memory::Memory;
 use rushkv::storage;
 use tokio::net::TcpListener;
 use tokio::sync::watch;

@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use rushkv::meta::TokenError;
-use rushkv::node::unix_ms;
 use rushkv::proto::original::rush_kv_client::RushKvClient;
 use rushkv::proto::original::{
     ClusterInfoRequest, DeleteRequest, GetRequest, JoinRequest, LeaveRequest, PutRequest,
@@ -12,12 +11,14 @@ use rushkv::proto::original::{
 use rushkv::proto::v1;
 use rushkv::proto::v1::cluster_client::ClusterClient;
 use rushkv::proto::v1::users_client::UsersClient;
+use rushkv::runtime::unix_ms;
 use rushkv_client::token::Token;
 use rushkv_testkit::in_process::{ENGINES, TestNode};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
-use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
+use tonic_health::pb::health_client::HealthClient;
 
 async fn http_get(node: &TestNode, path: &str) -> String {
     let mut stream = TcpStream::connect(node.http).await.unwrap();

@@ -8,12 +8,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rushkv::access::Rules;
+use rushkv::cluster::options::{BootstrapOptions, Options, Security};
 use rushkv::error::Reason;
 use rushkv::kv::Write;
 use rushkv::limits::MESSAGE_BYTES_MAX;
 use rushkv::meta::{Settings, Token, UserChange};
-use rushkv::node::memory::Memory;
-use rushkv::node::{BootstrapOptions, Consistency, Node, Options, ScanQuery, Security, unix_ms};
+use rushkv::node::Node;
+use rushkv::replicas::memory::Memory;
+use rushkv::request::{Consistency, ScanQuery};
+use rushkv::runtime::unix_ms;
 use rushkv::storage::{self, Batch, Kind, Order};
 use rushkv_client::token::TokenHash;
 use tokio::time::Instant;

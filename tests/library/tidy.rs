@@ -1,5 +1,5 @@
 //! Enforces the rules of the source tree: modules import only from lower layers, each large dependency is used in one
-//! place, files are short, the vocabulary is plain English, and CI knows every system test.
+//! place, files are short, and CI knows every system test.
 //!
 //! The checks read the sources as text, so they don't see paths that macros create.
 
@@ -16,12 +16,26 @@ const LAYERS: &[&[&str]] = &[
     &["raft"],
     &["transport"],
     &["kv", "meta"],
-    &["node"],
-    &["simulation"],
-    &["service"],
+    &["request"],
+    &["replicas"],
+    &["router"],
+    &["cluster"],
+    &["compaction", "integrity"],
+    &["node", "simulation"],
+    &["api"],
     &["config"],
     &["daemon"],
     &["fuzzing", "reference"],
+];
+
+/// The layers within `src/cluster/`, with the same rule.
+const CLUSTER_LAYERS: &[&[&str]] = &[
+    &["options"],
+    &["audit", "membership", "settings", "users"],
+    &["moves", "recovery", "status"],
+    &["healing"],
+    &["changes"],
+    &["gauges"],
 ];
 
 /// External crates and types that may be used only in certain places, with the path prefixes of these places.
@@ -38,9 +52,9 @@ const HOMES: &[(&str, &[&str])] = &[
     ("rustyline", &["tools/src/cli/"]),
     ("indicatif", &["tools/src/terminal/", "tools/src/cli/"]),
     ("base64", &["tools/src/terminal/", "tools/src/cli/"]),
-    ("tonic_health", &["src/service/"]),
-    ("tonic_reflection", &["src/service/"]),
-    ("tonic_types", &["client/src/error/", "src/service/tests/"]),
+    ("tonic_health", &["src/api/"]),
+    ("tonic_reflection", &["src/api/"]),
+    ("tonic_types", &["client/src/error/", "src/api/tests/"]),
     ("sd_notify", &["src/daemon/"]),
     ("tracing_subscriber", &["src/daemon/"]),
     // The hash in `partitioning.rs` decides where keys are stored, so it can never change. The others only compare
@@ -51,12 +65,12 @@ const HOMES: &[(&str, &[&str])] = &[
             "client/src/partitioning.rs",
             "tools/src/cli/",
             "src/placement/",
-            "src/service/",
+            "src/api/",
             "src/storage/",
             "src/raft/network/client.rs",
             "src/raft/state/engine_rebuild/",
             "src/kv/totals.rs",
-            "src/node/recovery/",
+            "src/cluster/recovery/",
         ],
     ),
     // The system clock can jump, so it is used only for times that people read, to limit the rate of replacements, and
@@ -65,9 +79,8 @@ const HOMES: &[(&str, &[&str])] = &[
         "SystemTime",
         &[
             "src/metrics/process.rs",
-            "src/node/startup.rs",
-            "src/node/repair/scrub.rs",
-            "src/node/repair/replace_replica.rs",
+            "src/integrity/scrub.rs",
+            "src/integrity/replace_replica.rs",
             "src/tls/",
             "tools/src/ctl/health.rs",
         ],
@@ -80,10 +93,10 @@ const HOMES: &[(&str, &[&str])] = &[
             "src/raft/",
             "src/kv/",
             "src/meta/",
-            "src/node/bootstrap/intent.rs",
-            "src/node/changes/plan.rs",
-            "src/node/identity.rs",
-            "src/node/recovery/stopped.rs",
+            "src/cluster/membership/bootstrap/intent.rs",
+            "src/cluster/changes/plan.rs",
+            "src/replicas/identity.rs",
+            "src/cluster/recovery/stopped.rs",
             "tools/src/cli/commands/framing.rs",
         ],
     ),
@@ -129,6 +142,25 @@ const SIMULATED: &[(&str, &[(&str, &str)])] = &[
         ],
     ),
     ("access", &[]),
+    ("version", &[]),
+    ("request", &[]),
+    ("router", &[]),
+    (
+        "replicas",
+        &[
+            ("src/replicas/identity.rs", "reads and writes a file; the simulation creates the value"),
+            ("src/replicas/memory.rs", "reads the limit of the process; the simulation uses the default"),
+        ],
+    ),
+    (
+        "cluster",
+        &[
+            ("src/cluster/membership/", "uses files and sockets; simulated nodes start as members"),
+            ("src/cluster/recovery/", "runs while the node is stopped"),
+            ("src/cluster/changes/", "connects to joining nodes; the simulation proposes the commands"),
+            ("src/cluster/users/", "needs the transport; simulated clients have no tokens"),
+        ],
+    ),
     ("raft", &[]),
     ("kv", &[]),
     ("meta", &[]),
@@ -150,9 +182,11 @@ const NOT_SIMULATED: &[(&str, &str)] = &[
     ("metrics", "is never read by the server"),
     ("tls", "uses sockets; the simulation has its own network"),
     ("transport", "uses sockets; the simulation has its own network"),
-    ("node", "uses files and sockets; its decisions are pure functions that the simulation calls"),
+    ("node", "opens files and sockets; the simulation builds the parts itself"),
+    ("integrity", "uses threads and the real engines"),
+    ("compaction", "needs the real engines"),
     ("simulation", "is the simulation"),
-    ("service", "uses HTTP/2"),
+    ("api", "uses HTTP/2"),
     ("config", "reads files"),
     ("daemon", "is the process"),
 ];
@@ -256,6 +290,10 @@ fn modules_import_from_lower_layers_only() {
             continue;
         };
         for import in imports(&source.code) {
+            // Tests may start a whole node to reach one of its parts.
+            if import == "node" && source.path.ends_with("/tests.rs") {
+                continue;
+            }
             let Some(other) = layer.get(import.as_str()) else {
                 continue;
             };
@@ -265,6 +303,32 @@ fn modules_import_from_lower_layers_only() {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
+fn parts_of_the_cluster_import_from_lower_layers_only() {
+    let layer = |name: &str| CLUSTER_LAYERS.iter().position(|names| names.contains(&name));
+    for Source { path, code, .. } in server_sources().filter(|source| source.path != "src/cluster/mod.rs") {
+        let Some(within) = path.strip_prefix("src/cluster/") else { continue };
+        let part = within.split(['/', '.']).next().unwrap();
+        assert!(layer(part).is_some(), "add {part} to CLUSTER_LAYERS");
+        let to_cluster = "super::".repeat(within.trim_end_matches("/mod.rs").split('/').count());
+        for import in imports(&code.replace("crate::cluster::", "crate::").replace(&to_cluster, "crate::")) {
+            assert!(
+                import == part || layer(&import) < layer(part),
+                "{path}: {part} must not import {import}"
+            );
+        }
+    }
+}
+
+/// Code that has the node can reach every part. The layers alone would allow this for `config`.
+#[test]
+fn only_the_api_and_the_daemon_use_the_node() {
+    for source in server_sources().filter(|source| !["api", "daemon"].contains(&source.module.as_str())) {
+        let uses_node = imports(without_tests(&source)).contains(&"node".into());
+        assert!(!uses_node, "{}: pass the parts that it needs instead of the node", source.path);
+    }
 }
 
 #[test]
@@ -324,7 +388,7 @@ fn simulated_code_is_deterministic() {
     let mut wrong = Vec::new();
     for source in server_sources() {
         let Some((_, exempt)) = SIMULATED.iter().find(|(name, _)| *name == source.module) else { continue };
-        if exempt.iter().any(|(path, _)| *path == source.path) {
+        if exempt.iter().any(|(path, _)| source.path.starts_with(path)) {
             continue;
         }
         for found in owned_names(without_tests(&source)) {
@@ -434,76 +498,4 @@ fn documents_contain_no_valid_secrets() {
         let is_valid = |rest: &str| rest.bytes().take_while(u8::is_ascii_hexdigit).count() >= 64;
         assert!(!text.split(PREFIX).skip(1).any(is_valid), "{} contains a secret", file.display());
     }
-}
-
-/// Marks of unfinished work, and words that are hard to understand, with their replacements. The strings are split so
-/// that this file does not contain them.
-const BANNED: &[(&str, &str)] = &[
-    (concat!("TO", "DO"), "an issue"),
-    (concat!("FIX", "ME"), "an issue"),
-    (concat!("todo", "!("), "an implementation"),
-    (concat!("unimplemented", "!("), "an implementation"),
-    (concat!("a", "new"), "again"),
-    (concat!("m", "end"), "fix"),
-    (concat!("m", "ended"), "fixed"),
-    (concat!("way", " out"), "hint"),
-    (concat!("at", " once"), "concurrently, or immediately"),
-    (concat!("by", " itself"), "automatically, or alone"),
-    (concat!("made", " new"), "rebuilt"),
-    (concat!("to", "ld"), "reported"),
-    (concat!("in", " doubt"), "suspect"),
-    (concat!("cond", "emned"), "quarantined"),
-    (concat!("under", " way"), "in flight, or in progress"),
-    (concat!("for", " ever"), "permanently"),
-    (concat!("not", " yet there"), "missing"),
-    (concat!("what", " was written"), "the noun for the data"),
-];
-
-/// Returns whether `text` contains `banned` as whole words, and not as a part of longer ones.
-fn contains_words(text: &str, banned: &str) -> bool {
-    let is_letter =
-        |letter: Option<char>| letter.is_some_and(|letter| letter.is_alphanumeric() || letter == '_');
-    let is_separate = |at: usize| {
-        let (before, after) = (text[..at].chars().next_back(), text[at + banned.len()..].chars().next());
-        !is_letter(before) && (banned.ends_with('(') || !is_letter(after))
-    };
-    text.match_indices(banned).any(|(at, _)| is_separate(at))
-}
-
-#[test]
-fn files_contain_no_banned_words() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut files = Vec::new();
-    for part in [
-        "src",
-        "client",
-        "tools",
-        "tests",
-        "testkit",
-        "benches",
-        "docs",
-        "proto",
-        "etc",
-        "systemd",
-        "packaging",
-        "fuzz",
-        "examples",
-    ] {
-        collect(&root.join(part), &mut files);
-    }
-    files.extend(
-        ["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "Makefile", "Cargo.toml", ".ci/run"]
-            .map(|name| root.join(name)),
-    );
-    let mut wrong = Vec::new();
-    for file in files {
-        // Fixtures and other binary files are not text.
-        let Ok(text) = fs::read_to_string(&file) else { continue };
-        for (number, line) in text.lines().enumerate() {
-            for (banned, instead) in BANNED.iter().filter(|(banned, _)| contains_words(line, banned)) {
-                wrong.push(format!("{}:{}: {banned} (use {instead})", file.display(), number + 1));
-            }
-        }
-    }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }

@@ -7,11 +7,11 @@ use crate::types::{GroupId, ReplicaId};
 
 /// The log index of the newest acknowledged write in each group.
 #[derive(Debug, Default)]
-pub(in crate::simulation) struct Acknowledged(BTreeMap<GroupId, u64>);
+pub struct Acknowledged(BTreeMap<GroupId, u64>);
 
 impl Acknowledged {
     /// Checks a write that was acknowledged to a client. `index` is the log index of the write.
-    pub(in crate::simulation) fn write(&mut self, safety: &Safety, group: GroupId, index: u64, command: u64) {
+    pub fn write(&mut self, safety: &Safety, group: GroupId, index: u64, command: u64) {
         let found = safety.command_at(group, index);
         assert!(
             found == Some(command),
@@ -22,7 +22,7 @@ impl Acknowledged {
     }
 
     /// Checks at the end of a run that a replica has applied all acknowledged writes.
-    pub(in crate::simulation) fn reached(&self, group: GroupId, replica: ReplicaId, applied: u64) {
+    pub fn reached(&self, group: GroupId, replica: ReplicaId, applied: u64) {
         let newest = self.0.get(&group).copied().unwrap_or_default();
         assert!(
             applied >= newest,

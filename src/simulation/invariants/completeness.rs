@@ -6,7 +6,7 @@ use crate::types::LogKey;
 use crate::wal;
 
 /// Checks the log of a replica that becomes the leader in `term`.
-pub(in crate::simulation) fn check(safety: &Safety, key: LogKey, term: u64, log: &wal::Log) {
+pub fn check(safety: &Safety, key: LogKey, term: u64, log: &wal::Log) {
     let purged = log.purged().map_or(0, |purged| purged.index);
     for (committed, committed_in) in safety.committed(key.group) {
         if committed_in >= term || committed.index <= purged {

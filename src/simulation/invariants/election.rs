@@ -6,11 +6,11 @@ use crate::types::{GroupId, ReplicaId};
 
 /// The leader of each term.
 #[derive(Debug, Default)]
-pub(in crate::simulation) struct Election(BTreeMap<(GroupId, u64), ReplicaId>);
+pub struct Election(BTreeMap<(GroupId, u64), ReplicaId>);
 
 impl Election {
     /// Records that `replica` acts as the leader of `term`. Returns whether this is the first time.
-    pub(in crate::simulation) fn leads(&mut self, group: GroupId, term: u64, replica: ReplicaId) -> bool {
+    pub fn leads(&mut self, group: GroupId, term: u64, replica: ReplicaId) -> bool {
         let before = self.0.insert((group, term), replica);
         let before = before.inspect(|before| {
             assert!(
@@ -22,12 +22,12 @@ impl Election {
     }
 
     /// Returns the newest term in which the group had a leader.
-    pub(in crate::simulation) fn newest(&self, group: GroupId) -> u64 {
+    pub fn newest(&self, group: GroupId) -> u64 {
         self.0.range((group, 0)..=(group, u64::MAX)).next_back().map_or(0, |((_, term), _)| *term)
     }
 
     /// Returns the number of terms with a leader, over all groups.
-    pub(in crate::simulation) fn count(&self) -> usize {
+    pub fn count(&self) -> usize {
         self.0.len()
     }
 }

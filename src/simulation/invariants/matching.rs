@@ -16,7 +16,7 @@ struct Seen {
 
 /// All entries that occurred in any log or message.
 #[derive(Debug, Default)]
-pub(in crate::simulation) struct Matching {
+pub struct Matching {
     seen: HashMap<(GroupId, LogId), Seen>,
     /// The last entry of each log at the time of its last check.
     checked: HashMap<LogKey, LogId>,
@@ -25,7 +25,7 @@ pub(in crate::simulation) struct Matching {
 impl Matching {
     /// Returns the index from which to check a log whose last entry is `last`. If the log has changed without getting
     /// longer, all of it is checked again.
-    pub(in crate::simulation) fn unseen(&mut self, key: LogKey, last: LogId) -> u64 {
+    pub fn unseen(&mut self, key: LogKey, last: LogId) -> u64 {
         match self.checked.insert(key, last) {
             Some(before) if before == last => last.index + 1,
             Some(before) if before.index < last.index => before.index,
@@ -33,14 +33,7 @@ impl Matching {
         }
     }
 
-    pub(in crate::simulation) fn entry(
-        &mut self,
-        group: GroupId,
-        by: ReplicaId,
-        previous: Option<LogId>,
-        id: LogId,
-        payload: u64,
-    ) {
+    pub fn entry(&mut self, group: GroupId, by: ReplicaId, previous: Option<LogId>, id: LogId, payload: u64) {
         let seen = self.seen.entry((group, id)).or_insert(Seen { payload, previous, by });
         assert!(
             seen.payload == payload,

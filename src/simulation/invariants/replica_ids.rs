@@ -12,16 +12,16 @@ struct ReplicaState {
 
 /// All replicas that ever existed.
 #[derive(Debug, Default)]
-pub(in crate::simulation) struct ReplicaIds(BTreeMap<LogKey, ReplicaState>);
+pub struct ReplicaIds(BTreeMap<LogKey, ReplicaState>);
 
 impl ReplicaIds {
-    pub(in crate::simulation) fn opened(&mut self, key: LogKey, node: NodeId) {
+    pub fn opened(&mut self, key: LogKey, node: NodeId) {
         let state = self.0.entry(key).or_insert(ReplicaState { node, is_destroyed: false });
         assert!(state.node == node, "replica ids: {key} moved from {} to {node}", state.node);
         assert!(!state.is_destroyed, "replica ids: {key} was opened again after it was destroyed");
     }
 
-    pub(in crate::simulation) fn destroyed(&mut self, key: LogKey) {
+    pub fn destroyed(&mut self, key: LogKey) {
         if let Some(state) = self.0.get_mut(&key) {
             state.is_destroyed = true;
         }

@@ -5,19 +5,19 @@ use std::ops::Bound;
 
 use crate::kv;
 use crate::raft::Space;
-use crate::simulation::trace::hash_of;
+use crate::simulation::world::trace::hash_of;
 use crate::storage::Order;
 use crate::types::{GroupId, LogKey, ReplicaId};
 
 /// For each group and index, the hash of the records and the first replica that reported it.
 #[derive(Debug, Default)]
-pub(in crate::simulation) struct SameState {
+pub struct SameState {
     seen: HashMap<(GroupId, u64), (u64, ReplicaId)>,
-    pub(in crate::simulation) compared: u64,
+    pub compared: u64,
 }
 
 impl SameState {
-    pub(in crate::simulation) fn published(&mut self, key: LogKey, index: u64, space: &Space) {
+    pub fn published(&mut self, key: LogKey, index: u64, space: &Space) {
         let hash = set_hash(key.group, space);
         let (first, by) = *self.seen.entry((key.group, index)).or_insert((hash, key.replica));
         self.compared += u64::from(by != key.replica);

@@ -6,16 +6,16 @@ use crate::types::{LogKey, ReplicaId};
 
 /// The candidates that each replica voted for, by term.
 #[derive(Debug, Default)]
-pub(in crate::simulation) struct Votes(BTreeMap<LogKey, BTreeMap<u64, ReplicaId>>);
+pub struct Votes(BTreeMap<LogKey, BTreeMap<u64, ReplicaId>>);
 
 impl Votes {
-    pub(in crate::simulation) fn granted(&mut self, voter: LogKey, term: u64, candidate: ReplicaId) {
+    pub fn granted(&mut self, voter: LogKey, term: u64, candidate: ReplicaId) {
         let first = *self.0.entry(voter).or_default().entry(term).or_insert(candidate);
         assert!(first == candidate, "votes: {voter} votes for {first} and for {candidate} in term {term}");
     }
 
     /// Checks that a replica that is opened again has persisted the latest term in which it voted.
-    pub(in crate::simulation) fn remembered(&self, voter: LogKey, term: u64) {
+    pub fn remembered(&self, voter: LogKey, term: u64) {
         let voted =
             self.0.get(&voter).and_then(|votes| votes.keys().next_back()).copied().unwrap_or_default();
         assert!(

@@ -5,7 +5,8 @@ mod slow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
-use super::{Summary, healing, run, simulate};
+use super::scenarios::healing;
+use super::{Summary, run, simulate};
 
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|value| value.parse().unwrap_or_else(|_| panic!("{name}: {value}")))

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use super::{JOIN_AND_LEAVE, message_of, run_seeds};
 use crate::runtime::InjectedBug;
-use crate::simulation::{
-    drain, expiry, healing, healing_limits, healing_rules, moves, repetition, routing, run, settings,
-    simulate,
+use crate::simulation::scenarios::{
+    drain, expiry, healing, healing_limits, healing_rules, moves, repetition, routing, settings,
 };
+use crate::simulation::{run, simulate};
 
 /// An injected bug must be detected within this many seeds.
 const DETECTION_SEEDS_MAX: u64 = 30;

@@ -1,0 +1,231 @@
+//! The one entry point for reads and writes of keys: [`Api::execute`]. It knows no protocol. A protocol identifies the
+//! caller, converts its message to a [`Request`], and converts the result back.
+//!
+//! The slot and the memory for the message itself are reserved earlier, before it is read: see
+//! [`admission`](super::admission).
+
+pub(super) mod page_token;
+pub(super) mod scan;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use futures_util::future::Either;
+use rushkv_client::token::bind_request_id;
+
+use super::Backend;
+use super::admission::caller::{Caller, Origin};
+use super::admission::fair_share::Resource;
+use super::server::deadline::Limit;
+use crate::access::{Action, Effect};
+use crate::error::{Error, Reason, Result};
+use crate::kv::{Outcome, Record, Write};
+use crate::limits::{BATCH_OPERATIONS_MAX, OPERATION_BYTES, check_key, check_size};
+use crate::request::{Attempt, Consistency, Deadline, Routed, RoutedBatch, WriteBatch};
+use crate::router::authorization::on_behalf_of;
+
+/// Executes the requests of all protocols.
+#[derive(Debug)]
+pub(super) struct Api<N> {
+    pub node: Arc<N>,
+}
+
+impl<N> Clone for Api<N> {
+    fn clone(&self) -> Api<N> {
+        Api { node: self.node.clone() }
+    }
+}
+
+impl<N: Backend> Api<N> {
+    /// Checks a request against the limits and the rights of its caller, and runs it within the caller's share and the
+    /// deadlines.
+    pub async fn execute<R: Request>(
+        &self,
+        origin: &Origin,
+        request: R,
+        limit: Limit,
+    ) -> Routed<R::Response> {
+        let request = match request.check(&origin.caller) {
+            Ok(request) => request,
+            Err(error) => return Err(error).into(),
+        };
+        let call =
+            on_behalf_of(origin.caller.login().cloned(), request.run(&self.node, origin, limit.node)).map(Ok);
+        let done = match R::EFFECT {
+            Effect::Read => Either::Left(limit.read(call)),
+            Effect::Write => Either::Right(limit.write(call)),
+        };
+        done.await.unwrap_or_else(|late| Err(late).into())
+    }
+}
+
+/// Something that a client asks for. Only [`Api::execute`] calls these methods.
+pub(super) trait Request: Send + Sized {
+    type Response: Send;
+    /// Decides whether a missed deadline is a failure or an unknown outcome.
+    const EFFECT: Effect;
+
+    /// Checks the limits, and the rights of the caller.
+    fn check(self, caller: &Caller) -> Result<Self>;
+
+    /// Runs the request. Memory for its operations and its records counts towards the share of `origin`.
+    fn run(
+        self,
+        node: &Arc<impl Backend>,
+        origin: &Origin,
+        deadline: Deadline,
+    ) -> impl Future<Output = Routed<Self::Response>> + Send;
+}
+
+impl Request for (Write, Option<Attempt>) {
+    type Response = Outcome;
+    const EFFECT: Effect = Effect::Write;
+
+    fn check(self, caller: &Caller) -> Result<Self> {
+        let (write, attempt) = self;
+        write.check()?;
+        check_rights(&write, caller)?;
+        Ok((write, attempt.map(|attempt| bind(attempt, caller))))
+    }
+
+    async fn run(self, node: &Arc<impl Backend>, origin: &Origin, deadline: Deadline) -> Routed<Outcome> {
+        let (write, attempt) = self;
+        match origin.is_forwarded {
+            true => node.write_forwarded(write, attempt, deadline).await.into(),
+            false => node.write(write, attempt, deadline).await,
+        }
+    }
+}
+
+impl Request for WriteBatch {
+    /// One result for each write.
+    type Response = Vec<Result<Outcome>>;
+    const EFFECT: Effect = Effect::Write;
+
+    /// A batch with an invalid write is rejected as a whole.
+    fn check(self, caller: &Caller) -> Result<Self> {
+        Write::check_batch(&self.ops)?;
+        for (index, write) in self.ops.iter().enumerate() {
+            check_rights(write, caller).map_err(|error| error.in_batch("operation", index))?;
+        }
+        // All attempts have the same id.
+        let id = self.attempts.first().map(|attempt| bind(*attempt, caller).id).unwrap_or_default();
+        let attempts = self.attempts.into_iter().map(|attempt| Attempt { id, ..attempt }).collect();
+        Ok(WriteBatch { attempts, ..self })
+    }
+
+    async fn run(
+        self,
+        node: &Arc<impl Backend>,
+        origin: &Origin,
+        deadline: Deadline,
+    ) -> Routed<Self::Response> {
+        let count = self.ops.len();
+        if let Some(early) = admit_batch(count, origin) {
+            return early.into();
+        }
+        let RoutedBatch { results, leader } = node.write_batch(self, deadline).await;
+        if results.len() != count {
+            let message = format!("the node returned {} outcomes for {count} operations", results.len());
+            return Err(Error::new(Reason::Internal, message)).into();
+        }
+        Routed { result: Ok(results), leader }
+    }
+}
+
+/// A read of one key.
+#[derive(Debug)]
+pub(super) struct Get(pub Bytes, pub Consistency);
+
+impl Request for Get {
+    type Response = Option<Record>;
+    const EFFECT: Effect = Effect::Read;
+
+    fn check(self, caller: &Caller) -> Result<Self> {
+        check_read(&self.0, caller).map(|()| self)
+    }
+
+    async fn run(
+        self,
+        node: &Arc<impl Backend>,
+        origin: &Origin,
+        deadline: Deadline,
+    ) -> Routed<Option<Record>> {
+        let Get(key, consistency) = self;
+        let has_room = |bytes| origin.share.check_room(Resource::Responses, bytes);
+        let read = match has_room(0) {
+            Err(error) => return Err(error).into(),
+            Ok(()) if origin.is_forwarded => node.get_forwarded(key, consistency, deadline).await.into(),
+            Ok(()) => node.get(key, consistency, deadline).await,
+        };
+        // Don't copy a value that would be refused.
+        read.and_then(|found| has_room(found.as_ref().map_or(0, |found| found.value.len())).map(|()| found))
+    }
+}
+
+/// A read of several keys.
+#[derive(Debug)]
+pub(super) struct GetBatch(pub Vec<Bytes>, pub Consistency);
+
+impl Request for GetBatch {
+    /// The results for the first keys, as many as fit into a message.
+    type Response = Vec<Result<Option<Record>>>;
+    const EFFECT: Effect = Effect::Read;
+
+    fn check(self, caller: &Caller) -> Result<Self> {
+        check_keys(&self.0, caller).map(|()| self)
+    }
+
+    async fn run(
+        self,
+        node: &Arc<impl Backend>,
+        origin: &Origin,
+        deadline: Deadline,
+    ) -> Routed<Self::Response> {
+        let GetBatch(keys, consistency) = self;
+        if let Some(early) = admit_batch(keys.len(), origin) {
+            return early.into();
+        }
+        let RoutedBatch { results, leader } =
+            origin.count_records(node.get_batch(keys, consistency, deadline)).await;
+        Routed { result: Ok(results), leader }
+    }
+}
+
+/// Counts the memory for the items of a batch. Returns the response if the batch is empty or has no room.
+fn admit_batch<T>(items: usize, origin: &Origin) -> Option<Result<Vec<T>>> {
+    match origin.grants.bytes.try_add(items * OPERATION_BYTES) {
+        Err(error) => Some(Err(error)),
+        Ok(()) => (items == 0).then(|| Ok(Vec::new())),
+    }
+}
+
+/// Binds a request id to the caller's user. Only the node that the client has called knows the user, so a forwarded id is
+/// not bound again.
+fn bind(attempt: Attempt, caller: &Caller) -> Attempt {
+    let id = caller.login().map_or(attempt.id, |login| bind_request_id(&attempt.id, &login.user.name));
+    Attempt { id, ..attempt }
+}
+
+fn check_rights(write: &Write, caller: &Caller) -> Result<()> {
+    caller.check_key(Action::Write, &write.key)?;
+    match write.action.properties().reveals_value {
+        true => caller.check_key(Action::Read, &write.key),
+        false => Ok(()),
+    }
+}
+
+fn check_read(key: &[u8], caller: &Caller) -> Result<()> {
+    check_key(key)?;
+    caller.check_key(Action::Read, key)
+}
+
+pub(super) fn check_keys(keys: &[Bytes], caller: &Caller) -> Result<()> {
+    check_size("the batch has", keys.len(), BATCH_OPERATIONS_MAX, "keys")?;
+    let check =
+        |(index, key): (usize, &Bytes)| check_read(key, caller).map_err(|error| error.in_batch("key", index));
+    keys.iter().enumerate().try_for_each(check)
+}

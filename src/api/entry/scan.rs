@@ -1,0 +1,218 @@
+//! A scan is a task that reads one page after the other, and stays at most one page ahead of its client.
+
+use std::collections::BTreeSet;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::Message as _;
+use rushkv_client::prefix_end;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+use super::Request;
+use super::page_token::Range;
+use crate::access::{Action, Effect};
+use crate::api::Backend;
+use crate::api::admission::caller::{Caller, Origin};
+use crate::api::admission::fair_share::{Grant, Resource, Share};
+use crate::api::grpc::request::{consistency, invalid};
+use crate::error::{Error, Reason, Result};
+use crate::limits::{
+    CALL_DEADLINE_DEFAULT, KEY_BYTES_MAX, MESSAGE_BYTES_MAX, PARTITIONS_MAX, SCAN_MESSAGE_RECORDS, check_size,
+};
+use crate::proto::v1;
+use crate::request::{Consistency, Deadline, Routed, ScanQuery};
+use crate::router::authorization::on_behalf_of;
+use crate::types::PartitionId;
+
+/// Number of pages that a scan reads ahead, so that the next page is read while the current one is sent to the client.
+const SCAN_PAGES_AHEAD: usize = 1;
+
+impl Request for v1::ScanRequest {
+    type Response = ScanStream;
+    const EFFECT: Effect = Effect::Read;
+
+    fn check(self, caller: &Caller) -> Result<Self> {
+        range(&self, caller).map(|_| self)
+    }
+
+    async fn run(self, node: &Arc<impl Backend>, origin: &Origin, deadline: Deadline) -> Routed<ScanStream> {
+        let start = || {
+            let range = range(&self, &origin.caller)?;
+            let scan = Scan {
+                consistency: consistency(self.consistency)?,
+                keys_only: self.keys_only,
+                skip: skipped_partitions(&self)?,
+                remaining: if self.limit == 0 { u64::MAX } else { self.limit },
+                rest: range.resume(&self.page_token)?,
+                range,
+                deadline,
+                page_timeout: match self.message_timeout_ms {
+                    0 => CALL_DEADLINE_DEFAULT,
+                    timeout => Duration::from_millis(timeout.into()),
+                },
+                share: origin.share.clone(),
+            };
+            let (pages, stream) = mpsc::channel(SCAN_PAGES_AHEAD);
+            // The task ends at the end of the range, at the deadline, or when the stream is dropped.
+            tokio::spawn(on_behalf_of(origin.caller.login().cloned(), scan.run(node.clone(), pages)));
+            Ok(ScanStream { pages: stream, ended: false })
+        };
+        start().into()
+    }
+}
+
+/// Returns the range that a scan requests, regardless of its page token. The caller must have the right to read all of
+/// it, even if the scan ends earlier.
+pub(in crate::api) fn range(request: &v1::ScanRequest, caller: &Caller) -> Result<Range> {
+    for (what, bound) in
+        [("the prefix is", &request.prefix), ("start is", &request.start), ("end is", &request.end)]
+    {
+        check_size(what, bound.len(), KEY_BYTES_MAX, "bytes")?;
+    }
+    let bound = |bytes: &Bytes| (!bytes.is_empty()).then(|| bytes.clone());
+    let (start, end) = match request.prefix.is_empty() {
+        true => (bound(&request.start), bound(&request.end)),
+        false if request.start.is_empty() && request.end.is_empty() => {
+            (Some(request.prefix.clone()), prefix_end(&request.prefix))
+        }
+        false => return Err(invalid("a scan takes either a prefix, or start and end, but not both")),
+    };
+    caller.check_range(Action::Read, start.as_deref(), end.as_deref())?;
+    Ok(Range { start, end, reverse: request.reverse })
+}
+
+/// Returns the partitions that a scan omits.
+pub(in crate::api) fn skipped_partitions(request: &v1::ScanRequest) -> Result<BTreeSet<PartitionId>> {
+    let ids = &request.skip_partitions;
+    check_size("the scan skips", ids.len(), PARTITIONS_MAX as usize, "partitions")?;
+    Ok(ids.iter().copied().map(PartitionId).collect())
+}
+
+/// An in-flight scan.
+struct Scan {
+    /// The requested range. Page tokens are only valid for this range.
+    range: Range,
+    /// The part of the range that has not been read yet.
+    rest: Range,
+    remaining: u64,
+    keys_only: bool,
+    skip: BTreeSet<PartitionId>,
+    consistency: Consistency,
+    deadline: Instant,
+    /// How long the node may take to read a page.
+    page_timeout: Duration,
+    share: Arc<Share>,
+}
+
+/// A page that is waiting to be sent to the client.
+#[derive(Debug)]
+struct BufferedPage {
+    message: v1::ScanResponse,
+    last: bool,
+    /// Accounts for the message's memory until the response body takes over.
+    _grant: Grant,
+}
+
+type Page = Result<BufferedPage>;
+
+impl Scan {
+    async fn run<N: Backend>(mut self, node: Arc<N>, pages: mpsc::Sender<Page>) {
+        loop {
+            let page = tokio::select! {
+                page = self.next(&*node) => page,
+                () = pages.closed() => return,
+            };
+            let last = !matches!(page, Ok(BufferedPage { last: false, .. }));
+            // If the client has not read its pages by the deadline, the channel closes early. The stream then reports
+            // an error.
+            match tokio::time::timeout_at(self.deadline, pages.send(page)).await {
+                Ok(Ok(())) if !last => {}
+                _ => return,
+            }
+        }
+    }
+
+    async fn next<N: Backend>(&mut self, node: &N) -> Result<BufferedPage> {
+        if self.rest.is_empty() {
+            return self.buffer(v1::ScanResponse::default(), true);
+        }
+        self.share.check_room(Resource::Responses, MESSAGE_BYTES_MAX)?;
+        let limit = usize::try_from(self.remaining).unwrap_or(usize::MAX).min(SCAN_MESSAGE_RECORDS);
+        let query = ScanQuery {
+            start: self.rest.start.clone(),
+            end: self.rest.end.clone(),
+            reverse: self.rest.reverse,
+            limit,
+            keys_only: self.keys_only,
+            consistency: self.consistency,
+            skip: self.skip.clone(),
+        };
+        let deadline = self.deadline.min(Instant::now() + self.page_timeout);
+        // The node should return by its deadline. The timeout is a safeguard and expires one second later.
+        let page = tokio::time::timeout_at(deadline + Duration::from_secs(1), node.scan(query, deadline))
+            .await
+            .unwrap_or_else(|_| Err(scan_deadline_exceeded()))?;
+
+        self.remaining = self.remaining.saturating_sub(page.records.len() as u64);
+        let mut page_token = Bytes::new();
+        if page.more {
+            let Some((key, _)) = page.records.last() else {
+                return Err(Error::new(
+                    Reason::Internal,
+                    "the node returned an empty scan page, but reported more records",
+                ));
+            };
+            page_token = self.range.token(key);
+            self.rest = self.rest.after(key);
+        }
+        let last = !page.more || self.remaining == 0;
+        let records = page.records.into_iter().map(|(key, found)| {
+            let mut record = found.to_wire(key);
+            if self.keys_only {
+                record.value = Bytes::new();
+            }
+            record
+        });
+        let message = v1::ScanResponse { records: records.collect(), page_token };
+        self.buffer(message, last)
+    }
+
+    fn buffer(&self, message: v1::ScanResponse, last: bool) -> Result<BufferedPage> {
+        let bytes = message.encoded_len() + message.records.len() * size_of::<v1::Record>();
+        Ok(BufferedPage { _grant: self.share.reserve(Resource::Responses, bytes)?, message, last })
+    }
+}
+
+fn scan_deadline_exceeded() -> Error {
+    Error::new(
+        Reason::DeadlineExceeded,
+        "the deadline passed before the scan finished; resume from the last page_token",
+    )
+}
+
+/// The response stream of a scan. It ends without an error only after the last message, so that a client can't mistake
+/// an interrupted scan for a complete one.
+#[derive(Debug)]
+pub(in crate::api) struct ScanStream {
+    pages: mpsc::Receiver<Page>,
+    ended: bool,
+}
+
+impl tokio_stream::Stream for ScanStream {
+    type Item = Result<v1::ScanResponse>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if self.ended {
+            return Poll::Ready(None);
+        }
+        self.pages.poll_recv(cx).map(|page| {
+            let page = page.unwrap_or_else(|| Err(scan_deadline_exceeded()));
+            self.ended = !matches!(page, Ok(BufferedPage { last: false, .. }));
+            Some(page.map(|page| page.message))
+        })
+    }
+}

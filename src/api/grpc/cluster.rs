@@ -1,0 +1,192 @@
+//! The `rushkv.v1.Cluster` service: describes the cluster, and adds and removes nodes.
+
+use std::pin::Pin;
+use std::sync::Arc;
+
+use futures_util::stream;
+use tokio::time::Instant;
+use tokio_stream::Stream;
+use tonic::{Request, Response, Status};
+
+use super::request;
+use crate::access::Action;
+use crate::api::Backend;
+use crate::api::admission::caller::{Caller, Origin};
+use crate::api::server::deadline::Clock;
+use crate::cluster::status::ClusterInfo;
+use crate::error::{Error, Reason, Result, to_status};
+use crate::proto::v1;
+use crate::proto::v1::cluster_server::Cluster;
+use crate::types::Epoch;
+
+#[derive(Debug)]
+pub(in crate::api) struct Service<N> {
+    node: Arc<N>,
+}
+
+impl<N: Backend> Service<N> {
+    pub fn new(node: Arc<N>) -> Service<N> {
+        Service { node }
+    }
+
+    async fn info_for<T>(&self, request: &Request<T>) -> Result<ClusterInfo> {
+        Clock::of(request).unary().read(self.node.cluster_info()).await?.of_member()
+    }
+}
+
+type RpcResult<T> = std::result::Result<Response<T>, Status>;
+
+fn respond<T>(result: Result<T>) -> RpcResult<T> {
+    result.map(Response::new).map_err(|error| to_status(&error))
+}
+
+#[tonic::async_trait]
+impl<N: Backend> Cluster for Service<N> {
+    async fn info(&self, request: Request<v1::InfoRequest>) -> RpcResult<v1::InfoResponse> {
+        // A removed node responds, too, so that the operator sees its problem.
+        respond(Clock::of(&request).unary().read(self.node.cluster_info()).await.map(|info| info.summary))
+    }
+
+    async fn identify(&self, _: Request<v1::IdentifyRequest>) -> RpcResult<v1::IdentifyResponse> {
+        let node = self.node.name().to_string();
+        respond(self.node.served_cluster().map(|cluster_id| v1::IdentifyResponse { cluster_id, node }))
+    }
+
+    async fn list_nodes(&self, request: Request<v1::ListNodesRequest>) -> RpcResult<v1::ListNodesResponse> {
+        respond(self.info_for(&request).await.map(|info| v1::ListNodesResponse { nodes: info.nodes }))
+    }
+
+    async fn list_partitions(
+        &self,
+        request: Request<v1::ListPartitionsRequest>,
+    ) -> RpcResult<v1::ListPartitionsResponse> {
+        respond(
+            self.info_for(&request)
+                .await
+                .map(|info| v1::ListPartitionsResponse { partitions: info.partitions }),
+        )
+    }
+
+    async fn locate_key(&self, request: Request<v1::LocateKeyRequest>) -> RpcResult<v1::LocateKeyResponse> {
+        let limit = Clock::of(&request).unary();
+        let is_monitor = Caller::of(&request).may(Action::Monitor);
+        respond(
+            async {
+                let key = request::key_to_locate(request.into_inner().key)?;
+                let (hash, id) = self.node.locate(&key)?;
+                let info = limit.read(self.node.cluster_info()).await?.of_member()?;
+                let found = info.partitions.into_iter().find(|partition| partition.id == id.0);
+                // The routing table may have changed between the two calls.
+                let mut partition = found.ok_or_else(|| {
+                    Error::new(Reason::Unavailable, format!("partition {id} has just moved; try again"))
+                })?;
+                if !is_monitor {
+                    partition = without_state(partition);
+                }
+                Ok(v1::LocateKeyResponse { hash, partition: Some(partition) })
+            }
+            .await,
+        )
+    }
+
+    async fn join(&self, request: Request<v1::JoinRequest>) -> RpcResult<v1::JoinResponse> {
+        let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
+        let address = request.into_inner().address;
+        respond(limit.write(self.node.join(&address, None, &by, limit.node)).await)
+    }
+
+    async fn leave(&self, request: Request<v1::LeaveRequest>) -> RpcResult<v1::LeaveResponse> {
+        let limit = Clock::of(&request).unary();
+        let by = Origin::of(&request).actor();
+        let done = limit.write(self.node.leave(&request.get_ref().node, &by, limit.node)).await;
+        respond(done.map(|()| v1::LeaveResponse {}))
+    }
+
+    type WatchTopologyStream = Pin<Box<dyn Stream<Item = std::result::Result<v1::Topology, Status>> + Send>>;
+
+    async fn watch_topology(
+        &self,
+        request: Request<v1::WatchTopologyRequest>,
+    ) -> RpcResult<Self::WatchTopologyStream> {
+        let watch = Watch {
+            node: self.node.clone(),
+            is_monitor: Caller::of(&request).may(Action::Monitor),
+            seen: None,
+            deadline: Clock::of(&request).stream_deadline(),
+            failed: false,
+        };
+        Ok(Response::new(Box::pin(stream::unfold(watch, Watch::next))))
+    }
+}
+
+/// A topology watch. It builds the next topology only when the client is ready to receive it, so that a slow client
+/// gets the latest topology instead of a queue of outdated ones.
+struct Watch<N> {
+    node: Arc<N>,
+    /// Whether the client may read the state of the cluster. If this changes, the stream ends.
+    is_monitor: bool,
+    seen: Option<Epoch>,
+    deadline: Option<Instant>,
+    failed: bool,
+}
+
+impl<N: Backend> Watch<N> {
+    async fn next(mut self) -> Option<(std::result::Result<v1::Topology, Status>, Watch<N>)> {
+        if self.failed {
+            return None;
+        }
+        let result = match self.deadline {
+            None => self.changed().await,
+            Some(deadline) => tokio::time::timeout_at(deadline, self.changed())
+                .await
+                .unwrap_or_else(|_| Err(Error::new(Reason::DeadlineExceeded, "the watch's deadline passed"))),
+        };
+        let item = match result {
+            Ok(info) => {
+                self.seen = Some(Epoch(info.summary.epoch));
+                Ok(topology(info, self.is_monitor))
+            }
+            Err(error) => {
+                self.failed = true;
+                Err(to_status(&error))
+            }
+        };
+        Some((item, self))
+    }
+
+    async fn changed(&self) -> Result<ClusterInfo> {
+        if let Some(seen) = self.seen {
+            self.node.topology_changed(seen).await;
+        }
+        self.node.cluster_info().await?.of_member()
+    }
+}
+
+fn topology(info: ClusterInfo, is_monitor: bool) -> v1::Topology {
+    let ClusterInfo { summary, mut nodes, mut partitions } = info;
+    if !is_monitor {
+        nodes = nodes.into_iter().map(only_address).collect();
+        partitions = partitions.into_iter().map(without_state).collect();
+    }
+    v1::Topology {
+        epoch: summary.epoch,
+        nodes,
+        partitions,
+        cluster_id: summary.cluster_id,
+        cluster_version: summary.cluster_version,
+    }
+}
+
+/// Keeps only the fields that clients need to connect to a node.
+fn only_address(node: v1::Node) -> v1::Node {
+    let v1::Node { name, number, address, zone, state, is_reachable, .. } = node;
+    v1::Node { name, number, address, zone, state, is_reachable, ..v1::Node::default() }
+}
+
+/// Keeps only the fields that clients need to find the replicas of a partition, and to retry writes.
+fn without_state(partition: v1::Partition) -> v1::Partition {
+    let v1::Partition { id, first_hash, last_hash, leader, replicas, applied_index, .. } = partition;
+    let replica = |replica: v1::Replica| v1::Replica { match_index: 0, silent_ms: None, ..replica };
+    let replicas = replicas.into_iter().map(replica).collect();
+    v1::Partition { id, first_hash, last_hash, leader, replicas, applied_index, ..v1::Partition::default() }
+}

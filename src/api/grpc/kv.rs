@@ -1,0 +1,253 @@
+//! The `rushkv.v1.Kv` service: reads, writes and scans keys.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::TryStreamExt as _;
+use futures_util::stream::MapErr;
+use prost::Message as _;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::pipeline::Pipeline;
+use super::request;
+use crate::api::Backend;
+use crate::api::admission::caller::Origin;
+use crate::api::entry::scan::ScanStream;
+use crate::api::entry::{self, Api, Get, GetBatch};
+use crate::api::server::deadline::Clock;
+use crate::error::{Error, Happened, Reason, Result, excerpt, to_status};
+use crate::limits::{CALL_DEADLINE_MAX, MESSAGE_BYTES_MAX};
+use crate::proto::v1;
+use crate::proto::v1::kv_server::Kv;
+use crate::proto::v1::write_operation::Operation;
+use crate::request::Routed;
+use crate::transport::REQUESTED_CLUSTER;
+use crate::{kv, metrics};
+
+#[derive(Debug)]
+pub(in crate::api) struct Service<N> {
+    api: Api<N>,
+    metrics: Arc<metrics::Grpc>,
+}
+
+/// Returns an error if the call is addressed to another cluster.
+pub(in crate::api) fn check_cluster(node: &impl Backend, cluster: Option<&str>) -> Result<()> {
+    let Some(cluster) = cluster.filter(|id| !node.belongs_to_cluster(id)) else { return Ok(()) };
+    let message = "the call is addressed to a cluster that this node does not belong to";
+    Err(Error::new(Reason::Unavailable, message).with(REQUESTED_CLUSTER, excerpt(cluster)))
+}
+
+impl<N> Service<N> {
+    pub fn new(node: Arc<N>, metrics: Arc<metrics::Grpc>) -> Service<N> {
+        Service { api: Api { node }, metrics }
+    }
+}
+
+type RpcResult<T> = std::result::Result<Response<T>, Status>;
+
+/// Builds a response. Adds the leader hint, if there is one, to both successful and failed responses.
+fn respond<T>(Routed { result, leader }: Routed<T>) -> RpcResult<T> {
+    let mut response = result.map(Response::new).map_err(|error| to_status(&error));
+    if let Some(leader) = leader {
+        leader.write(match &mut response {
+            Ok(response) => response.metadata_mut(),
+            Err(status) => status.metadata_mut(),
+        });
+    }
+    response
+}
+
+impl<N: Backend> Service<N> {
+    /// Executes a call with a single response. `convert` turns its message into a request.
+    async fn execute<M, R: entry::Request>(
+        &self,
+        request: Request<M>,
+        convert: impl FnOnce(M) -> Result<R>,
+    ) -> Routed<R::Response> {
+        let (limit, origin) = (Clock::of(&request).unary(), Origin::of(&request).clone());
+        match convert(request.into_inner()) {
+            Ok(request) => self.api.execute(&origin, request, limit).await,
+            Err(error) => Err(error).into(),
+        }
+    }
+
+    async fn write<R>(&self, request: Request<Operation>, response: fn(kv::Outcome) -> R) -> RpcResult<R> {
+        respond(self.execute(request, kv::Write::from_wire).await.map(response))
+    }
+}
+
+#[tonic::async_trait]
+impl<N: Backend> Kv for Service<N> {
+    async fn put(&self, request: Request<v1::PutRequest>) -> RpcResult<v1::PutResponse> {
+        let response = |it: kv::Outcome| v1::PutResponse { version: it.version, revision: it.revision };
+        self.write(request.map(Operation::Put), response).await
+    }
+
+    async fn delete(&self, request: Request<v1::DeleteRequest>) -> RpcResult<v1::DeleteResponse> {
+        let response = |it: kv::Outcome| v1::DeleteResponse { existed: it.existed, revision: it.revision };
+        self.write(request.map(Operation::Delete), response).await
+    }
+
+    async fn touch(&self, request: Request<v1::TouchRequest>) -> RpcResult<v1::TouchResponse> {
+        let response = |it: kv::Outcome| v1::TouchResponse { existed: it.existed, revision: it.revision };
+        self.write(request.map(Operation::Touch), response).await
+    }
+
+    async fn add(&self, request: Request<v1::AddRequest>) -> RpcResult<v1::AddResponse> {
+        let response = |it: kv::Outcome| v1::AddResponse {
+            value: it.sum.unwrap_or(0),
+            version: it.version,
+            revision: it.revision,
+        };
+        self.write(request.map(Operation::Add), response).await
+    }
+
+    async fn get(&self, request: Request<v1::GetRequest>) -> RpcResult<v1::GetResponse> {
+        let key = request.get_ref().key.clone();
+        let found =
+            self.execute(request, |get| Ok(Get(get.key, request::consistency(get.consistency)?))).await;
+        respond(found.map(|found| v1::GetResponse { record: found.map(|found| found.to_wire(key)) }))
+    }
+
+    type ScanStream = MapErr<ScanStream, fn(Error) -> Status>;
+
+    async fn scan(&self, request: Request<v1::ScanRequest>) -> RpcResult<Self::ScanStream> {
+        // If the client sets no timeout, use the longest one, because the duration of a scan depends on the size of its
+        // range, and because the client can resume an interrupted scan. Each page also has its own deadline.
+        let limit = Clock::of(&request).limit(CALL_DEADLINE_MAX, CALL_DEADLINE_MAX);
+        let (origin, request) = (Origin::of(&request).clone(), request.into_inner());
+        let pages = self.api.execute(&origin, request, limit).await;
+        respond(pages.map(|pages| pages.map_err((|error| to_status(&error)) as fn(Error) -> Status)))
+    }
+
+    type PipelineStream = Pipeline;
+
+    async fn pipeline(&self, request: Request<Streaming<v1::PipelineRequest>>) -> RpcResult<Pipeline> {
+        respond(Pipeline::new(self.api.clone(), self.metrics.clone(), request).into())
+    }
+
+    async fn batch_write(
+        &self,
+        request: Request<v1::BatchWriteRequest>,
+    ) -> RpcResult<v1::BatchWriteResponse> {
+        let mut writes = Vec::new();
+        let convert = |message| request::batch(message).inspect(|batch| writes.clone_from(&batch.ops));
+        let results = self.execute(request, convert).await;
+        respond(results.map(|results| {
+            let outcomes = writes.iter().zip(results).map(|(write, outcome)| write_outcome(write, outcome));
+            v1::BatchWriteResponse { outcomes: outcomes.collect() }
+        }))
+    }
+
+    async fn batch_get(&self, request: Request<v1::BatchGetRequest>) -> RpcResult<v1::BatchGetResponse> {
+        let keys = request.get_ref().keys.clone();
+        let found =
+            self.execute(request, |get| Ok(GetBatch(get.keys, request::consistency(get.consistency)?))).await;
+        respond(found.map(|found| v1::BatchGetResponse { results: fill(keys, found) }))
+    }
+}
+
+fn write_outcome(write: &kv::Write, outcome: Result<kv::Outcome>) -> v1::WriteOutcome {
+    let outcome = outcome.map(|outcome| outcome.to_wire(&write.action)).unwrap_or_else(|error| {
+        let happened = error.happened();
+        v1::write_outcome::Outcome::Error(operation_error(error, happened))
+    });
+    v1::WriteOutcome { outcome: Some(outcome) }
+}
+
+/// Converts an error to its wire format. `happened` says whether the operation may have taken place. For a write, it
+/// comes from the error table. For a read, it is always [`Happened::No`].
+pub(super) fn operation_error(error: Error, happened: Happened) -> v1::OperationError {
+    let row = error.reason.row();
+    v1::OperationError {
+        reason: row.name.into(),
+        message: error.message,
+        happened: happened.as_str().into(),
+        code: row.grpc as i32,
+        metadata: error.metadata.into_iter().collect(),
+    }
+}
+
+/// Builds one result per key. If a record would make the message too large, its result and all following ones are
+/// `not_read`.
+fn fill(keys: Vec<Bytes>, found: Vec<Result<Option<kv::Record>>>) -> Vec<v1::BatchGetResult> {
+    use v1::batch_get_result::Result as Found;
+    // Any key may end up as `not_read`, so reserve space for that result for each key: a tag, a length, a tag and a
+    // bool.
+    const NOT_READ_BYTES: usize = 4;
+    let mut room = MESSAGE_BYTES_MAX - keys.len() * NOT_READ_BYTES;
+    let mut full = false;
+    let mut found = found.into_iter();
+    let mut one = |key: Bytes| {
+        if full {
+            return Found::NotRead(true);
+        }
+        let result = match found.next() {
+            None => Found::NotRead(true),
+            Some(Ok(None)) => Found::NotFound(true),
+            Some(Ok(Some(one))) => Found::Record(one.to_wire(key)),
+            Some(Err(error)) => Found::Error(operation_error(error, Happened::No)),
+        };
+        let result = v1::BatchGetResult { result: Some(result) };
+        // The result itself, and the tag and length in front of it.
+        let size = result.encoded_len() + 1 + 5;
+        if size > room {
+            full = true;
+            return Found::NotRead(true);
+        }
+        room -= size;
+        result.result.unwrap_or(Found::NotRead(true))
+    };
+    keys.into_iter().map(|key| v1::BatchGetResult { result: Some(one(key)) }).collect()
+}
+
+#[cfg(test)]
+mod unit {
+    use super::*;
+
+    fn found(bytes: usize) -> Result<Option<kv::Record>> {
+        let value = vec![0; bytes].into();
+        Ok(Some(kv::Record {
+            value,
+            version: 1,
+            create_revision: u64::MAX,
+            mod_revision: u64::MAX,
+            expiry: u64::MAX,
+        }))
+    }
+
+    #[test]
+    fn a_batch_get_stays_within_the_message_limit_and_marks_unread_keys() {
+        use v1::batch_get_result::Result as Found;
+        for (count, bytes) in [(4, 1024 * 1024), (4096, 4096), (4096, 740), (1, 0), (300, 10_463)] {
+            let keys: Vec<Bytes> = (0..count).map(|i| format!("key{i:08}").into()).collect();
+            let results = fill(keys.clone(), (0..count).map(|_| found(bytes)).collect());
+            let kind = |found: &Found| match found {
+                Found::Record(_) => 'r',
+                Found::NotRead(true) => 'n',
+                _ => '?',
+            };
+            let kinds: String = results.iter().map(|r| kind(r.result.as_ref().unwrap())).collect();
+            let read = kinds.chars().take_while(|kind| *kind == 'r').count();
+            assert_eq!(kinds, "r".repeat(read) + &"n".repeat(count - read));
+            let size = v1::BatchGetResponse { results }.encoded_len();
+            assert!(size <= MESSAGE_BYTES_MAX, "{count} of {bytes}: {size}");
+            // Every record that fits must be included.
+            assert!(
+                read == count || size + bytes + 64 > MESSAGE_BYTES_MAX - 4096 * 8,
+                "{count} of {bytes}: {size}"
+            );
+        }
+    }
+
+    #[test]
+    fn keys_without_a_result_are_marked_not_read() {
+        use v1::batch_get_result::Result as Found;
+        let keys = ["a", "b", "c"].map(Bytes::from).to_vec();
+        let found = vec![Err(Error::new(Reason::Unavailable, "no leader")), Ok(None)];
+        let results: Vec<Found> = fill(keys, found).into_iter().map(|r| r.result.unwrap()).collect();
+        let Found::Error(error) = &results[0] else { panic!("{results:?}") };
+        assert_eq!((error.reason.as_str(), error.code), ("UNAVAILABLE", 14));
+        assert_eq!(results[1..], [Found::NotFound(true), Found::NotRead(true)]);
+    }
+}

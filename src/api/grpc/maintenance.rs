@@ -1,0 +1,93 @@
+//! The `rushkv.v1.Maintenance` service: maintenance of data and nodes. A thin adapter for [`Node`].
+
+use std::sync::Arc;
+
+use tonic::{Request, Response, Status};
+
+use crate::api::admission::caller::Origin;
+use crate::api::server::deadline::Clock;
+use crate::error::{Result, to_status};
+use crate::node::Node;
+use crate::proto::v1;
+use crate::proto::v1::maintenance_server::Maintenance;
+use crate::types::PartitionId;
+
+#[derive(Debug)]
+pub(in crate::api) struct Service {
+    node: Arc<Node>,
+}
+
+impl Service {
+    pub fn new(node: Arc<Node>) -> Service {
+        Service { node }
+    }
+}
+
+type RpcResult<T> = std::result::Result<Response<T>, Status>;
+
+fn respond<T>(result: Result<T>) -> RpcResult<T> {
+    result.map(Response::new).map_err(|error| to_status(&error))
+}
+
+#[tonic::async_trait]
+impl Maintenance for Service {
+    async fn check_consistency(
+        &self,
+        request: Request<v1::CheckConsistencyRequest>,
+    ) -> RpcResult<v1::CheckConsistencyResponse> {
+        let limit = Clock::of(&request).unary();
+        let partitions = request.into_inner().partitions.into_iter().map(PartitionId).collect();
+        let compared = limit.read(self.node.integrity.compare(partitions, limit.node)).await;
+        respond(compared.map(|comparisons| v1::CheckConsistencyResponse { comparisons }))
+    }
+
+    async fn scrub(&self, request: Request<v1::ScrubRequest>) -> RpcResult<v1::ScrubResponse> {
+        let limit = Clock::of(&request).unary();
+        respond(limit.read(self.node.integrity.scrub()).await)
+    }
+
+    async fn compact(&self, request: Request<v1::CompactRequest>) -> RpcResult<v1::CompactResponse> {
+        let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
+        let started = limit.read(self.node.compaction.compact(&request.get_ref().node, by, limit.node)).await;
+        respond(started.map(|()| v1::CompactResponse {}))
+    }
+
+    async fn plan_change(&self, request: Request<v1::PlanChangeRequest>) -> RpcResult<v1::Plan> {
+        let limit = Clock::of(&request).unary();
+        respond(limit.read(self.node.changes.plan_change(&request.get_ref().change, limit.node)).await)
+    }
+
+    async fn apply_plan(&self, request: Request<v1::ApplyPlanRequest>) -> RpcResult<v1::ApplyPlanResponse> {
+        let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
+        let applied = limit.write(self.node.changes.apply_plan(&request.get_ref().id, &by, limit.node)).await;
+        let response = |v1::JoinResponse { node, is_member }| v1::ApplyPlanResponse { node, is_member };
+        respond(applied.map(|joined| joined.map(response).unwrap_or_default()))
+    }
+
+    async fn list_moves(&self, request: Request<v1::ListMovesRequest>) -> RpcResult<v1::ListMovesResponse> {
+        let limit = Clock::of(&request).unary();
+        respond(limit.read(self.node.changes.moves()).await)
+    }
+
+    async fn control_moves(
+        &self,
+        request: Request<v1::ControlMovesRequest>,
+    ) -> RpcResult<v1::ControlMovesResponse> {
+        let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
+        let changed = limit.write(self.node.changes.control_moves(request.get_ref(), &by, limit.node)).await;
+        respond(changed.map(|()| v1::ControlMovesResponse {}))
+    }
+
+    async fn drain(&self, request: Request<v1::DrainRequest>) -> RpcResult<v1::DrainResponse> {
+        let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
+        let v1::DrainRequest { node, cancel } = request.into_inner();
+        let drained = limit.write(self.node.changes.drain(&node, cancel, &by, limit.node)).await;
+        respond(drained.map(|()| v1::DrainResponse {}))
+    }
+
+    async fn unfence(&self, request: Request<v1::UnfenceRequest>) -> RpcResult<v1::UnfenceResponse> {
+        let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
+        let changed = limit.write(self.node.membership.unfence(&request.get_ref().node, &by)).await;
+        respond(changed.map(|changed| v1::UnfenceResponse { changed }))
+    }
+}

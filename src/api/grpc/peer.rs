@@ -1,0 +1,175 @@
+//! The `rushkv.v1.Peer` service: calls between nodes. A thin adapter for the `peer_` methods of [`Node`].
+
+use std::sync::Arc;
+
+use tonic::{Request, Response, Status};
+
+use super::request as validate;
+use crate::api::admission::caller::{Caller, Origin};
+use crate::api::entry;
+use crate::api::server::deadline::Clock;
+use crate::error::{Error, Reason, Result, to_status};
+use crate::node::Node;
+use crate::proto::v1;
+use crate::proto::v1::peer_server::Peer;
+use crate::request::{Attempt, Consistency};
+use crate::types::{GroupId, PartitionId};
+
+#[derive(Debug)]
+pub(in crate::api) struct Service {
+    node: Arc<Node>,
+}
+
+impl Service {
+    pub fn new(node: Arc<Node>) -> Service {
+        Service { node }
+    }
+}
+
+type RpcResult<T> = std::result::Result<Response<T>, Status>;
+
+fn respond<T>(result: Result<T>) -> RpcResult<T> {
+    result.map(Response::new).map_err(|error| to_status(&error))
+}
+
+fn freshness(stale: bool) -> Consistency {
+    match stale {
+        true => Consistency::Stale,
+        false => Consistency::Linearizable,
+    }
+}
+
+fn missing(what: &str) -> Error {
+    Error::new(Reason::InvalidArgument, format!("the request has no {what}"))
+}
+
+#[tonic::async_trait]
+impl Peer for Service {
+    async fn hello(&self, request: Request<v1::HelloRequest>) -> RpcResult<v1::HelloResponse> {
+        Ok(Response::new(self.node.membership.peer_hello(request.into_inner()).await))
+    }
+
+    async fn prepare(&self, request: Request<v1::PrepareRequest>) -> RpcResult<v1::PrepareResponse> {
+        let v1::PrepareRequest { bootstrap, replaces } = request.into_inner();
+        let prepared = async {
+            let bootstrap = bootstrap.ok_or_else(|| missing("bootstrap"))?;
+            self.node.membership.peer_prepare(bootstrap, &replaces).await
+        };
+        respond(prepared.await.map(|()| v1::PrepareResponse {}))
+    }
+
+    async fn admit(&self, request: Request<v1::AdmitRequest>) -> RpcResult<v1::AdmitResponse> {
+        let limit = Clock::of(&request).unary();
+        let admitted = async {
+            let request = request.into_inner();
+            let node = request.node.ok_or_else(|| missing("node"))?;
+            self.node.changes.peer_admit(node, limit.node).await
+        };
+        respond(limit.write(admitted).await)
+    }
+
+    async fn dissolve(&self, request: Request<v1::DissolveRequest>) -> RpcResult<v1::DissolveResponse> {
+        let limit = Clock::of(&request).unary();
+        let dissolved = self.node.membership.dissolve(request.into_inner(), limit.node);
+        respond(limit.write(dissolved).await.map(|()| v1::DissolveResponse {}))
+    }
+
+    async fn propose(&self, request: Request<v1::ProposeRequest>) -> RpcResult<v1::ProposeResponse> {
+        let limit = Clock::of(&request).unary();
+        let v1::ProposeRequest { cluster_id, group, command, request_id, known_revision, users_revision } =
+            request.into_inner();
+        let proposed = async {
+            self.node.grpc_peers.check_users_revision(users_revision)?;
+            let attempt = Attempt::from_wire(&request_id, known_revision)?;
+            self.node.router.peer_propose(&cluster_id, GroupId(group), command, attempt, limit.node).await
+        };
+        respond(limit.write(proposed).await.map(|answer| v1::ProposeResponse { answer }))
+    }
+
+    async fn read_keys(&self, request: Request<v1::ReadKeysRequest>) -> RpcResult<v1::ReadKeysResponse> {
+        let (limit, origin) = (Clock::of(&request).unary(), Origin::of(&request).clone());
+        let v1::ReadKeysRequest { cluster_id, keys, stale, users_revision } = request.into_inner();
+        let read = async {
+            self.node.grpc_peers.check_users_revision(users_revision)?;
+            let consistency = freshness(stale);
+            // The node that received the call from the client has already checked the client's rights.
+            entry::check_keys(&keys, &Caller::Node)?;
+            let found =
+                self.node.router.peer_read_keys(&cluster_id, keys.clone(), consistency, limit.node).await?;
+            let records = keys
+                .into_iter()
+                .zip(found)
+                .map(|(key, found)| v1::FoundRecord { record: found.map(|record| record.to_wire(key)) });
+            Ok(v1::ReadKeysResponse { records: records.collect() })
+        };
+        respond(limit.read(origin.count_records(read)).await)
+    }
+
+    async fn read_range(&self, request: Request<v1::ReadRangeRequest>) -> RpcResult<v1::ReadRangeResponse> {
+        let limit = Clock::of(&request).unary();
+        let read = async {
+            let request = request.into_inner();
+            self.node.grpc_peers.check_users_revision(request.users_revision)?;
+            let consistency = freshness(request.stale);
+            let cluster_id = request.cluster_id.clone();
+            let (partitions, query) = validate::partial_scan(request, consistency)?;
+            self.node.router.peer_read_range(&cluster_id, &partitions, &query, limit.node).await
+        };
+        respond(limit.read(read).await.map(|page| v1::ReadRangeResponse {
+            records: page.records.into_iter().map(|(key, record)| record.to_wire(key)).collect(),
+            more: page.more,
+        }))
+    }
+
+    async fn membership(&self, request: Request<v1::MembershipRequest>) -> RpcResult<v1::MembershipResponse> {
+        let limit = Clock::of(&request).unary();
+        let v1::MembershipRequest { cluster_id, group } = request.into_inner();
+        let membership = self.node.replicas.peer_membership(&cluster_id, GroupId(group), limit.node);
+        respond(limit.read(membership).await.map(|confirmed| v1::MembershipResponse {
+            members: confirmed.members.into_iter().map(|replica| replica.0).collect(),
+            term: confirmed.term,
+            index: confirmed.index,
+        }))
+    }
+
+    async fn hash_at(&self, request: Request<v1::HashAtRequest>) -> RpcResult<v1::HashAtResponse> {
+        let limit = Clock::of(&request).unary();
+        respond(limit.read(self.node.integrity.peer_hash_at(request.into_inner(), limit.node)).await)
+    }
+
+    async fn compare_partition(
+        &self,
+        request: Request<v1::ComparePartitionRequest>,
+    ) -> RpcResult<v1::Comparison> {
+        let limit = Clock::of(&request).unary();
+        let v1::ComparePartitionRequest { cluster_id, partition } = request.into_inner();
+        respond(
+            limit
+                .read(self.node.integrity.peer_compare(&cluster_id, PartitionId(partition), limit.node))
+                .await,
+        )
+    }
+
+    async fn scrub_here(&self, request: Request<v1::ScrubHereRequest>) -> RpcResult<v1::ScrubHereResponse> {
+        let started = self.node.integrity.peer_scrub(&request.get_ref().cluster_id);
+        respond(started.map(|()| v1::ScrubHereResponse {}))
+    }
+
+    async fn compact_here(
+        &self,
+        request: Request<v1::CompactHereRequest>,
+    ) -> RpcResult<v1::CompactHereResponse> {
+        let started = self.node.compaction.peer_compact(&request.get_ref().cluster_id);
+        respond(started.map(|()| v1::CompactHereResponse {}))
+    }
+
+    async fn describe(&self, request: Request<v1::DescribeRequest>) -> RpcResult<v1::DescribeResponse> {
+        let Node { status, changes, .. } = &*self.node;
+        let described = status.peer_describe(&request.get_ref().cluster_id);
+        respond(described.map(|it| v1::DescribeResponse {
+            moves: changes.led_moves(),
+            stuck_partitions: changes.stuck_partitions(),
+            ..it
+        }))
+    }
+}

@@ -1,0 +1,201 @@
+//! The `rushkv.v1.Users` service: users, their tokens and rules, and the audit log. A thin adapter for [`Node`].
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use rushkv_client::token::TokenHash;
+use tonic::{Request, Response, Status};
+
+use super::request::invalid;
+use crate::access::{Rule, Rules};
+use crate::api::admission::caller::Origin;
+use crate::api::server::deadline::Clock;
+use crate::error::{Error, Reason, Result, excerpt, to_status};
+use crate::limits::{RULES_BYTES_MAX, RULES_PER_USER_MAX, check_size};
+use crate::meta::{AuditEntry, Token, User, UserChange};
+use crate::node::Node;
+use crate::proto::v1;
+use crate::proto::v1::users_server::Users;
+use crate::runtime::unix_ms;
+
+#[derive(Debug)]
+pub(in crate::api) struct Service {
+    node: Arc<Node>,
+}
+
+type RpcResult<T> = std::result::Result<Response<T>, Status>;
+
+fn respond<T>(result: Result<T>) -> RpcResult<T> {
+    result.map(Response::new).map_err(|error| to_status(&error))
+}
+
+impl Service {
+    pub fn new(node: Arc<Node>) -> Service {
+        Service { node }
+    }
+
+    /// Changes a user. `convert` returns the name of the user and the change.
+    async fn change<T>(
+        &self,
+        request: Request<T>,
+        convert: impl FnOnce(T) -> Result<(String, UserChange)>,
+    ) -> RpcResult<v1::ChangeUserResponse> {
+        let limit = Clock::of(&request).unary();
+        let by = Origin::of(&request).actor();
+        let changed = match convert(request.into_inner()) {
+            Ok((name, change)) => {
+                limit.write(self.node.users.change_user(&name, change, &by, limit.node)).await
+            }
+            Err(error) => Err(error),
+        };
+        respond(changed.map(|outdated_nodes| {
+            let cluster_url = self.node.status.cluster_url().map(|url| url.expose()).unwrap_or_default();
+            v1::ChangeUserResponse { outdated_nodes, cluster_url }
+        }))
+    }
+}
+
+#[tonic::async_trait]
+impl Users for Service {
+    async fn list_users(&self, _: Request<v1::ListUsersRequest>) -> RpcResult<v1::ListUsersResponse> {
+        let users =
+            self.node.replicas.metadata().map(|state| state.users.by_name.values().map(user).collect());
+        respond(users.map(|users| v1::ListUsersResponse { users }))
+    }
+
+    async fn add_user(&self, request: Request<v1::AddUserRequest>) -> RpcResult<v1::ChangeUserResponse> {
+        self.change(request, |v1::AddUserRequest { name, rules: texts, token }| {
+            let token = token.map(|token| new_token(token, unix_ms())).transpose()?;
+            Ok((name, UserChange::Add { rules: rules(&texts)?, token }))
+        })
+        .await
+    }
+
+    async fn set_rules(&self, request: Request<v1::SetRulesRequest>) -> RpcResult<v1::ChangeUserResponse> {
+        self.change(request, |v1::SetRulesRequest { user, rules: texts, add }| {
+            let change = if add { UserChange::AddRules } else { UserChange::SetRules };
+            Ok((user, change(rules(&texts)?)))
+        })
+        .await
+    }
+
+    async fn remove_user(
+        &self,
+        request: Request<v1::RemoveUserRequest>,
+    ) -> RpcResult<v1::ChangeUserResponse> {
+        self.change(request, |v1::RemoveUserRequest { user }| Ok((user, UserChange::Remove))).await
+    }
+
+    async fn add_token(&self, request: Request<v1::AddTokenRequest>) -> RpcResult<v1::ChangeUserResponse> {
+        self.change(request, |v1::AddTokenRequest { user, token, others_ttl_seconds }| {
+            let now = unix_ms();
+            let token = token.ok_or_else(|| invalid("the request has no token"))?;
+            let others_expire_at = others_ttl_seconds.map(|ttl| after(now, ttl));
+            Ok((user, UserChange::AddToken { token: new_token(token, now)?, others_expire_at }))
+        })
+        .await
+    }
+
+    async fn revoke_token(
+        &self,
+        request: Request<v1::RevokeTokenRequest>,
+    ) -> RpcResult<v1::ChangeUserResponse> {
+        self.change(request, |v1::RevokeTokenRequest { user, token: id }| {
+            let known = self.node.users.user(&user)?;
+            let hash = known.tokens.iter().map(|token| token.hash).find(|hash| hash.id() == id);
+            // Leave the ID out of the error, because some people enter the token itself by mistake.
+            let message =
+                format!("the user {user} has no token with this ID; rushkvctl user list shows them");
+            let hash = hash.ok_or_else(|| Error::new(Reason::NotFound, message))?;
+            Ok((user, UserChange::RevokeToken(hash)))
+        })
+        .await
+    }
+
+    async fn list_audit_log(
+        &self,
+        _: Request<v1::ListAuditLogRequest>,
+    ) -> RpcResult<v1::ListAuditLogResponse> {
+        let entry = |entry: &Arc<AuditEntry>| v1::AuditEntry {
+            at_unix_ms: entry.at,
+            number: entry.number,
+            user: entry.actor.name.clone(),
+            token: entry.token_id(),
+            address: entry.actor.address.clone(),
+            action: entry.action.clone(),
+        };
+        let entries = self.node.replicas.metadata().map(|state| state.audit_log.iter().map(entry).collect());
+        respond(entries.map(|entries| v1::ListAuditLogResponse { entries }))
+    }
+}
+
+fn rules(texts: &[Bytes]) -> Result<Rules> {
+    check_size("the user has", texts.len(), RULES_PER_USER_MAX, "rules")?;
+    let parse = |text: &Bytes| {
+        check_size("the rule is", text.len(), RULES_BYTES_MAX, "bytes")?;
+        let in_rule = |why| invalid(format!("rule {:?}: {why}", excerpt(&String::from_utf8_lossy(text))));
+        Rule::parse(text).map_err(in_rule)
+    };
+    Ok(Rules(texts.iter().map(parse).collect::<Result<_>>()?))
+}
+
+fn new_token(token: v1::NewToken, now: u64) -> Result<Token> {
+    let v1::NewToken { hash, ttl_seconds } = token;
+    let wrong_size = |_| invalid(format!("the hash of the token is {} bytes; it must be 32", hash.len()));
+    let hash = TokenHash::from_bytes(<[u8; 32]>::try_from(&hash[..]).map_err(wrong_size)?);
+    let expires_at = (ttl_seconds > 0).then(|| after(now, ttl_seconds));
+    Ok(Token { hash, created_at: now, expires_at })
+}
+
+/// Returns the time `seconds` after `now`, in milliseconds.
+fn after(now: u64, seconds: u64) -> u64 {
+    now.saturating_add(seconds.saturating_mul(1000))
+}
+
+fn user(user: &Arc<User>) -> v1::User {
+    let token = |token: &Token| v1::Token {
+        id: token.hash.id(),
+        created_at_unix_ms: token.created_at,
+        expires_at_unix_ms: token.expires_at.unwrap_or(0),
+    };
+    v1::User {
+        name: user.name.clone(),
+        rules: user.rules.0.iter().map(|rule| rule.text().into()).collect(),
+        tokens: user.tokens.iter().map(token).collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rules_are_parsed_and_limited() {
+        let parse = |texts: &[&str]| {
+            let texts: Vec<Bytes> =
+                texts.iter().map(|text| Bytes::copy_from_slice(text.as_bytes())).collect();
+            rules(&texts).map(|Rules(rules)| rules.len()).map_err(|error| error.message)
+        };
+        assert_eq!(parse(&["read,write app/*", "monitor"]), Ok(2));
+        let long = "x".repeat(RULES_BYTES_MAX + 1);
+        for (texts, message) in [
+            (&["raed app/*"][..], "rule \"raed app/*\": unknown action \"raed\""),
+            (&[long.as_str()], "the rule is 2049 bytes; the limit is 2048"),
+            (&["monitor"; RULES_PER_USER_MAX + 1], "the user has 33 rules; the limit is 32"),
+        ] {
+            let error = parse(texts).unwrap_err();
+            assert!(error.starts_with(message), "{error}");
+        }
+    }
+
+    #[test]
+    fn tokens_need_a_complete_hash_and_may_expire() {
+        let token = |bytes: usize, ttl_seconds| {
+            let hash = vec![7u8; bytes].into();
+            new_token(v1::NewToken { hash, ttl_seconds }, 1000).map(|token| token.expires_at)
+        };
+        assert_eq!(token(32, 0), Ok(None));
+        assert_eq!(token(32, 60), Ok(Some(61_000)));
+        assert_eq!(token(31, 0).unwrap_err().message, "the hash of the token is 31 bytes; it must be 32");
+    }
+}

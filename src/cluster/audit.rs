@@ -1,0 +1,85 @@
+//! Records events in the audit log that must not wait for group 0: compactions, and changes to the cluster secret.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep};
+
+use crate::error::Reason;
+use crate::meta::{Actor, Command};
+use crate::replicas::Replicas;
+use crate::router::Router;
+use crate::router::cluster_version::COMMIT_TIMEOUT;
+use crate::tls::Tls;
+
+/// Maximum number of events that wait for group 0.
+pub(crate) const EVENTS_MAX: usize = 64;
+
+/// Pause between attempts to record an event.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// Who caused an event, and its description.
+pub(crate) type Event = (Actor, String);
+
+/// Queues the events for the audit log.
+#[derive(Debug)]
+pub struct Audit {
+    replicas: Arc<Replicas>,
+    router: Arc<Router>,
+    audit_events: mpsc::Sender<Event>,
+}
+
+impl Audit {
+    pub(crate) fn new(
+        replicas: Arc<Replicas>,
+        router: Arc<Router>,
+        audit_events: mpsc::Sender<Event>,
+    ) -> Arc<Audit> {
+        Arc::new(Audit { replicas, router, audit_events })
+    }
+}
+
+/// Proposes the events in order, each until group 0 has accepted or rejected it.
+pub(crate) async fn run(audit: Weak<Audit>, mut events: mpsc::Receiver<Event>) {
+    while let Some((actor, action)) = events.recv().await {
+        loop {
+            let Some(audit) = audit.upgrade() else { return };
+            match audit
+                .router
+                .change_audited(&actor, &action, Command::Record, Instant::now() + COMMIT_TIMEOUT)
+                .await
+            {
+                Err(error) if !matches!(error.reason, Reason::ClusterRefused | Reason::InvalidArgument) => {}
+                _ => break,
+            }
+            drop(audit);
+            sleep(PAUSE).await;
+        }
+    }
+}
+
+/// Records each change to the secrets of this node.
+pub(crate) async fn watch_secrets(audit: Weak<Audit>, tls: Arc<Tls>) {
+    let mut changes = tls.secret_changes();
+    while changes.changed().await.is_ok() {
+        let Some(audit) = audit.upgrade() else { return };
+        // These digits appear in the names of the CAs, and in `rushkvctl security status`.
+        let id = |hash: &[u8; 32]| hash[..8].iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+        let ids: Vec<String> = tls.ca_hashes().iter().map(id).collect();
+        audit.record(
+            Actor::node(audit.replicas.name()),
+            format!("secret rotate: the CAs are now {}", ids.join(",")),
+        );
+    }
+}
+
+impl Audit {
+    /// Logs an event, and adds it to the audit log as soon as group 0 has a leader.
+    pub(crate) fn record(&self, actor: Actor, action: String) {
+        tracing::info!(target: "audit", user = actor.name, client = actor.address, action, "proposing an entry");
+        if self.audit_events.try_send((actor, action)).is_err() {
+            tracing::warn!("the audit log will lack an entry: too many are waiting for the metadata group");
+        }
+    }
+}

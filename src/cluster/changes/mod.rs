@@ -1,0 +1,453 @@
+//! Plans and applies changes to the cluster, and reports the progress of moves.
+//! `docs/decisions/0036-planned-changes.md` explains the design.
+
+mod change;
+mod plan;
+mod progress;
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use rushkv_client::OUTDATED_PLAN;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::cluster::healing::Healer;
+use crate::cluster::healing::plan::Report;
+use crate::cluster::membership::Membership;
+use crate::cluster::moves::throttle::Throttle;
+use crate::cluster::settings::ClusterSettings;
+use crate::cluster::status::ClusterStatus;
+use crate::error::{Error, Reason, Result};
+use crate::meta::{self, Actor, Command, MoveControl, Presence};
+use crate::proto::v1;
+use crate::raft::Role;
+use crate::replicas::{APPLY_TIMEOUT, Replicas};
+use crate::router::Router;
+use crate::types::{Epoch, GroupId, NodeId, PartitionId};
+use change::Change;
+use plan::{Inputs, plan, remaining_commands};
+
+/// How long to wait for other nodes to describe themselves.
+const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a plan waits for this node to apply the changes that the leader of group 0 has applied.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a plan waits for elections and new connections before it reports them as obstacles.
+const SETTLE_TIMEOUT: Duration = Duration::from_millis(2500);
+
+/// Pause before a change is planned again.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// A plan, with what is needed to apply it.
+struct Planned {
+    plan: v1::Plan,
+    /// The state that the plan is based on.
+    state: Arc<meta::State>,
+    commands: Vec<Command>,
+}
+
+/// The node that a change adds.
+#[derive(Clone, Copy)]
+enum Joining<'a> {
+    None,
+    /// An operator adds the node, which will then ask for admission.
+    Invited(&'a v1::PeerState),
+    /// The node asks for admission.
+    Asking(&'a v1::PeerState),
+}
+
+/// Plans and makes the changes that operators and joining nodes ask for.
+#[derive(Debug)]
+pub struct Changes {
+    replicas: Arc<Replicas>,
+    router: Arc<Router>,
+    membership: Arc<Membership>,
+    settings: Arc<ClusterSettings>,
+    status: Arc<ClusterStatus>,
+    healer: Arc<Healer>,
+    throttle: Arc<Throttle>,
+}
+
+impl Changes {
+    pub(crate) fn new(
+        replicas: Arc<Replicas>,
+        router: Arc<Router>,
+        membership: Arc<Membership>,
+        settings: Arc<ClusterSettings>,
+        status: Arc<ClusterStatus>,
+        healer: Arc<Healer>,
+        throttle: Arc<Throttle>,
+    ) -> Arc<Changes> {
+        Arc::new(Changes { replicas, router, membership, settings, status, healer, throttle })
+    }
+
+    /// Returns the plan for a change, such as `leave node4`, without applying it.
+    ///
+    /// # Errors
+    /// Returns [`Reason::InvalidArgument`] if the change is not valid, and [`Reason::NotFound`] if it names an unknown
+    /// node.
+    pub async fn plan_change(&self, change: &str, deadline: Instant) -> Result<v1::Plan> {
+        let change = change.parse::<Change>().map_err(|why| Error::new(Reason::InvalidArgument, why))?;
+        let node = self.node_of(&change, None, deadline).await?;
+        // Without a leader, the plan is still useful: it names the nodes that do not respond.
+        let _ = self.catch_up().await;
+        Ok(self.plan(&change, node.as_ref(), deadline).await?.plan)
+    }
+
+    /// Applies the plan with this id on behalf of `by`. Returns the node that joins, if there is one. Repeated calls have
+    /// no effect.
+    ///
+    /// # Errors
+    /// Returns [`Reason::ClusterRefused`] if the cluster has changed since the plan was made, or if the change is not
+    /// possible.
+    pub async fn apply_plan(
+        &self,
+        id: &str,
+        by: &Actor,
+        deadline: Instant,
+    ) -> Result<Option<v1::JoinResponse>> {
+        let change = Change::of_plan(id).map_err(|why| Error::new(Reason::InvalidArgument, why))?;
+        self.apply_change(&change, Some(id), None, by, deadline).await
+    }
+
+    /// Adds the node at `address`, whatever the plan for this is. If `name` is given, the node must have that name.
+    pub async fn join(
+        &self,
+        address: &str,
+        name: Option<&str>,
+        by: &Actor,
+        deadline: Instant,
+    ) -> Result<v1::JoinResponse> {
+        let joined = self.apply_change(&Change::Join(address.into()), None, name, by, deadline).await?;
+        Ok(joined.expect("the change has an address"))
+    }
+
+    /// Starts to remove a member, even if the cluster will tolerate fewer failures.
+    pub async fn leave(&self, name: &str, by: &Actor, deadline: Instant) -> Result<()> {
+        self.apply_change(&Change::Leave(name.into()), None, None, by, deadline).await.map(drop)
+    }
+
+    /// Admits a node that asks for it.
+    ///
+    /// # Errors
+    /// Returns [`Reason::ClusterRefused`] only if the node should not ask again.
+    pub async fn peer_admit(&self, node: v1::Member, deadline: Instant) -> Result<v1::AdmitResponse> {
+        self.replicas.require_cluster()?;
+        let claimed = v1::PeerState { node: Some(node.clone()), ..v1::PeerState::default() };
+        meta::check_bounds(&Command::Join(joining(&claimed).0))
+            .map_err(|why| Error::new(Reason::InvalidArgument, why))?;
+        let reached = self.membership.reach(&node, deadline).await?;
+        let (change, by) = (Change::Join(node.address.clone()), Actor::node(&node.name));
+        let made = self.propose_change(&change, None, Joining::Asking(&reached), &by, deadline).await;
+        // This fails for a node that can never join. For a member, it returns the number.
+        let state = self.replicas.metadata()?;
+        let answer = meta::State::clone(&state).apply(Command::Join(joining(&reached).0));
+        let answer = answer.map_err(|why| Error::new(Reason::ClusterRefused, why))?;
+        made.map_err(|error| Error::new(Reason::Unavailable, error.message))?;
+        match answer {
+            meta::Answer::Number(number) if state.members.contains_key(&number) => Ok(v1::AdmitResponse {
+                cluster_id: state.cluster_id.clone(),
+                number: number.0,
+                members: self.membership.members(&state),
+            }),
+            _ => Err(Error::new(Reason::Unavailable, "the admission has not been applied on this node yet")),
+        }
+    }
+
+    /// Returns the state of the node that a change adds.
+    async fn node_of(
+        &self,
+        change: &Change,
+        name: Option<&str>,
+        deadline: Instant,
+    ) -> Result<Option<v1::PeerState>> {
+        self.replicas.require_member()?;
+        match change.address() {
+            Some(address) => self.membership.joining_node(address, name, deadline).await.map(Some),
+            None => self.replicas.require_cluster().map(|_| None),
+        }
+    }
+
+    /// Makes an operator's change. Returns the node that joins, if there is one.
+    async fn apply_change(
+        &self,
+        change: &Change,
+        id: Option<&str>,
+        name: Option<&str>,
+        by: &Actor,
+        deadline: Instant,
+    ) -> Result<Option<v1::JoinResponse>> {
+        let node = self.node_of(change, name, deadline).await?;
+        self.propose_change(change, id, node.as_ref().map_or(Joining::None, Joining::Invited), by, deadline)
+            .await?;
+        match change.address().zip(node) {
+            Some((address, node)) => self.membership.complete_join(address, node, deadline).await.map(Some),
+            None => Ok(None),
+        }
+    }
+
+    /// Plans a change and proposes its commands. Every change takes this path. Group 0 rejects a command if the state is no
+    /// longer the one in the plan. Without `id`, any plan counts as confirmed, so the change is then planned again.
+    async fn propose_change(
+        &self,
+        change: &Change,
+        id: Option<&str>,
+        joining: Joining<'_>,
+        by: &Actor,
+        deadline: Instant,
+    ) -> Result<()> {
+        let _call = self.router.enter()?;
+        let node = match joining {
+            Joining::None => None,
+            Joining::Invited(node) | Joining::Asking(node) => Some(node),
+        };
+        'plan: loop {
+            while let Err(error) = self.catch_up().await {
+                if Instant::now() + DESCRIBE_TIMEOUT >= deadline {
+                    return Err(error);
+                }
+                sleep(PAUSE).await;
+            }
+            let Planned { plan, state, commands } = self.plan(change, node, deadline).await?;
+            if commands.is_empty() {
+                return Ok(());
+            }
+            if id.is_some_and(|id| id != plan.id) {
+                let why = format!(
+                    "the plan id is wrong, or the cluster has changed since this plan was made; make a new one with \
+                     rushkvctl {} --dry-run",
+                    change.command()
+                );
+                return Err(Error::new(Reason::ClusterRefused, why).with(OUTDATED_PLAN, true));
+            }
+            if !plan.obstacles.is_empty() {
+                return Err(Error::new(Reason::ClusterRefused, plan.obstacles.join("; ")));
+            }
+            for command in commands {
+                let action = change.command() + &self.audit_detail(&command, &state);
+                let (command, action) = match (command, joining) {
+                    // The admission is a change of its own, which the node requests in its own name.
+                    (Command::Join(_), Joining::Invited(_)) => (Command::Approve, action + ": approved"),
+                    (command, _) => {
+                        (Command::Planned { basis: state.basis(), command: Box::new(command) }, action)
+                    }
+                };
+                match self.router.change_audited(by, &action, command, deadline).await {
+                    Err(error)
+                        if error.reason == Reason::ClusterRefused && Instant::now() + PAUSE < deadline =>
+                    {
+                        timeout(APPLY_TIMEOUT, self.replicas.topology_changed(state.epoch))
+                            .await
+                            .map_err(|_| error)?;
+                        continue 'plan;
+                    }
+                    result => result?,
+                };
+            }
+            // Wait until this node has applied the change, so that it lists the moves. The change is made in any case.
+            let _ = timeout(APPLY_TIMEOUT, self.catch_up()).await;
+            return Ok(());
+        }
+    }
+
+    /// Returns the old value that a command replaces, for the audit log.
+    fn audit_detail(&self, command: &Command, state: &meta::State) -> String {
+        match command {
+            Command::ChangeSetting { setting, .. } => {
+                format!(" (was {})", setting.show(self.settings.setting(*setting)))
+            }
+            Command::SetWeight { number, .. } => format!(" (was {})", state.weight_of(*number)),
+            _ => String::new(),
+        }
+    }
+
+    /// Returns the current plan for a change. `node` is the node that it adds.
+    async fn plan(
+        &self,
+        change: &Change,
+        node: Option<&v1::PeerState>,
+        deadline: Instant,
+    ) -> Result<Planned> {
+        let settled_by = (Instant::now() + SETTLE_TIMEOUT).min(deadline - 2 * DESCRIBE_TIMEOUT);
+        loop {
+            if let Change::Leave(name) | Change::Replace(name, _) | Change::SetWeight(name, _) = change {
+                self.replicas.member_number(name)?;
+            }
+            let state = self.replicas.require_cluster()?.state.clone();
+            let planner =
+                self.replicas.local_member().ok_or_else(|| self.replicas.no_leader(GroupId::META))?.number();
+            let reports = self.healer.reports(&state).await;
+            let led: usize = reports.values().map(|report| report.led.len()).sum();
+            let is_settled = reports.len() == state.members.len() && led >= state.partitions.len();
+            let (change, joining, bytes_per_second) =
+                (change.clone(), node.map(joining), self.throttle.copy_rate());
+            // Computing the placement of thousands of partitions takes a second.
+            let planned = tokio::task::spawn_blocking(move || {
+                let inputs = Inputs { state: &state, planner, reports: &reports, joining, bytes_per_second };
+                let (plan, commands) = (plan(&change, &inputs), remaining_commands(&change, &inputs));
+                // If there are no commands for the change, the plan contains the reason.
+                Planned { plan, commands: commands.unwrap_or(vec![Command::Approve]), state }
+            });
+            let planned = planned.await.map_err(|error| Error::new(Reason::Internal, error.to_string()))?;
+            if is_settled || planned.plan.obstacles.is_empty() || Instant::now() >= settled_by {
+                return Ok(planned);
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Waits until this node has applied all changes that the leader of group 0 has applied. Otherwise, a follower
+    /// could accept a plan that an acknowledged change has made obsolete.
+    ///
+    /// # Errors
+    /// Fails if no leader responds, or if this node does not catch up within [`CATCH_UP_TIMEOUT`].
+    async fn catch_up(&self) -> Result<()> {
+        let no_leader = || self.replicas.no_leader(GroupId::META);
+        let local_member = self.replicas.local_member().ok_or_else(no_leader)?;
+        let leader = local_member.meta.status().leader.ok_or_else(no_leader)?.node();
+        let deadline = Instant::now() + DESCRIBE_TIMEOUT;
+        let epoch = if leader == local_member.number() {
+            // A new leader may not have applied the entries of its predecessor yet.
+            local_member.meta.read(deadline).await.map_err(|_| no_leader())?;
+            self.replicas.metadata()?.epoch.0
+        } else {
+            let answer = self.router.peers.describe(leader, deadline).await.ok();
+            let leads =
+                |it: &v1::DescribeResponse| it.node.as_ref().is_some_and(|node| node.is_group0_leader);
+            answer.filter(leads).ok_or_else(no_leader)?.epoch
+        };
+        timeout(CATCH_UP_TIMEOUT, self.replicas.topology_changed(Epoch(epoch.saturating_sub(1))))
+            .await
+            .map_err(|_| {
+                let name = self.replicas.name();
+                let why = format!(
+                    "node \"{name}\" has not applied the latest changes to the cluster yet; try again"
+                );
+                Error::new(Reason::Unavailable, why)
+            })
+    }
+
+    /// Pauses, resumes or cancels moves on behalf of `by`. Repeated calls have no effect.
+    ///
+    /// # Errors
+    /// Returns [`Reason::InvalidArgument`] if a field is missing, and [`Reason::ClusterRefused`] if the change to
+    /// cancel is no longer the latest one.
+    pub async fn control_moves(
+        &self,
+        request: &v1::ControlMovesRequest,
+        by: &Actor,
+        deadline: Instant,
+    ) -> Result<()> {
+        let missing =
+            |field: &str| Err(Error::new(Reason::InvalidArgument, format!("missing field: {field}")));
+        let (control, action) = match (request.control(), request.change) {
+            (v1::MoveControl::Pause, _) => (MoveControl::Pause, "pause"),
+            (v1::MoveControl::Resume, _) => (MoveControl::Resume, "resume"),
+            (v1::MoveControl::Cancel, 0) => return missing("change"),
+            (v1::MoveControl::Cancel, change) => (MoveControl::Cancel(Epoch(change)), "cancel"),
+            (v1::MoveControl::Unspecified, _) => return missing("control"),
+        };
+        let (_call, command) = (self.router.enter()?, Command::ControlMoves(control));
+        self.router.change_audited(by, &format!("moves {action}"), command, deadline).await.map(drop)
+    }
+
+    /// Returns all moves, based on what the nodes report within [`DESCRIBE_TIMEOUT`].
+    pub async fn moves(&self) -> Result<v1::ListMovesResponse> {
+        self.replicas.require_member()?;
+        let cluster = self.replicas.require_cluster()?;
+        let state = &cluster.state;
+        let own = self.replicas.local_member().map(|local_member| local_member.number());
+        let deadline = Instant::now() + DESCRIBE_TIMEOUT;
+        let others: Vec<NodeId> =
+            state.members.keys().copied().filter(|number| Some(*number) != own).collect();
+        let answers =
+            join_all(others.iter().copied().map(|number| self.router.peers.describe(number, deadline))).await;
+        // A node that has just joined is connected before it can describe itself.
+        let running = (others.into_iter().zip(&answers))
+            .filter(|(number, answer)| answer.is_ok() || self.router.peers.is_connected(*number))
+            .map(|(number, _)| state.members[&number].name.as_str());
+        let running: Vec<&str> = running.chain([self.replicas.name()]).collect();
+        let (mut moves, mut stuck) = (self.led_moves(), self.stuck_partitions());
+        for answer in answers.into_iter().flatten() {
+            moves.extend(answer.moves);
+            stuck.extend(answer.stuck_partitions);
+        }
+        let reported: BTreeSet<u32> = moves.iter().map(|it| it.partition).collect();
+        let is_unknown = |id: &&PartitionId| !reported.contains(&id.0);
+        let unknown = state.partitions.keys().filter(is_unknown);
+        moves.extend(unknown.filter_map(|id| {
+            progress::describe_without_leader(state, *id).or_else(|| progress::describe_lost(state, *id))
+        }));
+        let meta = self.replicas.local_member().map(|local_member| local_member.meta.status());
+        let has_leader = meta.is_some_and(|status| status.live_leader().is_some());
+        for it in &mut moves {
+            let why = stuck.remove(&it.partition);
+            if it.problem.is_empty() {
+                it.problem = match it.state() {
+                    v1::MoveState::Waiting if !has_leader => {
+                        "the metadata group has no leader; start its nodes".into()
+                    }
+                    _ => why.unwrap_or_default(),
+                };
+            }
+            progress::correct_problem(&mut it.problem, &running);
+        }
+        moves.sort_by_key(|it| it.partition);
+        let change = state.last_change().map_or(0, |epoch| epoch.0);
+        Ok(v1::ListMovesResponse { moves, paused: state.is_paused(), change })
+    }
+
+    /// Returns the moves of the partitions that this node leads.
+    pub fn led_moves(&self) -> Vec<v1::Move> {
+        let Some(cluster) = self.replicas.cluster() else { return Vec::new() };
+        let replicas = self.replicas.all();
+        let own = self.replicas.local_member().map(|local_member| local_member.number());
+        let is_connected = |number| Some(number) == own || self.router.peers.is_connected(number);
+        let led = replicas.iter().filter_map(|(id, replica)| {
+            let status = replica.group.status();
+            let transfer = |to| replica.group.transfer(to);
+            let (bytes, is_halted) = (replica.totals.bytes(), replica.totals.is_halted());
+            if status.role != Role::Leader {
+                return None;
+            }
+            progress::describe(&cluster.state, *id, &status, bytes, is_halted, transfer, is_connected)
+        });
+        led.collect()
+    }
+
+    /// Returns the partitions whose moves can't start, with the reasons. Only the leader of group 0 knows the reasons.
+    pub fn stuck_partitions(&self) -> HashMap<u32, String> {
+        self.status.obstacles.of_partitions().into_iter().map(|(id, why)| (id.0, why)).collect()
+    }
+
+    /// Drains a member on behalf of `by`: other members take over its leadership until the drain is
+    /// cancelled. If `cancel` is set, cancels the drain instead. Repeated calls have no effect.
+    ///
+    /// # Errors
+    /// Returns [`Reason::NotFound`] if there is no such member, and [`Reason::ClusterRefused`] if it is away.
+    pub async fn drain(&self, name: &str, cancel: bool, by: &Actor, deadline: Instant) -> Result<()> {
+        let _call = self.router.enter()?;
+        let number = self.replicas.member_number(name)?;
+        let (action, from, to) = match cancel {
+            true => ("undrain", Some(Presence::Drained), Presence::Present),
+            false => ("drain", None, Presence::Drained),
+        };
+        let command = Command::SetPresence { number, from, to };
+        self.router.change_audited(by, &format!("node {action} {name}"), command, deadline).await.map(drop)
+    }
+}
+
+/// Returns the join request and the report of a node.
+fn joining(node: &v1::PeerState) -> (meta::Join, Report) {
+    let report = Report {
+        disk_free_bytes: node.disk_free_bytes,
+        disk_reserve_bytes: node.disk_reserve_bytes,
+        ..Report::default()
+    };
+    let v1::Member { name, address, zone, weight, disk_id, cluster_version_max: version_max, .. } =
+        node.node.clone().unwrap_or_default();
+    (meta::Join { name, address, zone, weight, disk_id, version_max }, report)
+}

@@ -1,0 +1,89 @@
+//! Makes this node a member, and keeps it in contact with the others. This has to work while group 0 does not: before the
+//! cluster exists, after all addresses have changed, and after this node was removed. So nodes tell each other what they know
+//! with `Hello`, and keep their own promises in small files.
+
+pub mod addresses;
+pub mod bootstrap;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzzing;
+mod group0;
+mod peer_calls;
+pub mod standing;
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+
+use crate::cluster::options::Options;
+use crate::error::{Error, Reason, Result};
+use crate::proto::v1::{Fence, JoinIntent};
+use crate::replicas::Replicas;
+use crate::replicas::impairment::Impairment;
+use crate::router::Router;
+use crate::storage::DataDir;
+use crate::transport::Transport;
+use addresses::Announcements;
+use bootstrap::standalone::Dissolution;
+
+/// Makes this node a member of a cluster, and keeps track of whether and where it is one.
+#[derive(Debug)]
+pub struct Membership {
+    replicas: Arc<Replicas>,
+    router: Arc<Router>,
+    transport: Arc<Transport>,
+    options: Options,
+    data_dir: Arc<DataDir>,
+    /// A random id that identifies this process.
+    process_id: String,
+    /// The cluster to join, if this node has dissolved its own.
+    join_intent: Option<JoinIntent>,
+    /// The contents of the file `FENCE`. Locked while the file is written.
+    fence: tokio::sync::Mutex<Fence>,
+    announcements: Announcements,
+    /// How badly this node handles writes. It is part of its announcements.
+    pub(crate) impairment: Impairment,
+    /// Disk ids of the nodes that responded to the last round of `Hello` requests, including this node. Peers that did
+    /// not respond are listed by address.
+    seen: watch::Sender<Vec<String>>,
+    /// Progress of dissolving this node's own cluster.
+    dissolution: watch::Sender<Dissolution>,
+    /// Held while the node accepts a bootstrap, and while a bootstrap initializes group 0.
+    bootstrap_lock: tokio::sync::Mutex<()>,
+}
+
+impl Membership {
+    #[allow(clippy::too_many_arguments)]
+    pub(crate) fn new(
+        replicas: Arc<Replicas>,
+        router: Arc<Router>,
+        transport: Arc<Transport>,
+        options: Options,
+        data_dir: Arc<DataDir>,
+        process_id: String,
+        join_intent: Option<JoinIntent>,
+        fence: tokio::sync::Mutex<Fence>,
+    ) -> Arc<Membership> {
+        Arc::new(Membership {
+            replicas,
+            router,
+            transport,
+            options,
+            data_dir,
+            process_id,
+            join_intent,
+            fence,
+            announcements: Default::default(),
+            impairment: Default::default(),
+            seen: Default::default(),
+            dissolution: watch::Sender::new(Dissolution::Undecided),
+            bootstrap_lock: Default::default(),
+        })
+    }
+}
+
+/// Returns 128 random bits in hexadecimal.
+pub(crate) fn random_id() -> Result<String> {
+    let mut id = [0; 16];
+    getrandom::fill(&mut id).map_err(|error| Error::new(Reason::Internal, error.to_string()))?;
+    Ok(id.iter().map(|byte| format!("{byte:02x}")).collect())
+}

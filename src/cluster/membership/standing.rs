@@ -1,0 +1,281 @@
+//! Finds out whether this node may still serve clients. Its own copy of group 0 can't say: a removed node no longer
+//! receives the log, and a second cluster has a log of its own. Each member therefore sends `Hello` to the members that it
+//! has lost contact with.
+//!
+//! A node that belongs to a second cluster is *fenced*: it serves no clients, keeps its data, and remembers this in the
+//! file `FENCE` until an operator lifts the fence. `docs/decisions/0040-second-clusters.md` explains the two rules.
+
+use std::collections::BTreeSet;
+use std::sync::Weak;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use rushkv_client::address::canonical;
+use rushkv_client::rpc::addresses;
+use tokio::time::sleep;
+
+use super::Membership;
+use super::bootstrap::intent::{FENCE, JOINING};
+use crate::error::{Error, Reason, Result, excerpt};
+use crate::proto::v1;
+use crate::replicas::local_member::LocalMember;
+use crate::replicas::problem::{NODE_FENCED, NODE_REMOVED, Problem};
+use crate::replicas::refused;
+use crate::types::NodeId;
+use crate::{dev_build, meta};
+
+/// Interval between checks.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// All other members are asked after this many consecutive checks without a leader of group 0. An election takes less
+/// time.
+const SILENT_CHECKS: u32 = 2;
+
+pub(crate) async fn run(membership: Weak<Membership>) {
+    let (mut silent, mut had_leader, mut has_joined) = (0, false, false);
+    loop {
+        let Some(membership) = membership.upgrade() else { return };
+        if let Some(local_member) = membership.replicas.local_member() {
+            let has_leader = local_member.meta.status().live_leader().is_some();
+            (silent, had_leader) = if has_leader { (0, true) } else { (silent + 1, had_leader) };
+            let state = local_member.state.borrow().clone();
+            if !has_joined && local_member.is_listed_in(&state) {
+                has_joined = membership.forget_join().await.is_ok();
+            }
+            if membership.ask_members(&local_member, &state, silent >= SILENT_CHECKS).await {
+                let why = membership.replicas.removed_message();
+                tracing::error!("{why}");
+                if !had_leader {
+                    // The node had already been removed when it started, so make the start fail.
+                    membership.replicas.fail(&why);
+                }
+                membership.replicas.exclusion.send_replace(Some(Problem::new(NODE_REMOVED, why)));
+                return;
+            }
+        }
+        drop(membership);
+        sleep(dev_build::pause(CHECK_INTERVAL)).await;
+    }
+}
+
+impl Membership {
+    /// Deletes the addresses from the time of the admission, once those in group 0 are durable.
+    async fn forget_join(&self) -> Result<()> {
+        let dir = self.data_dir.path().to_path_buf();
+        // A node that is dissolving its cluster still needs the file.
+        if JOINING.read(&dir).map_err(refused)?.is_some_and(|intent| intent.left_disk_id.is_empty()) {
+            self.replicas.persist_addresses().await?;
+            tokio::task::spawn_blocking(move || JOINING.remove(&dir))
+                .await
+                .map_err(refused)?
+                .map_err(refused)?;
+        }
+        Ok(())
+    }
+
+    /// Sends `Hello` to the members that are not connected, or to all of them. Returns whether one reports that this node
+    /// was removed. One such response is sufficient, because members apply only committed entries of group 0.
+    async fn ask_members(&self, me: &LocalMember, state: &meta::State, ask_all: bool) -> bool {
+        let mut members = self.members(state);
+        members.retain(|it| {
+            it.number != me.number().0 && (ask_all || !self.transport.is_connected(NodeId(it.number)))
+        });
+        let mut asked: BTreeSet<String> = members.iter().map(|member| member.address.clone()).collect();
+        if me.bootstrap.is_none() && !me.is_listed_in(state) {
+            let intent = JOINING.read(self.data_dir.path()).ok().flatten().unwrap_or_default();
+            let known = intent.addresses.iter().chain(&self.options.peers);
+            asked.extend(join_all(known.map(|name| addresses(name))).await.concat());
+        }
+        let members = &members;
+        let answers = asked.iter().map(|address| async move {
+            let v1::HelloResponse { peer_state, removed, replaced } =
+                self.hello_response(address).await.ok()?;
+            let other = peer_state?;
+            self.learn_addresses(&other);
+            if replaced && let Some(name) = member_at(members, address, &other) {
+                self.fence(&other.cluster_id, self.replaced_message(name, removed)).await;
+            }
+            Some(removed && other.cluster_id == me.identity.cluster_id)
+        });
+        join_all(answers).await.contains(&Some(true))
+    }
+
+    /// Fences this node if it has created its own cluster in the place of a member of the caller's cluster.
+    pub(super) async fn check_caller(&self, caller: &v1::PeerState) {
+        if is_stand_in(&self.peer_state(), caller) {
+            let (name, dir) = (self.replicas.name(), self.data_dir.path().display());
+            let message = format!(
+                "node \"{name}\" serves no clients: it has created a cluster of its own, but the cluster of \"{}\" has a \
+                 member with its name and address and another data directory; if {dir} is not mounted, stop the node, \
+                 mount it and start the node; if the old disk is lost, run on another member: rushkvctl cluster leave \
+                 {name} --yes --wait && rushkvctl cluster join {}; to serve its own cluster, for example to export its \
+                 keys, run on this node: rushkvctl node unfence {name}",
+                excerpt(caller.node.as_ref().map_or("", |node| &node.name)),
+                self.options.advertise_addr
+            );
+            self.fence(&caller.cluster_id, message).await;
+        }
+    }
+
+    fn replaced_message(&self, reporter: &str, is_removed: bool) -> String {
+        let (name, dir) = (self.replicas.name(), self.data_dir.path().display());
+        let hint = match is_removed {
+            true => format!(
+                "the recovery has left this node out, and {dir} may hold the only copy of some writes, so keep it; to \
+                 join the recovered cluster, start the node with a new data_dir and with \"{reporter}\" in its peers"
+            ),
+            false => format!(
+                "stop the node, apply the same plan as the owner of {dir} (rushkv recover apply PLAN {dir} --backup DIR \
+                 --yes), and start the node"
+            ),
+        };
+        format!(
+            "node \"{name}\" serves no clients: \"{reporter}\" reports that a recovery has replaced its cluster; {hint}; to \
+             serve the old cluster anyway, run on this node: rushkvctl node unfence {name}"
+        )
+    }
+
+    /// Stops serving clients because of another cluster, unless an operator has lifted the fence for that cluster.
+    async fn fence(&self, other_cluster_id: &str, message: String) {
+        let mut fence = self.fence.lock().await;
+        let Some(me) = self.replicas.local_member() else { return };
+        let is_known = fence.message == message || fence.lifted.iter().any(|id| id == other_cluster_id);
+        if is_known || meta::check_id("the cluster id", other_cluster_id).is_err() {
+            return;
+        }
+        tracing::error!("{message}");
+        (fence.cluster_id, fence.other_cluster_id) =
+            (me.identity.cluster_id.clone(), other_cluster_id.into());
+        fence.message = message;
+        self.replicas.exclusion.send_replace(fence_problem(&fence));
+        if let Err(error) = self.write_fence(fence.clone()).await {
+            tracing::warn!(%error, "failed to persist the fence: after a restart, the node may serve clients again");
+        }
+    }
+
+    /// Lets this node, whose name must be `name`, serve clients again. Returns whether it was fenced.
+    ///
+    /// # Errors
+    /// Returns [`Reason::InvalidArgument`] if this is another node.
+    pub async fn unfence(&self, name: &str, by: &meta::Actor) -> Result<bool> {
+        if name != self.replicas.name() {
+            let (own, name) = (self.replicas.name(), excerpt(name));
+            let why =
+                format!("this is node \"{own}\"; run the command on \"{name}\", or give its address with -s");
+            return Err(Error::new(Reason::InvalidArgument, why));
+        }
+        let mut fence = self.fence.lock().await;
+        if fence_problem(&fence).is_none() {
+            return Ok(false);
+        }
+        let mut lifted =
+            v1::Fence { other_cluster_id: String::new(), message: String::new(), ..fence.clone() };
+        lifted.lifted.push(fence.other_cluster_id.clone());
+        self.write_fence(lifted.clone()).await?;
+        // The audit log may not have a leader, and belongs to a cluster that is about to be discarded.
+        tracing::warn!(target: "audit", user = by.name, other_cluster_id = fence.other_cluster_id, "fence lifted");
+        *fence = lifted;
+        self.replicas.exclusion.send_if_modified(|it| it.take_if(|it| it.reason == NODE_FENCED).is_some());
+        Ok(true)
+    }
+
+    async fn write_fence(&self, fence: v1::Fence) -> Result<()> {
+        let dir = self.data_dir.path().to_path_buf();
+        tokio::task::spawn_blocking(move || FENCE.write(&dir, &fence))
+            .await
+            .map_err(refused)?
+            .map_err(refused)
+    }
+
+    /// Returns whether the node with this disk id was removed from this node's cluster.
+    pub(super) fn has_removed(&self, disk_id: &str) -> bool {
+        self.replicas.cluster().is_some_and(|cluster| has_removed(&cluster.state, disk_id))
+    }
+}
+
+/// Returns the problem of a node with this fence, or `None` if the node is not fenced.
+pub(crate) fn fence_problem(fence: &v1::Fence) -> Option<Problem> {
+    (!fence.other_cluster_id.is_empty()).then(|| Problem::new(NODE_FENCED, &fence.message))
+}
+
+/// Returns the name of the responding node if it is the member that is recorded at `address`. A recovered copy of the
+/// cluster runs at other addresses, so it can't fence the original.
+fn member_at<'a>(members: &'a [v1::Member], address: &str, other: &v1::PeerState) -> Option<&'a str> {
+    let disk_id = &other.node.as_ref()?.disk_id;
+    members.iter().find(|it| it.address == address && it.disk_id == *disk_id).map(|it| it.name.as_str())
+}
+
+/// Returns whether a node is alone in its cluster, while the caller's cluster has a leader and expects a member with the
+/// same name and address. If that member has this very disk, one of the two clusters is a recovery of the other.
+fn is_stand_in(me: &v1::PeerState, caller: &v1::PeerState) -> bool {
+    let [only] = &me.members[..] else { return false };
+    let is_replaced = |it: &v1::Member| {
+        it.name == only.name
+            && canonical(&it.address) == canonical(&only.address)
+            && it.disk_id != only.disk_id
+    };
+    let is_other = !caller.cluster_id.is_empty() && caller.cluster_id != me.cluster_id;
+    is_other && caller.has_leader && !caller.is_excluded && caller.members.iter().any(is_replaced)
+}
+
+/// Returns whether the node with this disk id used to be a member and was removed.
+pub(super) fn has_removed(state: &meta::State, disk_id: &str) -> bool {
+    !disk_id.is_empty() && state.removed.values().any(|tombstone| tombstone.disk_id == disk_id)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn member(name: &str, address: &str, disk_id: &str) -> v1::Member {
+        v1::Member {
+            name: name.into(),
+            address: address.into(),
+            disk_id: disk_id.into(),
+            ..v1::Member::default()
+        }
+    }
+
+    #[test]
+    fn only_the_removed_disk_is_removed() {
+        let mut state = meta::State::default();
+        let tombstone = meta::Tombstone { name: "node3".into(), disk_id: "d3".into() };
+        state.removed.insert(NodeId(3), tombstone);
+        assert!(has_removed(&state, "d3"));
+        assert!(!has_removed(&state, "d4") && !has_removed(&state, ""));
+    }
+
+    #[test]
+    fn only_a_single_node_in_the_place_of_a_member_is_a_stand_in() {
+        let of = |id: &str, members| v1::PeerState {
+            cluster_id: id.into(),
+            members,
+            has_leader: true,
+            ..v1::PeerState::default()
+        };
+        let (me, other) = (member("a", "a:1", "new"), member("b", "b:1", "b"));
+        let listing = |member| of("old", vec![member, other.clone()]);
+        let (alone, caller) = (of("own", vec![me.clone()]), listing(member("a", "A.:1", "old")));
+        assert!(is_stand_in(&alone, &caller));
+        assert!(!is_stand_in(&of("own", vec![me.clone(), other.clone()]), &caller), "it has other members");
+        assert!(!is_stand_in(&alone, &v1::PeerState { has_leader: false, ..caller.clone() }));
+        assert!(!is_stand_in(&alone, &v1::PeerState { is_excluded: true, ..caller }));
+        assert!(!is_stand_in(&alone, &listing(member("x", "a:1", "old"))));
+        assert!(!is_stand_in(&alone, &listing(member("a", "a:2", "old"))));
+        assert!(!is_stand_in(&alone, &listing(me)), "a recovery has kept the disk");
+    }
+
+    #[test]
+    fn only_a_member_at_its_recorded_address_can_report_a_recovery() {
+        let members = [member("a", "a:1", "disk-a")];
+        let at = |address, disk_id| {
+            let other =
+                v1::PeerState { node: Some(member("a", address, disk_id)), ..v1::PeerState::default() };
+            member_at(&members, address, &other)
+        };
+        assert_eq!(
+            [at("a:1", "disk-a"), at("copy:1", "disk-a"), at("a:1", "other")],
+            [Some("a"), None, None]
+        );
+    }
+}

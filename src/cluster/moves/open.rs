@@ -1,0 +1,247 @@
+//! Applies the state of group 0 to this node: the members' addresses, the routing table, the node's replicas, and the
+//! creation of groups.
+//!
+//! A node opens a replica only if the applied state contains the replica's id, never because of a message. Only the
+//! initial voters of a group may initialize it, all with the same members, and only while its state is `Creating`
+//! (invariant 8). The first initial voter does this. If it does not respond, another one takes over.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout};
+
+use super::{Reconciler, plan};
+use crate::error::Result;
+use crate::replicas::local_member::LocalMember;
+use crate::replicas::{Cluster, LocalReplica, Replica, refused};
+use crate::types::{LogKey, NodeId, PartitionId, ReplicaId};
+use crate::{crash_point, kv, meta};
+
+/// Pause before a failed report to group 0 is retried.
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// Maximum time to wait for a change in group 0. There is a limit because the node has to report destroyed replicas
+/// even if nothing changes.
+const PAUSE_MAX: Duration = Duration::from_secs(10);
+
+/// Time allowed for the first initial voter to initialize and report a group before another voter takes over. It does
+/// no harm if both initialize the group: they write the same first entry, and one of them is elected.
+const INITIALIZATION_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Timeout for a report to group 0.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Applies the newest state of group 0 that this node has.
+pub(crate) async fn catch_up(reconciler: &Arc<Reconciler>) -> Result<()> {
+    match reconciler.replicas.local_member() {
+        Some(local_member) => reconciler.apply_state(&local_member).await,
+        None => Ok(()),
+    }
+}
+
+pub(crate) async fn run(reconciler: Weak<Reconciler>) {
+    let mut waiting_since = BTreeMap::new();
+    loop {
+        let Some(strong) = reconciler.upgrade() else { return };
+        let mut local_members = strong.replicas.local_member.subscribe();
+        let Some(local_member) = local_members.borrow_and_update().clone() else {
+            drop(strong);
+            if local_members.changed().await.is_err() {
+                return;
+            }
+            continue;
+        };
+        let mut states = local_member.state.clone();
+        states.mark_unchanged();
+        if let Err(error) = strong.apply_state(&local_member).await {
+            strong.replicas.fail(error.to_string());
+            return;
+        }
+        // `|` does not short-circuit, so both functions run.
+        let more = strong.report_created(&mut waiting_since).await | strong.report_destroyed().await;
+        drop(strong);
+        let changed = async {
+            tokio::select! {
+                biased;
+                _ = states.changed() => {}
+                _ = local_members.changed() => {}
+            }
+        };
+        // Wait for the next change, but no longer than the pause.
+        drop(timeout(if more { RETRY_PAUSE } else { PAUSE_MAX }, changed).await);
+    }
+}
+
+impl Reconciler {
+    async fn apply_state(self: &Arc<Reconciler>, local_member: &LocalMember) -> Result<()> {
+        // Read the state under the lock, so that an older state never replaces a newer one.
+        let _lock = self.state_lock.lock().await;
+        let state = &local_member.state.borrow().clone();
+        if !state.has_cluster() {
+            return Ok(());
+        }
+        let me = local_member.number();
+        let known = self.replicas.cluster().map(|cluster| cluster.state.clone());
+        if known.is_none_or(|known| addresses_differ(&known, state)) {
+            self.replicas.persist_addresses().await?;
+        }
+        (self.hooks.on_state)(state);
+        let routing = state.routing().map_err(refused)?;
+        self.open_excluded(state, me).await?;
+        let present = self.replicas.all().into_iter().map(|(id, replica)| (id, replica.group.key().replica));
+        let present: BTreeSet<(PartitionId, ReplicaId)> = present.collect();
+        for open in plan::replicas_to_open(state, me, &present, &self.tombstones()?) {
+            // A node holds one replica of a partition at a time, so an older one has to be closed first.
+            if self.replicas.replica(open.partition).is_none() {
+                self.open_replica(state, open).await?;
+            }
+        }
+        self.replicas.cluster.send_replace(Some(Arc::new(Cluster { state: state.clone(), routing })));
+        Ok(())
+    }
+
+    /// Opens replicas on this node that are no longer in the state of group 0, because their groups excluded them while
+    /// the node was offline. Once they are open, the usual checks destroy them, and newer replicas can take their
+    /// place. Otherwise the write-ahead log would keep copying their entries to new segments forever.
+    async fn open_excluded(self: &Arc<Reconciler>, state: &meta::State, me: NodeId) -> Result<()> {
+        for key in self.replicas.store.unopened() {
+            let Some(partition) = key.group.0.checked_sub(1).map(PartitionId) else { continue };
+            let is_its = key.replica.node() == me && state.has_discarded(partition, key.replica);
+            if is_its && self.replicas.replica(partition).is_none() {
+                let open = plan::Open { partition, replica: key.replica, initialize: None };
+                self.open_replica(state, open).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn open_replica(self: &Arc<Reconciler>, state: &meta::State, open: plan::Open) -> Result<()> {
+        let plan::Open { partition: id, replica, initialize } = open;
+        let key = LogKey { group: id.group(), replica };
+        let machine = kv::Machine::new(self.replicas.store.engine().recovers_prefix());
+        let totals = machine.totals();
+        let group = (self.hooks.open)(&self.replicas, key, machine).await?;
+        if let Some(partition) = state.partitions.get(&id)
+            && group.damage().is_none()
+            && !group.is_initialized().await.map_err(refused)?
+        {
+            if let Some(voters) = initialize {
+                crash_point::reached("bootstrap.partition-created");
+                group.initialize(&voters).await.map_err(refused)?;
+            } else if state.current_replicas(id) == [replica] && partition.initial_replicas == [replica] {
+                return Err(refused(format!(
+                    "the log of partition {id} is empty, but this node had the only copy of its data: \
+                     restore the whole data_dir, wal included, from a copy"
+                )));
+            }
+        }
+        group.elect_if_alone().await;
+        self.replicas.spawn(kv::expire(group.clone(), totals.clone(), self.removal_turns.clone()));
+        self.replicas.open.write().insert(id, Arc::new(LocalReplica { group: group.clone(), totals }));
+        // Insert the replica before watching its group: if the group stops, the process exits only if the node holds
+        // the replica.
+        self.replicas.watch_group(&group, |node, group| {
+            let held = |(_, replica): &(PartitionId, Replica)| replica.group.is_same(group);
+            node.all().iter().any(held)
+        });
+        Ok(())
+    }
+
+    /// Returns the replicas that were destroyed on this node.
+    fn tombstones(&self) -> Result<BTreeSet<(PartitionId, ReplicaId)>> {
+        let keys = self.replicas.store.tombstones().map_err(refused)?;
+        let data = keys.into_iter().filter_map(|key| Some((key.group.0.checked_sub(1)?, key.replica)));
+        Ok(data.map(|(number, replica)| (PartitionId(number), replica)).collect())
+    }
+
+    /// Initializes groups that the first initial voter has not initialized in time, and reports initialized groups to
+    /// group 0. Returns whether anything is left to do. `since` contains the time at which this node started to wait
+    /// for each group.
+    async fn report_created(&self, since: &mut BTreeMap<LogKey, Instant>) -> bool {
+        let Some(cluster) = self.replicas.cluster() else { return false };
+        let mut more = false;
+        for (id, partition) in &cluster.state.partitions {
+            if partition.creation == meta::CreationState::Created {
+                continue;
+            }
+            let Some(replica) = self.replicas.replica(*id) else { continue };
+            let key = replica.group.key();
+            let voters = partition.initial_voters();
+            if !voters.contains(&key.replica) {
+                continue;
+            }
+            if replica.group.damage().is_some() {
+                continue; // a quarantined replica does not respond
+            }
+            let waited = since.entry(key).or_insert_with(Instant::now).elapsed();
+            let is_turn =
+                partition.initial_replicas.first() == Some(&key.replica) || waited >= INITIALIZATION_TIMEOUT;
+            if is_turn && !replica.group.is_initialized().await.unwrap_or(true) {
+                tracing::warn!(partition = %id, %key, "initializing the group instead of its first replica");
+                if let Err(error) = replica.group.initialize(&voters).await {
+                    tracing::warn!(%error, partition = %id, "failed to initialize a group, retrying");
+                }
+            }
+            // Report the group only after it has applied an entry, because applied entries are on a majority of disks.
+            // A group that exists on only one disk could be lost with that disk.
+            let begun = replica.totals.assignment().is_some();
+            if !begun || !is_turn {
+                more = true;
+                continue;
+            }
+            let command = meta::Command::PartitionCreated(*id);
+            if let Err(error) = self.router.change(&command, Instant::now() + REPORT_TIMEOUT).await {
+                tracing::debug!(%error, partition = %id, "failed to report a new group, retrying");
+                more = true;
+            }
+        }
+        since.retain(|key, _| {
+            let of = |(id, partition): (&PartitionId, &meta::Partition)| {
+                id.group() == key.group && partition.creation == meta::CreationState::Creating
+            };
+            cluster.state.partitions.iter().any(of)
+        });
+        more
+    }
+
+    /// Reports replicas that group 0 wants on this node, but that were destroyed here earlier. Returns whether a report
+    /// failed.
+    async fn report_destroyed(&self) -> bool {
+        let (Some(cluster), Some(local_member)) = (self.replicas.cluster(), self.replicas.local_member())
+        else {
+            return false;
+        };
+        let tombstones = match self.tombstones() {
+            Ok(tombstones) => tombstones,
+            Err(error) => {
+                // Only log the error: the next update from group 0 reads the tombstones, too, and makes the process
+                // exit if that fails.
+                tracing::warn!(%error, "failed to read the tombstones of destroyed replicas");
+                return true;
+            }
+        };
+        let mut more = false;
+        for (partition, replica) in
+            plan::replicas_to_replace(&cluster.state, local_member.number(), &tombstones)
+        {
+            let command = meta::Command::ReplaceDestroyed { partition, replica };
+            match self.router.change(&command, Instant::now() + REPORT_TIMEOUT).await {
+                Ok(_) => tracing::info!(%partition, %replica, "replacing a destroyed replica with a new one"),
+                Err(error) => {
+                    tracing::debug!(%error, %partition, %replica, "failed to report a destroyed replica");
+                    more = true;
+                }
+            }
+        }
+        more
+    }
+}
+
+/// Returns whether any member's address has changed.
+fn addresses_differ(known: &meta::State, now: &meta::State) -> bool {
+    let addresses = |state: &meta::State| -> Vec<(NodeId, String)> {
+        state.members.iter().map(|(number, member)| (*number, member.address.clone())).collect()
+    };
+    addresses(known) != addresses(now)
+}

@@ -1,0 +1,115 @@
+//! Options of a node.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::meta::Settings;
+use crate::proto::v1;
+use crate::replicas::memory::Memory;
+use crate::replicas::problem::Problem;
+use crate::storage;
+use crate::tls::{Tls, Transition};
+
+/// The validated options of one node.
+#[derive(Debug, Clone)]
+pub struct Options {
+    /// This node's name (`node_id`).
+    pub name: String,
+    /// The `host:port` that other nodes and clients connect to.
+    pub advertise_addr: String,
+    /// Addresses (`host:port`) of other nodes. Used to create or join a cluster, and to find members whose addresses
+    /// have changed.
+    pub peers: Vec<String>,
+    pub data_dir: PathBuf,
+    /// Whether this node requires TLS now, but did not when it last ran.
+    pub is_newly_secured: bool,
+    pub zone: String,
+    pub weight: u32,
+    pub engine: storage::Kind,
+    pub memory: Memory,
+    /// Settings for a new cluster. Ignored once the cluster exists.
+    pub bootstrap: BootstrapOptions,
+    /// Puts are rejected while the disk has less free space than this.
+    pub disk_reserve_bytes: u64,
+    pub security: Security,
+}
+
+/// How a node protects its connections.
+#[derive(Debug, Clone)]
+pub enum Security {
+    /// The node does not use TLS, and everyone who can connect to it has full access. `is_intended` is false if the
+    /// configuration does not allow this, in which case the node keeps running only because its cluster already exists.
+    Open { is_intended: bool },
+    /// The node has the cluster secret.
+    Secured(Arc<Tls>),
+}
+
+impl Default for Security {
+    fn default() -> Security {
+        Security::Open { is_intended: true }
+    }
+}
+
+impl Security {
+    pub fn tls(&self) -> Option<&Arc<Tls>> {
+        match self {
+            Security::Open { .. } => None,
+            Security::Secured(tls) => Some(tls),
+        }
+    }
+
+    /// Returns a problem if the connections of this node are not fully protected. The node still serves requests.
+    pub fn problem(&self) -> Option<Problem> {
+        let unprotected = |message: &str| Some(Problem::new("NOT_SECURED", message));
+        match self {
+            Security::Open { is_intended: true } => None,
+            Security::Open { is_intended: false } => unprotected(
+                "everyone who can connect can read and change all data: protect the cluster (see \
+                 security.transition), or confirm this with security.insecure = true",
+            ),
+            Security::Secured(tls) => match (tls.problem(), tls.transition()) {
+                (Some(message), _) => Some(Problem::new("TLS_NOT_UPDATED", message)),
+                (None, Some(_)) => unprotected(
+                    "connections without TLS are still accepted: continue with the next step of \
+                     security.transition",
+                ),
+                (None, None) => None,
+            },
+        }
+    }
+
+    /// Describes the protection of this node, for `rushkvctl security status`.
+    pub(crate) fn describe(&self) -> v1::NodeSecurity {
+        let Some(tls) = self.tls() else {
+            return v1::NodeSecurity { state: v1::SecurityState::Open.into(), ..v1::NodeSecurity::default() };
+        };
+        let state = match tls.transition() {
+            Some(_) => v1::SecurityState::Transition,
+            None => v1::SecurityState::Secured,
+        };
+        let expiry = tls.certificate_expiry().unwrap_or_default().as_millis();
+        v1::NodeSecurity {
+            state: state.into(),
+            ca_hashes: tls.ca_hashes().iter().map(|hash| Bytes::copy_from_slice(hash)).collect(),
+            certificate_expires_at_unix_ms: u64::try_from(expiry).unwrap_or(u64::MAX),
+        }
+    }
+
+    /// Returns the TLS configurations for connections to other nodes, or `None` if this node connects in plaintext.
+    pub(crate) fn tls_to_peers(&self) -> Option<Arc<Tls>> {
+        self.tls().filter(|tls| tls.transition() != Some(Transition::Accept)).cloned()
+    }
+}
+
+/// Settings that must be the same on all initial members of a cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BootstrapOptions {
+    pub cluster_name: String,
+    pub replicas: u32,
+    /// Number of partitions. Must be a power of two.
+    pub partitions: u32,
+    /// The values of all other cluster settings. They may differ between the initial members.
+    pub settings: Settings,
+}

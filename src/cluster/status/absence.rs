@@ -1,0 +1,57 @@
+//! Explains why the replicas of absent members have not moved.
+
+use std::collections::BTreeMap;
+
+use parking_lot::Mutex;
+
+use crate::meta::{Presence, State};
+use crate::types::{NodeId, PartitionId};
+
+/// The reasons why replicas can't move, from the last decision. Empty unless this node leads group 0.
+#[derive(Debug, Default)]
+pub(crate) struct Obstacles {
+    members: Mutex<BTreeMap<NodeId, String>>,
+    partitions: Mutex<BTreeMap<PartitionId, String>>,
+}
+
+impl Obstacles {
+    pub fn set(&self, members: BTreeMap<NodeId, String>, partitions: BTreeMap<PartitionId, String>) {
+        *self.members.lock() = members;
+        *self.partitions.lock() = partitions;
+    }
+
+    pub fn clear(&self) {
+        self.set(BTreeMap::new(), BTreeMap::new());
+    }
+
+    /// Returns the reasons for each member that is away.
+    pub fn of_members(&self) -> BTreeMap<NodeId, String> {
+        self.members.lock().clone()
+    }
+
+    /// Returns the reasons for each partition.
+    pub fn of_partitions(&self) -> BTreeMap<PartitionId, String> {
+        self.partitions.lock().clone()
+    }
+}
+
+/// Describes what happens to a member that is not present. Returns `None` for other members.
+pub fn describe(state: &State, number: NodeId, obstacle: Option<&String>) -> Option<String> {
+    let name = &state.members.get(&number)?.name;
+    let is_moving = state.has_replicas(number);
+    match (state.presence(number), obstacle) {
+        (Presence::Present, _) => None,
+        (Presence::Drained, _) => Some(format!(
+            "{name} is drained: it leads no partitions, and is not replaced if it fails; to end this, use rushkvctl \
+             node undrain {name}"
+        )),
+        (Presence::Away | Presence::Lost, Some(obstacle)) => Some(format!("{name} is away: {obstacle}")),
+        (Presence::Away | Presence::Lost, None) if is_moving => {
+            Some(format!("{name} is away: its replicas move to other nodes"))
+        }
+        (Presence::Away | Presence::Lost, None) => Some(format!(
+            "{name} is away, and its replicas have moved to other nodes; start it again, or remove it with rushkvctl \
+             cluster leave {name}"
+        )),
+    }
+}

@@ -1,0 +1,405 @@
+//! Describes the cluster and its problems. Nothing is stored for this: each node describes itself and the groups that it
+//! leads, and the node that is asked merges these descriptions. That also works while group 0 has no leader.
+
+pub mod absence;
+pub mod problems;
+mod readiness;
+pub mod replicas;
+mod tracker;
+
+use std::collections::BTreeMap;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use rushkv_client::address::HostPort;
+use rushkv_client::cluster_url::ClusterUrl;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::cluster::options::Security;
+use crate::cluster::settings::ClusterSettings;
+use crate::error::{Error, Reason, Result};
+use crate::meta::{self, MemberState, Presence, TokenIndex};
+use crate::proto::v1;
+use crate::replicas::problem::ProblemSource;
+use crate::replicas::{Replicas, clock};
+use crate::router::Router;
+use crate::runtime::unix_ms;
+use crate::types::{GroupId, NodeId, PartitionId, ReplicaId};
+use crate::{dev_build, raft};
+use absence::Obstacles;
+use problems::merge;
+use tracker::Subject;
+
+/// Timeout for responses from the other nodes.
+const DESCRIBE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Maximum number of addresses in the URL for clients. Clients discover the remaining addresses through these nodes.
+const URL_ADDRESSES_MAX: usize = 5;
+
+/// The state of the cluster, as one node knows it.
+#[derive(Debug, Clone)]
+pub struct ClusterInfo {
+    pub summary: v1::InfoResponse,
+    pub nodes: Vec<v1::Node>,
+    pub partitions: Vec<v1::Partition>,
+}
+
+impl ClusterInfo {
+    /// Returns the information unless the node that responded was removed or is fenced. Such a node does not know the
+    /// current members.
+    ///
+    /// # Errors
+    /// Returns [`Reason::Unavailable`], so that clients ask another node.
+    pub fn of_member(self) -> Result<ClusterInfo> {
+        match rushkv_client::removed(&self.summary) {
+            Some(problem) => {
+                Err(Error::new(Reason::Unavailable, &problem.message)
+                    .with(rushkv_client::rpc::HAS_HINT, true))
+            }
+            None => Ok(self),
+        }
+    }
+}
+
+/// Describes this node and its cluster, with their problems.
+#[derive(Debug)]
+pub struct ClusterStatus {
+    replicas: Arc<Replicas>,
+    router: Arc<Router>,
+    settings: Arc<ClusterSettings>,
+    security: Security,
+    tokens: watch::Receiver<Arc<TokenIndex>>,
+    /// Why replicas can't move. The healer sets this.
+    pub(crate) obstacles: Obstacles,
+    problem_tracker: tracker::Tracker,
+    port_problems: OnceLock<Arc<dyn ProblemSource>>,
+    /// Whether the node has finished its start, and whether it is about to stop.
+    has_started: AtomicBool,
+    pub(crate) is_stopping: AtomicBool,
+}
+
+impl ClusterStatus {
+    pub(crate) fn new(
+        replicas: Arc<Replicas>,
+        router: Arc<Router>,
+        settings: Arc<ClusterSettings>,
+        security: Security,
+        tokens: watch::Receiver<Arc<TokenIndex>>,
+    ) -> Arc<ClusterStatus> {
+        Arc::new(ClusterStatus {
+            replicas,
+            router,
+            settings,
+            security,
+            tokens,
+            obstacles: Obstacles::default(),
+            problem_tracker: Default::default(),
+            port_problems: OnceLock::new(),
+            has_started: AtomicBool::new(false),
+            is_stopping: AtomicBool::new(false),
+        })
+    }
+
+    /// Returns the state of the cluster, based on what this node knows and on what other nodes report within
+    /// [`DESCRIBE_TIMEOUT`].
+    pub async fn cluster_info(&self) -> Result<ClusterInfo> {
+        let cluster = self.replicas.require_cluster()?;
+        let local_member =
+            self.replicas.local_member().ok_or_else(|| self.replicas.no_leader(GroupId::META))?;
+        let state = &cluster.state;
+        let deadline = Instant::now() + DESCRIBE_TIMEOUT;
+        let others = state.members.keys().copied().filter(|number| *number != local_member.number());
+        let asked =
+            others.map(|number| async move { (number, self.router.peers.describe(number, deadline).await) });
+        let mut responses: BTreeMap<NodeId, v1::Node> = BTreeMap::new();
+        let mut led: BTreeMap<PartitionId, v1::Partition> = BTreeMap::new();
+        let mut problems = self.reported_problems();
+        for (number, answer) in join_all(asked).await {
+            match answer {
+                Ok(answer) => {
+                    let name = self.replicas.member_name(number);
+                    let clocks = [(self.replicas.name(), unix_ms()), (name.as_str(), answer.clock_unix_ms)];
+                    problems.extend(clock::difference(clocks));
+                    answer.problems.into_iter().for_each(|problem| merge(&mut problems, problem));
+                    responses.extend(answer.node.map(|node| (number, node)));
+                    led.extend(answer.partitions.into_iter().map(|one| (PartitionId(one.id), one)));
+                }
+                Err(error) => {
+                    let name = name_of(state, number).unwrap_or_default();
+                    let message = unreachable_message(&name, &error);
+                    let since_unix_ms = self.problem_tracker.since(Subject::Unreachable(number));
+                    let reason = "NODE_UNREACHABLE".to_string();
+                    let (nodes, partitions) = (vec![name], Vec::new());
+                    let unreachable = v1::Problem { reason, message, nodes, since_unix_ms, partitions };
+                    merge(&mut problems, unreachable);
+                }
+            }
+        }
+        let (mine, mine_led) = self.describe()?;
+        responses.insert(local_member.number(), mine);
+        led.extend(mine_led.into_iter().map(|one| (PartitionId(one.id), one)));
+        let group0 = local_member.meta.status();
+        let leader = group0.live_leader().and_then(|leader| name_of(state, leader.node()));
+        let nodes: Vec<v1::Node> = (state.members.iter())
+            .map(|(number, member)| {
+                let mut info = match responses.remove(number) {
+                    Some(info) => v1::Node { is_reachable: true, ..info },
+                    None => member_info(state, *number, member),
+                };
+                info.is_group0_leader = leader.as_deref() == Some(&member.name);
+                info.set_group0_role(role_in(&group0, *number));
+                info.set_state(node_state(state, *number, member));
+                info
+            })
+            .collect();
+        // An excluded node has no current information about the partitions.
+        let is_excluded = self.replicas.exclusion().is_some();
+        let partitions: Vec<v1::Partition> = (cluster.routing.routes().iter())
+            .filter(|_| !is_excluded)
+            .map(|route| {
+                let by_leader = led.remove(&route.partition);
+                by_leader
+                    .unwrap_or_else(|| self.partition_info(state, route.partition, (route.first, route.last)))
+            })
+            .collect();
+        let unknown = self.unknown_leaders(state, &partitions, &problems);
+        problems.extend(unknown);
+        let summary = v1::InfoResponse {
+            cluster_id: state.cluster_id.clone(),
+            cluster_name: state.cluster_name.clone(),
+            cluster_version: state.version,
+            epoch: state.epoch.0,
+            leader: leader.unwrap_or_default(),
+            node_count: count(nodes.len()),
+            partition_count: count(partitions.len()),
+            partitions_with_leader: count(partitions.iter().filter(|one| !one.leader.is_empty()).count()),
+            replicas: state.replicas,
+            answered_by: nodes.iter().find(|node| node.name == self.replicas.name()).cloned(),
+            problems,
+            settings: self.settings.current_settings(),
+            cluster_url: self.cluster_url().map(|url| url.expose()).unwrap_or_default(),
+        };
+        Ok(ClusterInfo { summary, nodes, partitions })
+    }
+
+    /// Describes this node to another one. The moves are missing.
+    pub fn peer_describe(&self, cluster_id: &str) -> Result<v1::DescribeResponse> {
+        self.replicas.check_cluster_id(cluster_id)?;
+        let (node, partitions) = self.describe()?;
+        let ms = |silence: Duration| u64::try_from(silence.as_millis()).unwrap_or(u64::MAX);
+        let users_revision = self.tokens.borrow().users().revision;
+        Ok(v1::DescribeResponse {
+            cluster_version_max: meta::supported_version(),
+            node: Some(node),
+            partitions,
+            problems: self.reported_problems(),
+            users_revision,
+            unreachable_ms: self
+                .unreachable()
+                .into_iter()
+                .map(|(number, silence)| (number.0, ms(silence)))
+                .collect(),
+            disk_reserve_bytes: self.replicas.disk.reserve_bytes(),
+            clock_unix_ms: unix_ms(),
+            epoch: self.replicas.metadata().map_or(0, |state| state.epoch.0),
+            ..v1::DescribeResponse::default()
+        })
+    }
+
+    /// Returns the members that this node is not connected to, and for how long.
+    pub(crate) fn unreachable(&self) -> BTreeMap<NodeId, Duration> {
+        self.problem_tracker.unreachable()
+    }
+
+    /// Returns information about this node and the partitions that it leads.
+    pub(crate) fn describe(&self) -> Result<(v1::Node, Vec<v1::Partition>)> {
+        let cluster = self.replicas.require_cluster()?;
+        let local_member =
+            self.replicas.local_member().ok_or_else(|| self.replicas.no_leader(GroupId::META))?;
+        let number = local_member.number();
+        let member = cluster.state.members.get(&number).ok_or_else(|| {
+            let name = self.replicas.name();
+            let why = match cluster.state.removed.contains_key(&number) {
+                true => format!("node \"{name}\" is no longer a member of its cluster"),
+                false => format!("node \"{name}\" does not know yet that it is a member"),
+            };
+            Error::new(Reason::Unavailable, why)
+        })?;
+        let replicas = self.replicas.all();
+        let led: Vec<PartitionId> = replicas
+            .iter()
+            .filter(|(_, replica)| replica.group.status().role == raft::Role::Leader)
+            .map(|(id, _)| *id)
+            .collect();
+        let mut info = member_info(&cluster.state, number, member);
+        info.is_group0_leader = local_member.meta.status().role == raft::Role::Leader;
+        info.version = env!("CARGO_PKG_VERSION").to_string();
+        info.is_unoptimised = dev_build::IS_UNOPTIMISED;
+        info.engine = self.replicas.store.engine().kind().to_string();
+        info.started_at_unix_ms = self.router.started_at_unix_ms;
+        info.disk_free_bytes = self.replicas.disk.free_bytes();
+        info.disk_total_bytes = self.replicas.disk.total_bytes();
+        info.replica_count = count(replicas.len());
+        info.leader_count = count(led.len());
+        info.engine_disk_bytes = self.replicas.store.engine().sizes().map_or(0, |sizes| sizes.disk_bytes);
+        info.wal_bytes = self.replicas.wal.disk_bytes();
+        info.security = Some(self.security.describe());
+        let partitions = (cluster.routing.routes().iter())
+            .filter(|route| led.contains(&route.partition))
+            .map(|route| self.partition_info(&cluster.state, route.partition, (route.first, route.last)))
+            .collect();
+        Ok((info, partitions))
+    }
+
+    fn partition_info(
+        &self,
+        state: &meta::State,
+        id: PartitionId,
+        (first_hash, last_hash): (u64, u64),
+    ) -> v1::Partition {
+        let mut info = v1::Partition { id: id.0, first_hash, last_hash, ..v1::Partition::default() };
+        let Some(replica) = self.replicas.replica(id) else {
+            return info;
+        };
+        let status = replica.group.status();
+        info.leader =
+            status.live_leader().and_then(|leader| name_of(state, leader.node())).unwrap_or_default();
+        info.term = status.term;
+        info.commit_index = status.committed.map_or(0, |id| id.index);
+        info.applied_index = status.applied.map_or(0, |id| id.index);
+        info.key_count = replica.totals.keys();
+        info.data_bytes = replica.totals.bytes();
+        let key = replica.group.key();
+        let desired = state.desired(key.group).unwrap_or_default();
+        info.is_degraded = !self.missing_replicas(key, &desired, &status).is_empty();
+        info.is_joint = status.joint;
+        let here = key.replica;
+        // Only the leader is certain to know the current voters.
+        let voters: &[ReplicaId] = if status.role == raft::Role::Leader { &status.voters } else { &[] };
+        info.replicas = (listed_replicas(state.current_replicas(id), voters).iter())
+            .map(|replica| v1::Replica {
+                id: replica.0,
+                node: name_of(state, replica.node()).unwrap_or_default(),
+                role: role_of(*replica, here, &status).into(),
+                match_index: match_of(*replica, here, &status),
+                silent_ms: silent_ms(*replica, &status),
+            })
+            .collect();
+        info
+    }
+
+    /// Returns the URL for clients, without a token. `None` if clients can't connect with TLS.
+    pub fn cluster_url(&self) -> Option<ClusterUrl> {
+        let tls = self.security.tls()?;
+        let state = self.replicas.metadata().ok()?;
+        let members = state.members.values().filter(|member| member.state == MemberState::Active);
+        let addresses = members.filter_map(|member| HostPort::parse(&member.address, None).ok());
+        let addresses: Vec<HostPort> = addresses.take(URL_ADDRESSES_MAX).collect();
+        (!addresses.is_empty()).then(|| ClusterUrl { addresses, token: None, ca_hash: tls.ca_hash() })
+    }
+}
+
+fn count(items: usize) -> u32 {
+    u32::try_from(items).unwrap_or(u32::MAX)
+}
+
+/// Describes a member that does not respond. The error of a remote call starts with the member's name.
+fn unreachable_message(name: &str, error: &Error) -> String {
+    let why = error.message.strip_prefix(&format!("{name}: ")).unwrap_or(&error.message);
+    format!("{name} does not respond: {why}")
+}
+
+/// Returns the information that group 0 has about a member. All other fields are empty.
+fn member_info(state: &meta::State, number: NodeId, member: &meta::Member) -> v1::Node {
+    v1::Node {
+        name: member.name.clone(),
+        number: number.0.into(),
+        address: member.address.clone(),
+        zone: member.zone.clone(),
+        weight: state.weight_of(number),
+        state: node_state(state, number, member).into(),
+        ..v1::Node::default()
+    }
+}
+
+fn node_state(state: &meta::State, number: NodeId, member: &meta::Member) -> v1::NodeState {
+    match (member.state, state.presence(number)) {
+        (meta::MemberState::Leaving, _) => v1::NodeState::Leaving,
+        (meta::MemberState::Active, Presence::Present) => v1::NodeState::Active,
+        (meta::MemberState::Active, Presence::Drained) => v1::NodeState::Drained,
+        (meta::MemberState::Active, Presence::Away | Presence::Lost) => v1::NodeState::Away,
+    }
+}
+
+fn name_of(state: &meta::State, number: NodeId) -> Option<String> {
+    state.members.get(&number).map(|member| member.name.clone())
+}
+
+/// Returns the desired replicas, followed by the other voters. A replica that moves away keeps its vote until the new
+/// one is complete, so it counts for the majority.
+fn listed_replicas(desired: &[ReplicaId], voters: &[ReplicaId]) -> Vec<ReplicaId> {
+    desired.iter().chain(voters.iter().filter(|voter| !desired.contains(voter))).copied().collect()
+}
+
+/// Returns the role of a replica, as seen by the local replica (`here`).
+fn role_of(replica: ReplicaId, here: ReplicaId, status: &raft::Status) -> v1::ReplicaRole {
+    if replica == here {
+        return match status.role {
+            raft::Role::Leader => v1::ReplicaRole::Leader,
+            raft::Role::Follower => v1::ReplicaRole::Follower,
+            raft::Role::Learner => v1::ReplicaRole::Learner,
+            raft::Role::Candidate => v1::ReplicaRole::Candidate,
+        };
+    }
+    match status.live_leader() {
+        Some(leader) if leader == replica => v1::ReplicaRole::Leader,
+        _ if status.learners.contains(&replica) => v1::ReplicaRole::Learner,
+        _ => v1::ReplicaRole::Follower,
+    }
+}
+
+/// Returns a node's role in group 0, as seen by this node.
+fn role_in(group0: &raft::Status, number: NodeId) -> v1::ReplicaRole {
+    let of = |replicas: &[ReplicaId]| replicas.iter().any(|replica| replica.node() == number);
+    match group0.live_leader() {
+        Some(leader) if leader.node() == number => v1::ReplicaRole::Leader,
+        _ if of(&group0.voters) => v1::ReplicaRole::Follower,
+        _ if of(&group0.learners) => v1::ReplicaRole::Learner,
+        _ => v1::ReplicaRole::Unspecified,
+    }
+}
+
+fn silent_ms(replica: ReplicaId, status: &raft::Status) -> Option<u64> {
+    let (_, ago) = status.answered.iter().find(|(id, _)| *id == replica)?;
+    Some(u64::try_from(ago.as_millis()).unwrap_or(u64::MAX))
+}
+
+fn match_of(replica: ReplicaId, here: ReplicaId, status: &raft::Status) -> u64 {
+    if replica == here {
+        return status.last_index;
+    }
+    status.matched.iter().find(|(id, _)| *id == replica).map_or(0, |(_, index)| *index)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unreachable_node_is_identified_only_by_its_name() {
+        for message in ["kv3: timed out", "timed out"] {
+            let error = Error::new(Reason::Unavailable, message);
+            assert_eq!(unreachable_message("kv3", &error), "kv3 does not respond: timed out");
+        }
+    }
+
+    #[test]
+    fn a_replica_that_moves_away_is_listed_while_it_votes() {
+        let [a, b, old, new] = [1, 2, 3, 4].map(|number| ReplicaId::new(NodeId(number), 1));
+        assert_eq!(listed_replicas(&[b, new, a], &[a, b, old]), [b, new, a, old]);
+        assert_eq!(listed_replicas(&[b, new, a], &[a, b, new]), [b, new, a]);
+    }
+}

@@ -1,0 +1,432 @@
+//! Detects problems on this node, in the groups that it leads and in its cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::ClusterStatus;
+use super::replicas::{Lack, is_dispensable, is_moving, unhealthy_replicas};
+use super::tracker::Subject;
+use crate::meta::{self, CreationState, Desired, MemberState, Presence};
+use crate::proto::v1;
+use crate::raft::{Role, Status};
+use crate::replicas::Replica;
+use crate::replicas::local_member::leads;
+use crate::replicas::problem::{Problem, ProblemSource};
+use crate::runtime::unix_ms;
+use crate::types::{GroupId, LogKey, NodeId, PartitionId};
+
+/// An fsync that takes longer than this is reported as a problem. On a healthy disk, an fsync takes milliseconds.
+const STALL_MIN: Duration = Duration::from_secs(5);
+
+/// The `reason` of problems that list partitions without a leader.
+const WITHOUT_LEADER: &str = "PARTITION_WITHOUT_LEADER";
+
+/// The `reason` reported for a partition whose replicas differ and have no agreeing majority.
+pub(crate) const HALTED: &str = "PARTITION_HALTED";
+
+/// Adds a problem to the list. If another node has already reported the same problem, the two are merged.
+pub(crate) fn merge(problems: &mut Vec<v1::Problem>, new: v1::Problem) {
+    let same = |one: &&mut v1::Problem| (&one.reason, &one.message) == (&new.reason, &new.message);
+    match problems.iter_mut().find(same) {
+        Some(known) => {
+            for node in new.nodes {
+                if !known.nodes.contains(&node) {
+                    known.nodes.push(node);
+                }
+            }
+            known.since_unix_ms = known.since_unix_ms.min(new.since_unix_ms);
+        }
+        None => problems.push(new),
+    }
+}
+
+/// Removes the partitions that a node has already reported as having no leader.
+fn remove_reported(leaderless: &mut Vec<PartitionId>, problems: &[v1::Problem]) {
+    let reports = problems.iter().filter(|problem| problem.reason == WITHOUT_LEADER);
+    let reported: BTreeSet<u32> = reports.flat_map(|report| &report.partitions).copied().collect();
+    leaderless.retain(|id| !reported.contains(&id.0));
+}
+
+/// Returns the numbers and names of the members that are leaving the cluster.
+fn leaving_members(state: &meta::State) -> impl Iterator<Item = (NodeId, &str)> {
+    let leaving = state.members.iter().filter(|(_, member)| member.state == MemberState::Leaving);
+    leaving.map(|(number, member)| (*number, member.name.as_str()))
+}
+
+impl ClusterStatus {
+    /// Updates the list of current problems. Called once a second.
+    pub(crate) fn update_problems(&self) {
+        let immediate = |subject: Subject| (subject, Duration::ZERO);
+        let own = self.problems().into_iter().chain(self.minor_problems());
+        let own = own.map(|problem| Subject::Own(problem.reason));
+        let mut present: Vec<(Subject, Duration)> = own.map(immediate).collect();
+        if let (Some(cluster), Some(local_member)) = (self.replicas.cluster(), self.replicas.local_member()) {
+            let others = cluster.state.members.keys().filter(|number| **number != local_member.number());
+            let unreachable = others.filter(|number| !self.router.peers.is_connected(**number));
+            present.extend(unreachable.map(|number| immediate(Subject::Unreachable(*number))));
+            let leaving = leaving_members(&cluster.state);
+            present.extend(leaving.map(|(number, _)| immediate(Subject::Leaving(number))));
+            let drained = cluster.state.absent.iter().filter(|(_, presence)| **presence == Presence::Drained);
+            present.extend(drained.map(|(number, _)| immediate(Subject::Drained(*number))));
+        }
+        let led = self.led_groups();
+        if self.has_moving_replicas(&led) {
+            present.push(immediate(Subject::Moving));
+        }
+        if self.replicas.cluster().is_some_and(|cluster| cluster.state.is_paused()) {
+            present.push(immediate(Subject::Paused));
+        }
+        for (key, desired, status) in led {
+            let unhealthy = unhealthy_replicas(key.replica, &desired, &status).into_iter();
+            present.extend(unhealthy.map(|(node, lack)| (Subject::Missing(key.group, node), lack.delay())));
+        }
+        self.problem_tracker.update(present.into_iter());
+    }
+
+    /// Returns the groups that this node leads, with their desired members.
+    fn led_groups(&self) -> Vec<(LogKey, Desired, Status)> {
+        let (Some(cluster), Some(local_member)) = (self.replicas.cluster(), self.replicas.local_member())
+        else {
+            return Vec::new();
+        };
+        let data =
+            self.replicas.all().into_iter().map(|(_, replica)| (replica.group.key(), replica.group.status()));
+        let groups = data.chain([(local_member.meta.key(), local_member.meta.status())]);
+        let led = groups.filter(|(_, status)| status.role == Role::Leader);
+        let with_desired = |(key, status): (LogKey, Status)| {
+            let mut desired = cluster.state.desired(key.group)?;
+            desired.keep_lost_voters(&status.next_voters);
+            Some((key, desired, status))
+        };
+        led.filter_map(with_desired).collect()
+    }
+
+    /// Returns whether replicas are moving in any of these groups, which this node leads, or whether a partition is
+    /// waiting to move.
+    fn has_moving_replicas(&self, led: &[(LogKey, Desired, Status)]) -> bool {
+        let is_waiting = self.replicas.cluster().is_some_and(|cluster| !cluster.state.waiting.is_empty());
+        is_waiting
+            || led.iter().any(|(key, desired, status)| {
+                let partition = key.group.0.checked_sub(1).map(PartitionId);
+                let replica = partition.and_then(|id| self.replicas.replica(id));
+                is_moving(desired, status, replica.is_some_and(|replica| replica.totals.is_halted()))
+            })
+    }
+
+    /// Returns the replicas that are missing from a group, if this node leads it. Unlike [`unhealthy_replicas`], this
+    /// ignores short lags, and gives each replica some time for its first response.
+    pub(super) fn missing_replicas(
+        &self,
+        key: LogKey,
+        desired: &Desired,
+        status: &Status,
+    ) -> Vec<(NodeId, Lack)> {
+        let mut missing = unhealthy_replicas(key.replica, desired, status);
+        missing.retain(|(node, _)| !is_dispensable(key.group, *node, desired, status));
+        missing.retain(|(node, lack)| {
+            lack.delay().is_zero() || self.problem_tracker.is_due(Subject::Missing(key.group, *node))
+        });
+        missing
+    }
+
+    /// Returns the partitions that this node leads and that lack a replica.
+    pub(crate) fn degraded_partitions(&self) -> Vec<PartitionId> {
+        let mut led = self.led_groups();
+        led.retain(|(key, desired, status)| !self.missing_replicas(*key, desired, status).is_empty());
+        led.iter().filter_map(|(key, ..)| key.group.0.checked_sub(1).map(PartitionId)).collect()
+    }
+
+    /// Returns the problems on this node and in the groups that it leads, and the members that are leaving.
+    pub(super) fn reported_problems(&self) -> Vec<v1::Problem> {
+        let own = self.problems().into_iter().chain(self.minor_problems());
+        let own = own.map(|problem| {
+            let since = self.problem_tracker.since(Subject::Own(problem.reason));
+            problem.on_node(self.replicas.name(), since)
+        });
+        let mut problems: Vec<v1::Problem> = own.collect();
+        let Some(cluster) = self.replicas.cluster().filter(|_| self.replicas.exclusion().is_none()) else {
+            return problems;
+        };
+        for (number, name) in leaving_members(&cluster.state) {
+            problems.push(v1::Problem {
+                reason: "REPLICAS_MOVING".into(),
+                message: format!("{name} is leaving: its replicas move to other nodes"),
+                nodes: vec![name.into()],
+                since_unix_ms: self.problem_tracker.since(Subject::Leaving(number)),
+                partitions: Vec::new(),
+            });
+        }
+        problems.extend(self.absent_members(&cluster.state));
+        if cluster.state.is_paused() {
+            problems.push(v1::Problem {
+                reason: "MOVES_PAUSED".into(),
+                message: "all moves are paused, and failed nodes are not replaced; to continue, use rushkvctl moves resume"
+                    .into(),
+                nodes: Vec::new(),
+                since_unix_ms: self.problem_tracker.since(Subject::Paused),
+                partitions: Vec::new(),
+            });
+        }
+        let led = self.led_groups();
+        if self.has_moving_replicas(&led) {
+            problems.push(v1::Problem {
+                reason: "REPLICAS_MOVING".into(),
+                message: "replicas are moving; rushkvctl moves --watch shows the progress".into(),
+                nodes: Vec::new(),
+                since_unix_ms: self.problem_tracker.since(Subject::Moving),
+                partitions: Vec::new(),
+            });
+        }
+        let mut groups: BTreeMap<(NodeId, &str), Vec<GroupId>> = BTreeMap::new();
+        for (key, desired, status) in led {
+            for (node, lack) in self.missing_replicas(key, &desired, &status) {
+                groups.entry((node, lack.description())).or_default().push(key.group);
+            }
+        }
+        for ((node, description), groups) in groups {
+            let name = self.replicas.member_name(node);
+            let why = format!("{name} {description}");
+            let since =
+                groups.iter().map(|group| self.problem_tracker.since(Subject::Missing(*group, node))).min();
+            let mut report = |reason: &str, message: String, partitions: Vec<u32>| {
+                let since_unix_ms = since.unwrap_or_else(unix_ms);
+                let (reason, nodes) = (reason.into(), vec![name.clone()]);
+                problems.push(v1::Problem { reason, message, nodes, since_unix_ms, partitions });
+            };
+            if groups.contains(&GroupId::META) {
+                let message = format!("the metadata group lacks a replica: {why}");
+                report("GROUP0_DEGRADED", message, Vec::new());
+            }
+            let partitions: Vec<u32> = groups.iter().filter_map(|group| group.0.checked_sub(1)).collect();
+            let numbers: Vec<String> = partitions.iter().map(u32::to_string).collect();
+            let message = match &numbers[..] {
+                [] => continue,
+                [one] => format!("partition {one} lacks a replica: {why}"),
+                many => format!("partitions {} lack a replica: {why}", many.join(", ")),
+            };
+            report("PARTITION_DEGRADED", message, partitions);
+        }
+        problems
+    }
+
+    /// Returns a problem if partitions have no known leader and no node has reported them in `problems`. This happens
+    /// if none of the nodes that hold their replicas responds.
+    pub(super) fn unknown_leaders(
+        &self,
+        state: &meta::State,
+        partitions: &[v1::Partition],
+        problems: &[v1::Problem],
+    ) -> Option<v1::Problem> {
+        let unknown = partitions.iter().filter(|partition| partition.leader.is_empty());
+        let mut unknown: Vec<PartitionId> = unknown.map(|partition| PartitionId(partition.id)).collect();
+        remove_reported(&mut unknown, problems);
+        // The leader may have been on the last node that became unreachable.
+        let since = |id: &PartitionId| {
+            let replicas = state.current_replicas(*id).iter();
+            replicas.map(|replica| self.problem_tracker.since(Subject::Unreachable(replica.node()))).max()
+        };
+        let since_unix_ms = unknown.iter().filter_map(since).min()?;
+        let ids: Vec<String> = unknown.iter().map(PartitionId::to_string).collect();
+        Some(v1::Problem {
+            reason: WITHOUT_LEADER.into(),
+            message: format!("no known leader for partition {}", ids.join(", ")),
+            nodes: Vec::new(),
+            since_unix_ms,
+            partitions: unknown.iter().map(|id| id.0).collect(),
+        })
+    }
+
+    /// Returns the problems that keep this node from serving all its partitions.
+    pub fn problems(&self) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        if let Some(failure) = self.replicas.failure.borrow().clone() {
+            problems.push(Problem::new("NODE_FAILED", failure));
+        }
+        if self.router.is_closed() {
+            problems.push(Problem::new("SHUTTING_DOWN", "the node is stopping"));
+        }
+        if let Some(exclusion) = self.replicas.exclusion() {
+            // All other problems are consequences of this one.
+            problems.push(exclusion);
+            return problems;
+        }
+        let Some(local_member) = self.replicas.local_member() else {
+            let message =
+                format!("no cluster yet: waiting for {}", self.replicas.waiting_for.borrow().as_str());
+            problems.push(Problem::new("NO_CLUSTER", message));
+            return problems;
+        };
+        if self.replicas.cluster().is_none() {
+            let message = format!(
+                "the cluster is being created: waiting for {}",
+                self.replicas.waiting_for.borrow().as_str()
+            );
+            problems.push(Problem::new("NO_CLUSTER", message));
+            return problems;
+        }
+        if let Some(why) = &self.tokens.borrow().outdated {
+            problems.push(Problem::new("USERS_OUTDATED", why));
+        }
+        if local_member.meta.status().live_leader().is_none() {
+            let mut message = "the metadata group (group 0) has no leader".to_string();
+            if self.security.tls().is_some() {
+                message += "; if it is cut off from the other nodes, this node may accept revoked tokens";
+            }
+            problems.push(Problem::new("GROUP0_WITHOUT_LEADER", message));
+        }
+        for (id, replica) in self.replicas.all() {
+            if let Some(why) = replica.group.damage() {
+                problems.push(Problem {
+                    reason: "REPLICA_QUARANTINED",
+                    message: format!("the replica of partition {id} is quarantined: {why}"),
+                    partitions: vec![id],
+                });
+            }
+        }
+        for (id, replica) in self.replicas.all() {
+            if let Some(why) = replica.group.suspicion().filter(|_| replica.group.damage().is_none()) {
+                problems.push(Problem {
+                    reason: "REPLICA_SUSPECT",
+                    message: format!(
+                        "the replica of partition {id} failed verification, and no majority confirms the \
+                         correct data: while it leads, the partition serves only stale reads: {why}"
+                    ),
+                    partitions: vec![id],
+                });
+            }
+            if replica.totals.is_halted() && replica.group.damage().is_none() {
+                problems.push(Problem {
+                    reason: HALTED,
+                    message: format!(
+                        "the replicas of partition {id} differ, and no majority agrees: the partition serves \
+                         only stale reads; see rushkvctl partition check"
+                    ),
+                    partitions: vec![id],
+                });
+            }
+        }
+        let partitions = self.partitions_without_leader();
+        if !partitions.is_empty() {
+            let ids: Vec<String> = partitions.iter().map(PartitionId::to_string).collect();
+            let message = format!("no leader for partition {}", ids.join(", "));
+            problems.push(Problem { reason: WITHOUT_LEADER, message, partitions });
+        }
+        if let Some(stuck) = self.replicas.wal.writer_blocked_for().filter(|stuck| *stuck > STALL_MIN) {
+            let seconds = stuck.as_secs();
+            problems.push(Problem::new(
+                "DISK_STALLED",
+                format!("the disk has not completed an fsync for {seconds} s: writes are waiting"),
+            ));
+        }
+        if let Some(message) = self.replicas.disk.problem() {
+            problems.push(Problem::new("DISK_LOW", message));
+        }
+        problems
+    }
+
+    /// Returns the problems that don't keep this node from serving all its partitions.
+    fn minor_problems(&self) -> Vec<Problem> {
+        let is_affected = |replica: &Replica| replica.totals.is_expiry_index_corrupted();
+        let replicas = self.replicas.all().into_iter().filter(|(_, replica)| is_affected(replica));
+        let indexes = replicas.map(|(id, _)| Problem {
+            reason: "EXPIRY_INDEX_CORRUPTED",
+            message: format!(
+                "the expired keys of partition {id} are hidden, but use disk space: their index can't be read"
+            ),
+            partitions: vec![id],
+        });
+        let of_port = self.port_problems.get().map(|port| port.problems()).unwrap_or_default();
+        self.security.problem().into_iter().chain(indexes).chain(of_port).collect()
+    }
+
+    /// Adds the problems of the gRPC port to those that this node reports. Only the first call has an effect.
+    pub fn report_problems_of_port(&self, port: Arc<dyn ProblemSource>) {
+        self.port_problems.get_or_init(|| port);
+    }
+
+    /// Returns the partitions that have a replica on this node, but no live leader that this node knows of. Ignores
+    /// quarantined replicas, which receive no messages and are reported as a separate problem.
+    pub(crate) fn partitions_without_leader(&self) -> Vec<PartitionId> {
+        let cluster = self.replicas.cluster();
+        let is_created = |id: &PartitionId| {
+            let partition = cluster.as_ref().and_then(|cluster| cluster.state.partitions.get(id));
+            partition.is_some_and(|partition| partition.creation == CreationState::Created)
+        };
+        (self.replicas.all().into_iter())
+            .filter(|(_, replica)| replica.group.damage().is_none())
+            .filter(|(id, replica)| {
+                let status = replica.group.status();
+                // A new replica does not know the members of its group until the leader has added it.
+                let is_new = status.membership.is_none() && is_created(id);
+                // A partition that is being created accepts no writes until it knows its range.
+                let is_led = status.live_leader().is_some()
+                    && (is_created(id) || replica.totals.assignment().is_some());
+                !is_new && !is_led
+            })
+            .map(|(id, _)| id)
+            .collect()
+    }
+
+    /// Describes the members that are not present. Only the leader of group 0 knows why their replicas don't move.
+    pub(super) fn absent_members(&self, state: &meta::State) -> Vec<v1::Problem> {
+        if !self.replicas.local_member().is_some_and(|local_member| leads(&local_member.meta)) {
+            return Vec::new();
+        }
+        let obstacles = self.obstacles.of_members();
+        let problem = |(number, presence): (&NodeId, &Presence)| {
+            let (reason, subject) = match presence {
+                Presence::Drained => ("NODE_DRAINED", Subject::Drained(*number)),
+                _ => ("NODE_AWAY", Subject::Unreachable(*number)),
+            };
+            Some(v1::Problem {
+                reason: reason.into(),
+                message: super::absence::describe(state, *number, obstacles.get(number))?,
+                nodes: vec![self.replicas.member_name(*number)],
+                since_unix_ms: self.problem_tracker.since(subject),
+                partitions: Vec::new(),
+            })
+        };
+        state.absent.iter().filter_map(problem).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn partitions_that_a_node_has_reported_are_not_listed_again() {
+        let problem = |reason: &str, partitions: &[u32]| v1::Problem {
+            reason: reason.into(),
+            message: "any text".into(),
+            nodes: Vec::new(),
+            since_unix_ms: 0,
+            partitions: partitions.to_vec(),
+        };
+        let problems = [
+            problem("PARTITION_WITHOUT_LEADER", &[1, 12]),
+            problem("PARTITION_WITHOUT_LEADER", &[3]),
+            problem("PARTITION_DEGRADED", &[2]),
+        ];
+        let mut leaderless = [1, 2, 3, 12].map(PartitionId).to_vec();
+        remove_reported(&mut leaderless, &problems);
+        assert_eq!(leaderless, [PartitionId(2)]);
+    }
+
+    #[test]
+    fn a_problem_of_two_nodes_is_listed_once_with_the_earlier_time() {
+        let problem = |node: &str, since_unix_ms| v1::Problem {
+            reason: "GROUP0_WITHOUT_LEADER".into(),
+            message: "no leader".into(),
+            nodes: vec![node.into()],
+            since_unix_ms,
+            partitions: Vec::new(),
+        };
+        let mut problems = Vec::new();
+        merge(&mut problems, problem("a", 7));
+        merge(&mut problems, problem("b", 5));
+        merge(&mut problems, problem("b", 6));
+        assert_eq!(problems, [v1::Problem { nodes: vec!["a".into(), "b".into()], ..problem("", 5) }]);
+    }
+}

@@ -1,0 +1,227 @@
+//! Publishes the tokens of all users, and changes users.
+//!
+//! Each node uses its own copy of group 0, so it accepts tokens with or without a leader. A change is complete when all
+//! reachable nodes have applied it. A node whose copy is outdated serves no users: see [`lag`].
+
+pub mod lag;
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::error::{Error, Reason, Result, excerpt};
+use crate::meta::{self, Actor, TokenIndex, User, UserChange};
+use crate::replicas::Replicas;
+use crate::router::Router;
+use crate::transport::Transport;
+use crate::types::NodeId;
+use lag::{Lag, Revisions};
+
+/// How long a change waits for the nodes to apply it.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Pause before a node is asked again whether it has applied a change. Followers usually apply it after the next
+/// heartbeat. A node that lacks a change checks its own users at the same interval.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The users, according to this node's copy of group 0.
+#[derive(Debug)]
+pub struct UserDirectory {
+    replicas: Arc<Replicas>,
+    router: Arc<Router>,
+    transport: Arc<Transport>,
+    tokens: watch::Sender<Arc<TokenIndex>>,
+    is_secured: bool,
+}
+
+impl UserDirectory {
+    pub(crate) fn new(
+        replicas: Arc<Replicas>,
+        router: Arc<Router>,
+        transport: Arc<Transport>,
+        tokens: watch::Sender<Arc<TokenIndex>>,
+        is_secured: bool,
+    ) -> Arc<UserDirectory> {
+        Arc::new(UserDirectory { replicas, router, transport, tokens, is_secured })
+    }
+}
+
+/// Publishes the users again whenever they change, or become outdated or current. If `is_review_due`, lists them once.
+pub(crate) async fn run(users: Weak<UserDirectory>, mut lag: Lag, mut is_review_due: bool) {
+    loop {
+        let Some(strong) = users.upgrade() else { return };
+        let mut local_members = strong.replicas.local_member.subscribe();
+        let local_member = local_members.borrow_and_update().clone();
+        let mut states = local_member.map(|local_member| local_member.state.clone());
+        if let Some(states) = &mut states {
+            states.mark_unchanged();
+        }
+        let (mut reported, mut removed) =
+            (strong.transport.users_revision().newest(), strong.replicas.exclusion.subscribe());
+        if strong.publish_users(&mut lag) && std::mem::take(&mut is_review_due) {
+            strong.list_users_for_review();
+        }
+        drop(strong);
+        let state_changed = async {
+            if let Some(states) = &mut states
+                && states.changed().await.is_ok()
+            {
+                return;
+            }
+            // There is no copy of group 0, or it was closed. Wait for the next one.
+            std::future::pending().await
+        };
+        // If a receiver fails, the node was dropped, and the loop ends.
+        tokio::select! {
+            () = state_changed => {}
+            _ = local_members.changed() => {}
+            _ = reported.changed() => {}
+            _ = removed.changed() => {}
+            () = sleep(POLL_INTERVAL), if lag.is_waiting() => {}
+        }
+    }
+}
+
+impl UserDirectory {
+    /// Returns the tokens of all users. The receiver is notified when a user, a rule or a token has changed, but not
+    /// when a token expires: see [`expires_at`](meta::Login::expires_at).
+    pub fn tokens(&self) -> watch::Receiver<Arc<TokenIndex>> {
+        self.tokens.subscribe()
+    }
+
+    /// Returns whether this node has applied all changes to users that were committed before the last message from the
+    /// leader of group 0. Returns false if there is no such leader.
+    pub fn knows_all_tokens(&self) -> bool {
+        self.replicas.local_member().is_some_and(|local_member| {
+            local_member.meta.has_caught_up()
+                && local_member.state.borrow().users.revision == self.users_revision()
+        })
+    }
+
+    /// Publishes the users in this node's copy of group 0, unless they are unchanged. Returns whether they are current.
+    pub(crate) fn publish_users(&self, lag: &mut Lag) -> bool {
+        let local_member = self.replicas.local_member();
+        let state = local_member.as_ref().map(|it| it.state.borrow().clone()).unwrap_or_default();
+        if !state.has_cluster() {
+            // A node that joins receives the whole history of the users, including those that were removed since.
+            *lag = Lag::new(Instant::now());
+        }
+        // Read this before the revisions, because a member counts as reached once its revision was reported.
+        let is_complete = local_member.is_some_and(|me| {
+            let reached = self.transport.reached().borrow().clone();
+            let has_reported = |number: &NodeId| *number == me.number() || reached.contains_key(number);
+            let is_latest = me.meta.has_caught_up() && Arc::ptr_eq(&state, &me.state.borrow());
+            is_latest && state.has_cluster() && state.members.keys().all(has_reported)
+        });
+        let (own, newest) = (state.users.revision, *self.transport.users_revision().newest().borrow());
+        let why = lag.update(Revisions { own, newest, is_complete }, Instant::now());
+        let outdated = match self.replicas.is_removed() {
+            true => Some(self.replicas.removed_message()),
+            false => why.map(|why| format!("node \"{}\" serves no users: it {why}", self.replicas.name())),
+        };
+        // Open nodes don't check tokens.
+        let outdated = outdated.filter(|_| self.is_secured);
+        let (is_current, published) = (outdated.is_none(), self.tokens.borrow().clone());
+        if (published.users(), &published.outdated) != (&state.users, &outdated) {
+            let mut index = TokenIndex::new(state.users.clone());
+            index.outdated = outdated;
+            self.transport.users_revision().set_own(own);
+            self.tokens.send_replace(Arc::new(index));
+        }
+        is_current
+    }
+
+    /// Logs all users, when this node requires TLS for the first time. Until then, anyone could pose as a node.
+    fn list_users_for_review(&self) {
+        for User { name, rules, tokens } in self.tokens.borrow().users().by_name.values().map(|user| &**user)
+        {
+            let rules: Vec<String> =
+                rules.0.iter().map(|rule| rule.text().escape_ascii().to_string()).collect();
+            let tokens: Vec<String> = tokens.iter().map(|token| token.hash.id()).collect();
+            tracing::warn!(
+                user = name,
+                rules = rules.join("; "),
+                tokens = tokens.join(","),
+                "review this user, which was added while the cluster was not secured; remove it if you don't know it"
+            );
+        }
+    }
+
+    /// Returns the number of changes to users that this node has applied.
+    pub fn users_revision(&self) -> u64 {
+        self.tokens.borrow().users().revision
+    }
+
+    /// Returns the user named `name`.
+    ///
+    /// # Errors
+    /// Returns [`Reason::NotFound`] if there is no such user.
+    pub fn user(&self, name: &str) -> Result<Arc<User>> {
+        let user = self.replicas.metadata()?.users.by_name.get(name).cloned();
+        user.ok_or_else(|| {
+            Error::new(Reason::NotFound, format!("the cluster has no user \"{}\"", excerpt(name)))
+        })
+    }
+
+    /// Changes the user named `name`, on behalf of `by`. Returns the names of the nodes that have not applied
+    /// the change yet, because they are down or slow. Repeated calls change nothing, but removing a user again
+    /// returns an error.
+    ///
+    /// # Errors
+    /// Returns [`Reason::NotFound`] if there is no such user, and [`Reason::ClusterRefused`] if the change is rejected.
+    pub async fn change_user(
+        &self,
+        name: &str,
+        change: UserChange,
+        by: &Actor,
+        deadline: Instant,
+    ) -> Result<Vec<String>> {
+        let _call = self.router.enter()?;
+        let action = change.describe(name);
+        let is_new = matches!(change, UserChange::Add { .. });
+        let command = meta::Command::ChangeUser { name: name.into(), change };
+        meta::check_bounds(&command).map_err(|why| Error::new(Reason::InvalidArgument, why))?;
+        if !is_new {
+            self.user(name)?;
+        }
+        let meta::Answer::Users(revision) =
+            self.router.change_audited(by, &action, command, deadline).await?
+        else {
+            return Err(Error::new(Reason::Internal, "group 0 did not return the revision of the users"));
+        };
+        Ok(self.outdated_nodes(revision, deadline).await)
+    }
+
+    /// Waits until all reachable nodes have this revision of the users. Returns the names of the others.
+    async fn outdated_nodes(&self, revision: u64, deadline: Instant) -> Vec<String> {
+        let until = deadline.min(Instant::now() + PROPAGATION_TIMEOUT);
+        let (Some(cluster), Some(local_member)) = (self.replicas.cluster(), self.replicas.local_member())
+        else {
+            return Vec::new();
+        };
+        let me = local_member.number();
+        let waits = cluster.state.members.iter().map(|(number, member)| async move {
+            let applied = async {
+                loop {
+                    let known = match *number == me {
+                        true => self.users_revision(),
+                        false => match self.router.peers.describe(*number, until).await {
+                            Ok(answer) => answer.users_revision,
+                            Err(_) => return false,
+                        },
+                    };
+                    if known >= revision {
+                        return true;
+                    }
+                    sleep(POLL_INTERVAL).await;
+                }
+            };
+            let is_current = timeout_at(until, applied).await.unwrap_or(false);
+            (!is_current).then(|| member.name.clone())
+        });
+        join_all(waits).await.into_iter().flatten().collect()
+    }
+}

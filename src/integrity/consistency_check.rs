@@ -1,0 +1,377 @@
+//! Compares the replicas of each partition (invariant 11).
+//!
+//! The leader writes a mark to the log, and each replica stores the hash of its records at that mark. The leader
+//! collects the hashes, [`super::quorum`] compares them, and the leader writes the verdict to the log. A replica that
+//! is outvoted stops when it applies the verdict, and [`super::replace_replica`] replaces it.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Weak;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use prometheus::{IntCounter, Registry};
+use tokio::time::{Instant, sleep};
+
+use super::Integrity;
+use super::quorum::{self, Agreement, others_agree};
+use crate::error::{Error, Reason, Result};
+use crate::kv::{self, Verdict};
+use crate::proto::v1;
+use crate::raft::Role;
+use crate::replicas::Replica;
+use crate::replicas::requests::suspect_error;
+use crate::request::Deadline;
+use crate::router::Target;
+use crate::transport::Kind;
+use crate::types::{PartitionId, ReplicaId};
+
+/// Pause between checks of a partition that receives writes.
+const INTERVAL: Duration = Duration::from_secs(60);
+
+/// Maximum time until the first check of a partition after this node has become its leader.
+const FIRST_CHECK_WITHIN: Duration = Duration::from_secs(5);
+
+/// Pause after a check in which a replica did not respond.
+const RETRY_INTERVAL: Duration = Duration::from_secs(20);
+
+/// How often to look for partitions that are due for a check.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Timeout for a check. A replica that has not applied the mark by then is compared in the next check.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Time allowed for a replica to apply the mark. This is part of `CHECK_TIMEOUT`.
+const MARK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How often to check whether a replica has applied the mark.
+const MARK_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+#[derive(Debug)]
+pub(crate) struct Metrics {
+    compared: IntCounter,
+    diverged: IntCounter,
+}
+
+impl Metrics {
+    /// # Errors
+    /// Returns an error if a metric with one of these names is already registered.
+    pub fn register(registry: &Registry) -> prometheus::Result<Metrics> {
+        let counter = |name: &str, help: &str| {
+            let counter = IntCounter::new(name, help)?;
+            registry.register(Box::new(counter.clone()))?;
+            prometheus::Result::Ok(counter)
+        };
+        Ok(Metrics {
+            compared: counter(
+                "rushkv_node_consistency_checks_total",
+                "Consistency checks of partitions that this node led, and in which all replicas were compared.",
+            )?,
+            diverged: counter(
+                "rushkv_node_divergences_total",
+                "Consistency checks in which replicas of a partition differed.",
+            )?,
+        })
+    }
+}
+
+/// The last check of a partition that this node leads.
+struct LastCheck {
+    due: Instant,
+    /// The log index of the mark.
+    index: u64,
+    /// Whether all replicas were compared and none differed.
+    complete: bool,
+}
+
+impl LastCheck {
+    /// Schedules the first check of a partition after this node has become its leader. The check runs soon, because the
+    /// local replica may have been damaged by an unclean shutdown. The first checks of different partitions are spread
+    /// over time.
+    fn first(partition: PartitionId) -> LastCheck {
+        let slot = partition.0 % FIRST_CHECK_SLOTS + 1;
+        LastCheck {
+            due: Instant::now() + FIRST_CHECK_WITHIN * slot / FIRST_CHECK_SLOTS,
+            index: 0,
+            complete: false,
+        }
+    }
+}
+
+/// The number of time slots over which the first checks are spread.
+const FIRST_CHECK_SLOTS: u32 = 32;
+
+pub(crate) async fn run(integrity: Weak<Integrity>) {
+    let mut last_checks: HashMap<PartitionId, LastCheck> = HashMap::new();
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let Some(integrity) = integrity.upgrade() else { return };
+        let led: BTreeMap<PartitionId, Replica> = (integrity.replicas.all().into_iter())
+            .filter(|(_, replica)| replica.group.status().role == Role::Leader)
+            .collect();
+        last_checks.retain(|partition, _| led.contains_key(partition));
+        let due = led.into_iter().filter(|(partition, replica)| {
+            let last = last_checks.entry(*partition).or_insert_with(|| LastCheck::first(*partition));
+            let has_changed = !last.complete || applied(replica) > last.index;
+            last.due <= Instant::now() && has_changed && replica.totals.is_written()
+        });
+        let deadline = Instant::now() + CHECK_TIMEOUT;
+        let integrity = &integrity;
+        let compared = due.map(|(partition, _)| async move {
+            let compared = integrity.compare_local(partition, deadline).await;
+            let (complete, index) = match compared {
+                Ok(comparison) => (comparison.agreement() == v1::Agreement::Same, comparison.log_index),
+                Err(error) => {
+                    tracing::debug!(%partition, %error, "failed to compare the replicas; will retry");
+                    (false, 0)
+                }
+            };
+            let pause = if complete { INTERVAL } else { RETRY_INTERVAL };
+            (partition, LastCheck { due: Instant::now() + pause, index, complete })
+        });
+        let compared = join_all(compared.collect::<Vec<_>>()).await;
+        last_checks.extend(compared);
+    }
+}
+
+fn applied(replica: &Replica) -> u64 {
+    replica.group.status().applied.map_or(0, |applied| applied.index)
+}
+
+impl Integrity {
+    /// Compares the replicas of the given partitions, or of all partitions if none are given. Each partition's leader
+    /// runs the comparison.
+    pub async fn compare(
+        &self,
+        partitions: Vec<PartitionId>,
+        deadline: Deadline,
+    ) -> Result<Vec<v1::Comparison>> {
+        let _call = self.router.enter()?;
+        let state = self.replicas.require_cluster()?;
+        let known = &state.state.partitions;
+        if let Some(unknown) = partitions.iter().find(|partition| !known.contains_key(partition)) {
+            return Err(Error::new(Reason::NotFound, format!("there is no partition {unknown}")));
+        }
+        // Check each partition once, even if it is named several times, because a check writes to the log.
+        let asked: BTreeSet<PartitionId> = match partitions.is_empty() {
+            true => known.keys().copied().collect(),
+            false => partitions.into_iter().collect(),
+        };
+        let compared = asked.into_iter().map(|partition| async move {
+            self.compare_routed(partition, deadline).await.unwrap_or_else(|error| v1::Comparison {
+                partition: partition.0,
+                problem: error.to_string(),
+                ..v1::Comparison::default()
+            })
+        });
+        Ok(join_all(compared).await)
+    }
+
+    /// Compares the replicas of a partition. Returns whether all voters other than `replica` have responded, hold the
+    /// same data, and are a majority on their own.
+    pub(super) async fn others_agree(&self, partition: PartitionId, replica: ReplicaId) -> bool {
+        let Ok(compared) = self.compare_routed(partition, Instant::now() + CHECK_TIMEOUT).await else {
+            return false;
+        };
+        let of = |one: &v1::ReplicaHash| ReplicaId(one.replica);
+        let voters: Vec<ReplicaId> = compared.replicas.iter().filter(|one| one.is_voter).map(of).collect();
+        let hashes = compared.replicas.iter();
+        let hashes = hashes.filter_map(|one| Some((of(one), u128::from_str_radix(&one.hash, 16).ok()?)));
+        others_agree(replica, &voters, &hashes.collect())
+    }
+
+    async fn compare_routed(&self, partition: PartitionId, deadline: Deadline) -> Result<v1::Comparison> {
+        let attempt = |target| async move {
+            match target {
+                Target::Local => self.compare_local(partition, deadline).await,
+                Target::Remote(node) => self.grpc_peers.compare_remote(node, partition, deadline).await,
+            }
+        };
+        // This call can be retried like a read, because an additional mark does no harm.
+        self.router.call_leader(partition.group(), Kind::Read, deadline, attempt, &mut None).await
+    }
+
+    /// Compares the replicas of a partition that this node leads, and writes the verdict to the log.
+    pub(super) async fn compare_local(
+        &self,
+        partition: PartitionId,
+        deadline: Deadline,
+    ) -> Result<v1::Comparison> {
+        let replica =
+            self.replicas.replica(partition).ok_or_else(|| self.replicas.no_leader(partition.group()))?;
+        // Fail before a mark is written, so that the caller can retry.
+        if replica.group.status().joint {
+            return Err(Error::new(
+                Reason::Unavailable,
+                "the voters of the partition are changing; try again",
+            ));
+        }
+        let marked = self
+            .replicas
+            .propose_local(partition.group(), kv::encode_command(&kv::Command::Mark), None, deadline)
+            .await?;
+        let Ok(kv::Answer::Mark(kv::Mark { index: mark, hash: own })) = kv::decode_answer(&marked) else {
+            return Err(Error::new(Reason::Internal, "the response to a mark is malformed"));
+        };
+        let status = replica.group.status();
+        let here = replica.group.key().replica;
+        let mark_deadline = deadline.min(Instant::now() + MARK_TIMEOUT);
+        let members: Vec<ReplicaId> = status.voters.iter().chain(&status.learners).copied().collect();
+        let replica = &replica;
+        let asked = members.iter().map(|member| async move {
+            let response = match *member == here {
+                true if replica.group.is_suspect() => Err(suspect_error(partition)),
+                true => Ok(own),
+                false => self.grpc_peers.hash_remote(partition, *member, mark, mark_deadline).await,
+            };
+            (*member, response)
+        });
+        let responses = join_all(asked).await;
+        let hashes = responses
+            .iter()
+            .filter_map(|(replica, response)| Some((*replica, *response.as_ref().ok()?)))
+            .collect();
+        let agreement = match status.joint {
+            // The voters started to change in the meantime.
+            true => Agreement::Incomplete,
+            false => quorum::compare(&status.voters, &status.learners, &hashes),
+        };
+        let verdict = match agreement {
+            Agreement::Same(_) | Agreement::Incomplete => None,
+            Agreement::Majority(hash) => Some(Verdict::Majority { mark, hash }),
+            Agreement::None => Some(Verdict::NoMajority { mark }),
+        };
+        let resumed = match agreement {
+            Agreement::Same(hash) if replica.totals.is_halted() => Some(Verdict::Majority { mark, hash }),
+            _ => None,
+        };
+        if verdict.is_some() {
+            self.check_metrics.diverged.inc();
+            tracing::error!(%partition, mark, ?agreement, ?hashes, "replicas differ");
+        }
+        if matches!(agreement, Agreement::Same(_)) {
+            self.check_metrics.compared.inc();
+        }
+        let already_halted = matches!(agreement, Agreement::None) && replica.totals.is_halted();
+        if let Some(verdict) = verdict.or(resumed).filter(|_| !already_halted) {
+            let result = self
+                .replicas
+                .propose_local(
+                    partition.group(),
+                    kv::encode_command(&kv::Command::Verdict(verdict)),
+                    None,
+                    deadline,
+                )
+                .await;
+            // This is expected if the leader itself was outvoted, because it stops when it applies the verdict. The
+            // next leader then runs another check.
+            if let Err(error) = result {
+                tracing::warn!(%partition, %error, ?verdict, "failed to confirm that the verdict was applied");
+            }
+        }
+        // While the voters are changing, it is unclear which of them form a majority.
+        let voters = if status.joint { &[][..] } else { &status.voters };
+        Ok(self.comparison(partition, mark, agreement, responses, voters))
+    }
+
+    fn comparison(
+        &self,
+        partition: PartitionId,
+        mark: u64,
+        agreement: Agreement,
+        responses: Vec<(ReplicaId, Result<u128>)>,
+        voters: &[ReplicaId],
+    ) -> v1::Comparison {
+        let agreement = match agreement {
+            Agreement::Same(_) => v1::Agreement::Same,
+            Agreement::Incomplete => v1::Agreement::Incomplete,
+            Agreement::Majority(_) => v1::Agreement::Majority,
+            Agreement::None => v1::Agreement::None,
+        };
+        let replicas = responses.into_iter().map(|(replica, response)| {
+            let (hash, problem) = match response {
+                Ok(hash) => (format!("{hash:032x}"), String::new()),
+                Err(error) => (String::new(), error.message),
+            };
+            let is_voter = voters.contains(&replica);
+            v1::ReplicaHash {
+                replica: replica.0,
+                node: self.replicas.member_name(replica.node()),
+                hash,
+                problem,
+                is_voter,
+            }
+        });
+        v1::Comparison {
+            partition: partition.0,
+            log_index: mark,
+            agreement: agreement.into(),
+            replicas: replicas.collect(),
+            problem: String::new(),
+        }
+    }
+
+    /// Waits until this node's replica has applied the mark, and returns the replica's hash at the mark.
+    pub(super) async fn hash_local(
+        &self,
+        partition: PartitionId,
+        replica: ReplicaId,
+        mark: u64,
+        deadline: Deadline,
+    ) -> Result<u128> {
+        loop {
+            let held = self.replicas.replica(partition).filter(|held| held.group.key().replica == replica);
+            let held = held.ok_or_else(|| {
+                Error::new(
+                    Reason::Unavailable,
+                    format!("this node has no replica {replica} of partition {partition}"),
+                )
+            })?;
+            if let Some(why) = held.group.damage() {
+                let message = format!("the replica is corrupted: {why}");
+                return Err(Error::new(Reason::ReplicaCorrupted, message));
+            }
+            if held.group.is_suspect() {
+                return Err(suspect_error(partition));
+            }
+            let applied = applied(&held);
+            if applied >= mark {
+                let space = held.group.stale();
+                let space = space.map_err(|error| Error::new(Reason::Unavailable, error.to_string()))?;
+                let hash =
+                    kv::hash_at(&space, mark).map_err(|error| self.replicas.read_error(partition, &error))?;
+                return hash.ok_or_else(|| {
+                    Error::new(Reason::Unavailable, format!("the replica has no hash for log index {mark}"))
+                });
+            }
+            if Instant::now() + MARK_POLL_INTERVAL >= deadline {
+                let message = format!("the replica has applied {applied} of {mark} log entries");
+                return Err(Error::new(Reason::DeadlineExceeded, message));
+            }
+            sleep(MARK_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns a replica's hash to the leader that requested it.
+    pub async fn peer_hash_at(
+        &self,
+        asked: v1::HashAtRequest,
+        deadline: Deadline,
+    ) -> Result<v1::HashAtResponse> {
+        let _call = self.router.enter()?;
+        self.replicas.check_cluster_id(&asked.cluster_id)?;
+        let (partition, replica) = (PartitionId(asked.partition), ReplicaId(asked.replica));
+        let hash = self.hash_local(partition, replica, asked.log_index, deadline).await?;
+        Ok(v1::HashAtResponse { hash: format!("{hash:032x}") })
+    }
+
+    pub async fn peer_compare(
+        &self,
+        cluster_id: &str,
+        partition: PartitionId,
+        deadline: Deadline,
+    ) -> Result<v1::Comparison> {
+        let _call = self.router.enter()?;
+        self.replicas.check_cluster_id(cluster_id)?;
+        self.compare_local(partition, deadline).await
+    }
+}

@@ -1,0 +1,40 @@
+//! Finds corrupted replicas and storage engines, and replaces them. A scrub compares a replica with its own hash, and a
+//! consistency check compares the hashes of all replicas. A replica is only replaced once others are known to have its data.
+
+pub mod consistency_check;
+mod quorum;
+pub mod rebuild_engine;
+pub mod replace_replica;
+pub mod scrub;
+
+use std::sync::Arc;
+
+use crate::cluster::settings::ClusterSettings;
+use crate::replicas::Replicas;
+use crate::router::Router;
+use crate::router::grpc_peers::GrpcPeers;
+use crate::storage::DataDir;
+
+/// Finds replicas that are corrupted or differ from the others, and has them replaced.
+#[derive(Debug)]
+pub struct Integrity {
+    replicas: Arc<Replicas>,
+    router: Arc<Router>,
+    grpc_peers: Arc<GrpcPeers>,
+    settings: Arc<ClusterSettings>,
+    data_dir: Arc<DataDir>,
+    check_metrics: consistency_check::Metrics,
+}
+
+impl Integrity {
+    pub(crate) fn new(
+        replicas: Arc<Replicas>,
+        router: Arc<Router>,
+        grpc_peers: Arc<GrpcPeers>,
+        settings: Arc<ClusterSettings>,
+        data_dir: Arc<DataDir>,
+        check_metrics: consistency_check::Metrics,
+    ) -> Arc<Integrity> {
+        Arc::new(Integrity { replicas, router, grpc_peers, settings, data_dir, check_metrics })
+    }
+}

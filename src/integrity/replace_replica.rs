@@ -1,0 +1,96 @@
+//! Replaces corrupted replicas on this node if the other replicas of the group agree with each other. Group 0 assigns a
+//! new replica in place of the corrupted one, and the new replica copies all data from the group's leader.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep};
+
+use super::Integrity;
+use crate::types::{LogKey, PartitionId};
+use crate::{dev_build, meta, raft};
+
+/// How often to look for corrupted replicas on this node.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Pause between attempts to replace the same replica. It is long because whatever prevents the replacement usually
+/// lasts for a while.
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(crate) async fn run(integrity: Weak<Integrity>) {
+    tokio::join!(replace(integrity.clone()), step_down(integrity));
+}
+
+async fn replace(integrity: Weak<Integrity>) {
+    let mut tried: HashMap<LogKey, Instant> = HashMap::new();
+    loop {
+        sleep(dev_build::pause(CHECK_INTERVAL)).await;
+        let Some(integrity) = integrity.upgrade() else { return };
+        let cleanup = integrity.clone();
+        // A join error means that the runtime is shutting down.
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || cleanup.remove_replaced_engine()).await {
+            tracing::warn!(%error, "failed to remove the corrupted storage engine that was replaced; will retry");
+        }
+        for (partition, replica) in integrity.replicas.all() {
+            let key = replica.group.key();
+            let is_due =
+                tried.get(&key).is_none_or(|last| last.elapsed() >= dev_build::pause(RETRY_INTERVAL));
+            let is_corrupted = replica.group.damage().is_some();
+            if !is_due || !(is_corrupted || replica.group.is_suspect()) {
+                continue;
+            }
+            tried.insert(key, Instant::now());
+            match is_corrupted {
+                true => integrity.replace_corrupted(partition, key).await,
+                false => drop(integrity.replace_suspect(partition, &replica).await),
+            }
+        }
+    }
+}
+
+/// Makes this node step down as the leader of partitions whose local replica is suspect. A suspect leader rejects
+/// requests that another leader may be able to serve. This runs separately from `replace`, which contacts other nodes
+/// for one partition after another and would delay the transfer.
+async fn step_down(integrity: Weak<Integrity>) {
+    loop {
+        sleep(dev_build::pause(CHECK_INTERVAL)).await;
+        let Some(integrity) = integrity.upgrade() else { return };
+        let led = integrity.replicas.all().into_iter().filter(|(_, replica)| {
+            replica.group.is_suspect() && replica.group.status().role == raft::Role::Leader
+        });
+        let transfers = led.map(|(partition, replica)| async move {
+            let key = replica.group.key();
+            match replica.group.step_down(Instant::now() + REQUEST_TIMEOUT).await {
+                Ok(_) => tracing::warn!(%partition, %key, "suspect leader has stepped down"),
+                Err(error) => tracing::debug!(%partition, %key, %error, "suspect leader failed to step down"),
+            }
+        });
+        join_all(transfers).await;
+    }
+}
+
+impl Integrity {
+    async fn replace_corrupted(self: &Arc<Integrity>, partition: PartitionId, key: LogKey) {
+        let Some(cluster) = self.replicas.cluster() else { return };
+        if !cluster.state.current_replicas(partition).contains(&key.replica) {
+            // The replica is already being removed.
+            return;
+        }
+        // Without this check, the new replica could be a copy of corrupted data, and outvote the correct replicas.
+        if !self.others_agree(partition, key.replica).await {
+            tracing::warn!(%partition, %key, "corrupted replica not replaced: the others disagree or are too few");
+            return;
+        }
+        // Group 0 uses the time only to limit how often replicas are rebuilt.
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        let command = meta::Command::ReplaceCorrupted { partition, replica: key.replica, at: now };
+        match self.router.change(&command, Instant::now() + REQUEST_TIMEOUT).await {
+            Ok(_) => tracing::warn!(%partition, %key, "replacing corrupted replica"),
+            Err(error) => tracing::warn!(%partition, %key, %error, "failed to replace corrupted replica"),
+        }
+    }
+}

@@ -1,0 +1,279 @@
+//! Scrubs the storage engine (invariant 11).
+//!
+//! A scrub slowly reads all records of each replica and compares them with the hash of the replica's writes. This finds
+//! records that have changed on disk, even if no client reads them. A replica that fails verification is quarantined if
+//! the other replicas hold its data.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use prometheus::{IntCounter, IntGauge, Registry};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::Integrity;
+use crate::error::Result;
+use crate::kv::{self, ReadError};
+use crate::meta::Setting;
+use crate::proto::v1;
+use crate::raft::Space;
+use crate::replicas::Replica;
+use crate::replicas::scrub_requests::PendingChecks;
+use crate::request::Deadline;
+use crate::storage;
+use crate::types::PartitionId;
+
+/// The delay between the start of the node and the first scrub.
+const FIRST_AFTER: Duration = Duration::from_secs(15 * 60);
+
+/// The reader pauses for `REST` after every `CHUNK_BYTES`, which limits it to 20 MiB/s.
+const CHUNK_BYTES: usize = 1024 * 1024;
+const REST: Duration = Duration::from_millis(50);
+
+/// The number of attempts to read a replica. An engine that keeps its views in memory may expire them under heavy
+/// writes, so the last attempt reads without pauses.
+const ATTEMPTS: u32 = 3;
+
+/// Pause before another attempt to read a replica that is recovering, or whose view expired.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The timeout for starting a scrub on the other nodes.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Debug)]
+pub(crate) struct Metrics {
+    passes: IntCounter,
+    bytes: IntCounter,
+    damaged: IntCounter,
+    skipped: IntCounter,
+    ended: IntGauge,
+}
+
+impl Metrics {
+    /// # Errors
+    /// Returns an error if a metric with one of these names is already registered.
+    pub fn register(registry: &Registry) -> prometheus::Result<Metrics> {
+        let counter = |name: &str, help: &str| {
+            let counter = IntCounter::new(name, help)?;
+            registry.register(Box::new(counter.clone()))?;
+            prometheus::Result::Ok(counter)
+        };
+        let ended = IntGauge::new(
+            "rushkv_node_scrub_last_pass_timestamp_seconds",
+            "Unix time when the last scrub finished; 0 if none has finished since the start.",
+        )?;
+        registry.register(Box::new(ended.clone()))?;
+        Ok(Metrics {
+            passes: counter("rushkv_node_scrub_passes_total", "Finished scrubs of the storage engine.")?,
+            bytes: counter(
+                "rushkv_node_scrub_bytes_total",
+                "Bytes of keys and records that scrubs have read.",
+            )?,
+            damaged: counter(
+                "rushkv_node_scrub_corrupted_total",
+                "Replicas that failed verification in a scrub. Each was stopped, or serves stale reads only.",
+            )?,
+            skipped: counter(
+                "rushkv_node_scrub_skipped_total",
+                "Replicas that a scrub could not read completely because of recovery or heavy writes.",
+            )?,
+            ended,
+        })
+    }
+}
+
+/// The result of reading one replica.
+enum ReadResult {
+    Valid,
+    Corrupted(Space, String),
+    /// The view expired, or the replica is recovering or was removed.
+    Skipped,
+}
+
+/// Stops the reading thread when dropped.
+struct StopOnDrop(Arc<AtomicBool>);
+
+impl Drop for StopOnDrop {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+pub(crate) async fn run(integrity: Weak<Integrity>, metrics: Metrics) {
+    let started = Instant::now();
+    let mut last: Option<Instant> = None;
+    loop {
+        let Some(integrity) = integrity.upgrade() else { return };
+        // Wake up periodically, because a waiting task must not keep the node alive.
+        let _ = timeout(Duration::from_secs(2), integrity.replicas.scrub_requests.notify.notified()).await;
+        let PendingChecks { all, unreadable } =
+            std::mem::take(&mut *integrity.replicas.scrub_requests.lock());
+        let replicas = integrity.replicas.all();
+        for (partition, replica) in replicas.iter().filter(|(partition, _)| unreadable.contains(partition)) {
+            check(&integrity, *partition, replica, &metrics).await;
+        }
+        let interval = Duration::from_secs(integrity.settings.setting(Setting::ScrubInterval));
+        let is_due = match last {
+            None => started.elapsed() >= FIRST_AFTER,
+            Some(last) => last.elapsed() >= interval,
+        };
+        if all || is_due && !interval.is_zero() {
+            for (partition, replica) in &replicas {
+                check(&integrity, *partition, replica, &metrics).await;
+            }
+            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+            metrics.ended.set(i64::try_from(now.as_secs()).unwrap_or(i64::MAX));
+            metrics.passes.inc();
+            tracing::info!("scrub finished");
+            last = Some(Instant::now());
+        }
+    }
+}
+
+async fn check(integrity: &Integrity, partition: PartitionId, replica: &Replica, metrics: &Metrics) {
+    if replica.group.damage().is_some() {
+        return;
+    }
+    match read(integrity, replica, metrics).await {
+        ReadResult::Valid => {}
+        ReadResult::Skipped => metrics.skipped.inc(),
+        ReadResult::Corrupted(space, why) => {
+            tracing::error!(%partition, key = %replica.group.key(), why, "replica failed verification");
+            metrics.damaged.inc();
+            integrity.handle_corruption(partition, replica, &space, why).await;
+        }
+    }
+}
+
+async fn read(integrity: &Integrity, replica: &Replica, metrics: &Metrics) -> ReadResult {
+    for attempt in 1..=ATTEMPTS {
+        if attempt > 1 {
+            sleep(RETRY_INTERVAL).await;
+        }
+        let Ok(space) = replica.group.stale() else { continue };
+        if !replica.totals.is_consistent() {
+            continue;
+        }
+        let has_pauses = attempt < ATTEMPTS;
+        let bytes = metrics.bytes.clone();
+        let stopped = Arc::new(AtomicBool::new(false));
+        let _stop = StopOnDrop(stopped.clone());
+        let read = space.clone();
+        let mut reading = tokio::task::spawn_blocking(move || {
+            let view = read.long_view()?;
+            let mut unpaused_bytes = 0;
+            kv::verify(&view, |read| {
+                bytes.inc_by(read as u64);
+                unpaused_bytes += read;
+                if has_pauses && unpaused_bytes >= CHUNK_BYTES {
+                    unpaused_bytes = 0;
+                    std::thread::sleep(REST);
+                }
+                !stopped.load(Ordering::Relaxed)
+            })
+        });
+        let reading = loop {
+            // Stop when disk space is low, because the view keeps deleted records on disk.
+            if integrity.replicas.disk.is_low() {
+                return ReadResult::Skipped;
+            }
+            if let Ok(reading) = timeout(RETRY_INTERVAL, &mut reading).await {
+                break reading;
+            }
+        };
+        if !replica.group.holds(&space) {
+            // A snapshot has replaced the records, and with them any corruption.
+            continue;
+        }
+        match reading {
+            Ok(Ok(Some(_))) => return ReadResult::Valid,
+            Ok(Err(ReadError::Malformed(malformed))) => {
+                return ReadResult::Corrupted(space, malformed.to_string());
+            }
+            Ok(Err(ReadError::Storage(error @ storage::Error::Corrupt { .. }))) => {
+                return ReadResult::Corrupted(space, error.to_string());
+            }
+            Ok(Err(ReadError::Storage(error))) => {
+                tracing::debug!(%error, attempt, "failed to read a replica")
+            }
+            Ok(Err(error @ ReadError::Unsupported(_))) => {
+                integrity.replicas.fail(format!("{}: {error}", replica.group.key()));
+                return ReadResult::Skipped;
+            }
+            Ok(Ok(None)) | Err(_) => {}
+        }
+    }
+    ReadResult::Skipped
+}
+
+impl Integrity {
+    /// Starts a scrub on every node.
+    pub async fn scrub(&self) -> Result<v1::ScrubResponse> {
+        let _call = self.router.enter()?;
+        let state = self.replicas.require_cluster()?;
+        let me = self.replicas.local_member().map(|local_member| local_member.number());
+        let deadline: Deadline = Instant::now() + REQUEST_TIMEOUT;
+        let asked = state.state.members.iter().map(|(number, member)| async move {
+            if Some(*number) == me {
+                self.replicas.scrub_requests.all();
+                return None;
+            }
+            let failed = self.grpc_peers.scrub_remote(*number, deadline).await.err();
+            failed.map(|error| format!("{}: {}", member.name, error.message))
+        });
+        let unreachable: Vec<String> =
+            futures_util::future::join_all(asked).await.into_iter().flatten().collect();
+        let nodes = u32::try_from(state.state.members.len()).unwrap_or(u32::MAX);
+        Ok(v1::ScrubResponse { nodes, unreachable })
+    }
+
+    pub fn peer_scrub(&self, cluster_id: &str) -> Result<()> {
+        let _call = self.router.enter()?;
+        self.replicas.check_cluster_id(cluster_id)?;
+        self.replicas.scrub_requests.all();
+        Ok(())
+    }
+
+    /// Handles a replica that failed verification. Quarantines the replica if the other replicas have all of its data,
+    /// or if there are no others. Otherwise the replica remains a member of its group, but serves only stale reads.
+    async fn handle_corruption(&self, partition: PartitionId, replica: &Replica, space: &Space, why: String) {
+        let key = replica.group.key();
+        let status = replica.group.status();
+        let is_alone = status.voters == [key.replica] && status.learners.is_empty();
+        if is_alone {
+            return self.quarantine(partition, replica, why).await;
+        }
+        // Mark the replica as suspect before asking the others. If two replicas are corrupted, neither may rely on the
+        // other.
+        let is_new = match replica.group.mark_suspect(space, &why).await {
+            Ok(is_new) => is_new,
+            Err(error) => {
+                return self
+                    .replicas
+                    .fail(format!("partition {partition}: failed to record the corruption: {error}"));
+            }
+        };
+        if !self.replace_suspect(partition, replica).await && is_new {
+            tracing::error!(%partition, %key, "suspect replica not replaced yet: no other replicas are known to agree");
+        }
+    }
+
+    /// Quarantines a suspect replica if the other replicas have all of its data. Returns whether the replica is no
+    /// longer suspect.
+    pub(super) async fn replace_suspect(&self, partition: PartitionId, replica: &Replica) -> bool {
+        if replica.group.is_suspect() && !self.others_agree(partition, replica.group.key().replica).await {
+            return false;
+        }
+        // A snapshot may have replaced the corrupted records in the meantime.
+        if let Some(why) = replica.group.suspicion() {
+            self.quarantine(partition, replica, why.to_string()).await;
+        }
+        true
+    }
+
+    async fn quarantine(&self, partition: PartitionId, replica: &Replica, why: String) {
+        if let Err(error) = replica.group.quarantine(why).await {
+            self.replicas.fail(format!("partition {partition}: failed to record the corruption: {error}"));
+        }
+    }
+}

@@ -1,0 +1,192 @@
+//! Checkpoints make applied entries durable in the engine, so that the log can be purged.
+
+use std::sync::Weak;
+use std::time::Duration;
+
+use prometheus::{Histogram, HistogramOpts, Registry};
+use tokio::time::Instant;
+
+use super::{Replicas, refused};
+use crate::error::Result;
+use crate::types::{GroupId, LogKey, PartitionId};
+
+/// Maximum time until an applied entry is covered by a checkpoint.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(300);
+
+/// Checkpoint interval while disk space is low. It is shorter because checkpoints free old log segments.
+const CHECKPOINT_INTERVAL_LOW: Duration = Duration::from_secs(5);
+
+/// Interval between checks of the disk and the log.
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Registers the metrics of this module.
+///
+/// # Errors
+/// Returns an error if `registry` already has a metric with this name.
+pub(crate) fn register(registry: &Registry) -> prometheus::Result<Histogram> {
+    let opts = HistogramOpts::new(
+        "rushkv_node_checkpoint_duration_seconds",
+        "Duration of checkpoints, which make the engine durable so that the log can be purged.",
+    )
+    .buckets(vec![0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1.0, 5.0, 10.0, 30.0, 60.0]);
+    let checkpoint_seconds = Histogram::with_opts(opts)?;
+    registry.register(Box::new(checkpoint_seconds.clone()))?;
+    Ok(checkpoint_seconds)
+}
+
+impl Replicas {
+    /// Returns why a replica on this node can't be read, or `None` if it can.
+    fn damage_of(&self, key: LogKey) -> Option<String> {
+        match key.group {
+            GroupId::META => self.local_member()?.meta.damage().map(str::to_string),
+            GroupId(group) => self.replica(PartitionId(group - 1))?.group.damage().map(str::to_string),
+        }
+    }
+
+    fn holds(&self, key: LogKey) -> bool {
+        match key.group {
+            GroupId::META => self.local_member().is_some_and(|local_member| local_member.meta.key() == key),
+            GroupId(group) => {
+                self.replica(PartitionId(group - 1)).is_some_and(|replica| replica.group.key() == key)
+            }
+        }
+    }
+}
+
+pub(crate) async fn watch_log(replicas: Weak<Replicas>, wal: crate::wal::Wal) {
+    let failed = wal.failed().await;
+    if let Some(replicas) = replicas.upgrade() {
+        replicas.failure.send_replace(Some(failed.to_string()));
+    }
+}
+
+pub(crate) async fn run_checkpoints(replicas: Weak<Replicas>, checkpoint_seconds: Histogram) {
+    let mut last_checkpoint = Instant::now();
+    let mut log_bytes = 0;
+    let mut applied = 0;
+    // Whether the log is completely purged. A checkpoint leaves the newest entries in the log, and the next one purges
+    // them if no other entries were applied in between.
+    let mut is_purged = false;
+    let mut tick = tokio::time::interval(CHECK_INTERVAL);
+    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        tick.tick().await;
+        let Some(replicas) = replicas.upgrade() else {
+            return;
+        };
+        let store = replicas.store.clone();
+        // A join error means that the runtime is shutting down.
+        let _ = crate::runtime::spawn_blocking(move || store.sync_commit_records()).await;
+        let written = replicas.wal.written_bytes();
+        let now_applied = replicas.applied_sum();
+        // Limit the size of the log, and how much of it has to be replayed after a restart.
+        let grown = written.saturating_sub(log_bytes) >= replicas.memory.checkpoint_log_bytes;
+        let is_low = replicas.disk.is_low();
+        replicas.wal.set_disk_low(is_low);
+        let (interval, has_news) = match is_low {
+            true => (CHECKPOINT_INTERVAL_LOW, now_applied != applied || !is_purged),
+            false => (CHECKPOINT_INTERVAL, now_applied != applied),
+        };
+        if !(grown || has_news && last_checkpoint.elapsed() >= interval) {
+            continue;
+        }
+        let timer = checkpoint_seconds.start_timer();
+        if let Err(error) = replicas.checkpoint().await {
+            // The process must exit, because the contents of the disk are unknown after a failed fsync.
+            replicas.failure.send_replace(Some(format!("checkpoint failed: {error}")));
+            return;
+        }
+        timer.observe_duration();
+        is_purged = now_applied == applied;
+        (last_checkpoint, log_bytes, applied) = (Instant::now(), written, now_applied);
+        let store = replicas.store.clone();
+        // A join error means that the runtime is shutting down.
+        if let Ok(Err(error)) = crate::runtime::spawn_blocking(move || store.sweep_retired()).await {
+            replicas.failure.send_replace(Some(format!("failed to delete replaced data: {error}")));
+            return;
+        }
+    }
+}
+
+impl Replicas {
+    /// Makes all applied entries durable in the engine, and purges them from the log.
+    pub async fn checkpoint(&self) -> std::result::Result<(), String> {
+        let store = self.store.clone();
+        let reached = crate::runtime::spawn_blocking(move || store.checkpoint())
+            .await
+            .map_err(|error| error.to_string())?
+            .map_err(|error| error.to_string())?;
+        let is_low = self.disk.is_low();
+        let meta = self.local_member().map(|local_member| local_member.meta.lagging_entries());
+        let data = self.all().into_iter().map(|(_, replica)| replica.group.lagging_entries());
+        let lagging_entries_max = self.memory.lagging_entries_per_group(data.chain(meta).collect());
+        // While a slow node receives a large replica, the log can grow beyond its usual limit. It may use half of the
+        // disk space that this node can spare.
+        let used_bytes = self.disk.reserve_bytes().saturating_mul(2).saturating_add(self.wal.disk_bytes());
+        let spare_bytes = self.disk.free_bytes().saturating_sub(used_bytes);
+        for (_, replica) in self.all() {
+            replica.group.set_snapshot_log_bytes(replica.totals.bytes().min(spare_bytes));
+        }
+        for (key, applied) in reached {
+            let Some(applied) = applied else {
+                continue;
+            };
+            let noted = match key.group {
+                GroupId::META => match self.local_member() {
+                    Some(local_member) if local_member.meta.key() == key => {
+                        local_member.meta.checkpointed(applied, is_low, lagging_entries_max).await
+                    }
+                    _ => Ok(()),
+                },
+                GroupId(group) => match self.replica(PartitionId(group - 1)) {
+                    Some(replica) if replica.group.key() == key => {
+                        replica.group.checkpointed(applied, is_low, lagging_entries_max).await
+                    }
+                    _ => Ok(()),
+                },
+            };
+            match noted {
+                Ok(()) => {}
+                // The replica was destroyed in the meantime, or it is quarantined.
+                Err(error) if !self.holds(key) || self.damage_of(key).is_some() => {
+                    tracing::info!(%key, %error, "log not purged: its replica has stopped");
+                }
+                Err(error) => return Err(error.to_string()),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a number that changes whenever an entry is applied.
+    fn applied_sum(&self) -> u64 {
+        let meta = self.local_member().and_then(|local_member| local_member.meta.status().applied);
+        let data = self.all().into_iter().map(|(_, replica)| replica.group.status().applied);
+        data.chain([meta]).flatten().map(|id| id.index).sum()
+    }
+
+    /// Makes the state of group 0 durable in the engine, including the members' addresses. If all nodes are killed at
+    /// the same time, they need these addresses to find each other before any of them can apply its log.
+    pub(crate) async fn persist_addresses(&self) -> Result<()> {
+        let store = self.store.clone();
+        let made = crate::runtime::spawn_blocking(move || store.checkpoint()).await.map_err(refused)?;
+        made.map(drop).map_err(refused)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::router::tests::start;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_process_ends_if_its_replica_of_group_0_is_corrupted() {
+        let dir = tempfile::tempdir().unwrap();
+        let node = start(dir.path(), &Registry::new()).await;
+        node.replicas.local_member().unwrap().meta.quarantine("a test".into()).await.unwrap();
+        let limit = Duration::from_secs(60);
+        let why = tokio::time::timeout(limit, node.replicas.failed()).await.expect("the process ends");
+        assert!(why.contains("is quarantined: a test"), "{why}");
+        // Ignore the result, because the node has failed.
+        let _ = node.shutdown(Instant::now() + limit).await;
+    }
+}

@@ -1,0 +1,24 @@
+//! Counts the records of a batch while they are being read. Each partition can return a whole message, and its records
+//! wait for those of the slowest one, so counting only the response would be too late.
+
+use std::sync::Arc;
+
+use crate::error::Result;
+
+/// Reserves memory for this many bytes of records, until the call has returned.
+pub type ReadBudget = Arc<dyn Fn(usize) -> Result<()> + Send + Sync>;
+
+tokio::task_local! {
+    static BUDGET: ReadBudget;
+}
+
+/// Runs a call whose records count towards `budget`.
+pub fn within_budget<F: Future>(budget: ReadBudget, call: F) -> impl Future<Output = F::Output> {
+    BUDGET.scope(budget, call)
+}
+
+/// Returns a function that charges the budget of the current call, if it has one. It can be used on other threads.
+pub(crate) fn current() -> impl Fn(usize) -> Result<()> + Send {
+    let budget = BUDGET.try_with(Arc::clone).ok();
+    move |bytes| budget.as_ref().map_or(Ok(()), |reserve| reserve(bytes))
+}

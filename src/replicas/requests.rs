@@ -1,0 +1,359 @@
+//! Makes one attempt at a call, using this node's replicas.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, timeout_at};
+
+use super::clock::set_time;
+use super::{Replica, Replicas, read_budget};
+use crate::codec::Malformed;
+use crate::error::{Error, Reason, Result};
+use crate::kv::{self, Write};
+use crate::limits::MESSAGE_BYTES_MAX;
+use crate::raft::{Group, ProposeError, ReadError, Request, Space};
+use crate::request::{Attempt, Consistency, Deadline};
+use crate::runtime::unix_ms;
+use crate::transport::KnownRevision;
+use crate::types::{GroupId, PartitionId, ReplicaId};
+use crate::{meta, placement, storage};
+
+/// Error metadata key that holds the number of the affected partition.
+pub(crate) const PARTITION: &str = "partition";
+
+/// Key in an error's metadata for the node number of the group's leader.
+pub(crate) const LEADER: &str = "leader_number";
+
+impl Replicas {
+    /// Proposes a command to a group that this node leads. For group 0, `attempt` has no effect, because only
+    /// partitions recognize repeated commands.
+    pub(crate) async fn propose_local(
+        &self,
+        group: GroupId,
+        command: Bytes,
+        attempt: Option<Attempt>,
+        deadline: Deadline,
+    ) -> Result<Bytes> {
+        let GroupId(number) = group;
+        // Decode the command before it enters the log, even if another node forwarded it. A replica that applies an
+        // undecodable command stops permanently, and this would affect every replica of the group.
+        let malformed = |error: Malformed| Error::new(Reason::InvalidArgument, error.to_string());
+        let answer = if group == GroupId::META {
+            let local_member = self.local_member().ok_or_else(|| self.no_leader(group))?;
+            let mut decoded = meta::decode_command(&command).map_err(malformed)?;
+            meta::check_bounds(&decoded).map_err(|why| Error::new(Reason::InvalidArgument, why))?;
+            // The proposer has checked this, too. If the result differs, this node has not applied all entries yet, and
+            // the proposer tries again.
+            let allowed = local_member.state.borrow().allows(decoded.needed_version());
+            allowed.map_err(|why| Error::new(Reason::Unavailable, why))?;
+            set_time(&mut decoded, unix_ms());
+            local_member.meta.propose(meta::encode_command(&decoded), deadline).await
+        } else {
+            let partition = PartitionId(number - 1);
+            let replica = self.replica(partition).ok_or_else(|| self.no_replica(partition))?;
+            let decoded = kv::decode_command(&command).map_err(malformed)?;
+            if self.require_cluster()?.check_version(decoded.needed_version()).is_err() {
+                // The proposer has checked this, too, and may have applied a new cluster version earlier.
+                self.wait_for_version(decoded.needed_version()).await?;
+            }
+            if let kv::Command::Assign(_) = decoded {
+                let message = "only the leader of a partition proposes its range";
+                return Err(Error::new(Reason::InvalidArgument, message));
+            }
+            if let kv::Command::RemoveExpired(_) = decoded {
+                let message = "only the leader of a partition removes its expired records";
+                return Err(Error::new(Reason::InvalidArgument, message));
+            }
+            if let kv::Command::Writes(ops) = decoded {
+                // Another node may have sent these writes.
+                Write::check_batch(&ops)?;
+                // The replicas would reject the command anyway, but its stamp would advance the partition time. Records
+                // could then expire before clients can renew them.
+                if replica.totals.is_halted() {
+                    return Err(halted_error(partition));
+                }
+                // A suspect replica could check preconditions against corrupted records.
+                if replica.group.is_suspect() {
+                    return Err(suspect_error(partition));
+                }
+                ops.iter().try_for_each(|op| self.disk.check(op))?;
+            }
+            let request = attempt.map(|Attempt { id, known_revision }| Request {
+                id,
+                known: known_revision.saturating_sub(replica.totals.revision_base()),
+            });
+            let started = Instant::now();
+            let answer = replica.group.propose_request(command, request, deadline).await;
+            self.copy_rate.record(started.elapsed(), &answer);
+            answer
+        };
+        answer.map_err(|error| self.proposal_error(group, error))
+    }
+
+    fn proposal_error(&self, group: GroupId, error: ProposeError) -> Error {
+        let what = match group {
+            GroupId::META => "group 0".to_string(),
+            GroupId(number) => format!("partition {}", PartitionId(number - 1)),
+        };
+        match error {
+            ProposeError::NotLeader { leader } => self.not_leader(group, leader),
+            ProposeError::Damaged(_) => Error::new(Reason::ReplicaCorrupted, format!("{what}: {error}")),
+            ProposeError::Overloaded => {
+                Error::new(Reason::Overloaded, format!("too many writes are waiting for {what}"))
+            }
+            ProposeError::DeadlineBefore => {
+                Error::new(Reason::DeadlineExceeded, "the deadline passed while the write was queued")
+            }
+            ProposeError::Reused => Error::new(Reason::InvalidArgument, error.to_string()),
+            ProposeError::Forgotten { applied } => self.forgotten_error(group, applied),
+            ProposeError::Unknown(why) => Error::new(
+                Reason::OutcomeUnknown,
+                format!("the write to {what} may have taken place, or may still take place: {why}"),
+            ),
+        }
+    }
+
+    /// Returns the error for a write that was not carried out, because an earlier attempt may have taken effect. If the
+    /// client knows that there was no earlier attempt, it can send the write again with the revision in the metadata.
+    fn forgotten_error(&self, group: GroupId, applied: u64) -> Error {
+        let partition = PartitionId(group.0.saturating_sub(1));
+        let assignment = self.replica(partition).and_then(|replica| replica.totals.assignment());
+        // Without an assignment, the partition has never had any writes.
+        let Some(range) = assignment else { return self.moved_error(partition, std::iter::empty()) };
+        let message =
+            format!("partition {partition} no longer remembers whether an earlier attempt took effect");
+        let (first_hash, last_hash) = (range.first, range.last);
+        KnownRevision { revision: applied + range.revision_base, first_hash, last_hash }
+            .write(Error::new(Reason::RequestForgotten, message))
+    }
+
+    /// Returns whether recent reads completed without waiting for the disk. If not, each read should run in its own
+    /// task, because it blocks that task.
+    pub fn is_disk_fast(&self) -> bool {
+        self.store.engine().reads_are_fast()
+    }
+
+    /// Reads keys of one partition from one consistent view. Stops when the records fill a message.
+    pub(crate) async fn read_local(
+        &self,
+        partition: PartitionId,
+        keys: Vec<Bytes>,
+        consistency: Consistency,
+        deadline: Deadline,
+    ) -> Result<Vec<Result<Option<kv::Record>>>> {
+        let (replica, space) = self.readable_replica(partition, consistency, deadline).await?;
+        let reserve = read_budget::current();
+        if let [key] = &keys[..] {
+            // A read from a slow disk takes a thread of its own.
+            let permit = match self.is_disk_fast() {
+                true => None,
+                false => Some(wait_to_read(&self.key_readers, deadline).await?),
+            };
+            let base = replica.totals.revision_base();
+            let record = kv::get(&space, key, base).map_err(|error| self.read_error(partition, &error));
+            if permit.is_some() {
+                // The task keeps that thread until it yields, so the permit has to last as long.
+                tokio::task::yield_now().await;
+            }
+            self.check_key_range(partition, &replica, &keys)?;
+            reserve(record.iter().flatten().map(|record| record.value.len()).sum())?;
+            return Ok(vec![record]);
+        }
+        let (asked, base) = (keys.clone(), replica.totals.revision_base());
+        let permit = wait_to_read(&self.key_readers, deadline).await?;
+        let read =
+            crate::runtime::spawn_blocking(move || (read_keys(&space, &asked, base, reserve), permit).0)
+                .await;
+        let read =
+            read.map_err(|error| Error::new(Reason::Internal, format!("the read was aborted: {error}")))?;
+        let records = read.map_err(|error| self.read_error(partition, &error))??;
+        self.check_key_range(partition, &replica, &keys)?;
+        let checked = |record: Found| record.map_err(|error| self.read_error(partition, &error));
+        Ok(records.into_iter().map(checked).collect())
+    }
+
+    /// Checks that the partition still holds `keys`. Call this after the read and not before it, because a partition
+    /// may delete the records of keys that it no longer holds.
+    fn check_key_range(&self, partition: PartitionId, replica: &Replica, keys: &[Bytes]) -> Result<()> {
+        let assignment = replica.totals.assignment();
+        let holds =
+            |key: &Bytes| assignment.is_some_and(|assignment| assignment.contains(placement::hash(key)));
+        match keys.iter().all(holds) {
+            true => Ok(()),
+            false => Err(self.moved_error(partition, keys.iter())),
+        }
+    }
+
+    /// Converts the error from a failed read. Also requests a check of the whole replica if a record is corrupted, or
+    /// makes the process exit if a newer version wrote the record.
+    pub(crate) fn read_error(&self, partition: PartitionId, error: &kv::ReadError) -> Error {
+        if let kv::ReadError::Unsupported(_) = error {
+            self.fail(format!("partition {partition}: {error}"));
+        }
+        let error = convert_read_error(partition, error);
+        if error.reason == Reason::ReplicaCorrupted {
+            self.request_check(partition);
+        }
+        error
+    }
+
+    /// Returns this node's replica of a partition, and a [`Space`] with its records at the requested consistency level.
+    pub(crate) async fn readable_replica(
+        &self,
+        partition: PartitionId,
+        consistency: Consistency,
+        deadline: Deadline,
+    ) -> Result<(Replica, Space)> {
+        let replica = self.replica(partition).ok_or_else(|| self.no_replica(partition))?;
+        let space = self.space(partition, &replica.group, consistency, deadline).await?;
+        match consistency {
+            // Check this after obtaining the space. If the partition is not halted at this point, the records in the
+            // space are from before any halt.
+            Consistency::Linearizable if replica.totals.is_halted() => Err(halted_error(partition)),
+            Consistency::Linearizable if replica.group.is_suspect() => Err(suspect_error(partition)),
+            _ => Ok((replica, space)),
+        }
+    }
+
+    /// Returns a group's records at the requested consistency level, even if the partition is halted.
+    pub(crate) async fn space(
+        &self,
+        partition: PartitionId,
+        group: &Group,
+        consistency: Consistency,
+        deadline: Deadline,
+    ) -> Result<Space> {
+        let space = match consistency {
+            Consistency::Stale => group.stale(),
+            Consistency::Linearizable => group.read(deadline).await,
+        };
+        space.map_err(|error| match error {
+            ReadError::NotLeader { leader } => self.not_leader(partition.group(), leader),
+            ReadError::Damaged(_) => {
+                Error::new(Reason::ReplicaCorrupted, format!("partition {partition}: {error}"))
+            }
+            ReadError::NoQuorum | ReadError::Stopped(_) => {
+                Error::new(Reason::Unavailable, format!("partition {partition}: {error}"))
+            }
+            ReadError::Overloaded => Error::new(
+                Reason::Overloaded,
+                format!("too many reads are waiting for partition {partition}"),
+            ),
+            ReadError::Deadline => Error::new(
+                Reason::DeadlineExceeded,
+                format!("the deadline passed while partition {partition} was confirming its leader"),
+            ),
+        })
+    }
+
+    fn no_replica(&self, partition: PartitionId) -> Error {
+        Error::new(
+            Reason::Unavailable,
+            format!("node \"{}\" holds no replica of partition {partition}", self.name()),
+        )
+        .with(PARTITION, partition.0)
+    }
+
+    /// Returns the error for a call to a replica that is not the leader. Its metadata names the leader, so that the
+    /// node that forwarded the call can retry there.
+    fn not_leader(&self, group: GroupId, leader: Option<ReplicaId>) -> Error {
+        let mut error = self.no_leader(group);
+        if let Some(partition) = group.0.checked_sub(1) {
+            error = error.with(PARTITION, partition);
+        }
+        match leader {
+            Some(leader) => error.with(LEADER, leader.node().0),
+            None => error,
+        }
+    }
+}
+
+/// Returns the error for reads and writes in a halted partition.
+pub(crate) fn halted_error(partition: PartitionId) -> Error {
+    let message = format!(
+        "partition {partition} is halted: its replicas differ, and no majority shows which are correct; nothing was \
+         changed; see rushkvctl partition check"
+    );
+    Error::new(Reason::PartitionHalted, message)
+}
+
+/// Returns the error for requests to a suspect replica.
+pub(crate) fn suspect_error(partition: PartitionId) -> Error {
+    let message = format!(
+        "the leader's replica of partition {partition} failed verification, and no other replicas are known to \
+         agree; nothing was changed; see rushkvctl cluster health"
+    );
+    Error::new(Reason::PartitionHalted, message)
+}
+
+/// Waits until another thread may read from the engine.
+pub(super) async fn wait_to_read(
+    readers: &Arc<Semaphore>,
+    deadline: Deadline,
+) -> Result<OwnedSemaphorePermit> {
+    // The semaphore is never closed.
+    let permit = timeout_at(deadline, readers.clone().acquire_owned()).await.ok().and_then(Result::ok);
+    permit.ok_or_else(|| Error::new(Reason::Overloaded, "too many reads are waiting for the disk"))
+}
+
+fn convert_read_error(partition: PartitionId, error: &kv::ReadError) -> Error {
+    let reason = match error {
+        kv::ReadError::Storage(storage::Error::ViewExpired { .. }) => {
+            let message =
+                format!("partition {partition}: the view expired because of heavy writes; try again");
+            return Error::new(Reason::Overloaded, message);
+        }
+        // The record is intact, and another node may be able to read it.
+        kv::ReadError::Unsupported(_) => Reason::Unavailable,
+        kv::ReadError::Storage(_) | kv::ReadError::Malformed(_) => Reason::ReplicaCorrupted,
+    };
+    tracing::error!(%partition, %error, "failed to read a record");
+    Error::new(reason, format!("this node's replica of partition {partition} can't be read: {error}"))
+}
+
+type Found = std::result::Result<Option<kv::Record>, kv::ReadError>;
+
+/// Reads records until they fill a message, or until `reserve` fails. The inner result is an error if it fails for the
+/// first record.
+fn read_keys(
+    space: &Space,
+    keys: &[Bytes],
+    base: u64,
+    reserve: impl Fn(usize) -> Result<()>,
+) -> std::result::Result<Result<Vec<Found>>, kv::ReadError> {
+    let view = space.view()?;
+    let mut results = Vec::with_capacity(keys.len());
+    let mut bytes = 0;
+    for key in keys {
+        if bytes >= MESSAGE_BYTES_MAX {
+            break;
+        }
+        let record = kv::get_in(&view, key, base);
+        if let Ok(Some(record)) = &record {
+            bytes += key.len() + record.value.len();
+            match reserve(record.value.len()) {
+                Err(error) if results.is_empty() => return Ok(Err(error)),
+                Err(_) => break,
+                Ok(()) => {}
+            }
+        }
+        results.push(record);
+    }
+    Ok(Ok(results))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    pub(crate) fn records_of_a_newer_version_are_unavailable_and_not_corrupted() {
+        let malformed = || Malformed::new("record", "unknown format: kind 9");
+        let error = convert_read_error(PartitionId(3), &kv::ReadError::Unsupported(malformed()));
+        assert_eq!(error.reason, Reason::Unavailable);
+        assert!(error.message.contains("start the newer version"), "{error}");
+        let error = convert_read_error(PartitionId(3), &kv::ReadError::Malformed(malformed()));
+        assert_eq!(error.reason, Reason::ReplicaCorrupted);
+    }
+}

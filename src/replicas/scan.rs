@@ -1,0 +1,156 @@
+//! Reads one page of a scan from this node's replicas, by merging one view of each partition.
+
+use std::collections::BinaryHeap;
+use std::ops::Bound;
+
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+
+use super::Replicas;
+use super::requests::{PARTITION, wait_to_read};
+use crate::error::{Error, Reason, Result};
+use crate::limits::{SCAN_MESSAGE_BYTES, SCAN_MESSAGE_RECORDS};
+use crate::meta::Generations;
+use crate::raft::{Space, SpaceView};
+use crate::request::{Deadline, ScanPage, ScanQuery};
+use crate::storage::{self, Order};
+use crate::types::PartitionId;
+use crate::{kv, runtime};
+
+/// How many times to try to read a page if its view expires.
+const VIEW_ATTEMPTS: usize = 3;
+
+impl Replicas {
+    /// Reads a page from this node's replicas. If one of them can't be read, the error names its partition.
+    ///
+    /// # Errors
+    /// Returns [`Reason::Moved`] if a replica's range of the hash space is not the one that the caller expects, because
+    /// keys could be missing from the page.
+    pub(crate) async fn scan_local(
+        &self,
+        partitions: &Generations,
+        query: &ScanQuery,
+        deadline: Deadline,
+    ) -> Result<ScanPage> {
+        for _ in 0..VIEW_ATTEMPTS {
+            let reads = partitions.keys().map(|partition| async move {
+                let replica = self.readable_replica(*partition, query.consistency, deadline).await;
+                let (replica, space) = replica.map_err(|error| with_partition(error, *partition))?;
+                Ok::<_, Error>(((*partition, space, replica.totals.revision_base()), replica))
+            });
+            let (spaces, replicas): (Vec<_>, Vec<_>) = try_join_all(reads).await?.into_iter().unzip();
+            let asked = query.clone();
+            let permit = wait_to_read(&self.page_readers, deadline).await?;
+            let page = runtime::spawn_blocking(move || (scan_page(&spaces, &asked), permit).0)
+                .await
+                .map_err(|error| Error::new(Reason::Internal, error.to_string()))?;
+            match page {
+                Err((_, kv::ReadError::Storage(storage::Error::ViewExpired { .. }))) => {}
+                Err((partition, error)) => {
+                    return Err(with_partition(self.read_error(partition, &error), partition));
+                }
+                Ok(page) => {
+                    // Check the ranges after the read, because a partition may delete the records of keys that it no
+                    // longer holds.
+                    let mut found = partitions.iter().zip(&replicas);
+                    let moved = found.find(|((_, generation), replica)| {
+                        replica.totals.assignment().is_none_or(|now| now.generation != **generation)
+                    });
+                    return match moved {
+                        Some(((partition, _), _)) => {
+                            Err(with_partition(self.moved_error(*partition, [].iter()), *partition))
+                        }
+                        None => Ok(page),
+                    };
+                }
+            }
+        }
+        Err(Error::new(
+            Reason::Overloaded,
+            "the view of the scan expired repeatedly because of heavy writes; request smaller pages",
+        ))
+    }
+}
+
+fn with_partition(error: Error, partition: PartitionId) -> Error {
+    error.with(PARTITION, partition.0)
+}
+
+/// Merges the records of several partitions in key order. Each entry of `spaces` includes the partition's revision
+/// base.
+fn scan_page(
+    spaces: &[(PartitionId, Space, u64)],
+    query: &ScanQuery,
+) -> std::result::Result<ScanPage, (PartitionId, kv::ReadError)> {
+    let views: Vec<(PartitionId, SpaceView, u64)> = spaces
+        .iter()
+        .map(|(partition, space, base)| {
+            Ok((*partition, space.view().map_err(|error| (*partition, error.into()))?, *base))
+        })
+        .collect::<std::result::Result<_, (PartitionId, kv::ReadError)>>()?;
+    let start = query.start.clone().map_or(Bound::Unbounded, Bound::Included);
+    let end = query.end.clone().map_or(Bound::Unbounded, Bound::Excluded);
+    let order = if query.reverse { Order::Descending } else { Order::Ascending };
+    let mut sources: Vec<_> = views
+        .iter()
+        .map(|(partition, view, base)| {
+            (*partition, kv::scan(view, (start.clone(), end.clone()), order, *base))
+        })
+        .collect();
+
+    let mut heads = BinaryHeap::new();
+    for (index, (partition, source)) in sources.iter_mut().enumerate() {
+        if let Some(record) = source.next() {
+            let (key, record) = record.map_err(|error| (*partition, error))?;
+            heads.push(Head { key, record, index, reverse: query.reverse });
+        }
+    }
+    let limit = query.limit.min(SCAN_MESSAGE_RECORDS);
+    let mut records = Vec::new();
+    let mut bytes = 0;
+    while records.len() < limit && bytes < SCAN_MESSAGE_BYTES {
+        let Some(Head { key, mut record, index, .. }) = heads.pop() else {
+            break;
+        };
+        let (partition, source) = &mut sources[index];
+        if let Some(next) = source.next() {
+            let (key, record) = next.map_err(|error| (*partition, error))?;
+            heads.push(Head { key, record, index, reverse: query.reverse });
+        }
+        if query.keys_only {
+            record.value = Bytes::new();
+        }
+        bytes += key.len() + record.value.len();
+        records.push((key, record));
+    }
+    Ok(ScanPage { records, more: !heads.is_empty() })
+}
+
+/// The next record from one partition. The greatest element in the heap is the next record of the merged page.
+struct Head {
+    key: Bytes,
+    record: kv::Record,
+    index: usize,
+    reverse: bool,
+}
+
+impl Ord for Head {
+    fn cmp(&self, other: &Head) -> std::cmp::Ordering {
+        let by_key = self.key.cmp(&other.key);
+        if self.reverse { by_key } else { by_key.reverse() }
+    }
+}
+
+impl PartialOrd for Head {
+    fn partial_cmp(&self, other: &Head) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Head {
+    fn eq(&self, other: &Head) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for Head {}

@@ -1,0 +1,94 @@
+//! The requests and results that pass between the API, the router and the replicas. They know no protocol.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use crate::error::Result;
+use crate::kv;
+use crate::transport::Leader;
+use crate::types::PartitionId;
+
+pub use rushkv_client::write::Attempt;
+
+/// The consistency level of a read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Consistency {
+    Linearizable,
+    /// Reads any replica, preferably a local one, without checking that it is up to date.
+    Stale,
+}
+
+/// Writes to several keys.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WriteBatch {
+    pub ops: Vec<kv::Write>,
+    /// One attempt for each operation, all with the same id. Empty if the client does not retry the batch.
+    pub attempts: Vec<Attempt>,
+}
+
+impl From<Vec<kv::Write>> for WriteBatch {
+    fn from(ops: Vec<kv::Write>) -> WriteBatch {
+        WriteBatch { ops, attempts: Vec::new() }
+    }
+}
+
+/// The result of a call for one key, with a hint about where to send the next call.
+#[derive(Debug)]
+pub struct Routed<T> {
+    pub result: Result<T>,
+    /// The leader of the key's partition, if this node had to forward the call to it.
+    pub leader: Option<Leader>,
+}
+
+impl<T> From<Result<T>> for Routed<T> {
+    fn from(result: Result<T>) -> Routed<T> {
+        Routed { result, leader: None }
+    }
+}
+
+impl<T> Routed<T> {
+    /// Converts a successful result, and keeps the hint.
+    pub fn and_then<U>(self, convert: impl FnOnce(T) -> Result<U>) -> Routed<U> {
+        Routed { result: self.result.and_then(convert), leader: self.leader }
+    }
+
+    /// Like [`Routed::and_then`], for a conversion that can't fail.
+    pub fn map<U>(self, convert: impl FnOnce(T) -> U) -> Routed<U> {
+        self.and_then(|value| Ok(convert(value)))
+    }
+}
+
+/// The results of a batch, with a leader hint for its first key.
+#[derive(Debug)]
+pub struct RoutedBatch<T> {
+    pub results: Vec<Result<T>>,
+    /// See [`Routed::leader`].
+    pub leader: Option<Leader>,
+}
+
+/// A scan request. `start` is inclusive, `end` is exclusive, and `None` means unbounded.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ScanQuery {
+    pub start: Option<Bytes>,
+    pub end: Option<Bytes>,
+    pub reverse: bool,
+    /// Maximum number of records in the page. The page has fewer if it reaches its size limit.
+    pub limit: usize,
+    pub keys_only: bool,
+    pub consistency: Consistency,
+    /// Partitions whose records are omitted.
+    pub skip: BTreeSet<PartitionId>,
+}
+
+/// One page of a scan, in key order across all partitions.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ScanPage {
+    pub records: Vec<(Bytes, kv::Record)>,
+    /// Whether the range has more records. The next page starts after the last key (before it, in reverse order).
+    pub more: bool,
+}
+
+/// The time at which the caller stops waiting.
+pub type Deadline = Instant;

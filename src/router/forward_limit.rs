@@ -1,0 +1,130 @@
+//! Limits the number of calls that this node forwards to another, so that a single partition can't block the others.
+//!
+//! If a partition can't commit writes, the calls for it wait until their deadlines. Without a limit, they would soon
+//! take up the whole connection to the node that leads it, and the calls for its healthy partitions would have to wait.
+//! A partition's in-flight calls are therefore limited to the number of slots that remain free for other partitions.
+//! Further calls are rejected immediately.
+
+use std::collections::HashMap;
+
+use parking_lot::{Mutex, MutexGuard};
+
+use crate::error::{Error, Reason, Result};
+use crate::limits::{FORWARDED_CALLS_MAX, STREAMS_PER_CONNECTION_MAX};
+use crate::types::{NodeId, PartitionId};
+
+/// Number of calls that a partition may always have in flight. A batch counts once for each of its partitions, so a few
+/// batches can reach the total limit although no partition is stuck. HTTP/2 then makes the excess calls wait.
+const CALLS_MIN: usize = 128;
+
+/// The calls that share a limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum CallKind {
+    /// Calls for single keys, which share a pipeline.
+    SingleKey,
+    /// Calls for several keys. Each has an HTTP/2 stream of its own.
+    Batch,
+}
+
+impl CallKind {
+    fn calls_max(self) -> usize {
+        match self {
+            CallKind::SingleKey => FORWARDED_CALLS_MAX,
+            CallKind::Batch => STREAMS_PER_CONNECTION_MAX as usize,
+        }
+    }
+}
+
+/// Counts the forwarded calls in flight.
+#[derive(Debug, Default)]
+pub(super) struct ForwardLimit(Mutex<HashMap<(NodeId, CallKind), InFlight>>);
+
+#[derive(Debug, Default)]
+struct InFlight {
+    total: usize,
+    by_partition: HashMap<PartitionId, usize>,
+}
+
+/// A forwarded call. It counts as in flight until this value is dropped.
+#[derive(Debug)]
+pub(super) struct Forward<'a> {
+    limit: &'a ForwardLimit,
+    to: (NodeId, CallKind),
+    partition: PartitionId,
+}
+
+impl ForwardLimit {
+    /// Counts a call to a partition that `node` leads.
+    ///
+    /// # Errors
+    /// Returns [`Reason::Overloaded`] if too many calls to the partition are in flight.
+    pub(super) fn reserve(
+        &self,
+        node: NodeId,
+        kind: CallKind,
+        partition: PartitionId,
+    ) -> Result<Forward<'_>> {
+        let to = (node, kind);
+        let mut all = self.lock();
+        let calls = all.entry(to).or_default();
+        let own = calls.by_partition.get(&partition).copied().unwrap_or_default();
+        let limit = kind.calls_max().saturating_sub(calls.total).max(CALLS_MIN);
+        if own >= limit {
+            let message = format!(
+                "{own} calls to partition {partition} are waiting for its leader; the limit is currently {limit}"
+            );
+            return Err(Error::new(Reason::Overloaded, message));
+        }
+        calls.total += 1;
+        *calls.by_partition.entry(partition).or_default() += 1;
+        Ok(Forward { limit: self, to, partition })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<(NodeId, CallKind), InFlight>> {
+        self.0.lock()
+    }
+}
+
+impl Drop for Forward<'_> {
+    fn drop(&mut self) {
+        let mut all = self.limit.lock();
+        let Some(calls) = all.get_mut(&self.to) else { return };
+        calls.total -= 1;
+        if let Some(own) = calls.by_partition.get_mut(&self.partition) {
+            *own -= 1;
+            if *own == 0 {
+                calls.by_partition.remove(&self.partition);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::error::Happened;
+
+    #[test]
+    fn a_stuck_partition_leaves_half_of_the_calls_to_others() {
+        let limit = ForwardLimit::default();
+        let fill = |node, kind, partition| -> Vec<Forward> {
+            let reserve = || limit.reserve(NodeId(node), kind, PartitionId(partition)).ok();
+            std::iter::from_fn(reserve).collect()
+        };
+        let stuck = fill(2, CallKind::SingleKey, 1);
+        assert_eq!(stuck.len(), FORWARDED_CALLS_MAX / 2);
+        let error = limit.reserve(NodeId(2), CallKind::SingleKey, PartitionId(1)).unwrap_err();
+        assert_eq!((error.reason, error.happened()), (Reason::Overloaded, Happened::No));
+        let other = fill(2, CallKind::SingleKey, 3);
+        assert_eq!(other.len(), FORWARDED_CALLS_MAX / 4);
+        assert_eq!(
+            fill(3, CallKind::SingleKey, 1).len(),
+            FORWARDED_CALLS_MAX / 2,
+            "each node has its own limit"
+        );
+        assert_eq!(fill(2, CallKind::Batch, 1).len(), STREAMS_PER_CONNECTION_MAX as usize / 2);
+        drop((stuck, other));
+        assert_eq!(fill(2, CallKind::SingleKey, 3).len(), FORWARDED_CALLS_MAX / 2);
+        assert!(limit.lock().values().all(|calls| calls.total == 0 && calls.by_partition.is_empty()));
+    }
+}

@@ -1,0 +1,75 @@
+//! Proposes commands to group 0. Unlike writes, they are idempotent, so they are repeated even if their outcome is unknown.
+
+use tokio::time::Instant;
+
+use super::{Router, is_worth_repeating};
+use crate::error::{Error, Reason, Result};
+use crate::meta;
+use crate::runtime::unix_ms;
+use crate::types::GroupId;
+
+/// Pause between attempts to commit a command.
+const PAUSE: std::time::Duration = std::time::Duration::from_millis(50);
+
+impl Router {
+    /// Proposes an administrative command like [`Router::change`], and records it in the audit log. `action` describes the
+    /// change.
+    ///
+    /// # Errors
+    /// Returns [`Reason::PermissionDenied`] if group 0 no longer accepts the actor.
+    pub(crate) async fn change_audited(
+        &self,
+        actor: &meta::Actor,
+        action: &str,
+        command: meta::Command,
+        deadline: Instant,
+    ) -> Result<meta::Answer> {
+        let entry = meta::AuditEntry::new(unix_ms(), actor.clone(), action);
+        self.cluster_at_version(command.needed_version(), deadline).await?;
+        let command = meta::Command::Audited { entry, command: Box::new(command) };
+        self.change(&command, deadline).await
+    }
+
+    /// Proposes a command to the leader of group 0, and retries until there is a response. This is safe, because every
+    /// command is idempotent.
+    ///
+    /// # Errors
+    /// Returns [`Reason::OutcomeUnknown`] if the outcome of any attempt is unknown and no later attempt got a response.
+    /// This applies even if the last attempt certainly failed, because the command from the earlier attempt may have
+    /// been committed, or may still be.
+    pub(crate) async fn change(&self, command: &meta::Command, deadline: Instant) -> Result<meta::Answer> {
+        if let Some(cluster) = self.replicas.cluster() {
+            cluster.check_version(command.needed_version())?;
+        }
+        let bytes = meta::encode_command(command);
+        let mut unknown = None;
+        loop {
+            let answer = self.propose_to(GroupId::META, bytes.clone(), deadline).await;
+            match answer {
+                Ok(answer) => {
+                    return match meta::decode_answer(&answer) {
+                        // The earlier attempt may have taken the rights of its own actor away.
+                        Ok(meta::Answer::Denied) => Err(unknown.unwrap_or_else(|| {
+                            let why = "the token was revoked or has expired, or its user is no longer an administrator";
+                            Error::new(Reason::PermissionDenied, why)
+                        })),
+                        answer => answer.map_err(|why| Error::new(Reason::ClusterRefused, why)),
+                    };
+                }
+                // Retry even if the outcome is unknown: a command that was already committed has no effect the second
+                // time.
+                Err(error) => {
+                    let is_unknown = error.reason == Reason::OutcomeUnknown;
+                    let again = is_unknown || is_worth_repeating(&error);
+                    if is_unknown {
+                        unknown = Some(error.clone());
+                    }
+                    if !again || Instant::now() + PAUSE >= deadline {
+                        return Err(unknown.unwrap_or(error));
+                    }
+                }
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+}

@@ -1,0 +1,649 @@
+//! Runs each request where its partition is led: on this node's [`Replicas`], or on one of its [`Peers`]. A request is
+//! forwarded at most once, and is retried until its deadline as long as it certainly had no effect. A write with an unknown
+//! outcome is never repeated here; the client can do that safely, with its request id.
+
+pub mod authorization;
+pub mod cluster_version;
+mod deposed_leader;
+mod forward_limit;
+mod forwarded;
+pub mod grpc_peers;
+mod leader;
+mod metadata;
+pub mod metrics;
+pub mod peers;
+mod remote;
+mod scan;
+mod stale_read;
+#[cfg(test)]
+pub mod tests;
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::time::Instant;
+
+use crate::error::{Error, Reason, Result};
+use crate::kv::{self, Outcome, Write};
+use crate::limits::MESSAGE_BYTES_MAX;
+use crate::meta::TokenIndex;
+use crate::placement;
+use crate::replicas::Replicas;
+use crate::request::{Attempt, Consistency, Deadline, Routed, RoutedBatch, WriteBatch};
+#[cfg(test)]
+use crate::runtime::{InjectedBug, is_injected};
+use crate::transport::{Kind, Leader};
+use crate::types::{GroupId, NodeId, PartitionId};
+use cluster_version::Refusal;
+use forward_limit::ForwardLimit;
+use metrics::Metrics;
+use peers::Peers;
+
+/// Pause between attempts while no leader is known. An election takes about a second.
+const PAUSE: Duration = Duration::from_millis(25);
+
+/// The node that a request to a group is sent to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Target {
+    Local,
+    Remote(NodeId),
+}
+
+/// Returns whether to retry a failed call: it certainly had no effect, and may succeed a little later.
+fn is_worth_repeating(error: &Error) -> bool {
+    matches!(error.reason, Reason::Unavailable | Reason::ShuttingDown)
+}
+
+/// Maximum number of concurrent calls. Each call holds a permit, so that a shutdown can wait until all calls have
+/// finished.
+const CALLS_MAX: u32 = 1 << 20;
+
+/// Runs each request where its partition is led.
+#[derive(Debug)]
+pub struct Router {
+    replicas: Arc<Replicas>,
+    pub(crate) peers: Arc<dyn Peers>,
+    /// The tokens of all users, to check the rights of a call again while it waits.
+    tokens: watch::Receiver<Arc<TokenIndex>>,
+    routing_metrics: Metrics,
+    forward_limit: ForwardLimit,
+    /// Last known leaders of partitions without a replica on this node.
+    hints: Mutex<HashMap<GroupId, NodeId>>,
+    /// Has one permit per concurrent call. Closed during a shutdown.
+    calls: Arc<Semaphore>,
+    /// The last failed attempt to raise the cluster version. Locked during each attempt.
+    version_refusal: tokio::sync::Mutex<Option<Refusal>>,
+    pub(crate) started_at_unix_ms: u64,
+}
+
+impl Router {
+    /// # Errors
+    /// Returns an error if `registry` already has the metrics of a router.
+    pub fn new(
+        replicas: Arc<Replicas>,
+        peers: Arc<dyn Peers>,
+        tokens: watch::Receiver<Arc<TokenIndex>>,
+        registry: &prometheus::Registry,
+    ) -> prometheus::Result<Arc<Router>> {
+        Ok(Arc::new(Router {
+            replicas,
+            peers,
+            tokens,
+            routing_metrics: Metrics::register(registry)?,
+            forward_limit: ForwardLimit::default(),
+            hints: Mutex::default(),
+            calls: Arc::new(Semaphore::new(CALLS_MAX as usize)),
+            version_refusal: tokio::sync::Mutex::default(),
+            started_at_unix_ms: crate::runtime::unix_ms(),
+        }))
+    }
+
+    /// Rejects new calls, and waits for those in flight. Returns false if some are left at the deadline.
+    pub(crate) async fn close(&self, deadline: Deadline) -> bool {
+        // New calls are rejected because no permit is free, and later because the semaphore is closed.
+        let drained = tokio::time::timeout_at(deadline, self.calls.acquire_many(CALLS_MAX)).await;
+        self.calls.close();
+        drained.is_ok()
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.calls.is_closed()
+    }
+
+    /// Writes one key. Returns once the write is durable and applied.
+    pub async fn write(&self, write: Write, deadline: Deadline) -> Result<Outcome> {
+        self.write_routed(write, None, deadline).await.result
+    }
+
+    /// Like [`Router::write`], but also returns the leader if the request was forwarded to it.
+    pub async fn write_routed(
+        &self,
+        op: Write,
+        attempt: Option<Attempt>,
+        deadline: Deadline,
+    ) -> Routed<Outcome> {
+        let mut last_target = None;
+        let result = async {
+            let _call = self.enter()?;
+            loop {
+                let partition = self.locate_write(&op, deadline).await?;
+                let op = &op;
+                let send = |target| async move {
+                    match target {
+                        Target::Local => self.write_here(partition, op, attempt, deadline).await,
+                        Target::Remote(node) => {
+                            self.write_remote(node, partition, op, attempt, deadline).await
+                        }
+                    }
+                };
+                let group = partition.group();
+                let written = self.call_leader(group, Kind::Write, deadline, send, &mut last_target).await;
+                match written.flatten() {
+                    Err(error) if self.wait_to_reroute(&error, deadline).await => {}
+                    #[cfg(test)]
+                    Err(Error { reason: Reason::OutcomeUnknown, .. })
+                        if attempt.is_none()
+                            && Instant::now() < deadline
+                            && is_injected(InjectedBug::UnknownOutcomeRepeated) => {}
+                    result => return result,
+                }
+            }
+        };
+        let result = result.await;
+        self.routed(&op.key, result, last_target)
+    }
+
+    /// Proposes a write to this node's replica. The outer result is an error if the write did not enter the log.
+    async fn write_here(
+        &self,
+        partition: PartitionId,
+        op: &Write,
+        attempt: Option<Attempt>,
+        deadline: Deadline,
+    ) -> Result<Result<Outcome>> {
+        let command = kv::encode_command(&kv::Command::Writes(vec![op.clone()]));
+        let answer = self.replicas.propose_local(partition.group(), command, attempt, deadline).await?;
+        Ok(self.write_outcome(partition, op, answer))
+    }
+
+    /// Decodes a partition's response to a proposal with a single write.
+    pub(crate) fn write_outcome(&self, partition: PartitionId, op: &Write, answer: Bytes) -> Result<Outcome> {
+        let mut outcomes = self.write_outcomes(partition, std::slice::from_ref(op), answer)?;
+        outcomes.pop().ok_or_else(|| missing_results(partition))?
+    }
+
+    /// Writes many keys and returns one outcome per operation, in order. The writes to each partition are atomic.
+    pub async fn write_batch(
+        &self,
+        batch: impl Into<WriteBatch>,
+        deadline: Deadline,
+    ) -> Vec<Result<Outcome>> {
+        self.write_batch_routed(batch.into(), deadline).await.results
+    }
+
+    /// Like [`Router::write_batch`], but also returns the leader of the first key's partition if the request was
+    /// forwarded to it.
+    pub async fn write_batch_routed(&self, writes: WriteBatch, deadline: Deadline) -> RoutedBatch<Outcome> {
+        let WriteBatch { ops, attempts } = writes;
+        let count = ops.len();
+        let refused = |error: Error| RoutedBatch { results: vec![Err(error); count], leader: None };
+        let _call = match self.enter() {
+            Ok(call) => call,
+            Err(error) => return refused(error),
+        };
+        let first = ops.first().map(|op| op.key.clone()).unwrap_or_default();
+        let mut batch = BatchResults::new(count);
+        let ops = ops.into_iter().enumerate();
+        let mut moved = match self.write_parts(ops, &attempts, deadline, &mut batch).await {
+            Ok(moved) => moved,
+            Err(error) => return refused(error),
+        };
+        while let Some((at, _)) = moved.first()
+            && let Some(Err(error)) = &batch.results[*at]
+            && self.wait_to_reroute(error, deadline).await
+        {
+            match self.write_parts(moved.into_iter(), &attempts, deadline, &mut batch).await {
+                Ok(again) => moved = again,
+                // Keep the previous results, which report that the keys have moved.
+                Err(_) => break,
+            }
+        }
+        let missing = || Err(Error::new(Reason::Internal, "an operation of the batch has no result"));
+        let results: Vec<Result<Outcome>> =
+            batch.results.into_iter().map(|result| result.unwrap_or_else(missing)).collect();
+        let leader = results.first().and_then(|result| self.leader_hint(&first, result, batch.last_target));
+        RoutedBatch { results, leader }
+    }
+
+    /// Writes the operations, each paired with its position in the call. All operations on a partition are proposed as
+    /// one command. So if a put is rejected because disk space is low, the deletes in the same partition are rejected,
+    /// too. Returns the operations whose keys are no longer held by their partitions.
+    async fn write_parts(
+        &self,
+        ops: impl Iterator<Item = (usize, Write)>,
+        attempts: &[Attempt],
+        deadline: Deadline,
+        batch: &mut BatchResults<Outcome>,
+    ) -> Result<Vec<(usize, Write)>> {
+        let mut parts: BTreeMap<PartitionId, (Vec<usize>, Vec<Write>)> = BTreeMap::new();
+        for (position, op) in ops {
+            let partition = self.locate_write(&op, deadline).await?;
+            let part = parts.entry(partition).or_default();
+            part.0.push(position);
+            part.1.push(op);
+        }
+        let written = parts.into_iter().map(|(partition, (positions, ops))| async move {
+            let mut last_target = None;
+            // All operations on the partition are one request. Any of their known revisions can be used, and the newest
+            // is the most likely to be accepted.
+            let attempts = positions.iter().filter_map(|position| attempts.get(*position));
+            let attempt = attempts.max_by_key(|attempt| attempt.known_revision).copied();
+            let written = self.write_partition(partition, &ops, attempt, deadline, &mut last_target);
+            let results = match written.await {
+                Ok(outcomes) if outcomes.len() == ops.len() => Ok(outcomes),
+                Ok(_) => Err(missing_results(partition)),
+                Err(error) => Err(error),
+            };
+            (PartitionResults { positions, last_target, results }, ops)
+        });
+        let mut moved = Vec::new();
+        for (part, ops) in join_all(written).await {
+            if part.has_moved() {
+                moved.extend(part.positions.iter().copied().zip(ops));
+            }
+            batch.add(part);
+        }
+        Ok(moved)
+    }
+
+    pub async fn get(
+        &self,
+        key: Bytes,
+        consistency: Consistency,
+        deadline: Deadline,
+    ) -> Result<Option<kv::Record>> {
+        self.get_routed(key, consistency, deadline).await.result
+    }
+
+    /// Like [`Router::get`], but also returns the leader if the request was forwarded to it.
+    pub async fn get_routed(
+        &self,
+        key: Bytes,
+        consistency: Consistency,
+        deadline: Deadline,
+    ) -> Routed<Option<kv::Record>> {
+        let mut last_target = None;
+        let result = async {
+            let _call = self.enter()?;
+            loop {
+                let (_, partition) = self.replicas.locate(&key)?;
+                let keys = vec![key.clone()];
+                match self.read_partition(partition, keys, consistency, deadline, &mut last_target).await {
+                    Err(error) if self.wait_to_reroute(&error, deadline).await => {}
+                    Err(error) => return Err(error),
+                    Ok(mut found) => return found.pop().unwrap_or_else(|| Err(missing_results(partition))),
+                }
+            }
+        };
+        let result = result.await;
+        let last_target = last_target.filter(|_| consistency == Consistency::Linearizable);
+        self.routed(&key, result, last_target)
+    }
+
+    fn routed<T>(&self, key: &[u8], result: Result<T>, last_target: Option<Target>) -> Routed<T> {
+        let leader = self.leader_hint(key, &result, last_target);
+        Routed { result, leader }
+    }
+
+    /// Returns the leader hint for a key. The node that handled the request must be the leader if the request
+    /// succeeded, or if it failed for a reason that only the leader can determine.
+    fn leader_hint<T>(&self, key: &[u8], result: &Result<T>, last_target: Option<Target>) -> Option<Leader> {
+        let done = match result {
+            Ok(_) => true,
+            Err(error) => matches!(error.reason, Reason::PreconditionFailed | Reason::RequestForgotten),
+        };
+        last_target.filter(|_| done).and_then(|target| self.leader_at(key, target))
+    }
+
+    fn leader_at(&self, key: &[u8], target: Target) -> Option<Leader> {
+        let Target::Remote(node) = target else { return None };
+        let cluster = self.replicas.cluster()?;
+        Some(Leader {
+            cluster_id: cluster.state.cluster_id.clone(),
+            epoch: cluster.state.epoch,
+            partition: cluster.routing.partition_of(placement::hash(key)),
+            address: self.peers.address(node)?,
+        })
+    }
+
+    /// Reads many keys and returns one result per key, in order. Each partition is read from one consistent view. Stops
+    /// when the records fill a message, so the last keys may have no results.
+    pub async fn get_batch(
+        &self,
+        keys: Vec<Bytes>,
+        consistency: Consistency,
+        deadline: Deadline,
+    ) -> Vec<Result<Option<kv::Record>>> {
+        self.get_batch_routed(keys, consistency, deadline).await.results
+    }
+
+    /// Like [`Router::get_batch`], but also returns the leader of the first key's partition if the request was forwarded
+    /// to it.
+    pub async fn get_batch_routed(
+        &self,
+        keys: Vec<Bytes>,
+        consistency: Consistency,
+        deadline: Deadline,
+    ) -> RoutedBatch<Option<kv::Record>> {
+        let refused = |error: Error| {
+            let results = keys.iter().map(|_| Err(error.clone())).collect();
+            RoutedBatch { results, leader: None }
+        };
+        let _call = match self.enter() {
+            Ok(call) => call,
+            Err(error) => return refused(error),
+        };
+        let mut batch = BatchResults::new(keys.len());
+        let all = 0..keys.len();
+        let mut moved = match self.read_parts(&keys, all, consistency, deadline, &mut batch).await {
+            Ok(moved) => moved,
+            Err(error) => return refused(error),
+        };
+        while let Some(at) = moved.first()
+            && let Some(Err(error)) = &batch.results[*at]
+            && self.wait_to_reroute(error, deadline).await
+        {
+            match self.read_parts(&keys, moved.into_iter(), consistency, deadline, &mut batch).await {
+                Ok(again) => moved = again,
+                // Keep the previous results, which report that the keys have moved.
+                Err(_) => break,
+            }
+        }
+        let results = results_that_fit(&keys, batch.results);
+        let last_target = batch.last_target.filter(|_| consistency == Consistency::Linearizable);
+        let leader = keys.first().zip(results.first());
+        let leader = leader.and_then(|(key, result)| self.leader_hint(key, result, last_target));
+        RoutedBatch { results, leader }
+    }
+
+    /// Reads the keys at `positions`. Returns the positions of keys that are no longer held by their partitions.
+    async fn read_parts(
+        &self,
+        keys: &[Bytes],
+        positions: impl Iterator<Item = usize>,
+        consistency: Consistency,
+        deadline: Deadline,
+        batch: &mut BatchResults<Option<kv::Record>>,
+    ) -> Result<Vec<usize>> {
+        let mut parts: BTreeMap<PartitionId, (Vec<usize>, Vec<Bytes>)> = BTreeMap::new();
+        for position in positions {
+            let (_, partition) = self.replicas.locate(&keys[position])?;
+            let part = parts.entry(partition).or_default();
+            part.0.push(position);
+            part.1.push(keys[position].clone());
+        }
+        let reads = parts.into_iter().map(|(partition, (positions, keys))| async move {
+            let mut last_target = None;
+            let results = self.read_partition(partition, keys, consistency, deadline, &mut last_target).await;
+            PartitionResults { positions, last_target, results }
+        });
+        let mut moved = Vec::new();
+        for part in join_all(reads).await {
+            if part.has_moved() {
+                moved.extend(&part.positions);
+            }
+            batch.add(part);
+        }
+        Ok(moved)
+    }
+
+    /// Returns the partition that holds the key of a write.
+    ///
+    /// # Errors
+    /// Returns [`Reason::ClusterRefused`] if not all members support the operation. The partition's leader can't always
+    /// detect this, because an older version ignores unknown fields in forwarded calls.
+    async fn locate_write(&self, op: &Write, deadline: Deadline) -> Result<PartitionId> {
+        let cluster = self.cluster_at_version(kv::needed_version(op), deadline).await?;
+        Ok(cluster.routing.partition_of(placement::hash(&op.key)))
+    }
+
+    async fn write_partition(
+        &self,
+        partition: PartitionId,
+        ops: &[Write],
+        attempt: Option<Attempt>,
+        deadline: Deadline,
+        last_target: &mut Option<Target>,
+    ) -> Result<Vec<Result<Outcome>>> {
+        let (group, command) = (partition.group(), kv::encode_command(&kv::Command::Writes(ops.to_vec())));
+        let answer = self.propose_routed(group, command, attempt, deadline, last_target).await?;
+        self.write_outcomes(partition, ops, answer)
+    }
+
+    /// Decodes a partition's response to a write proposal.
+    fn write_outcomes(
+        &self,
+        partition: PartitionId,
+        ops: &[Write],
+        answer: Bytes,
+    ) -> Result<Vec<Result<Outcome>>> {
+        match kv::decode_answer(&answer) {
+            Ok(kv::Answer::Outcomes(outcomes)) => Ok(outcomes.into_iter().map(|it| Ok(it?)).collect()),
+            Ok(kv::Answer::Sealed) => {
+                let message = format!(
+                    "node \"{}\" is dissolving its cluster to join another one; the write did not take place; try \
+                     again shortly",
+                    self.replicas.name()
+                );
+                Err(Error::new(Reason::Unavailable, message))
+            }
+            Ok(kv::Answer::Halted) => Err(crate::replicas::requests::halted_error(partition)),
+            Ok(kv::Answer::Moved) => Err(self.replicas.moved_error(partition, ops.iter().map(|op| &op.key))),
+            Ok(_) => Err(missing_results(partition)),
+            Err(error) => Err(Error::new(Reason::Internal, error.to_string())),
+        }
+    }
+
+    /// Proposes a command to a group's leader, on this node or another one.
+    pub(crate) async fn propose_to(
+        &self,
+        group: GroupId,
+        command: Bytes,
+        deadline: Deadline,
+    ) -> Result<Bytes> {
+        self.propose_routed(group, command, None, deadline, &mut None).await
+    }
+
+    async fn propose_routed(
+        &self,
+        group: GroupId,
+        command: Bytes,
+        attempt: Option<Attempt>,
+        deadline: Deadline,
+        last_target: &mut Option<Target>,
+    ) -> Result<Bytes> {
+        let send = |target| {
+            let command = command.clone();
+            async move {
+                match target {
+                    Target::Local => self.replicas.propose_local(group, command, attempt, deadline).await,
+                    Target::Remote(node) => {
+                        self.propose_remote(node, group, command, attempt, deadline).await
+                    }
+                }
+            }
+        };
+        self.call_leader(group, Kind::Write, deadline, send, last_target).await
+    }
+
+    async fn read_partition(
+        &self,
+        partition: PartitionId,
+        keys: Vec<Bytes>,
+        consistency: Consistency,
+        deadline: Deadline,
+        last_target: &mut Option<Target>,
+    ) -> Result<Vec<Result<Option<kv::Record>>>> {
+        let attempt = |target, deadline| {
+            let keys = keys.clone();
+            async move {
+                match target {
+                    Target::Local => self.replicas.read_local(partition, keys, consistency, deadline).await,
+                    Target::Remote(node) => {
+                        self.read_remote(node, partition, keys, consistency, deadline).await
+                    }
+                }
+            }
+        };
+        match consistency {
+            Consistency::Linearizable => {
+                let attempt = |target| attempt(target, deadline);
+                self.call_leader(partition.group(), Kind::Read, deadline, attempt, last_target).await
+            }
+            Consistency::Stale => self.call_replicas(partition, deadline, attempt).await,
+        }
+    }
+
+    /// Sends a request to the leader of a group. Retries until the request succeeds, an error is not retryable, or the
+    /// deadline is near. `last_target` receives the target of the last attempt.
+    pub(crate) async fn call_leader<T, F>(
+        &self,
+        group: GroupId,
+        kind: Kind,
+        deadline: Deadline,
+        attempt: impl Fn(Target) -> F,
+        last_target: &mut Option<Target>,
+    ) -> Result<T>
+    where
+        F: Future<Output = Result<T>>,
+    {
+        loop {
+            if group != GroupId::META {
+                self.authorize_again()?;
+            }
+            let target = self.leader_target(group);
+            *last_target = target.as_ref().ok().copied();
+            if let Some(target) = last_target.filter(|_| group != GroupId::META) {
+                self.routing_metrics.count_attempt(target);
+            }
+            let result = match &target {
+                Ok(Target::Local) => attempt(Target::Local).await,
+                Ok(remote @ Target::Remote(node)) => tokio::select! {
+                    biased;
+                    result = attempt(*remote) => result,
+                    error = self.wait_until_deposed(group, *node, kind) => Err(error),
+                },
+                Err(error) => Err(error.clone()),
+            };
+            let error = match result {
+                Err(error) if is_worth_repeating(&error) => error,
+                done => return done,
+            };
+            self.update_leader_hint(group, target.ok(), &error);
+            if Instant::now() + PAUSE >= deadline || self.calls.is_closed() {
+                return Err(error);
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    /// Returns whether to route a call again because its key has moved to another partition. If so, first waits
+    /// briefly, so that the routing table can change.
+    async fn wait_to_reroute(&self, error: &Error, deadline: Deadline) -> bool {
+        let can_reroute =
+            error.reason == Reason::Moved && Instant::now() + PAUSE < deadline && !self.calls.is_closed();
+        if can_reroute {
+            tokio::time::sleep(PAUSE).await;
+        }
+        can_reroute
+    }
+
+    /// Registers a call, so that a shutdown waits for it. Returns an error if the node is already stopping, or
+    /// was removed. A removed node must not forward calls, because it no longer learns which tokens are revoked.
+    pub(crate) fn enter(&self) -> Result<OwnedSemaphorePermit> {
+        self.replicas.require_member()?;
+        self.calls.clone().try_acquire_owned().map_err(|_| {
+            Error::new(Reason::ShuttingDown, format!("node \"{}\" is stopping", self.replicas.name()))
+        })
+    }
+}
+
+/// One partition's results in a call for several keys.
+struct PartitionResults<T> {
+    /// The positions of the partition's keys in the call.
+    positions: Vec<usize>,
+    /// The node that the request was sent to.
+    last_target: Option<Target>,
+    results: Result<Vec<Result<T>>>,
+}
+
+impl<T> PartitionResults<T> {
+    fn has_moved(&self) -> bool {
+        self.results.as_ref().is_err_and(|error| error.reason == Reason::Moved)
+    }
+}
+
+/// The results of a call for several keys, in the order of the keys.
+struct BatchResults<T> {
+    /// `None` if the partition returned fewer results than requested.
+    results: Vec<Option<Result<T>>>,
+    /// The node that the request for the first key was sent to.
+    last_target: Option<Target>,
+}
+
+impl<T: Clone> BatchResults<T> {
+    fn new(count: usize) -> BatchResults<T> {
+        BatchResults { results: vec![None; count], last_target: None }
+    }
+
+    fn add(&mut self, part: PartitionResults<T>) {
+        let PartitionResults { positions, last_target, results } = part;
+        if positions.first() == Some(&0) {
+            self.last_target = last_target;
+        }
+        match results {
+            Ok(part) => {
+                for (position, result) in positions.into_iter().zip(part) {
+                    self.results[position] = Some(result);
+                }
+            }
+            Err(error) => {
+                for position in positions {
+                    self.results[position] = Some(Err(error.clone()));
+                }
+            }
+        }
+    }
+}
+
+/// Returns as many results as fit into a message, starting with the first key.
+fn results_that_fit(
+    keys: &[Bytes],
+    found: Vec<Option<Result<Option<kv::Record>>>>,
+) -> Vec<Result<Option<kv::Record>>> {
+    let mut bytes = 0;
+    let mut results = Vec::with_capacity(found.len());
+    for (key, found) in keys.iter().zip(found) {
+        // Stop at the first missing result: if a partition's records filled a message, its later keys have no results.
+        let Some(found) = found else { break };
+        // The records of this very call may have used up the memory. The client then asks for the rest.
+        let is_refused = found.as_ref().is_err_and(|error| error.reason == Reason::Overloaded);
+        if bytes >= MESSAGE_BYTES_MAX || (is_refused && bytes > 0) {
+            break;
+        }
+        if let Ok(Some(record)) = &found {
+            bytes += key.len() + record.value.len();
+        }
+        results.push(found);
+    }
+    results
+}
+
+fn missing_results(partition: PartitionId) -> Error {
+    Error::new(Reason::Internal, format!("partition {partition} returned fewer results than requested"))
+}

@@ -1,0 +1,79 @@
+//! The router's only way to other nodes. A node has gRPC behind it, and the simulation has its own network.
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+
+use crate::error::Result;
+use crate::kv::{Outcome, Record, Write};
+use crate::meta::Generations;
+use crate::proto::v1;
+use crate::replicas::Confirmed;
+use crate::request::{Attempt, Consistency, Deadline, ScanPage, ScanQuery};
+use crate::types::{GroupId, NodeId};
+
+/// Where a call goes, and on which terms.
+#[derive(Debug, Clone, Copy)]
+pub struct Hop {
+    pub node: NodeId,
+    /// The revision of the users that the call was authorized with, or 0 if it needs no token.
+    pub users_revision: u64,
+    pub deadline: Deadline,
+}
+
+/// Makes single attempts at calls on other nodes, which execute or refuse them, and never forward them again.
+///
+/// The error of a write or a proposal must tell whether it can have taken effect. It has the reason
+/// [`Unavailable`](crate::error::Reason::Unavailable) only if the call was not sent, or was refused, because the router
+/// then repeats it. Once a call may have arrived, a lost response is
+/// [`OutcomeUnknown`](crate::error::Reason::OutcomeUnknown).
+pub trait Peers: std::fmt::Debug + Send + Sync {
+    fn is_connected(&self, node: NodeId) -> bool;
+
+    /// Returns the `host:port` of a node, for clients.
+    fn address(&self, node: NodeId) -> Option<String>;
+
+    /// Sends a single write on a stream that many calls share. Returns `None` if it was not sent, and has to be
+    /// [proposed](Peers::propose) instead.
+    fn write<'a>(
+        &'a self,
+        hop: Hop,
+        write: &'a Write,
+        attempt: Option<Attempt>,
+    ) -> BoxFuture<'a, Result<Option<Outcome>>>;
+
+    /// Proposes an encoded command, and returns the encoded response.
+    fn propose(
+        &self,
+        hop: Hop,
+        group: GroupId,
+        command: Bytes,
+        attempt: Option<Attempt>,
+    ) -> BoxFuture<'_, Result<Bytes>>;
+
+    /// Reads keys in order, as many as fit into a message.
+    fn read(
+        &self,
+        hop: Hop,
+        keys: Vec<Bytes>,
+        consistency: Consistency,
+    ) -> BoxFuture<'_, Result<Vec<Option<Record>>>>;
+
+    /// Reads one page from these partitions.
+    fn scan<'a>(
+        &'a self,
+        hop: Hop,
+        partitions: &'a Generations,
+        query: &'a ScanQuery,
+    ) -> BoxFuture<'a, Result<ScanPage>>;
+
+    /// Requests a node's description of itself and of the partitions that it leads.
+    fn describe(&self, node: NodeId, deadline: Deadline) -> BoxFuture<'_, Result<v1::DescribeResponse>>;
+
+    /// Requests the members of a group from its leader.
+    fn membership(
+        &self,
+        node: NodeId,
+        group: GroupId,
+        deadline: Deadline,
+    ) -> BoxFuture<'_, Result<Confirmed>>;
+}

@@ -1,0 +1,166 @@
+//! Tests the router of a node that runs within the test process.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use prometheus::Registry;
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::options::{BootstrapOptions, Options, Security};
+use crate::error::{Reason, Result};
+use crate::kv::{self, Assignment, Outcome, Write};
+use crate::node::Node;
+use crate::replicas::memory::Memory;
+use crate::replicas::{Cluster, Replica};
+use crate::request::Consistency;
+use crate::{meta, storage};
+
+fn soon() -> Instant {
+    Instant::now() + Duration::from_secs(20)
+}
+
+fn put(key: &str) -> Write {
+    let key = Bytes::copy_from_slice(key.as_bytes());
+    Write::put(key, "v")
+}
+
+fn version(outcome: Result<Outcome>) -> u64 {
+    outcome.unwrap().version
+}
+
+/// Returns how often the router has sent a call to a partition.
+fn attempts(metrics: &Registry) -> f64 {
+    let families = metrics.gather();
+    let calls = families.iter().find(|family| family.name() == "rushkv_routing_calls_total").unwrap();
+    calls.get_metric().iter().map(|series| series.get_counter().get_value()).sum()
+}
+
+async fn assign(replica: &Replica, range: Assignment) {
+    replica.group.propose(kv::encode_command(&kv::Command::Assign(range)), soon()).await.unwrap();
+}
+
+/// Runs a call while the partition holds no keys. Assigns the partition's range again once the router has retried the
+/// call, and returns the call's result.
+async fn run_while_moved<T>(replica: &Replica, metrics: &Registry, call: impl Future<Output = T>) -> T {
+    let range = replica.totals.assignment().unwrap();
+    assign(replica, Assignment { first: 1, last: 0, generation: range.generation + 1, ..range }).await;
+    let before = attempts(metrics);
+    let restore = async {
+        let deadline = soon();
+        // The first two attempts may belong to different partitions, but the third one is a retry.
+        while attempts(metrics) < before + 3.0 {
+            assert!(Instant::now() < deadline, "the call was not retried");
+            sleep(Duration::from_millis(1)).await;
+        }
+        assign(replica, Assignment { generation: range.generation + 2, ..range }).await;
+    };
+    let (result, ()) = tokio::join!(call, restore);
+    result
+}
+
+/// Starts a single node with two partitions, and waits until it is ready.
+pub(crate) async fn start(dir: &Path, metrics: &Registry) -> Arc<Node> {
+    let options = Options {
+        name: "node1".into(),
+        advertise_addr: "localhost:8080".into(),
+        peers: Vec::new(),
+        data_dir: dir.to_path_buf(),
+        zone: String::new(),
+        weight: 1,
+        engine: storage::Kind::Fjall,
+        memory: Memory::default(),
+        is_newly_secured: false,
+        bootstrap: BootstrapOptions {
+            cluster_name: "test".into(),
+            replicas: 1,
+            partitions: 2,
+            settings: meta::Settings::default(),
+        },
+        disk_reserve_bytes: 0,
+        security: Security::default(),
+    };
+    let node = Node::open(options, metrics).await.unwrap();
+    let deadline = soon();
+    while !node.status.problems().is_empty() {
+        assert!(Instant::now() < deadline, "{:?}", node.status.problems());
+        sleep(Duration::from_millis(5)).await;
+    }
+    node
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn commands_that_need_a_newer_cluster_version_are_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path(), &Registry::new()).await;
+    let group = node.replicas.locate(b"k").unwrap().1.group();
+    // While this lock is held, the node does not replace its view of the cluster.
+    let lock = node.reconciler.state_lock.lock().await;
+    let cluster = node.replicas.cluster().unwrap();
+    let at_version = |version| {
+        let mut state = meta::State::clone(&cluster.state);
+        state.version = version;
+        Some(Arc::new(Cluster { state: Arc::new(state), routing: cluster.routing.clone() }))
+    };
+    node.replicas.cluster.send_replace(at_version(1));
+    let written = node.router.write(put("k"), soon()).await.unwrap_err();
+    let in_batch = node.router.write_batch(vec![put("k")], soon()).await.remove(0).unwrap_err();
+    let proposed = node
+        .replicas
+        .propose_local(group, kv::encode_command(&kv::Command::Mark), None, soon())
+        .await
+        .unwrap_err();
+    for error in [written, in_batch, proposed] {
+        assert_eq!(error.reason, Reason::ClusterRefused, "{error}");
+        assert!(error.message.contains("this needs cluster version 2"), "{error}");
+    }
+    node.replicas.cluster.send_replace(Some(cluster));
+    drop(lock);
+    assert_eq!(version(node.router.write(put("k"), soon()).await), 1);
+    node.shutdown(soon()).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn calls_for_moved_keys_are_retried() {
+    let dir = tempfile::tempdir().unwrap();
+    let metrics = Registry::new();
+    let node = start(dir.path(), &metrics).await;
+    let partition_of = |key: &str| node.replicas.locate(key.as_bytes()).unwrap().1;
+    let replica = node.replicas.replica(partition_of("k")).unwrap();
+    let mut keys = (0..100).map(|number| number.to_string());
+    let elsewhere = keys.find(|key| partition_of(key) != partition_of("k")).unwrap();
+    for key in ["k", elsewhere.as_str()] {
+        assert_eq!(version(node.router.write(put(key), soon()).await), 1);
+    }
+
+    let written = run_while_moved(&replica, &metrics, node.router.write(put("k"), soon())).await;
+    assert_eq!(version(written), 2);
+    let batch = node.router.write_batch(vec![put(&elsewhere), put("k")], soon());
+    let written = run_while_moved(&replica, &metrics, batch).await;
+    let versions: Vec<u64> = written.into_iter().map(version).collect();
+    assert_eq!(versions, [2, 3], "each key is written once");
+
+    let get = node.router.get("k".into(), Consistency::Linearizable, soon());
+    let found = run_while_moved(&replica, &metrics, get).await;
+    assert_eq!(found.unwrap().unwrap().version, 3);
+    let batch = node.router.get_batch(vec![elsewhere.into(), "k".into()], Consistency::Linearizable, soon());
+    let found = run_while_moved(&replica, &metrics, batch).await;
+    let versions: Vec<u64> = found.into_iter().map(|found| found.unwrap().unwrap().version).collect();
+    assert_eq!(versions, [2, 3]);
+    node.shutdown(soon()).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn writes_to_a_halted_partition_do_not_enter_the_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path(), &Registry::new()).await;
+    let group = node.replicas.locate(b"k").unwrap().1.group();
+    let propose = async |command| node.replicas.propose_local(group, command, None, soon()).await.unwrap();
+    let next_index = async || kv::tests::mark_of(propose(kv::encode_command(&kv::Command::Mark)).await).index;
+    propose(kv::encode_command(&kv::Command::Verdict(kv::Verdict::NoMajority { mark: 0 }))).await;
+    let before = next_index().await;
+    assert_eq!(node.router.write(put("k"), soon()).await.unwrap_err().reason, Reason::PartitionHalted);
+    assert_eq!(next_index().await, before + 1);
+    node.shutdown(soon()).await.unwrap();
+}

@@ -1,0 +1,13 @@
+//! A scenario starts a cluster, does something to it, and checks a promise from the outside. The invariants are checked
+//! during all of them.
+
+pub mod drain;
+pub mod expiry;
+pub mod healing;
+pub mod healing_limits;
+pub mod healing_rules;
+pub mod locks;
+pub mod moves;
+pub mod repetition;
+pub mod routing;
+pub mod settings;

@@ -1,0 +1,294 @@
+//! A simulated machine: a disk, a storage engine and a clock. While it is running, it has a process with the production
+//! parts of a node, from the log up to the router and the loops that open, move and heal replicas.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use super::disk::{Disk, Image};
+use super::engine::SimEngine;
+use super::network::SimulatedCarrier;
+use super::observed_machine::ObservedMachine;
+use super::peers::SimulatedPeers;
+use super::trace::Event;
+use crate::cluster::healing::{self, Healer};
+use crate::cluster::moves::{Hooks, Reconciler};
+use crate::cluster::options::{BootstrapOptions, Security};
+use crate::cluster::settings::ClusterSettings;
+use crate::cluster::status::ClusterStatus;
+use crate::error::Result;
+use crate::meta::{self, Setting};
+use crate::raft::{self, Group, Machine, Store};
+use crate::replicas::checkpoints::CHECK_INTERVAL;
+use crate::replicas::disk_space::{self, Volume};
+use crate::replicas::identity::Identity;
+use crate::replicas::local_member::LocalMember;
+use crate::replicas::memory::Memory;
+use crate::replicas::{Foundation, Replicas};
+use crate::router::Router;
+use crate::runtime::{self, InjectedBug};
+use crate::simulation::{CLUSTER_ID, PARTITIONS, REPLICAS, sim};
+use crate::types::{GroupId, LogKey, NodeId};
+use crate::{storage, wal};
+
+/// The setting `storage.disk_reserve` of all nodes.
+pub const DISK_RESERVE_BYTES: u64 = 1 << 30;
+
+/// A node's replica of group 0, and the state that it publishes.
+#[derive(Debug, Clone)]
+pub struct Meta {
+    pub group: Group,
+    pub state: watch::Receiver<Arc<meta::State>>,
+}
+
+/// The free disk space that a node sees, in bytes. Writes do not change it.
+#[derive(Debug)]
+pub struct FreeSpace(pub parking_lot::Mutex<u64>);
+
+impl Volume for FreeSpace {
+    fn path(&self) -> &Path {
+        Path::new("/node")
+    }
+
+    fn free_bytes(&self) -> Result<u64, String> {
+        Ok(*self.0.lock())
+    }
+
+    fn total_bytes(&self) -> Result<u64, String> {
+        Ok(1 << 40)
+    }
+}
+
+/// The persistent state of a stopped node.
+#[derive(Debug)]
+struct StoppedNode {
+    image: Image,
+    engine: SimEngine,
+}
+
+/// The parts of a running node that receive calls.
+#[derive(Debug, Clone)]
+pub struct Process {
+    pub replicas: Arc<Replicas>,
+    pub router: Arc<Router>,
+    pub status: Arc<ClusterStatus>,
+}
+
+#[derive(Debug)]
+pub struct RunningNode {
+    pub process: Process,
+    disk: Disk,
+    engine: SimEngine,
+}
+
+/// A node, running or stopped.
+#[derive(Debug)]
+pub struct Host {
+    id: NodeId,
+    stopped: Option<StoppedNode>,
+    pub running: Option<RunningNode>,
+    /// Whether the node is a member. Only members are started.
+    pub is_member: bool,
+    pub zone: &'static str,
+    pub volume: Arc<FreeSpace>,
+    /// The setting `cluster.replace_after` in the configuration, in whole seconds. 0 means off.
+    pub replace_after: Duration,
+    starts: u64,
+    /// Factor by which fsyncs are slowed down.
+    pub slowness: u32,
+    /// Duration of this node's timeouts in percent of their nominal duration. The value changes with each start. If it
+    /// is below 100, the node's clock is fast.
+    pub clock_percent: u32,
+    /// Until this time, the node measures no partition time. Its timers continue to run.
+    pub clock_stopped_until: Option<Instant>,
+}
+
+impl Host {
+    pub fn new(id: NodeId, recovers_prefix: bool) -> Host {
+        let stopped = StoppedNode { image: Image::default(), engine: SimEngine::new(recovers_prefix) };
+        Host {
+            id,
+            stopped: Some(stopped),
+            running: None,
+            is_member: true,
+            zone: "",
+            volume: Arc::new(FreeSpace((1 << 40).into())),
+            replace_after: Duration::ZERO,
+            starts: 0,
+            slowness: 1,
+            clock_percent: 100,
+            clock_stopped_until: None,
+        }
+    }
+
+    /// Starts the process: recovers the log and the store, and then opens the replicas one after another.
+    pub fn start(&mut self) {
+        if !self.is_member {
+            return;
+        }
+        let Some(StoppedNode { image, engine }) = self.stopped.take() else { return };
+        self.starts += 1;
+        self.clock_percent = *sim().disk_rng.pick(&[70, 90, 100, 100, 110, 140]);
+        // Make the log use different salts after each start.
+        let disk = Disk::new(image, u64::from(self.id.0) << 32 | self.starts << 16);
+        let registry = prometheus::Registry::new();
+        let options = wal::Options {
+            segment_bytes: 32 * 1024,
+            cache_bytes: 16 * 1024,
+            queue_bytes: 64 * 1024,
+            ..wal::Options::new("/wal")
+        };
+        let metrics = wal::Metrics::register(&registry).unwrap();
+        let opened = wal::Wal::open_as_task(Arc::new(disk.clone()), options, metrics, fsync(self.id, &disk));
+        let wal = opened.unwrap_or_else(|error| panic!("{} can't recover its log: {error}", self.id));
+        // Use a small cache, so that records are evicted.
+        let cached = storage::testing::cached(engine.clone(), 4 * 1024);
+        let store = Store::open_on(Arc::new(disk.clone()), cached, Path::new("/node"), false);
+        let store = store.unwrap_or_else(|error| panic!("{} can't recover its store: {error}", self.id));
+        // Limit each replica to a few dozen remembered requests, so that it forgets some before they are retried.
+        store.limit_requests(8 * 1024);
+        let metrics = raft::Metrics::register(&registry).unwrap();
+        let foundation =
+            Foundation { wal, store: Arc::new(store), metrics, carrier: Arc::new(SimulatedCarrier) };
+        let space = disk_space::Disk::new(self.volume.clone(), DISK_RESERVE_BYTES);
+        let replicas = Replicas::new(format!("node{}", self.id.0), Memory::default(), space, foundation);
+        let tokens = watch::Sender::default().subscribe();
+        let router =
+            Router::new(replicas.clone(), Arc::new(SimulatedPeers(self.id)), tokens.clone(), &registry)
+                .unwrap();
+        let configured = BootstrapOptions {
+            cluster_name: CLUSTER_ID.into(),
+            replicas: REPLICAS,
+            partitions: PARTITIONS,
+            settings: [(Setting::ReplaceAfter, self.replace_after.as_secs())].into(),
+        };
+        let settings = ClusterSettings::new(replicas.clone(), router.clone(), configured, 1);
+        let status = ClusterStatus::new(
+            replicas.clone(),
+            router.clone(),
+            settings.clone(),
+            Security::default(),
+            tokens,
+        );
+        let healer = Healer::new(replicas.clone(), router.clone(), settings, status.clone());
+        let process = Process { replicas, router, status };
+        sim().executor.spawn(run(self.id, process.clone(), healer).boxed_local());
+        self.running = Some(RunningNode { process, disk, engine });
+    }
+
+    /// Stops the process immediately.
+    pub fn crash(&mut self, power_loss: bool) -> Option<RunningNode> {
+        let running = self.running.take()?;
+        let rng = &sim().disk_rng;
+        let image = running.disk.crash(power_loss, rng);
+        self.stopped = Some(StoppedNode { image, engine: running.engine.crash(rng) });
+        Some(running)
+    }
+}
+
+/// Returns the function that the log calls to wait for an fsync of the node's disk.
+fn fsync(id: NodeId, disk: &Disk) -> wal::Synced {
+    let disk = disk.clone();
+    Box::new(move || {
+        let (sim, disk) = (sim(), disk.clone());
+        let slowness = sim.nodes.borrow().get(&id).map_or(1, |node| node.slowness);
+        let duration = match sim.disk_rng.below(100) {
+            0..70 => Duration::from_millis(1),
+            70..96 => sim.disk_rng.ms(1, 6),
+            _ => sim.disk_rng.ms(10, 80),
+        } * slowness;
+        let count = disk.pending();
+        let sync = async move {
+            sleep(duration).await;
+            disk.persist(count);
+            self::sim().record(Event::Synced(id, count));
+        };
+        if sim.is_injected(InjectedBug::AnswerBeforeFsync) {
+            sim.executor.spawn(sync.boxed_local());
+            return async {}.boxed();
+        }
+        sync.boxed()
+    })
+}
+
+/// Starts a node as a member of its cluster, and panics if it fails.
+async fn run(number: NodeId, Process { replicas, router, status }: Process, healer: Arc<Healer>) {
+    raft::complete_deletions(&replicas.store, &replicas.wal).await.unwrap();
+    let (machine, state) = meta::Machine::new();
+    let key = LogKey { group: GroupId::META, replica: meta::group0_replica(number) };
+    let meta = open_observed(&replicas, key, machine).await.unwrap();
+    replicas.watch_group(&meta, |_, _| true);
+    let identity = Identity {
+        cluster_id: CLUSTER_ID.into(),
+        number,
+        name: replicas.name().into(),
+        disk_id: format!("disk{}", number.0),
+        bootstrapped_alone: false,
+        former_cluster_ids: Vec::new(),
+    };
+    replicas.local_member.send_replace(Some(Arc::new(LocalMember {
+        identity,
+        meta,
+        state,
+        bootstrap: None,
+    })));
+    let hooks = Hooks {
+        on_state: Box::new(|_| {}),
+        open: |replicas, key, machine| Box::pin(open_observed(replicas, key, machine)),
+    };
+    let reconciler = Reconciler::new(replicas.clone(), router, hooks);
+    reconciler.start();
+    runtime::spawn(write_checkpoints(replicas.clone()));
+    runtime::spawn(run_checks(replicas.clone(), status));
+    let mut is_healing = sim().is_healing.subscribe();
+    runtime::spawn(async move {
+        is_healing.wait_for(|is_healing| *is_healing).await.unwrap();
+        healing::run(Arc::downgrade(&healer)).await;
+    });
+    let why = replicas.failed().await;
+    panic!("{number} has failed: {why}");
+}
+
+/// Opens a replica whose votes, entries and records are checked against the invariants.
+async fn open_observed(replicas: &Replicas, key: LogKey, machine: impl Machine) -> Result<Group> {
+    sim().invariants.borrow().votes.remembered(key, raft::testing::voted_term(&replicas.wal.log(key)));
+    let group = replicas.open_group(key, ObservedMachine::new(key, machine)).await?;
+    // Keep only a little of the log, so that lagging replicas need snapshots.
+    raft::testing::retain(&group, 1024, 2 * 1024, 8 * 1024);
+    sim().record(Event::Opened(key));
+    sim().invariants.borrow_mut().replica_ids.opened(key, sim().executor.current().unwrap());
+    let (watched, store) = (group.clone(), replicas.store.clone());
+    runtime::spawn(async move {
+        let why = watched.stopped().await;
+        // A node would only quarantine such a replica, but nothing here corrupts data.
+        assert!(watched.damage().is_none(), "{key} is corrupted: {why}");
+        while !store.tombstones().unwrap().contains(&key) {
+            sleep(Duration::from_millis(10)).await;
+        }
+        sim().log(format!("{key} is destroyed"));
+        sim().invariants.borrow_mut().replica_ids.destroyed(key);
+    });
+    Ok(group)
+}
+
+/// Writes checkpoints a hundred times as often as an idle node, so that logs are purged during a run.
+async fn write_checkpoints(replicas: Arc<Replicas>) {
+    loop {
+        let pause = sim().disk_rng.ms(500, 3000);
+        sleep(pause).await;
+        replicas.checkpoint().await.unwrap();
+        replicas.store.sweep_retired().unwrap();
+    }
+}
+
+async fn run_checks(replicas: Arc<Replicas>, status: Arc<ClusterStatus>) {
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        replicas.disk.refresh();
+        status.update_problems();
+    }
+}

@@ -1,0 +1,223 @@
+//! The network between the simulated nodes, with delays, broken connections and partitions in one or both directions.
+//!
+//! Like the real transport, it has one connection per message class and direction between two nodes. Messages on a
+//! connection arrive in order or not at all. While a link is cut, nothing arrives. Afterwards, the messages arrive
+//! late, or the connection turns out to be broken.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use tokio::sync::{Notify, oneshot, watch};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::rng::Rng;
+use super::trace::{Event, hash_of};
+use crate::raft::{Carrier, CarrierError, Class, Route};
+use crate::simulation::sim;
+use crate::types::NodeId;
+
+type Answer = Result<Bytes, CarrierError>;
+
+struct Packet {
+    route: Route,
+    message: Bytes,
+    at: Instant,
+    /// The number of the connection that the message was sent on.
+    connection: u64,
+    answer: oneshot::Sender<Answer>,
+}
+
+/// The link from one node to another for one message class.
+struct Link {
+    from: NodeId,
+    to: NodeId,
+    class: Class,
+    queue: RefCell<VecDeque<Packet>>,
+    pushed: Notify,
+    /// The number of the current connection. A broken connection is replaced immediately.
+    connection: Cell<u64>,
+    last_arrival: Cell<Instant>,
+}
+
+/// The links between all nodes.
+pub struct Network {
+    links: RefCell<BTreeMap<(NodeId, NodeId, Class), Rc<Link>>>,
+    cut: watch::Sender<BTreeSet<(NodeId, NodeId)>>,
+    pub rng: Rng,
+    /// The chance that a call between routers is lost on a healthy link, and likewise its response.
+    pub lost_percent: Cell<u64>,
+    /// Factor by which delays are multiplied.
+    slowness: Cell<u32>,
+}
+
+impl Network {
+    pub fn new(rng: Rng) -> Network {
+        Network {
+            links: RefCell::default(),
+            cut: watch::Sender::new(BTreeSet::new()),
+            rng,
+            lost_percent: Cell::new(2),
+            slowness: Cell::new(1),
+        }
+    }
+
+    pub fn cut(&self, from: NodeId, to: NodeId) {
+        self.cut.send_modify(|cut| {
+            cut.insert((from, to));
+        });
+    }
+
+    pub fn is_cut(&self, from: NodeId, to: NodeId) -> bool {
+        self.cut.borrow().contains(&(from, to))
+    }
+
+    pub fn heal(&self) {
+        let cut = self.cut.send_replace(BTreeSet::new());
+        for link in self.links.borrow().values() {
+            let was_cut = cut.contains(&(link.from, link.to)) || cut.contains(&(link.to, link.from));
+            if was_cut && self.rng.chance(50) {
+                link.connection.set(link.connection.get() + 1);
+            }
+        }
+    }
+
+    pub fn set_slowness(&self, times: u32) {
+        self.slowness.set(times);
+    }
+
+    pub fn delay(&self) -> Duration {
+        let delay = match self.rng.below(100) {
+            0..80 => self.rng.ms(1, 2),
+            80..98 => self.rng.ms(2, 15),
+            _ => self.rng.ms(15, 150),
+        };
+        delay * self.slowness.get()
+    }
+
+    /// Breaks all connections to a crashed node, and some of its outgoing ones. Messages on the remaining connections
+    /// still arrive.
+    pub fn handle_crash(&self, node: NodeId) {
+        for link in self.links.borrow().values() {
+            if link.to == node || (link.from == node && self.rng.chance(30)) {
+                link.connection.set(link.connection.get() + 1);
+            }
+        }
+    }
+
+    fn link(&self, from: NodeId, to: NodeId, class: Class) -> Rc<Link> {
+        let mut links = self.links.borrow_mut();
+        let new = || {
+            let link = Rc::new(Link {
+                from,
+                to,
+                class,
+                queue: RefCell::default(),
+                pushed: Notify::new(),
+                connection: Cell::new(0),
+                last_arrival: Cell::new(Instant::now()),
+            });
+            let executor = &sim().executor;
+            executor.on(None, || executor.spawn(deliver(link.clone()).boxed_local()));
+            link
+        };
+        links.entry((from, to, class)).or_insert_with(new).clone()
+    }
+
+    fn send(&self, route: Route, class: Class, message: Bytes) -> oneshot::Receiver<Answer> {
+        let link = self.link(route.from.node(), route.to.node(), class);
+        // Messages on a connection don't overtake each other.
+        let at = link.last_arrival.get().max(Instant::now() + self.delay());
+        link.last_arrival.set(at);
+        let (answer, response) = oneshot::channel();
+        let connection = link.connection.get();
+        link.queue.borrow_mut().push_back(Packet { route, message, at, connection, answer });
+        link.pushed.notify_one();
+        if self.rng.below(1000) < 2 {
+            link.connection.set(connection + 1);
+        }
+        response
+    }
+}
+
+pub async fn wait_while_cut(from: NodeId, to: NodeId) {
+    let mut cut = sim().network.cut.subscribe();
+    // The sender lives as long as the simulation, so this can't fail.
+    let _ = cut.wait_for(|cut| !cut.contains(&(from, to))).await;
+}
+
+/// Delivers the messages on one link.
+async fn deliver(link: Rc<Link>) {
+    loop {
+        let next = link.queue.borrow_mut().pop_front();
+        let Some(Packet { route, message, at, connection, answer }) = next else {
+            link.pushed.notified().await;
+            continue;
+        };
+        sleep_until(at).await;
+        wait_while_cut(link.from, link.to).await;
+        let sim = sim();
+        if link.connection.get() != connection {
+            let _ = answer.send(Err(CarrierError::Broken("the connection broke".into())));
+            continue;
+        }
+        sim.record(Event::Delivered(route, link.class, hash_of(&message)));
+        let class = link.class;
+        let node = Some(route.to.node());
+        let Some(received) = sim.executor.on(node, || sim.receive(route, class, message.clone())) else {
+            let _ = answer.send(Err(CarrierError::Unreachable("the replica is not running".into())));
+            continue;
+        };
+        let link = link.clone();
+        let request = message.clone();
+        // If the node crashes, this task is dropped and no response is sent.
+        let task = async move {
+            let result = received.await.map_err(CarrierError::Refused);
+            if let Ok(bytes) = &result {
+                self::sim().check_response(route, class, request, bytes.clone());
+            }
+            let executor = &self::sim().executor;
+            let response = deliver_response(link, route, connection, result, answer);
+            executor.on(None, || executor.spawn(response.boxed_local()));
+        };
+        sim.executor.on(node, || sim.executor.spawn(task.boxed_local()));
+    }
+}
+
+async fn deliver_response(
+    link: Rc<Link>,
+    route: Route,
+    connection: u64,
+    result: Answer,
+    answer: oneshot::Sender<Answer>,
+) {
+    sleep(sim().network.delay()).await;
+    wait_while_cut(link.to, link.from).await;
+    let result = match link.connection.get() == connection {
+        true => result,
+        false => Err(CarrierError::Broken("the connection broke before the response".into())),
+    };
+    let shown = result.as_ref().map(|bytes| hash_of(bytes)).map_err(ToString::to_string);
+    sim().record(Event::Answered(route, link.class, shown));
+    // Ignore a failed send: the requester may have timed out or crashed.
+    let _ = answer.send(result);
+}
+
+/// Carries the messages of all simulated nodes.
+#[derive(Debug)]
+pub struct SimulatedCarrier;
+
+impl Carrier for SimulatedCarrier {
+    fn send(&self, route: Route, class: Class, message: Bytes) -> BoxFuture<'static, Answer> {
+        let sim = sim();
+        sim.record(Event::Sent(route, class, hash_of(&message)));
+        sim.check_message(route, &message);
+        let response = sim.network.send(route, class, message);
+        async move { response.await.unwrap_or_else(|_| Err(CarrierError::Broken("the node crashed".into()))) }
+            .boxed()
+    }
+}

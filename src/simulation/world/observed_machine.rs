@@ -1,0 +1,73 @@
+//! Wraps a production state machine, so that the invariants are checked whenever it applies a command.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::trace::hash_of;
+use crate::raft::{ApplyError, Clock, Machine, Space, Txn};
+use crate::simulation::sim;
+use crate::types::LogKey;
+
+/// The state machine of one replica.
+#[derive(Debug)]
+pub struct ObservedMachine<M> {
+    key: LogKey,
+    machine: M,
+    space: Option<Space>,
+    /// When a replay starts, the records may already contain the effects of entries up to this index. Until the replay
+    /// has reached it, the records can't be compared with those of other replicas.
+    mixed_until: u64,
+}
+
+impl<M: Machine> ObservedMachine<M> {
+    pub fn new(key: LogKey, machine: M) -> ObservedMachine<M> {
+        ObservedMachine { key, machine, space: None, mixed_until: 0 }
+    }
+}
+
+impl<M: Machine> Machine for ObservedMachine<M> {
+    fn load(&mut self, space: &Space, redo: bool) -> Result<u64, ApplyError> {
+        if self.space.replace(space.clone()).is_some() {
+            sim().installed(self.key);
+        }
+        self.mixed_until = self.machine.load(space, redo)?;
+        Ok(self.mixed_until)
+    }
+
+    fn clock(&self) -> Option<Arc<Clock>> {
+        self.machine.clock()
+    }
+
+    fn needs_time(command: &[u8]) -> bool {
+        M::needs_time(command)
+    }
+
+    fn is_refusal(reply: &[u8]) -> bool {
+        M::is_refusal(reply)
+    }
+
+    fn apply(&mut self, index: u64, command: Bytes, txn: &mut Txn<'_>) -> Result<Bytes, ApplyError> {
+        sim().applied(self.key, index, hash_of(&command));
+        self.machine.apply(index, command, txn)
+    }
+
+    fn finish(&mut self, txn: &mut Txn<'_>) -> Result<(), ApplyError> {
+        self.machine.finish(txn)
+    }
+
+    fn published(&mut self, index: u64) {
+        self.machine.published(index);
+        if let Some(space) = self.space.as_ref().filter(|_| index >= self.mixed_until) {
+            sim().published(self.key, index, space);
+        }
+    }
+
+    fn checkpointed(&mut self, index: u64) {
+        self.machine.checkpointed(index);
+    }
+
+    fn drop_checkpointed(&mut self, txn: &mut Txn<'_>) -> Result<(), ApplyError> {
+        self.machine.drop_checkpointed(txn)
+    }
+}
