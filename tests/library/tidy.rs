@@ -46,15 +46,15 @@ const HOMES: &[(&str, &[&str])] = &[
     ("lsm_tree", &["src/storage/fjall"]),
     ("figment", &["src/config/"]),
     ("toml", &["src/config/"]),
-    ("clap", &["src/daemon/", "src/reference/", "tools/src/"]),
-    ("clap_complete", &["src/daemon/", "tools/src/terminal/"]),
-    ("clap_mangen", &["src/daemon/", "tools/src/terminal/"]),
-    ("rustyline", &["tools/src/cli/"]),
-    ("indicatif", &["tools/src/terminal/", "tools/src/cli/"]),
-    ("base64", &["tools/src/terminal/", "tools/src/cli/"]),
+    ("clap", &["src/daemon/", "src/reference/", "crates/tools/src/"]),
+    ("clap_complete", &["src/daemon/", "crates/tools/src/terminal/"]),
+    ("clap_mangen", &["src/daemon/", "crates/tools/src/terminal/"]),
+    ("rustyline", &["crates/tools/src/cli/"]),
+    ("indicatif", &["crates/tools/src/terminal/", "crates/tools/src/cli/"]),
+    ("base64", &["crates/tools/src/terminal/", "crates/tools/src/cli/"]),
     ("tonic_health", &["src/api/"]),
     ("tonic_reflection", &["src/api/"]),
-    ("tonic_types", &["client/src/error/", "src/api/tests/"]),
+    ("tonic_types", &["crates/client/src/error/", "src/api/tests/"]),
     ("sd_notify", &["src/daemon/"]),
     ("tracing_subscriber", &["src/daemon/"]),
     // The hash in `partitioning.rs` decides where keys are stored, so it can never change. The others only compare
@@ -62,8 +62,8 @@ const HOMES: &[(&str, &[&str])] = &[
     (
         "xxhash_rust",
         &[
-            "client/src/partitioning.rs",
-            "tools/src/cli/",
+            "crates/client/src/partitioning.rs",
+            "crates/tools/src/cli/",
             "src/placement/",
             "src/api/",
             "src/storage/",
@@ -82,7 +82,7 @@ const HOMES: &[(&str, &[&str])] = &[
             "src/integrity/scrub.rs",
             "src/integrity/replace_replica.rs",
             "src/tls/",
-            "tools/src/ctl/health.rs",
+            "crates/tools/src/ctl/health.rs",
         ],
     ),
     (
@@ -97,18 +97,26 @@ const HOMES: &[(&str, &[&str])] = &[
             "src/cluster/changes/plan.rs",
             "src/replicas/identity.rs",
             "src/cluster/recovery/stopped.rs",
-            "tools/src/cli/commands/framing.rs",
+            "crates/tools/src/cli/commands/framing.rs",
         ],
     ),
     ("rand_core", &["src/runtime.rs"]),
     // TLS and cryptography.
-    ("rustls", &["src/tls/", "client/src/tls.rs", "client/src/secret/authority.rs", "client/src/testing/"]),
-    ("tokio_rustls", &["src/tls/", "client/src/tls.rs", "client/src/testing/"]),
-    ("hkdf", &["client/src/secret/"]),
-    ("p256", &["client/src/secret/"]),
-    ("rcgen", &["client/src/secret/"]),
-    ("sha2", &["client/src/secret/", "client/src/token/"]),
-    ("subtle", &["client/src/token/"]),
+    (
+        "rustls",
+        &[
+            "src/tls/",
+            "crates/client/src/tls.rs",
+            "crates/client/src/secret/authority.rs",
+            "crates/client/src/testing/",
+        ],
+    ),
+    ("tokio_rustls", &["src/tls/", "crates/client/src/tls.rs", "crates/client/src/testing/"]),
+    ("hkdf", &["crates/client/src/secret/"]),
+    ("p256", &["crates/client/src/secret/"]),
+    ("rcgen", &["crates/client/src/secret/"]),
+    ("sha2", &["crates/client/src/secret/", "crates/client/src/token/"]),
+    ("subtle", &["crates/client/src/token/"]),
 ];
 
 /// Sources of time, randomness, threads and I/O. Simulated code must not use them directly, because the simulation
@@ -208,7 +216,7 @@ struct Source {
 fn sources() -> Vec<Source> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut sources = Vec::new();
-    for package in ["src", "client/src", "tools/src"] {
+    for package in ["src", "crates/client/src", "crates/tools/src"] {
         let mut files = Vec::new();
         collect(&root.join(package), &mut files);
         files.retain(|file| file.extension().is_some_and(|extension| extension == "rs"));

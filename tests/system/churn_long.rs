@@ -1,5 +1,5 @@
 //! Repeatedly changes the membership of a cluster while its nodes are killed, with different random choices each time:
-//! see `testkit/src/churn.rs`. Calls may fail only for as long as documented. `RUSHKV_LONG_CHURNS` sets the number of runs
+//! see `crates/testkit/src/churn.rs`. Calls may fail only for as long as documented. `RUSHKV_LONG_CHURNS` sets the number of runs
 //! per engine.
 
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Changes the membership of a cluster while its nodes are killed, once per engine: see `testkit/src/churn.rs`.
+//! Changes the membership of a cluster while its nodes are killed, once per engine: see `crates/testkit/src/churn.rs`.
 //! `RUSHKV_CHURN_TOLERANCE_S` is the number of seconds after a kill during which calls may fail. The default is
 //! generous, because the machine may be building and testing at the same time. `churn_long.rs` checks the documented
 //! limit.
