@@ -269,7 +269,7 @@ impl Node {
                 replicas.iter().map(|(_, replica)| replica.group.key()).chain(meta).collect();
             self.replicas.store.opened().iter().all(|key| held.contains(key))
         };
-        let whole = recovered || !self.replicas.store.is_redo();
+        let whole = recovered || !self.replicas.store.is_replay();
         let stopping = async {
             if let Some(local_member) = &local_member {
                 local_member.meta.shutdown().await;

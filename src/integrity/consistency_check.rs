@@ -209,7 +209,7 @@ impl Integrity {
             .replicas
             .propose_local(partition.group(), kv::encode_command(&kv::Command::Mark), None, deadline)
             .await?;
-        let Ok(kv::Answer::Mark(kv::Mark { index: mark, hash: own })) = kv::decode_answer(&marked) else {
+        let Ok(kv::Response::Mark(kv::Mark { index: mark, hash: own })) = kv::decode_response(&marked) else {
             return Err(Error::new(Reason::Internal, "the response to a mark is malformed"));
         };
         let status = replica.group.status();

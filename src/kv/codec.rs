@@ -3,7 +3,7 @@
 use bytes::{Buf as _, BufMut, Bytes, BytesMut};
 
 use super::read::ReadError;
-use super::{Answer, Command, Record};
+use super::{Command, Record, Response};
 use crate::codec::{Malformed, decode, encode};
 
 /// The value that the engine stores for a key: its record or, after a delete, a tombstone until the next checkpoint.
@@ -185,14 +185,14 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, Malformed> {
 }
 
 /// Decodes the response to a command.
-pub fn decode_answer(bytes: &[u8]) -> Result<Answer, Malformed> {
+pub fn decode_response(bytes: &[u8]) -> Result<Response, Malformed> {
     decode("response of a partition", bytes)
 }
 
 /// Returns whether a write command's response means that none of the writes took effect.
 pub(super) fn is_refusal(response: &[u8]) -> bool {
     response.len() == 1
-        && matches!(decode_answer(response), Ok(Answer::Sealed | Answer::Halted | Answer::Moved))
+        && matches!(decode_response(response), Ok(Response::Sealed | Response::Halted | Response::Moved))
 }
 
 #[cfg(test)]
@@ -369,7 +369,7 @@ mod tests {
         fn invalid_input_is_an_error_not_a_panic(bytes: Vec<u8>) {
             let bytes = Bytes::from(bytes);
             let _ = decode_command(&bytes);
-            let _ = decode_answer(&bytes);
+            let _ = decode_response(&bytes);
             let _ = decode_stored(b"key", &bytes);
         }
     }

@@ -6,18 +6,18 @@ use bytes::Bytes;
 use super::assignment::{Assignment, Assignments};
 use super::checksums::Marks;
 use super::codec::{
-    FIELDS_BYTES, HEADER_BYTES, decode_answer, decode_command, decode_stored, decode_value, encode_command,
+    FIELDS_BYTES, HEADER_BYTES, decode_command, decode_response, decode_stored, decode_value, encode_command,
     encode_stored,
 };
 use super::expiry::{Expired, Time};
 use super::seals::Seals;
 use super::totals::Summary;
-use super::{Action, Answer, Command, Mark, Outcome, Precondition, Rejection, Verdict, Write};
+use super::{Action, Command, Mark, Outcome, Precondition, Rejection, Response, Verdict, Write};
 use crate::codec::encode;
 
 pub fn command(input: &[u8]) -> bool {
     let command = decode_command(input).inspect(|command| assert_eq!(encode_command(command), input));
-    let answer = decode_answer(input).inspect(|answer| assert_eq!(encode(answer), input));
+    let answer = decode_response(input).inspect(|answer| assert_eq!(encode(answer), input));
     command.is_ok() || answer.is_ok()
 }
 
@@ -93,8 +93,11 @@ pub fn command_seeds() -> Vec<Vec<u8>> {
         Command::Verdict(Verdict::Majority { mark: 9, hash: 1 << 100 }),
         Command::Verdict(Verdict::NoMajority { mark: 9 }),
     ];
-    let answers =
-        [Answer::Outcomes(outcomes.to_vec()), Answer::Mark(Mark { index: 9, hash: 1 << 100 }), Answer::Moved];
+    let answers = [
+        Response::Outcomes(outcomes.to_vec()),
+        Response::Mark(Mark { index: 9, hash: 1 << 100 }),
+        Response::Moved,
+    ];
     commands.iter().map(encode_command).chain(answers.iter().map(encode)).map(Vec::from).collect()
 }
 

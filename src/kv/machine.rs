@@ -29,7 +29,7 @@ use super::expiry::{Expired, Time, index_key, index_value};
 use super::read::{check_assigned, live, verify};
 use super::seals::Seals;
 use super::totals::{Summary, count};
-use super::{Answer, Command, Mark, Outcome, Record, Rejection, Verdict, Write};
+use super::{Command, Mark, Outcome, Record, Rejection, Response, Verdict, Write};
 use crate::codec::{Malformed, encode};
 use crate::placement;
 use crate::raft::{ApplyError, Clock, Key, Space, Txn};
@@ -332,7 +332,7 @@ impl Machine {
             self.marks.set(index, hash);
             txn.put(txn.key([MARKS]), self.marks.encode());
         }
-        encode(&Answer::Mark(Mark { index, hash }))
+        encode(&Response::Mark(Mark { index, hash }))
     }
 
     fn drop_tombstones(&mut self, txn: &mut Txn<'_>) -> Result<(), ApplyError> {
@@ -421,40 +421,40 @@ impl crate::raft::Machine for Machine {
         }
         let mut ops = match decode_command(&command).map_err(ApplyError::Unsupported)? {
             Command::Writes(_) | Command::RemoveExpired(_) if self.seals.contains(index) => {
-                return Ok(encode(&Answer::Sealed));
+                return Ok(encode(&Response::Sealed));
             }
             Command::Writes(_) | Command::RemoveExpired(_) if self.halts.contains(index) => {
-                return Ok(encode(&Answer::Halted));
+                return Ok(encode(&Response::Halted));
             }
             Command::RemoveExpired(expired) => {
                 self.remove_expired(index, expired, txn)?;
-                return Ok(encode(&Answer::Done));
+                return Ok(encode(&Response::Done));
             }
             Command::Writes(ops) => match self.assignments.at(index) {
                 Some(assignment) if holds_all(assignment, &ops) => ops,
-                _ => return Ok(encode(&Answer::Moved)),
+                _ => return Ok(encode(&Response::Moved)),
             },
             Command::Assign(assignment) => {
                 if self.assignments.assign(index, assignment) {
                     txn.put(txn.key([ASSIGNMENTS]), self.assignments.encode());
                     self.reassigned = true;
                 }
-                return Ok(encode(&Answer::Done));
+                return Ok(encode(&Response::Done));
             }
             Command::Seal => {
                 self.seals.seal(index);
                 txn.put(txn.key([SEALS]), self.seals.encode());
-                return Ok(encode(&Answer::WasWritten(self.written)));
+                return Ok(encode(&Response::WasWritten(self.written)));
             }
             Command::Unseal => {
                 self.seals.unseal(index);
                 txn.put(txn.key([SEALS]), self.seals.encode());
-                return Ok(encode(&Answer::Done));
+                return Ok(encode(&Response::Done));
             }
             Command::Mark => return Ok(self.mark(index, txn)),
             Command::Verdict(verdict) => {
                 self.apply_verdict(index, verdict, txn)?;
-                return Ok(encode(&Answer::Done));
+                return Ok(encode(&Response::Done));
             }
         };
         if index <= self.replay_until {
@@ -465,7 +465,7 @@ impl crate::raft::Machine for Machine {
             outcomes.push(self.apply_write(index, op, txn)?);
         }
         self.written |= self.changed;
-        Ok(encode(&Answer::Outcomes(outcomes)))
+        Ok(encode(&Response::Outcomes(outcomes)))
     }
 
     fn finish(&mut self, txn: &mut Txn<'_>) -> Result<(), ApplyError> {

@@ -20,7 +20,7 @@ mod totals;
 use borsh::{BorshDeserialize, BorshSerialize};
 
 pub use assignment::Assignment;
-pub use codec::{decode_answer, decode_command, encode_command};
+pub use codec::{decode_command, decode_response, encode_command};
 pub use expiry::{Expired, expire};
 pub use machine::{Machine, Totals};
 #[cfg(test)]
@@ -109,7 +109,7 @@ pub enum Verdict {
 
 /// Response to a [`Command`].
 #[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub enum Answer {
+pub enum Response {
     /// One outcome for each operation, in order.
     Outcomes(Vec<Result<Outcome, Rejection>>),
     /// The partition is sealed, so no write took effect.

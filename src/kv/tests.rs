@@ -25,8 +25,8 @@ fn delete(key: &str, precondition: Precondition) -> Write {
 }
 
 pub(crate) fn mark_of(response: Bytes) -> Mark {
-    match decode_answer(&response) {
-        Ok(Answer::Mark(mark)) => mark,
+    match decode_response(&response) {
+        Ok(Response::Mark(mark)) => mark,
         other => panic!("a mark returned {other:?}"),
     }
 }
@@ -62,9 +62,10 @@ fn assigned_machine(bench: &mut Bench, recovers_prefix: bool) -> Machine {
 }
 
 fn run(bench: &mut Bench, machine: &mut Machine, index: u64, ops: &[Write]) -> Vec<Applied> {
-    match decode_answer(&bench.apply(machine, index, encode_command(&Command::Writes(ops.to_vec())))).unwrap()
+    match decode_response(&bench.apply(machine, index, encode_command(&Command::Writes(ops.to_vec()))))
+        .unwrap()
     {
-        Answer::Outcomes(outcomes) => outcomes,
+        Response::Outcomes(outcomes) => outcomes,
         refused => panic!("{refused:?}"),
     }
 }
@@ -166,19 +167,19 @@ fn a_sealed_partition_rejects_writes_and_reports_earlier_ones() {
     let mut bench = Bench::new(Kind::Memory);
     let mut machine = assigned_machine(&mut bench, true);
     let op = encode_command(&Command::Writes(vec![put("a", "1", Precondition::None)]));
-    let written = |answer: Bytes| decode_answer(&answer).unwrap() != Answer::WasWritten(false);
+    let written = |answer: Bytes| decode_response(&answer).unwrap() != Response::WasWritten(false);
     run(&mut bench, &mut machine, 1, &[delete("a", Precondition::None)]);
     assert!(
         !written(bench.apply(&mut machine, 2, encode_command(&Command::Seal))),
         "deleting an absent key is not a write"
     );
-    assert_eq!(decode_answer(&bench.apply(&mut machine, 3, op.clone())).unwrap(), Answer::Sealed);
+    assert_eq!(decode_response(&bench.apply(&mut machine, 3, op.clone())).unwrap(), Response::Sealed);
     // The partition is still sealed after a restart, with or without a replay.
     for replay in [false, true] {
         let mut machine = Machine::new(true);
         bench.load(&mut machine, replay);
         assert!(!written(bench.apply(&mut machine, 4, encode_command(&Command::Seal))));
-        assert_eq!(decode_answer(&bench.apply(&mut machine, 5, op.clone())).unwrap(), Answer::Sealed);
+        assert_eq!(decode_response(&bench.apply(&mut machine, 5, op.clone())).unwrap(), Response::Sealed);
         assert!(!machine.totals().is_written());
     }
     let mut machine = Machine::new(true);
@@ -211,22 +212,22 @@ fn a_partition_rejects_keys_that_it_does_not_hold() {
     let mut machine = Machine::new(true);
     bench.load(&mut machine, false);
     let totals = machine.totals();
-    let mut apply = |index, command| decode_answer(&bench.apply(&mut machine, index, command)).unwrap();
+    let mut apply = |index, command| decode_response(&bench.apply(&mut machine, index, command)).unwrap();
     let write = |keys: &[&str]| {
         encode_command(&Command::Writes(
             keys.iter().map(|key| put(key, "1", Precondition::None)).collect::<Vec<Write>>().to_vec(),
         ))
     };
-    assert_eq!(apply(1, write(&["a"])), Answer::Moved, "no range is assigned yet");
+    assert_eq!(apply(1, write(&["a"])), Response::Moved, "no range is assigned yet");
     apply(2, encode_command(&Command::Assign(Assignment { revision_base: 100, ..WHOLE })));
-    assert!(matches!(apply(3, write(&["a", "b"])), Answer::Outcomes(_)));
+    assert!(matches!(apply(3, write(&["a", "b"])), Response::Outcomes(_)));
     let lower = Assignment { last: u64::MAX / 2, generation: 2, ..WHOLE };
     apply(4, encode_command(&Command::Assign(lower)));
-    assert_eq!(apply(5, write(&["b", "a"])), Answer::Moved, "all or nothing");
+    assert_eq!(apply(5, write(&["b", "a"])), Response::Moved, "all or nothing");
     let written = written(2, 106);
-    assert_eq!(apply(6, write(&["b"])), Answer::Outcomes(vec![written]));
+    assert_eq!(apply(6, write(&["b"])), Response::Outcomes(vec![written]));
     apply(7, encode_command(&Command::Assign(WHOLE)));
-    assert_eq!(apply(8, write(&["a"])), Answer::Moved, "an older assignment changes nothing");
+    assert_eq!(apply(8, write(&["a"])), Response::Moved, "an older assignment changes nothing");
     assert_eq!(totals.assignment(), Some(Assignment { revision_base: 100, ..lower }));
     let record = get(&bench.space(), b"b", totals.revision_base()).unwrap().unwrap();
     assert_eq!((record.create_revision, record.mod_revision), (103, 106));
@@ -480,13 +481,13 @@ fn a_halted_partition_rejects_writes_until_the_replicas_agree() {
     let op = encode_command(&Command::Writes(vec![put("a", "later", Precondition::None)]));
     bench.apply(&mut machine, 4, encode_command(&Command::Verdict(Verdict::NoMajority { mark: 3 })));
     assert!(machine.totals().is_halted());
-    assert_eq!(decode_answer(&bench.apply(&mut machine, 5, op.clone())).unwrap(), Answer::Halted);
+    assert_eq!(decode_response(&bench.apply(&mut machine, 5, op.clone())).unwrap(), Response::Halted);
     let mut machine = Machine::new(true);
     bench.load(&mut machine, false);
     assert!(machine.totals().is_halted(), "the partition is still halted after a restart");
     let Mark { index, hash } = mark_of(bench.apply(&mut machine, 6, encode_command(&Command::Mark)));
     bench.apply(&mut machine, 7, encode_command(&Command::Verdict(Verdict::Majority { mark: index, hash })));
     assert!(!machine.totals().is_halted());
-    assert!(matches!(decode_answer(&bench.apply(&mut machine, 8, op)).unwrap(), Answer::Outcomes(_)));
+    assert!(matches!(decode_response(&bench.apply(&mut machine, 8, op)).unwrap(), Response::Outcomes(_)));
     assert_eq!(get(&bench.space(), b"a", 0).unwrap().unwrap().mod_revision, 8);
 }

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use super::command::{Answer, Command, CreateCluster};
+use super::command::{Command, CreateCluster, Response};
 use super::state::State;
 use super::supported_version;
 use crate::codec::{Malformed, decode, encode};
@@ -56,7 +56,7 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, Malformed> {
 }
 
 /// Decodes the response to a command, or the reason why it was rejected.
-pub fn decode_answer(bytes: &[u8]) -> Result<Answer, String> {
+pub fn decode_response(bytes: &[u8]) -> Result<Response, String> {
     decode("response of the metadata group", bytes).unwrap_or_else(|malformed| Err(malformed.to_string()))
 }
 

@@ -173,7 +173,7 @@ fn wrapped<const OUTER: u8>(input: &mut impl io::Read) -> io::Result<Box<Command
 
 /// Response to an accepted command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub enum Answer {
+pub enum Response {
     Done,
     /// Member number of the node that joined.
     Number(NodeId),
@@ -188,7 +188,7 @@ impl State {
     ///
     /// # Errors
     /// Returns the reason if the command is rejected. In that case, the state does not change.
-    pub fn apply(&mut self, command: Command) -> Result<Answer, String> {
+    pub fn apply(&mut self, command: Command) -> Result<Response, String> {
         if !self.has_cluster() && !matches!(command, Command::CreateCluster(_)) {
             return Err("the cluster has not been created yet".into());
         }
@@ -204,7 +204,7 @@ impl State {
                 self.update(number, update_number, address, zone, weight, impairment)?;
             }
             Command::Join(join) => {
-                return self.cancellable(|state| state.join(join)).map(Answer::Number);
+                return self.cancellable(|state| state.join(join)).map(Response::Number);
             }
             Command::Leave(number) => self.cancellable(|state| state.leave(number))?,
             Command::CancelLeave(number) => self.cancel_leave(number)?,
@@ -231,7 +231,9 @@ impl State {
             Command::Unseal => self.sealed = None,
             Command::Recover(recovery) => self.recover(recovery)?,
             Command::SetVersion { version, epoch } => self.raise_version(version, epoch)?,
-            Command::ChangeUser { name, change } => return self.users.apply(name, change).map(Answer::Users),
+            Command::ChangeUser { name, change } => {
+                return self.users.apply(name, change).map(Response::Users);
+            }
             Command::SetPresence { number, from, to } => self.set_presence(number, from, to)?,
             Command::MoveReplica { partition, from, to } => self.start_move(partition, Move { from, to })?,
             Command::ChangeSetting { setting, from, to } => {
@@ -254,7 +256,7 @@ impl State {
             }
             Command::Audited { entry, command } => {
                 if *command != Command::Record && !self.authorizes(&entry) {
-                    return Ok(Answer::Denied);
+                    return Ok(Response::Denied);
                 }
                 let is_note = matches!(*command, Command::Approve | Command::Record);
                 let before = (self.epoch, self.users.revision);
@@ -265,7 +267,7 @@ impl State {
                 return Ok(answer);
             }
         }
-        Ok(Answer::Done)
+        Ok(Response::Done)
     }
 
     fn form(&mut self, form: CreateCluster) -> Result<(), String> {

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use rushkv_client::token::TokenHash;
 
-use super::codec::{decode_answer, decode_command, decode_state, encode_command, encode_state};
+use super::codec::{decode_command, decode_response, decode_state, encode_command, encode_state};
 use super::{
     Actor, AuditEntry, Command, CreateCluster, FIRST_VERSION, Join, JoinTarget, Member, MemberState,
     MoveControl, Presence, Setting, State, Token, UserChange, number_members,
@@ -28,7 +28,7 @@ pub fn history(input: &[u8]) -> bool {
         let length = usize::from(u16::from_le_bytes([*low, *high])).min(tail.len());
         let bytes = Bytes::copy_from_slice(&tail[..length]);
         rest = &tail[length..];
-        let _ = decode_answer(&bytes);
+        let _ = decode_response(&bytes);
         let Ok(command) = decode_command(&bytes) else { continue };
         let written = encode_command(&command);
         assert_eq!(decode_command(&written).expect("encoded values can be decoded"), command);

@@ -42,7 +42,7 @@ impl Machine {
 }
 
 impl crate::raft::Machine for Machine {
-    fn load(&mut self, space: &Space, _redo: bool) -> Result<u64, ApplyError> {
+    fn load(&mut self, space: &Space, _replay: bool) -> Result<u64, ApplyError> {
         let logged = self.state.has_cluster().then(|| self.state.last_audit_number());
         (self.state, self.revision) = match space.get(STATE)? {
             Some(bytes) => decode_state(bytes)?,

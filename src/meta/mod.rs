@@ -25,8 +25,8 @@ mod version;
 
 pub use crate::version::{FIRST_VERSION, supported_version};
 pub use audit::{Actor, AuditEntry};
-pub use codec::{decode_answer, decode_command, encode_command};
-pub use command::{Answer, Command, CreateCluster, Join};
+pub use codec::{decode_command, decode_response, encode_command};
+pub use command::{Command, CreateCluster, Join, Response};
 pub use limits::{check_bounds, check_id, check_member};
 pub use machine::Machine;
 pub use moves::MoveControl;

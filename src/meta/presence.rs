@@ -65,7 +65,7 @@ impl State {
 
     /// Returns whether the member may be down for any time without counting as away. A drain does not have this effect
     /// on a leaving member, because its replicas move anyway.
-    pub fn is_in_maintenance(&self, number: NodeId) -> bool {
+    pub fn is_exempt_from_healing(&self, number: NodeId) -> bool {
         self.presence(number) == Presence::Drained && !self.is_leaving(number)
     }
 

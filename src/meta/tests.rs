@@ -42,7 +42,7 @@ fn form(cluster_id: &str, names: &[&str]) -> CreateCluster {
 
 fn new_cluster(names: &[&str]) -> State {
     let mut state = State::default();
-    assert_eq!(state.apply(Command::CreateCluster(form("a", names))), Ok(Answer::Done));
+    assert_eq!(state.apply(Command::CreateCluster(form("a", names))), Ok(Response::Done));
     state
 }
 
@@ -52,7 +52,7 @@ fn join(name: &str) -> Join {
 }
 
 /// Applies a command twice, and checks that the second time returns the same response and changes nothing.
-fn apply(state: &mut State, command: Command) -> Result<Answer, String> {
+fn apply(state: &mut State, command: Command) -> Result<Response, String> {
     let answer = state.apply(command.clone());
     let once = state.clone();
     assert_eq!(state.apply(command), answer);
@@ -308,10 +308,10 @@ fn a_member_with_a_higher_weight_gets_more_replicas() {
 #[test]
 fn a_joining_node_gets_a_new_number() {
     let mut state = new_cluster(&["a", "b", "c"]);
-    assert_eq!(apply(&mut state, Command::Join(join("d"))), Ok(Answer::Number(NodeId(4))));
+    assert_eq!(apply(&mut state, Command::Join(join("d"))), Ok(Response::Number(NodeId(4))));
     assert_eq!(
         apply(&mut state, Command::Join(join("b"))),
-        Ok(Answer::Number(NodeId(2))),
+        Ok(Response::Number(NodeId(2))),
         "the node is already a member"
     );
     assert_rejected(
@@ -401,7 +401,7 @@ fn a_leaving_node_is_removed_after_its_replicas() {
     assert_rejected(&mut state, Command::Join(join("a")), "was removed");
     assert_eq!(state.number_of_disk("disk of a"), Some(NodeId(1)));
     let again = Join { disk_id: "new".into(), ..join("a") };
-    assert_eq!(apply(&mut state, Command::Join(again)), Ok(Answer::Number(NodeId(5))));
+    assert_eq!(apply(&mut state, Command::Join(again)), Ok(Response::Number(NodeId(5))));
 }
 
 /// Adds a partition for the upper half of partition 0. It is not serving yet.
@@ -558,11 +558,12 @@ fn commands_and_responses_round_trip() {
     ] {
         assert_eq!(decode_command(&encode_command(&command)).unwrap(), command);
     }
-    for answer in [Ok(Answer::Done), Ok(Answer::Number(NodeId(7))), Err("no".to_string()), Err(String::new())]
+    for answer in
+        [Ok(Response::Done), Ok(Response::Number(NodeId(7))), Err("no".to_string()), Err(String::new())]
     {
-        assert_eq!(decode_answer(&crate::codec::encode(&answer)), answer);
+        assert_eq!(decode_response(&crate::codec::encode(&answer)), answer);
     }
-    decode_answer(&Bytes::new()).unwrap_err();
+    decode_response(&Bytes::new()).unwrap_err();
 }
 
 #[test]
@@ -641,7 +642,7 @@ proptest! {
             match event {
                 Event::Join => {
                     let answer = apply(&mut state, Command::Join(join(&format!("j{at}")))).unwrap();
-                    let Answer::Number(number) = answer else { panic!("{answer:?}") };
+                    let Response::Number(number) = answer else { panic!("{answer:?}") };
                     prop_assert!(numbers.insert(number), "member number {number} was assigned twice");
                 }
                 Event::Leave(which) => {
@@ -688,7 +689,7 @@ proptest! {
         let mut sealed = bytes.clone();
         sealed.extend(crc32c::crc32c(&bytes).to_le_bytes());
         let _ = decode_command(&Bytes::from(bytes.clone()));
-        let _ = decode_answer(&Bytes::from(bytes));
+        let _ = decode_response(&Bytes::from(bytes));
         let _ = decode_state(Bytes::from(sealed));
     }
 }

@@ -94,8 +94,8 @@ impl Bench {
         self.space.clone()
     }
 
-    pub fn load(&self, machine: &mut impl Machine, redo: bool) {
-        machine.load(&self.space, redo).unwrap();
+    pub fn load(&self, machine: &mut impl Machine, replay: bool) {
+        machine.load(&self.space, replay).unwrap();
     }
 
     /// Applies a single command as a separate batch.

@@ -38,7 +38,7 @@ use disk_space::Disk;
 use local_member::LocalMember;
 use memory::Memory;
 use problem::{NODE_REMOVED, Problem};
-use scrub_requests::Asked;
+use scrub_requests::ScrubRequests;
 
 /// An fsync that takes longer than this counts as a hang. The limit is high because disks that stall for half a minute
 /// usually recover.
@@ -136,7 +136,7 @@ pub struct Replicas {
     key_readers: Arc<Semaphore>,
     page_readers: Arc<Semaphore>,
     pub(crate) copy_rate: CopyRate,
-    pub(crate) scrub_requests: Asked,
+    pub(crate) scrub_requests: ScrubRequests,
     tasks: Mutex<Vec<runtime::Task<()>>>,
 }
 
@@ -161,7 +161,7 @@ impl Replicas {
             failure: watch::Sender::new(None),
             open: RwLock::default(),
             copy_rate: CopyRate::default(),
-            scrub_requests: Asked::default(),
+            scrub_requests: ScrubRequests::default(),
             tasks: Mutex::default(),
         })
     }

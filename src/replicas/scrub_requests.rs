@@ -9,7 +9,7 @@ use crate::types::PartitionId;
 
 /// Requests to read replicas before the next regular scrub.
 #[derive(Debug, Default)]
-pub(crate) struct Asked {
+pub(crate) struct ScrubRequests {
     pub(crate) notify: Notify,
     pending: Mutex<PendingChecks>,
 }
@@ -21,7 +21,7 @@ pub(crate) struct PendingChecks {
     pub(crate) unreadable: BTreeSet<PartitionId>,
 }
 
-impl Asked {
+impl ScrubRequests {
     pub(crate) fn lock(&self) -> MutexGuard<'_, PendingChecks> {
         self.pending.lock()
     }

@@ -57,7 +57,7 @@ impl Router {
         let answer = self.routing_metrics.count_refusal(answer)?;
         // If the keys have moved, the caller's routing table is outdated. Only this node can name their new partition.
         if let Some(partition) = group.0.checked_sub(1).map(PartitionId)
-            && let Ok(kv::Answer::Moved) = kv::decode_answer(&answer)
+            && let Ok(kv::Response::Moved) = kv::decode_response(&answer)
             && let Ok(kv::Command::Writes(ops)) = kv::decode_command(&command)
         {
             return Err(self.replicas.moved_error(partition, ops.iter().map(|op| &op.key)));

@@ -23,7 +23,7 @@ impl Router {
         action: &str,
         command: meta::Command,
         deadline: Instant,
-    ) -> Result<meta::Answer> {
+    ) -> Result<meta::Response> {
         let entry = meta::AuditEntry::new(unix_ms(), actor.clone(), action);
         self.cluster_at_version(command.needed_version(), deadline).await?;
         let command = meta::Command::Audited { entry, command: Box::new(command) };
@@ -37,7 +37,7 @@ impl Router {
     /// Returns [`Reason::OutcomeUnknown`] if the outcome of any attempt is unknown and no later attempt got a response.
     /// This applies even if the last attempt certainly failed, because the command from the earlier attempt may have
     /// been committed, or may still be.
-    pub(crate) async fn change(&self, command: &meta::Command, deadline: Instant) -> Result<meta::Answer> {
+    pub(crate) async fn change(&self, command: &meta::Command, deadline: Instant) -> Result<meta::Response> {
         if let Some(cluster) = self.replicas.cluster() {
             cluster.check_version(command.needed_version())?;
         }
@@ -47,9 +47,9 @@ impl Router {
             let answer = self.propose_to(GroupId::META, bytes.clone(), deadline).await;
             match answer {
                 Ok(answer) => {
-                    return match meta::decode_answer(&answer) {
+                    return match meta::decode_response(&answer) {
                         // The earlier attempt may have taken the rights of its own actor away.
-                        Ok(meta::Answer::Denied) => Err(unknown.unwrap_or_else(|| {
+                        Ok(meta::Response::Denied) => Err(unknown.unwrap_or_else(|| {
                             let why = "the token was revoked or has expired, or its user is no longer an administrator";
                             Error::new(Reason::PermissionDenied, why)
                         })),

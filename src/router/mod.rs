@@ -432,9 +432,9 @@ impl Router {
         ops: &[Write],
         answer: Bytes,
     ) -> Result<Vec<Result<Outcome>>> {
-        match kv::decode_answer(&answer) {
-            Ok(kv::Answer::Outcomes(outcomes)) => Ok(outcomes.into_iter().map(|it| Ok(it?)).collect()),
-            Ok(kv::Answer::Sealed) => {
+        match kv::decode_response(&answer) {
+            Ok(kv::Response::Outcomes(outcomes)) => Ok(outcomes.into_iter().map(|it| Ok(it?)).collect()),
+            Ok(kv::Response::Sealed) => {
                 let message = format!(
                     "node \"{}\" is dissolving its cluster to join another one; the write did not take place; try \
                      again shortly",
@@ -442,8 +442,10 @@ impl Router {
                 );
                 Err(Error::new(Reason::Unavailable, message))
             }
-            Ok(kv::Answer::Halted) => Err(crate::replicas::requests::halted_error(partition)),
-            Ok(kv::Answer::Moved) => Err(self.replicas.moved_error(partition, ops.iter().map(|op| &op.key))),
+            Ok(kv::Response::Halted) => Err(crate::replicas::requests::halted_error(partition)),
+            Ok(kv::Response::Moved) => {
+                Err(self.replicas.moved_error(partition, ops.iter().map(|op| &op.key)))
+            }
             Ok(_) => Err(missing_results(partition)),
             Err(error) => Err(Error::new(Reason::Internal, error.to_string())),
         }

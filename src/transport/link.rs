@@ -31,7 +31,7 @@ use crate::proto::v1;
 use crate::raft::{CarrierError, Class, Route};
 use crate::types::{GroupId, NodeId, ReplicaId};
 
-type Answer = Result<Bytes, CarrierError>;
+type SendResult = Result<Bytes, CarrierError>;
 
 /// The messages for one peer and class. Invariants while the lock is not held:
 ///
@@ -63,7 +63,7 @@ struct State {
     session: u64,
     queue: VecDeque<Queued>,
     queue_bytes: usize,
-    callers: HashMap<u64, oneshot::Sender<Answer>>,
+    callers: HashMap<u64, oneshot::Sender<SendResult>>,
     next_request: u64,
     /// Number of messages in this session that have been queued or sent but not answered, including messages whose
     /// callers no longer wait.
@@ -124,7 +124,7 @@ impl Link {
     }
 
     /// Sends a message: see [`crate::raft::Carrier::send`].
-    pub(super) fn send(self: &Arc<Link>, route: Route, message: Bytes) -> BoxFuture<'static, Answer> {
+    pub(super) fn send(self: &Arc<Link>, route: Route, message: Bytes) -> BoxFuture<'static, SendResult> {
         let len = message.len();
         if len > PEER_MESSAGE_BYTES_MAX {
             let why = format!("the message is {len} bytes; the limit is {PEER_MESSAGE_BYTES_MAX}");
@@ -415,14 +415,14 @@ impl Stream for Requests {
 struct Caller {
     link: Arc<Link>,
     request: u64,
-    receiver: oneshot::Receiver<Answer>,
+    receiver: oneshot::Receiver<SendResult>,
     answered: bool,
 }
 
 impl Future for Caller {
-    type Output = Answer;
+    type Output = SendResult;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Answer> {
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<SendResult> {
         Pin::new(&mut self.receiver).poll(cx).map(|answer| {
             self.answered = true;
             answer.unwrap_or_else(|_| Err(CarrierError::Broken("the transport was shut down".to_string())))

@@ -157,7 +157,7 @@ impl Writer {
         }
     }
 
-    /// Acknowledges a durable batch, and then does the maintenance work that is due between batches. Returns `false` if
+    /// Acknowledges a durable batch, and then does the work that is due between batches. Returns `false` if
     /// the log has failed.
     fn finish_batch(&mut self, (items, offsets): (Vec<Item>, Vec<Offsets>)) -> bool {
         self.acknowledge(items, offsets);
@@ -291,7 +291,7 @@ impl Writer {
         }
     }
 
-    /// Does the maintenance work that is due between two batches.
+    /// Does the work that is due between two batches.
     fn tidy(&mut self) -> Result<(), Failed> {
         self.cache.evict();
         self.shared.metrics.cached_bytes.set(self.cache.used() as i64);

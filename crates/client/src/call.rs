@@ -126,11 +126,11 @@ impl Caller<'_> {
         message: &M,
         deadline: Instant,
         send: S,
-    ) -> Result<M::Answer>
+    ) -> Result<M::Output>
     where
         M: Pipelined,
         S: Fn(GatedChannel, Request<M>) -> F,
-        F: Future<Output = Result<Response<M::Answer>, Status>>,
+        F: Future<Output = Result<Response<M::Output>, Status>>,
     {
         let codec = Codec { bytes: M::bytes, call: M::call, answer: M::answer };
         let codec = self.inner.settings.pipelined.then_some(codec);

@@ -23,7 +23,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pause after an error before the next attempt.
 const PAUSE: Duration = Duration::from_millis(20);
 
-type Answer<T> = Result<T, tonic::Status>;
+type CallResult<T> = Result<T, tonic::Status>;
 
 #[derive(Debug)]
 pub struct Register {
@@ -56,7 +56,7 @@ impl Register {
 
     /// Reads the key and returns its version. Panics if the version is older than the last one acknowledged before the
     /// read, or if its value was never written.
-    pub async fn read(&self, channel: &Channel) -> Answer<u64> {
+    pub async fn read(&self, channel: &Channel) -> CallResult<u64> {
         let floor = self.acknowledged();
         let mut request = tonic::Request::new(GetRequest { key: self.key.clone().into(), consistency: 0 });
         request.set_timeout(READ_TIMEOUT);
@@ -79,7 +79,7 @@ impl Register {
     }
 
     /// Retries a read until it succeeds or the time is up, because the leader may be changing.
-    pub async fn read_with_retries(&self, channel: &Channel, within: Duration) -> Answer<u64> {
+    pub async fn read_with_retries(&self, channel: &Channel, within: Duration) -> CallResult<u64> {
         let started = Instant::now();
         loop {
             let answer = self.read(channel).await;
@@ -90,7 +90,7 @@ impl Register {
         }
     }
 
-    async fn write(&self, channel: &Channel, before: u64, attempt: u64) -> Answer<()> {
+    async fn write(&self, channel: &Channel, before: u64, attempt: u64) -> CallResult<()> {
         let (version, value) = (before + 1, format!("{}-{attempt}", self.key));
         let condition = match before {
             0 => Condition::Absent(true),

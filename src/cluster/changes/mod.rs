@@ -148,7 +148,7 @@ impl Changes {
         let answer = answer.map_err(|why| Error::new(Reason::ClusterRefused, why))?;
         made.map_err(|error| Error::new(Reason::Unavailable, error.message))?;
         match answer {
-            meta::Answer::Number(number) if state.members.contains_key(&number) => Ok(v1::AdmitResponse {
+            meta::Response::Number(number) if state.members.contains_key(&number) => Ok(v1::AdmitResponse {
                 cluster_id: state.cluster_id.clone(),
                 number: number.0,
                 members: self.membership.members(&state),

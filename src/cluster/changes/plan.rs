@@ -10,7 +10,7 @@ use super::change::Change;
 use crate::cluster::healing::plan::{Copies, Decision, PAUSED, Report, View, next_moves};
 use crate::hint::START_OR_RECOVER;
 use crate::meta::{
-    Answer, Command, Desired, Join, MemberState, MoveControl, Presence, Setting, State, group0_voters,
+    Command, Desired, Join, MemberState, MoveControl, Presence, Response, Setting, State, group0_voters,
 };
 use crate::proto::v1;
 use crate::types::{NodeId, PartitionId};
@@ -60,7 +60,7 @@ pub fn plan(change: &Change, inputs: &Inputs<'_>) -> v1::Plan {
         Ok(commands) => {
             for command in commands {
                 match after.apply(command) {
-                    Ok(Answer::Number(number)) => {
+                    Ok(Response::Number(number)) => {
                         reports.extend(inputs.joining.iter().map(|(_, report)| (number, report.clone())));
                     }
                     Ok(_) => {}

@@ -103,7 +103,9 @@ impl Healer {
     async fn heal(&self, state: &meta::State, me: NodeId, status: &raft::Status, elected: Duration) -> bool {
         self.settings.seed_settings(state).await;
         let is_settled = |number: &NodeId| match state.presence(*number) {
-            Presence::Drained => state.is_in_maintenance(*number) || self.router.peers.is_connected(*number),
+            Presence::Drained => {
+                state.is_exempt_from_healing(*number) || self.router.peers.is_connected(*number)
+            }
             Presence::Lost => !self.router.peers.is_connected(*number) && !state.has_replicas(*number),
             Presence::Present | Presence::Away => false,
         };

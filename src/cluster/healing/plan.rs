@@ -132,7 +132,7 @@ impl View<'_> {
     fn changes_of_presence(&self) -> Vec<Command> {
         let change = |number: NodeId| {
             let from = self.state.presence(number);
-            let is_exempt = self.state.is_in_maintenance(number);
+            let is_exempt = self.state.is_exempt_from_healing(number);
             let to = match from {
                 Presence::Away | Presence::Lost if self.is_reachable(number) => Presence::Present,
                 Presence::Present | Presence::Drained if !is_exempt && self.is_away(number) => Presence::Away,
@@ -166,7 +166,7 @@ impl View<'_> {
         // A member counts as missing until all of its replicas have moved, even if it is leaving.
         let members = || self.state.members.keys().copied();
         let is_missing = |number: &NodeId| match self.state.presence(*number) {
-            _ if self.state.is_in_maintenance(*number) => false,
+            _ if self.state.is_exempt_from_healing(*number) => false,
             Presence::Present | Presence::Drained => self.silence(*number).is_some(),
             Presence::Away | Presence::Lost => true,
         };

@@ -48,7 +48,7 @@ impl StoppedNode {
         self.wal.close().map_err(text)?;
         // If the log had to be replayed after an unclean stop, don't mark this stop as clean, so that the next start
         // replays the whole log again.
-        match self.store.is_redo() {
+        match self.store.is_replay() {
             true => Ok(()),
             false => self.data_dir.mark_clean_stop().map_err(text),
         }
@@ -160,7 +160,7 @@ mod tests {
     const TOTALS: &[u8] = b"t";
 
     impl raft::Machine for NewerMachine {
-        fn load(&mut self, _space: &Space, _redo: bool) -> Result<u64, ApplyError> {
+        fn load(&mut self, _space: &Space, _replay: bool) -> Result<u64, ApplyError> {
             Ok(0)
         }
 

@@ -187,7 +187,7 @@ impl UserDirectory {
         if !is_new {
             self.user(name)?;
         }
-        let meta::Answer::Users(revision) =
+        let meta::Response::Users(revision) =
             self.router.change_audited(by, &action, command, deadline).await?
         else {
             return Err(Error::new(Reason::Internal, "group 0 did not return the revision of the users"));

@@ -124,7 +124,7 @@ fn a_stamp_from_before_the_first_assignment_does_not_make_a_replay_fail() {
     bench.time = Some(1000);
     let early =
         bench.apply(&mut machine, 3, encode_command(&Command::Writes(vec![put_for(10, Precondition::None)])));
-    assert_eq!(decode_answer(&early).unwrap(), Answer::Moved);
+    assert_eq!(decode_response(&early).unwrap(), Response::Moved);
     let mut machine = Machine::new(false);
     bench.load(&mut machine, true);
     bench.apply(&mut machine, 4, encode_command(&Command::Assign(WHOLE)));
@@ -158,7 +158,7 @@ fn expired_records_are_removed_in_the_order_of_their_expiry() {
     bench.time = Some(1021);
     assert_eq!(
         bench.apply(&mut machine, 2, encode_command(&Command::RemoveExpired(due.expired.clone()))),
-        crate::codec::encode(&Answer::Done)
+        crate::codec::encode(&Response::Done)
     );
     assert_eq!((machine.totals().keys(), machine.totals().expiring_keys()), (2, 1));
     let keys: Vec<Bytes> = bench.raw().into_keys().filter(|key| key.starts_with(b"r")).collect();
@@ -271,9 +271,9 @@ fn a_halted_partition_removes_nothing() {
     bench.time = Some(1011);
     bench.apply(&mut machine, 2, encode_command(&Command::Verdict(Verdict::NoMajority { mark: 1 })));
     assert_eq!(
-        decode_answer(&bench.apply(&mut machine, 3, encode_command(&Command::RemoveExpired(due.clone()))))
+        decode_response(&bench.apply(&mut machine, 3, encode_command(&Command::RemoveExpired(due.clone()))))
             .unwrap(),
-        Answer::Halted
+        Response::Halted
     );
     assert_eq!(machine.totals().expiring_keys(), 1);
 }

@@ -274,7 +274,7 @@ fn only_the_first_of_two_changes_with_the_same_basis_takes_effect() {
     apply(&mut state, leave(4)).unwrap();
     assert_rejected(&mut state, leave(3), "has changed since the plan");
     let before = state.clone();
-    assert_eq!((state.apply(leave(4)), &state), (Ok(Answer::Done), &before), "a repetition has no effect");
+    assert_eq!((state.apply(leave(4)), &state), (Ok(Response::Done), &before), "a repetition has no effect");
     let nested = Command::Planned { basis, command: Box::new(leave(4)) };
     assert_eq!(decode_command(&encode_command(&leave(4))), Ok(leave(4)));
     decode_command(&encode_command(&nested)).unwrap_err();

@@ -295,7 +295,7 @@ proptest! {
                 Step::Join => state.apply(Command::Join(join(&format!("j{at}")))),
                 Step::Settle => {
                     reconcile_all(&mut state);
-                    Ok(Answer::Done)
+                    Ok(Response::Done)
                 }
             };
             let now = sizes(&state);

@@ -47,22 +47,22 @@ fn tokens(state: &State, name: &str) -> Vec<(String, Option<u64>)> {
 #[test]
 fn users_are_added_changed_and_removed() {
     let mut state = cluster_with_users();
-    assert_eq!(apply(&mut state, add("app", 1)), Ok(Answer::Users(1)));
+    assert_eq!(apply(&mut state, add("app", 1)), Ok(Response::Users(1)));
     assert_rejected(&mut state, add("app", 2), "exists already");
     assert_rejected(&mut state, add("other", 1), "the token 00000001 belongs to the user app");
     let without_token = |texts| change("web", UserChange::Add { rules: rules(texts), token: None });
-    assert_eq!(apply(&mut state, without_token(&["read *"])), Ok(Answer::Users(2)));
+    assert_eq!(apply(&mut state, without_token(&["read *"])), Ok(Response::Users(2)));
     assert_rejected(&mut state, without_token(&["write *"]), "exists already");
 
     let allow = |name, texts| change(name, UserChange::SetRules(rules(texts)));
-    assert_eq!(apply(&mut state, allow("app", &["write tmp/*"])), Ok(Answer::Users(3)));
+    assert_eq!(apply(&mut state, allow("app", &["write tmp/*"])), Ok(Response::Users(3)));
     let app = &state.users.by_name["app"];
     assert!(app.rules.allow_key(Action::Write, b"tmp/1") && !app.rules.allow_key(Action::Read, b"app/1"));
     assert_rejected(&mut state, allow("none", &["read *"]), "no user \"none\"");
 
-    assert_eq!(apply(&mut state, change("app", UserChange::Remove)), Ok(Answer::Users(4)));
+    assert_eq!(apply(&mut state, change("app", UserChange::Remove)), Ok(Response::Users(4)));
     assert_eq!(state.users.by_name.keys().collect::<Vec<_>>(), ["web"]);
-    assert_eq!(apply(&mut state, add("app", 1)), Ok(Answer::Users(5)), "the name is free again");
+    assert_eq!(apply(&mut state, add("app", 1)), Ok(Response::Users(5)), "the name is free again");
 }
 
 #[test]
@@ -73,7 +73,7 @@ fn rules_are_added_to_the_current_ones() {
     let more = |texts: &[&str]| change("app", UserChange::AddRules(rules(texts)));
     for _ in 0..2 {
         let added = apply(&mut state, more(&["write tmp/*", "monitor"]));
-        assert_eq!(added, Ok(Answer::Users(3)), "repeating the change has no effect");
+        assert_eq!(added, Ok(Response::Users(3)), "repeating the change has no effect");
     }
     assert_eq!(state.users.by_name["app"].rules, rules(&["write tmp/*", "monitor"]));
     let many: Vec<String> = (1..RULES_PER_USER_MAX).map(|number| format!("read {number}*")).collect();
@@ -147,7 +147,7 @@ fn audited(at: u64, user: &str, command: Command) -> Command {
 fn the_audit_log_contains_the_last_effective_changes() {
     let mut state = cluster_with_users();
     apply(&mut state, audited(1, "alice", add("app", 1))).unwrap();
-    assert_eq!(apply(&mut state, audited(2, "c", Command::Join(join("c")))), Ok(Answer::Number(NodeId(3))));
+    assert_eq!(apply(&mut state, audited(2, "c", Command::Join(join("c")))), Ok(Response::Number(NodeId(3))));
     apply(&mut state, audited(3, "alice", Command::Leave(NodeId(1)))).unwrap();
     apply(&mut state, audited(4, "bob", Command::Leave(NodeId(1)))).unwrap();
     assert_rejected(&mut state, audited(5, "bob", add("app", 2)), "exists already");
@@ -177,13 +177,13 @@ fn the_actor_is_checked_when_a_change_is_applied() {
     let before = state.clone();
     for (name, id, at) in [("alice", 1, 100), ("alice", 2, 1), ("app", 2, 1), ("gone", 3, 1)] {
         for command in [add("back", 9), Command::Leave(NodeId(1)), Command::Approve] {
-            assert_eq!(state.apply(by(name, id, at, command)), Ok(Answer::Denied), "{name} {id} {at}");
+            assert_eq!(state.apply(by(name, id, at, command)), Ok(Response::Denied), "{name} {id} {at}");
         }
     }
     assert_eq!(state, before);
     apply(&mut state, by("alice", 1, 99, add("other", 9))).unwrap();
-    assert_eq!(state.apply(by("alice", 1, 99, Command::Approve)), Ok(Answer::Done));
-    assert_eq!(state.apply(by("gone", 3, 1, Command::Record)), Ok(Answer::Done), "it has already happened");
+    assert_eq!(state.apply(by("alice", 1, 99, Command::Approve)), Ok(Response::Done));
+    assert_eq!(state.apply(by("gone", 3, 1, Command::Record)), Ok(Response::Done), "it has already happened");
     assert_eq!(state.audit_log.len(), 3);
 }
 
@@ -265,8 +265,8 @@ fn commands_about_users_round_trip() {
         );
     }
     assert_eq!(
-        decode_answer(&crate::codec::encode(&Ok::<_, String>(Answer::Users(7)))),
-        Ok(Answer::Users(7))
+        decode_response(&crate::codec::encode(&Ok::<_, String>(Response::Users(7)))),
+        Ok(Response::Users(7))
     );
 }
 

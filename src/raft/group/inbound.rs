@@ -30,7 +30,7 @@ const APPEND_COST: usize = 64 * 1024;
 /// of these messages that the limit is reached only if the core is stuck.
 pub(super) const CONTROLS_MAX: usize = 64;
 
-type Answer = Result<Bytes, String>;
+type ReceiveResult = Result<Bytes, String>;
 
 impl Group {
     /// Handles a message from another replica of this group, without blocking. The returned future resolves to the
@@ -38,7 +38,7 @@ impl Group {
     /// the calls, no matter when the futures are polled. Dropping a future does not cancel its message.
     ///
     /// A quarantined replica does not respond, so that it never counts towards a majority.
-    pub fn receive(&self, route: Route, class: Class, message: Bytes) -> BoxFuture<'static, Answer> {
+    pub fn receive(&self, route: Route, class: Class, message: Bytes) -> BoxFuture<'static, ReceiveResult> {
         self.admit(route, class, message).unwrap_or_else(|why| {
             self.metrics.refused.inc();
             Box::pin(std::future::ready(Err(why)))
@@ -50,7 +50,7 @@ impl Group {
         route: Route,
         class: Class,
         message: Bytes,
-    ) -> Result<BoxFuture<'static, Answer>, String> {
+    ) -> Result<BoxFuture<'static, ReceiveResult>, String> {
         if route.group != self.key.group || route.to != self.key.replica {
             return Err(format!("message for {route}, but this is {}", self.key));
         }
@@ -146,7 +146,7 @@ fn reserve(limit: &std::sync::Arc<Semaphore>, cost: usize) -> Result<OwnedSemaph
 /// Starts a call to the consensus core by polling it once. This puts the message into the core's queue immediately,
 /// which preserves the order of the messages. The core's queue is much larger than the limits above. If it is full
 /// anyway, the message is only delayed, which Raft tolerates.
-fn enqueue(call: impl Future<Output = Answer> + Send + 'static) -> BoxFuture<'static, Answer> {
+fn enqueue(call: impl Future<Output = ReceiveResult> + Send + 'static) -> BoxFuture<'static, ReceiveResult> {
     let mut call = tokio::task::unconstrained(call).boxed();
     match (&mut call).now_or_never() {
         Some(answer) => Box::pin(std::future::ready(answer)),
@@ -164,7 +164,7 @@ fn append_answer(
     answer: AppendEntriesResponse<crate::raft::types::TypeConfig>,
     prev: Option<RaftLogId>,
     last: Option<RaftLogId>,
-) -> Answer {
+) -> ReceiveResult {
     let answer = match (answer, prev) {
         (AppendEntriesResponse::Success, _) => Ok(last),
         (AppendEntriesResponse::PartialSuccess(_), _) => {

@@ -130,12 +130,12 @@ pub(super) struct Confirmer {
     carrier: Arc<dyn Carrier>,
     round: u64,
     /// Pending responses to requests from this round and earlier ones.
-    pending: FuturesUnordered<BoxFuture<'static, Answer>>,
+    pending: FuturesUnordered<BoxFuture<'static, PeerVerdict>>,
     /// Peers that have not responded yet.
     pending_peers: BTreeSet<u64>,
 }
 
-struct Answer {
+struct PeerVerdict {
     from: u64,
     /// The round in which the request was sent.
     round: u64,
@@ -196,13 +196,13 @@ impl Confirmer {
                 Ok(Ok(answer)) => decode_confirm_answer(answer).ok(),
                 Ok(Err(_)) | Err(_) => None,
             };
-            Answer { from: peer, round, verdict: answered.unwrap_or(Verdict::Unknown) }
+            PeerVerdict { from: peer, round, verdict: answered.unwrap_or(Verdict::Unknown) }
         }));
         true
     }
 
     /// Waits for the next response, which may belong to any round. The peer that sent it can then be asked again.
-    async fn answer(&mut self) -> Option<Answer> {
+    async fn answer(&mut self) -> Option<PeerVerdict> {
         let answer = self.pending.next().await?;
         self.pending_peers.remove(&answer.from);
         Some(answer)

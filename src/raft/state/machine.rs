@@ -46,10 +46,10 @@ impl ApplyError {
 /// entry has already taken effect. If it has, the state machine must skip the entry.
 pub trait Machine: Send + Sync + 'static {
     /// Loads the state from `space`. This is called before the first command, and after each installation of a
-    /// snapshot. If `redo` is set, the log will be applied again to a state that may already contain the effects of
+    /// snapshot. If `replay` is set, the log will be applied again to a state that may already contain the effects of
     /// later entries. In that case, returns the index of the newest entry whose effects were found, or 0 if there are
     /// none.
-    fn load(&mut self, space: &Space, redo: bool) -> Result<u64, ApplyError>;
+    fn load(&mut self, space: &Space, replay: bool) -> Result<u64, ApplyError>;
 
     /// Verifies all records in `space`. They were received in a snapshot and will replace this replica's current
     /// records. Blocks on disk I/O.
@@ -96,7 +96,7 @@ pub trait Machine: Send + Sync + 'static {
     fn published(&mut self, index: u64);
 
     /// Called when a checkpoint contains the effects of all commands up to `index`. The state machine no longer has to
-    /// keep data for a redo of these commands, and can delete that data as part of the next batch.
+    /// keep data for a replay of these commands, and can delete that data as part of the next batch.
     fn checkpointed(&mut self, index: u64);
 
     /// Deletes some of the data that a checkpoint has made obsolete, without waiting for the next batch of commands,

@@ -77,11 +77,11 @@ pub(crate) struct StoredReplica {
     /// The last entry of the snapshot that the space was created from, if there was one.
     pub base_snapshot: Option<LogId>,
     pub applied: Option<LogId>,
-    /// The newest entry whose effects the engine may contain. During a redo, this can be later than `applied`.
+    /// The newest entry whose effects the engine may contain. During a replay, this can be later than `applied`.
     pub claimed: Option<LogId>,
     pub membership: StoredMembership,
     /// Whether the log will be applied again, to a state that may already contain the effects of later entries.
-    pub redo: bool,
+    pub replay: bool,
     /// Why the replica is quarantined, or `None` if it is not.
     pub damage: Option<String>,
 }
@@ -93,7 +93,7 @@ pub struct Store {
     files: Arc<dyn disk::Files>,
     checkpoint_path: PathBuf,
     /// Whether the engine may have lost the effects of some entries but kept those of later ones.
-    redo: bool,
+    replay: bool,
     committed_file: Arc<CommittedFile>,
     /// The progress of each replica at the last checkpoint before the node started. Contains only replicas that still
     /// exist.
@@ -139,7 +139,7 @@ impl Store {
         clean: bool,
     ) -> Result<Store, StoreError> {
         let checkpoint_path = dir.join("checkpoint");
-        let redo = !clean && !engine.recovers_prefix();
+        let replay = !clean && !engine.recovers_prefix();
         forget_destroyed(engine.as_ref())?;
         let mut at_start = read_checkpoint(files.as_ref(), &checkpoint_path)?;
         let owned = initial_states(engine.as_ref())?;
@@ -156,7 +156,7 @@ impl Store {
             engine,
             files,
             checkpoint_path,
-            redo,
+            replay,
             committed_file: Arc::new(committed_file),
             at_start,
             inner: Mutex::new(inner),
@@ -177,8 +177,8 @@ impl Store {
 
     /// Returns whether the log is applied again after an unclean stop, to an engine that may already contain the
     /// effects of later entries.
-    pub fn is_redo(&self) -> bool {
-        self.redo
+    pub fn is_replay(&self) -> bool {
+        self.replay
     }
 
     /// Returns the replicas that exist but have not been opened since the node started, in order.
@@ -215,7 +215,7 @@ impl Store {
             Some(bytes) => decode_applied(bytes)?,
             None => initial.applied,
         };
-        let (applied, membership) = if self.redo {
+        let (applied, membership) = if self.replay {
             match self.at_start.get(&key).filter(|progress| progress.space == initial.space) {
                 Some(progress) => (progress.applied, progress.membership.clone()),
                 None => (initial.applied, initial.membership),
@@ -236,7 +236,7 @@ impl Store {
             applied,
             claimed,
             membership,
-            redo: self.redo,
+            replay: self.replay,
             damage,
         })
     }
@@ -415,7 +415,7 @@ impl Store {
         // Copy the progress before the engine's checkpoint, so that the checkpoint covers at least this progress.
         //
         // Replicas that are not open yet keep their progress from the last checkpoint. Their logs may have been purged
-        // up to that point, so a redo has to start there.
+        // up to that point, so a replay has to start there.
         let (progress, mut written) = {
             let inner = self.lock();
             let unopened = inner.unopened.iter();

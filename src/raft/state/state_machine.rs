@@ -100,7 +100,7 @@ impl DamageMark {
     }
 }
 
-/// Maximum number of batches that each checkpoint may use to delete redo data. The limit is low because applies have to
+/// Maximum number of batches that each checkpoint may use to delete replay data. The limit is low because applies have to
 /// wait for these batches.
 const DROPS_PER_CHECKPOINT: usize = 8;
 
@@ -153,7 +153,7 @@ impl StateMachine {
         metrics: Metrics,
     ) -> Result<StateMachine, ApplyOrStoreError> {
         let AnyMachine { mut machine, is_refusal, .. } = machine;
-        let StoredReplica { space, base_snapshot, applied, claimed, membership, redo, damage } =
+        let StoredReplica { space, base_snapshot, applied, claimed, membership, replay, damage } =
             store.replica(key)?;
         let log_end = log.last().map_or(0, |last| last.index);
         let (committed, recorded) = store.commit_record(key);
@@ -163,7 +163,7 @@ impl StateMachine {
         let damage = DamageMark { key, store: store.clone(), damage: Damage::default() };
         let loaded = match found_before {
             Some(why) => Err(why),
-            None => match machine.load(&space, redo) {
+            None => match machine.load(&space, replay) {
                 Err(error) if error.is_damage() => Err(error.to_string()),
                 Err(error) => return Err(error.into()),
                 Ok(newest) => {

@@ -44,7 +44,7 @@ pub(in crate::raft) const SLOW: &[u8] = b"~";
 pub(in crate::raft) static SLOW_BEGUN: AtomicBool = AtomicBool::new(false);
 
 impl Machine for Journal {
-    fn load(&mut self, space: &Space, _redo: bool) -> Result<u64, ApplyError> {
+    fn load(&mut self, space: &Space, _replay: bool) -> Result<u64, ApplyError> {
         self.revision = revision(&space.get(RECORD)?);
         let view = space.view()?;
         let bulk = storage::prefix_range(b"bulk ");

@@ -21,7 +21,7 @@ use crate::raft::{Carrier, CarrierError, Class, Route};
 use crate::simulation::sim;
 use crate::types::NodeId;
 
-type Answer = Result<Bytes, CarrierError>;
+type SendResult = Result<Bytes, CarrierError>;
 
 struct Packet {
     route: Route,
@@ -29,7 +29,7 @@ struct Packet {
     at: Instant,
     /// The number of the connection that the message was sent on.
     connection: u64,
-    answer: oneshot::Sender<Answer>,
+    answer: oneshot::Sender<SendResult>,
 }
 
 /// The link from one node to another for one message class.
@@ -128,7 +128,7 @@ impl Network {
         links.entry((from, to, class)).or_insert_with(new).clone()
     }
 
-    fn send(&self, route: Route, class: Class, message: Bytes) -> oneshot::Receiver<Answer> {
+    fn send(&self, route: Route, class: Class, message: Bytes) -> oneshot::Receiver<SendResult> {
         let link = self.link(route.from.node(), route.to.node(), class);
         // Messages on a connection don't overtake each other.
         let at = link.last_arrival.get().max(Instant::now() + self.delay());
@@ -192,8 +192,8 @@ async fn deliver_response(
     link: Rc<Link>,
     route: Route,
     connection: u64,
-    result: Answer,
-    answer: oneshot::Sender<Answer>,
+    result: SendResult,
+    answer: oneshot::Sender<SendResult>,
 ) {
     sleep(sim().network.delay()).await;
     wait_while_cut(link.to, link.from).await;
@@ -212,7 +212,7 @@ async fn deliver_response(
 pub struct SimulatedCarrier;
 
 impl Carrier for SimulatedCarrier {
-    fn send(&self, route: Route, class: Class, message: Bytes) -> BoxFuture<'static, Answer> {
+    fn send(&self, route: Route, class: Class, message: Bytes) -> BoxFuture<'static, SendResult> {
         let sim = sim();
         sim.record(Event::Sent(route, class, hash_of(&message)));
         sim.check_message(route, &message);

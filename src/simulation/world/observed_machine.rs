@@ -27,11 +27,11 @@ impl<M: Machine> ObservedMachine<M> {
 }
 
 impl<M: Machine> Machine for ObservedMachine<M> {
-    fn load(&mut self, space: &Space, redo: bool) -> Result<u64, ApplyError> {
+    fn load(&mut self, space: &Space, replay: bool) -> Result<u64, ApplyError> {
         if self.space.replace(space.clone()).is_some() {
             sim().installed(self.key);
         }
-        self.mixed_until = self.machine.load(space, redo)?;
+        self.mixed_until = self.machine.load(space, replay)?;
         Ok(self.mixed_until)
     }
 

@@ -10,7 +10,7 @@ use super::host::Host;
 use super::rng::Rng;
 use crate::access::{Rule, Rules};
 use crate::meta::{
-    self, Actor, Answer, AuditEntry, Command, CreateCluster, Join, Member, MemberState, Token, UserChange,
+    self, Actor, AuditEntry, Command, CreateCluster, Join, Member, MemberState, Response, Token, UserChange,
 };
 use crate::simulation::{CLUSTER_ID, INITIAL_NODES, PARTITIONS, REPLICAS, sim};
 use crate::types::NodeId;
@@ -82,7 +82,7 @@ async fn add_user(rng: &Rng) {
 }
 
 /// Proposes a command on random nodes until it succeeds. It is recorded in the audit log.
-pub async fn propose(rng: &Rng, command: Command) -> Answer {
+pub async fn propose(rng: &Rng, command: Command) -> Response {
     let entry = AuditEntry::new(1, Actor::named("operator"), &format!("{command:?}"));
     let command = Command::Audited { entry, command: Box::new(command) };
     loop {
@@ -95,7 +95,7 @@ pub async fn propose(rng: &Rng, command: Command) -> Answer {
 }
 
 /// Proposes a command to group 0 through the router of a node. Returns `None` if this fails, or if the node crashes.
-pub async fn change(node: NodeId, command: &Command, within: Duration) -> Option<Answer> {
+pub async fn change(node: NodeId, command: &Command, within: Duration) -> Option<Response> {
     let command = command.clone();
     sim()
         .run_on(node, async move |process| process.router.change(&command, Instant::now() + within).await)
@@ -113,7 +113,7 @@ async fn join(rng: &Rng, recovers_prefix: bool) {
         weight: 1,
         version_max: meta::FIRST_VERSION,
     };
-    let Answer::Number(id) = propose(rng, Command::Join(join)).await else {
+    let Response::Number(id) = propose(rng, Command::Join(join)).await else {
         panic!("a join must return a node number");
     };
     sim().log(format!("{id} joins"));

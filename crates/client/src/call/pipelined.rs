@@ -54,13 +54,13 @@ pub(super) struct PipelinedCall<R> {
 
 /// A request that can be sent through a pipeline.
 pub(crate) trait Pipelined: Clone {
-    type Answer;
+    type Output;
 
     /// Returns the approximate size of the request in bytes.
     fn bytes(&self) -> usize;
     fn call(&self) -> Call;
     /// Converts the outcome to the response. Returns `None` if the outcome belongs to a different kind of call.
-    fn answer(outcome: Outcome) -> Option<Self::Answer>;
+    fn answer(outcome: Outcome) -> Option<Self::Output>;
 }
 
 /// The methods of [`Pipelined`] as function pointers. Calls that can't be pipelined pass `None` instead, so their
@@ -89,7 +89,7 @@ impl<M, R> Codec<M, R> {
 }
 
 impl Pipelined for (Write, Attempt) {
-    type Answer = v1::write_outcome::Outcome;
+    type Output = v1::write_outcome::Outcome;
 
     fn bytes(&self) -> usize {
         self.0.bytes()
@@ -99,13 +99,13 @@ impl Pipelined for (Write, Attempt) {
         self.0.to_wire(Some(self.1)).into()
     }
 
-    fn answer(outcome: Outcome) -> Option<Self::Answer> {
+    fn answer(outcome: Outcome) -> Option<Self::Output> {
         outcome.of_write()
     }
 }
 
 impl Pipelined for v1::GetRequest {
-    type Answer = v1::GetResponse;
+    type Output = v1::GetResponse;
 
     fn bytes(&self) -> usize {
         self.key.len()

@@ -145,8 +145,8 @@ impl Membership {
                 .propose_to(id.group(), kv::encode_command(&kv::Command::Seal), Instant::now() + STEP_TIMEOUT)
                 .await?;
             // Any other response counts as written, which keeps the cluster.
-            is_written |= kv::decode_answer(&answer).map_err(|error| internal(*id, &error))?
-                != kv::Answer::WasWritten(false);
+            is_written |= kv::decode_response(&answer).map_err(|error| internal(*id, &error))?
+                != kv::Response::WasWritten(false);
         }
         crash_point::reached("dissolve.partitions-sealed");
         let refusal = match is_written {
