@@ -56,7 +56,7 @@ impl Replicas {
 pub(crate) async fn watch_log(replicas: Weak<Replicas>, wal: crate::wal::Wal) {
     let failed = wal.failed().await;
     if let Some(replicas) = replicas.upgrade() {
-        replicas.failure.send_replace(Some(failed.to_string()));
+        replicas.fail(failed.to_string());
     }
 }
 
@@ -93,7 +93,7 @@ pub(crate) async fn run_checkpoints(replicas: Weak<Replicas>, checkpoint_seconds
         let timer = checkpoint_seconds.start_timer();
         if let Err(error) = replicas.checkpoint().await {
             // The process must exit, because the contents of the disk are unknown after a failed fsync.
-            replicas.failure.send_replace(Some(format!("checkpoint failed: {error}")));
+            replicas.fail(format!("checkpoint failed: {error}"));
             return;
         }
         timer.observe_duration();
@@ -102,7 +102,7 @@ pub(crate) async fn run_checkpoints(replicas: Weak<Replicas>, checkpoint_seconds
         let store = replicas.store.clone();
         // A join error means that the runtime is shutting down.
         if let Ok(Err(error)) = crate::runtime::spawn_blocking(move || store.sweep_retired()).await {
-            replicas.failure.send_replace(Some(format!("failed to delete replaced data: {error}")));
+            replicas.fail(format!("failed to delete replaced data: {error}"));
             return;
         }
     }

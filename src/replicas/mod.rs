@@ -130,8 +130,8 @@ pub struct Replicas {
     pub(crate) waiting_for: watch::Sender<String>,
     /// Why this node serves no clients, if it was removed or is fenced.
     pub(crate) exclusion: watch::Sender<Option<Problem>>,
-    pub(crate) failure: watch::Sender<Option<String>>,
-    pub(crate) open: RwLock<BTreeMap<PartitionId, Replica>>,
+    failure: watch::Sender<Option<String>>,
+    open: RwLock<BTreeMap<PartitionId, Replica>>,
     /// One permit for each thread that may read keys, and for each that may read a page of a scan.
     key_readers: Arc<Semaphore>,
     page_readers: Arc<Semaphore>,
@@ -209,6 +209,11 @@ impl Replicas {
         self.failure.send_replace(Some(reason.into()));
     }
 
+    /// Returns why the process must exit, if it must.
+    pub(crate) fn failure(&self) -> Option<String> {
+        self.failure.borrow().clone()
+    }
+
     /// Checks that every loop on the request path responds: the core of each Raft group, and the writer of the
     /// write-ahead log. The loops may not respond while the writer is waiting for an fsync. For up to two minutes, this
     /// counts as a slow disk and not as a hang.
@@ -278,6 +283,23 @@ impl Replicas {
 
     pub(crate) fn replica(&self, partition: PartitionId) -> Option<Replica> {
         self.open.read().get(&partition).cloned()
+    }
+
+    /// Lets an open replica receive calls and messages.
+    pub(crate) fn insert(self: &Arc<Self>, partition: PartitionId, replica: LocalReplica) {
+        let group = replica.group.clone();
+        self.open.write().insert(partition, Arc::new(replica));
+        // Watch the group only now: if it stops, the process exits only if the node holds the replica.
+        self.watch_group(&group, |replicas, group| {
+            replicas.all().iter().any(|(_, held)| held.group.is_same(group))
+        });
+    }
+
+    /// Takes a replica out of service. Returns `None` if the node holds another replica of the partition, or none.
+    pub(crate) fn remove(&self, partition: PartitionId, replica: ReplicaId) -> Option<Replica> {
+        let mut open = self.open.write();
+        open.get(&partition).filter(|held| held.group.key().replica == replica)?;
+        open.remove(&partition)
     }
 
     /// Runs a task until the node is stopped or dropped.

@@ -16,7 +16,7 @@ mod remote;
 mod scan;
 mod stale_read;
 #[cfg(test)]
-pub mod tests;
+pub(crate) mod tests;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

@@ -528,7 +528,7 @@ impl Simulation {
         for running in nodes.values().filter_map(|node| node.running.as_ref()) {
             let replicas = &running.process.replicas;
             let meta = replicas.local_member().map(|member| member.meta.key());
-            for key in replicas.open.read().values().map(|replica| replica.group.key()).chain(meta) {
+            for key in replicas.all().iter().map(|(_, replica)| replica.group.key()).chain(meta) {
                 let log = running.process.replicas.wal.log(key);
                 let Some(last) = log.last() else { continue };
                 let mut next = invariants.matching.unseen(key, last);

@@ -281,14 +281,7 @@ impl Reconciler {
     }
 
     async fn destroy_replica(&self, partition: PartitionId, replica: ReplicaId) {
-        let held = {
-            let mut replicas = self.replicas.open.write();
-            match replicas.get(&partition) {
-                Some(held) if held.group.key().replica == replica => replicas.remove(&partition),
-                _ => None,
-            }
-        };
-        let Some(held) = held else { return };
+        let Some(held) = self.replicas.remove(partition, replica) else { return };
         tracing::info!(%partition, %replica, "destroying a replica that its group has excluded");
         if let Err(error) = held.group.destroy().await {
             self.replicas

@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 use super::{Reconciler, plan};
 use crate::error::Result;
 use crate::replicas::local_member::LocalMember;
-use crate::replicas::{Cluster, LocalReplica, Replica, refused};
+use crate::replicas::{Cluster, LocalReplica, refused};
 use crate::types::{LogKey, NodeId, PartitionId, ReplicaId};
 use crate::{crash_point, kv, meta};
 
@@ -138,13 +138,7 @@ impl Reconciler {
         }
         group.elect_if_alone().await;
         self.replicas.spawn(kv::expire(group.clone(), totals.clone(), self.removal_turns.clone()));
-        self.replicas.open.write().insert(id, Arc::new(LocalReplica { group: group.clone(), totals }));
-        // Insert the replica before watching its group: if the group stops, the process exits only if the node holds
-        // the replica.
-        self.replicas.watch_group(&group, |node, group| {
-            let held = |(_, replica): &(PartitionId, Replica)| replica.group.is_same(group);
-            node.all().iter().any(held)
-        });
+        self.replicas.insert(id, LocalReplica { group, totals });
         Ok(())
     }
 

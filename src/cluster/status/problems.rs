@@ -240,7 +240,7 @@ impl ClusterStatus {
     /// Returns the problems that keep this node from serving all its partitions.
     pub fn problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
-        if let Some(failure) = self.replicas.failure.borrow().clone() {
+        if let Some(failure) = self.replicas.failure() {
             problems.push(Problem::new("NODE_FAILED", failure));
         }
         if self.router.is_closed() {
