@@ -16,8 +16,8 @@ const PROTOS: [&str; 7] = [
     "rushkv/v1/peer.proto",
 ];
 
-/// The generated files: one for each protobuf package.
-pub const FILES: [&str; 2] = ["rushkv.rs", "rushkv.v1.rs"];
+/// The generated files: one for each protobuf package, and the conversions between the messages of batches and pipelines.
+pub const FILES: [&str; 3] = ["rushkv.rs", "rushkv.v1.rs", "writes.rs"];
 
 /// Returns the root directory of the repository.
 pub fn repository() -> PathBuf {
@@ -32,6 +32,12 @@ pub fn committed() -> PathBuf {
 /// Generates [`FILES`] in the directory `out`.
 pub fn generate(out: &Path) -> Result<(), Box<dyn Error>> {
     let descriptors = protox::compile(PROTOS, [repository().join("proto")])?;
+    let messages = descriptors.file.iter().flat_map(|file| &file.message_type);
+    let fields =
+        messages.filter(|message| message.name() == "WriteOperation").flat_map(|message| &message.field);
+    let variant = |name: &str| name.split('_').map(|word| word[..1].to_uppercase() + &word[1..]).collect();
+    let writes: Vec<String> = fields.map(|field| variant(field.name())).collect();
+    std::fs::write(out.join("writes.rs"), conversions(&writes))?;
     tonic_prost_build::configure()
         .bytes(".")
         .codec_path("crate::proto::codec::ProstCodec")
@@ -40,6 +46,19 @@ pub fn generate(out: &Path) -> Result<(), Box<dyn Error>> {
         .out_dir(out)
         .compile_fds(descriptors)?;
     Ok(())
+}
+
+/// Batches and pipelines list the same writes in `oneof`s of their own. Returns the conversions between them, which
+/// don't compile if one of the lists lacks a write.
+fn conversions(writes: &[String]) -> String {
+    let mut code = String::from("// This file is @generated from codegen/src/writes.template.\n");
+    for line in include_str!("writes.template").split_inclusive('\n') {
+        match line.contains("WRITE") {
+            true => code.extend(writes.iter().map(|write| line.replace("WRITE", write))),
+            false => code += line,
+        }
+    }
+    code
 }
 
 #[cfg(test)]

@@ -13,4 +13,5 @@ pub mod original {
 /// The current API: package `rushkv.v1`.
 pub mod v1 {
     include!("rushkv.v1.rs");
+    include!("writes.rs");
 }

@@ -6,8 +6,6 @@ use bytes::Bytes;
 use super::{Action, Attempt, Outcome, Write};
 use crate::error::{Error, Reason, Result};
 use crate::proto::v1;
-use crate::proto::v1::pipeline_request::Call;
-use crate::proto::v1::pipeline_response::Outcome as PipelineOutcome;
 use crate::proto::v1::precondition::Condition;
 use crate::proto::v1::write_operation::Operation;
 use crate::proto::v1::write_outcome::Outcome as Response;
@@ -150,58 +148,5 @@ impl Outcome {
             Response::Error(_) => return None,
         };
         (outcome.to_wire(action) == *response).then_some(outcome)
-    }
-}
-
-impl From<Operation> for Call {
-    fn from(operation: Operation) -> Call {
-        match operation {
-            Operation::Put(request) => Call::Put(request),
-            Operation::Delete(request) => Call::Delete(request),
-            Operation::Touch(request) => Call::Touch(request),
-            Operation::Add(request) => Call::Add(request),
-        }
-    }
-}
-
-impl TryFrom<Call> for Operation {
-    /// The only call that is not a write.
-    type Error = v1::GetRequest;
-
-    fn try_from(call: Call) -> Result<Operation, v1::GetRequest> {
-        match call {
-            Call::Put(request) => Ok(Operation::Put(request)),
-            Call::Delete(request) => Ok(Operation::Delete(request)),
-            Call::Touch(request) => Ok(Operation::Touch(request)),
-            Call::Add(request) => Ok(Operation::Add(request)),
-            Call::Get(request) => Err(request),
-        }
-    }
-}
-
-impl From<Response> for PipelineOutcome {
-    fn from(response: Response) -> PipelineOutcome {
-        match response {
-            Response::Put(response) => PipelineOutcome::Put(response),
-            Response::Delete(response) => PipelineOutcome::Delete(response),
-            Response::Touch(response) => PipelineOutcome::Touch(response),
-            Response::Add(response) => PipelineOutcome::Add(response),
-            Response::Error(error) => PipelineOutcome::Error(error),
-        }
-    }
-}
-
-impl PipelineOutcome {
-    /// Returns `None` unless this is the response to a write.
-    #[doc(hidden)]
-    pub fn of_write(self) -> Option<Response> {
-        match self {
-            PipelineOutcome::Put(response) => Some(Response::Put(response)),
-            PipelineOutcome::Delete(response) => Some(Response::Delete(response)),
-            PipelineOutcome::Touch(response) => Some(Response::Touch(response)),
-            PipelineOutcome::Add(response) => Some(Response::Add(response)),
-            PipelineOutcome::Error(error) => Some(Response::Error(error)),
-            PipelineOutcome::Get(_) | PipelineOutcome::Closed(_) => None,
-        }
     }
 }

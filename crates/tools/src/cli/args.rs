@@ -153,6 +153,16 @@ pub enum Command {
 }
 
 impl Command {
+    /// Returns whether the command only reads or writes one key. A batch can run such commands concurrently.
+    pub fn has_one_key(&self) -> bool {
+        use Command::*;
+        match self {
+            Put(_) | Get(_) | Exists(_) | Touch(_) | Ttl(_) | Incr(_) => true,
+            Delete(delete) => delete.prefix.is_none(),
+            Lock(_) | Scan(_) | Cluster | Stats | Bench(_) | Import(_) | Export(_) => false,
+        }
+    }
+
     /// Returns whether the command reads a value or records from stdin.
     pub fn reads_stdin(&self) -> bool {
         match self {

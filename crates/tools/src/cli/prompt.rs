@@ -25,7 +25,7 @@ const HISTORY_MAX: usize = 1000;
 const HISTORY_LINE_BYTES_MAX: usize = 4096;
 
 /// The commands and their arguments.
-const COMMANDS: [(&str, &str); 17] = [
+const COMMANDS: &[(&str, &str)] = &[
     ("put", "KEY VALUE"),
     ("get", "KEY"),
     ("delete", "KEY"),
@@ -203,6 +203,16 @@ mod tests {
         assert_eq!(hint("put ").as_deref(), Some("KEY VALUE"));
         assert_eq!(hint("put k"), None);
         assert_eq!(hint("stats"), None);
+    }
+
+    #[test]
+    fn all_commands_are_listed() {
+        for command in <crate::cli::args::Args as clap::CommandFactory>::command().get_subcommands() {
+            assert!(
+                COMMANDS.iter().any(|(name, _)| *name == command.get_name()),
+                "add {command} to COMMANDS"
+            );
+        }
     }
 
     #[test]

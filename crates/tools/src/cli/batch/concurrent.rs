@@ -62,20 +62,6 @@ fn spawn_reader(read: impl FnOnce(&dyn Fn(Result<String, Fault>) -> bool) + Send
     commands
 }
 
-/// Returns whether the command accesses a single key.
-fn is_single(command: &Command) -> bool {
-    match command {
-        Command::Put(_)
-        | Command::Get(_)
-        | Command::Exists(_)
-        | Command::Touch(_)
-        | Command::Ttl(_)
-        | Command::Incr(_) => true,
-        Command::Delete(delete) => delete.prefix.is_none(),
-        _ => false,
-    }
-}
-
 /// Runs up to `limit` commands concurrently. Returns the exit code of the first one that failed.
 pub(in crate::cli) async fn run(session: &mut Session, mut commands: Commands, limit: usize) -> Outcome {
     let mut in_flight: FuturesOrdered<LocalBoxFuture<'static, CommandResult>> = FuturesOrdered::new();
@@ -99,7 +85,7 @@ pub(in crate::cli) async fn run(session: &mut Session, mut commands: Commands, l
                 let name = command.as_deref().map(crate::cli::short_name).ok();
                 match parsed {
                     Ok(Ok(None)) => continue,
-                    Ok(Ok(Some(Line::Run(single)))) if is_single(&single) && !single.reads_stdin() => {
+                    Ok(Ok(Some(Line::Run(single)))) if single.has_one_key() && !single.reads_stdin() => {
                         in_flight.push_back(run_buffered(session, *single, name).boxed_local());
                         continue;
                     }
