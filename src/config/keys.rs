@@ -193,7 +193,7 @@ settings! {
     /// "unlimited". A node exceeds the limit if clients write so much that moves would never finish.
     "cluster.move_rate" = "unlimited" => move_rate: u64, Kind::Cluster(Setting::MoveRate), Reload::Cluster;
 
-    /// "fjall" or "sled". An existing data directory keeps the engine it was created with.
+    /// "fjall" or "sled". A node refuses a data directory that the other engine has created.
     "storage.engine" = "fjall" => engine: storage::Kind, Kind::Choice(&["fjall", "sled"]), Reload::Restart;
 
     /// Free disk space to reserve. Below it, writes are rejected; deletes are accepted until half of the reserve is

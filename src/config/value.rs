@@ -209,6 +209,9 @@ pub fn accept(kind: Kind, raw: &RawValue) -> Result<Value, ValueError> {
         }),
         Kind::Choice(words) => choice(text(raw)?, words).map(Value::Text),
         Kind::LogLevel => log_level(text(raw)?).map(Value::Text),
+        Kind::Cluster(_) if let RawValue::Integer(number) = raw => {
+            accept(kind, &RawValue::Text(number.to_string()))
+        }
         Kind::Cluster(setting) => match setting.parse(text(raw)?) {
             Ok(value) => Ok(Value::Text(setting.show(value))),
             Err(hint) => invalid("is not a valid value", hint),

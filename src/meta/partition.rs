@@ -294,7 +294,7 @@ impl Partition {
         !self.replicas.is_empty() && self.replicas.len() == self.holders.replicas.len() && self.is_held()
     }
 
-    pub(super) fn refers_to(&self, number: NodeId) -> bool {
+    pub fn refers_to(&self, number: NodeId) -> bool {
         self.holders.contains_node(number) || self.wants(number)
     }
 }

@@ -227,6 +227,19 @@ fn memory_is_a_size_a_percentage_or_derived_from_the_limit() {
 }
 
 #[test]
+fn a_number_in_a_file_means_the_same_as_in_a_flag() {
+    let files = &[("rushkv.toml", "cluster.replace_after = 90\n")];
+    for case in
+        [Case { files, ..Case::default() }, Case { flags: &["cluster.replace_after=90"], ..Case::default() }]
+    {
+        assert_eq!(
+            load(&case).expect("valid").config.node_options(8080).bootstrap.settings[&Setting::ReplaceAfter],
+            90
+        );
+    }
+}
+
+#[test]
 fn words_and_units_become_typed_values() {
     let flags = &[
         "cluster.replace_after=2m",

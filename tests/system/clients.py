@@ -12,6 +12,7 @@ import hashlib
 import json
 import os
 import pathlib
+import pty
 import shutil
 import sys
 import tempfile
@@ -138,6 +139,18 @@ def main():
             left = node.cli("scan", "--keys-only", "-o", "plain").stdout
             if left.strip():
                 raise Failed(left)
+        with check("Ctrl-C reaches a command under a lock, even in a process group of its own"):
+            command = ["timeout", "20", "sh", "-c", "echo started; exec sleep 15"]
+            pid, terminal = pty.fork()
+            if pid == 0:
+                # A background job ignores SIGINT, and so would its children.
+                os.execvp("env", ["env", "--default-signal", binary("rushkv-cli"), "-s", node.address, "lock", "l", "--", *command])
+            os.read(terminal, 100)
+            os.write(terminal, b"\x03")
+            code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+            os.close(terminal)
+            if code != 130:
+                raise Failed(f"exit code {code}")
 
 
 if __name__ == "__main__":

@@ -83,7 +83,11 @@ pub fn plan(change: &Change, inputs: &Inputs<'_>) -> v1::Plan {
     for (number, report) in inputs.reports {
         leaders.extend(report.led.iter().map(|(id, copies)| (*id, (*number, copies))));
     }
-    let (mut warnings, lacks_space) = check(&moves(state, &after, &leaders), &after, &leaders, &reports);
+    let mut needed = moves(state, &after, &leaders);
+    if let Change::Leave(name) = change {
+        needed.extend(unfinished(state, name));
+    }
+    let (mut warnings, lacks_space) = check(&needed, &after, &leaders, &reports);
     // A new member is useful even if its replicas have to wait. It may be the replacement of the node that they wait for.
     if !matches!(change, Change::Join(_)) {
         obstacles.append(&mut warnings);
@@ -264,6 +268,15 @@ fn moves(before: &State, after: &State, leaders: &Leaders<'_>) -> Vec<Moved> {
     moved.filter(|it| !(it.from.is_empty() && it.to.is_empty())).collect()
 }
 
+/// Returns the replicas that a member still has although it is leaving already, for example after a cancelled join.
+fn unfinished(state: &State, name: &str) -> impl Iterator<Item = Moved> {
+    let leaving = state.members.iter().find(|(_, it)| it.name == name && it.state == MemberState::Leaving);
+    state.partitions.iter().filter_map(move |(id, partition)| {
+        let (number, _) = leaving.filter(|(number, _)| partition.refers_to(**number))?;
+        Some(Moved { id: *id, from: vec![*number], to: Vec::new(), copies: Vec::new(), bytes: 0 })
+    })
+}
+
 /// Returns the reasons why replicas can't move as planned: those that end when a node starts or moves are resumed, and
 /// the lack of disk space.
 fn check(
@@ -304,7 +317,7 @@ fn check(
         }
     }
     // An old replica stays until all others are complete. Lost replicas move regardless: see `can_remove` in
-    // `reconcile/plan.rs`.
+    // `moves/plan.rs`.
     // A leaving member that is down counts as lost once it is away.
     let is_leaving =
         |node: &NodeId| after.members.get(node).is_some_and(|it| it.state == MemberState::Leaving);

@@ -122,7 +122,8 @@ impl Membership {
         let hint = match is_removed {
             true => format!(
                 "the recovery has left this node out, and {dir} may hold the only copy of some writes, so keep it; to \
-                 join the recovered cluster, start the node with a new data_dir and with \"{reporter}\" in its peers"
+                 join the recovered cluster, start the node with a new data_dir and with the address of \"{reporter}\" in \
+                 its peers"
             ),
             false => format!(
                 "stop the node, apply the same plan as the owner of {dir} (rushkv recover apply PLAN {dir} --backup DIR \

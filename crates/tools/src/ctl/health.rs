@@ -120,6 +120,10 @@ fn absorb(row: &mut v1::Problem, related: &[v1::Problem], has_majority: bool) {
     };
     let hint = match NODE_STATES.into_iter().find_map(find) {
         Some(state) => state.message.clone(),
+        // Starting or replacing the node would not help.
+        None if ["serves no clients", "belongs to cluster"].iter().any(|text| row.message.contains(text)) => {
+            "it is running, but in another cluster; follow the message of the fenced node".into()
+        }
         None if !has_majority => "start it or, if its disk is lost, see rushkv recover --help".into(),
         // A node that has just been admitted responds, but not as a member.
         None if row.message.contains("no cluster yet") => {
@@ -278,6 +282,9 @@ mod tests {
             "start it, or use rushkvctl node replace kv3 if it is lost, with the address of a new node if you have one",
         );
         assert_eq!(combined(problems.clone()), [unreachable, lagging.clone()]);
+        let fenced =
+            combined(vec![problem("NODE_UNREACHABLE", "kv3", "node \"kv3\" serves no clients", &[])]);
+        assert!(!fenced[0].message.contains("node replace"), "{fenced:?}");
         let hint = "kv3 is away: add a node";
         problems.push(v1::Problem { since_unix_ms: 5, ..problem("NODE_AWAY", "kv3", hint, &[]) });
         assert_eq!(combined(problems), [v1::Problem { since_unix_ms: 5, ..row("NODE_AWAY", hint) }, lagging]);

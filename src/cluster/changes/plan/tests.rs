@@ -331,3 +331,12 @@ fn a_node_can_join_while_another_is_down_and_a_leaving_one_stays() {
     state.apply(Command::Leave(NodeId(4))).unwrap();
     assert_eq!(plan_join(&state, "d").1, [Command::CancelLeave(NodeId(4))]);
 }
+
+#[test]
+fn a_repeated_leave_names_what_keeps_it_from_finishing() {
+    let mut state = cluster(&["a", "b", "c", "d"]);
+    state.apply(Command::Leave(NodeId(4))).unwrap();
+    for (down, obstacles) in [(&[][..], vec![]), (&[4], vec![]), (&[2], vec![does_not_respond("b")])] {
+        assert_eq!(plan_with(&state, &reports(&state, down), "leave d").obstacles, obstacles, "{down:?}");
+    }
+}

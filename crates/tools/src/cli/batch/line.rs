@@ -27,8 +27,10 @@ pub enum Line {
 /// Splits a batch line into its commands, and skips empty ones.
 ///
 /// A `;` inside double quotes does not separate commands. Inside quotes, a backslash escapes the next character, as in
-/// JSON. A quote that is never closed, or that is part of a word such as `3.5"`, is an ordinary character. A command that
-/// starts with `#` is a comment, which extends to the end of the line.
+/// JSON. A quote that is never closed, or that is part of a word such as `3.5"`, is an ordinary character.
+///
+/// A line break separates commands, too, except within JSON. A line that starts with `#` is a comment. After a `;`, a `#`
+/// may be a comment or part of a value, so the rest of that line is returned with the `;`, which [`parse`] rejects.
 pub fn split(line: &str) -> Vec<&str> {
     let bytes = line.as_bytes();
     let mut segments = Vec::new();
@@ -43,6 +45,9 @@ pub fn split(line: &str) -> Vec<&str> {
         match bytes[at] {
             b'#' if is_blank => {
                 at = line[at..].find('\n').map_or(bytes.len(), |length| at + length);
+                if line[..start].ends_with(';') {
+                    segments.push(&line[start - 1..at]);
+                }
                 start = at;
                 continue;
             }
@@ -53,17 +58,26 @@ pub fn split(line: &str) -> Vec<&str> {
                 // time.
                 None => may_close = false,
             },
-            b';' => {
+            b'\n' if let Some(end) = json_end(line, start, at) => at = end - 1,
+            b';' | b'\n' => {
                 segments.push(&line[start..at]);
                 start = at + 1;
             }
             _ => {}
         }
-        is_blank = bytes[at] == b';' || (is_blank && bytes[at].is_ascii_whitespace());
+        is_blank = start > at || (is_blank && bytes[at].is_ascii_whitespace());
         at += 1;
     }
     segments.push(&line[start..]);
     segments.into_iter().map(str::trim).filter(|segment| !segment.is_empty()).collect()
+}
+
+/// Returns the end of the JSON value of the command at `start`, if it continues after the line break at `at`.
+fn json_end(line: &str, start: usize, at: usize) -> Option<usize> {
+    let open = start + [" {", " ["].iter().filter_map(|open| line[start..at].find(open)).min()?;
+    let mut values = serde_json::Deserializer::from_str(&line[open..]).into_iter::<serde_json::Value>();
+    values.next()?.ok()?;
+    Some(open + values.byte_offset()).filter(|end| *end > at)
 }
 
 fn closing_quote(bytes: &[u8], mut at: usize) -> Option<usize> {
@@ -106,6 +120,9 @@ static DEFINITION: LazyLock<Definition> = LazyLock::new(|| {
 pub fn parse(line: &str) -> Result<Option<Line>, Fault> {
     if line.trim_start().starts_with('#') {
         return Ok(None);
+    }
+    if line.strip_prefix(';').is_some_and(|rest| rest.trim_start().starts_with('#')) {
+        return Err(Fault::Usage("# after ; is no command, so the rest of the line was not run; put a comment on a line of its own".into()));
     }
     let Some((word, rest)) = next_word(line.trim())? else { return Ok(None) };
     let word = word.to_ascii_lowercase();

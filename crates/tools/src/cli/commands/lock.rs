@@ -150,13 +150,14 @@ async fn hold(
 
 /// Passes a signal on to the command.
 fn forward(number: i32, tree: &ProcessTree) {
+    let signal = Signal::from_named_raw(number).unwrap_or(Signal::TERM);
     match number {
         SIGTSTP => drop(tree.signal(Signal::CONT)),
         // The command waits for the terminal, while this program keeps the lock.
         _ if STOPS.contains(&number) => {}
-        // The terminal has sent these signals to the command, too.
-        SIGINT | SIGQUIT if is_foreground() => {}
-        _ => drop(tree.signal(Signal::from_named_raw(number).unwrap_or(Signal::TERM))),
+        // The terminal has sent these signals to the whole process group.
+        SIGINT | SIGQUIT if is_foreground() => tree.signal_other_groups(signal),
+        _ => drop(tree.signal(signal)),
     }
 }
 

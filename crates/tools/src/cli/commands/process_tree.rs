@@ -11,8 +11,8 @@ use std::{fs, io};
 
 use rustix::io::Errno;
 use rustix::process::{
-    Pid, Signal, WaitOptions, WaitStatus, getpid, getppid, kill_process, set_child_subreaper,
-    set_parent_process_death_signal, wait,
+    Pid, Signal, WaitOptions, WaitStatus, getpgid, getpgrp, getpid, getppid, kill_process,
+    set_child_subreaper, set_parent_process_death_signal, wait,
 };
 
 /// The command and its descendants.
@@ -61,6 +61,16 @@ impl ProcessTree {
     /// is reaped.
     pub fn is_running(&mut self) -> bool {
         self.reap().is_none() || !descendants(&self.others).is_empty()
+    }
+
+    /// Sends a signal to the processes that have left this process group, and so receive none from the terminal.
+    pub fn signal_other_groups(&self, signal: Signal) {
+        for Process { pid, .. } in descendants(&self.others) {
+            if getpgid(Some(pid)).is_ok_and(|group| group != getpgrp()) {
+                // The process may be ending at this moment, or belong to another user.
+                let _ = kill_process(pid, signal);
+            }
+        }
     }
 
     /// Sends a signal to all processes, parents first. Returns whether any of them has received it.
