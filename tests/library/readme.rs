@@ -133,3 +133,25 @@ fn the_readmes_are_short() {
         assert!(lines <= 130, "{name} has {lines} lines; move details into docs/");
     }
 }
+
+#[test]
+fn paths_of_sources_exist() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let mut missing = Vec::new();
+    for (file, text) in documents() {
+        let spans = split(&text).0.into_iter().flat_map(|line| line.split('`').skip(1).step_by(2));
+        let paths = spans.filter(|span| span.starts_with("src/") || span.starts_with("crates/"));
+        missing
+            .extend(paths.filter(|path| !root.join(path).exists()).map(|path| format!("{file:?}: {path}")));
+    }
+    assert!(missing.is_empty(), "{}", missing.join("\n"));
+}
+
+#[test]
+fn the_index_lists_every_decision() {
+    let index = include_str!("../../docs/decisions/README.md");
+    for entry in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/decisions")).unwrap() {
+        let name = entry.unwrap().file_name().into_string().unwrap();
+        assert!(name == "README.md" || index.contains(&name), "add {name} to docs/decisions/README.md");
+    }
+}
