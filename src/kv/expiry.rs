@@ -9,9 +9,9 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use bytes::{Buf as _, BufMut, Bytes, BytesMut};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::codec::{FIRST_NUMBER_MAX, encode_command};
+use super::codec::{FIRST_NUMBER_MAX, decode_response, encode_command};
 use super::machine::EXPIRIES;
-use super::{Command, ReadError, Record, RemovalTurns, Totals};
+use super::{Command, ReadError, Record, RemovalTurns, Response, Totals};
 use crate::codec::{Malformed, Reader};
 use crate::raft::{ApplyError, Group, ProposeError, Role, Space};
 use crate::runtime;
@@ -217,10 +217,10 @@ async fn tick(group: &Group, totals: &Totals, progress: &mut Progress) -> Durati
         .propose(encode_command(&Command::RemoveExpired(due.expired.clone())), Instant::now() + TICK_TIMEOUT)
         .await
     {
-        Ok(answer) if answer.is_empty() => {}
+        Ok(answer) if matches!(decode_response(&answer), Ok(Response::Done)) => {}
         // Clients are writing as fast as they can. With a longer pause, removals would fall further behind.
         Err(ProposeError::Overloaded) => return REMOVAL_INTERVAL,
-        // The response is not empty if the partition is sealed or halted. In that case, nothing was removed.
+        // Nothing was removed, for example because the partition is sealed or halted.
         _ => return TICK_PAUSE_MAX,
     }
     let took = started.elapsed();

@@ -138,8 +138,9 @@ fn machine_with_ttls(ttls: &[u64]) -> (Bench, Machine) {
     let mut bench = Bench::new(Kind::Memory);
     let mut machine = assigned_machine(&mut bench, true);
     bench.time = Some(1000);
-    let op = |(number, ttl_ms): (usize, &u64)| {
-        Write::new(format!("k{number}"), Action::Put { value: "v".into(), ttl_ms: Some(*ttl_ms) })
+    let op = |(number, ttl_ms): (usize, &u64)| Write {
+        key: format!("k{number}").into(),
+        ..put_for(*ttl_ms, Precondition::None)
     };
     run(&mut bench, &mut machine, 1, &ttls.iter().enumerate().map(op).collect::<Vec<Write>>());
     (bench, machine)

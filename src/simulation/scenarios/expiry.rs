@@ -62,6 +62,21 @@ pub async fn run() -> Vec<Duration> {
     join_all(measured).await.concat()
 }
 
+/// Lets a thousand records of one partition expire together. They must be gone from all replicas soon afterwards.
+pub async fn remove_many() {
+    start_cluster().await;
+    super::healing::await_healthy().await;
+    let put =
+        |number| Write::new(format!("{{tag}}{number}"), Action::Put { value: "v".into(), ttl_ms: Some(100) });
+    let puts: Vec<Write> = (0..1000).map(put).collect();
+    let deadline = Instant::now() + Duration::from_secs(5);
+    let written =
+        sim().run_on(NodeId(1), async move |process| process.router.write_batch(puts, deadline).await);
+    assert!(written.await.unwrap().iter().all(Result::is_ok));
+    sleep(Duration::from_secs(4)).await;
+    sim().check_removals();
+}
+
 /// Repeatedly crashes the leader of a partition with an expiring record. Returns how long each new leader took to log
 /// the time.
 pub async fn replace_leaders() -> Vec<Duration> {

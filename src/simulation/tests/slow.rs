@@ -130,6 +130,11 @@ fn detects_release_by_version() {
 }
 
 #[test]
+fn many_expired_records_are_removed_within_seconds() {
+    simulate(1, None, false, expiry::remove_many());
+}
+
+#[test]
 fn records_expire_in_time() {
     let late = simulate(1, None, false, expiry::run());
     assert!(late.iter().all(|late| *late <= Duration::from_secs(1)), "{late:?}");
