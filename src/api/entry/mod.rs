@@ -86,8 +86,7 @@ impl Request for (Write, Option<Attempt>) {
 
     fn check(self, caller: &Caller) -> Result<Self> {
         let (write, attempt) = self;
-        write.check()?;
-        check_rights(&write, caller)?;
+        check_write(&write, caller)?;
         Ok((write, attempt.map(|attempt| bind(attempt, caller))))
     }
 
@@ -208,6 +207,11 @@ fn admit_batch<T>(items: usize, origin: &Origin) -> Option<Result<Vec<T>>> {
 fn bind(attempt: Attempt, caller: &Caller) -> Attempt {
     let id = caller.login().map_or(attempt.id, |login| bind_request_id(&attempt.id, &login.user.name));
     Attempt { id, ..attempt }
+}
+
+pub(super) fn check_write(write: &Write, caller: &Caller) -> Result<()> {
+    write.check()?;
+    check_rights(write, caller)
 }
 
 fn check_rights(write: &Write, caller: &Caller) -> Result<()> {

@@ -77,6 +77,8 @@ impl<N: Backend> RushKv for Service<N> {
         let found = self.execute(request, |get| Get(get.key.into(), Consistency::Linearizable)).await;
         Ok(Response::new(match found.and_then(|found| Ok(found.ok_or_else(not_found)?.value)) {
             Ok(value) => GetResponse { success: true, value, error: String::new() },
+            // The port rejects calls for which it has no memory in the same way.
+            Err(error) if error.reason == Reason::Overloaded => return Err(crate::error::to_status(&error)),
             Err(error) => GetResponse { success: false, value: Bytes::new(), error: text(&error) },
         }))
     }

@@ -28,7 +28,7 @@ use crate::api::Backend;
 use crate::api::admission::caller::Origin;
 use crate::api::admission::fair_share::{Grant, Resource, Share};
 use crate::api::admission::request_body::PartialMessage;
-use crate::api::entry::{Api, Get};
+use crate::api::entry::{Api, Get, check_write};
 use crate::api::server::deadline::{Clock, Limit};
 use crate::api::server::listen::stopped;
 use crate::error::{Error, Happened, Reason, Result, to_status};
@@ -353,9 +353,10 @@ impl<N: Backend> Worker<N> {
                 self.api.node.check_users_revision(users_revision)?;
             }
             let op = parsed?;
-            // Refuse reads here while there is no room, so that their errors count towards the limit, too.
-            if is_read {
-                self.origin.share.check_room(Resource::Responses, 0)?;
+            // While there is no room, refuse reads and bad writes here, so that their errors count towards the limit.
+            if let Err(no_room) = self.origin.share.check_room(Resource::Responses, 0) {
+                let Op::Write(write, _) = &op else { return Err(no_room) };
+                check_write(write, &self.origin.caller)?;
             }
             Ok((op, grants))
         });
@@ -420,6 +421,7 @@ impl Op {
             Some(Ok(write)) => Write::from_wire(write).map(|(write, attempt)| Op::Write(write, attempt)),
             // Copy the key. A slice of the request would keep the whole buffer allocated until the response is read.
             Some(Err(get)) => {
+                crate::limits::check_key(&get.key)?;
                 Ok(Op::Get(bytes::Bytes::copy_from_slice(&get.key), request::consistency(get.consistency)?))
             }
             None => Err(request::invalid(format!("request {id} is not a put, delete, touch, add or get"))),
