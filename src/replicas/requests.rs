@@ -35,60 +35,72 @@ impl Replicas {
         attempt: Option<Attempt>,
         deadline: Deadline,
     ) -> Result<Bytes> {
-        let GroupId(number) = group;
         // Decode the command before it enters the log, even if another node forwarded it. A replica that applies an
         // undecodable command stops permanently, and this would affect every replica of the group.
         let malformed = |error: Malformed| Error::new(Reason::InvalidArgument, error.to_string());
-        let answer = if group == GroupId::META {
-            let local_member = self.local_member().ok_or_else(|| self.no_leader(group))?;
-            let mut decoded = meta::decode_command(&command).map_err(malformed)?;
-            meta::check_bounds(&decoded).map_err(|why| Error::new(Reason::InvalidArgument, why))?;
-            // The proposer has checked this, too. If the result differs, this node has not applied all entries yet, and
-            // the proposer tries again.
-            let allowed = local_member.state.borrow().allows(decoded.needed_version());
-            allowed.map_err(|why| Error::new(Reason::Unavailable, why))?;
-            set_time(&mut decoded, unix_ms());
-            local_member.meta.propose(meta::encode_command(&decoded), deadline).await
-        } else {
-            let partition = PartitionId(number - 1);
-            let replica = self.replica(partition).ok_or_else(|| self.no_replica(partition))?;
+        if let Some(partition) = group.0.checked_sub(1).map(PartitionId) {
             let decoded = kv::decode_command(&command).map_err(malformed)?;
-            if self.require_cluster()?.check_version(decoded.needed_version()).is_err() {
-                // The proposer has checked this, too, and may have applied a new cluster version earlier.
-                self.wait_for_version(decoded.needed_version()).await?;
-            }
-            if let kv::Command::Assign(_) = decoded {
-                let message = "only the leader of a partition proposes its range";
-                return Err(Error::new(Reason::InvalidArgument, message));
-            }
-            if let kv::Command::RemoveExpired(_) = decoded {
-                let message = "only the leader of a partition removes its expired records";
-                return Err(Error::new(Reason::InvalidArgument, message));
-            }
-            if let kv::Command::Writes(ops) = decoded {
-                // Another node may have sent these writes.
-                Write::check_batch(&ops)?;
-                // The replicas would reject the command anyway, but its stamp would advance the partition time. Records
-                // could then expire before clients can renew them.
-                if replica.totals.is_halted() {
-                    return Err(halted_error(partition));
-                }
-                // A suspect replica could check preconditions against corrupted records.
-                if replica.group.is_suspect() {
-                    return Err(suspect_error(partition));
-                }
-                ops.iter().try_for_each(|op| self.disk.check(op))?;
-            }
-            let request = attempt.map(|Attempt { id, known_revision }| Request {
-                id,
-                known: known_revision.saturating_sub(replica.totals.revision_base()),
-            });
-            let started = Instant::now();
-            let answer = replica.group.propose_request(command, request, deadline).await;
-            self.copy_rate.record(started.elapsed(), &answer);
-            answer
-        };
+            return self.propose_to_partition(partition, decoded, command, attempt, deadline).await;
+        }
+        let local_member = self.local_member().ok_or_else(|| self.no_leader(group))?;
+        let mut decoded = meta::decode_command(&command).map_err(malformed)?;
+        meta::check_bounds(&decoded).map_err(|why| Error::new(Reason::InvalidArgument, why))?;
+        // The proposer has checked this, too. If the result differs, this node has not applied all entries yet, and
+        // the proposer tries again.
+        let allowed = local_member.state.borrow().allows(decoded.needed_version());
+        allowed.map_err(|why| Error::new(Reason::Unavailable, why))?;
+        set_time(&mut decoded, unix_ms());
+        let answer = local_member.meta.propose(meta::encode_command(&decoded), deadline).await;
         answer.map_err(|error| self.proposal_error(group, error))
+    }
+
+    /// Checks a command, and proposes its encoded form to a partition that this node leads.
+    pub(crate) async fn propose_to_partition(
+        &self,
+        partition: PartitionId,
+        command: kv::Command,
+        encoded: Bytes,
+        attempt: Option<Attempt>,
+        deadline: Deadline,
+    ) -> Result<Bytes> {
+        let replica = self.replica(partition).ok_or_else(|| self.no_replica(partition))?;
+        if self.require_cluster()?.check_version(command.needed_version()).is_err() {
+            // The proposer has checked this, too, and may have applied a new cluster version earlier.
+            self.wait_for_version(command.needed_version()).await?;
+        }
+        if let kv::Command::Assign(_) = command {
+            let message = "only the leader of a partition proposes its range";
+            return Err(Error::new(Reason::InvalidArgument, message));
+        }
+        if let kv::Command::RemoveExpired(_) = command {
+            let message = "only the leader of a partition removes its expired records";
+            return Err(Error::new(Reason::InvalidArgument, message));
+        }
+        if let kv::Command::Writes(ops) = &command {
+            // Another node may have sent these writes.
+            Write::check_batch(ops)?;
+            // The replicas would reject the command anyway, but its stamp would advance the partition time. Records
+            // could then expire before clients can renew them.
+            if replica.totals.is_halted() {
+                return Err(halted_error(partition));
+            }
+            // A suspect replica could check preconditions against corrupted records.
+            if replica.group.is_suspect() {
+                return Err(suspect_error(partition));
+            }
+            ops.iter().try_for_each(|op| self.disk.check(op))?;
+        }
+        let request = attempt.map(|Attempt { id, known_revision }| Request {
+            id,
+            known: known_revision.saturating_sub(replica.totals.revision_base()),
+        });
+
+        // Don't hold a second copy of the values while the write waits.
+        drop(command);
+        let started = Instant::now();
+        let answer = replica.group.propose_request(encoded, request, deadline).await;
+        self.copy_rate.record(started.elapsed(), &answer);
+        answer.map_err(|error| self.proposal_error(partition.group(), error))
     }
 
     fn proposal_error(&self, group: GroupId, error: ProposeError) -> Error {

@@ -166,8 +166,10 @@ impl Router {
         attempt: Option<Attempt>,
         deadline: Deadline,
     ) -> Result<Result<Outcome>> {
-        let command = kv::encode_command(&kv::Command::Writes(vec![op.clone()]));
-        let answer = self.replicas.propose_local(partition.group(), command, attempt, deadline).await?;
+        let command = kv::Command::Writes(vec![op.clone()]);
+        let encoded = kv::encode_command(&command);
+        let answer =
+            self.replicas.propose_to_partition(partition, command, encoded, attempt, deadline).await?;
         Ok(self.write_outcome(partition, op, answer))
     }
 
