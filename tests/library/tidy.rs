@@ -79,6 +79,7 @@ const HOMES: &[(&str, &[&str])] = &[
         "SystemTime",
         &[
             "src/metrics/process.rs",
+            "src/runtime.rs",
             "src/integrity/scrub.rs",
             "src/integrity/replace_replica.rs",
             "src/tls/",
@@ -297,11 +298,9 @@ fn modules_import_from_lower_layers_only() {
             wrong.push(format!("{}: add the module {} to LAYERS", source.path, source.module));
             continue;
         };
-        for import in imports(&source.code) {
-            // Tests may start a whole node to reach one of its parts.
-            if import == "node" && source.path.ends_with("/tests.rs") {
-                continue;
-            }
+        // The tests of a part may start a whole node to reach it.
+        let is_part = (layer["replicas"]..layer["node"]).contains(own);
+        for import in imports(if is_part { without_tests(&source) } else { &source.code }) {
             let Some(other) = layer.get(import.as_str()) else {
                 continue;
             };

@@ -155,6 +155,8 @@ async fn a_leader_that_was_replaced_is_not_confirmed() {
         drop(metrics);
         claim
     };
+    // The metrics are published after the response to a write.
+    cluster.wait("the leader reports what it has applied", |_| claim(old).is_some()).await;
     let of_old = claim(old).expect("the leader has applied an entry of its term");
     assert!(claim(old % 3 + 1).is_none(), "a follower has no claim");
     cluster.net.cut_off(old);

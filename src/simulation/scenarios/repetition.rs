@@ -23,6 +23,9 @@ const PAUSE: Duration = Duration::from_secs(3);
 pub async fn restart_all(seed: u64) {
     let rng = Rng::new(seed, "repetition");
     healing::start_nodes(NODES, rng.chance(50), Duration::ZERO).await;
+    // The first attempt needs a known outcome.
+    sim().network.lost_percent.set(0);
+    healing::await_healthy().await;
     let mut client = Client::new(1, Rng::new(seed, "client"));
     let add = Write::new(Bytes::from_static(b"counter"), Action::Add { delta: 1 });
     let add = Request::Write(add);
