@@ -49,7 +49,7 @@ In a batch, `;` separates commands, except inside balanced double quotes. Comman
 flags as on the command line. The value of a put is the rest of the command, including quotes, so
 write flags before the key. Quote a key that contains spaces: get "my key". Write -- before a key
 that starts with a dash: get -- -key. A line that starts with # is a comment. The exit code is that
-of the first command that failed."#;
+of the first command that failed. A line break separates commands like `;`."#;
 
 /// Read and write data in a RushKV cluster; import, export and benchmark it
 #[derive(Debug, Clone, Parser)]

@@ -13,6 +13,7 @@ use rustyline::validate::Validator;
 use rustyline::{Config, Context, Editor, Helper};
 
 use super::Session;
+use super::batch::line::HELP;
 use crate::terminal::signals::{self, Listener};
 use crate::terminal::{Fault, Outcome};
 
@@ -24,26 +25,15 @@ const HISTORY_MAX: usize = 1000;
 /// Maximum length of a line in the history, in bytes. Longer lines usually contain pasted values.
 const HISTORY_LINE_BYTES_MAX: usize = 4096;
 
-/// The commands and their arguments.
-const COMMANDS: &[(&str, &str)] = &[
-    ("put", "KEY VALUE"),
-    ("get", "KEY"),
-    ("delete", "KEY"),
-    ("del", "KEY"),
-    ("exists", "KEY"),
-    ("touch", "KEY 30s"),
-    ("ttl", "KEY"),
-    ("incr", "KEY"),
-    ("lock", "NAME -- COMMAND"),
-    ("scan", "[PREFIX] [--limit N] [--keys-only] [--reverse]"),
-    ("cluster", ""),
-    ("stats", ""),
-    ("bench", "[put|get|mixed] [--duration 10s]"),
-    ("import", "FILE"),
-    ("export", "FILE"),
-    ("help", ""),
-    ("exit", ""),
-];
+/// The column in [`HELP`] at which the descriptions of the commands start.
+const DESCRIPTION_COLUMN: usize = 23;
+
+/// Returns the commands that `help` lists, with their arguments.
+fn commands() -> impl Iterator<Item = (&'static str, &'static str)> {
+    let rows = HELP.lines().skip(1).map_while(|line| line.get(..DESCRIPTION_COLUMN));
+    let usages = rows.flat_map(|row| row.trim().split_terminator(", "));
+    usages.map(|usage| usage.split_once(' ').unwrap_or((usage, "")))
+}
 
 pub(super) async fn run(session: &mut Session) -> Outcome {
     let config =
@@ -158,14 +148,14 @@ impl Hinter for Prompt {
 
 fn completions(typed: &str) -> Vec<String> {
     let typed = typed.to_ascii_lowercase();
-    let fits = COMMANDS.iter().filter(|(name, _)| name.starts_with(&typed));
+    let fits = commands().filter(|(name, _)| name.starts_with(&typed));
     fits.map(|(name, _)| format!("{name} ")).collect()
 }
 
 /// Returns the arguments of a command if the line contains only its name.
 fn hint(line: &str) -> Option<String> {
     let word = line.trim_end();
-    let (_, arguments) = COMMANDS.iter().find(|(name, _)| name.eq_ignore_ascii_case(word))?;
+    let (_, arguments) = commands().find(|(name, _)| name.eq_ignore_ascii_case(word))?;
     let gap = if line.len() > word.len() { "" } else { " " };
     (!arguments.is_empty()).then(|| format!("{gap}{arguments}"))
 }
@@ -208,18 +198,15 @@ mod tests {
     #[test]
     fn all_commands_are_listed() {
         for command in <crate::cli::args::Args as clap::CommandFactory>::command().get_subcommands() {
-            assert!(
-                COMMANDS.iter().any(|(name, _)| *name == command.get_name()),
-                "add {command} to COMMANDS"
-            );
+            assert!(commands().any(|(name, _)| name == command.get_name()), "add {command} to HELP");
         }
     }
 
     #[test]
     fn listed_commands_are_valid() {
-        for (name, arguments) in COMMANDS {
+        for (name, arguments) in commands() {
             // Use the placeholders as arguments, and omit flags.
-            let words = arguments.split('[').next().unwrap_or_default();
+            let words = arguments.split('[').next().unwrap_or_default().replace("TIME", "30s");
             let parsed = crate::cli::batch::line::parse(&format!("{name} {words}"));
             assert!(matches!(parsed, Ok(Some(_))), "{name} {words}: {parsed:?}");
         }

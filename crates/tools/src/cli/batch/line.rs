@@ -122,7 +122,9 @@ pub fn parse(line: &str) -> Result<Option<Line>, Fault> {
         return Ok(None);
     }
     if line.strip_prefix(';').is_some_and(|rest| rest.trim_start().starts_with('#')) {
-        return Err(Fault::Usage("# after ; is no command, so the rest of the line was not run; put a comment on a line of its own".into()));
+        return Err(Fault::Usage(
+            "a comment needs a line of its own; the rest of the line was not run".into(),
+        ));
     }
     let Some((word, rest)) = next_word(line.trim())? else { return Ok(None) };
     let word = word.to_ascii_lowercase();
