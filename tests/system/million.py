@@ -10,6 +10,7 @@ restart, and after a stop and a restart.
 import base64
 import contextlib
 import hashlib
+import itertools
 import json
 import os
 import pathlib
@@ -93,29 +94,37 @@ def expected(keys):
     return table
 
 
+def records(path):
+    """Yield the lines of an export without its header, which contains the time, and its trailer."""
+    with open(path, "rb") as file:
+        next(file)
+        yield from (line for line, _ in itertools.pairwise(file))
+
+
 def compare(path, keys):
     """Check that the export contains each record exactly once, in key order, and nothing else."""
     wanted = expected(keys)
     last = None
-    with open(path, encoding="utf-8") as file:
-        for number, text in enumerate(file, 1):
-            line = json.loads(text)
-            key = raw(line, "key")
-            if last is not None and key <= last:
-                raise Failed(f"line {number}: {key[:80]!r} does not come after {last[:80]!r}")
-            last = key
-            value = wanted.pop(key, None)
-            if value is None:
-                raise Failed(f"line {number}: {key[:80]!r} was never imported")
-            if value != digest(raw(line, "value")):
-                raise Failed(f"line {number}: {key[:80]!r} has a wrong value")
+    for number, text in enumerate(records(path), 2):
+        line = json.loads(text)
+        key = raw(line, "key")
+        if last is not None and key <= last:
+            raise Failed(f"line {number}: {key[:80]!r} does not come after {last[:80]!r}")
+        last = key
+        value = wanted.pop(key, None)
+        if value is None:
+            raise Failed(f"line {number}: {key[:80]!r} was never imported")
+        if value != digest(raw(line, "value")):
+            raise Failed(f"line {number}: {key[:80]!r} has a wrong value")
     if wanted:
         raise Failed(f"{len(wanted)} keys are missing, such as {next(iter(wanted))[:80]!r}")
 
 
 def sha256(path):
-    with open(path, "rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
+    hashed = hashlib.sha256()
+    for line in records(path):
+        hashed.update(line)
+    return hashed.hexdigest()
 
 
 def memory_mb(node):
