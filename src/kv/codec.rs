@@ -223,7 +223,9 @@ mod tests {
                         .only_if(precondition)
                 }
                 (None, 0) => Write::delete(key).only_if(precondition),
-                (None, 1) => Write::new(key, Action::Add { delta: i64::MIN }).only_if(precondition),
+                (None, 1) => {
+                    Write::new(key, Action::Add { delta: i64::MIN, ttl_ms: None }).only_if(precondition)
+                }
                 (None, _) => Write::new(key, Action::Touch { ttl_ms }).only_if(precondition),
             },
         )

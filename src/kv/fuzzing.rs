@@ -73,7 +73,8 @@ pub fn command_seeds() -> Vec<Vec<u8>> {
     let ops = [put(Precondition::None), put(Precondition::Absent), put(Precondition::Version(7)), delete];
     let expiring = Write::new(key.clone(), Action::Put { value: "value".into(), ttl_ms: Some(1000) });
     let touch = Write::new(key.clone(), Action::Touch { ttl_ms: 1000 });
-    let add = Write::new(key.clone(), Action::Add { delta: -1 }).only_if(Precondition::CreateRevision(3));
+    let add = Write::new(key.clone(), Action::Add { delta: -1, ttl_ms: None })
+        .only_if(Precondition::CreateRevision(3));
     let tagged = put(Precondition::Etag(rushkv_client::Etag { create_revision: 3, version: 2 }));
     let outcomes = [
         Ok(Outcome { revision: 1, existed: true, version: 2, sum: Some(-3) }),

@@ -32,7 +32,7 @@ use super::totals::{Summary, count};
 use super::{Command, Mark, Outcome, Record, Rejection, Response, Verdict, Write};
 use crate::codec::{Malformed, encode};
 use crate::placement;
-use crate::raft::{ApplyError, Clock, Key, Space, Txn};
+use crate::raft::{ApplyBatch, ApplyError, Clock, Key, Space};
 
 pub(super) const RECORD: u8 = b'r';
 pub(super) const TOTALS: &[u8] = b"t";
@@ -177,18 +177,18 @@ impl Machine {
         &mut self,
         index: u64,
         write: Write,
-        txn: &mut Txn<'_>,
+        batch: &mut ApplyBatch<'_>,
     ) -> Result<Result<Outcome, Rejection>, ApplyError> {
         let key = write.key.clone();
-        let record_key = txn.key([&[RECORD], &key]);
-        let stored = live(&key, txn.get(&record_key)?, 0)?;
+        let record_key = batch.key([&[RECORD], &key]);
+        let stored = live(&key, batch.get(&record_key)?, 0)?;
         // The entry has no stamp if no record of the partition has an expiry.
         let at =
-            Moment { index, revision_base: self.assignments.revision_base(), now: txn.time().unwrap_or(0) };
+            Moment { index, revision_base: self.assignments.revision_base(), now: batch.time().unwrap_or(0) };
         Ok(write.apply(stored.as_ref(), at).map(|(outcome, effect)| {
             match effect {
-                Effect::Store(record) => self.replace(index, (key, record_key), stored, Some(record), txn),
-                Effect::Remove => self.replace(index, (key, record_key), stored, None, txn),
+                Effect::Store(record) => self.replace(index, (key, record_key), stored, Some(record), batch),
+                Effect::Remove => self.replace(index, (key, record_key), stored, None, batch),
                 Effect::Nothing => {}
             }
             outcome
@@ -202,25 +202,25 @@ impl Machine {
         (key, record_key): (Bytes, Key),
         old: Option<Record>,
         new: Option<Record>,
-        txn: &mut Txn<'_>,
+        batch: &mut ApplyBatch<'_>,
     ) {
         if let Some(old) = &old {
             self.summary.subtract(&key, old);
             self.changed = true;
             if old.expiry != 0 {
-                txn.delete(txn.key([&index_key(old.expiry, &key)]));
+                batch.delete(batch.key([&index_key(old.expiry, &key)]));
             }
         }
         if let Some(new) = new {
             self.summary.add(&key, &new);
             self.changed = true;
-            index_expiry(&key, &new, txn);
-            txn.put(record_key, encode_stored(&key, &Stored::Live(new)));
+            index_expiry(&key, &new, batch);
+            batch.put(record_key, encode_stored(&key, &Stored::Live(new)));
         } else if old.is_some() && self.keep_tombstones {
-            txn.put(record_key, encode_stored(&key, &Stored::Tombstone { mod_revision: index }));
+            batch.put(record_key, encode_stored(&key, &Stored::Tombstone { mod_revision: index }));
             self.tombstones.push_back((key, index));
         } else if old.is_some() {
-            txn.delete(record_key);
+            batch.delete(record_key);
         }
     }
 
@@ -230,18 +230,18 @@ impl Machine {
         &mut self,
         index: u64,
         expired: Vec<Expired>,
-        txn: &mut Txn<'_>,
+        batch: &mut ApplyBatch<'_>,
     ) -> Result<(), ApplyError> {
-        let now = txn.time().unwrap_or(0);
+        let now = batch.time().unwrap_or(0);
         for Expired { key, expiry, revision } in expired {
-            let record_key = txn.key([&[RECORD], &key]);
-            let stored = live(&key, txn.get(&record_key)?, 0)?;
+            let record_key = batch.key([&[RECORD], &key]);
+            let stored = live(&key, batch.get(&record_key)?, 0)?;
             let is_due = |record: &Record| record.mod_revision == revision && record.has_expired(now);
             if stored.as_ref().is_some_and(is_due) {
-                self.replace(index, (key, record_key), stored, None, txn);
+                self.replace(index, (key, record_key), stored, None, batch);
             } else if stored.is_none_or(|record| record.expiry != expiry) {
                 // A crash can leave such an index entry behind if the engine loses one write but keeps a later one.
-                txn.delete(txn.key([&index_key(expiry, &key)]));
+                batch.delete(batch.key([&index_key(expiry, &key)]));
             }
         }
         Ok(())
@@ -250,12 +250,12 @@ impl Machine {
     /// An injected bug: removes all records that have expired at the newest stamp. Replicas would do this at different
     /// times, so their records would differ.
     #[cfg(test)]
-    fn remove_locally(&mut self, txn: &mut Txn<'_>) -> Result<(), ApplyError> {
+    fn remove_locally(&mut self, batch: &mut ApplyBatch<'_>) -> Result<(), ApplyError> {
         let Time { index, now, .. } = self.time;
-        let due = super::expiry::find_expired(txn.space(), now, index_key(0, &[]), 1)?;
-        txn.set_time(Some(now));
-        self.remove_expired(index, due.expired, txn)?;
-        crate::raft::Machine::finish(self, txn)
+        let due = super::expiry::find_expired(batch.space(), now, index_key(0, &[]), 1)?;
+        batch.set_time(Some(now));
+        self.remove_expired(index, due.expired, batch)?;
+        crate::raft::Machine::finish(self, batch)
     }
 
     /// During a replay, returns the operations that have not taken effect yet, according to the records of their keys.
@@ -264,18 +264,20 @@ impl Machine {
         &self,
         index: u64,
         ops: Vec<Write>,
-        txn: &mut Txn<'_>,
+        batch: &mut ApplyBatch<'_>,
     ) -> Result<Vec<Write>, ApplyError> {
         let mut left = Vec::with_capacity(ops.len());
         for op in ops {
             let key = &op.key;
-            let stored =
-                txn.get(&txn.key([&[RECORD], key]))?.map(|bytes| decode_stored(key, &bytes)).transpose()?;
+            let stored = batch
+                .get(&batch.key([&[RECORD], key]))?
+                .map(|bytes| decode_stored(key, &bytes))
+                .transpose()?;
             match stored {
                 Some(stored) if stored.changed_at() >= index => {
                     // The engine may have lost the record's entry in the expiry index.
                     if let Stored::Live(record) = &stored {
-                        index_expiry(key, record, txn);
+                        index_expiry(key, record, batch);
                     }
                 }
                 _ => left.push(op),
@@ -298,7 +300,12 @@ impl Machine {
     }
 
     /// Applies the result of a consistency check.
-    fn apply_verdict(&mut self, index: u64, verdict: Verdict, txn: &mut Txn<'_>) -> Result<(), ApplyError> {
+    fn apply_verdict(
+        &mut self,
+        index: u64,
+        verdict: Verdict,
+        batch: &mut ApplyBatch<'_>,
+    ) -> Result<(), ApplyError> {
         let halted = match verdict {
             Verdict::Majority { mark, hash } => {
                 // A replay skips the comparison, because it was made when the verdict was first applied.
@@ -320,22 +327,22 @@ impl Machine {
             false => self.halts.unseal(index),
         }
         if self.halts != before {
-            txn.put(txn.key([HALTS]), self.halts.encode());
+            batch.put(batch.key([HALTS]), self.halts.encode());
         }
         Ok(())
     }
 
-    fn mark(&mut self, index: u64, txn: &mut Txn<'_>) -> Bytes {
+    fn mark(&mut self, index: u64, batch: &mut ApplyBatch<'_>) -> Bytes {
         let hash = self.summary.hash_with(self.assignments.at(index));
         // During a replay, the records may be newer than this log entry, so their hash would be wrong.
         if index > self.replay_until {
             self.marks.set(index, hash);
-            txn.put(txn.key([MARKS]), self.marks.encode());
+            batch.put(batch.key([MARKS]), self.marks.encode());
         }
         encode(&Response::Mark(Mark { index, hash }))
     }
 
-    fn drop_tombstones(&mut self, txn: &mut Txn<'_>) -> Result<(), ApplyError> {
+    fn drop_tombstones(&mut self, batch: &mut ApplyBatch<'_>) -> Result<(), ApplyError> {
         for _ in 0..TOMBSTONES_PER_BATCH {
             match self.tombstones.front() {
                 Some((_, index)) if *index <= self.checkpointed => {}
@@ -345,12 +352,12 @@ impl Machine {
                 return Ok(());
             };
             self.changed = true;
-            let record_key = txn.key([&[RECORD], &key]);
-            let Some(bytes) = txn.get(&record_key)? else {
+            let record_key = batch.key([&[RECORD], &key]);
+            let Some(bytes) = batch.get(&record_key)? else {
                 continue;
             };
             if decode_stored(&key, &bytes)? == (Stored::Tombstone { mod_revision: revision }) {
-                txn.delete(record_key);
+                batch.delete(record_key);
             }
         }
         Ok(())
@@ -407,14 +414,14 @@ impl crate::raft::Machine for Machine {
         is_refusal(reply)
     }
 
-    fn apply(&mut self, index: u64, command: Bytes, txn: &mut Txn<'_>) -> Result<Bytes, ApplyError> {
+    fn apply(&mut self, index: u64, command: Bytes, batch: &mut ApplyBatch<'_>) -> Result<Bytes, ApplyError> {
         // Once the replay is complete, a partition with writes must have an assignment; a missing one has been lost. In
         // a partition without writes, the replay can end at a stamp that precedes the first assignment, so a missing
         // assignment is not an error.
         let is_replayed = self.written && (1..index).contains(&self.replay_until);
         check_assigned(&self.assignments, !is_replayed)?;
         // During a replay, the stored time may be newer than this log entry.
-        if let Some(now) = txn.time()
+        if let Some(now) = batch.time()
             && index > self.time.index
         {
             self.time = Time { index, now, ..self.time };
@@ -427,7 +434,7 @@ impl crate::raft::Machine for Machine {
                 return Ok(encode(&Response::Halted));
             }
             Command::RemoveExpired(expired) => {
-                self.remove_expired(index, expired, txn)?;
+                self.remove_expired(index, expired, batch)?;
                 return Ok(encode(&Response::Done));
             }
             Command::Writes(ops) => match self.assignments.at(index) {
@@ -436,47 +443,47 @@ impl crate::raft::Machine for Machine {
             },
             Command::Assign(assignment) => {
                 if self.assignments.assign(index, assignment) {
-                    txn.put(txn.key([ASSIGNMENTS]), self.assignments.encode());
+                    batch.put(batch.key([ASSIGNMENTS]), self.assignments.encode());
                     self.reassigned = true;
                 }
                 return Ok(encode(&Response::Done));
             }
             Command::Seal => {
                 self.seals.seal(index);
-                txn.put(txn.key([SEALS]), self.seals.encode());
+                batch.put(batch.key([SEALS]), self.seals.encode());
                 return Ok(encode(&Response::WasWritten(self.written)));
             }
             Command::Unseal => {
                 self.seals.unseal(index);
-                txn.put(txn.key([SEALS]), self.seals.encode());
+                batch.put(batch.key([SEALS]), self.seals.encode());
                 return Ok(encode(&Response::Done));
             }
-            Command::Mark => return Ok(self.mark(index, txn)),
+            Command::Mark => return Ok(self.mark(index, batch)),
             Command::Verdict(verdict) => {
-                self.apply_verdict(index, verdict, txn)?;
+                self.apply_verdict(index, verdict, batch)?;
                 return Ok(encode(&Response::Done));
             }
         };
         if index <= self.replay_until {
-            ops = self.not_yet_applied(index, ops, txn)?;
+            ops = self.not_yet_applied(index, ops, batch)?;
         }
         let mut outcomes = Vec::with_capacity(ops.len());
         for op in ops {
-            outcomes.push(self.apply_write(index, op, txn)?);
+            outcomes.push(self.apply_write(index, op, batch)?);
         }
         self.written |= self.changed;
         Ok(encode(&Response::Outcomes(outcomes)))
     }
 
-    fn finish(&mut self, txn: &mut Txn<'_>) -> Result<(), ApplyError> {
-        self.drop_tombstones(txn)?;
+    fn finish(&mut self, batch: &mut ApplyBatch<'_>) -> Result<(), ApplyError> {
+        self.drop_tombstones(batch)?;
         self.inconsistent = false;
         if std::mem::take(&mut self.changed) {
-            txn.put(txn.key([TOTALS]), self.summary.encode(self.tombstones.len() as u64));
+            batch.put(batch.key([TOTALS]), self.summary.encode(self.tombstones.len() as u64));
         }
         self.time.expiring = self.summary.expiring;
         if self.time != self.stored_time {
-            txn.put(txn.key([TIME]), self.time.encode());
+            batch.put(batch.key([TIME]), self.time.encode());
             self.stored_time = self.time;
         }
         Ok(())
@@ -502,26 +509,26 @@ impl crate::raft::Machine for Machine {
         self.checkpointed = self.checkpointed.max(index);
     }
 
-    fn drop_checkpointed(&mut self, txn: &mut Txn<'_>) -> Result<(), ApplyError> {
+    fn drop_checkpointed(&mut self, batch: &mut ApplyBatch<'_>) -> Result<(), ApplyError> {
         if self.inconsistent {
             return Ok(());
         }
         #[cfg(test)]
         if crate::runtime::is_injected(crate::runtime::InjectedBug::LocalRemoval) {
-            return self.remove_locally(txn);
+            return self.remove_locally(batch);
         }
-        self.drop_tombstones(txn)?;
+        self.drop_tombstones(batch)?;
         if std::mem::take(&mut self.changed) {
-            txn.put(txn.key([TOTALS]), self.summary.encode(self.tombstones.len() as u64));
+            batch.put(batch.key([TOTALS]), self.summary.encode(self.tombstones.len() as u64));
         }
         Ok(())
     }
 }
 
 /// Adds a record to the expiry index if it has an expiry.
-fn index_expiry(key: &[u8], record: &Record, txn: &mut Txn<'_>) {
+fn index_expiry(key: &[u8], record: &Record, batch: &mut ApplyBatch<'_>) {
     if record.expiry != 0 {
-        txn.put(txn.key([&index_key(record.expiry, key)]), index_value(record));
+        batch.put(batch.key([&index_key(record.expiry, key)]), index_value(record));
     }
 }
 

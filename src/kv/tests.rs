@@ -150,7 +150,7 @@ fn any_op() -> impl Strategy<Value = Write> {
             3 | 4 => Write::new(key, Action::Put { value, ttl_ms: (ttl_ms > 0).then_some(ttl_ms) })
                 .only_if(precondition),
             5 => Write::new(key, Action::Touch { ttl_ms }).only_if(precondition),
-            6 => Write::new(key, Action::Add { delta: number }).only_if(precondition),
+            6 => Write::new(key, Action::Add { delta: number, ttl_ms: None }).only_if(precondition),
             _ => Write::delete(key).only_if(precondition),
         }
     })
@@ -248,8 +248,8 @@ fn a_lost_assignment_is_reported_as_corruption() {
     bench.load(&mut machine, true);
     let space = bench.space();
     let mut apply = |index| {
-        let mut txn = crate::raft::testing::txn(&space);
-        crate::raft::Machine::apply(&mut machine, index, encode_command(&Command::Assign(WHOLE)), &mut txn)
+        let mut batch = crate::raft::testing::batch(&space);
+        crate::raft::Machine::apply(&mut machine, index, encode_command(&Command::Assign(WHOLE)), &mut batch)
     };
     let error = apply(4).unwrap_err();
     assert!(matches!(error, crate::raft::ApplyError::Malformed(_)), "{error}");
@@ -465,8 +465,13 @@ fn only_an_outvoted_replica_is_corrupted() {
     assert_eq!(index, 4);
     let mut apply_verdict = |index, verdict| {
         let space = bench.space();
-        let mut txn = crate::raft::testing::txn(&space);
-        crate::raft::Machine::apply(&mut machine, index, encode_command(&Command::Verdict(verdict)), &mut txn)
+        let mut batch = crate::raft::testing::batch(&space);
+        crate::raft::Machine::apply(
+            &mut machine,
+            index,
+            encode_command(&Command::Verdict(verdict)),
+            &mut batch,
+        )
     };
     apply_verdict(5, Verdict::Majority { mark: 4, hash }).unwrap();
     // The replica has recorded no hash at this mark, so there is nothing to compare.

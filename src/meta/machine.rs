@@ -9,7 +9,7 @@ use super::audit::{Actor, AuditEntry};
 use super::codec::{decode_command, decode_state, encode_state};
 use super::state::State;
 use crate::codec::encode;
-use crate::raft::{ApplyError, Space, Txn};
+use crate::raft::{ApplyBatch, ApplyError, Space};
 
 const STATE: &[u8] = b"state";
 
@@ -61,7 +61,7 @@ impl crate::raft::Machine for Machine {
         Ok(())
     }
 
-    fn apply(&mut self, index: u64, command: Bytes, _txn: &mut Txn<'_>) -> Result<Bytes, ApplyError> {
+    fn apply(&mut self, index: u64, command: Bytes, _txn: &mut ApplyBatch<'_>) -> Result<Bytes, ApplyError> {
         if index <= self.revision {
             return Ok(Bytes::new());
         }
@@ -75,9 +75,9 @@ impl crate::raft::Machine for Machine {
         Ok(encode(&result))
     }
 
-    fn finish(&mut self, txn: &mut Txn<'_>) -> Result<(), ApplyError> {
+    fn finish(&mut self, batch: &mut ApplyBatch<'_>) -> Result<(), ApplyError> {
         if self.changed {
-            txn.put(txn.key([STATE]), encode_state(&self.state, self.revision));
+            batch.put(batch.key([STATE]), encode_state(&self.state, self.revision));
         }
         Ok(())
     }

@@ -43,5 +43,5 @@ pub use recovery::{Survivor, become_only_voter, forget, load, survivors};
 pub use requests::{Request, RequestId};
 pub use state::engine_rebuild::{RebuildReport, is_due as rebuild_reason, rebuild};
 pub use state::keyspace::{Space, SpaceView};
-pub use state::machine::{ApplyError, Key, Machine, Txn};
+pub use state::machine::{ApplyBatch, ApplyError, Key, Machine};
 pub use state::replica_store::{Store, StoreError, has_damage};

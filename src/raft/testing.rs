@@ -14,7 +14,7 @@ use super::{Metrics, NoPeers, Store};
 use crate::raft::log::retention::Retention;
 use crate::raft::network::message::{Request, decode_vote_answer};
 use crate::raft::state::keyspace::{Space, SpaceId};
-use crate::raft::state::machine::{Machine, Txn};
+use crate::raft::state::machine::{ApplyBatch, Machine};
 use crate::storage::{self, Batch, Engine, Kind, Order};
 use crate::types::{GroupId, LogId, LogKey, ReplicaId};
 use crate::wal;
@@ -57,8 +57,8 @@ pub fn retain(group: &Group, tail_bytes: u64, lag_bytes: u64, snapshot_bytes: u6
 }
 
 /// Returns a transaction that is never written to the engine.
-pub fn txn(space: &Space) -> Txn<'_> {
-    Txn::new(space)
+pub fn batch(space: &Space) -> ApplyBatch<'_> {
+    ApplyBatch::new(space)
 }
 
 /// A space in a temporary engine, for testing state machines.
@@ -100,11 +100,11 @@ impl Bench {
 
     /// Applies a single command as a separate batch.
     pub fn apply(&mut self, machine: &mut impl Machine, index: u64, command: Bytes) -> Bytes {
-        let mut txn = Txn::new(&self.space);
-        txn.set_time(self.time);
-        let answer = machine.apply(index, command, &mut txn).unwrap();
-        machine.finish(&mut txn).unwrap();
-        self.engine.apply(txn.into_batch()).unwrap();
+        let mut batch = ApplyBatch::new(&self.space);
+        batch.set_time(self.time);
+        let answer = machine.apply(index, command, &mut batch).unwrap();
+        machine.finish(&mut batch).unwrap();
+        self.engine.apply(batch.into_batch()).unwrap();
         machine.published(index);
         answer
     }
@@ -112,9 +112,9 @@ impl Bench {
     /// Notifies `machine` of a checkpoint up to `index` and applies the resulting deletions.
     pub fn checkpoint(&mut self, machine: &mut impl Machine, index: u64) {
         machine.checkpointed(index);
-        let mut txn = Txn::new(&self.space);
-        machine.drop_checkpointed(&mut txn).unwrap();
-        self.engine.apply(txn.into_batch()).unwrap();
+        let mut batch = ApplyBatch::new(&self.space);
+        machine.drop_checkpointed(&mut batch).unwrap();
+        self.engine.apply(batch.into_batch()).unwrap();
     }
 
     /// Returns all records in the space.

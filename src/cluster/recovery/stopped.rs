@@ -150,7 +150,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::raft::{ApplyError, Space, Txn};
+    use crate::raft::{ApplyBatch, ApplyError, Space};
     use crate::storage::Kind;
     use crate::types::{NodeId, ReplicaId};
 
@@ -164,14 +164,19 @@ mod tests {
             Ok(0)
         }
 
-        fn apply(&mut self, _index: u64, _command: Bytes, _txn: &mut Txn<'_>) -> Result<Bytes, ApplyError> {
+        fn apply(
+            &mut self,
+            _index: u64,
+            _command: Bytes,
+            _txn: &mut ApplyBatch<'_>,
+        ) -> Result<Bytes, ApplyError> {
             Ok(Bytes::new())
         }
 
-        fn finish(&mut self, txn: &mut Txn<'_>) -> Result<(), ApplyError> {
+        fn finish(&mut self, batch: &mut ApplyBatch<'_>) -> Result<(), ApplyError> {
             let mut totals = vec![1; 40];
             totals.extend(crc32c::crc32c(&totals).to_le_bytes());
-            txn.put(txn.key([TOTALS]), totals.into());
+            batch.put(batch.key([TOTALS]), totals.into());
             Ok(())
         }
 

@@ -3,7 +3,7 @@
 use super::*;
 
 fn add(delta: i64) -> Write {
-    Write::new("k", Action::Add { delta })
+    Write::new("k", Action::Add { delta, ttl_ms: None })
 }
 
 fn value(bench: &Bench) -> Bytes {

@@ -37,7 +37,7 @@ impl ApplyError {
 }
 
 /// A deterministic state machine. All replicas of a group apply the same commands at the same indexes. The reply and
-/// every write must depend only on the command, its index, its [time](Txn::time), and the records of the command's
+/// every write must depend only on the command, its index, its [time](ApplyBatch::time), and the records of the command's
 /// keys. So a state machine must not use a clock, random numbers, or the iteration order of an unordered map.
 ///
 /// **Redo.** Some engines do not recover a prefix of their writes after an unclean stop (see
@@ -64,12 +64,12 @@ pub trait Machine: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Returns the clock that this state machine updates, if some of its commands depend on [`Txn::time`].
+    /// Returns the clock that this state machine updates, if some of its commands depend on [`ApplyBatch::time`].
     fn clock(&self) -> Option<Arc<Clock>> {
         None
     }
 
-    /// Returns whether a command needs [`Txn::time`] even if the clock is not running. Other commands get a time only
+    /// Returns whether a command needs [`ApplyBatch::time`] even if the clock is not running. Other commands get a time only
     /// while the clock is running.
     fn needs_time(_command: &[u8]) -> bool
     where
@@ -87,10 +87,10 @@ pub trait Machine: Send + Sync + 'static {
     }
 
     /// Applies the committed command at `index` and returns the reply.
-    fn apply(&mut self, index: u64, command: Bytes, txn: &mut Txn<'_>) -> Result<Bytes, ApplyError>;
+    fn apply(&mut self, index: u64, command: Bytes, batch: &mut ApplyBatch<'_>) -> Result<Bytes, ApplyError>;
 
     /// Called after the last command of a batch, before the batch is written.
-    fn finish(&mut self, txn: &mut Txn<'_>) -> Result<(), ApplyError>;
+    fn finish(&mut self, batch: &mut ApplyBatch<'_>) -> Result<(), ApplyError>;
 
     /// Called when the effects of all commands up to `index` have become visible to reads.
     fn published(&mut self, index: u64);
@@ -101,7 +101,7 @@ pub trait Machine: Send + Sync + 'static {
 
     /// Deletes some of the data that a checkpoint has made obsolete, without waiting for the next batch of commands,
     /// which may never come. Writes nothing if no such data is left.
-    fn drop_checkpointed(&mut self, _txn: &mut Txn<'_>) -> Result<(), ApplyError> {
+    fn drop_checkpointed(&mut self, _txn: &mut ApplyBatch<'_>) -> Result<(), ApplyError> {
         Ok(())
     }
 }
@@ -131,7 +131,7 @@ const STORE_WRITES_MAX: usize = 2;
 /// The writes of one batch of commands. They are collected here, and written to the engine at the end. Reads see the
 /// engine's state together with these writes.
 #[derive(Debug)]
-pub struct Txn<'a> {
+pub struct ApplyBatch<'a> {
     space: &'a Space,
     /// The writes, in the order in which each key was first written, so that batches are identical on every replica.
     writes: IndexMap<Bytes, Option<Bytes>>,
@@ -151,9 +151,9 @@ const MISSES_MAX: usize = 16;
 #[derive(Debug)]
 pub struct Key(Bytes);
 
-impl<'a> Txn<'a> {
-    pub(crate) fn new(space: &'a Space) -> Txn<'a> {
-        Txn { space, writes: IndexMap::new(), written_bytes: 0, misses: Cell::new(0), time: None }
+impl<'a> ApplyBatch<'a> {
+    pub(crate) fn new(space: &'a Space) -> ApplyBatch<'a> {
+        ApplyBatch { space, writes: IndexMap::new(), written_bytes: 0, misses: Cell::new(0), time: None }
     }
 
     /// Returns the partition time of the entry that is being applied, in milliseconds. Returns `None` if the leader has

@@ -18,7 +18,7 @@ use parking_lot::RwLock;
 use tokio::sync::watch;
 
 use super::keyspace::{Space, SpaceView};
-use super::machine::{AnyMachine, ApplyError, Machine, Txn};
+use super::machine::{AnyMachine, ApplyBatch, ApplyError, Machine};
 use super::replica_store::{CommitRecord, Store, StoreError, StoredReplica};
 use super::snapshot::{Pinned, RaftSnapshot, Received, SnapshotBuilder, SnapshotData};
 use crate::raft::Metrics;
@@ -302,9 +302,9 @@ impl StateMachine {
 
     fn drop_checkpointed(&mut self) -> Result<(), ApplyError> {
         for _ in 0..DROPS_PER_CHECKPOINT {
-            let mut txn = Txn::new(&self.space);
-            self.machine.drop_checkpointed(&mut txn)?;
-            let batch = txn.into_batch();
+            let mut batch = ApplyBatch::new(&self.space);
+            self.machine.drop_checkpointed(&mut batch)?;
+            let batch = batch.into_batch();
             if batch.is_empty() {
                 break;
             }
@@ -335,11 +335,11 @@ impl StateMachine {
             return Err(storage::Error::Refused(problem).into());
         }
         let _timer = self.metrics.apply_seconds.start_timer();
-        let mut txn = Txn::new(&self.space);
+        let mut batch = ApplyBatch::new(&self.space);
         let mut replies = Vec::with_capacity(entries.len());
         let mut membership = None;
         for entry in entries {
-            if txn.written_bytes() >= WRITTEN_BYTES_MAX {
+            if batch.written_bytes() >= WRITTEN_BYTES_MAX {
                 break;
             }
             last = entry;
@@ -349,8 +349,8 @@ impl StateMachine {
                     Reply::default()
                 }
                 EntryPayload::Normal(Command { stamp, bytes, .. }) => {
-                    txn.set_time(stamp.map(|stamp| stamp.time));
-                    Reply(self.machine.apply(entry.log_id.index, bytes.clone(), &mut txn)?)
+                    batch.set_time(stamp.map(|stamp| stamp.time));
+                    Reply(self.machine.apply(entry.log_id.index, bytes.clone(), &mut batch)?)
                 }
                 EntryPayload::Membership(new) => {
                     membership = Some(StoredMembership::new(Some(entry.log_id), new.clone()));
@@ -358,8 +358,8 @@ impl StateMachine {
                 }
             });
         }
-        self.machine.finish(&mut txn)?;
-        let mut batch = txn.into_batch();
+        self.machine.finish(&mut batch)?;
+        let mut batch = batch.into_batch();
         let applied = log_id(&last.log_id);
         assert!(self.applied < Some(applied), "{}: can't apply {applied} after {:?}", self.key, self.applied);
         Store::record_applied(&mut batch, self.key, applied);

@@ -62,7 +62,7 @@ impl Machine for Journal {
         }
     }
 
-    fn apply(&mut self, index: u64, command: Bytes, txn: &mut Txn<'_>) -> Result<Bytes, ApplyError> {
+    fn apply(&mut self, index: u64, command: Bytes, batch: &mut ApplyBatch<'_>) -> Result<Bytes, ApplyError> {
         if index <= self.revision {
             return Ok(Bytes::new());
         }
@@ -76,19 +76,19 @@ impl Machine for Journal {
             std::thread::sleep(Duration::from_millis(300));
         }
         if command.starts_with(BULK) {
-            txn.put(txn.key([format!("bulk {index:020}").as_bytes()]), command);
+            batch.put(batch.key([format!("bulk {index:020}").as_bytes()]), command);
             return Ok(Bytes::new());
         }
         let mut record = index.to_le_bytes().to_vec();
-        if let Some(old) = txn.get(&txn.key([RECORD]))? {
+        if let Some(old) = batch.get(&batch.key([RECORD]))? {
             record.extend_from_slice(&old[8..]);
         }
         record.extend_from_slice(&command);
-        txn.put(txn.key([RECORD]), record.into());
+        batch.put(batch.key([RECORD]), record.into());
         Ok(command)
     }
 
-    fn finish(&mut self, _txn: &mut Txn<'_>) -> Result<(), ApplyError> {
+    fn finish(&mut self, _txn: &mut ApplyBatch<'_>) -> Result<(), ApplyError> {
         Ok(())
     }
 

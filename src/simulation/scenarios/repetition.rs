@@ -27,7 +27,7 @@ pub async fn restart_all(seed: u64) {
     sim().network.lost_percent.set(0);
     healing::await_healthy().await;
     let mut client = Client::new(1, Rng::new(seed, "client"));
-    let add = Write::new(Bytes::from_static(b"counter"), Action::Add { delta: 1 });
+    let add = Write::new(Bytes::from_static(b"counter"), Action::Add { delta: 1, ttl_ms: None });
     let add = Request::Write(add);
     for round in 1..=ROUNDS {
         let attempt = Some(client.first_attempt(&add));

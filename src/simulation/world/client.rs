@@ -398,7 +398,9 @@ fn operation(key: u64, call: Call) -> Write {
         }
         Call::Delete { condition } => Write::delete(name(key)).only_if(precondition(condition)),
         Call::Touch { .. } => Write::new(name(key), Action::Touch { ttl_ms: ttl_ms() }),
-        Call::Add { delta } => Write::new(name(key), Action::Add { delta: delta.cast_signed() }),
+        Call::Add { delta } => {
+            Write::new(name(key), Action::Add { delta: delta.cast_signed(), ttl_ms: None })
+        }
         Call::Get => unreachable!("reads are not proposed to the log"),
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::trace::hash_of;
-use crate::raft::{ApplyError, Clock, Machine, Space, Txn};
+use crate::raft::{ApplyBatch, ApplyError, Clock, Machine, Space};
 use crate::simulation::sim;
 use crate::types::LogKey;
 
@@ -47,13 +47,13 @@ impl<M: Machine> Machine for ObservedMachine<M> {
         M::is_refusal(reply)
     }
 
-    fn apply(&mut self, index: u64, command: Bytes, txn: &mut Txn<'_>) -> Result<Bytes, ApplyError> {
+    fn apply(&mut self, index: u64, command: Bytes, batch: &mut ApplyBatch<'_>) -> Result<Bytes, ApplyError> {
         sim().applied(self.key, index, hash_of(&command));
-        self.machine.apply(index, command, txn)
+        self.machine.apply(index, command, batch)
     }
 
-    fn finish(&mut self, txn: &mut Txn<'_>) -> Result<(), ApplyError> {
-        self.machine.finish(txn)
+    fn finish(&mut self, batch: &mut ApplyBatch<'_>) -> Result<(), ApplyError> {
+        self.machine.finish(batch)
     }
 
     fn published(&mut self, index: u64) {
@@ -67,7 +67,7 @@ impl<M: Machine> Machine for ObservedMachine<M> {
         self.machine.checkpointed(index);
     }
 
-    fn drop_checkpointed(&mut self, txn: &mut Txn<'_>) -> Result<(), ApplyError> {
-        self.machine.drop_checkpointed(txn)
+    fn drop_checkpointed(&mut self, batch: &mut ApplyBatch<'_>) -> Result<(), ApplyError> {
+        self.machine.drop_checkpointed(batch)
     }
 }
