@@ -37,7 +37,7 @@ use crate::replicas::identity::Identity;
 use crate::replicas::{Foundation, Replicas, checkpoints, reconnection, refused};
 use crate::request::Deadline;
 use crate::router::grpc_peers::GrpcPeers;
-use crate::router::{Router, cluster_version};
+use crate::router::{Router, cluster_version, feed};
 use crate::storage::DataDir;
 use crate::tls::{self, Tls};
 use crate::transport::{self, Transport};
@@ -212,6 +212,7 @@ impl Node {
         tasks.spawn(replace_replica::run(Arc::downgrade(&node.integrity)));
         tasks.spawn(healing::run(Arc::downgrade(&node.healer)));
         tasks.spawn(cluster_version::run(Arc::downgrade(&node.router)));
+        tasks.spawn(feed::run_backfills(Arc::downgrade(&node.router)));
         if let Some(tls) = node.tls.clone() {
             tasks.spawn(node.transport.clone().replace_connections_after(tls.removals()));
             tasks.spawn(audit::watch_secrets(Arc::downgrade(&node.audit), tls.clone()));

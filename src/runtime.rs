@@ -12,6 +12,18 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 #[cfg(test)]
 pub use world::{InjectedBug, World, WorldGuard, enter, is_injected};
 
+/// Returns whether a simulation has injected this bug. Always false outside of tests.
+macro_rules! injected {
+    ($bug:ident) => {{
+        #[cfg(test)]
+        let is_injected = $crate::runtime::is_injected($crate::runtime::InjectedBug::$bug);
+        #[cfg(not(test))]
+        let is_injected = false;
+        is_injected
+    }};
+}
+pub(crate) use injected;
+
 /// Handle to a spawned task. The task keeps running if the handle is dropped.
 #[derive(Debug)]
 pub struct Task<T>(Inner<T>);
@@ -210,6 +222,34 @@ mod world {
         ForgottenRequest,
         /// Lets the router repeat a write without a request id after an unknown outcome.
         UnknownOutcomeRepeated,
+        /// Applies a decided entry at any index.
+        IndexNotChecked,
+        /// Hides the writes of a transaction from the next one in its batch.
+        NoOverlay,
+        /// Does not remember a transaction that wrote nothing, so that a delayed attempt runs again.
+        EmptyEntryLeftOut,
+        /// Evaluates transactions at the applied time instead of that of their stamp.
+        EvaluatedAtAppliedTime,
+        /// Keeps the changes that a replay has recorded.
+        RingKeptAfterReplay,
+        /// Keeps the changes from before a snapshot.
+        RingKeptAfterSnapshot,
+        /// Claims to have the last revision that was evicted.
+        FloorOffByOne,
+        /// Lets a watcher read from the local replica, even if it is not the leader.
+        FollowerFeeds,
+        /// Reports the newest revision although the response is full.
+        ProgressPassesChange,
+        /// Reads the revision of a page after its view was opened.
+        LateViewRevision,
+        /// Does not wake a watcher for its changes.
+        LostWakeUp,
+        /// Lets a leader report progress without a majority.
+        UnconfirmedProgress,
+        /// Omits expiry from the feed.
+        ExpiryNotRecorded,
+        /// Reports a watch as synced after its first partition.
+        SyncedEarly,
     }
 
     pub fn is_injected(bug: InjectedBug) -> bool {

@@ -7,7 +7,8 @@ use std::future::Future;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tokio::sync::watch;
+use rushkv_client::WatchOptions;
+use tokio::sync::{Semaphore, watch};
 
 use crate::cluster::status::ClusterInfo;
 use crate::error::Result;
@@ -17,6 +18,7 @@ use crate::node::Node;
 use crate::proto::v1;
 use crate::replicas::problem::{Problem, ProblemSource};
 use crate::request::{Attempt, Consistency, Deadline, Routed, RoutedBatch, ScanPage, ScanQuery, WriteBatch};
+use crate::router::watcher::Watcher;
 use crate::tls::Tls;
 use crate::types::{Epoch, PartitionId};
 
@@ -79,6 +81,16 @@ pub trait Backend: Send + Sync + 'static {
         deadline: Deadline,
     ) -> impl Future<Output = RoutedBatch<Option<kv::Record>>> + Send;
     fn scan(&self, query: ScanQuery, deadline: Deadline) -> impl Future<Output = Result<ScanPage>> + Send;
+    fn txn(
+        &self,
+        txn: kv::Txn,
+        attempt: Option<Attempt>,
+        is_forwarded: bool,
+        deadline: Deadline,
+    ) -> impl Future<Output = Routed<v1::TxnResponse>> + Send;
+
+    fn watch(&self, keys: &kv::Keys, options: WatchOptions, turns: Arc<Semaphore>) -> Result<Watcher>;
+
     fn cluster_info(&self) -> impl Future<Output = Result<ClusterInfo>> + Send;
     fn locate(&self, key: &[u8]) -> Result<(u64, PartitionId)>;
     fn topology_changed(&self, seen: Epoch) -> impl Future<Output = ()> + Send;
@@ -196,6 +208,23 @@ impl Backend for Node {
 
     fn scan(&self, query: ScanQuery, deadline: Deadline) -> impl Future<Output = Result<ScanPage>> + Send {
         self.router.scan(query, deadline)
+    }
+
+    async fn txn(
+        &self,
+        txn: kv::Txn,
+        attempt: Option<Attempt>,
+        is_forwarded: bool,
+        deadline: Deadline,
+    ) -> Routed<v1::TxnResponse> {
+        match is_forwarded {
+            true => self.router.txn_forwarded(txn, attempt, deadline).await.into(),
+            false => self.router.txn(txn, attempt, deadline).await,
+        }
+    }
+
+    fn watch(&self, keys: &kv::Keys, options: WatchOptions, turns: Arc<Semaphore>) -> Result<Watcher> {
+        self.router.watch(keys, options, turns)
     }
 
     fn cluster_info(&self) -> impl Future<Output = Result<ClusterInfo>> + Send {

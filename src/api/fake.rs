@@ -7,20 +7,22 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use rushkv_client::WatchOptions;
 use rushkv_client::token::Token;
 use rushkv_client::write::effect::{Effect, Moment};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 use super::Backend;
 use crate::access::{Rule, Rules};
 use crate::cluster::status::ClusterInfo;
 use crate::error::{Error, Reason, Result};
-use crate::kv::{Outcome, Record, Write};
+use crate::kv::{Keys, Outcome, Record, Txn, Write};
 use crate::limits::{SCAN_MESSAGE_BYTES, SCAN_MESSAGE_RECORDS};
 use crate::meta::{self, TokenIndex, User, Users};
 use crate::proto::v1;
 use crate::replicas::problem::{Problem, ProblemSource};
 use crate::request::{Attempt, Consistency, Deadline, Routed, RoutedBatch, ScanPage, ScanQuery, WriteBatch};
+use crate::router::watcher::Watcher;
 use crate::tls::Tls;
 use crate::transport::Leader;
 use crate::types::{Epoch, NodeId, PartitionId, ReplicaId};
@@ -218,6 +220,18 @@ impl Backend for Fake {
             page.records.push((key.clone(), record.clone()));
         }
         Ok(page)
+    }
+
+    async fn txn(&self, txn: Txn, _: Option<Attempt>, _: bool, _: Deadline) -> Routed<v1::TxnResponse> {
+        self.ready().await;
+        let at =
+            Moment { index: self.revision.fetch_add(1, Ordering::Relaxed) as u64 + 1, ..Moment::default() };
+        txn.evaluate(&mut *self.records.lock(), at, |_| Ok(())).map(|(response, _)| response).into()
+    }
+
+    /// Watches are tested with real nodes.
+    fn watch(&self, _: &Keys, _: WatchOptions, _: Arc<Semaphore>) -> Result<Watcher> {
+        Err(Error::new(Reason::Unavailable, "this node has no feed"))
     }
 
     async fn cluster_info(&self) -> Result<ClusterInfo> {

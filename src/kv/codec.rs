@@ -160,6 +160,16 @@ pub(super) fn needs_time(command: &[u8]) -> bool {
     command.first() == Some(&u8::from(true))
 }
 
+/// Returns the checksum of the request that an encoded command stands for.
+pub(super) fn request_checksum(command: &[u8]) -> u32 {
+    /// The position of [`Command::Decided`] among the variants.
+    const DECIDED: u8 = 7;
+    match *command {
+        [_, DECIDED, a, b, c, d, ..] => u32::from_le_bytes([a, b, c, d]),
+        _ => crate::raft::checksum(command),
+    }
+}
+
 /// Decodes a command.
 ///
 /// # Errors
@@ -175,6 +185,7 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, Malformed> {
             return malformed("the time to live is 0".into());
         }
         Command::Writes(ops) => ops.iter().map(|op| op.key.len()).max(),
+        Command::Decided(decided) => decided.records.keys().map(Bytes::len).max(),
         Command::RemoveExpired(expired) => expired.iter().map(|one| one.key.len()).max(),
         Command::Seal | Command::Unseal | Command::Mark | Command::Verdict(_) | Command::Assign(_) => None,
     };
@@ -192,7 +203,10 @@ pub fn decode_response(bytes: &[u8]) -> Result<Response, Malformed> {
 /// Returns whether a write command's response means that none of the writes took effect.
 pub(super) fn is_refusal(response: &[u8]) -> bool {
     response.len() == 1
-        && matches!(decode_response(response), Ok(Response::Sealed | Response::Halted | Response::Moved))
+        && matches!(
+            decode_response(response),
+            Ok(Response::Sealed | Response::Halted | Response::Moved | Response::Misplaced)
+        )
 }
 
 #[cfg(test)]

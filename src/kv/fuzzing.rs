@@ -81,6 +81,9 @@ pub fn command_seeds() -> Vec<Vec<u8>> {
         Err(Rejection { current_version: 4, problem: None }),
         Err(Rejection { current_version: 5, problem: Some("why".into()) }),
     ];
+    let record =
+        super::Record { value: "v".into(), version: 4, create_revision: 1, mod_revision: 2, expiry: 5 };
+    let records = [(key.clone(), Some(record)), ("gone".into(), None)].into();
     let commands = [
         Command::Writes(ops.to_vec()),
         Command::Writes(Vec::new()),
@@ -93,6 +96,8 @@ pub fn command_seeds() -> Vec<Vec<u8>> {
         Command::Assign(Assignment { first: 0, last: u64::MAX, generation: 1, revision_base: 0 }),
         Command::Verdict(Verdict::Majority { mark: 9, hash: 1 << 100 }),
         Command::Verdict(Verdict::NoMajority { mark: 9 }),
+        Command::Writes(vec![Write::put_keeping_ttl(key.clone(), "value"), Write::persist(key.clone())]),
+        Command::Decided(super::Decided { checksum: 1, index: 2, hash: 3, records, reply: "reply".into() }),
     ];
     let answers = [
         Response::Outcomes(outcomes.to_vec()),

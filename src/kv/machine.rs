@@ -24,15 +24,18 @@ use super::assignment::{Assignment, Assignments};
 use super::checksums::Marks;
 use super::codec::{
     Stored, decode_command, decode_stored, decode_value, encode_stored, is_refusal, needs_time,
+    request_checksum,
 };
 use super::expiry::{Expired, Time, index_key, index_value};
+use super::feed::{Recorder, Ring};
 use super::read::{check_assigned, live, verify};
 use super::seals::Seals;
 use super::totals::{Summary, count};
-use super::{Command, Mark, Outcome, Record, Rejection, Response, Verdict, Write};
+use super::{Command, Decided, Mark, Outcome, Record, Rejection, Response, Verdict, Write};
 use crate::codec::{Malformed, encode};
 use crate::placement;
 use crate::raft::{ApplyBatch, ApplyError, Clock, Key, Space};
+use crate::runtime::injected;
 
 pub(super) const RECORD: u8 = b'r';
 pub(super) const TOTALS: &[u8] = b"t";
@@ -138,6 +141,7 @@ pub struct Machine {
     /// During a replay, the highest log index whose effects were already in the space when the replay started.
     /// Otherwise 0.
     replay_until: u64,
+    feed: Recorder,
 }
 
 impl Machine {
@@ -161,7 +165,14 @@ impl Machine {
             tombstones: VecDeque::new(),
             checkpointed: 0,
             replay_until: 0,
+            feed: Recorder::default(),
         }
+    }
+
+    /// Makes the state machine record its changes in `ring`.
+    #[must_use]
+    pub fn with_feed(self, ring: Arc<Ring>) -> Machine {
+        Machine { feed: Recorder::new(ring), ..self }
     }
 
     pub fn totals(&self) -> Arc<Totals> {
@@ -173,6 +184,34 @@ impl Machine {
         *self.totals.assignment.write() = newest;
     }
 
+    fn moment(&self, index: u64, batch: &ApplyBatch<'_>) -> Moment {
+        // The entry has no stamp if no record of the partition has an expiry.
+        Moment { index, revision_base: self.assignments.revision_base(), now: batch.time().unwrap_or(0) }
+    }
+
+    fn apply_decided(
+        &mut self,
+        index: u64,
+        decided: Decided,
+        batch: &mut ApplyBatch<'_>,
+    ) -> Result<Response, ApplyError> {
+        if decided.index != index && !injected!(IndexNotChecked) {
+            return Ok(Response::Misplaced);
+        }
+        if !self.assignments.at(index).is_some_and(|assignment| assignment.contains(decided.hash)) {
+            return Ok(Response::Moved);
+        }
+        for (key, new) in decided.records {
+            if index > self.replay_until || !has_taken_effect(index, &key, batch)? {
+                let record_key = batch.key([&[RECORD], &key]);
+                let old = live(&key, batch.get(&record_key)?, 0)?;
+                self.replace(index, (key, record_key), old, new, batch);
+            }
+        }
+        self.written |= self.changed;
+        Ok(Response::Decided(decided.reply))
+    }
+
     fn apply_write(
         &mut self,
         index: u64,
@@ -182,10 +221,7 @@ impl Machine {
         let key = write.key.clone();
         let record_key = batch.key([&[RECORD], &key]);
         let stored = live(&key, batch.get(&record_key)?, 0)?;
-        // The entry has no stamp if no record of the partition has an expiry.
-        let at =
-            Moment { index, revision_base: self.assignments.revision_base(), now: batch.time().unwrap_or(0) };
-        Ok(write.apply(stored.as_ref(), at).map(|(outcome, effect)| {
+        Ok(write.apply(stored.as_ref(), self.moment(index, batch)).map(|(outcome, effect)| {
             match effect {
                 Effect::Store(record) => self.replace(index, (key, record_key), stored, Some(record), batch),
                 Effect::Remove => self.replace(index, (key, record_key), stored, None, batch),
@@ -195,7 +231,7 @@ impl Machine {
         }))
     }
 
-    /// Replaces the stored record of a key, and updates the totals and the expiry index.
+    /// Replaces the stored record of a key, and updates the totals, the expiry index and the feed.
     fn replace(
         &mut self,
         index: u64,
@@ -204,6 +240,7 @@ impl Machine {
         new: Option<Record>,
         batch: &mut ApplyBatch<'_>,
     ) {
+        self.feed.record(&key, old.as_ref(), new.as_ref(), self.moment(index, batch));
         if let Some(old) = &old {
             self.summary.subtract(&key, old);
             self.changed = true;
@@ -268,19 +305,8 @@ impl Machine {
     ) -> Result<Vec<Write>, ApplyError> {
         let mut left = Vec::with_capacity(ops.len());
         for op in ops {
-            let key = &op.key;
-            let stored = batch
-                .get(&batch.key([&[RECORD], key]))?
-                .map(|bytes| decode_stored(key, &bytes))
-                .transpose()?;
-            match stored {
-                Some(stored) if stored.changed_at() >= index => {
-                    // The engine may have lost the record's entry in the expiry index.
-                    if let Stored::Live(record) = &stored {
-                        index_expiry(key, record, batch);
-                    }
-                }
-                _ => left.push(op),
+            if !has_taken_effect(index, &op.key, batch)? {
+                left.push(op);
             }
         }
         Ok(left)
@@ -368,6 +394,7 @@ impl crate::raft::Machine for Machine {
     fn load(&mut self, space: &Space, replay: bool) -> Result<u64, ApplyError> {
         (self.summary, self.replay_until) = (Summary::default(), 0);
         self.tombstones.clear();
+        self.feed.pause();
         (self.changed, self.written) = (false, false);
         self.assignments = decode_value(space.get(ASSIGNMENTS)?, Assignments::decode)?.unwrap_or_default();
         self.seals = decode_value(space.get(SEALS)?, Seals::decode)?.unwrap_or_default();
@@ -414,6 +441,14 @@ impl crate::raft::Machine for Machine {
         is_refusal(reply)
     }
 
+    fn checksum(&self, command: &[u8]) -> u32 {
+        request_checksum(command)
+    }
+
+    fn resumed(&mut self, applied: u64) {
+        self.feed.resume(self.assignments.revision_base() + applied);
+    }
+
     fn apply(&mut self, index: u64, command: Bytes, batch: &mut ApplyBatch<'_>) -> Result<Bytes, ApplyError> {
         // Once the replay is complete, a partition with writes must have an assignment; a missing one has been lost. In
         // a partition without writes, the replay can end at a stamp that precedes the first assignment, so a missing
@@ -427,10 +462,14 @@ impl crate::raft::Machine for Machine {
             self.time = Time { index, now, ..self.time };
         }
         let mut ops = match decode_command(&command).map_err(ApplyError::Unsupported)? {
-            Command::Writes(_) | Command::RemoveExpired(_) if self.seals.contains(index) => {
+            Command::Writes(_) | Command::RemoveExpired(_) | Command::Decided(_)
+                if self.seals.contains(index) =>
+            {
                 return Ok(encode(&Response::Sealed));
             }
-            Command::Writes(_) | Command::RemoveExpired(_) if self.halts.contains(index) => {
+            Command::Writes(_) | Command::RemoveExpired(_) | Command::Decided(_)
+                if self.halts.contains(index) =>
+            {
                 return Ok(encode(&Response::Halted));
             }
             Command::RemoveExpired(expired) => {
@@ -458,6 +497,7 @@ impl crate::raft::Machine for Machine {
                 batch.put(batch.key([SEALS]), self.seals.encode());
                 return Ok(encode(&Response::Done));
             }
+            Command::Decided(decided) => return Ok(encode(&self.apply_decided(index, decided, batch)?)),
             Command::Mark => return Ok(self.mark(index, batch)),
             Command::Verdict(verdict) => {
                 self.apply_verdict(index, verdict, batch)?;
@@ -489,7 +529,7 @@ impl crate::raft::Machine for Machine {
         Ok(())
     }
 
-    fn published(&mut self, _index: u64) {
+    fn published(&mut self, index: u64) {
         if std::mem::take(&mut self.reassigned) {
             self.publish_assignment();
         }
@@ -503,6 +543,7 @@ impl crate::raft::Machine for Machine {
         self.totals.clock.publish(self.time.now, self.summary.expiring > 0 && !is_halted);
         // The first write after a halt needs a stamp, so the clock must be running before writes are accepted again.
         self.totals.halted.store(is_halted, Ordering::Release);
+        self.feed.publish(self.assignments.revision_base() + index);
     }
 
     fn checkpointed(&mut self, index: u64) {
@@ -523,6 +564,18 @@ impl crate::raft::Machine for Machine {
         }
         Ok(())
     }
+}
+
+/// During a replay, returns whether the record of a key already contains the effect of the entry at `index`.
+fn has_taken_effect(index: u64, key: &[u8], batch: &mut ApplyBatch<'_>) -> Result<bool, ApplyError> {
+    let stored =
+        batch.get(&batch.key([&[RECORD], key]))?.map(|bytes| decode_stored(key, &bytes)).transpose()?;
+    let newer = stored.filter(|stored| stored.changed_at() >= index);
+    // The engine may have lost the record's entry in the expiry index.
+    if let Some(Stored::Live(record)) = &newer {
+        index_expiry(key, record, batch);
+    }
+    Ok(newer.is_some())
 }
 
 /// Adds a record to the expiry index if it has an expiry.

@@ -7,6 +7,7 @@ mod assignment;
 mod checksums;
 mod codec;
 mod expiry;
+pub mod feed;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
 mod machine;
@@ -16,8 +17,10 @@ mod seals;
 #[cfg(test)]
 pub(crate) mod tests;
 mod totals;
+pub mod txn;
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use bytes::Bytes;
 
 pub use assignment::Assignment;
 pub use codec::{decode_command, decode_response, encode_command};
@@ -25,12 +28,12 @@ pub use expiry::{Expired, expire};
 pub use machine::{Machine, Totals};
 #[cfg(test)]
 pub use read::assignment;
-pub use read::{ReadError, get, get_in, hash_at, scan, verify};
+pub use read::{ReadError, get, get_in, hash_at, page, scan, verify};
 pub use removal_turns::RemovalTurns;
 pub use totals::Summary;
 
 pub use rushkv_client::write::effect::{Record, Rejection};
-pub use rushkv_client::{Action, Outcome, Precondition, Write};
+pub use rushkv_client::{Action, Keys, Outcome, Precondition, Txn, Write};
 
 use crate::dev_build;
 use crate::version::FIRST_VERSION;
@@ -53,6 +56,23 @@ pub enum Command {
     Assign(Assignment),
     /// Removes expired records and advances the partition time. The list is empty if there is nothing to remove.
     RemoveExpired(Vec<Expired>),
+    /// The result of a transaction.
+    Decided(Decided),
+}
+
+/// What the leader has decided on the basis of any records. Replicas store it without a check.
+#[derive(Debug, Clone, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub struct Decided {
+    /// The [checksum](crate::raft::checksum) of the request. It is the first field, so that it can be read quickly.
+    pub checksum: u32,
+    /// The log index for which the leader has decided. At any other, the command has no effect.
+    pub index: u64,
+    /// The hash of the tag, which the partition must hold.
+    pub hash: u64,
+    /// The new stored record of each changed key.
+    pub records: rushkv_client::txn::effect::Changed,
+    /// The response to a repeated request.
+    pub reply: Bytes,
 }
 
 impl Command {
@@ -66,7 +86,8 @@ impl Command {
             | Command::Mark
             | Command::Verdict(_)
             | Command::Assign(_)
-            | Command::RemoveExpired(_) => FIRST_VERSION,
+            | Command::RemoveExpired(_)
+            | Command::Decided(_) => FIRST_VERSION,
         }
     }
 
@@ -75,6 +96,8 @@ impl Command {
         match self {
             Command::Writes(ops) => ops.iter().any(|write| write.action.properties().ttl_ms.is_some()),
             Command::RemoveExpired(_) => true,
+            // It gets the stamp of its transaction.
+            Command::Decided(_) => false,
             Command::Seal | Command::Unseal | Command::Mark | Command::Verdict(_) | Command::Assign(_) => {
                 false
             }
@@ -124,4 +147,8 @@ pub enum Response {
     Mark(Mark),
     /// Response to all other commands.
     Done,
+    /// [`Decided::reply`].
+    Decided(Bytes),
+    /// A [`Decided`] command is not at its index, so it had no effect.
+    Misplaced,
 }

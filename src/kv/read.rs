@@ -4,7 +4,6 @@ use std::ops::Bound;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 
-use super::Record;
 #[cfg(test)]
 use super::assignment::Assignment;
 use super::assignment::Assignments;
@@ -14,12 +13,13 @@ use super::expiry::Time;
 use super::machine::{ASSIGNMENTS, HALTS, MARKS, RECORD, SEALS, TIME, TOTALS};
 use super::seals::Seals;
 use super::totals::{Summary, count};
+use super::{Keys, Record};
 use crate::codec::Malformed;
 use crate::hint::START_NEWER;
 use crate::raft::{ApplyError, Space, SpaceView};
 use crate::storage::{self, KeyRange, Order, Pair};
 
-fn record_key(key: &[u8]) -> Bytes {
+pub(super) fn record_key(key: &[u8]) -> Bytes {
     let mut out = BytesMut::with_capacity(1 + key.len());
     out.put_u8(RECORD);
     out.put_slice(key);
@@ -53,11 +53,7 @@ impl From<ReadError> for ApplyError {
 /// `None` for a tombstone. The record may have expired.
 pub(super) fn live(key: &[u8], bytes: Option<Bytes>, base: u64) -> Result<Option<Record>, ReadError> {
     match bytes.map(|bytes| decode_stored(key, &bytes)).transpose()? {
-        Some(Stored::Live(record)) => Ok(Some(Record {
-            create_revision: record.create_revision.wrapping_add(base),
-            mod_revision: record.mod_revision.wrapping_add(base),
-            ..record
-        })),
+        Some(Stored::Live(record)) => Ok(Some(record.with_base(base))),
         Some(Stored::Tombstone { .. }) | None => Ok(None),
     }
 }
@@ -126,7 +122,7 @@ pub fn get_in(view: &SpaceView, key: &[u8], base: u64) -> Result<Option<Record>,
 }
 
 /// Decodes the stored partition time.
-fn decode_now(time: Option<Bytes>) -> Result<u64, ReadError> {
+pub(super) fn decode_now(time: Option<Bytes>) -> Result<u64, ReadError> {
     Ok(decode_value(time, Time::decode)?.unwrap_or_default().now)
 }
 
@@ -160,6 +156,36 @@ pub fn scan(
         Ok(record.map(|record| (key, record)))
     };
     view.scan(range, order).filter_map(move |pair| read(pair).transpose())
+}
+
+/// Returns where the records of `keys` are in a space.
+pub(super) fn record_range(keys: &Keys) -> KeyRange {
+    let end = keys.upper().map_or(Bytes::from_static(&[RECORD + 1]), record_key);
+    (Bound::Included(record_key(&keys.start)), Bound::Excluded(end))
+}
+
+/// Passes the first records of `keys` to `visit`. Stops after `bytes_max`, including records that have expired or were
+/// deleted, and then returns the key to continue with.
+pub fn page(
+    view: &SpaceView,
+    keys: &Keys,
+    base: u64,
+    bytes_max: usize,
+    mut visit: impl FnMut(Bytes, Record),
+) -> Result<Option<Bytes>, ReadError> {
+    let (now, mut bytes) = (decode_now(view.get(TIME)?)?, 0);
+    for pair in view.scan(record_range(keys), Order::Ascending) {
+        let (key, value) = pair?;
+        let key = Bytes::copy_from_slice(&key[1..]);
+        if bytes >= bytes_max {
+            return Ok(Some(key));
+        }
+        bytes += key.len() + value.len() + size_of::<Record>();
+        if let Some(record) = live(&key, Some(value), base)?.and_then(|record| record.at(now)) {
+            visit(key, record);
+        }
+    }
+    Ok(None)
 }
 
 /// Checks that a partition with writes has an assignment. A partition accepts no writes before its first assignment, so

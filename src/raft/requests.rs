@@ -20,6 +20,11 @@ const ENTRY_BYTES: usize = 48;
 /// The random id that a client gives to a request.
 pub type RequestId = [u8; 16];
 
+/// Returns the checksum that tells a repeated request from another one with the same id.
+pub fn checksum(request: &[u8]) -> u32 {
+    crc32c::crc32c(request)
+}
+
 /// Identifies a command that a client may send again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Request {
@@ -105,12 +110,12 @@ impl Generation {
         self.requests.len() * ENTRY_BYTES + self.replies.len()
     }
 
-    fn add(&mut self, index: u64, id: RequestId, command: &[u8], reply: &[u8]) {
+    fn add(&mut self, index: u64, id: RequestId, checksum: u32, reply: &[u8]) {
         let size =
             |bytes: &[u8]| u32::try_from(bytes.len()).expect("a generation is much smaller than 4 GiB");
         let (start, length) = (size(&self.replies), size(reply));
         self.replies.extend_from_slice(reply);
-        self.requests.insert(id, Applied { checksum: crc32c::crc32c(command), start, length });
+        self.requests.insert(id, Applied { checksum, start, length });
         self.last = index;
     }
 
@@ -141,6 +146,11 @@ impl Requests {
         self.inner.lock()
     }
 
+    /// Returns the index of the last applied entry. Unlike the core's metrics, this includes each answered proposal.
+    pub fn applied(&self) -> u64 {
+        self.lock().applied
+    }
+
     /// Returns the memory for each generation of this replica's requests.
     fn generation_bytes(&self) -> usize {
         let replicas = Arc::strong_count(&self.memory).saturating_sub(1).max(1);
@@ -156,21 +166,21 @@ impl Requests {
         inner.older.clear(0);
     }
 
-    /// Remembers applied requests. `requests` yields each request's index, id, command and reply, in order. `applied`
+    /// Remembers applied requests. `requests` yields each request's index, id, checksum and reply, in order. `applied`
     /// is the last applied entry. Call this before the replies are sent.
     pub fn remember<'a>(
         &self,
         applied: u64,
-        requests: impl Iterator<Item = (u64, RequestId, &'a Bytes, &'a Bytes)>,
+        requests: impl Iterator<Item = (u64, RequestId, u32, &'a Bytes)>,
     ) {
         let mut inner = self.lock();
         inner.applied = applied;
-        for (index, id, command, reply) in requests {
+        for (index, id, checksum, reply) in requests {
             let bytes = self.generation_bytes();
             if inner.newer.bytes() >= bytes {
                 inner.start_generation(bytes);
             }
-            inner.newer.add(index, id, command, reply);
+            inner.newer.add(index, id, checksum, reply);
         }
     }
 
@@ -179,7 +189,7 @@ impl Requests {
     /// terms.
     pub fn admit(&self, request: Request, command: &Bytes, term: u64, caller: Caller) -> Option<Caller> {
         let Request { id, known } = request;
-        let checksum = crc32c::crc32c(command);
+        let checksum = checksum(command);
         let mut inner = self.lock();
         let inner = &mut *inner;
         // Requests of earlier terms are no longer in flight: they have been applied, or will never be.
@@ -272,7 +282,7 @@ mod tests {
 
     fn apply(requests: &Requests, index: u64, id: u8) {
         let reply = Bytes::from(index.to_string());
-        requests.remember(index, [(index, [id; 16], &COMMAND, &reply)].into_iter());
+        requests.remember(index, [(index, [id; 16], checksum(&COMMAND), &reply)].into_iter());
     }
 
     #[test]
@@ -307,7 +317,7 @@ mod tests {
     fn a_reused_id_is_an_error() {
         let requests = requests(1 << 20);
         let other = Bytes::from_static(b"add 2");
-        requests.remember(11, [(11, [1; 16], &other, &Bytes::new())].into_iter());
+        requests.remember(11, [(11, [1; 16], checksum(&other), &Bytes::new())].into_iter());
         assert_eq!(send(&requests, 1, 10).1.try_recv().unwrap(), Err(ProposeError::Reused));
     }
 

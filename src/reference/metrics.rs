@@ -19,7 +19,7 @@ and alert rules that come with RushKV.
 
 /// The sections of the page: the prefix of the metric names, the title, and an introduction that applies to all metrics
 /// in the section.
-const SECTIONS: [(&str, &str, &str); 10] = [
+const SECTIONS: [(&str, &str, &str); 12] = [
     ("rushkv_build", "Build", ""),
     (
         "rushkv_grpc_",
@@ -35,6 +35,12 @@ const SECTIONS: [(&str, &str, &str); 10] = [
         "Cluster",
         "The cluster as this node knows it. A disconnected node exports the last values that it received, and a node \
          without a cluster exports 0.",
+    ),
+    ("rushkv_transactions_", "Transactions", "The result is `succeeded`, `condition_failed` or `error`."),
+    (
+        "rushkv_watch",
+        "Watches",
+        "Frequent resets mean that watchers are too slow, or that `memory` is too small.",
     ),
     (
         "rushkv_routing_",

@@ -58,6 +58,8 @@ pub struct Memory {
     pub checkpoint_log_bytes: u64,
     /// Maximum size of the outcomes of recent writes, which are returned when a client repeats a write.
     pub outcome_bytes: usize,
+    /// Maximum size of the recent changes, from which watchers resume.
+    pub feed_bytes: usize,
     /// Maximum number of entries that are kept in the log for lagging followers, in all groups together.
     pub lagging_entries_max: u64,
     pub transport: transport::Options,
@@ -83,7 +85,8 @@ impl Memory {
         let reduced = total - missing / 2;
         // Above 1 GiB, most other shares have reached their maximum. A quarter of the total remains unassigned, because
         // the allocator needs up to a fifth more than the size of the cached data.
-        let cache_bytes = reduced / 4 + total.saturating_sub(1024 * MIB) / 2;
+        let feed_bytes = (reduced / 16).clamp(6 * MIB, 256 * MIB);
+        let cache_bytes = reduced / 4 + total.saturating_sub(1024 * MIB) / 2 - feed_bytes;
         let request_bytes = reduced.saturating_add(REQUEST_BYTES_ADDED) as usize;
         let queue_bytes = share(16, 32) as usize;
         let transport = transport::Options::default();
@@ -98,6 +101,7 @@ impl Memory {
             log_queue_bytes: (reduced / 32).min(16 * MIB) as usize,
             checkpoint_log_bytes: share(8, 64),
             outcome_bytes: share(32, 64) as usize,
+            feed_bytes: feed_bytes as usize,
             lagging_entries_max: total / 1024,
             transport: transport::Options {
                 queue_bytes_max: transport.queue_bytes_max.map(|bytes| bytes.min(queue_bytes)),
@@ -186,8 +190,9 @@ mod tests {
     #[test]
     fn memory_that_fills_up_under_load_fits_into_the_total() {
         for total in (0..16).map(|doublings| TOTAL_BYTES_MIN << doublings) {
-            let Memory { engine, log_cache_bytes, log_queue_bytes, outcome_bytes, .. } = Memory::of(total);
-            let caches = engine.record_cache_bytes + engine.engine_cache_bytes;
+            let Memory { engine, log_cache_bytes, log_queue_bytes, outcome_bytes, feed_bytes, .. } =
+                Memory::of(total);
+            let caches = engine.record_cache_bytes + engine.engine_cache_bytes + feed_bytes as u64;
             let log = (log_cache_bytes + log_queue_bytes) as u64;
             let used = IDLE_BYTES + caches + engine.write_buffer_bytes + log + outcome_bytes as u64;
             assert!(used <= total, "{used} of {total}");

@@ -5,6 +5,7 @@ pub mod checkpoints;
 pub mod clock;
 mod copy_rate;
 pub mod disk_space;
+pub mod feed;
 pub mod identity;
 pub mod impairment;
 pub mod local_member;
@@ -15,6 +16,7 @@ pub mod reconnection;
 pub mod requests;
 mod scan;
 pub mod scrub_requests;
+mod txn;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -64,6 +66,7 @@ pub type Replica = Arc<LocalReplica>;
 pub struct LocalReplica {
     pub group: raft::Group,
     pub totals: Arc<kv::Totals>,
+    pub feed: Arc<kv::feed::Ring>,
 }
 
 /// The cluster, as described by the latest state of group 0 that this node has applied.
@@ -117,6 +120,7 @@ pub struct Foundation {
 pub struct Replicas {
     name: String,
     pub(crate) memory: Memory,
+    pub(crate) feed_memory: Arc<kv::feed::FeedMemory>,
     pub(crate) wal: wal::Wal,
     pub(crate) store: Arc<raft::Store>,
     raft_metrics: raft::Metrics,
@@ -148,6 +152,7 @@ impl Replicas {
             name,
             key_readers: Arc::new(Semaphore::new(memory.key_readers_max)),
             page_readers: Arc::new(Semaphore::new(memory.page_readers_max)),
+            feed_memory: kv::feed::FeedMemory::new(memory.feed_bytes),
             memory,
             wal,
             store,

@@ -12,7 +12,7 @@ use crate::codec::Malformed;
 use crate::error::{Error, Reason, Result};
 use crate::kv::{self, Write};
 use crate::limits::MESSAGE_BYTES_MAX;
-use crate::raft::{Group, ProposeError, ReadError, Request, Space};
+use crate::raft::{Group, Program, ProposeError, ReadError, Request, Space, SpaceView};
 use crate::request::{Attempt, Consistency, Deadline};
 use crate::runtime::unix_ms;
 use crate::transport::KnownRevision;
@@ -76,31 +76,95 @@ impl Replicas {
             let message = "only the leader of a partition removes its expired records";
             return Err(Error::new(Reason::InvalidArgument, message));
         }
+        if let kv::Command::Decided(_) = command {
+            return Err(Error::new(
+                Reason::InvalidArgument,
+                "only the leader of a partition decides a transaction",
+            ));
+        }
         if let kv::Command::Writes(ops) = &command {
             // Another node may have sent these writes.
             Write::check_batch(ops)?;
-            // The replicas would reject the command anyway, but its stamp would advance the partition time. Records
-            // could then expire before clients can renew them.
-            if replica.totals.is_halted() {
-                return Err(halted_error(partition));
-            }
-            // A suspect replica could check preconditions against corrupted records.
-            if replica.group.is_suspect() {
-                return Err(suspect_error(partition));
-            }
-            ops.iter().try_for_each(|op| self.disk.check(op))?;
+            self.check_writable(partition, &replica, ops.iter())?;
         }
+        // Don't hold a second copy of the values while the write waits.
+        drop(command);
+        self.replicate(&replica, encoded, None, attempt, deadline).await
+    }
+
+    pub(super) fn check_writable<'a>(
+        &self,
+        partition: PartitionId,
+        replica: &Replica,
+        mut writes: impl Iterator<Item = &'a Write>,
+    ) -> Result<()> {
+        // The replicas would reject the command anyway, but its stamp would advance the partition time. Records
+        // could then expire before clients can renew them.
+        if replica.totals.is_halted() {
+            return Err(halted_error(partition));
+        }
+        // A suspect replica could check preconditions against corrupted records.
+        if replica.group.is_suspect() {
+            return Err(suspect_error(partition));
+        }
+        writes.try_for_each(|write| self.disk.check(write))
+    }
+
+    pub(super) async fn replicate(
+        &self,
+        replica: &Replica,
+        encoded: Bytes,
+        program: Option<Program>,
+        attempt: Option<Attempt>,
+        deadline: Deadline,
+    ) -> Result<Bytes> {
         let request = attempt.map(|Attempt { id, known_revision }| Request {
             id,
             known: known_revision.saturating_sub(replica.totals.revision_base()),
         });
-
-        // Don't hold a second copy of the values while the write waits.
-        drop(command);
         let started = Instant::now();
-        let answer = replica.group.propose_request(encoded, request, deadline).await;
+        let answer = replica.group.propose_request(encoded, program, request, deadline).await;
         self.copy_rate.record(started.elapsed(), &answer);
-        answer.map_err(|error| self.proposal_error(partition.group(), error))
+        answer.map_err(|error| self.proposal_error(replica.group.key().group, error))
+    }
+
+    /// Returns the error for a response that is not the result of the writes to `keys`.
+    pub(crate) fn refusal<'a>(
+        &self,
+        partition: PartitionId,
+        response: Result<kv::Response, Malformed>,
+        keys: impl Iterator<Item = &'a Bytes>,
+    ) -> Error {
+        match response {
+            Ok(kv::Response::Sealed) => {
+                let message = format!(
+                    "node \"{}\" is dissolving its cluster to join another one; the write did not take place; try \
+                     again shortly",
+                    self.name()
+                );
+                Error::new(Reason::Unavailable, message)
+            }
+            Ok(kv::Response::Halted) => halted_error(partition),
+            Ok(kv::Response::Moved) => self.moved_error(partition, keys),
+            Ok(kv::Response::Misplaced) => Error::new(
+                Reason::Unavailable,
+                format!("partition {partition} is changing its leader or members"),
+            ),
+            Ok(_) => Error::new(Reason::Internal, format!("partition {partition} answered another command")),
+            Err(error) => Error::new(Reason::Internal, error.to_string()),
+        }
+    }
+
+    /// Opens a view of a partition that this node leads, and returns the index of the last entry in it.
+    pub(super) async fn leader_view(
+        &self,
+        partition: PartitionId,
+        replica: &Replica,
+        deadline: Deadline,
+    ) -> Result<(SpaceView, u64)> {
+        let view = replica.group.view(deadline).await.filter(|_| replica.group.leads());
+        view.ok_or_else(|| self.no_leader(partition.group()))?
+            .map_err(|error| self.read_error(partition, &error.into()))
     }
 
     fn proposal_error(&self, group: GroupId, error: ProposeError) -> Error {
@@ -187,7 +251,12 @@ impl Replicas {
 
     /// Checks that the partition still holds `keys`. Call this after the read and not before it, because a partition
     /// may delete the records of keys that it no longer holds.
-    fn check_key_range(&self, partition: PartitionId, replica: &Replica, keys: &[Bytes]) -> Result<()> {
+    pub(super) fn check_key_range(
+        &self,
+        partition: PartitionId,
+        replica: &Replica,
+        keys: &[Bytes],
+    ) -> Result<()> {
         let assignment = replica.totals.assignment();
         let holds =
             |key: &Bytes| assignment.is_some_and(|assignment| assignment.contains(placement::hash(key)));
@@ -259,7 +328,7 @@ impl Replicas {
         })
     }
 
-    fn no_replica(&self, partition: PartitionId) -> Error {
+    pub(super) fn no_replica(&self, partition: PartitionId) -> Error {
         Error::new(
             Reason::Unavailable,
             format!("node \"{}\" holds no replica of partition {partition}", self.name()),

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-use super::peers::{Hop, Peers};
+use super::peers::{Hop, Peers, kind_of};
 use crate::error::{Error, Reason, Result, from_operation};
-use crate::kv::{Outcome, Record, Write};
+use crate::kv::{Outcome, Record, Txn, Write};
 use crate::limits::DECODE_BYTES_MAX;
 use crate::meta::Generations;
 use crate::proto::v1;
@@ -143,6 +143,42 @@ impl Peers for GrpcPeers {
                 records: answer.records.into_iter().map(Record::from_wire).collect(),
                 more: answer.more,
             })
+        })
+    }
+
+    fn txn<'a>(
+        &'a self,
+        hop: Hop,
+        txn: &'a Txn,
+        attempt: Option<Attempt>,
+    ) -> BoxFuture<'a, Result<v1::TxnResponse>> {
+        Box::pin(async move {
+            let Hop { node, users_revision, deadline } = hop;
+            let kind = kind_of(txn);
+            match self.forward(hop, kind, || Call::Txn(txn.to_wire(attempt)), txn.bytes()).await? {
+                Some(Response::Txn(response)) => return Ok(response),
+                Some(_) => return Err(mismatched(&self.replicas.member_name(node))),
+                None => {}
+            }
+            let (cluster_id, txn) = (self.replicas.cluster_id()?, Some(txn.to_wire(attempt)));
+            let request = v1::RunTxnRequest { cluster_id, txn, users_revision };
+            let send = |channel, request| async move { peer(channel).run_txn(request).await };
+            Box::pin(self.ask_node(node, kind, request, deadline, &send)).await
+        })
+    }
+
+    fn feed(
+        &self,
+        node: NodeId,
+        request: v1::ReadFeedRequest,
+        deadline: Deadline,
+    ) -> BoxFuture<'_, Result<v1::ReadFeedResponse>> {
+        Box::pin(async move {
+            // A revision is never divided, and a batch can cause two events for each of its keys.
+            let send = |channel, request| async move {
+                peer(channel).max_decoding_message_size(3 * DECODE_BYTES_MAX).read_feed(request).await
+            };
+            self.ask_node(node, Kind::Read, request, deadline, &send).await
         })
     }
 

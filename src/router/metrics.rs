@@ -1,16 +1,22 @@
 //! Metrics of routing.
 
-use prometheus::{IntCounter, IntCounterVec, Opts, Registry};
+use prometheus::{IntCounter, IntCounterVec, IntGauge, Opts, Registry};
 
 use super::{Target, is_worth_repeating};
 use crate::error::Result;
 
-/// Counts the reads and writes that this node ran locally, forwarded to another node, or refused.
+/// Counts the reads and writes that this node ran locally, forwarded to another node, or refused, and its transactions
+/// and watches.
 #[derive(Debug)]
 pub(crate) struct Metrics {
     local: IntCounter,
     forwarded: IntCounter,
     refused: IntCounter,
+    /// Succeeded, failed condition, error.
+    txns: [IntCounter; 3],
+    pub watchers: IntGauge,
+    pub events: IntCounter,
+    pub resets: IntCounter,
 }
 
 impl Metrics {
@@ -28,10 +34,37 @@ impl Metrics {
             "rushkv_routing_refused_total",
             "Forwarded reads and writes that this node refused because it is not the leader.",
         )?;
+        let txns =
+            Opts::new("rushkv_transactions_total", "Transactions that clients sent to this node, by result.");
+        let txns = IntCounterVec::new(txns, &["result"])?;
+        let watchers = IntGauge::new("rushkv_watchers", "Open watches on this node.")?;
+        let events =
+            IntCounter::new("rushkv_watch_events_total", "Records and changes that were sent to watchers.")?;
+        let resets = IntCounter::new(
+            "rushkv_watch_resets_total",
+            "Watches that had to start again, because the changes that they missed were no longer in memory.",
+        )?;
+        registry.register(Box::new(txns.clone()))?;
+        registry.register(Box::new(watchers.clone()))?;
+        registry.register(Box::new(events.clone()))?;
+        registry.register(Box::new(resets.clone()))?;
         registry.register(Box::new(calls.clone()))?;
         registry.register(Box::new(refused.clone()))?;
         let counter = |target| calls.with_label_values(&[target]);
-        Ok(Metrics { local: counter("local"), forwarded: counter("forwarded"), refused })
+        let txns = ["succeeded", "condition_failed", "error"].map(|result| txns.with_label_values(&[result]));
+        Ok(Metrics {
+            local: counter("local"),
+            forwarded: counter("forwarded"),
+            refused,
+            txns,
+            watchers,
+            events,
+            resets,
+        })
+    }
+
+    pub fn count_txn(&self, result: &Result<crate::proto::v1::TxnResponse>) {
+        self.txns[result.as_ref().map_or(2, |response| usize::from(!response.succeeded))].inc();
     }
 
     /// Counts one attempt.

@@ -5,6 +5,7 @@
 pub mod authorization;
 pub mod cluster_version;
 mod deposed_leader;
+pub mod feed;
 mod forward_limit;
 mod forwarded;
 pub mod grpc_peers;
@@ -17,6 +18,8 @@ mod scan;
 mod stale_read;
 #[cfg(test)]
 pub(crate) mod tests;
+mod txn;
+pub mod watcher;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -72,6 +75,7 @@ pub struct Router {
     tokens: watch::Receiver<Arc<TokenIndex>>,
     routing_metrics: Metrics,
     forward_limit: ForwardLimit,
+    tails: watcher::Tails,
     /// Last known leaders of partitions without a replica on this node.
     hints: Mutex<HashMap<GroupId, NodeId>>,
     /// Has one permit per concurrent call. Closed during a shutdown.
@@ -96,6 +100,7 @@ impl Router {
             tokens,
             routing_metrics: Metrics::register(registry)?,
             forward_limit: ForwardLimit::default(),
+            tails: watcher::Tails::default(),
             hints: Mutex::default(),
             calls: Arc::new(Semaphore::new(CALLS_MAX as usize)),
             version_refusal: tokio::sync::Mutex::default(),
@@ -436,20 +441,7 @@ impl Router {
     ) -> Result<Vec<Result<Outcome>>> {
         match kv::decode_response(&answer) {
             Ok(kv::Response::Outcomes(outcomes)) => Ok(outcomes.into_iter().map(|it| Ok(it?)).collect()),
-            Ok(kv::Response::Sealed) => {
-                let message = format!(
-                    "node \"{}\" is dissolving its cluster to join another one; the write did not take place; try \
-                     again shortly",
-                    self.replicas.name()
-                );
-                Err(Error::new(Reason::Unavailable, message))
-            }
-            Ok(kv::Response::Halted) => Err(crate::replicas::requests::halted_error(partition)),
-            Ok(kv::Response::Moved) => {
-                Err(self.replicas.moved_error(partition, ops.iter().map(|op| &op.key)))
-            }
-            Ok(_) => Err(missing_results(partition)),
-            Err(error) => Err(Error::new(Reason::Internal, error.to_string())),
+            other => Err(self.replicas.refusal(partition, other, ops.iter().map(|op| &op.key))),
         }
     }
 

@@ -4,11 +4,12 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
 use crate::error::Result;
-use crate::kv::{Outcome, Record, Write};
+use crate::kv::{Outcome, Record, Txn, Write};
 use crate::meta::Generations;
 use crate::proto::v1;
 use crate::replicas::Confirmed;
 use crate::request::{Attempt, Consistency, Deadline, ScanPage, ScanQuery};
+use crate::transport::Kind;
 use crate::types::{GroupId, NodeId};
 
 /// Where a call goes, and on which terms.
@@ -66,6 +67,22 @@ pub trait Peers: std::fmt::Debug + Send + Sync {
         query: &'a ScanQuery,
     ) -> BoxFuture<'a, Result<ScanPage>>;
 
+    /// Runs a transaction.
+    fn txn<'a>(
+        &'a self,
+        hop: Hop,
+        txn: &'a Txn,
+        attempt: Option<Attempt>,
+    ) -> BoxFuture<'a, Result<v1::TxnResponse>>;
+
+    /// Reads the recent changes of a partition.
+    fn feed(
+        &self,
+        node: NodeId,
+        request: v1::ReadFeedRequest,
+        deadline: Deadline,
+    ) -> BoxFuture<'_, Result<v1::ReadFeedResponse>>;
+
     /// Requests a node's description of itself and of the partitions that it leads.
     fn describe(&self, node: NodeId, deadline: Deadline) -> BoxFuture<'_, Result<v1::DescribeResponse>>;
 
@@ -76,4 +93,9 @@ pub trait Peers: std::fmt::Debug + Send + Sync {
         group: GroupId,
         deadline: Deadline,
     ) -> BoxFuture<'_, Result<Confirmed>>;
+}
+
+/// Returns whether a lost response to a transaction leaves its outcome unknown.
+pub fn kind_of(txn: &Txn) -> Kind {
+    if txn.is_read_only() { Kind::Read } else { Kind::Write }
 }

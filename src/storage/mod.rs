@@ -90,7 +90,7 @@ impl Default for Options {
     /// Returns the options of a node with the default settings.
     fn default() -> Options {
         const MIB: u64 = 1024 * 1024;
-        Options { record_cache_bytes: 32 * MIB, engine_cache_bytes: 32 * MIB, write_buffer_bytes: 64 * MIB }
+        Options { record_cache_bytes: 24 * MIB, engine_cache_bytes: 24 * MIB, write_buffer_bytes: 64 * MIB }
     }
 }
 

@@ -101,7 +101,12 @@ async fn errors_repeat_little_of_any_input() {
             _ => &[],
         };
         for text in forms.iter().flat_map(|form| [200, 2000].map(|bytes| form.replace('@', &long(bytes)))) {
-            requests.push((method.clone(), Request::new(nest(&path, text.as_bytes()))));
+            let mut request = Request::new(nest(&path, text.as_bytes()));
+            // A valid watch only ends at its deadline.
+            if method.ends_with("/Watch") {
+                request.set_timeout(std::time::Duration::from_secs(2));
+            }
+            requests.push((method.clone(), request));
         }
     }
     let setting = [nest(&[1], b"replicas"), nest(&[2], long(200).as_bytes())].concat();

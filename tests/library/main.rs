@@ -8,6 +8,8 @@
 mod api_cluster;
 mod api_input;
 mod api_kv;
+mod api_txn;
+mod api_watch;
 mod config_load;
 mod forwarded_users;
 mod node;

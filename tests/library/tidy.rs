@@ -70,6 +70,7 @@ const HOMES: &[(&str, &[&str])] = &[
             "src/raft/network/client.rs",
             "src/raft/state/engine_rebuild/",
             "src/kv/totals.rs",
+            "src/router/watcher/position.rs",
             "src/cluster/recovery/",
         ],
     ),

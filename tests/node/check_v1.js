@@ -49,6 +49,23 @@ main(async (checks, addresses) => {
     checks.equal("a scan is in order", messages.flatMap(({ records }) => records).map(({ key }) => key), keys);
   }
 
+  const [job, claim] = ["{q}/job", "{q}/claim"].map((name) => Buffer.from(prefix + name));
+  await ask(nodes[0], "Put", { key: job });
+  const watch = nodes.at(-1).Watch({ prefix, changes_only: true }, { deadline: Date.now() + 10_000 });
+  watch.on("error", () => {}); // The cancellation below is reported as an error.
+  const kinds = [];
+  for await (const { synced, events } of watch) {
+    if (synced) {
+      const then = [{ delete: { key: job } }, { put: { key: claim, ttl_ms: 1 } }];
+      const take = (node) => ask(node, "Txn", { conditions: [{ key: job, exists: true }], then });
+      const results = await Promise.all([...nodes, ...nodes].map(take));
+      checks.equal("one transaction takes the job", results.filter(({ succeeded }) => succeeded).length, 1);
+    }
+    if (events.length > 0 && kinds.push(...events.map(({ kind }) => kind)) >= 3) break;
+  }
+  watch.cancel();
+  checks.equal("a watch sees it, and an expiry", kinds, ["EVENT_KIND_PUT", "EVENT_KIND_DELETE", "EVENT_KIND_EXPIRE"]);
+
   const another = new grpc.Metadata();
   another.set("rushkv-cluster-id", "another");
   const meant = call(nodes[0], "Get", { key: keys[0] }, { metadata: another });

@@ -356,3 +356,36 @@ mod slow {
         assert!(exit == 0 && !note.exists(), "{exit}: {err}");
     }
 }
+
+#[test]
+fn a_transaction_tells_a_failed_condition_from_other_failures() {
+    let node = Node::start();
+    ok(cli(&node, &["put", "{t}text", "a"]));
+    for (flag, text, code) in [
+        ("--if", "{t}text absent", 4),
+        ("--if", "{t} empty", 4),
+        ("--then", "incr {t}text", 1),
+        ("--then", "get other", 2),
+        ("--then", "put {t}a 1; put {t}b 2", 2),
+        ("--if", "{t}text value >= a", 2),
+        ("--else", "get {t}text", 2),
+    ] {
+        assert_eq!(parts(cli(&node, &["txn", "--then", "incr {t}n", flag, text])).0, code, "{text}");
+    }
+    let out = ok(cli(&node, &["-o", "json", "txn", "--then", "incr {t}n", "--then", "get {t}none"]));
+    let results = serde_json::json!([{"key": "{t}n", "existed": false, "version": 1, "value": 1}, null]);
+    assert_eq!(serde_json::from_str::<serde_json::Value>(&out).unwrap()["results"], results);
+}
+
+#[test]
+fn a_watch_marks_transactions_and_ends_with_its_reader() {
+    use std::io::BufRead as _;
+    let node = Node::start();
+    let mut watch =
+        cli_command(&node, &["-o", "json", "watch"]).stdout(std::process::Stdio::piped()).spawn().unwrap();
+    let mut lines = std::io::BufReader::new(watch.stdout.take().unwrap()).lines().map(Result::unwrap);
+    assert_eq!(lines.next().unwrap(), r#"{"event":"synced"}"#);
+    ok(cli(&node, &["txn", "--then", "put {t}1 a", "--then", "put {t}2 b"]));
+    assert!(lines.take(2).map(|line| line.contains(r#""more":true"#)).eq([true, false]));
+    assert!(watch.wait().unwrap().success());
+}

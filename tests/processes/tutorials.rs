@@ -42,3 +42,13 @@ fn sessions_expire() {
 fn a_resource_rejects_outdated_fencing_tokens() {
     follow(include_str!("../../docs/locks.md"));
 }
+
+#[test]
+fn a_job_goes_to_one_worker() {
+    follow(include_str!("../../docs/transactions.md"));
+}
+
+#[test]
+fn a_service_follows_its_configuration() {
+    follow(include_str!("../../docs/watch.md"));
+}

@@ -34,6 +34,7 @@ def main():
         limits(checks, kv, prefix)
         batches(checks, kv, prefix)
         scans(checks, kv, prefix)
+        transactions_and_watches(checks, nodes, prefix)
         for channel in channels:
             cluster(checks, cluster_pb2_grpc.ClusterStub(channel), len(channels))
             health(checks, channel)
@@ -55,6 +56,47 @@ def delete(kv, key, **precondition):
 
 def get(kv, key, consistency=kv_pb2.CONSISTENCY_LINEARIZABLE):
     return kv.Get(kv_pb2.GetRequest(key=key, consistency=consistency), timeout=DEADLINE_S)
+
+
+def transactions_and_watches(checks, nodes, prefix):
+    prefix += b"bank"
+    alice, bob = prefix + b"{1}/alice", prefix + b"{1}/bob"
+
+    def until_synced(kv, position=b""):
+        messages, events = kv.Watch(kv_pb2.WatchRequest(prefix=prefix, position=position), timeout=DEADLINE_S), []
+        for message in messages:
+            events += [(event.record.key, event.record.value) for event in message.events]
+            if message.synced:
+                return messages, events, message.position
+
+    put(nodes[0], alice, b"10")
+    messages, present, position = until_synced(nodes[0])
+    checks.equal("a watch starts with the present records", present, [(alice, b"10")])
+    transfer = kv_pb2.TxnRequest(
+        conditions=[{"key": alice, "value": b"10"}],
+        then=[{"add": {"key": alice, "delta": -3}}, {"add": {"key": bob, "delta": 3}}],
+        otherwise=[{"get": {"key": alice}}],
+    )
+    done = nodes[-1].Txn(transfer, timeout=DEADLINE_S)
+    checks.equal("a transaction runs", (done.succeeded, [it.add.value for it in done.results]), (True, [7, 3]))
+    for kv in nodes:
+        again = kv.Txn(transfer, timeout=DEADLINE_S)
+        checks.equal("its condition then fails", (again.succeeded, again.results[0].get.record.value), (False, b"7"))
+    events = next(message.events for message in messages if message.events)
+    checks.equal("its events arrive together", [event.record.mod_revision for event in events], [done.revision] * 2)
+    messages.cancel()
+    messages, missed, _ = until_synced(nodes[-1], position)
+    checks.equal("a watch resumes on any node", missed, [(alice, b"7"), (bob, b"3")])
+    messages.cancel()
+    transfer.then[1].add.key = prefix + b"{2}/bob"
+    checks.fails(
+        "a transaction with two tags",
+        lambda: nodes[0].Txn(transfer, timeout=DEADLINE_S),
+        StatusCode.INVALID_ARGUMENT,
+        "INVALID_ARGUMENT",
+    )
+    for key in (alice, bob):
+        delete(nodes[0], key)
 
 
 def single(checks, kv, prefix):

@@ -14,4 +14,5 @@ mod power_loss_engine;
 mod snapshot_catch_up;
 mod topology_long;
 mod torture;
+mod transfers;
 mod wrong_clock;

@@ -22,8 +22,7 @@ use crate::rpc;
 pub(super) use crate::rpc::Kind;
 use crate::rpc::{Failed, GatedChannel, Leader, Limit, REQUESTED_CLUSTER};
 use pipelined::Codec;
-use pipelined::Pipelined;
-pub(super) use pipelined::mismatched;
+pub(super) use pipelined::{Pipelined, mismatched};
 
 /// The first and the longest pause between rounds of attempts. Each pause is twice as long as the one before. The first
 /// pauses are much shorter than an election, which takes about a second, but a few of them together outlast it.

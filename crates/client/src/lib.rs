@@ -66,7 +66,9 @@ pub mod error;
 mod hex;
 #[doc(hidden)]
 pub mod input;
+mod keys;
 pub mod limits;
+mod live_map;
 mod lock;
 pub mod partitioning;
 #[doc(hidden)]
@@ -99,10 +101,13 @@ mod tls_disabled;
 use tls_disabled as tls;
 #[doc(hidden)]
 pub mod token;
+#[doc(hidden)]
+pub mod txn;
 pub mod types;
 #[doc(hidden)]
 pub mod units;
 mod values;
+mod watch;
 #[doc(hidden)]
 pub mod write;
 
@@ -120,14 +125,18 @@ pub use builder::Builder;
 pub use call::UNREACHED;
 use call::{Caller, Kind};
 use endpoints::Pool;
+pub use keys::Keys;
+pub use live_map::LiveMap;
 pub use lock::{Lock, LockOptions};
 use routes::Routes;
 use safe_retries::{RequestIds, Revisions};
 pub use scan::{MISSING_PARTITIONS, missing_partitions};
+pub use txn::{Condition, Op, OpResult, Transaction, Txn, TxnOutcome};
 pub use values::{
     Added, Deleted, Etag, Precondition, PutOptions, Record, ScanOptions, Touched, Written, prefix_end,
     removed,
 };
+pub use watch::{Event, EventKind, Update, Watch, WatchOptions};
 pub use write::{Action, Outcome, Write};
 
 use crate::error::Result;
@@ -363,7 +372,7 @@ impl Client {
     /// Adds a number to the value of a key, and returns the sum.
     ///
     /// The value is decimal text, such as `42`, so that all other methods can read and write it. If the key does not
-    /// exist, it counts as 0. The key's expiry time does not change.
+    /// exist, it counts as 0. The key's expiry time does not change; see also [`Write::add_with`].
     ///
     /// ```no_run
     /// # async fn example(client: rushkv_client::Client) -> rushkv_client::error::Result<()> {
@@ -378,8 +387,7 @@ impl Client {
     ///   into 64 bits. Nothing was written.
     /// - [`OutcomeUnknown`](error::Reason::OutcomeUnknown): the addition may have happened, or may still happen.
     pub async fn add(&self, key: impl Into<Bytes>, delta: i64) -> Result<Added> {
-        let Outcome { sum, version, revision, .. } =
-            self.write(Write::new(key, Action::Add { delta })).await?;
+        let Outcome { sum, version, revision, .. } = self.write(Write::add(key, delta)).await?;
         Ok(Added { value: sum.unwrap_or(0), version, revision })
     }
 
@@ -507,7 +515,7 @@ impl Client {
     ///
     /// A batch is not all-or-nothing: if the precondition of an operation fails, the others are still applied. Only
     /// operations on keys with the same tag, such as `{user:1}:name` and `{user:1}:email`, are promised to be applied
-    /// together and in order.
+    /// together and in order. For all or nothing, use a [transaction](Client::txn).
     ///
     /// ```no_run
     /// use rushkv_client::Write;

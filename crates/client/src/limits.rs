@@ -30,6 +30,31 @@ pub const BATCH_OPERATIONS_MAX: usize = 4096;
 /// The size of the batch does not limit the size of these records.
 pub const BATCH_TOUCHES_MAX: usize = 16;
 
+/// Maximum number of conditions in a transaction, and of operations in each of its branches.
+pub const TXN_ITEMS_MAX: usize = 1024;
+
+/// Maximum number of scans and of conditions on ranges in a transaction. Each may have to skip many deleted records.
+pub const TXN_RANGES_MAX: usize = 32;
+
+/// Maximum number of records that a transaction reads. Other writes to its partition wait while it runs.
+pub const TXN_READS_MAX: usize = 4096;
+
+/// Maximum total size in bytes of the records that a transaction reads.
+pub const TXN_READ_BYTES_MAX: usize = 16 * 1024 * 1024;
+
+/// Results of a transaction up to this size in bytes are remembered for retries. Larger ones would displace the outcomes
+/// of many other writes.
+pub const TXN_REMEMBERED_BYTES_MAX: usize = 1024;
+
+/// Maximum number of ranges whose changes a node requests from a leader. It merges the closest ones of its watchers.
+pub const FEED_RANGES_MAX: usize = 64;
+
+/// Maximum duration of the stream of a watch. The client then resumes it.
+pub const WATCH_DEADLINE_MAX: Duration = Duration::from_hours(365 * 24);
+
+/// A watch that has received no message for this long is broken.
+pub const WATCH_SILENCE_MAX: Duration = Duration::from_secs(8);
+
 /// Size in bytes at which a scan sends the records that it has read so far. Larger messages would arrive later and have
 /// no measurable advantage.
 pub const SCAN_MESSAGE_BYTES: usize = 512 * 1024;

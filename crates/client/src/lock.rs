@@ -3,6 +3,8 @@
 //! A lock is a key with a time to live, which a background task renews. `docs/decisions/0033-counters-and-locks.md`
 //! explains the protocol.
 
+mod line;
+
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,16 +13,12 @@ use bytes::Bytes;
 use futures_util::future::{Either, select};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::{oneshot, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
-use super::call::{Kind, may_retry};
 use super::{Client, Precondition, PutOptions};
-use crate::backoff::jittered;
+
 use crate::error::{Error, Reason, Result};
 use crate::hex;
-
-/// Maximum pause between two attempts to acquire a lock that someone else holds.
-const ATTEMPT_PAUSE: Duration = Duration::from_millis(250);
 
 /// Minimum pause between two renewals. It only matters after a failed renewal.
 const RENEWAL_PAUSE_MIN: Duration = Duration::from_millis(100);
@@ -58,7 +56,7 @@ pub struct LockOptions {
 }
 
 impl Client {
-    /// Acquires a lock. Waits as long as someone else holds it.
+    /// Acquires a lock. Waits as long as someone else holds it. Waiters get it in the order of their arrival.
     ///
     /// The lock is a key with this name. It is renewed in the background until you release or drop it. If it can't be
     /// renewed for the duration `ttl`, it is lost, and someone else can acquire it. Choose at least 10 seconds, so that
@@ -116,42 +114,29 @@ impl Client {
         ttl: Duration,
         options: LockOptions,
     ) -> Result<Lock> {
-        self.lock_reporting(name.into(), ttl, options, |_| {}).await
+        self.lock_reporting(name.into(), ttl, options, |_| {}, std::future::pending()).await
     }
 
     /// Acquires a lock like [`lock_with`](Client::lock_with), and passes the reason for each wait to `on_wait`.
+    /// Stops waiting when `cancelled` resolves.
     #[doc(hidden)]
     pub async fn lock_reporting(
         &self,
         name: Bytes,
         ttl: Duration,
         options: LockOptions,
-        mut on_wait: impl FnMut(&Error),
+        on_wait: impl FnMut(&Error),
+        cancelled: impl Future<Output = ()>,
     ) -> Result<Lock> {
         let LockOptions { value, wait } = options;
-        let give_up = wait.and_then(|wait| Instant::now().checked_add(wait));
+
         let has_id = value.is_none();
         let value = match value {
             Some(value) => value,
             None => holder_id()?,
         };
-        let contender = Contender { client: self, name, ttl, value, has_id };
-        loop {
-            let error = match contender.attempt().await {
-                Ok(lock) => return Ok(lock),
-                Err(error) if error.reason == Reason::PreconditionFailed => error,
-                // The next attempt will show whether this one acquired the lock.
-                Err(error) if error.reason == Reason::OutcomeUnknown => error,
-                Err(error) if may_retry(Kind::Read, &error) => error,
-                Err(error) => return Err(error),
-            };
-            let pause = jittered(ATTEMPT_PAUSE);
-            if give_up.is_some_and(|give_up| Instant::now() + pause >= give_up) {
-                return Err(error);
-            }
-            on_wait(&error);
-            sleep(pause).await;
-        }
+        let contender = Contender { client: self, name, ttl, value, has_id, is_ticket: false };
+        line::acquire(contender, wait, on_wait, cancelled).await
     }
 }
 
@@ -169,26 +154,34 @@ struct Contender<'a> {
     value: Bytes,
     /// Whether the value contains a random id, which nobody else uses.
     has_id: bool,
+    /// See [`Keeper::is_ticket`].
+    is_ticket: bool,
 }
 
 impl Contender<'_> {
-    /// Makes one attempt. Fails with [`Reason::PreconditionFailed`] if someone else holds the lock.
-    async fn attempt(&self) -> Result<Lock> {
+    /// Makes one attempt. Fails with [`Reason::PreconditionFailed`] if someone else holds the lock, or unless it `is_first`
+    /// in line.
+    async fn attempt(&self, is_first: bool) -> Result<Lock> {
         let taken = |holder: String| {
             let message = format!("someone else holds the lock {}{holder}", self.name.escape_ascii());
             Error::new(Reason::PreconditionFailed, message)
         };
         let acquired = match self.client.get(self.name.clone()).await? {
-            None => self.create().await,
+            None if is_first => self.create().await,
+            None => {
+                let message =
+                    format!("someone else is next in line for the lock {}", self.name.escape_ascii());
+                return Err(Error::new(Reason::PreconditionFailed, message));
+            }
             // An earlier attempt had an unknown outcome, but acquired the lock. Renew it to find out how long it lasts.
             Some(record) if self.has_id && record.value == self.value => {
                 self.confirm(record.create_revision).await
             }
             Some(record) => {
-                return Err(taken(format!(
-                    ": {}",
-                    record.value[..record.value.len().min(HOLDER_BYTES_MAX)].escape_ascii()
-                )));
+                let holder = record.value[..record.value.len().min(HOLDER_BYTES_MAX)].escape_ascii();
+                let hint =
+                    if record.ttl.is_none() { "; this key never expires, so it may be no lock" } else { "" };
+                return Err(taken(format!(": {holder}{hint}")));
             }
         };
         acquired.map_err(|error| {
@@ -259,6 +252,7 @@ impl Lock {
             ttl: *ttl,
             precondition: Precondition::CreateRevision(fencing_token),
             held_until: held_until.clone(),
+            is_ticket: contender.is_ticket,
         };
         tokio::spawn(keeper.run(released));
         Lock { fencing_token, held_until, release }
@@ -336,6 +330,8 @@ struct Keeper {
     client: Client,
     name: Bytes,
     ttl: Duration,
+    /// A ticket protects nothing, so it is only lost once its key is gone. It keeps its place during an outage.
+    is_ticket: bool,
     /// Holds only as long as this holder has the lock, so a delayed request can't affect the next holder.
     precondition: Precondition,
     held_until: Arc<watch::Sender<Duration>>,
@@ -355,20 +351,25 @@ impl Keeper {
         }
     }
 
+    /// Returns for how long a renewal can still succeed.
+    fn time_to_renew(&self) -> Duration {
+        if self.is_ticket && !self.held_until.borrow().is_zero() { self.ttl } else { left(&self.held_until) }
+    }
+
     /// Renews the lock until it is lost.
     async fn renew(&self) {
         loop {
             let left_before = left(&self.held_until);
-            if left_before.is_zero() {
+            if self.time_to_renew().is_zero() {
                 return;
             }
             // Renew it after a third of the time to live, so that there is enough time to retry.
             sleep(left_before.saturating_sub(self.ttl / 3 * 2).max(RENEWAL_PAUSE_MIN)).await;
             let sent_at = now();
-            let client = self.client.with_timeout(left(&self.held_until).min(self.client.timeout()));
+            let client = self.client.with_timeout(self.time_to_renew().min(self.client.timeout()));
             match client.touch_if(self.name.clone(), self.ttl, self.precondition).await {
                 // A lost lock is never regained, because the holder may already know that it was lost.
-                Ok(_) if !left(&self.held_until).is_zero() => {
+                Ok(_) if !self.time_to_renew().is_zero() => {
                     self.held_until.send_replace(end_of(sent_at, self.ttl));
                 }
                 Err(error) if error.reason == Reason::PreconditionFailed => {

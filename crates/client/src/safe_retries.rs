@@ -12,7 +12,9 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 
-use super::call::{Caller, Kind, UNREACHED, backoff, divide_deadline, limit_attempt, may_retry, mismatched};
+use super::call::{
+    Caller, Kind, Pipelined, UNREACHED, backoff, divide_deadline, limit_attempt, may_retry, mismatched,
+};
 use super::kv_client;
 use crate::backoff::{Backoff, jittered};
 use crate::error::{Error, Reason, Result};
@@ -167,22 +169,40 @@ impl Progress {
 }
 
 impl Caller<'_> {
-    /// Writes one key. Repeats attempts until the deadline, as long as the write is certain to take effect only once.
+    /// Writes one key.
     pub(super) async fn write(self, write: Write, deadline: Instant) -> Result<Outcome> {
-        let revisions = &self.inner.revisions;
         let hash = partitioning::hash(&write.key);
+        let mut message = (write, self.first_attempt());
+        let response = self.repeat(hash, &mut message, deadline, send_write).await?;
+        let outcome = Outcome::from_wire(&response, &message.0.action).ok_or_else(mismatched)?;
+        self.inner.revisions.advance(hash, outcome.revision);
+        Ok(outcome)
+    }
+
+    pub(super) fn first_attempt(self) -> Attempt {
+        Attempt { id: self.inner.request_ids.next(), known_revision: 0 }
+    }
+
+    /// Repeats attempts until the deadline, as long as the message is certain to take effect only once.
+    pub(super) async fn repeat<M, R, F>(
+        self,
+        hash: u64,
+        message: &mut (M, Attempt),
+        deadline: Instant,
+        send: impl Fn(GatedChannel, Request<(M, Attempt)>) -> F,
+    ) -> Result<R>
+    where
+        (M, Attempt): Pipelined<Output = R>,
+        F: Future<Output = Result<Response<R>, Status>>,
+    {
+        let revisions = &self.inner.revisions;
         let mut progress = Progress::new(revisions.of(hash));
-        let mut message = (write, Attempt { id: self.inner.request_ids.next(), known_revision: 0 });
         let mut backoff = backoff();
         loop {
             message.1.known_revision = progress.known_revision;
             let until = limit_attempt(self.attempt_deadline(&progress, deadline), deadline);
-            let error = match self.call_leader(Kind::Write, hash, &message, until, &send_write).await {
-                Ok(response) => {
-                    let outcome = Outcome::from_wire(&response, &message.0.action).ok_or_else(mismatched)?;
-                    revisions.advance(hash, outcome.revision);
-                    return Ok(outcome);
-                }
+            let error = match self.call_leader(Kind::Write, hash, message, until, &send).await {
+                Ok(response) => return Ok(response),
                 Err(error) => error,
             };
             let (error, next) = progress.fail_call(error, revisions);

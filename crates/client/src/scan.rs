@@ -208,7 +208,7 @@ impl Scan {
 /// # Errors
 ///
 /// Returns the error from the failed attempt if it is not temporary.
-fn retry_elsewhere(
+pub(super) fn retry_elsewhere(
     client: &Client,
     rounds: &mut Rounds<'_>,
     endpoint: Arc<Endpoint>,

@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use prometheus::IntGauge;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::refusal_log;
@@ -31,6 +32,9 @@ use crate::replicas::problem::{Problem, ProblemSource};
 /// a tenth of the former.
 const REFUSAL_PAUSE: Duration = Duration::from_micros(300);
 const REFUSAL_PAUSE_MAX: Duration = Duration::from_millis(250);
+
+/// See [`Share::watch_turns`].
+const WATCH_TURNS: usize = 4;
 
 /// Something that all connections of a port share. Each resource has a pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -96,6 +100,7 @@ struct User {
     overdraft: AtomicUsize,
     /// The time at which the user's rejected calls will have been paid for. See [`Share::pause_after_refusal`].
     paused_until: Mutex<Instant>,
+    watch_turns: Arc<Semaphore>,
 }
 
 impl Pools {
@@ -114,6 +119,7 @@ impl Pools {
 
     /// Creates the share of a connection, for the calls of one user or of callers that need no token.
     pub fn share(self: &Arc<Self>, user: Option<&str>, client: Option<SocketAddr>) -> Arc<Share> {
+        let new_turns = || Arc::new(Semaphore::new(WATCH_TURNS));
         let user = user.map(|name| {
             let mut users = self.users.lock();
             users.retain(|_, user| Arc::strong_count(user) > 1);
@@ -123,11 +129,13 @@ impl Pools {
                     held: Held::default(),
                     overdraft: AtomicUsize::new(0),
                     paused_until: Mutex::new(Instant::now()),
+                    watch_turns: new_turns(),
                 })
             };
             users.entry(name.into()).or_insert_with(new).clone()
         });
-        Arc::new(Share { pools: self.clone(), user, client, own: Held::default() })
+        let watch_turns = user.as_ref().map_or_else(new_turns, |user| user.watch_turns.clone());
+        Arc::new(Share { pools: self.clone(), user, client, own: Held::default(), watch_turns })
     }
 
     /// Creates a share that competes with no other: it has room for `calls` calls, and for `bytes` of requests and of
@@ -195,6 +203,9 @@ pub(in crate::api) struct Share {
     /// The address of the client, for the log.
     client: Option<SocketAddr>,
     own: Held,
+    /// Limits how many watches of the user, or else of the connection, catch up concurrently. Thousands can start or be
+    /// reset together, so they wait instead of being rejected.
+    pub watch_turns: Arc<Semaphore>,
 }
 
 impl Share {

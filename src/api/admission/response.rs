@@ -39,7 +39,7 @@ use tonic::{Code, Status};
 use super::connection_state::Connection;
 use super::fair_share::{Grant, Resource, Share};
 use super::request_body::CallGrants;
-use crate::access::{Effect, Method, Size};
+use crate::access::{Effect, Lifetime, Method, Right, Size};
 use crate::api::server::listen::stopped;
 use crate::error::{EXCERPT_BYTES_MAX, Error, Reason, Result, to_status};
 use crate::limits::MESSAGE_BYTES_MAX;
@@ -334,7 +334,9 @@ impl ResponseBody {
             Some(Effect::Read) => share.reserve(Resource::Responses, bytes)?,
             Some(Effect::Write) | None => share.reserve_unchecked(Resource::Responses, bytes),
         };
-        let counter = match data.len() > PIECE_BYTES {
+        // A watch always has more to send, so it can be aborted without closing the connection.
+        let is_watch = method.is_some_and(|it| (it.right, it.lifetime) == (Right::Keys, Lifetime::Endless));
+        let counter = match data.len() > PIECE_BYTES || is_watch {
             true => Counter::unsent(&self.unsent),
             false => Counter::lingering(&connection.lingering),
         };

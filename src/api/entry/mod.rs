@@ -8,6 +8,8 @@ pub(super) mod page_token;
 pub(super) mod scan;
 #[cfg(test)]
 mod tests;
+mod txn;
+pub(super) mod watch;
 
 use std::sync::Arc;
 
@@ -52,9 +54,10 @@ impl<N: Backend> Api<N> {
             Ok(request) => request,
             Err(error) => return Err(error).into(),
         };
+        let effect = request.effect();
         let call =
             on_behalf_of(origin.caller.login().cloned(), request.run(&self.node, origin, limit.node)).map(Ok);
-        let done = match R::EFFECT {
+        let done = match effect {
             Effect::Read => Either::Left(limit.read(call)),
             Effect::Write => Either::Right(limit.write(call)),
         };
@@ -66,7 +69,7 @@ impl<N: Backend> Api<N> {
 pub(super) trait Request: Send + Sized {
     type Response: Send;
     /// Decides whether a missed deadline is a failure or an unknown outcome.
-    const EFFECT: Effect;
+    fn effect(&self) -> Effect;
 
     /// Checks the limits, and the rights of the caller.
     fn check(self, caller: &Caller) -> Result<Self>;
@@ -82,7 +85,10 @@ pub(super) trait Request: Send + Sized {
 
 impl Request for (Write, Option<Attempt>) {
     type Response = Outcome;
-    const EFFECT: Effect = Effect::Write;
+
+    fn effect(&self) -> Effect {
+        Effect::Write
+    }
 
     fn check(self, caller: &Caller) -> Result<Self> {
         let (write, attempt) = self;
@@ -102,7 +108,10 @@ impl Request for (Write, Option<Attempt>) {
 impl Request for WriteBatch {
     /// One result for each write.
     type Response = Vec<Result<Outcome>>;
-    const EFFECT: Effect = Effect::Write;
+
+    fn effect(&self) -> Effect {
+        Effect::Write
+    }
 
     /// A batch with an invalid write is rejected as a whole.
     fn check(self, caller: &Caller) -> Result<Self> {
@@ -141,7 +150,10 @@ pub(super) struct Get(pub Bytes, pub Consistency);
 
 impl Request for Get {
     type Response = Option<Record>;
-    const EFFECT: Effect = Effect::Read;
+
+    fn effect(&self) -> Effect {
+        Effect::Read
+    }
 
     fn check(self, caller: &Caller) -> Result<Self> {
         check_read(&self.0, caller).map(|()| self)
@@ -172,7 +184,10 @@ pub(super) struct GetBatch(pub Vec<Bytes>, pub Consistency);
 impl Request for GetBatch {
     /// The results for the first keys, as many as fit into a message.
     type Response = Vec<Result<Option<Record>>>;
-    const EFFECT: Effect = Effect::Read;
+
+    fn effect(&self) -> Effect {
+        Effect::Read
+    }
 
     fn check(self, caller: &Caller) -> Result<Self> {
         check_keys(&self.0, caller).map(|()| self)

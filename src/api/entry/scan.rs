@@ -33,7 +33,10 @@ const SCAN_PAGES_AHEAD: usize = 1;
 
 impl Request for v1::ScanRequest {
     type Response = ScanStream;
-    const EFFECT: Effect = Effect::Read;
+
+    fn effect(&self) -> Effect {
+        Effect::Read
+    }
 
     fn check(self, caller: &Caller) -> Result<Self> {
         range(&self, caller).map(|_| self)

@@ -284,3 +284,31 @@ fn an_unknown_consistency_is_refused() {
     assert_eq!(consistency(1), Ok(Consistency::Stale));
     assert_eq!(reason(consistency(9)), Some(Reason::InvalidArgument));
 }
+
+#[test]
+fn a_transaction_needs_rights_for_its_conditions_and_both_branches() {
+    use rushkv_client::{Condition, Keys, Op, Txn};
+    let user = &Caller::user(&["write {t}in/*", "read {t}out/*"]);
+    let check = |txn: Txn| reason((txn, None).check(user));
+    let denied = Some(Reason::PermissionDenied);
+    for (key, read, write) in [("{t}in/1", denied, None), ("{t}out/1", None, denied), ("{t}", denied, denied)]
+    {
+        let keys = Keys::prefix(key);
+        assert_eq!(reason((keys.clone(), rushkv_client::WatchOptions::default()).check(user)), read);
+        for condition in [
+            Condition::Value(key.into(), "guess".into()),
+            Condition::Unchanged { keys: keys.clone(), count: 0, revision: 0 },
+        ] {
+            assert_eq!(check(Txn::default().when(condition)), read, "{key}");
+        }
+        for (op, expected) in [
+            (Op::Get(key.into()), read),
+            (Op::Scan { keys, limit: 1, keys_only: true, reverse: false }, read),
+            (Write::delete(key).into(), write),
+            (Write::add(key, 0).into(), denied),
+        ] {
+            assert_eq!(check(Txn::default().then(op.clone())), expected, "{op:?}");
+            assert_eq!(check(Txn::default().otherwise(op)), expected, "{key}");
+        }
+    }
+}

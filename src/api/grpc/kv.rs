@@ -1,22 +1,23 @@
-//! The `rushkv.v1.Kv` service: reads, writes and scans keys.
+//! The `rushkv.v1.Kv` service: reads, writes, scans and watches keys.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
-use futures_util::stream::MapErr;
+use futures_util::stream::{self, MapErr};
 use prost::Message as _;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::pipeline::Pipeline;
 use super::request;
+use super::watch::WatchBody;
 use crate::api::Backend;
 use crate::api::admission::caller::Origin;
 use crate::api::entry::scan::ScanStream;
 use crate::api::entry::{self, Api, Get, GetBatch};
 use crate::api::server::deadline::Clock;
 use crate::error::{Error, Happened, Reason, Result, excerpt, to_status};
-use crate::limits::{CALL_DEADLINE_MAX, MESSAGE_BYTES_MAX};
+use crate::limits::{CALL_DEADLINE_MAX, MESSAGE_BYTES_MAX, WATCH_DEADLINE_MAX};
 use crate::proto::v1;
 use crate::proto::v1::kv_server::Kv;
 use crate::proto::v1::write_operation::Operation;
@@ -118,6 +119,22 @@ impl<N: Backend> Kv for Service<N> {
         let (origin, request) = (Origin::of(&request).clone(), request.into_inner());
         let pages = self.api.execute(&origin, request, limit).await;
         respond(pages.map(|pages| pages.map_err((|error| to_status(&error)) as fn(Error) -> Status)))
+    }
+
+    async fn txn(&self, request: Request<v1::TxnRequest>) -> RpcResult<v1::TxnResponse> {
+        respond(self.execute(request, kv::Txn::from_wire).await)
+    }
+
+    type WatchStream = stream::Empty<Result<v1::WatchResponse, Status>>;
+
+    async fn watch(&self, request: Request<v1::WatchRequest>) -> RpcResult<Self::WatchStream> {
+        let limit = Clock::of(&request).limit(WATCH_DEADLINE_MAX, WATCH_DEADLINE_MAX);
+        let origin = Origin::of(&request).clone();
+        let request = request::watch(request.into_inner()).map_err(|error| to_status(&error))?;
+        let body = respond(self.api.execute(&origin, request, limit).await.map(WatchBody))?.into_inner();
+        let mut response = Response::new(stream::empty());
+        response.extensions_mut().insert(Arc::new(body));
+        Ok(response)
     }
 
     type PipelineStream = Pipeline;

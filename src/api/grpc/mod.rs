@@ -9,3 +9,4 @@ pub(super) mod peer;
 pub(super) mod pipeline;
 pub(super) mod request;
 pub(super) mod users;
+pub(super) mod watch;

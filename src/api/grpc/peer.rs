@@ -121,6 +121,28 @@ impl Peer for Service {
         }))
     }
 
+    async fn run_txn(&self, request: Request<v1::RunTxnRequest>) -> RpcResult<v1::TxnResponse> {
+        let limit = Clock::of(&request).unary();
+        let origin = Origin { is_forwarded: true, ..Origin::of(&request).clone() };
+        let v1::RunTxnRequest { cluster_id, txn, users_revision } = request.into_inner();
+        let ran = async {
+            self.node.replicas.check_cluster_id(&cluster_id)?;
+            self.node.grpc_peers.check_users_revision(users_revision)?;
+            let txn = crate::kv::Txn::from_wire(txn.unwrap_or_default())?;
+            entry::Api { node: self.node.clone() }.execute(&origin, txn, limit).await.result
+        };
+        respond(ran.await)
+    }
+
+    async fn read_feed(&self, request: Request<v1::ReadFeedRequest>) -> RpcResult<v1::ReadFeedResponse> {
+        let (limit, users_revision) = (Clock::of(&request).unary(), request.get_ref().users_revision);
+        let read = limit.read(self.node.router.peer_feed(request.into_inner(), limit.node)).await;
+        // Check this last, because a token may have been revoked while the call was waiting.
+        respond(
+            read.and_then(|read| self.node.grpc_peers.check_users_revision(users_revision).map(|()| read)),
+        )
+    }
+
     async fn membership(&self, request: Request<v1::MembershipRequest>) -> RpcResult<v1::MembershipResponse> {
         let limit = Clock::of(&request).unary();
         let v1::MembershipRequest { cluster_id, group } = request.into_inner();

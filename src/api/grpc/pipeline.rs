@@ -32,13 +32,15 @@ use crate::api::entry::{Api, Get, check_write};
 use crate::api::server::deadline::{Clock, Limit};
 use crate::api::server::listen::stopped;
 use crate::error::{Error, Happened, Reason, Result, to_status};
-use crate::kv::Write;
+use crate::kv::txn::response_bytes;
+use crate::kv::{Txn, Write};
 use crate::limits::{
     CALL_BYTES, FORWARDED_CALLS_MAX, PIPELINE_CALLS_MAX, PIPELINE_MESSAGE_BYTES_MAX,
     PIPELINES_PER_CONNECTION_MAX, STREAM_BYTES, STREAM_WINDOW,
 };
 use crate::metrics;
 use crate::proto::v1;
+use crate::proto::v1::pipeline_request::Call;
 use crate::proto::v1::pipeline_response::Outcome;
 use crate::proto::v1::write_operation::Operation;
 use crate::request::{Attempt, Routed};
@@ -68,7 +70,11 @@ struct BufferedResponse {
 
 impl BufferedResponse {
     fn bytes(response: &Response) -> usize {
-        size_of::<BufferedResponse>() + response.encoded_len()
+        size_of::<BufferedResponse>()
+            + match &response.outcome {
+                Some(Outcome::Txn(txn)) => response_bytes(txn),
+                _ => response.encoded_len(),
+            }
     }
 
     /// Buffers a response regardless of the memory limit. Use this function if the call can no longer be rejected.
@@ -328,9 +334,11 @@ impl<N: Backend> Worker<N> {
         }
         let before = std::mem::replace(&mut self.last_id, id);
         let call = call.map(Operation::try_from);
-        let is_read = matches!(call, Some(Err(_)));
+        let is_read = matches!(call, Some(Err(Call::Get(_))));
         let parsed = Op::of(id, call);
         let path = match &parsed {
+            Ok(Op::Txn(_)) if self.origin.is_forwarded => "/rushkv.v1.Peer/RunTxn",
+            Ok(Op::Txn(_)) => "/rushkv.v1.Kv/Txn",
             _ if self.origin.is_forwarded && is_read => "/rushkv.v1.Peer/ReadKeys",
             _ if self.origin.is_forwarded => "/rushkv.v1.Peer/Propose",
             _ if is_read => "/rushkv.v1.Kv/Get",
@@ -411,20 +419,22 @@ async fn run_in_task(call: impl Future<Output = BufferedResponse> + Send + 'stat
 
 /// A call of a pipeline.
 enum Op {
+    Txn((Txn, Option<Attempt>)),
     Write(Write, Option<Attempt>),
     Get(bytes::Bytes, crate::request::Consistency),
 }
 
 impl Op {
-    fn of(id: u64, call: Option<Result<Operation, v1::GetRequest>>) -> Result<Op> {
+    fn of(id: u64, call: Option<Result<Operation, Call>>) -> Result<Op> {
         match call {
             Some(Ok(write)) => Write::from_wire(write).map(|(write, attempt)| Op::Write(write, attempt)),
             // Copy the key. A slice of the request would keep the whole buffer allocated until the response is read.
-            Some(Err(get)) => {
+            Some(Err(Call::Get(get))) => {
                 crate::limits::check_key(&get.key)?;
                 Ok(Op::Get(bytes::Bytes::copy_from_slice(&get.key), request::consistency(get.consistency)?))
             }
-            None => Err(request::invalid(format!("request {id} is not a put, delete, touch, add or get"))),
+            Some(Err(Call::Txn(txn))) => Txn::from_wire(txn).map(Op::Txn),
+            _ => Err(request::invalid(format!("request {id} is not a put, delete, touch, add, get or txn"))),
         }
     }
 
@@ -432,6 +442,7 @@ impl Op {
         match self {
             Op::Write(write, _) => write.bytes(),
             Op::Get(key, _) => key.len(),
+            Op::Txn((txn, _)) => txn.bytes(),
         }
     }
 
@@ -449,6 +460,12 @@ impl Op {
                 let Routed { result, leader } = api.execute(&origin, (write, attempt), limit).await;
                 let outcome = result.map(|outcome| outcome.to_wire(&action).into());
                 let outcome = outcome.map_err(|error| (error.clone(), error.happened()));
+                BufferedResponse::unchecked(response(id, outcome, leader, counted), share)
+            }
+            Op::Txn(txn) => {
+                // The future is boxed, because all other calls would otherwise need memory for it.
+                let Routed { result, leader } = Box::pin(api.execute(&origin, txn, limit)).await;
+                let outcome = result.map(Outcome::Txn).map_err(|error| (error.clone(), error.happened()));
                 BufferedResponse::unchecked(response(id, outcome, leader, counted), share)
             }
             Op::Get(key, consistency) => {

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::mem::take;
 
 use bytes::Bytes;
+use rushkv_client::WatchOptions;
 
 use crate::error::{Error, Reason, Result};
-use crate::kv::Write;
+use crate::kv::{Keys, Write};
 use crate::limits::{KEY_BYTES_MAX, PARTITIONS_MAX, check_batch, check_key, check_size};
 use crate::meta::Generations;
 use crate::proto::v1;
@@ -60,6 +61,16 @@ pub(in crate::api) fn batch(mut request: v1::BatchWriteRequest) -> Result<WriteB
     let ops = numbered
         .map(|(index, operation)| convert(operation).map_err(|error| error.in_batch("operation", index)));
     Ok(WriteBatch { ops: ops.collect::<Result<_>>()?, attempts })
+}
+
+pub(in crate::api) fn watch(request: v1::WatchRequest) -> Result<(Keys, WatchOptions)> {
+    let v1::WatchRequest { key, prefix, start, end, position, changes_only, keys_only, touches } = request;
+    let keys = match Keys::from_wire(prefix, start, end)? {
+        range if key.is_empty() => range,
+        range if range == Keys::default() => check_key(&key).map(|()| Keys::one(key))?,
+        _ => return Err(invalid("a watch takes either a key, or a prefix, or start and end")),
+    };
+    Ok((keys, WatchOptions { position, changes_only, keys_only, touches }))
 }
 
 /// Validates and converts another node's request for a part of a scan. The result contains each partition once, in

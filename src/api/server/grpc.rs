@@ -32,6 +32,7 @@ use crate::api::admission::refusal_log;
 use crate::api::admission::request_body::{CallGrants, DrainedBody, PartialMessage, RequestBody};
 use crate::api::admission::response::{self, CallState, ResponseBody};
 use crate::api::grpc::pipeline::ShutdownSignal;
+use crate::api::grpc::watch::use_own_body;
 use crate::api::grpc::{cluster, health, kv, legacy, maintenance, peer, users};
 use crate::error::{Error, Happened, Reason, excerpt, from_status, to_status};
 use crate::proto::original::rush_kv_server::RushKvServer;
@@ -399,6 +400,7 @@ impl Dispatch {
         if method.pool == Pool::Streams {
             // The first request is gone. From now on, the pool of streams covers the memory.
             grants.bytes.shrink_to(0);
+            use_own_body(&mut response);
         }
         let (revoked, stopping) = match method.lifetime {
             Lifetime::Unary | Lifetime::Pipelined => (None, None),

@@ -138,6 +138,14 @@ async fn calls_without_the_necessary_right_are_rejected_and_have_no_effect() {
         ("/rushkv.v1.Kv/Get", v1::GetRequest { key: "other".into(), consistency: 0 }.encode_to_vec()),
         ("/rushkv.v1.Kv/BatchGet", v1::BatchGetRequest { keys, consistency: 0 }.encode_to_vec()),
         ("/rushkv.v1.Kv/Scan", beyond.encode_to_vec()),
+        (
+            "/rushkv.v1.Kv/Txn",
+            crate::kv::Txn::default()
+                .otherwise(crate::kv::Write::delete("app/1"))
+                .to_wire(None)
+                .encode_to_vec(),
+        ),
+        ("/rushkv.v1.Kv/Watch", v1::WatchRequest::default().encode_to_vec()),
     ];
     // Another test covers pipelines.
     for Method { path, .. } in METHODS.iter().filter(|method| method.path.starts_with("/rushkv.v1.Kv/")) {
@@ -308,10 +316,11 @@ async fn an_open_pipeline_loses_rights_with_its_user() {
         Call::Touch(v1::TouchRequest { key: "1".into(), ttl_ms: 1, ..Default::default() }),
         Call::Add(v1::AddRequest { key: "1".into(), delta: 1, ..Default::default() }),
         Call::Get(v1::GetRequest { key: "1".into(), consistency: 0 }),
+        Call::Txn(crate::kv::Txn::default().then(crate::kv::Write::delete("1")).to_wire(None)),
     ] {
         // If there is a new kind of call, add it to the list.
         let expected = match call {
-            Call::Put(_) | Call::Delete(_) | Call::Touch(_) | Call::Add(_) => {
+            Call::Put(_) | Call::Delete(_) | Call::Touch(_) | Call::Add(_) | Call::Txn(_) => {
                 Err(("PERMISSION_DENIED".into(), "no".into()))
             }
             Call::Get(_) => Ok(()),

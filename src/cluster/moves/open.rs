@@ -119,7 +119,9 @@ impl Reconciler {
     async fn open_replica(self: &Arc<Reconciler>, state: &meta::State, open: plan::Open) -> Result<()> {
         let plan::Open { partition: id, replica, initialize } = open;
         let key = LogKey { group: id.group(), replica };
-        let machine = kv::Machine::new(self.replicas.store.engine().recovers_prefix());
+        let feed = self.replicas.feed_memory.ring();
+        let machine =
+            kv::Machine::new(self.replicas.store.engine().recovers_prefix()).with_feed(feed.clone());
         let totals = machine.totals();
         let group = (self.hooks.open)(&self.replicas, key, machine).await?;
         if let Some(partition) = state.partitions.get(&id)
@@ -138,7 +140,7 @@ impl Reconciler {
         }
         group.elect_if_alone().await;
         self.replicas.spawn(kv::expire(group.clone(), totals.clone(), self.removal_turns.clone()));
-        self.replicas.insert(id, LocalReplica { group, totals });
+        self.replicas.insert(id, LocalReplica { group, totals, feed });
         Ok(())
     }
 

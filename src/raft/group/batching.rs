@@ -15,16 +15,16 @@ use tokio::time::{Instant, timeout};
 
 use super::read_index::{Claim, Confirmer, Verdict};
 use super::{ProposeError, ReadError};
-use crate::raft::Metrics;
 use crate::raft::clock::Stamper;
 use crate::raft::network::carrier::Carrier;
 use crate::raft::requests::{Caller, Request, RequestId, Requests};
-use crate::raft::state::state_machine::StateMachine;
+use crate::raft::state::state_machine::{CurrentSpace, StateMachine};
 use crate::raft::types::{AdmittedRequest, Command, TypeConfig, log_id};
+use crate::raft::{Draft, Metrics, Program};
 use crate::types::ReplicaId;
 use crate::{runtime, wal};
 
-/// Maximum number of proposals in one message to the consensus core.
+/// Maximum number of proposals that are taken from the queue together, and of programs that are postponed.
 const PROPOSALS_PER_MESSAGE: usize = 512;
 
 /// Maximum number of reads that can wait for a leadership confirmation. Further reads are rejected.
@@ -37,6 +37,7 @@ const FIRST_APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// A queued command.
 pub(super) struct Proposal {
     pub command: Bytes,
+    pub program: Option<Program>,
     pub request: Option<Request>,
     pub caller: Caller,
     pub deadline: Instant,
@@ -57,10 +58,14 @@ pub(super) type ProposalGate = Arc<RwLock<()>>;
 /// A group with a single replica does not wait at all, because its log and state machine do their own batching.
 const BATCH_DELAY_MAX: Duration = Duration::from_millis(5);
 
+/// How long programs wait for the earlier proposals to be applied. After that, the leader has probably lost its majority.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Passes queued proposals to the core in batches, with one message per batch.
 pub(super) struct Proposer {
     pub raft: Raft<TypeConfig, StateMachine>,
     pub log: wal::Log,
+    pub space: CurrentSpace,
     pub proposal_gate: ProposalGate,
     /// Stamps the commands that depend on the time, if there are any.
     pub stamper: Option<Stamper>,
@@ -82,7 +87,26 @@ impl Proposer {
     pub async fn run(mut self, mut queue: mpsc::Receiver<Proposal>) {
         let raft_metrics = self.raft.metrics();
         let mut batch = Vec::with_capacity(PROPOSALS_PER_MESSAGE);
-        while queue.recv_many(&mut batch, PROPOSALS_PER_MESSAGE).await > 0 {
+        let mut unanswered = None;
+        while !batch.is_empty() || queue.recv_many(&mut batch, PROPOSALS_PER_MESSAGE).await > 0 {
+            if batch.iter().any(|one| one.program.is_some()) {
+                if !is_leader(&raft_metrics.borrow_watched(), self.term) {
+                    unanswered = None;
+                }
+                if let Some(previous) = &mut unanswered
+                    && timeout(DRAIN_TIMEOUT, previous).await.is_ok()
+                {
+                    unanswered = None;
+                }
+                // Postponed programs must not keep other proposals in the queue.
+                batch.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(PROPOSALS_PER_MESSAGE));
+                for late in batch.extract_if(.., |one| unanswered.is_some() && one.program.is_some()) {
+                    let _ = late.caller.answer.send(Err(ProposeError::NotLeader { leader: None }));
+                }
+                // Programs come first, so that they need not know what the other commands will do. All proposals of a
+                // batch are concurrent, so any order is linearizable.
+                batch.sort_by_key(|one| one.program.is_none());
+            }
             let in_flight = self.proposal_gate.clone().read_owned().await;
             let is_current = is_leader(&raft_metrics.borrow_watched(), self.term);
             let needs_term = self.stamper.is_some() || batch.iter().any(|one| one.request.is_some());
@@ -96,12 +120,7 @@ impl Proposer {
                 continue;
             }
             let now = Instant::now();
-            let mut commands = Vec::with_capacity(batch.len());
-            let mut proposed = Vec::with_capacity(batch.len());
-            for (command, proposal) in batch.drain(..).filter_map(|proposal| self.admit(proposal, now)) {
-                commands.push(command);
-                proposed.push(proposal);
-            }
+            let (commands, proposed) = self.admit_all(&mut batch, now);
             if commands.is_empty() {
                 continue;
             }
@@ -140,14 +159,41 @@ impl Proposer {
             });
             let is_alone = has_one_replica(&raft_metrics.borrow_watched());
             if is_alone || timeout(BATCH_DELAY_MAX, &mut answering).await.is_err() {
-                runtime::spawn(answering);
+                unanswered = Some(runtime::spawn(answering));
             }
         }
     }
 
+    /// Returns the commands for the core. Programs that would take too long stay in `batch`.
+    fn admit_all(&mut self, batch: &mut Vec<Proposal>, now: Instant) -> (Vec<Command>, Vec<Proposed>) {
+        let (mut commands, mut proposed) = (Vec::with_capacity(batch.len()), Vec::with_capacity(batch.len()));
+        let (mut draft, mut postponed) = (None, Vec::new());
+        for mut proposal in batch.drain(..) {
+            if proposal.program.is_some() && draft.as_ref().is_some_and(Draft::is_full) {
+                match postponed.len() < PROPOSALS_PER_MESSAGE {
+                    true => postponed.push(proposal),
+                    false => drop(proposal.caller.answer.send(Err(ProposeError::Overloaded))),
+                }
+                continue;
+            }
+            let program = proposal.program.take();
+            let Some((mut command, proposal)) = self.admit(proposal, now) else { continue };
+            if let Some(program) = program {
+                // Read the index before the records. If they are newer, the entry ends up at a later index.
+                let applied = self.requests.applied();
+                let draft = draft.get_or_insert_with(|| Draft::new(self.space.get(), None, applied));
+                command.bytes = draft.run(program, command.stamp.map_or(0, |stamp| stamp.time));
+            }
+            commands.push(command);
+            proposed.push(proposal);
+        }
+        batch.append(&mut postponed);
+        (commands, proposed)
+    }
+
     /// Returns the command for the core, or `None` if there is nothing to propose.
     fn admit(&mut self, proposal: Proposal, now: Instant) -> Option<(Command, Proposed)> {
-        let Proposal { command: bytes, request, mut caller, deadline } = proposal;
+        let Proposal { command: bytes, request, mut caller, deadline, .. } = proposal;
         if deadline <= now {
             // Ignore a failed send: the caller may have stopped waiting, and the command was not submitted.
             let _ = caller.answer.send(Err(ProposeError::DeadlineBefore));
@@ -213,12 +259,8 @@ pub(in crate::raft) async fn read_all(
     let mut batch = Vec::new();
     while queue.recv_many(&mut batch, READERS_MAX).await > 0 {
         metrics.readers_per_round.observe(batch.len() as f64);
-        #[cfg(test)]
-        let is_injected = runtime::is_injected(runtime::InjectedBug::UnconfirmedRead);
-        #[cfg(not(test))]
-        let is_injected = false;
         let result = match leader_claim(&raft, &log).await {
-            Ok(_) if is_injected => Ok(()),
+            Ok(_) if runtime::injected!(UnconfirmedRead) => Ok(()),
             Ok(claim) => match confirmer.confirm(&claim).await {
                 Verdict::Confirmed => Ok(()),
                 Verdict::Superseded => Err(ReadError::NotLeader { leader: None }),

@@ -26,11 +26,11 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::Metrics;
 use super::clock::Stamper;
 use super::network::snapshot_receive;
 use super::requests::{Caller, Request};
 use super::types::{TypeConfig, log_id};
+use super::{Metrics, Program, SpaceView};
 use crate::limits::{GROUP_PENDING_BYTES_MAX, GROUP_PENDING_MAX};
 use crate::raft::log::retention::{Follower, PurgeInput, Retention};
 use crate::raft::network::carrier::Carrier;
@@ -41,7 +41,7 @@ use crate::raft::state::machine::{AnyMachine, Machine};
 use crate::raft::state::replica_store::{CommitRecord, Store};
 use crate::raft::state::state_machine::{CurrentSpace, Damage, Failure, MachineLifetime, StateMachine};
 use crate::types::{LogId, LogKey, NodeId, ReplicaId};
-use crate::{runtime, wal};
+use crate::{runtime, storage, wal};
 use batching::{Proposal, ProposalGate, Proposer, READERS_MAX, Reader, read_all};
 use election::{config, count_elections};
 use inbound::{APPEND_BYTES_MAX, CONTROLS_MAX};
@@ -236,6 +236,7 @@ impl Group {
             raft: raft.clone(),
             log: log.clone(),
             proposal_gate: proposal_gate.clone(),
+            space: space.clone(),
             stamper,
             requests,
             term: 0,
@@ -335,14 +336,15 @@ impl Group {
     /// Replicates a command. Returns the state machine's reply once a majority has stored the command durably and this
     /// replica has applied it. Dropping the future does not cancel the command.
     pub async fn propose(&self, command: Bytes, deadline: Instant) -> Result<Bytes, ProposeError> {
-        self.propose_request(command, None, deadline).await
+        self.propose_request(command, None, None, deadline).await
     }
 
     /// Replicates a command like [`Group::propose`]. If an earlier attempt at the same request took effect, returns its
-    /// reply instead.
+    /// reply instead. If there is a program, its result is replicated, and `command` only describes the request.
     pub async fn propose_request(
         &self,
         command: Bytes,
+        program: Option<Program>,
         request: Option<Request>,
         deadline: Instant,
     ) -> Result<Bytes, ProposeError> {
@@ -357,7 +359,7 @@ impl Group {
             .map_err(|_| ProposeError::Overloaded)?;
         let (answer, answered) = oneshot::channel();
         let caller = Caller { answer, _permit: permit };
-        let proposal = Proposal { command, request, caller, deadline };
+        let proposal = Proposal { command, program, request, caller, deadline };
         match self.proposals.try_send(proposal) {
             Ok(()) => {}
             Err(mpsc::error::TrySendError::Full(_)) => return Err(ProposeError::Overloaded),
@@ -407,6 +409,19 @@ impl Group {
     fn leads_alone(&self) -> bool {
         let claim = Claim::of(self.key, &self.raft.metrics().borrow_watched(), &self.log);
         claim.is_some_and(|claim| claim.is_alone(self.key.replica))
+    }
+
+    /// Returns whether this replica is the leader as far as it knows, without asking others. If so, each later linearizable
+    /// read sees what it has applied. That is not true of a follower, which can apply an entry before its leader.
+    pub fn leads(&self) -> bool {
+        Claim::of(self.key, &self.raft.metrics().borrow_watched(), &self.log).is_some()
+    }
+
+    /// Opens a view between two applies, and returns the index of the last entry in it. Returns `None` if the replica has
+    /// stopped, or is busy until the deadline.
+    pub async fn view(&self, deadline: Instant) -> Option<storage::Result<(SpaceView, u64)>> {
+        let view = self.raft.with_state_machine(|machine| Box::pin(std::future::ready(machine.view())));
+        timeout_at(deadline, view).await.ok()?.ok()
     }
 
     /// Returns this replica's records without contacting other replicas. The records may be stale.

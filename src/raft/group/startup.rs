@@ -78,7 +78,7 @@ pub(in crate::raft) async fn start(
             ..open_error(error.to_string())
         })?,
     }
-    state_machine.forget_requests();
+    state_machine.resume();
     Ok(OpenedReplica { log_store, state_machine })
 }
 

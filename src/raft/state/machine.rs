@@ -86,6 +86,16 @@ pub trait Machine: Send + Sync + 'static {
         false
     }
 
+    /// Returns the checksum by which a repeated request is compared with this command. The result of a
+    /// [`Program`](crate::raft::Program) must have the checksum of the request that it stands for.
+    fn checksum(&self, command: &[u8]) -> u32 {
+        crate::raft::requests::checksum(command)
+    }
+
+    /// Called after the replay at the start, and after each snapshot. Each entry after `applied` will be applied once, in
+    /// order and in full.
+    fn resumed(&mut self, _applied: u64) {}
+
     /// Applies the committed command at `index` and returns the reply.
     fn apply(&mut self, index: u64, command: Bytes, batch: &mut ApplyBatch<'_>) -> Result<Bytes, ApplyError>;
 

@@ -217,10 +217,18 @@ impl StateMachine {
         self.requests.clone()
     }
 
-    /// Forgets all requests that were applied so far. Call this after a replay, because the replies to replayed
-    /// commands can be wrong.
-    pub(crate) fn forget_requests(&self) {
-        self.requests.forget(self.applied.map_or(0, |applied| applied.index));
+    /// Forgets all requests and changes so far. Call this after a replay, because its replies and changes can be wrong.
+    pub(crate) fn resume(&mut self) {
+        let applied = self.applied.map_or(0, |applied| applied.index);
+        self.requests.forget(applied);
+        self.machine.resumed(applied);
+    }
+
+    /// Opens a view, and returns the index of the last entry in it.
+    pub(crate) fn view(&self) -> storage::Result<(SpaceView, u64)> {
+        let view =
+            if self.store.engine().is_ready() { self.space.view() } else { blocking(|| self.space.view()) };
+        Ok((view?, self.applied.map_or(0, |applied| applied.index)))
     }
 
     /// Stores the first error, because this is the one that ends openraft's task.
@@ -380,7 +388,7 @@ impl StateMachine {
                     return None;
                 };
                 let had_effect = !command.is_outdated(log_id(id).term) && !(self.is_refusal)(reply);
-                had_effect.then_some((id.index, request.id, bytes, reply))
+                had_effect.then_some((id.index, request.id, self.machine.checksum(bytes), reply))
             });
         self.requests.remember(applied.index, requests);
         Ok(replies)
@@ -459,7 +467,7 @@ impl StateMachine {
         self.metrics.snapshots_installed.inc();
         self.current.replace(space.clone());
         self.space = space;
-        self.forget_requests();
+        self.resume();
         tracing::info!(key = %self.key, applied = ?applied, "snapshot installed");
         Ok(())
     }
@@ -483,7 +491,7 @@ fn payload_bytes(entry: &Entry) -> usize {
 
 /// Runs a function that may block on the disk. In the meantime, the other tasks of the current thread continue on
 /// another thread.
-pub(super) fn blocking<T>(work: impl FnOnce() -> T) -> T {
+pub(in crate::raft) fn blocking<T>(work: impl FnOnce() -> T) -> T {
     use tokio::runtime::{Handle, RuntimeFlavor};
     match Handle::try_current().map(|handle| handle.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),

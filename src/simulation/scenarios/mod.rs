@@ -11,3 +11,4 @@ pub mod moves;
 pub mod repetition;
 pub mod routing;
 pub mod settings;
+pub mod watch;

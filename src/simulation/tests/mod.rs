@@ -5,7 +5,7 @@ mod slow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
-use super::scenarios::healing;
+use super::scenarios::{healing, watch};
 use super::{Summary, run, simulate};
 
 fn number(name: &str) -> Option<u64> {
@@ -24,6 +24,11 @@ const JOIN_AND_LEAVE: Scenario = Scenario { test: "seeds", run: |seed, verbose| 
 const HEALING: Scenario = Scenario {
     test: "healing_seeds",
     run: |seed, verbose| simulate(seed, None, verbose, healing::lose_nodes_during_faults(seed)),
+};
+
+const WATCH: Scenario = Scenario {
+    test: "watch_seeds",
+    run: |seed, verbose| simulate(seed, None, verbose, watch::during_faults(seed)),
 };
 
 fn message_of(panic: &dyn std::any::Any) -> &str {
@@ -63,6 +68,11 @@ fn seeds() {
 #[test]
 fn healing_seeds() {
     run_selected_seeds(HEALING, 2);
+}
+
+#[test]
+fn watch_seeds() {
+    run_selected_seeds(WATCH, 1);
 }
 
 fn run_seeds(scenario: Scenario, from: u64, count: u64) {

@@ -3,10 +3,10 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use super::{JOIN_AND_LEAVE, message_of, run_seeds};
+use super::{JOIN_AND_LEAVE, WATCH, message_of, run_seeds};
 use crate::runtime::InjectedBug;
 use crate::simulation::scenarios::{
-    drain, expiry, healing, healing_limits, healing_rules, moves, repetition, routing, settings,
+    drain, expiry, healing, healing_limits, healing_rules, moves, repetition, routing, settings, watch,
 };
 use crate::simulation::{run, simulate};
 
@@ -217,4 +217,100 @@ fn a_cancel_restores_partitions_that_have_moved() {
 #[test]
 fn detects_restored_leaders() {
     assert_detected(InjectedBug::LeaderRestore, BROKEN_CONSENSUS);
+}
+
+#[test]
+fn more_watch_seeds() {
+    run_seeds(WATCH, 2, 3);
+}
+
+#[test]
+fn watches_and_transactions_keep_their_promises() {
+    simulate(1, None, false, watch::step_by_step(1));
+    simulate(1, None, false, watch::with_weak_leaders(1));
+}
+
+/// The violations of a watcher that has missed something.
+const LOST_EVENT: &[&str] = &["lost or doubled", "wrong or outdated state"];
+
+fn assert_detected_in<F: Future + 'static>(scenario: fn(u64) -> F, bug: InjectedBug, violations: &[&str]) {
+    assert_detected_by(bug, violations, |seed| drop(simulate(seed, Some(bug), false, scenario(seed))));
+}
+
+#[test]
+fn detects_transactions_at_another_index() {
+    assert_detected_in(
+        watch::during_faults,
+        InjectedBug::IndexNotChecked,
+        &["transaction", "lost or doubled", "same state", "linearizability"],
+    );
+}
+
+#[test]
+fn detects_transactions_without_an_overlay() {
+    assert_detected_in(watch::during_faults, InjectedBug::NoOverlay, &["transaction", "lost or doubled"]);
+}
+
+#[test]
+fn detects_transactions_without_an_entry() {
+    assert_detected_in(watch::step_by_step, InjectedBug::EmptyEntryLeftOut, &["delayed attempt"]);
+}
+
+#[test]
+fn detects_transactions_at_the_applied_time() {
+    assert_detected_in(watch::step_by_step, InjectedBug::EvaluatedAtAppliedTime, &["expired early"]);
+}
+
+#[test]
+fn detects_a_feed_that_ignores_a_replay() {
+    assert_detected_in(watch::step_by_step, InjectedBug::RingKeptAfterReplay, LOST_EVENT);
+}
+
+#[test]
+fn detects_a_feed_that_ignores_a_snapshot() {
+    assert_detected_in(watch::during_faults, InjectedBug::RingKeptAfterSnapshot, LOST_EVENT);
+}
+
+#[test]
+fn detects_a_feed_with_a_wrong_floor() {
+    assert_detected_in(watch::step_by_step, InjectedBug::FloorOffByOne, LOST_EVENT);
+}
+
+#[test]
+fn detects_a_feed_from_a_follower() {
+    assert_detected_in(
+        watch::with_weak_leaders,
+        InjectedBug::FollowerFeeds,
+        &["which was seen before", "outdated state"],
+    );
+}
+
+#[test]
+fn detects_a_feed_that_skips_changes() {
+    assert_detected_in(watch::during_faults, InjectedBug::ProgressPassesChange, LOST_EVENT);
+}
+
+#[test]
+fn detects_a_feed_with_a_late_revision_for_a_page() {
+    assert_detected_in(watch::with_weak_leaders, InjectedBug::LateViewRevision, LOST_EVENT);
+}
+
+#[test]
+fn detects_a_feed_that_wakes_nobody() {
+    assert_detected_in(watch::step_by_step, InjectedBug::LostWakeUp, &["the event is late"]);
+}
+
+#[test]
+fn detects_a_feed_from_an_unconfirmed_leader() {
+    assert_detected_in(watch::with_weak_leaders, InjectedBug::UnconfirmedProgress, &["outdated state"]);
+}
+
+#[test]
+fn detects_a_feed_without_expiry() {
+    assert_detected_in(watch::during_faults, InjectedBug::ExpiryNotRecorded, LOST_EVENT);
+}
+
+#[test]
+fn detects_a_feed_that_is_synced_early() {
+    assert_detected_in(watch::during_faults, InjectedBug::SyncedEarly, LOST_EVENT);
 }

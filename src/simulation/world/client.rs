@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use rushkv_client::{Op, OpResult, TxnOutcome};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::rng::Rng;
 use super::trace::{Event, hash_of};
 use crate::error::{Error, Happened, Reason, Result};
 use crate::history::{Answer, Call, Condition, Operation};
-use crate::kv::{self, Action, Outcome, Precondition, Rejection, Write};
+use crate::kv::{self, Action, Outcome, Precondition, Rejection, Txn, Write};
 use crate::placement::{self, RoutingTable};
 use crate::request::{Attempt, Consistency, Deadline, Routed, RoutedBatch, ScanQuery, WriteBatch};
 use crate::router::Router;
@@ -40,11 +41,12 @@ const ATTEMPTS: usize = 12;
 /// Percentage of writes that carry a request ID, which nodes use to recognize retries.
 const REPEATABLE_PERCENT: u64 = 80;
 
-/// A request for one key.
+/// A request for one tag.
 #[derive(Debug, Clone)]
 pub enum Request {
     Get(Bytes),
     Write(Write),
+    Txn(Txn),
 }
 
 impl Request {
@@ -52,6 +54,7 @@ impl Request {
         match self {
             Request::Get(key) => key,
             Request::Write(op) => &op.key,
+            Request::Txn(txn) => txn.accesses().next().unwrap().key(),
         }
     }
 
@@ -66,6 +69,7 @@ pub enum Reply {
     Record(Option<kv::Record>),
     Outcome(Outcome),
     Rejected(Rejection),
+    Txn(TxnOutcome),
     /// The outcome of a write is unknown, or a read got no response.
     Unknown,
 }
@@ -77,6 +81,8 @@ pub struct Client {
     puts: u64,
     /// The only node that the client calls, if it knows no others.
     pub endpoint: Option<NodeId>,
+    /// Whether to send writes without a precondition as transactions.
+    pub prefers_txns: bool,
     /// The latest known version of each key.
     versions: BTreeMap<u64, u64>,
     leaders: BTreeMap<GroupId, NodeId>,
@@ -96,7 +102,7 @@ fn ttl(key: u64) -> Option<Duration> {
 impl Client {
     pub fn new(number: u32, rng: Rng) -> Client {
         let (versions, leaders, revisions) = Default::default();
-        Client { number, rng, puts: 0, endpoint: None, versions, leaders, revisions }
+        Client { number, rng, puts: 0, endpoint: None, prefers_txns: false, versions, leaders, revisions }
     }
 
     /// Sends `calls` requests, spread over the time until `end`.
@@ -243,7 +249,12 @@ impl Client {
     pub async fn send(&mut self, key: u64, call: Call) -> Option<Answer> {
         let request = match call {
             Call::Get => Request::Get(name(key)),
-            write => Request::Write(operation(key, write)),
+            write => match operation(key, write) {
+                write if self.prefers_txns && write.precondition == Precondition::None => {
+                    Request::Txn(Txn::default().then(Op::Write(write)))
+                }
+                write => Request::Write(write),
+            },
         };
         self.request(request).await.map(|reply| answer(key, call, reply))
     }
@@ -251,7 +262,7 @@ impl Client {
     /// Sends a request, retrying only if there is no risk of executing it twice. Returns `None` if the request was
     /// definitely not executed.
     pub async fn request(&mut self, request: Request) -> Option<Reply> {
-        let is_repeatable = matches!(request, Request::Write(_)) && self.rng.chance(REPEATABLE_PERCENT);
+        let is_repeatable = !matches!(request, Request::Get(_)) && self.rng.chance(REPEATABLE_PERCENT);
         let attempt = is_repeatable.then(|| self.first_attempt(&request));
         self.request_as(request, attempt, false).await
     }
@@ -295,6 +306,9 @@ impl Client {
                         .insert(group, leader.map_or(node, |leader| NodeId(leader.address.parse().unwrap())));
                     if let (Request::Write(write), Reply::Outcome(outcome)) = (&request, &reply) {
                         check_committed(group, write, outcome);
+                        self.revisions.insert(group, outcome.revision);
+                    }
+                    if let Reply::Txn(outcome) = &reply {
                         self.revisions.insert(group, outcome.revision);
                     }
                     sleep(self.rng.ms(1, 3)).await;
@@ -343,6 +357,9 @@ async fn execute(
     match request {
         Request::Get(key) => {
             router.get_routed(key, Consistency::Linearizable, deadline).await.map(Reply::Record)
+        }
+        Request::Txn(txn) => {
+            router.txn(txn.clone(), attempt, deadline).await.map(|it| Reply::Txn(txn.outcome(it).unwrap()))
         }
         Request::Write(write) if as_batch => {
             let batch = WriteBatch { ops: vec![write], attempts: Vec::from_iter(attempt) };
@@ -418,6 +435,10 @@ fn answer(key: u64, call: Call, reply: Reply) -> Answer {
             return Answer::Refused { current_version };
         }
         Reply::Outcome(outcome) => outcome,
+        Reply::Txn(txn) => match txn.results.as_deref() {
+            Some([OpResult::Write(outcome)]) => *outcome,
+            other => panic!("{other:?}"),
+        },
     };
     let Outcome { revision, existed, version, sum } = outcome;
     match (call, sum) {

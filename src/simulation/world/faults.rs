@@ -151,7 +151,7 @@ fn set_clock_stopped_until(node: NodeId, until: Option<Instant>) {
     }
 }
 
-fn set_disk_slowness(node: NodeId, slowness: u32) {
+pub fn set_disk_slowness(node: NodeId, slowness: u32) {
     if let Some(node) = sim().nodes.borrow_mut().get_mut(&node) {
         node.slowness = slowness;
     }

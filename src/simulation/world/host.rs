@@ -155,7 +155,9 @@ impl Host {
         let foundation =
             Foundation { wal, store: Arc::new(store), metrics, carrier: Arc::new(SimulatedCarrier) };
         let space = disk_space::Disk::new(self.volume.clone(), DISK_RESERVE_BYTES);
-        let replicas = Replicas::new(format!("node{}", self.id.0), Memory::default(), space, foundation);
+        // Keep few changes, so that they are evicted, and so that responses are full.
+        let memory = Memory { feed_bytes: 24 * 1024, ..Memory::default() };
+        let replicas = Replicas::new(format!("node{}", self.id.0), memory, space, foundation);
         let tokens = watch::Sender::default().subscribe();
         let router =
             Router::new(replicas.clone(), Arc::new(SimulatedPeers(self.id)), tokens.clone(), &registry)
@@ -240,6 +242,7 @@ async fn run(number: NodeId, Process { replicas, router, status }: Process, heal
         on_state: Box::new(|_| {}),
         open: |replicas, key, machine| Box::pin(open_observed(replicas, key, machine)),
     };
+    runtime::spawn(crate::router::feed::run_backfills(Arc::downgrade(&router)));
     let reconciler = Reconciler::new(replicas.clone(), router, hooks);
     reconciler.start();
     runtime::spawn(write_checkpoints(replicas.clone()));

@@ -47,6 +47,14 @@ impl<M: Machine> Machine for ObservedMachine<M> {
         M::is_refusal(reply)
     }
 
+    fn checksum(&self, command: &[u8]) -> u32 {
+        self.machine.checksum(command)
+    }
+
+    fn resumed(&mut self, applied: u64) {
+        self.machine.resumed(applied);
+    }
+
     fn apply(&mut self, index: u64, command: Bytes, batch: &mut ApplyBatch<'_>) -> Result<Bytes, ApplyError> {
         sim().applied(self.key, index, hash_of(&command));
         self.machine.apply(index, command, batch)

@@ -13,12 +13,12 @@ use super::host::Process;
 use super::network::wait_while_cut;
 use super::trace::Event;
 use crate::error::{Error, Reason, Result};
-use crate::kv::{Outcome, Record, Write};
+use crate::kv::{Outcome, Record, Txn, Write};
 use crate::meta::Generations;
 use crate::proto::v1;
 use crate::replicas::Confirmed;
 use crate::request::{Attempt, Consistency, Deadline, ScanPage, ScanQuery};
-use crate::router::peers::{Hop, Peers};
+use crate::router::peers::{Hop, Peers, kind_of};
 use crate::simulation::{CLUSTER_ID, sim};
 use crate::transport::Kind;
 use crate::types::{GroupId, NodeId};
@@ -130,6 +130,29 @@ impl Peers for SimulatedPeers {
         let (partitions, query) = (partitions.clone(), query.clone());
         self.call(hop.node, Kind::Read, hop.deadline, async move |process, deadline| {
             process.router.peer_read_range(CLUSTER_ID, &partitions, &query, deadline).await
+        })
+    }
+
+    fn txn<'a>(
+        &'a self,
+        hop: Hop,
+        txn: &'a Txn,
+        attempt: Option<Attempt>,
+    ) -> BoxFuture<'a, Result<v1::TxnResponse>> {
+        let txn = txn.clone();
+        self.call(hop.node, kind_of(&txn), hop.deadline, async move |process, deadline| {
+            process.router.txn_forwarded(txn, attempt, deadline).await
+        })
+    }
+
+    fn feed(
+        &self,
+        node: NodeId,
+        request: v1::ReadFeedRequest,
+        deadline: Deadline,
+    ) -> BoxFuture<'_, Result<v1::ReadFeedResponse>> {
+        self.call(node, Kind::Read, deadline, async |process, deadline| {
+            process.router.peer_feed(request, deadline).await
         })
     }
 

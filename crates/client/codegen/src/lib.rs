@@ -48,7 +48,7 @@ pub fn generate(out: &Path) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Batches and pipelines list the same writes in `oneof`s of their own. Returns the conversions between them, which
+/// Batches, transactions and pipelines list the same writes in `oneof`s of their own. Returns the conversions between them, which
 /// don't compile if one of the lists lacks a write.
 fn conversions(writes: &[String]) -> String {
     let mut code = String::from("// This file is @generated from codegen/src/writes.template.\n");

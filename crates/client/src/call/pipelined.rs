@@ -104,6 +104,22 @@ impl Pipelined for (Write, Attempt) {
     }
 }
 
+impl Pipelined for (crate::Txn, Attempt) {
+    type Output = v1::TxnResponse;
+
+    fn bytes(&self) -> usize {
+        self.0.bytes()
+    }
+
+    fn call(&self) -> Call {
+        Call::Txn(self.0.to_wire(Some(self.1)))
+    }
+
+    fn answer(outcome: Outcome) -> Option<v1::TxnResponse> {
+        if let Outcome::Txn(answer) = outcome { Some(answer) } else { None }
+    }
+}
+
 impl Pipelined for v1::GetRequest {
     type Output = v1::GetResponse;
 

@@ -35,7 +35,7 @@ pub use wire::{from_operation, from_status, to_status};
 pub enum Reason {
     /// The request is invalid. Retrying it unchanged would fail again.
     InvalidArgument,
-    /// A key, value or batch exceeds a [limit](crate::limits).
+    /// A key, value, batch or transaction exceeds a [limit](crate::limits).
     TooLarge,
     /// The node requires a token, but the call has none, or the node does not accept it.
     Unauthenticated,
@@ -154,7 +154,7 @@ pub const TABLE: [Row; 19] = {
             Code::InvalidArgument,
             No,
             2,
-            "a key, value or batch exceeds a limit",
+            "a key, value, batch or transaction exceeds a limit",
             "send less data; the message names the limit",
         ),
         row(
@@ -366,6 +366,10 @@ impl Error {
     pub fn happened(&self) -> Happened {
         self.reason.row().happened
     }
+}
+
+pub(crate) fn invalid<T>(message: impl Into<String>) -> Result<T> {
+    Err(Error::new(Reason::InvalidArgument, message))
 }
 
 /// Maximum number of bytes of a client's input that an error repeats.

@@ -71,6 +71,9 @@ pub struct PutRequest {
     pub request_id: ::prost::bytes::Bytes,
     #[prost(uint64, tag = "6")]
     pub known_revision: u64,
+    /// Keep the time at which the key expires. A new key does not expire. Can't be combined with ttl_ms.
+    #[prost(bool, tag = "7")]
+    pub keep_ttl: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PutResponse {
@@ -103,7 +106,7 @@ pub struct DeleteResponse {
 pub struct TouchRequest {
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
-    /// Time until the key expires, in milliseconds, as in PutRequest. Must not be 0.
+    /// Time until the key expires, in milliseconds, as in PutRequest. Must be 0 if and only if persist is set.
     #[prost(uint64, tag = "2")]
     pub ttl_ms: u64,
     #[prost(message, optional, tag = "3")]
@@ -112,6 +115,9 @@ pub struct TouchRequest {
     pub request_id: ::prost::bytes::Bytes,
     #[prost(uint64, tag = "5")]
     pub known_revision: u64,
+    /// Remove the time to live, so that the key no longer expires.
+    #[prost(bool, tag = "6")]
+    pub persist: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TouchResponse {
@@ -135,6 +141,9 @@ pub struct AddRequest {
     pub request_id: ::prost::bytes::Bytes,
     #[prost(uint64, tag = "5")]
     pub known_revision: u64,
+    /// Time until the key expires, in milliseconds, if this call creates it. Has no effect on an existing key.
+    #[prost(uint64, tag = "6")]
+    pub ttl_ms: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AddResponse {
@@ -318,7 +327,206 @@ pub struct BatchGetResponse {
     #[prost(message, repeated, tag = "1")]
     pub results: ::prost::alloc::vec::Vec<BatchGetResult>,
 }
+/// A transaction can read 32 ranges, 4096 records and 16 MiB, write 3 MiB and return 3 MiB. Beyond that, it fails with
+/// TOO_LARGE.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TxnRequest {
+    /// Up to 1024.
+    #[prost(message, repeated, tag = "1")]
+    pub conditions: ::prost::alloc::vec::Vec<Condition>,
+    /// Runs if all conditions hold. Up to 1024 operations, each of which sees the writes before it.
+    #[prost(message, repeated, tag = "2")]
+    pub then: ::prost::alloc::vec::Vec<TxnOperation>,
+    /// Runs if a condition does not hold.
+    #[prost(message, repeated, tag = "3")]
+    pub otherwise: ::prost::alloc::vec::Vec<TxnOperation>,
+    /// As in PutRequest. The operations must not have request ids of their own.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub request_id: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "5")]
+    pub known_revision: u64,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Condition {
+    /// Empty for "unchanged".
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(oneof = "condition::Test", tags = "2, 3, 4, 5, 6, 7")]
+    pub test: ::core::option::Option<condition::Test>,
+}
+/// Nested message and enum types in `Condition`.
+pub mod condition {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Test {
+        /// The key exists, or does not.
+        #[prost(bool, tag = "2")]
+        Exists(bool),
+        /// The key has this version. A missing key has version 0 and revisions 0.
+        #[prost(uint64, tag = "3")]
+        Version(u64),
+        #[prost(uint64, tag = "4")]
+        CreateRevision(u64),
+        #[prost(uint64, tag = "5")]
+        ModRevision(u64),
+        /// The key exists and has this value.
+        #[prost(bytes, tag = "6")]
+        Value(::prost::bytes::Bytes),
+        #[prost(message, tag = "7")]
+        Unchanged(super::Unchanged),
+    }
+}
+/// A prefix or range still has the records that a scan in an earlier transaction returned. A key that was both created
+/// and deleted since does not count. With count and revision 0, this tests that there are no records.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Unchanged {
+    /// As in TxnScan.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub prefix: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub start: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub end: ::prost::bytes::Bytes,
+    /// The number of records.
+    #[prost(uint64, tag = "4")]
+    pub count: u64,
+    /// No record has a higher mod_revision.
+    #[prost(uint64, tag = "5")]
+    pub revision: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TxnOperation {
+    #[prost(oneof = "txn_operation::Operation", tags = "1, 2, 3, 4, 5, 6")]
+    pub operation: ::core::option::Option<txn_operation::Operation>,
+}
+/// Nested message and enum types in `TxnOperation`.
+pub mod txn_operation {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Operation {
+        #[prost(message, tag = "1")]
+        Put(super::PutRequest),
+        #[prost(message, tag = "2")]
+        Delete(super::DeleteRequest),
+        #[prost(message, tag = "3")]
+        Touch(super::TouchRequest),
+        #[prost(message, tag = "4")]
+        Add(super::AddRequest),
+        /// Always linearizable.
+        #[prost(message, tag = "5")]
+        Get(super::GetRequest),
+        #[prost(message, tag = "6")]
+        Scan(super::TxnScan),
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TxnScan {
+    /// Either a prefix, or start (inclusive) and end (exclusive). They must contain the whole tag, as in "{jobs}/ready/".
+    #[prost(bytes = "bytes", tag = "1")]
+    pub prefix: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub start: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub end: ::prost::bytes::Bytes,
+    /// Maximum number of records, or 0 for all.
+    #[prost(uint32, tag = "4")]
+    pub limit: u32,
+    #[prost(bool, tag = "5")]
+    pub keys_only: bool,
+    #[prost(bool, tag = "6")]
+    pub reverse: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TxnResponse {
+    /// Whether all conditions held.
+    #[prost(bool, tag = "1")]
+    pub succeeded: bool,
+    /// The revision of all writes of the transaction, at which it also read.
+    #[prost(uint64, tag = "2")]
+    pub revision: u64,
+    /// One result for each operation of the list that ran.
+    #[prost(message, repeated, tag = "3")]
+    pub results: ::prost::alloc::vec::Vec<TxnResult>,
+    /// The transaction ran, but results is empty. This only happens to a transaction that contains a write and has more than
+    /// 1 KiB of results, if it is repeated or if the node has no memory for them.
+    #[prost(bool, tag = "4")]
+    pub results_lost: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TxnResult {
+    #[prost(oneof = "txn_result::Result", tags = "1, 2, 3, 4, 5, 6")]
+    pub result: ::core::option::Option<txn_result::Result>,
+}
+/// Nested message and enum types in `TxnResult`.
+pub mod txn_result {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Result {
+        #[prost(message, tag = "1")]
+        Put(super::PutResponse),
+        #[prost(message, tag = "2")]
+        Delete(super::DeleteResponse),
+        #[prost(message, tag = "3")]
+        Touch(super::TouchResponse),
+        #[prost(message, tag = "4")]
+        Add(super::AddResponse),
+        #[prost(message, tag = "5")]
+        Get(super::GetResponse),
+        /// Has no page_token.
+        #[prost(message, tag = "6")]
+        Scan(super::ScanResponse),
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WatchRequest {
+    /// Either a key, or a prefix, or start (inclusive) and end (exclusive). If all are empty, all keys are watched.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub prefix: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub start: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "4")]
+    pub end: ::prost::bytes::Bytes,
+    /// Resume after the message with this position. A position of another cluster or of other keys causes a reset.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub position: ::prost::bytes::Bytes,
+    /// Omit the present records, also after a reset.
+    #[prost(bool, tag = "6")]
+    pub changes_only: bool,
+    /// Omit the values.
+    #[prost(bool, tag = "7")]
+    pub keys_only: bool,
+    /// Include the events of touches.
+    #[prost(bool, tag = "8")]
+    pub touches: bool,
+}
+/// Process the fields in this order. A message with only a position shows that the watch is alive.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WatchResponse {
+    /// The cluster no longer has the changes after the last position. Forget all records: the present ones follow.
+    #[prost(bool, tag = "1")]
+    pub reset: bool,
+    /// The present records are puts, and are not sorted. After "synced", the events of a transaction arrive together.
+    #[prost(message, repeated, tag = "2")]
+    pub events: ::prost::alloc::vec::Vec<Event>,
+    /// The events so far include each write that was acknowledged before this call. Set once, and again after each reset.
+    #[prost(bool, tag = "3")]
+    pub synced: bool,
+    /// The events continue in the next message. Keep them until then, and discard them if the stream ends first.
+    #[prost(bool, tag = "4")]
+    pub more: bool,
+    /// Opaque. Empty if "more" is set.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub position: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Event {
+    #[prost(enumeration = "EventKind", tag = "1")]
+    pub kind: i32,
+    /// The record at the time of the change, whose revision is mod_revision. For a delete or an expiry, only key and
+    /// mod_revision are set.
+    #[prost(message, optional, tag = "2")]
+    pub record: ::core::option::Option<Record>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PipelineRequest {
     /// Identifies the request in its response. Must be higher than the ids of all earlier requests on the stream.
     #[prost(uint64, tag = "1")]
@@ -329,12 +537,12 @@ pub struct PipelineRequest {
     /// Only for calls that a node forwards: see ProposeRequest. Ignored if a client sets it.
     #[prost(uint64, tag = "8")]
     pub users_revision: u64,
-    #[prost(oneof = "pipeline_request::Call", tags = "3, 4, 5, 6, 7")]
+    #[prost(oneof = "pipeline_request::Call", tags = "3, 4, 5, 6, 7, 9")]
     pub call: ::core::option::Option<pipeline_request::Call>,
 }
 /// Nested message and enum types in `PipelineRequest`.
 pub mod pipeline_request {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Call {
         #[prost(message, tag = "3")]
         Put(super::PutRequest),
@@ -346,6 +554,8 @@ pub mod pipeline_request {
         Touch(super::TouchRequest),
         #[prost(message, tag = "7")]
         Add(super::AddRequest),
+        #[prost(message, tag = "9")]
+        Txn(super::TxnRequest),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -356,7 +566,7 @@ pub struct PipelineResponse {
     /// The leader of the key's partition. Set only if the call was forwarded.
     #[prost(message, optional, tag = "7")]
     pub leader: ::core::option::Option<LeaderHint>,
-    #[prost(oneof = "pipeline_response::Outcome", tags = "2, 3, 4, 5, 6, 8, 9")]
+    #[prost(oneof = "pipeline_response::Outcome", tags = "2, 3, 4, 5, 6, 8, 9, 10")]
     pub outcome: ::core::option::Option<pipeline_response::Outcome>,
 }
 /// Nested message and enum types in `PipelineResponse`.
@@ -380,6 +590,8 @@ pub mod pipeline_response {
         Touch(super::TouchResponse),
         #[prost(message, tag = "9")]
         Add(super::AddResponse),
+        #[prost(message, tag = "10")]
+        Txn(super::TxnResponse),
     }
 }
 /// Contains the same information as the response metadata of single calls.
@@ -418,6 +630,45 @@ impl Consistency {
         match value {
             "CONSISTENCY_LINEARIZABLE" => Some(Self::Linearizable),
             "CONSISTENCY_STALE" => Some(Self::Stale),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum EventKind {
+    Unspecified = 0,
+    /// A put or an addition.
+    Put = 1,
+    Delete = 2,
+    /// An expired record was removed. It has usually been unreadable for less than a second, so the present records of a
+    /// new watch may not have included it.
+    Expire = 3,
+    /// Only the time to live has changed. The record has no value.
+    Touch = 4,
+}
+impl EventKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "EVENT_KIND_UNSPECIFIED",
+            Self::Put => "EVENT_KIND_PUT",
+            Self::Delete => "EVENT_KIND_DELETE",
+            Self::Expire => "EVENT_KIND_EXPIRE",
+            Self::Touch => "EVENT_KIND_TOUCH",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "EVENT_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "EVENT_KIND_PUT" => Some(Self::Put),
+            "EVENT_KIND_DELETE" => Some(Self::Delete),
+            "EVENT_KIND_EXPIRE" => Some(Self::Expire),
+            "EVENT_KIND_TOUCH" => Some(Self::Touch),
             _ => None,
         }
     }
@@ -681,6 +932,54 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Kv", "BatchGet"));
             self.inner.unary(req, path, codec).await
         }
+        /// Checks conditions, and runs one of two lists of operations: all of them or none, at one instant. All keys must have
+        /// the same tag, which is the text in the first pair of braces, or else the whole key. A failed condition is not an
+        /// error. If an operation fails, such as an addition to a value that is not a number, the call fails and has no effect.
+        /// Each condition, get, scan and add needs the right to read, in both lists.
+        pub async fn txn(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TxnRequest>,
+        ) -> std::result::Result<tonic::Response<super::TxnResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::codec::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/rushkv.v1.Kv/Txn");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Kv", "Txn"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Streams the present records of a key, a prefix or a range, then "synced", and then each change once, or else a
+        /// "reset". Changes to keys with the same tag are in order. A Get after an event is never older than the event.
+        /// A message arrives at least every 8 s. The stream ends with UNAVAILABLE within 10 s if the node loses contact with a
+        /// partition. After such an error, after RESOURCE_EXHAUSTED or after a longer silence, call any node with the last
+        /// position. A stream that is not read for 30 s is cancelled.
+        pub async fn watch(
+            &mut self,
+            request: impl tonic::IntoRequest<super::WatchRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::WatchResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::codec::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/rushkv.v1.Kv/Watch");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Kv", "Watch"));
+            self.inner.server_streaming(req, path, codec).await
+        }
         /// Sends many concurrent calls for single keys on one stream. The calls are independent: if one fails, the others are
         /// not affected, and each response is sent as soon as it is ready. Concurrent calls have no defined order, even if
         /// they use the same key. If too many calls are in flight on a stream, the node stops reading until some of them are
@@ -781,6 +1080,29 @@ pub mod kv_server {
             tonic::Response<super::BatchGetResponse>,
             tonic::Status,
         >;
+        /// Checks conditions, and runs one of two lists of operations: all of them or none, at one instant. All keys must have
+        /// the same tag, which is the text in the first pair of braces, or else the whole key. A failed condition is not an
+        /// error. If an operation fails, such as an addition to a value that is not a number, the call fails and has no effect.
+        /// Each condition, get, scan and add needs the right to read, in both lists.
+        async fn txn(
+            &self,
+            request: tonic::Request<super::TxnRequest>,
+        ) -> std::result::Result<tonic::Response<super::TxnResponse>, tonic::Status>;
+        /// Server streaming response type for the Watch method.
+        type WatchStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::WatchResponse, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Streams the present records of a key, a prefix or a range, then "synced", and then each change once, or else a
+        /// "reset". Changes to keys with the same tag are in order. A Get after an event is never older than the event.
+        /// A message arrives at least every 8 s. The stream ends with UNAVAILABLE within 10 s if the node loses contact with a
+        /// partition. After such an error, after RESOURCE_EXHAUSTED or after a longer silence, call any node with the last
+        /// position. A stream that is not read for 30 s is cancelled.
+        async fn watch(
+            &self,
+            request: tonic::Request<super::WatchRequest>,
+        ) -> std::result::Result<tonic::Response<Self::WatchStream>, tonic::Status>;
         /// Server streaming response type for the Pipeline method.
         type PipelineStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::PipelineResponse, tonic::Status>,
@@ -1213,6 +1535,95 @@ pub mod kv_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/rushkv.v1.Kv/Txn" => {
+                    #[allow(non_camel_case_types)]
+                    struct TxnSvc<T: Kv>(pub Arc<T>);
+                    impl<T: Kv> tonic::server::UnaryService<super::TxnRequest>
+                    for TxnSvc<T> {
+                        type Response = super::TxnResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::TxnRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Kv>::txn(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TxnSvc(inner);
+                        let codec = crate::proto::codec::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/rushkv.v1.Kv/Watch" => {
+                    #[allow(non_camel_case_types)]
+                    struct WatchSvc<T: Kv>(pub Arc<T>);
+                    impl<
+                        T: Kv,
+                    > tonic::server::ServerStreamingService<super::WatchRequest>
+                    for WatchSvc<T> {
+                        type Response = super::WatchResponse;
+                        type ResponseStream = T::WatchStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::WatchRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Kv>::watch(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = WatchSvc(inner);
+                        let codec = crate::proto::codec::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -5204,6 +5615,82 @@ pub struct ReadRangeResponse {
     #[prost(bool, tag = "2")]
     pub more: bool,
 }
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RunTxnRequest {
+    #[prost(string, tag = "1")]
+    pub cluster_id: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub txn: ::core::option::Option<TxnRequest>,
+    /// As in ProposeRequest.
+    #[prost(uint64, tag = "3")]
+    pub users_revision: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyRange {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub start: ::prost::bytes::Bytes,
+    /// Exclusive. If empty, the range has no end.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub end: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReadFeedRequest {
+    #[prost(string, tag = "1")]
+    pub cluster_id: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "2")]
+    pub partition: u32,
+    /// The generation of the partition's assignment.
+    #[prost(uint64, tag = "3")]
+    pub generation: u64,
+    /// Return only changes in these ranges, which are sorted and disjoint. Up to 64.
+    #[prost(message, repeated, tag = "4")]
+    pub ranges: ::prost::alloc::vec::Vec<KeyRange>,
+    /// Return the changes after this revision. If it is not set, return none.
+    #[prost(uint64, optional, tag = "5")]
+    pub after: ::core::option::Option<u64>,
+    /// As in ProposeRequest.
+    #[prost(uint64, tag = "9")]
+    pub users_revision: u64,
+    /// The values of changes may be omitted, so it is no gap if one of them is lost.
+    #[prost(bool, tag = "10")]
+    pub keys_only: bool,
+    /// If this is not set, the leader responds immediately.
+    #[prost(oneof = "read_feed_request::Mode", tags = "6, 7, 8")]
+    pub mode: ::core::option::Option<read_feed_request::Mode>,
+}
+/// Nested message and enum types in `ReadFeedRequest`.
+pub mod read_feed_request {
+    /// If this is not set, the leader responds immediately.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Mode {
+        /// The leader waits for a change, for up to a second.
+        #[prost(bool, tag = "6")]
+        Wait(bool),
+        /// After the changes, the leader returns the first records of this range as puts.
+        #[prost(message, tag = "7")]
+        Page(super::KeyRange),
+        /// Any replica returns the changes up to this revision, for a replica that lacks them.
+        #[prost(uint64, tag = "8")]
+        BackfillUntil(u64),
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReadFeedResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub events: ::prost::alloc::vec::Vec<Event>,
+    /// The events are complete up to this revision.
+    #[prost(uint64, tag = "2")]
+    pub revision: u64,
+    /// There are no events, because some up to the revision are lost.
+    #[prost(bool, tag = "3")]
+    pub gap: bool,
+    /// The response is full, so there are newer changes, and no page was read.
+    #[prost(bool, tag = "4")]
+    pub more: bool,
+    /// The start of the next page. Empty after the last one.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub cursor: ::prost::bytes::Bytes,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MembershipRequest {
     #[prost(string, tag = "1")]
@@ -5546,6 +6033,47 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Peer", "ReadRange"));
             self.inner.unary(req, path, codec).await
         }
+        /// Runs a transaction in a partition that the called node leads.
+        pub async fn run_txn(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RunTxnRequest>,
+        ) -> std::result::Result<tonic::Response<super::TxnResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::codec::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/rushkv.v1.Peer/RunTxn");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Peer", "RunTxn"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Reads the recent changes of a partition.
+        pub async fn read_feed(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadFeedRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadFeedResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::codec::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/rushkv.v1.Peer/ReadFeed");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Peer", "ReadFeed"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Returns the members of a group that the called node leads, after a majority has confirmed its leadership.
         pub async fn membership(
             &mut self,
@@ -5739,6 +6267,19 @@ pub mod peer_server {
             request: tonic::Request<super::ReadRangeRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ReadRangeResponse>,
+            tonic::Status,
+        >;
+        /// Runs a transaction in a partition that the called node leads.
+        async fn run_txn(
+            &self,
+            request: tonic::Request<super::RunTxnRequest>,
+        ) -> std::result::Result<tonic::Response<super::TxnResponse>, tonic::Status>;
+        /// Reads the recent changes of a partition.
+        async fn read_feed(
+            &self,
+            request: tonic::Request<super::ReadFeedRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadFeedResponse>,
             tonic::Status,
         >;
         /// Returns the members of a group that the called node leads, after a majority has confirmed its leadership.
@@ -6146,6 +6687,92 @@ pub mod peer_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReadRangeSvc(inner);
+                        let codec = crate::proto::codec::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/rushkv.v1.Peer/RunTxn" => {
+                    #[allow(non_camel_case_types)]
+                    struct RunTxnSvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::UnaryService<super::RunTxnRequest>
+                    for RunTxnSvc<T> {
+                        type Response = super::TxnResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RunTxnRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::run_txn(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RunTxnSvc(inner);
+                        let codec = crate::proto::codec::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/rushkv.v1.Peer/ReadFeed" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReadFeedSvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::UnaryService<super::ReadFeedRequest>
+                    for ReadFeedSvc<T> {
+                        type Response = super::ReadFeedResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReadFeedRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::read_feed(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReadFeedSvc(inner);
                         let codec = crate::proto::codec::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

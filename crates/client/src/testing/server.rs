@@ -10,8 +10,10 @@ use tonic::{Request, Response, Status};
 use super::{BREAK, CLUSTER_ID, State};
 use crate::error::{Error, Reason, to_status};
 use crate::proto::v1;
+use crate::proto::v1::pipeline_request::Call;
 use crate::proto::v1::write_operation::Operation;
 use crate::rpc::Leader;
+use crate::write::effect::{Moment, Record};
 use crate::write::{Action, Attempt, Outcome, Write};
 
 impl State {
@@ -62,7 +64,9 @@ impl State {
         let answered = match Operation::try_from(request.call.unwrap()) {
             Ok(write) => (self.handle_write(write).await)
                 .map(|done| done.map(|(it, action)| it.to_wire(&action).into())),
-            Err(get) => self.get(Request::new(get)).await.map(|answer| answer.map(Outcome::Get)),
+            Err(Call::Get(get)) => self.get(Request::new(get)).await.map(|answer| answer.map(Outcome::Get)),
+            Err(Call::Txn(txn)) => self.txn(Request::new(txn)).await.map(|answer| answer.map(Outcome::Txn)),
+            Err(write) => unreachable!("{write:?}"),
         };
         let metadata = match &answered {
             Ok(answer) => answer.metadata(),
@@ -124,6 +128,31 @@ impl v1::kv_server::Kv for State {
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
         let key = request.into_inner().key;
         self.act("get", |state| Ok(v1::GetResponse { record: state.buggy_get(&key) })).await
+    }
+
+    async fn txn(&self, request: Request<v1::TxnRequest>) -> Result<Response<v1::TxnResponse>, Status> {
+        let (txn, attempt) = crate::Txn::from_wire(request.into_inner()).unwrap();
+        let (id, known) = Attempt::to_wire(attempt.filter(|_| !txn.is_read_only()));
+        let run = || {
+            let mut records = self.records.lock();
+            let mut copy: std::collections::BTreeMap<_, _> =
+                records.values().cloned().map(Record::from_wire).collect();
+            let step = u64::from(!txn.is_read_only());
+            let at =
+                Moment { index: self.revision.fetch_add(step, Ordering::SeqCst) + step, ..Moment::default() };
+            let (response, _) = txn.evaluate(&mut copy, at, |_| Ok(())).map_err(|error| to_status(&error))?;
+            *records = copy.into_iter().map(|(key, record)| (key.clone(), record.to_wire(key))).collect();
+            Ok(response)
+        };
+        self.act("txn", |state| state.requests.once(id, known, run)).await
+    }
+
+    type WatchStream = stream::Empty<Result<v1::WatchResponse, Status>>;
+
+    /// Watches are tested with real nodes.
+    async fn watch(&self, _: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+        self.calls.lock().push("watch");
+        Err(Status::unimplemented("watch"))
     }
 
     type ScanStream = Pin<Box<dyn Stream<Item = Result<v1::ScanResponse, Status>> + Send>>;

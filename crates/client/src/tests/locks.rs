@@ -144,6 +144,36 @@ async fn a_waiter_reports_that_no_node_responds_and_gives_up_in_time() {
     let client = Client::builder().endpoint(&refusing()).timeout(Duration::from_millis(50)).build().unwrap();
     let mut reasons = Vec::new();
     let report = |why: &Error| reasons.push(why.reason);
-    let error = client.lock_reporting("lock".into(), LONG, options, report).await.unwrap_err();
+    let error = client
+        .lock_reporting("lock".into(), LONG, options, report, std::future::pending())
+        .await
+        .unwrap_err();
     assert_eq!((error.reason, reasons.first()), (Reason::Unavailable, Some(&Reason::Unavailable)));
+}
+
+#[tokio::test]
+async fn a_waiter_keeps_its_place_in_an_outage_and_passes_one_that_has_rejoined() {
+    static IS_DOWN: AtomicBool = AtomicBool::new(false);
+    let fake = Fake::with(Box::new(|_, _| {
+        if IS_DOWN.load(Ordering::SeqCst) { Act::Fail(status(Reason::Unavailable)) } else { Act::Work }
+    }))
+    .await;
+    let (client, other, ttl) = (client(&fake.address), "l/line{l}/!", Duration::from_secs(1));
+    let join = Write::put_with(other, "", PutOptions { ttl: Some(LONG), ..PutOptions::default() });
+    client.write(join.clone()).await.unwrap();
+    let waiter = client.with_timeout(ttl / 2);
+    let waiter = tokio::spawn(async move { waiter.lock("l", ttl).await });
+    let line = || fake.state.records.lock().values().map(|it| it.create_revision).collect::<Vec<_>>();
+    wait_until(|| fake.count("watch") > 0).await;
+    let before = line();
+
+    IS_DOWN.store(true, Ordering::SeqCst);
+    tokio::time::sleep(ttl).await;
+    IS_DOWN.store(false, Ordering::SeqCst);
+    let touches = fake.count("touch");
+    wait_until(|| fake.count("touch") > touches + 2).await;
+    assert_eq!(line(), before);
+
+    client.txn(crate::Txn::default().then(Write::delete(other)).then(join)).await.unwrap();
+    tokio::time::timeout(WAIT_MAX, waiter).await.unwrap().unwrap().unwrap();
 }

@@ -29,7 +29,7 @@ async fn a_write_takes_effect_once_although_responses_are_lost() {
 #[tokio::test]
 async fn a_batch_takes_effect_once_although_its_response_is_lost() {
     let fake = losing_responses(&[1]).await;
-    let add = |key: &'static str| Write::new(key, Action::Add { delta: 1 });
+    let add = |key: &'static str| Write::new(key, Action::Add { delta: 1, ttl_ms: None });
     let outcomes = client(&fake.address).batch_write(&[add("a"), add("b")]).await.unwrap();
     for outcome in outcomes {
         assert!(matches!(outcome, Ok(Outcome { sum: Some(1), .. })), "{outcome:?}");
@@ -55,4 +55,21 @@ async fn a_client_learns_the_revisions_of_all_partitions_together_with_their_lea
     }
     client.put("k", "v").await.unwrap();
     assert_eq!(fake.count("put"), 1, "the first write is not rejected");
+}
+
+#[tokio::test]
+async fn a_closure_does_not_run_again_after_an_unknown_outcome() {
+    for (are_recognized, lost, expected) in [(true, &[1], Ok(())), (false, &[0], Err(Reason::OutcomeUnknown))]
+    {
+        let (fake, mut runs) = (losing_responses(lost).await, 0);
+        fake.state.requests.are_recognized.store(are_recognized, Ordering::SeqCst);
+        let client = client(&fake.address);
+        let result = client.transact("n", |tx| {
+            runs += 1;
+            tx.write(Write::add("n", 1));
+            async { Ok(()) }
+        });
+        assert_eq!(result.await.map_err(|error| error.reason), expected);
+        assert_eq!((runs, client.get("n").await.unwrap().unwrap().version), (1, 1));
+    }
 }

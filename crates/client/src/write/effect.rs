@@ -15,6 +15,7 @@ use crate::proto::v1;
 
 /// The state of a key on a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[cfg_attr(feature = "server", derive(borsh::BorshSerialize, borsh::BorshDeserialize))]
 pub struct Record {
     pub value: Bytes,
     /// Number of puts and additions since the key was created, including the one that created it.
@@ -43,6 +44,13 @@ impl Record {
         let left = self.expiry.checked_sub(now)?;
         // In the last millisecond, the remaining time would be 0, which means that the record does not expire.
         Some(Record { expiry: left.max(1), ..self })
+    }
+
+    /// Converts the log indexes of a stored record to revisions.
+    pub fn with_base(self, base: u64) -> Record {
+        let [create_revision, mod_revision] =
+            [self.create_revision, self.mod_revision].map(|it| it.wrapping_add(base));
+        Record { create_revision, mod_revision, ..self }
     }
 
     pub fn to_wire(self, key: Bytes) -> v1::Record {
@@ -128,15 +136,18 @@ impl Write {
             (Outcome { version, sum, ..outcome }, Effect::Store(record))
         };
         let after = |ttl_ms| at.now.saturating_add(ttl_ms);
+        let touch = |expiry| {
+            let touched = |old: &Record| Record { mod_revision: at.index, expiry, ..old.clone() };
+            (outcome, current.map(touched).map_or(Effect::Nothing, Effect::Store))
+        };
+        let kept = current.map(|record| record.expiry);
         Ok(match self.action {
             Action::Put { value, ttl_ms } => set(value, ttl_ms.map_or(0, after), None),
             Action::Delete => (outcome, Effect::Remove),
-            Action::Touch { ttl_ms } => {
-                let touched =
-                    |old: &Record| Record { mod_revision: at.index, expiry: after(ttl_ms), ..old.clone() };
-                (outcome, current.map(touched).map_or(Effect::Nothing, Effect::Store))
-            }
-            Action::Add { delta } => {
+            Action::PutKeepingTtl { value } => set(value, kept.unwrap_or(0), None),
+            Action::Touch { ttl_ms } => touch(after(ttl_ms)),
+            Action::Persist => touch(0),
+            Action::Add { delta, ttl_ms } => {
                 let number = |record: &Record| str::from_utf8(&record.value).ok()?.parse::<i64>().ok();
                 let sum = (current.map_or(Some(0), number))
                     .ok_or_else(|| reject("nothing was added: the value is not a 64-bit integer"))?
@@ -144,7 +155,7 @@ impl Write {
                     .ok_or_else(|| {
                         reject("nothing was added: the sum exceeds the range of 64-bit integers")
                     })?;
-                set(sum.to_string().into(), current.map_or(0, |record| record.expiry), Some(sum))
+                set(sum.to_string().into(), kept.or(ttl_ms.map(after)).unwrap_or(0), Some(sum))
             }
         })
     }

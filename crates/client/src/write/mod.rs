@@ -43,8 +43,12 @@ pub enum Action {
     Delete,
     /// Makes an existing key expire after `ttl_ms` milliseconds. Changes nothing else.
     Touch { ttl_ms: u64 },
-    /// Adds a number to a value that is decimal text. A missing key counts as 0.
-    Add { delta: i64 },
+    /// Adds a number to a value that is decimal text. A missing key counts as 0, and then expires after `ttl_ms`.
+    Add { delta: i64, ttl_ms: Option<u64> },
+    /// Sets the value, and keeps the time at which the key expires. A new key does not expire.
+    PutKeepingTtl { value: Bytes },
+    /// Removes the time to live of an existing key. Changes nothing else.
+    Persist,
 }
 
 /// What limits, rights and metrics depend on. Code that is the same for all actions uses this instead of a `match`.
@@ -86,9 +90,16 @@ impl Action {
             Action::Touch { ttl_ms } => {
                 Properties { ttl_ms: Some(*ttl_ms), copies_value: true, ..of("/rushkv.v1.Kv/Touch") }
             }
-            Action::Add { .. } => {
-                Properties { reveals_value: true, adds_data: true, ..of("/rushkv.v1.Kv/Add") }
+            Action::PutKeepingTtl { value } => {
+                Properties { value, adds_data: true, ..of("/rushkv.v1.Kv/Put") }
             }
+            Action::Persist => Properties { copies_value: true, ..of("/rushkv.v1.Kv/Touch") },
+            Action::Add { ttl_ms, .. } => Properties {
+                ttl_ms: *ttl_ms,
+                reveals_value: true,
+                adds_data: true,
+                ..of("/rushkv.v1.Kv/Add")
+            },
         }
     }
 }
@@ -118,6 +129,26 @@ impl Write {
     /// Returns a touch. `ttl` is rounded down to milliseconds.
     pub fn touch(key: impl Into<Bytes>, ttl: Duration) -> Write {
         Write::new(key, Action::Touch { ttl_ms: milliseconds(ttl) })
+    }
+
+    /// Returns an addition.
+    pub fn add(key: impl Into<Bytes>, delta: i64) -> Write {
+        Write::add_with(key, delta, None)
+    }
+
+    /// Returns an addition. If it creates the key, the key expires after `ttl`, as the counter of a rate limit should.
+    pub fn add_with(key: impl Into<Bytes>, delta: i64, ttl: Option<Duration>) -> Write {
+        Write::new(key, Action::Add { delta, ttl_ms: ttl.map(milliseconds) })
+    }
+
+    /// Returns a put that keeps the time at which the key expires.
+    pub fn put_keeping_ttl(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Write {
+        Write::new(key, Action::PutKeepingTtl { value: value.into() })
+    }
+
+    /// Returns a write that removes the time to live of a key.
+    pub fn persist(key: impl Into<Bytes>) -> Write {
+        Write::new(key, Action::Persist)
     }
 
     /// Replaces the precondition.

@@ -4,25 +4,22 @@
 use bytes::Bytes;
 
 use super::{Action, Attempt, Outcome, Write};
-use crate::error::{Error, Reason, Result};
+use crate::error::{Result, invalid};
 use crate::proto::v1;
 use crate::proto::v1::precondition::Condition;
 use crate::proto::v1::write_operation::Operation;
 use crate::proto::v1::write_outcome::Outcome as Response;
 use crate::{Etag, Precondition};
 
-fn invalid<T>(message: impl Into<String>) -> Result<T> {
-    Err(Error::new(Reason::InvalidArgument, message))
-}
-
 #[doc(hidden)]
 impl Write {
     pub fn to_wire(&self, attempt: Option<Attempt>) -> Operation {
         let (key, precondition) = (self.key.clone(), precondition_to_wire(self.precondition));
         let (request_id, known_revision) = Attempt::to_wire(attempt);
+        let ttl_ms = self.action.properties().ttl_ms.unwrap_or(0);
         match self.action.clone() {
-            Action::Put { value, ttl_ms } => {
-                let ttl_ms = ttl_ms.unwrap_or(0);
+            Action::Put { value, .. } | Action::PutKeepingTtl { value } => {
+                let keep_ttl = matches!(self.action, Action::PutKeepingTtl { .. });
                 Operation::Put(v1::PutRequest {
                     key,
                     value,
@@ -30,42 +27,60 @@ impl Write {
                     ttl_ms,
                     request_id,
                     known_revision,
+                    keep_ttl,
                 })
             }
             Action::Delete => {
                 Operation::Delete(v1::DeleteRequest { key, precondition, request_id, known_revision })
             }
-            Action::Touch { ttl_ms } => {
-                Operation::Touch(v1::TouchRequest { key, ttl_ms, precondition, request_id, known_revision })
+            Action::Touch { .. } | Action::Persist => {
+                let persist = self.action == Action::Persist;
+                Operation::Touch(v1::TouchRequest {
+                    key,
+                    ttl_ms,
+                    precondition,
+                    request_id,
+                    known_revision,
+                    persist,
+                })
             }
-            Action::Add { delta } => {
-                Operation::Add(v1::AddRequest { key, delta, precondition, request_id, known_revision })
-            }
+            Action::Add { delta, .. } => Operation::Add(v1::AddRequest {
+                key,
+                delta,
+                precondition,
+                request_id,
+                known_revision,
+                ttl_ms,
+            }),
         }
     }
 
     /// Converts a message. The result still has to be [checked](Write::check).
     pub fn from_wire(operation: Operation) -> Result<(Write, Option<Attempt>)> {
+        let optional = |ttl_ms| (ttl_ms > 0).then_some(ttl_ms);
         let (action, key, precondition, request_id, known_revision) = match operation {
-            Operation::Put(v1::PutRequest {
-                key,
-                value,
-                precondition,
-                ttl_ms,
-                request_id,
-                known_revision,
-            }) => {
-                let ttl_ms = (ttl_ms > 0).then_some(ttl_ms);
-                (Action::Put { value, ttl_ms }, key, precondition, request_id, known_revision)
+            Operation::Put(it) => {
+                let action = match (it.keep_ttl, optional(it.ttl_ms)) {
+                    (false, ttl_ms) => Action::Put { value: it.value, ttl_ms },
+                    (true, None) => Action::PutKeepingTtl { value: it.value },
+                    (true, Some(_)) => return invalid("the put has both ttl_ms and keep_ttl; omit one"),
+                };
+                (action, it.key, it.precondition, it.request_id, it.known_revision)
             }
-            Operation::Delete(v1::DeleteRequest { key, precondition, request_id, known_revision }) => {
-                (Action::Delete, key, precondition, request_id, known_revision)
+            Operation::Delete(it) => {
+                (Action::Delete, it.key, it.precondition, it.request_id, it.known_revision)
             }
-            Operation::Touch(v1::TouchRequest { key, ttl_ms, precondition, request_id, known_revision }) => {
-                (Action::Touch { ttl_ms }, key, precondition, request_id, known_revision)
+            Operation::Touch(it) => {
+                let action = match (it.persist, it.ttl_ms) {
+                    (false, ttl_ms) => Action::Touch { ttl_ms },
+                    (true, 0) => Action::Persist,
+                    (true, _) => return invalid("the touch has both ttl_ms and persist; omit one"),
+                };
+                (action, it.key, it.precondition, it.request_id, it.known_revision)
             }
-            Operation::Add(v1::AddRequest { key, delta, precondition, request_id, known_revision }) => {
-                (Action::Add { delta }, key, precondition, request_id, known_revision)
+            Operation::Add(it) => {
+                let action = Action::Add { delta: it.delta, ttl_ms: optional(it.ttl_ms) };
+                (action, it.key, it.precondition, it.request_id, it.known_revision)
             }
         };
         let write = Write { key, precondition: precondition_from_wire(precondition)?, action };
@@ -124,9 +139,13 @@ impl Outcome {
     pub fn to_wire(self, action: &Action) -> Response {
         let Outcome { revision, existed, version, sum } = self;
         match action {
-            Action::Put { .. } => Response::Put(v1::PutResponse { version, revision }),
+            Action::Put { .. } | Action::PutKeepingTtl { .. } => {
+                Response::Put(v1::PutResponse { version, revision })
+            }
             Action::Delete => Response::Delete(v1::DeleteResponse { existed, revision }),
-            Action::Touch { .. } => Response::Touch(v1::TouchResponse { existed, revision }),
+            Action::Touch { .. } | Action::Persist => {
+                Response::Touch(v1::TouchResponse { existed, revision })
+            }
             Action::Add { .. } => {
                 Response::Add(v1::AddResponse { value: sum.unwrap_or(0), version, revision })
             }

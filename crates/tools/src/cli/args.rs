@@ -23,6 +23,9 @@ pub const SYNONYMS: &terminal::Synonyms = &[
     ("incrby", "incr KEY N"),
     ("decr", "incr KEY -1"),
     ("cas", "put --if-match ETAG KEY VALUE; get -o json prints the ETag"),
+    ("getex", "get --touch TIME KEY"),
+    ("multi", "txn --then OPERATION --then OPERATION"),
+    ("subscribe", "watch PREFIX"),
     ("snapshot", "export FILE"),
     ("--if-version", "--if-match ETAG; get -o json prints the ETag"),
 ];
@@ -33,6 +36,8 @@ const EXAMPLES: &str = r#"Examples:
   rushkv-cli put photo --value-file photo.jpg --if-absent
   rushkv-cli put session:1 Alice --ttl 30m
   rushkv-cli incr visits
+  rushkv-cli txn --then 'incr {bank}/alice -10' --then 'incr {bank}/bob 10'
+  rushkv-cli watch app/ -o json
   rushkv-cli lock report -- ./write-report.sh
   rushkv-cli scan --prefix user: --limit 10 -o json
   rushkv-cli scan --prefix user: --keys-only --print0 | xargs -0 -n1 rushkv-cli get --
@@ -50,6 +55,17 @@ flags as on the command line. The value of a put is the rest of the command, inc
 write flags before the key. Quote a key that contains spaces: get "my key". Write -- before a key
 that starts with a dash: get -- -key. A line that starts with # is a comment. The exit code is that
 of the first command that failed. A line break separates commands like `;`."#;
+
+const TXN_EXAMPLES: &str = r"Conditions:
+  KEY exists               KEY version N            KEY mod-revision N
+  KEY absent               KEY etag ETAG            KEY create-revision N
+  KEY value TEXT           PREFIX empty             PREFIX unchanged COUNT REVISION
+
+  For unchanged, use the number of records and the revision from an earlier txn -o json with a scan.
+
+Example:
+  rushkv-cli txn --if '{u1}/plan value free' \
+      --then 'put {u1}/plan pro' --then 'incr {u1}/credits 100' --else 'get {u1}/plan'";
 
 /// Read and write data in a RushKV cluster; import, export and benchmark it
 #[derive(Debug, Clone, Parser)]
@@ -100,10 +116,30 @@ pub enum Command {
     /// Print the time until a key expires, or none; exits with 3 if the key does not exist
     Ttl(Ttl),
     /// Add a number to the value of a key, and print the sum; a missing key counts as 0
+    #[command(alias = "add")]
     Incr(Incr),
+    /// Remove the time to live of a key; exits with 3 if the key does not exist
+    Persist(Ttl),
+    /// Run several operations, all or none; exits with 4 if a condition does not hold
+    ///
+    /// All keys must have the same tag in braces, such as {bank}/alice and {bank}/bob. Operations are put, get, delete,
+    /// touch, persist, incr and scan, written as in a batch. If one of them fails, none has an effect, and the exit code is 1.
+    ///
+    /// Prints one line for each operation, and for each record of a scan. The line for a missing key is empty. Values are
+    /// escaped as by scan; -o json prints them exactly.
+    #[command(after_help = TXN_EXAMPLES)]
+    Txn(Txn),
+    /// Print the present records, and then each change
+    ///
+    /// Each line starts with put, delete, expire or touch, followed by the key and the value, or is one of these words.
+    /// synced: the lines so far are complete. stale: the cluster can't be reached; the watch continues, and prints synced
+    /// once it has caught up. reset: changes were missed; forget all records, because the present ones follow.
+    ///
+    /// Runs until it is interrupted. Exits with 5 if the cluster can't be reached at the start.
+    Watch(Watch),
     /// Run a command while holding a lock
     ///
-    /// Waits until no one else holds the lock, and exits with the exit code of the command. The lock is a key with this
+    /// Waits in line until the lock is free, and exits with the exit code of the command. The lock is a key with this
     /// name. $RUSHKV_FENCING_TOKEN contains the fencing token for the command.
     ///
     /// If the lock can't be renewed, the command receives SIGTERM when a third of --ttl is left, and SIGKILL shortly
@@ -157,9 +193,11 @@ impl Command {
     pub fn has_one_key(&self) -> bool {
         use Command::*;
         match self {
-            Put(_) | Get(_) | Exists(_) | Touch(_) | Ttl(_) | Incr(_) => true,
+            Put(_) | Get(_) | Exists(_) | Touch(_) | Ttl(_) | Incr(_) | Persist(_) => true,
             Delete(delete) => delete.prefix.is_none(),
-            Lock(_) | Scan(_) | Cluster | Stats | Bench(_) | Import(_) | Export(_) => false,
+            Txn(_) | Watch(_) | Lock(_) | Scan(_) | Cluster | Stats | Bench(_) | Import(_) | Export(_) => {
+                false
+            }
         }
     }
 
@@ -189,6 +227,9 @@ pub struct Put {
     /// Time until the key expires: 500ms, 30s, 12h, 90d [default: never]
     #[arg(long, value_name = "TIME", value_parser = text::duration)]
     pub ttl: Option<Duration>,
+    /// Keep the time at which the key expires; a new key does not expire
+    #[arg(long, conflicts_with = "ttl")]
+    pub keep_ttl: bool,
     #[command(flatten)]
     pub condition: PutCondition,
     /// Whether the command comes from a batch or the prompt. If so, the value `-` does not mean stdin.
@@ -223,6 +264,9 @@ pub struct Get {
     /// Read from any replica, without a majority; the data may be out of date
     #[arg(long)]
     pub stale: bool,
+    /// Also set the time until the key expires: 500ms, 30s, 12h, 90d
+    #[arg(long, value_name = "TIME", value_parser = text::duration, conflicts_with = "stale")]
+    pub touch: Option<Duration>,
 }
 
 #[derive(Debug, Clone, PartialEq, ClapArgs)]
@@ -269,6 +313,53 @@ pub struct Incr {
     /// The number to add, which can be negative
     #[arg(value_name = "N", default_value_t = 1, allow_negative_numbers = true)]
     pub delta: i64,
+    /// Time until the key expires if this command creates it: 500ms, 30s, 12h, 90d [default: never]
+    #[arg(long, value_name = "TIME", value_parser = text::duration)]
+    pub ttl: Option<Duration>,
+}
+
+#[derive(Debug, Clone, PartialEq, ClapArgs)]
+pub struct Txn {
+    /// A condition; can be repeated
+    #[arg(long = "if", value_name = "CONDITION")]
+    pub conditions: Vec<String>,
+    /// An operation to run if all conditions hold; can be repeated
+    #[arg(long, value_name = "OPERATION")]
+    pub then: Vec<String>,
+    /// An operation to run if a condition does not hold; can be repeated
+    #[arg(long = "else", value_name = "OPERATION", requires = "conditions")]
+    pub otherwise: Vec<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, ClapArgs)]
+pub struct Watch {
+    /// Watch the keys with this prefix [default: all keys]
+    #[arg(value_name = "PREFIX", conflicts_with_all = ["prefix", "key", "start", "end"])]
+    pub positional: Option<OsString>,
+    /// The same as PREFIX
+    #[arg(long, value_name = "PREFIX", conflicts_with_all = ["key", "start", "end"])]
+    pub prefix: Option<OsString>,
+    /// Watch only this key
+    #[arg(long, conflicts_with_all = ["start", "end"])]
+    pub key: Option<OsString>,
+    /// Start of the range, inclusive
+    #[arg(long, value_name = "KEY")]
+    pub start: Option<OsString>,
+    /// End of the range, exclusive
+    #[arg(long, value_name = "KEY")]
+    pub end: Option<OsString>,
+    /// Omit the present records, also after a reset
+    #[arg(long)]
+    pub changes_only: bool,
+    /// Omit the values
+    #[arg(long)]
+    pub keys_only: bool,
+    /// Also print changes of a time to live
+    #[arg(long)]
+    pub touches: bool,
+    /// Exit after this many records and changes
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    pub limit: Option<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, ClapArgs)]
@@ -363,9 +454,9 @@ pub struct Bench {
     pub count: Option<u64>,
     /// Check that all responses are linearizable; exits with 7 if not
     ///
-    /// Sends puts, gets, deletes, conditional writes, batches and scans to a few keys, and checks afterwards whether a
-    /// store without failures could have returned the same responses. Run it while you kill nodes and interrupt their
-    /// connections.
+    /// Sends puts, gets, deletes, conditional writes, batches, scans and transactions to a few keys, watches the transactions,
+    /// and checks afterwards whether a store without failures could have returned the same responses. Run it while you
+    /// kill nodes and interrupt their connections.
     #[arg(long)]
     pub check: bool,
     /// Number of connections to each server

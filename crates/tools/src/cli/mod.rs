@@ -22,7 +22,8 @@ use clap::CommandFactory as _;
 use super::terminal::{Fault, Outcome, Printer, signals};
 use args::{Args, Command, Delete};
 use batch::line::Line;
-use rushkv_client::Client;
+use commands::data::bytes;
+use rushkv_client::{Client, Write};
 
 /// Returns the definition of the command line, for generated documentation.
 pub fn command() -> clap::Command {
@@ -141,11 +142,16 @@ impl Session {
             Command::Put(args) => commands::data::put(self, args).await?,
             Command::Get(args) => commands::data::get(self, args).await?,
             Command::Delete(Delete { prefix: Some(prefix), yes, .. }) => {
-                commands::prefix_deletion::run(self, commands::data::bytes(prefix), yes).await?
+                commands::prefix_deletion::run(self, bytes(prefix), yes).await?
             }
             Command::Delete(args) => commands::data::delete(self, args).await?,
             Command::Exists(args) => commands::data::exists(self, args).await?,
-            Command::Touch(args) => commands::data::touch(self, args).await?,
+            Command::Touch(args) => {
+                commands::data::touch(self, Write::touch(bytes(args.key), args.ttl)).await?
+            }
+            Command::Persist(args) => commands::data::touch(self, Write::persist(bytes(args.key))).await?,
+            Command::Txn(args) => commands::txn::run(self, args).await?,
+            Command::Watch(args) => commands::watch::run(self, args).await?,
             Command::Ttl(args) => commands::data::ttl(self, args).await?,
             Command::Incr(args) => commands::data::incr(self, args).await?,
             Command::Lock(args) => commands::lock::run(self, args).await?,

@@ -8,12 +8,14 @@ mod linearizability;
 mod model;
 mod recorder;
 mod report;
+mod tagged;
 #[cfg(test)]
 mod tests;
 
 pub use model::{Answer, Call, Condition};
 pub use recorder::{InFlight, Recorder};
 pub use report::{Report, Violation, check};
+pub use tagged::TagHistory;
 
 /// A request from a client for one key, with its response.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -18,6 +18,9 @@ pub struct Report {
     pub operations: usize,
     /// Number of writes with an unknown outcome.
     pub unknown: usize,
+    /// Number of checked transactions, and of their events that watchers have received.
+    pub transactions: usize,
+    pub events: usize,
     pub violations: Vec<Violation>,
     /// Keys whose search exceeded the budget.
     pub undecided: Vec<String>,

@@ -97,7 +97,7 @@ impl fmt::Display for Fault {
             Fault::Usage(message) | Fault::Local(message) => f.write_str(message),
             Fault::Pipe => f.write_str("stdout was closed"),
             Fault::Signal(number) => {
-                write!(f, "received signal {number}; the remaining commands did not run")
+                write!(f, "received signal {number}; any remaining commands did not run")
             }
         }
     }

@@ -180,7 +180,7 @@ fn similar_command<'a>(definition: &'a clap::Command, word: &str) -> Option<&'a 
 ///
 /// Inside double quotes, JSON escapes are supported. Inside single quotes, there are no escapes. The value of a flag
 /// may be quoted, too: `--prefix="a b"`.
-fn next_word(text: &str) -> Result<Option<(String, &str)>, Fault> {
+pub(in crate::cli) fn next_word(text: &str) -> Result<Option<(String, &str)>, Fault> {
     if text.is_empty() {
         return Ok(None);
     }
@@ -297,14 +297,17 @@ fn is_misspelt_ttl(word: &str, next: Option<&str>) -> bool {
 pub const HELP: &str = "\
 Commands:
   put KEY VALUE        set a key; the value is the rest of the command, quotes included
-                       flags go before KEY     (--ttl TIME, --if-absent, --if-match ETAG, --value TEXT,
+                       flags go before KEY     (--ttl TIME, --keep-ttl, --if-absent, --if-match ETAG, --value TEXT,
                                                 --value-file FILE)
-  get KEY              print the value         (--stale)
+  get KEY              print the value         (--stale, --touch TIME)
   delete KEY, del KEY  delete a key            (--if-match ETAG, --prefix PREFIX)
   exists KEY           check whether a key exists
   touch KEY TIME       make a key expire after a time, such as 30s
   ttl KEY              print the time until a key expires
-  incr KEY [N]         add N, or 1, to a number
+  incr KEY [N]         add N, or 1, to a number (--ttl TIME)
+  persist KEY          remove the time to live of a key
+  txn --then \"COMMAND\" run all or none         (txn --help)
+  watch [PREFIX]       print each change       (watch --help)
   lock NAME -- COMMAND run a command while holding a lock
   scan [PREFIX]        list keys and values    (--start, --end, --limit N, --keys-only, --reverse, --print0)
   cluster              list the nodes

@@ -4,8 +4,8 @@
 //! a few keys, so that calls overlap.
 //!
 //! Each key is checked separately. A call on several keys counts as one operation per key, and each of them may take
-//! effect at a different time during the call. The check does not verify that operations on the same partition take
-//! effect together.
+//! effect at a different time during the call. Transactions have keys of their own, and are checked per tag, together
+//! with a watch.
 //!
 //! Each put writes a unique number at the start of the value, so that a read shows which put it returned. The last key
 //! is a counter, if the cluster supports them.
@@ -20,6 +20,7 @@ use serde_json::json;
 use super::Shared;
 use super::load::key;
 use super::report::{Kind, Measurements};
+use super::tags::Tags;
 use crate::history::{self, Answer, Call, Condition, InFlight, Recorder, Report};
 use crate::terminal::Printer;
 use rushkv_client::error::{Error, Happened, Reason, Result};
@@ -81,6 +82,14 @@ impl<'a> Client<'a> {
             0..10 => self.write_batch(rng, measurements).await,
             10..15 => self.read_batch(rng, measurements).await,
             15..20 => self.scan(rng, measurements).await,
+            20..30 => {
+                let began = Instant::now();
+                self.shared
+                    .tags
+                    .call(self.client, rng)
+                    .await
+                    .map(|()| measurements.record(Kind::Txn, began.elapsed(), 1))
+            }
             _ => self.single(rng, measurements).await,
         }
     }
@@ -252,7 +261,7 @@ impl<'a> Client<'a> {
             ),
             Call::Touch { .. } => Write::touch(key, TTL),
             Call::Delete { condition } => Write::delete(key).only_if(precondition(condition)),
-            Call::Add { delta } => Write::new(key, Action::Add { delta: delta.cast_signed() }),
+            Call::Add { delta } => Write::new(key, Action::Add { delta: delta.cast_signed(), ttl_ms: None }),
         })
     }
 
@@ -362,11 +371,12 @@ fn answer(call: Call, result: &Result<Answer>) -> Option<Answer> {
 }
 
 /// Checks the recorded calls.
-pub(super) fn check(recorder: Recorder, printer: &mut Printer) -> Report {
+pub(super) fn check(recorder: Recorder, tags: &Tags, printer: &mut Printer) -> Report {
     let history = recorder.operations();
     let operations: usize = history.values().map(Vec::len).sum();
     printer.progress(&format!("checking {operations} operations"));
-    let report = history::check(&history, BUDGET);
+    let mut report = history::check(&history, BUDGET);
+    tags.check(&mut report);
     printer.progress("");
     report
 }
@@ -377,8 +387,8 @@ pub(super) fn print(report: &Report, printer: &mut Printer) {
         printer.message(violation.text.trim_end());
     }
     let summary = format!(
-        "{} operations on {} keys, {} with an unknown outcome",
-        report.operations, report.keys, report.unknown
+        "{} operations on {} keys, {} with an unknown outcome; {} transactions, {} events",
+        report.operations, report.keys, report.unknown, report.transactions, report.events
     );
     if !report.violations.is_empty() {
         printer.message(&format!(
@@ -401,6 +411,8 @@ pub(super) fn to_json(report: &Report) -> serde_json::Value {
         "operations": report.operations,
         "keys": report.keys,
         "unknown": report.unknown,
+        "transactions": report.transactions,
+        "events": report.events,
         "undecided": report.undecided,
         "violations": report.violations.iter().map(|one| json!({"key": one.key, "text": one.text})).collect::<Vec<_>>(),
     })

@@ -9,6 +9,7 @@ mod check;
 pub(super) mod histogram;
 pub mod load;
 mod report;
+mod tags;
 #[cfg(test)]
 mod tests;
 
@@ -89,14 +90,22 @@ pub(super) async fn run(session: &mut Session, args: Bench) -> Outcome {
         failed: AtomicU64::new(0),
         is_stopped: AtomicBool::new(false),
         recorder: args.check.then(Recorder::default),
+        tags: tags::Tags::new(&args.prefix),
     });
     let started = Instant::now();
     let mut clients = JoinSet::new();
     for number in 0..args.clients {
         clients.spawn(run_client(shared.clone(), number));
     }
-    let measurements = collect(clients, &shared, printer, started).await?;
-    let seconds = started.elapsed().as_secs_f64();
+    let load = async { (collect(clients, &shared, printer, started).await, started.elapsed().as_secs_f64()) };
+    let ((measurements, seconds), watched) = match args.check {
+        true => shared.tags.watch_during(&client, load).await,
+        false => (load.await, Ok(())),
+    };
+    let measurements = measurements?;
+    if let Err(error) = watched {
+        printer.message(&format!("warning: the watch was not checked to the end: {error}"));
+    }
     let mut keys_left = None;
     if !args.keep {
         printer.progress("deleting the keys");
@@ -114,7 +123,7 @@ pub(super) async fn run(session: &mut Session, args: Bench) -> Outcome {
     // All clients have ended and dropped their references.
     let shared =
         Arc::into_inner(shared).ok_or_else(|| Fault::Local("a client is still running".to_string()))?;
-    let report = shared.recorder.map(|recorder| check::check(recorder, printer));
+    let report = shared.recorder.map(|recorder| check::check(recorder, &shared.tags, printer));
     let printed = measurements.print(&args, seconds, report.as_ref(), printer);
     let is_empty = measurements.is_empty();
     // The results determine the exit code even if they could not be printed.
@@ -258,6 +267,7 @@ struct Shared {
     is_stopped: AtomicBool,
     /// Records the calls for `--check`.
     recorder: Option<Recorder>,
+    tags: tags::Tags,
 }
 
 impl Shared {
@@ -409,24 +419,25 @@ async fn write_all_keys(
     // Limit the size of a batch to about 1 MiB.
     let batch = (1024 * 1024 / (args.value_size + args.prefix.len() as u64 + 64)).clamp(1, 1000);
     let starts = (0..args.keys).step_by(usize::try_from(batch).unwrap_or(1));
-    stream::iter(starts)
-        .map(|start| {
-            let keys = start..(start + batch).min(args.keys);
-            let ops: Vec<Write> = keys.map(|number| op(number, key(&args.prefix, number))).collect();
-            async move {
-                let mut attempts = 1;
-                loop {
-                    let failed: Vec<Error> = match client.batch_write(&ops).await {
-                        Ok(all) => all.into_iter().filter_map(Result::err).collect(),
-                        Err(error) => vec![error],
-                    };
-                    if attempts == attempts_max
-                        || failed.iter().all(|error| error.happened() != Happened::Unknown)
-                    {
-                        return failed.into_iter().next().map_or(Ok(()), Err);
-                    }
-                    attempts += 1;
+    let batches = starts.map(|start| {
+        let keys = start..(start + batch).min(args.keys);
+        keys.map(|number| op(number, key(&args.prefix, number))).collect::<Vec<Write>>()
+    });
+    // With `--check`, this function only deletes.
+    stream::iter(batches.chain(args.check.then(|| tags::Tags::new(&args.prefix).deletes())))
+        .map(|ops| async move {
+            let mut attempts = 1;
+            loop {
+                let failed: Vec<Error> = match client.batch_write(&ops).await {
+                    Ok(all) => all.into_iter().filter_map(Result::err).collect(),
+                    Err(error) => vec![error],
+                };
+                if attempts == attempts_max
+                    || failed.iter().all(|error| error.happened() != Happened::Unknown)
+                {
+                    return failed.into_iter().next().map_or(Ok(()), Err);
                 }
+                attempts += 1;
             }
         })
         .buffer_unordered(CONCURRENT_BATCHES)

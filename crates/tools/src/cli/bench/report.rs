@@ -24,6 +24,7 @@ pub(super) enum Kind {
     Batch,
     BatchGet,
     Scan,
+    Txn,
 }
 
 impl Kind {
@@ -34,6 +35,7 @@ impl Kind {
             Kind::Batch => "batch",
             Kind::BatchGet => "batch_get",
             Kind::Scan => "scan",
+            Kind::Txn => "txn",
         }
     }
 }

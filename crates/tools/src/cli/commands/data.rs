@@ -1,4 +1,4 @@
-//! Implements the commands `put`, `get`, `delete`, `exists`, `touch`, `ttl`, `incr` and `scan`.
+//! Implements the commands `put`, `get`, `delete`, `exists`, `touch`, `persist`, `ttl`, `incr` and `scan`.
 
 use std::ffi::OsString;
 use std::io::Read as _;
@@ -11,12 +11,12 @@ use futures_util::StreamExt as _;
 use serde_json::{Map, Value, json};
 
 use crate::cli::Session;
-use crate::cli::args::{Delete, Exists, Get, Incr, Put, Scan, Touch, Ttl};
+use crate::cli::args::{Delete, Exists, Get, Incr, Put, Scan, Ttl};
 use crate::terminal::text::{escape, format_ttl, insert_bytes};
 use crate::terminal::{Fault, Format, Outcome, Printer};
 use rushkv_client::error::{Error, Reason};
 use rushkv_client::limits;
-use rushkv_client::{Precondition, PutOptions, Record, ScanOptions};
+use rushkv_client::{Keys, Precondition, PutOptions, Record, ScanOptions, Write};
 
 /// Number of records that are used to calculate the column widths of a table. Later records with longer keys are not
 /// aligned.
@@ -29,7 +29,13 @@ pub(in crate::cli) fn bytes(text: OsString) -> Bytes {
     text.into_vec().into()
 }
 
-pub(in crate::cli) async fn put(session: &mut Session, put: Put) -> Outcome {
+/// Returns the keys that a prefix, or else a start and an end, select.
+pub(super) fn keys(prefix: Option<OsString>, start: Option<OsString>, end: Option<OsString>) -> Keys {
+    let [start, end] = [start, end].map(|bound| bound.map(bytes).unwrap_or_default());
+    prefix.map(bytes).map_or(Keys { start, end }, Keys::prefix)
+}
+
+pub(super) fn write_of_put(put: Put) -> Result<Write, Fault> {
     let key = bytes(put.key);
     let value = match (put.value, put.text, put.value_file) {
         (Some(value), _, _) if !put.raw && value == "-" => read_value(Path::new("-"))?,
@@ -37,9 +43,17 @@ pub(in crate::cli) async fn put(session: &mut Session, put: Put) -> Outcome {
         (_, _, Some(file)) => read_value(&file)?,
         (None, None, None) => return Err(Fault::Usage("missing value".into())),
     };
-    let options = PutOptions { precondition: put.condition.precondition(), ttl: put.ttl };
-    let precondition = options.precondition;
-    let written = session.client.put_with(key.clone(), value, options).await;
+    let precondition = put.condition.precondition();
+    Ok(match put.keep_ttl {
+        true => Write::put_keeping_ttl(key, value).only_if(precondition),
+        false => Write::put_with(key, value, PutOptions { precondition, ttl: put.ttl }),
+    })
+}
+
+pub(in crate::cli) async fn put(session: &mut Session, put: Put) -> Outcome {
+    let write = write_of_put(put)?;
+    let (key, precondition) = (write.key.clone(), write.precondition);
+    let written = session.client.write(write).await;
     let written = written.map_err(|error| name_etag(error, precondition))?;
     match session.printer.format() {
         Format::Table | Format::Plain => session.printer.line("OK")?,
@@ -70,8 +84,11 @@ fn read_value(file: &Path) -> Result<Bytes, Fault> {
 pub(in crate::cli) async fn get(session: &mut Session, get: Get) -> Outcome {
     let key = bytes(get.key);
     let client = &session.client;
-    let record =
-        if get.stale { client.get_stale(key.clone()).await? } else { client.get(key.clone()).await? };
+    let record = match get.touch {
+        Some(ttl) => client.get_and_touch(key.clone(), ttl).await?,
+        None if get.stale => client.get_stale(key.clone()).await?,
+        None => client.get(key.clone()).await?,
+    };
     if get.stale {
         // Report the stale read before the value, because the value may end without a newline.
         report_stale_read(&mut session.printer);
@@ -124,9 +141,9 @@ pub(in crate::cli) async fn exists(session: &mut Session, exists: Exists) -> Out
     Ok(if found { 0 } else { Reason::NotFound.row().exit })
 }
 
-pub(in crate::cli) async fn touch(session: &mut Session, touch: Touch) -> Outcome {
-    let key = bytes(touch.key);
-    let touched = session.client.touch(key.clone(), touch.ttl).await?;
+pub(in crate::cli) async fn touch(session: &mut Session, touch: Write) -> Outcome {
+    let key = touch.key.clone();
+    let touched = session.client.write(touch).await?;
     if !touched.existed {
         return Err(no_such_key(&key));
     }
@@ -159,12 +176,13 @@ pub(in crate::cli) async fn ttl(session: &mut Session, ttl: Ttl) -> Outcome {
 
 pub(in crate::cli) async fn incr(session: &mut Session, incr: Incr) -> Outcome {
     let key = bytes(incr.key);
-    let added = session.client.add(key.clone(), incr.delta).await?;
+    let added = session.client.write(Write::add_with(key.clone(), incr.delta, incr.ttl)).await?;
+    let sum = added.sum.unwrap_or(0);
     match session.printer.format() {
-        Format::Table | Format::Plain => session.printer.line(&added.value.to_string())?,
+        Format::Table | Format::Plain => session.printer.line(&sum.to_string())?,
         Format::Json => {
             let mut object = key_object(&key);
-            object.insert("value".into(), added.value.into());
+            object.insert("value".into(), sum.into());
             object.insert("version".into(), added.version.into());
             object.insert("revision".into(), added.revision.into());
             session.printer.json(&Value::Object(object))?;
@@ -195,20 +213,10 @@ async fn print_records(session: &mut Session, scan: Scan) -> Outcome {
     if scan.print0 && session.printer.format() == Format::Json {
         return Err(Fault::Usage("--print0 can't be used with -o json".into()));
     }
-    let mut options = match scan.prefix.or(scan.positional) {
-        Some(prefix) => ScanOptions::prefix(bytes(prefix)),
-        None => ScanOptions {
-            start: scan.start.map(bytes).unwrap_or_default(),
-            end: scan.end.map(bytes).unwrap_or_default(),
-            ..ScanOptions::all()
-        },
-    };
-    options.limit = scan.limit;
-    options.keys_only = keys_only;
-    options.reverse = scan.reverse;
-    let is_stale = scan.stale;
-    options.stale = is_stale;
-
+    let (Keys { start, end }, is_stale) =
+        (keys(scan.prefix.or(scan.positional), scan.start, scan.end), scan.stale);
+    let options =
+        ScanOptions { start, end, limit: scan.limit, keys_only, reverse: scan.reverse, stale: is_stale };
     let mut records = session.client.scan(options);
     let printer = &mut session.printer;
     if scan.print0 {
@@ -265,8 +273,7 @@ async fn print_records(session: &mut Session, scan: Scan) -> Outcome {
         let record = record?;
         match printer.format() {
             Format::Json => printer.json(&record_json(&record, keys_only, is_stale))?,
-            _ if keys_only => printer.line(&escape(&record.key))?,
-            _ => printer.line(&format!("{}\t{}", escape(&record.key), escape(&record.value)))?,
+            _ => printer.line(&record_line(&record, keys_only))?,
         }
     }
     Ok(0)
@@ -305,14 +312,23 @@ fn no_such_key(key: &[u8]) -> Fault {
     Fault::not_found(format!("key not found: {}", escape(key)))
 }
 
-fn key_object(key: &[u8]) -> Map<String, Value> {
+pub(super) fn key_object(key: &[u8]) -> Map<String, Value> {
     let mut object = Map::new();
     insert_bytes(&mut object, "key", key);
     object
 }
 
+/// Returns the key and the value, separated by a tab.
+pub(super) fn record_line(record: &Record, keys_only: bool) -> String {
+    if keys_only {
+        escape(&record.key)
+    } else {
+        format!("{}\t{}", escape(&record.key), escape(&record.value))
+    }
+}
+
 /// Converts a record to JSON. Records from stale reads are marked.
-fn record_json(record: &Record, keys_only: bool, is_stale: bool) -> Value {
+pub(super) fn record_json(record: &Record, keys_only: bool, is_stale: bool) -> Value {
     let mut object = key_object(&record.key);
     if !keys_only {
         insert_bytes(&mut object, "value", &record.value);

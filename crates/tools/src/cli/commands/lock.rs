@@ -5,6 +5,7 @@ use std::io::Write as _;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt as _;
 use rustix::process::{Signal, getpgrp, kill_current_process_group};
 use rustix::termios::tcgetpgrp;
 use signal_hook::consts::{SIGINT, SIGQUIT, SIGTERM, SIGTSTP};
@@ -30,6 +31,9 @@ const TERMINAL_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long to wait for processes after SIGKILL. Those that are left are stuck in the kernel, or belong to another user.
 const KILL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long an interrupted waiter may take to leave the line.
+const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
 
 const NOT_SUSPENDED: &str = "the command continues, because it would lose its lock if it were suspended";
 
@@ -77,7 +81,23 @@ async fn acquire(session: &mut Session, args: &Args, name: &str) -> Result<Lock,
             last = Some(why.clone());
         }
     };
-    Ok(session.client.lock_reporting(bytes(args.name.clone()), args.ttl, options, report).await?)
+    // A waiter that is interrupted leaves the line, so that the others need not wait until its ticket expires.
+    let mut signals = Listener::interrupts();
+    let interrupted = signals.next().shared();
+    let cancelled = interrupted.clone().map(drop);
+    let lock = session.client.lock_reporting(bytes(args.name.clone()), args.ttl, options, report, cancelled);
+    let lock = tokio::select! {
+        lock = lock => lock,
+        number = interrupted.clone().then(|number| sleep(LEAVE_TIMEOUT).map(move |()| number)) => {
+            return Err(Fault::Signal(number));
+        }
+    };
+    let Some(number) = interrupted.now_or_never() else { return Ok(lock?) };
+    if let Ok(lock) = lock {
+        // If this fails, the lock expires.
+        let _ = lock.release().await;
+    }
+    Err(Fault::Signal(number))
 }
 
 /// Runs the command until all of its processes have ended. Returns its exit code, or `None` if it was terminated because

@@ -10,3 +10,5 @@ pub(super) mod jsonl;
 pub(super) mod lock;
 pub(super) mod prefix_deletion;
 mod process_tree;
+pub(super) mod txn;
+pub(super) mod watch;

@@ -37,6 +37,7 @@ fn only_balanced_quotes_protect_a_semicolon() {
 fn put(key: &str, value: &str, condition: PutCondition) -> Line {
     let value = Some(value.into());
     Line::Run(Box::new(Command::Put(Put {
+        keep_ttl: false,
         key: key.into(),
         value,
         text: None,
@@ -140,7 +141,8 @@ fn a_probable_mistake_is_an_error_with_a_hint() {
 
 #[test]
 fn other_commands_are_split_into_words() {
-    let get = |key: &str, stale| Line::Run(Box::new(Command::Get(Get { key: key.into(), stale })));
+    let get =
+        |key: &str, stale| Line::Run(Box::new(Command::Get(Get { key: key.into(), stale, touch: None })));
     let run = |command| Line::Run(Box::new(command));
     for (line, want) in [
         ("get k", Some(get("k", false))),

@@ -1,0 +1,127 @@
+//! A local copy of some records, which a watch keeps current.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use crate::error::{Error, Reason, Result};
+use crate::{Client, Event, EventKind, Keys, Record, Update, Watch};
+
+type Records = BTreeMap<Bytes, Record>;
+
+/// A local copy of some records that stays current. It never shows a part of a transaction. Clones share one watch.
+#[derive(Debug, Clone)]
+pub struct LiveMap {
+    state: watch::Receiver<State>,
+    _task: Arc<JoinSet<()>>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    records: Arc<Records>,
+    staleness: Option<Error>,
+}
+
+impl Client {
+    /// Copies the records of some keys, and keeps the copy current. Reading it needs no network.
+    ///
+    /// ```no_run
+    /// # async fn example(client: rushkv_client::Client) -> rushkv_client::error::Result<()> {
+    /// let mut config = client.live_map(rushkv_client::Keys::prefix("app/")).await?;
+    /// loop {
+    ///     println!("{:?}", config.get("app/color"));
+    ///     config.changed().await?;
+    /// }
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Fails if the first copy can't be made, because the cluster is unavailable or the user may not read the keys.
+    pub async fn live_map(&self, keys: Keys) -> Result<LiveMap> {
+        let (sender, state) = watch::channel(State::default());
+        let mut task = JoinSet::new();
+        task.spawn(follow(self.watch(keys), sender));
+        let mut map = LiveMap { state, _task: Arc::new(task) };
+        map.changed().await?;
+        while let Some(error) = map.staleness() {
+            tokio::time::timeout(self.timeout, map.changed()).await.map_err(|_| error)??;
+        }
+        Ok(map)
+    }
+}
+
+impl LiveMap {
+    /// Returns the record of a key, as of its last put. Touches are not followed.
+    pub fn get(&self, key: impl AsRef<[u8]>) -> Option<Record> {
+        self.state.borrow().records.get(key.as_ref()).cloned()
+    }
+
+    /// Returns all records. If you still hold them at the next change, the map has to copy them.
+    pub fn snapshot(&self) -> Arc<BTreeMap<Bytes, Record>> {
+        self.state.borrow().records.clone()
+    }
+
+    /// Returns why the records may be outdated, or `None` if the map is in contact with the cluster. It notices a loss of
+    /// contact within 10 seconds, keeps its records, and catches up automatically.
+    pub fn staleness(&self) -> Option<Error> {
+        self.state.borrow().staleness.clone()
+    }
+
+    /// Waits until the records or the [staleness](LiveMap::staleness) have changed since this method last returned.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error that has ended the watch, such as a revoked token.
+    pub async fn changed(&mut self) -> Result<()> {
+        let stopped = || Error::new(Reason::Unavailable, "the Tokio runtime of the map has stopped");
+        self.state.changed().await.map_err(|_| self.staleness().unwrap_or_else(stopped))
+    }
+}
+
+async fn follow(mut watch: Watch, state: watch::Sender<State>) {
+    // A copy stays invisible until it is complete.
+    let (mut incomplete, mut is_first) = (Some(Records::new()), true);
+    let set_stale = |error| state.send_modify(|state| state.staleness = Some(error));
+    while let Some(update) = watch.next().await {
+        match (update, &mut incomplete) {
+            (Ok(Update::Events(events)), Some(records)) => {
+                apply(events, records);
+                // After an interruption, `live_map` only keeps waiting for the first copy while that makes progress.
+                state.send_if_modified(|state| is_first && state.staleness.is_some());
+            }
+            (Ok(Update::Events(events)), None) => {
+                state.send_modify(|state| apply(events, Arc::make_mut(&mut state.records)))
+            }
+            (Ok(Update::Synced), _) => state.send_modify(|state| {
+                (state.staleness, is_first) = (None, false);
+                if let Some(records) = incomplete.take() {
+                    state.records = Arc::new(records);
+                }
+            }),
+            (Ok(Update::Reset), _) => {
+                incomplete = Some(Records::new());
+                set_stale(Error::new(Reason::Unavailable, "the watch was reset, and is copying the records"));
+            }
+            (Ok(Update::Stale(error)) | Err(error), _) => set_stale(error),
+        }
+    }
+}
+
+fn apply(events: Vec<Event>, records: &mut Records) {
+    for Event { kind, record } in events {
+        match kind {
+            EventKind::Put => {
+                // Slices would keep whole messages allocated.
+                let [key, value] = [&record.key, &record.value].map(|it| Bytes::copy_from_slice(it));
+                records.insert(key.clone(), Record { key, value, ..record });
+            }
+            EventKind::Delete | EventKind::Expire => drop(records.remove(&record.key)),
+            EventKind::Touch => {}
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! The transactions and the watcher of `bench --check`.
+
+use std::time::{Duration, Instant};
+
+use futures_util::TryStreamExt as _;
+use parking_lot::Mutex;
+
+use crate::history::{Report, TagHistory};
+use rushkv_client::error::{Error, Happened, Reason, Result};
+use rushkv_client::random::Random;
+use rushkv_client::{Client, Keys, Update, Watch, WatchOptions, Write};
+
+const TAGS: usize = 3;
+
+/// How long the watcher may take to catch up at the end.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
+
+pub(super) struct Tags {
+    keys: Keys,
+    histories: [Mutex<TagHistory>; TAGS],
+    created: Instant,
+}
+
+impl Tags {
+    pub fn new(prefix: &str) -> Tags {
+        let histories = std::array::from_fn(|tag| TagHistory::new(format!("{prefix}txn{{{tag}}}")).into());
+        Tags { keys: Keys::prefix(format!("{prefix}txn")), histories, created: Instant::now() }
+    }
+
+    fn now_ns(&self) -> u64 {
+        self.created.elapsed().as_nanos() as u64
+    }
+
+    pub fn deletes(&self) -> Vec<Write> {
+        self.histories.iter().flat_map(|history| history.lock().keys()).map(Write::delete).collect()
+    }
+
+    /// Sends one transaction.
+    pub async fn call(&self, client: &Client, rng: &mut Random) -> Result<()> {
+        let history = &self.histories[rng.below(TAGS as u64) as usize];
+        let (number, txn) = history.lock().start(rng.next_u64(), self.now_ns());
+        let result = client.txn(txn).await;
+        if !result.as_ref().is_err_and(|error| error.happened() == Happened::Unknown) {
+            history.lock().end(number, result.clone().ok(), self.now_ns());
+        }
+        result.map(drop)
+    }
+
+    /// Watches all tags during `load`. Then resumes the watch, which has to catch up with the last transaction.
+    pub async fn watch_during<T>(&self, client: &Client, load: impl Future<Output = T>) -> (T, Result<()>) {
+        let (mut watch, mut load) = (client.watch(self.keys.clone()), std::pin::pin!(load));
+        let result = tokio::select! {
+            result = &mut load => result,
+            failed = self.record(&mut watch, None) => return (load.await, failed),
+        };
+        self.histories.iter().for_each(|history| history.lock().start_watch(0, self.now_ns()));
+        watch = client.watch_with(
+            self.keys.clone(),
+            WatchOptions { position: watch.position(), ..WatchOptions::default() },
+        );
+        let caught_up =
+            tokio::time::timeout(CATCH_UP_TIMEOUT, self.record(&mut watch, Some(Update::Synced))).await;
+        (result, caught_up.unwrap_or_else(|_| Err(Error::new(Reason::Unavailable, "it did not catch up"))))
+    }
+
+    async fn record(&self, watch: &mut Watch, until: Option<Update>) -> Result<()> {
+        while let Some(update) = watch.try_next().await? {
+            self.histories.iter().for_each(|history| history.lock().watched(0, &update, self.now_ns()));
+            if Some(update) == until {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    pub fn check(&self, report: &mut Report) {
+        self.histories.iter().for_each(|history| history.lock().check(report));
+    }
+}

@@ -1,0 +1,161 @@
+//! Implements the command `txn`. Its operations have the syntax of the commands in a batch.
+
+use bytes::Bytes;
+use serde_json::{Value, json};
+
+use super::data::{bytes, key_object, keys, record_json, record_line, write_of_put};
+use crate::cli::Session;
+use crate::cli::args::{self, Command, Delete, Get};
+use crate::cli::batch::line::{Line, next_word, parse, split};
+use crate::terminal::text::escape;
+use crate::terminal::{Fault, Format, Outcome};
+use rushkv_client::error::{Reason, excerpt};
+use rushkv_client::{Condition, Etag, Keys, Op, OpResult, Precondition, Txn, TxnOutcome, Write};
+
+pub(in crate::cli) async fn run(session: &mut Session, args: args::Txn) -> Outcome {
+    let ops = |texts: &[String]| texts.iter().map(|text| operation(text)).collect::<Result<_, _>>();
+    let conditions: Vec<_> = args.conditions.iter().map(|text| conditions(text)).collect::<Result<_, _>>()?;
+    let txn =
+        Txn { conditions: conditions.concat(), then: ops(&args.then)?, otherwise: ops(&args.otherwise)? };
+    let TxnOutcome { succeeded, revision, results } =
+        session.client.txn(txn.clone()).await.map_err(|error| match error.reason {
+            // Scripts repeat a transaction after the exit code for a failed condition, which would not help here.
+            Reason::PreconditionFailed => Fault::Local(error.message),
+            _ => error.into(),
+        })?;
+    let printer = &mut session.printer;
+    let results = results.as_ref().map(|results| txn.branch(succeeded).iter().zip(results));
+    if printer.format() == Format::Json {
+        let results = results.clone().map(|results| results.map(to_json).collect::<Value>());
+        printer.json(&json!({"succeeded": succeeded, "revision": revision, "results": results}))?;
+    } else {
+        if !succeeded {
+            printer.message("a condition does not hold");
+        }
+        results.clone().into_iter().flatten().flat_map(to_lines).try_for_each(|line| printer.line(&line))?;
+    }
+    match (succeeded, results) {
+        (false, _) => Ok(Reason::PreconditionFailed.row().exit),
+        (true, None)
+            if txn
+                .then
+                .iter()
+                .any(|op| !matches!(op, Op::Write(it) if !it.action.properties().reveals_value)) =>
+        {
+            Err(Fault::Local(
+                "the transaction took effect, but its results were lost; don't repeat it".into(),
+            ))
+        }
+        (true, _) => Ok(0),
+    }
+}
+
+fn conditions(text: &str) -> Result<Vec<Condition>, Fault> {
+    let invalid = || {
+        Fault::Usage(format!(
+            "invalid condition {:?}; write KEY exists or KEY value TEXT, or see txn --help",
+            excerpt(text)
+        ))
+    };
+    let (key, rest) = next_word(text.trim())?.ok_or_else(invalid)?;
+    let (test, rest) = next_word(rest)?.ok_or_else(invalid)?;
+    let (key, number) = (Bytes::from(key), |text: &str| text.trim().parse::<u64>().map_err(|_| invalid()));
+    Ok(vec![match (&*test.replace('_', "-"), rest) {
+        ("exists", "") => Condition::Exists(key),
+        ("absent", "") => Condition::Absent(key),
+        ("value", value)
+            if ["= ", "== ", "!= ", "< ", "<= ", "> ", ">= "].iter().any(|it| value.starts_with(it)) =>
+        {
+            let hint = "write KEY value TEXT, or read the key and write KEY etag ETAG";
+            return Err(Fault::Usage(format!(
+                "{:?}: a condition only tests equality; {hint}",
+                excerpt(text)
+            )));
+        }
+        // As in a put, the value is the rest, including quotes.
+        ("value", value) => Condition::Value(key, value.to_string().into()),
+        ("version", version) => Condition::Version(key, number(version)?),
+        ("create-revision", revision) => Condition::CreateRevision(key, number(revision)?),
+        ("mod-revision", revision) => Condition::ModRevision(key, number(revision)?),
+        ("empty", "") => Condition::Unchanged { keys: Keys::prefix(key), count: 0, revision: 0 },
+        ("unchanged", numbers) => {
+            let (count, revision) = numbers.split_once(' ').ok_or_else(invalid)?;
+            Condition::Unchanged {
+                keys: Keys::prefix(key),
+                count: number(count)?,
+                revision: number(revision)?,
+            }
+        }
+        ("etag", etag) => {
+            let Etag { create_revision, version } = etag.parse()?;
+            return Ok(vec![
+                Condition::CreateRevision(key.clone(), create_revision),
+                Condition::Version(key, version),
+            ]);
+        }
+        _ => return Err(invalid()),
+    }])
+}
+
+fn operation(text: &str) -> Result<Op, Fault> {
+    let invalid = || {
+        Fault::Usage(format!(
+            "a transaction can't run {:?}; use put, get, delete, touch, persist, incr or scan, without stdin, \
+             --stale, --touch, --print0 and delete --prefix",
+            excerpt(text)
+        ))
+    };
+    let named = |problem: &str| Fault::Usage(format!("operation {:?}: {problem}", excerpt(text)));
+    if split(text).len() > 1 {
+        return Err(named(r#"repeat --then or --else for each operation, or write put --value "a;b" KEY"#));
+    }
+    let Some(Line::Run(command)) = parse(text).map_err(|fault| named(&fault.to_string()))? else {
+        return Err(invalid());
+    };
+    Ok(match *command {
+        _ if command.reads_stdin() => return Err(invalid()),
+        Command::Put(put) => write_of_put(put)?.into(),
+        Command::Get(Get { key, stale: false, touch: None }) => Op::Get(bytes(key)),
+        Command::Delete(Delete { key: Some(key), if_match, .. }) => {
+            Write::delete(bytes(key)).only_if(if_match.map_or(Precondition::None, Precondition::Etag)).into()
+        }
+        Command::Touch(it) => Write::touch(bytes(it.key), it.ttl).into(),
+        Command::Persist(it) => Write::persist(bytes(it.key)).into(),
+        Command::Incr(it) => Write::add_with(bytes(it.key), it.delta, it.ttl).into(),
+        Command::Scan(it) if !it.stale && !it.print0 => Op::Scan {
+            keys: keys(it.prefix.or(it.positional), it.start, it.end),
+            limit: it.limit.and_then(|limit| limit.try_into().ok()).unwrap_or(0),
+            keys_only: it.keys_only,
+            reverse: it.reverse,
+        },
+        _ => return Err(invalid()),
+    })
+}
+
+fn to_lines((op, result): (&Op, &OpResult)) -> Vec<String> {
+    let keys_only = matches!(op, Op::Scan { keys_only: true, .. });
+    match result {
+        OpResult::Write(it) if it.existed || it.version > 0 => {
+            vec![it.sum.map_or("OK".into(), |sum| sum.to_string())]
+        }
+        OpResult::Write(_) | OpResult::Get(None) => vec![String::new()],
+        OpResult::Get(Some(record)) => vec![escape(&record.value)],
+        OpResult::Scan(records) => records.iter().map(|record| record_line(record, keys_only)).collect(),
+    }
+}
+
+fn to_json((op, result): (&Op, &OpResult)) -> Value {
+    let keys_only = matches!(op, Op::Scan { keys_only: true, .. });
+    match (op, result) {
+        (Op::Write(write), OpResult::Write(outcome)) => {
+            let mut object = key_object(&write.key);
+            object.insert("existed".into(), outcome.existed.into());
+            object.extend((outcome.version > 0).then(|| ("version".into(), outcome.version.into())));
+            object.extend(outcome.sum.map(|sum| ("value".into(), sum.into())));
+            object.into()
+        }
+        (_, OpResult::Get(Some(record))) => record_json(record, false, false),
+        (_, OpResult::Scan(records)) => records.iter().map(|it| record_json(it, keys_only, false)).collect(),
+        _ => Value::Null,
+    }
+}

@@ -1,0 +1,90 @@
+//! Implements the command `watch`.
+
+use std::os::fd::AsFd as _;
+
+use futures_util::TryStreamExt as _;
+use serde_json::{Value, json};
+use tokio::io::Interest;
+use tokio::net::unix::pipe;
+
+use super::data::{bytes, key_object, keys, record_json, record_line};
+use crate::cli::{Session, args};
+use crate::terminal::{Fault, Format, Outcome, Printer};
+use rushkv_client::limits::check_key;
+use rushkv_client::{Event, EventKind, Keys, Update, WatchOptions};
+
+pub(in crate::cli) async fn run(session: &mut Session, args: args::Watch) -> Outcome {
+    let args::Watch { changes_only, keys_only, touches, .. } = args;
+    let keys = match args.key.map(bytes) {
+        Some(key) => check_key(&key).map(|()| Keys::one(key))?,
+        None => keys(args.prefix.or(args.positional), args.start, args.end),
+    };
+    let options = WatchOptions { changes_only, keys_only, touches, ..WatchOptions::default() };
+    let (mut watch, printer) = (session.client.watch_with(keys, options), &mut session.printer);
+    let (mut left, mut has_started) = (args.limit.unwrap_or(u64::MAX), false);
+    // A reader such as `grep -m 1` can exit while there is nothing to write.
+    // Nothing is written through this handle, so the pipe can stay in blocking mode.
+    let stdout =
+        std::io::stdout().as_fd().try_clone_to_owned().and_then(pipe::Sender::from_owned_fd_unchecked).ok();
+    while left > 0 {
+        let update = tokio::select! {
+            update = watch.try_next() => update?,
+            Some(_) = async { stdout.as_ref()?.ready(Interest::ERROR).await.ok() } => return Err(Fault::Pipe),
+        };
+        let Some(update) = update else { break };
+        match update {
+            Update::Events(events) => {
+                for (at, event) in events.iter().enumerate().take(left as usize) {
+                    let more = events
+                        .get(at + 1)
+                        .is_some_and(|next| next.record.mod_revision == event.record.mod_revision);
+                    print_event(event, keys_only, more, printer)?;
+                    left -= 1;
+                }
+            }
+            Update::Synced => print_state("synced", printer)?,
+            Update::Reset => print_state("reset", printer)?,
+            Update::Stale(error) if !has_started => return Err(error.into()),
+            Update::Stale(error) => {
+                printer.message(&format!("resuming the watch: {error}"));
+                print_state("stale", printer)?;
+            }
+        }
+        has_started = true;
+        printer.flush()?;
+    }
+    Ok(0)
+}
+
+fn print_state(state: &str, printer: &mut Printer) -> Result<(), Fault> {
+    match printer.format() {
+        Format::Json => printer.json(&json!({"event": state})),
+        Format::Table | Format::Plain => printer.line(state),
+    }
+}
+
+fn print_event(
+    Event { kind, record }: &Event,
+    keys_only: bool,
+    more: bool,
+    printer: &mut Printer,
+) -> Result<(), Fault> {
+    let (name, exists) = match kind {
+        EventKind::Put => ("put", true),
+        EventKind::Touch => ("touch", true),
+        EventKind::Delete => ("delete", false),
+        EventKind::Expire => ("expire", false),
+    };
+    let keys_only = keys_only || *kind != EventKind::Put;
+    if printer.format() != Format::Json {
+        return printer.line(&format!("{name}\t{}", record_line(record, keys_only)));
+    }
+    let mut object =
+        if exists { record_json(record, keys_only, false) } else { Value::from(key_object(&record.key)) };
+    object["mod_revision"] = record.mod_revision.into();
+    object["event"] = name.into();
+    if more {
+        object["more"] = true.into();
+    }
+    printer.json(&object)
+}

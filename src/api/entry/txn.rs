@@ -1,0 +1,54 @@
+//! The rights and the memory that a transaction needs.
+
+use std::sync::Arc;
+
+use rushkv_client::txn::Access;
+
+use super::{Request, bind, check_rights};
+use crate::access::{Action, Effect};
+use crate::api::Backend;
+use crate::api::admission::caller::{Caller, Origin};
+use crate::api::admission::fair_share::Resource;
+use crate::error::Result;
+use crate::kv::Txn;
+use crate::kv::txn::{response_bytes, shortened};
+use crate::limits::OPERATION_BYTES;
+use crate::proto::v1::TxnResponse;
+use crate::request::{Attempt, Deadline, Routed};
+
+impl Request for (Txn, Option<Attempt>) {
+    type Response = TxnResponse;
+
+    fn effect(&self) -> Effect {
+        if self.0.is_read_only() { Effect::Read } else { Effect::Write }
+    }
+
+    /// Checks both branches, because otherwise the error would reveal which one was taken.
+    fn check(self, caller: &Caller) -> Result<Self> {
+        let (txn, attempt) = self;
+        txn.check()?;
+        txn.accesses().try_for_each(|access| match access {
+            Access::Read(key) => caller.check_key(Action::Read, key),
+            Access::Scan(keys) => caller.check_range(Action::Read, Some(&keys.start), keys.upper()),
+            Access::Write(write) => check_rights(write, caller),
+        })?;
+        Ok((txn, attempt.map(|attempt| bind(attempt, caller))))
+    }
+
+    async fn run(self, node: &Arc<impl Backend>, origin: &Origin, deadline: Deadline) -> Routed<TxnResponse> {
+        let (effect, (txn, attempt)) = (self.effect(), self);
+        let has_room = |bytes| origin.share.check_room(Resource::Responses, bytes);
+        let bytes = txn.accesses().count() * OPERATION_BYTES;
+        let _operations = match has_room(0).and_then(|()| origin.share.reserve(Resource::Requests, bytes)) {
+            Ok(grant) => grant,
+            Err(error) => return Err(error).into(),
+        };
+        let done = origin.count_records(node.txn(txn, attempt, origin.is_forwarded, deadline)).await;
+        // Results from another node have not been counted yet. After a write, it is too late for an error.
+        done.and_then(|response| match (has_room(response_bytes(&response)), effect) {
+            (Ok(()), _) => Ok(response),
+            (Err(error), Effect::Read) => Err(error),
+            (Err(_), Effect::Write) => Ok(shortened(&response)),
+        })
+    }
+}

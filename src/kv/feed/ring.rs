@@ -1,0 +1,259 @@
+//! The changes that one replica keeps, and the memory that the rings of a node share.
+
+use std::collections::VecDeque;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::sync::futures::Notified;
+use tokio::time::Instant;
+
+use super::chunk::{Change, Chunk, ChunkWriter};
+use super::event_bytes;
+use crate::kv::Keys;
+use crate::proto::v1::{Event, ReadFeedResponse};
+use crate::runtime::injected;
+
+/// Younger changes are evicted last, even from the largest ring, so that current watchers can read a burst.
+const YOUNG: Duration = Duration::from_secs(1);
+
+/// After this time, a large value no longer takes memory from other changes.
+const LARGE_AGE_MAX: Duration = Duration::from_secs(30);
+
+/// For how long after its start a ring may still get older changes from other replicas.
+const BACKFILL_TIME: Duration = Duration::from_secs(10);
+
+/// What it costs to skip a change, as a number of returned bytes. Applies wait while a ring is read.
+const SKIP_BYTES: usize = 16;
+
+/// The memory that the rings of a node share.
+#[derive(Debug, Default)]
+pub struct FeedMemory {
+    bytes_max: usize,
+    chunk_bytes: AtomicUsize,
+    /// At most half of the total.
+    large_bytes: AtomicUsize,
+    large: Mutex<VecDeque<(Instant, Arc<Bytes>)>>,
+    rings: Mutex<Vec<Weak<Ring>>>,
+}
+
+impl FeedMemory {
+    pub fn new(bytes_max: usize) -> Arc<FeedMemory> {
+        Arc::new(FeedMemory { bytes_max, ..FeedMemory::default() })
+    }
+
+    pub fn ring(self: &Arc<Self>) -> Arc<Ring> {
+        let ring = Arc::new(Ring { memory: self.clone(), state: Mutex::default(), appended: Notify::new() });
+        let mut rings = self.rings.lock();
+        rings.retain(|ring| ring.strong_count() > 0);
+        rings.push(Arc::downgrade(&ring));
+        ring
+    }
+
+    /// Returns the size at which a response ends. It is small enough that its reader can keep up with the eviction.
+    pub fn response_bytes(&self) -> usize {
+        (self.bytes_max / 32).min(256 * 1024)
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.chunk_bytes.load(Relaxed) + self.large_bytes.load(Relaxed)
+    }
+
+    /// Keeps new large values, and evicts the oldest changes of the largest rings if there is no room.
+    fn make_room(&self, new: Vec<Arc<Bytes>>) {
+        if new.is_empty() && self.bytes() <= self.bytes_max {
+            return;
+        }
+        let (mut large, now) = (self.large.lock(), Instant::now());
+        self.large_bytes.fetch_add(new.iter().map(|value| value.len()).sum(), Relaxed);
+        large.extend(new.into_iter().map(|value| (now, value)));
+        while let Some((since, value)) = large.front()
+            && (self.large_bytes.load(Relaxed) > self.bytes_max / 2 || now - *since > LARGE_AGE_MAX)
+        {
+            self.large_bytes.fetch_sub(value.len(), Relaxed);
+            large.pop_front();
+        }
+        let rings = self.rings.lock();
+        let age = |chunk: &Chunk| (now - chunk.created).min(YOUNG);
+        let rank = |state: &State| (state.chunks.front().map(age), state.bytes);
+        let largest = || rings.iter().filter_map(Weak::upgrade).max_by_key(|ring| rank(&ring.state.lock()));
+        while self.bytes() > self.bytes_max
+            && let Some(ring) = largest()
+        {
+            // Evict more than necessary, so that the search is rare.
+            let mut state = ring.state.lock();
+            let mut kept = state.bytes;
+            for chunk in &state.chunks {
+                if kept < state.bytes - state.bytes / 16 || (kept < state.bytes && age(chunk) < YOUNG) {
+                    break;
+                }
+                kept -= chunk.bytes();
+            }
+            state.shrink_to(kept, self);
+        }
+    }
+}
+
+/// All changes of a partition after some revision, the floor.
+#[derive(Debug)]
+pub struct Ring {
+    memory: Arc<FeedMemory>,
+    state: Mutex<State>,
+    appended: Notify,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    floor: u64,
+    /// The last applied revision, whether or not it changed anything.
+    newest: u64,
+    chunks: VecDeque<Chunk>,
+    bytes: usize,
+    backfill_until: Option<Instant>,
+}
+
+impl State {
+    fn count(&mut self, chunk: &Chunk, memory: &FeedMemory) {
+        self.bytes += chunk.bytes();
+        memory.chunk_bytes.fetch_add(chunk.bytes(), Relaxed);
+    }
+
+    fn shrink_to(&mut self, bytes: usize, memory: &FeedMemory) {
+        while self.bytes > bytes
+            && let Some(chunk) = self.chunks.pop_front()
+        {
+            self.bytes -= chunk.bytes();
+            memory.chunk_bytes.fetch_sub(chunk.bytes(), Relaxed);
+            self.floor = chunk.last - u64::from(injected!(FloorOffByOne));
+        }
+        self.chunks.shrink_to(2 * self.chunks.len());
+        self.backfill_until = None;
+    }
+}
+
+impl Ring {
+    pub fn newest(&self) -> u64 {
+        self.state.lock().newest
+    }
+
+    /// Resolves at the next revision. Call this before [`Ring::read`], so that none is missed.
+    pub fn appended(&self) -> Notified<'_> {
+        self.appended.notified()
+    }
+
+    pub(super) fn restart(&self, revision: u64) {
+        let mut state = self.state.lock();
+        state.shrink_to(0, &self.memory);
+        (state.floor, state.newest) = (revision, revision);
+        state.backfill_until = (revision > 0).then(|| Instant::now() + BACKFILL_TIME);
+    }
+
+    pub(super) fn append(&self, changes: &mut ChunkWriter, revision: u64) {
+        let (chunk, large) = changes.take().unzip();
+        let mut state = self.state.lock();
+        state.newest = revision;
+        if let Some(chunk) = chunk {
+            state.count(&chunk, &self.memory);
+            state.chunks.push_back(chunk);
+        }
+        drop(state);
+        self.memory.make_room(large.unwrap_or_default());
+        self.appended.notify_waiters();
+    }
+
+    /// Returns the changes in `ranges`, which are sorted and disjoint, after one revision and up to another. A response
+    /// contains only whole revisions. With `keys_only`, large values are omitted.
+    pub fn read(&self, ranges: &[Keys], after: u64, until: u64, keys_only: bool) -> ReadFeedResponse {
+        let state = self.state.lock();
+        let gap = |revision| ReadFeedResponse { gap: true, revision, ..ReadFeedResponse::default() };
+        let until = until.min(state.newest);
+        if !(state.floor..=until).contains(&after) {
+            return gap(state.floor);
+        }
+        let chunks = state.chunks.range(state.chunks.partition_point(|chunk| chunk.last <= after)..);
+        let changes = chunks.flat_map(Chunk::changes).skip_while(|(change, _)| change.revision <= after);
+        let (mut events, mut revision, mut bytes) = (Vec::new(), after, 0);
+        for (change, large) in changes.take_while(|(change, _)| change.revision <= until) {
+            if change.revision > revision && bytes >= self.memory.response_bytes() {
+                if injected!(ProgressPassesChange) {
+                    break;
+                }
+                return ReadFeedResponse { events, revision, more: true, ..ReadFeedResponse::default() };
+            }
+            (revision, bytes) = (change.revision, bytes + SKIP_BYTES);
+            let before = &ranges[..ranges.partition_point(|keys| keys.start[..] <= *change.key)];
+            if before.last().is_some_and(|keys| keys.ends_after(change.key)) {
+                let Some(event) = change.to_event(large.filter(|_| !keys_only)) else { return gap(revision) };
+                bytes += event_bytes(&event);
+                events.push(event);
+            }
+        }
+        ReadFeedResponse { events, revision: until, ..ReadFeedResponse::default() }
+    }
+
+    /// Returns the floor if the ring has just started, so that other replicas may have the changes up to it.
+    pub fn lacks_until(&self) -> Option<u64> {
+        let state = self.state.lock();
+        state.backfill_until.filter(|until| Instant::now() < *until).map(|_| state.floor)
+    }
+
+    pub fn end_backfill(&self) {
+        self.state.lock().backfill_until = None;
+    }
+
+    /// Adds older changes, in the order of their revisions. They must be complete up to `floor`, the result of
+    /// [`Ring::lacks_until`].
+    pub fn prepend(&self, older: Backfill, floor: u64) {
+        let mut state = self.state.lock();
+        if state.floor != floor || older.floor >= floor {
+            return;
+        }
+        state.floor = older.floor;
+        let (chunks, large): (Vec<Chunk>, Vec<_>) = older.chunks.into_iter().unzip();
+        for chunk in chunks.into_iter().rev() {
+            state.count(&chunk, &self.memory);
+            state.chunks.push_front(chunk);
+        }
+        drop(state);
+        self.memory.make_room(large.concat());
+    }
+}
+
+impl Drop for Ring {
+    fn drop(&mut self) {
+        self.state.get_mut().shrink_to(0, &self.memory);
+    }
+}
+
+/// Changes from another replica.
+#[derive(Debug, Default)]
+pub struct Backfill {
+    floor: u64,
+    chunks: VecDeque<(Chunk, Vec<Arc<Bytes>>)>,
+}
+
+impl Backfill {
+    /// Starts to collect the changes after `floor`.
+    pub fn after(floor: u64) -> Backfill {
+        Backfill { floor, chunks: VecDeque::new() }
+    }
+
+    /// Adds whole revisions. The other node may have more memory, so this can evict earlier ones.
+    pub fn push(&mut self, events: &[Event], memory: &FeedMemory) {
+        let mut writer = ChunkWriter::default();
+        events.iter().filter_map(Change::of).for_each(|change| writer.push(&change));
+        self.chunks.extend(writer.take());
+        let size = |(chunk, large): &(Chunk, Vec<Arc<Bytes>>)| {
+            chunk.bytes() + large.iter().map(|it| it.len()).sum::<usize>()
+        };
+        while self.chunks.iter().map(size).sum::<usize>() > memory.bytes_max
+            && let Some((chunk, _)) = self.chunks.pop_front()
+        {
+            self.floor = chunk.last;
+        }
+    }
+}

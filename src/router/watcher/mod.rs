@@ -1,0 +1,235 @@
+//! Follows some keys in all their partitions. A watcher that is behind reads from the leaders, and one that is current
+//! reads from the tails that it shares with the others. It only reads when its client is ready for the result.
+
+mod cover;
+mod fanout;
+mod position;
+mod tail;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use rushkv_client::WatchOptions;
+use tokio::sync::{Notify, Semaphore};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use position::{Position, Scope};
+pub(super) use tail::Tails;
+use tail::{Subscription, TAILS_MAX};
+
+use super::{PAUSE, Router};
+use crate::error::{Error, Reason, Result};
+use crate::kv::Keys;
+use crate::limits::check_size;
+use crate::placement;
+use crate::proto::v1::{Event, EventKind, ReadFeedResponse, WatchResponse};
+use crate::runtime::injected;
+use crate::types::PartitionId;
+
+/// How often an idle watcher gets its position. Without it, the position would become too old to resume from.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
+
+/// A watch ends if a leader has not responded for this long, which is enough for an election. With the interval above,
+/// this is less than [`WATCH_SILENCE_MAX`](crate::limits::WATCH_SILENCE_MAX).
+const CONTACT_TIMEOUT: Duration = Duration::from_millis(4500);
+
+/// The memory that a watcher needs for each partition, in bytes.
+const PARTITION_BYTES: usize = 512;
+
+fn no_contact(partition: PartitionId, cause: Option<&Error>) -> Error {
+    let cause = cause.map_or("its leader does not respond", |error| &error.message);
+    Error::new(Reason::Unavailable, format!("the watch has lost contact with partition {partition}: {cause}"))
+}
+
+/// One watch.
+#[derive(Debug)]
+pub struct Watcher {
+    router: Arc<Router>,
+    scope: Scope,
+    position: Position,
+    options: WatchOptions,
+    /// For each partition of the scope, whether its leader has confirmed the copy as current since the start or the last
+    /// reset, and the subscription.
+    partitions: Vec<(bool, Subscription)>,
+    wake: Arc<Notify>,
+    turns: Arc<Semaphore>,
+    /// The partition that was read last. They take turns, so that a busy one can't starve the others.
+    last: usize,
+    must_reset: bool,
+    is_synced: bool,
+    contact_checked_at: Instant,
+}
+
+impl Router {
+    /// Starts a watch of keys that have been [checked](Keys::check). Each read from a leader takes a permit of `turns`.
+    pub fn watch(
+        self: &Arc<Self>,
+        keys: &Keys,
+        mut options: WatchOptions,
+        turns: Arc<Semaphore>,
+    ) -> Result<Watcher> {
+        drop(self.enter()?);
+        // Slices of the request would keep its buffer allocated.
+        let keys =
+            Keys { start: Bytes::copy_from_slice(&keys.start), end: Bytes::copy_from_slice(&keys.end) };
+        let cluster = self.replicas.require_cluster()?;
+        let only = keys.tag().map(|_| cluster.routing.partition_of(placement::hash(&keys.start)));
+        let sources =
+            cluster.state.generations().into_iter().filter(|(id, _)| only.is_none_or(|only| only == *id));
+        let scope = Scope::new(&cluster.state.cluster_id, keys, sources.collect(), options.changes_only);
+        check_size(
+            "the keys have no common tag, and are in",
+            scope.partitions.len(),
+            TAILS_MAX,
+            "partitions",
+        )?;
+        let position = Position::decode(&std::mem::take(&mut options.position), &scope)?;
+        let wake = Arc::new(Notify::new());
+        let subscribe =
+            |source| Ok((false, Subscription::new(self, source, scope.keys.clone(), wake.clone())?));
+        let partitions = scope.partitions.iter().copied().map(subscribe).collect::<Result<_>>()?;
+        self.routing_metrics.watchers.inc();
+        Ok(Watcher {
+            router: self.clone(),
+            must_reset: position.is_none(),
+            position: position.unwrap_or_default(),
+            scope,
+            options,
+            partitions,
+            wake,
+            turns,
+            last: 0,
+            is_synced: false,
+            contact_checked_at: Instant::now(),
+        })
+    }
+}
+
+impl Watcher {
+    /// Returns the memory that depends on the keys, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.partitions.len() * PARTITION_BYTES + self.scope.keys.start.len() + self.scope.keys.end.len()
+    }
+
+    /// Waits for the next response. It contains whole revisions, and can exceed the size of a message.
+    pub async fn next(&mut self) -> Result<WatchResponse> {
+        let progress_at = Instant::now() + PROGRESS_INTERVAL;
+        let mut idle_partitions = 0;
+        loop {
+            if std::mem::take(&mut self.must_reset) {
+                (self.position, self.is_synced) = (Position::default(), false);
+                self.partitions.iter_mut().for_each(|(is_current, _)| *is_current = false);
+                self.router.routing_metrics.resets.inc();
+                return Ok(WatchResponse { reset: true, ..self.respond(Vec::new())? });
+            }
+            self.last = (self.last + 1) % self.partitions.len();
+            let mut events = match self.read_tail(self.last) {
+                Some(events) => {
+                    idle_partitions += 1;
+                    events
+                }
+                // The future is boxed, because each idle watcher would otherwise need memory for it.
+                None => {
+                    idle_partitions = 0;
+                    Box::pin(self.read_leader(self.last)).await?
+                }
+            };
+            events.retain(|event| self.options.touches || event.kind() != EventKind::Touch);
+            // Report progress only after a whole round, so that it includes all partitions.
+            let is_idle = idle_partitions == self.partitions.len();
+            let is_due = (is_idle || idle_partitions == 0) && Instant::now() >= progress_at;
+            if !events.is_empty() || is_due || (!self.is_synced && self.is_current()) {
+                return self.respond(events);
+            }
+            if is_idle {
+                let _ = timeout_at(progress_at, self.wake.notified()).await;
+                idle_partitions = 0;
+            }
+        }
+    }
+
+    fn is_current(&self) -> bool {
+        let needed = if injected!(SyncedEarly) { 1 } else { self.partitions.len() };
+        self.partitions[..needed].iter().all(|(is_current, _)| *is_current)
+    }
+
+    /// Returns `None` if the partition has to be read from its leader.
+    fn read_tail(&mut self, at: usize) -> Option<Vec<Event>> {
+        match &self.partitions[at] {
+            (true, subscription) => subscription.read(&mut self.position.revisions[at]),
+            (false, _) => (at > self.position.complete()).then(Vec::new),
+        }
+    }
+
+    async fn read_leader(&mut self, at: usize) -> Result<Vec<Event>> {
+        self.check_contact()?;
+        let response = self.ask_leader(at).await?;
+        self.must_reset = response.gap;
+        if !response.gap {
+            self.partitions[at].0 |= self.position.advance(at, &response);
+        }
+        Ok(response.events)
+    }
+
+    async fn ask_leader(&self, at: usize) -> Result<ReadFeedResponse> {
+        let (deadline, mut cause) = (Instant::now() + CONTACT_TIMEOUT, None);
+        while Instant::now() < deadline {
+            let attempt = async {
+                // Calls to an unreachable leader would occupy the turns that watchers of other partitions need.
+                self.partitions[at].1.failure().map_or(Ok(()), Err)?;
+                cause = Some(Error::new(Reason::Overloaded, "too many watches are catching up"));
+                let _turn = self.turns.acquire().await;
+                cause = None;
+                let mut request = self.position.request(at, &self.scope);
+                request.keys_only = self.options.keys_only;
+                self.router.read_feed(request).await
+            };
+            match timeout_at(deadline, attempt).await {
+                Ok(Ok(response)) => return Ok(response),
+                Ok(Err(error)) => cause = Some(error),
+                Err(_) => break,
+            }
+            sleep(PAUSE).await;
+        }
+        Err(no_contact(self.scope.partitions[at].0, cause.as_ref()))
+    }
+
+    /// Fails if a partition may have changes that don't arrive.
+    fn check_contact(&mut self) -> Result<()> {
+        if self.contact_checked_at.elapsed() < PAUSE {
+            return Ok(());
+        }
+        self.contact_checked_at = Instant::now();
+        drop(self.router.enter()?);
+        self.partitions
+            .iter()
+            .filter(|(is_current, _)| *is_current)
+            .try_for_each(|(_, it)| it.check_contact())
+    }
+
+    fn respond(&mut self, mut events: Vec<Event>) -> Result<WatchResponse> {
+        self.check_contact()?;
+        if self.options.keys_only {
+            events
+                .iter_mut()
+                .flat_map(|event| &mut event.record)
+                .for_each(|record| record.value = Bytes::new());
+        }
+        self.router.routing_metrics.events.inc_by(events.len() as u64);
+        let synced = !self.is_synced && self.is_current();
+        self.is_synced |= synced;
+        Ok(WatchResponse {
+            events,
+            synced,
+            position: self.position.encode(&self.scope),
+            ..WatchResponse::default()
+        })
+    }
+}
+
+impl Drop for Watcher {
+    fn drop(&mut self) {
+        self.router.routing_metrics.watchers.dec();
+    }
+}

@@ -1,0 +1,99 @@
+//! Tests watches with the client library, a generated client and real nodes.
+
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use rushkv::proto::v1::WatchRequest;
+use rushkv::proto::v1::kv_client::KvClient;
+use rushkv::storage::Kind;
+use rushkv_client::{Event, EventKind, Keys, Txn, Update, Watch, WatchOptions, Write};
+use rushkv_testkit::cluster::WAIT_MAX;
+use rushkv_testkit::in_process::ENGINES;
+use tokio::time::timeout;
+
+use crate::api_txn::start;
+
+async fn next(watch: &mut Watch) -> Update {
+    timeout(WAIT_MAX, watch.next()).await.unwrap().unwrap().unwrap()
+}
+
+async fn events(watch: &mut Watch, count: usize) -> Vec<Event> {
+    let mut all = Vec::new();
+    while all.len() < count {
+        match next(watch).await {
+            Update::Events(events) => all.extend(events),
+            other => panic!("{other:?} after {} events", all.len()),
+        }
+    }
+    assert_eq!(all.len(), count);
+    all
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn records_come_first_and_a_position_resumes_without_a_gap() {
+    use EventKind::{Delete, Expire, Put};
+    for engine in ENGINES {
+        let (_dir, node, client) = start(engine).await;
+        // Each partition needs more than one page.
+        let puts: Vec<_> =
+            (0..40).map(|number| Write::put(format!("app/{number}"), vec![1; 50_000])).collect();
+        client.batch_write(&puts).await.unwrap();
+        let mut watch = client.watch(Keys::prefix("app/"));
+        events(&mut watch, 40).await;
+        assert_eq!(next(&mut watch).await, Update::Synced);
+        let options = WatchOptions { position: watch.position(), ..WatchOptions::default() };
+        for write in [
+            Write::put("app0", ""),
+            Write::delete("app/1"),
+            Write::add("app/1", 1),
+            Write::touch("app/1", Duration::from_millis(1)),
+        ] {
+            client.write(write).await.unwrap();
+        }
+        let changes = events(&mut watch, 3).await;
+        assert_eq!(changes.iter().map(|event| event.kind).collect::<Vec<_>>(), [Delete, Put, Expire]);
+        assert_eq!(events(&mut client.watch_with(Keys::prefix("app/"), options.clone()), 3).await, changes);
+
+        let mut other = client.watch_with(Keys::one("app0"), options);
+        assert_eq!(next(&mut other).await, Update::Reset);
+        events(&mut other, 1).await;
+        assert_eq!(next(&mut other).await, Update::Synced);
+        node.stop().await;
+        assert!(matches!(next(&mut watch).await, Update::Stale(_)));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_transaction_has_a_position_only_at_its_end() {
+    let (_dir, node, client) = start(Kind::Fjall).await;
+    client.put("{t}old", "").await.unwrap();
+    let mut map = client.live_map(Keys::prefix("{t}")).await.unwrap();
+    let request = WatchRequest { changes_only: true, ..WatchRequest::default() };
+    let mut stream = KvClient::new(node.channel().await).watch(request).await.unwrap().into_inner();
+    while !stream.message().await.unwrap().unwrap().synced {}
+    let puts = ["{t}1", "{t}2", "{t}3"].map(|key| Write::put(key, vec![1; 600_000]));
+    client.txn(puts.into_iter().fold(Txn::default(), Txn::then)).await.unwrap();
+    let messages = stream.map(Result::unwrap).filter(|it| std::future::ready(!it.events.is_empty()));
+    let flags = messages.take(3).map(|it| (it.more, it.position.is_empty())).collect::<Vec<_>>();
+    assert_eq!(timeout(WAIT_MAX, flags).await.unwrap(), [(true, true), (true, true), (false, false)]);
+    map.changed().await.unwrap();
+    assert_eq!(map.snapshot().len(), 4);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unread_watches_block_no_other_call_and_lose_nothing() {
+    let (_dir, node, client) = start(Kind::Fjall).await;
+    let client = client.with_connections(1).unwrap();
+    let mut watches: Vec<_> = (0..8).map(|_| client.watch(Keys::one("k"))).collect();
+    for watch in &mut watches {
+        assert_eq!(next(watch).await, Update::Synced);
+    }
+    for _ in 0..100 {
+        client.put("k", vec![1; 15_000]).await.unwrap();
+    }
+    for mut watch in watches {
+        assert!(events(&mut watch, 100).await.iter().map(|event| event.record.version).eq(1..=100));
+    }
+    node.stop().await;
+}
