@@ -9,6 +9,7 @@ mod echo;
 mod load;
 mod redis;
 mod target;
+mod watch;
 
 use std::time::{Duration, Instant};
 
@@ -33,6 +34,16 @@ enum Command {
     Fill {
         #[command(flatten)]
         server: Server,
+    },
+    /// Measure watches or locks, and print the result as one line of JSON
+    Watch {
+        #[command(flatten)]
+        server: Server,
+        trial: watch::Trial,
+        #[arg(long, default_value_t = 1)]
+        watchers: u64,
+        #[arg(long, default_value_t = 5.0)]
+        seconds: f64,
     },
     /// Run a load, and print the result as one line of JSON
     Run {
@@ -94,6 +105,10 @@ pub enum Work {
     Pipeline,
     /// Scans of 100 consecutive records
     Scan,
+    /// Transactions with one condition and two puts
+    Txn,
+    /// Transactions that add to the same key
+    TxnAdd,
 }
 
 #[tokio::main]
@@ -105,6 +120,9 @@ async fn main() -> Result<()> {
             let duration = Duration::from_secs_f64(seconds);
             println!("{}", Load { server, work, clients, duration, rate }.run().await?);
             Ok(())
+        }
+        Some(Command::Watch { server, trial, watchers, seconds }) => {
+            watch::run(&server, trial, watchers, Duration::from_secs_f64(seconds)).await
         }
         None => measure_echo().await,
     }

@@ -11,7 +11,7 @@ use rushkv_client::proto::v1::write_outcome::Outcome;
 use rushkv_client::proto::{original, v1};
 use rushkv_client::tls::Tls;
 use rushkv_client::token::Token;
-use rushkv_client::{Client, ScanOptions, Write};
+use rushkv_client::{Client, Condition, ScanOptions, Write};
 use tonic::Request;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
@@ -50,9 +50,25 @@ struct RequestOp {
     put: Option<KeyValue>,
 }
 
-/// etcd's `TxnRequest` without conditions. Also used for batches that are sent to the echo server.
+/// etcd's `Compare`. With the defaults of the other fields, it tests that the key has version 0.
+#[derive(Clone, PartialEq, prost::Message)]
+struct Compare {
+    #[prost(bytes = "bytes", tag = "3")]
+    key: Bytes,
+}
+
+/// etcd's `TxnResponse`.
+#[derive(Clone, PartialEq, prost::Message)]
+struct TxnResponse {
+    #[prost(bool, tag = "2")]
+    succeeded: bool,
+}
+
+/// etcd's `TxnRequest`. Also used for batches that are sent to the echo server.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Txn {
+    #[prost(message, repeated, tag = "1")]
+    compare: Vec<Compare>,
     #[prost(message, repeated, tag = "2")]
     success: Vec<RequestOp>,
 }
@@ -255,6 +271,30 @@ impl Target {
         Ok(())
     }
 
+    /// Writes two records if the key `absent` does not exist.
+    pub async fn put_both_unless(&mut self, absent: Bytes, records: [Record; 2]) -> Result<()> {
+        let Target::Etcd(grpc) = self else {
+            let txn = rushkv_client::Txn::default().when(Condition::Absent(absent));
+            return self
+                .txn(records.into_iter().fold(txn, |txn, (key, value)| txn.then(Write::put(key, value))))
+                .await;
+        };
+        let request = Txn { compare: vec![Compare { key: absent }], ..txn(records.into()) };
+        let TxnResponse { succeeded } = unary(grpc, "/etcdserverpb.KV/Txn", request).await?;
+        Ok(succeeded.then_some(()).ok_or("the condition failed")?)
+    }
+
+    pub async fn txn(&mut self, txn: rushkv_client::Txn) -> Result<()> {
+        let succeeded = match self {
+            Target::RushKv(client) => client.txn(txn).await?.succeeded,
+            Target::Stock(client, authorization) => {
+                client.txn(request(txn.to_wire(None), authorization)).await?.into_inner().succeeded
+            }
+            _ => return Err("this transaction is only measured with RushKV".into()),
+        };
+        Ok(succeeded.then_some(()).ok_or("the condition failed")?)
+    }
+
     /// Reads up to `limit` records, starting at `key`. Returns the number of records.
     pub async fn scan(&mut self, key: Bytes, limit: u64) -> Result<u64> {
         match self {
@@ -299,5 +339,5 @@ where
 
 fn txn(records: Vec<Record>) -> Txn {
     let put = |(key, value)| RequestOp { put: Some(KeyValue { key, value }) };
-    Txn { success: records.into_iter().map(put).collect() }
+    Txn { compare: Vec::new(), success: records.into_iter().map(put).collect() }
 }
