@@ -61,7 +61,12 @@ impl crate::raft::Machine for Machine {
         Ok(())
     }
 
-    fn apply(&mut self, index: u64, command: Bytes, _txn: &mut ApplyBatch<'_>) -> Result<Bytes, ApplyError> {
+    fn apply(
+        &mut self,
+        index: u64,
+        command: Bytes,
+        _batch: &mut ApplyBatch<'_>,
+    ) -> Result<Bytes, ApplyError> {
         if index <= self.revision {
             return Ok(Bytes::new());
         }

@@ -56,7 +56,7 @@ pub fn retain(group: &Group, tail_bytes: u64, lag_bytes: u64, snapshot_bytes: u6
     group.set_retention(Retention { tail_bytes, lag_bytes, snapshot_bytes });
 }
 
-/// Returns a transaction that is never written to the engine.
+/// Returns a batch that is never written to the engine.
 pub fn batch(space: &Space) -> ApplyBatch<'_> {
     ApplyBatch::new(space)
 }

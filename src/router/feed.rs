@@ -73,8 +73,12 @@ impl Router {
         let Some(others) = self.other_holders(partition.group()) else { return };
         let mut has_asked_all = true;
         for node in others {
-            has_asked_all &=
-                self.peers.is_connected(node) && self.backfill_from(node, partition, ring).await.is_ok();
+            if !self.peers.is_connected(node) {
+                has_asked_all = false;
+            } else if let Err(error) = self.backfill_from(node, partition, ring).await {
+                tracing::debug!(%partition, %node, %error, "failed to fetch recent changes");
+                has_asked_all = false;
+            }
         }
         // A higher floor comes from a snapshot, after which the backfill starts again.
         if ring.lacks_until().is_some_and(|now| now < floor || (now == floor && has_asked_all)) {

@@ -168,7 +168,7 @@ mod tests {
             &mut self,
             _index: u64,
             _command: Bytes,
-            _txn: &mut ApplyBatch<'_>,
+            _batch: &mut ApplyBatch<'_>,
         ) -> Result<Bytes, ApplyError> {
             Ok(Bytes::new())
         }

@@ -111,7 +111,7 @@ pub trait Machine: Send + Sync + 'static {
 
     /// Deletes some of the data that a checkpoint has made obsolete, without waiting for the next batch of commands,
     /// which may never come. Writes nothing if no such data is left.
-    fn drop_checkpointed(&mut self, _txn: &mut ApplyBatch<'_>) -> Result<(), ApplyError> {
+    fn drop_checkpointed(&mut self, _batch: &mut ApplyBatch<'_>) -> Result<(), ApplyError> {
         Ok(())
     }
 }

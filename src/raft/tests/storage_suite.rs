@@ -88,7 +88,7 @@ impl Machine for Journal {
         Ok(command)
     }
 
-    fn finish(&mut self, _txn: &mut ApplyBatch<'_>) -> Result<(), ApplyError> {
+    fn finish(&mut self, _batch: &mut ApplyBatch<'_>) -> Result<(), ApplyError> {
         Ok(())
     }
 

@@ -68,7 +68,10 @@ impl Subscription {
     pub fn new(router: &Arc<Router>, source: Source, keys: Keys, wake: Arc<Notify>) -> Result<Subscription> {
         let mut tails = router.tails.by_source.lock();
         if tails.len() >= TAILS_MAX && !tails.contains_key(&source) {
-            let message = format!("a node can watch {TAILS_MAX} partitions; watch single keys or tags");
+            let message = format!(
+                "the watches of a node can span {TAILS_MAX} partitions in total; watch only a few keys or tags, \
+                 end other watches, or use another node"
+            );
             return Err(Error::new(Reason::Overloaded, message));
         }
         let tail = tails.entry(source).or_insert_with(|| {

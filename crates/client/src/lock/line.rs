@@ -30,6 +30,9 @@ const TICKET_TTL_MAX: Duration = Duration::from_secs(8);
 /// Maximum length of the id in the key of a ticket.
 const ID_BYTES_MAX: usize = 128;
 
+/// How many keys to read to find out whether anyone waits. One is not enough, because it may not be a ticket.
+const ARRIVAL_KEYS_MAX: usize = 16;
+
 /// How long a waiter that gives up waits for the deletion of its ticket.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -95,7 +98,7 @@ struct Waiter<'a> {
 impl Waiter<'_> {
     async fn arrive(&self) -> Result<Lock> {
         crate::limits::check_key(&self.contender.name)?;
-        self.contender.attempt(self.tickets(16).await?.is_empty()).await
+        self.contender.attempt(self.tickets(ARRIVAL_KEYS_MAX).await?.is_empty()).await
     }
 
     fn has_ticket(&self) -> bool {

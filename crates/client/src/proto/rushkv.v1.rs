@@ -958,7 +958,7 @@ pub mod kv_client {
         /// "reset". Changes to keys with the same tag are in order. A Get after an event is never older than the event.
         /// A message arrives at least every 8 s. The stream ends with UNAVAILABLE within 10 s if the node loses contact with a
         /// partition. After such an error, after RESOURCE_EXHAUSTED or after a longer silence, call any node with the last
-        /// position. A stream that is not read for 30 s is cancelled.
+        /// position. A stream whose flow control window stays full for 30 s is cancelled.
         pub async fn watch(
             &mut self,
             request: impl tonic::IntoRequest<super::WatchRequest>,
@@ -1098,7 +1098,7 @@ pub mod kv_server {
         /// "reset". Changes to keys with the same tag are in order. A Get after an event is never older than the event.
         /// A message arrives at least every 8 s. The stream ends with UNAVAILABLE within 10 s if the node loses contact with a
         /// partition. After such an error, after RESOURCE_EXHAUSTED or after a longer silence, call any node with the last
-        /// position. A stream that is not read for 30 s is cancelled.
+        /// position. A stream whose flow control window stays full for 30 s is cancelled.
         async fn watch(
             &self,
             request: tonic::Request<super::WatchRequest>,

@@ -151,8 +151,7 @@ impl v1::kv_server::Kv for State {
 
     /// Watches are tested with real nodes.
     async fn watch(&self, _: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        self.calls.lock().push("watch");
-        Err(Status::unimplemented("watch"))
+        self.act("watch", |_| Err(Status::unimplemented("watch"))).await
     }
 
     type ScanStream = Pin<Box<dyn Stream<Item = Result<v1::ScanResponse, Status>> + Send>>;

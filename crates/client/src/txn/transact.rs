@@ -58,7 +58,8 @@ impl Client {
             let reads = Arc::new(AsyncMutex::new(Some(Vec::new())));
             let tx = Transaction { client: self.clone(), tag: tag.clone(), reads, writes: Arc::default() };
             let result = body(tx.clone()).await;
-            if let Some(conditions) = tx.reads.lock().await.take() {
+            let conditions = tx.reads.lock().await.take();
+            if let Some(conditions) = conditions {
                 let value = result?;
                 let then: Vec<Op> = take(&mut *tx.writes.lock()).into_iter().map(Op::Write).collect();
                 if then.is_empty() || tx.send(conditions, then).await?.succeeded {

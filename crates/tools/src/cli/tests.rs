@@ -440,6 +440,9 @@ async fn results_determine_the_exit_code_even_if_stdout_is_closed() {
         let (exit, err) = run_with_stdout(&fake, words, std::io::BufWriter::new(ClosedPipe)).await;
         assert_eq!(exit, expected, "{words:?}: {err}");
     }
+    // Large results don't fit into the buffer.
+    let txn = ["txn", "--if", "k exists", "--else", "get k"];
+    assert_eq!(run_with_stdout(&fake, &txn, ClosedPipe).await.0, 4);
 }
 
 /// Returns `count` records as JSON lines. Every fourth key is encoded in base64.

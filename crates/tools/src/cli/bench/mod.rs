@@ -103,9 +103,14 @@ pub(super) async fn run(session: &mut Session, args: Bench) -> Outcome {
         false => (load.await, Ok(())),
     };
     let measurements = measurements?;
-    if let Err(error) = watched {
-        printer.message(&format!("warning: the watch was not checked to the end: {error}"));
-    }
+    let unchecked = match watched {
+        Err(error) if error.reason == Reason::Unimplemented => {
+            printer.message("warning: the server has no watches, so none was checked");
+            None
+        }
+        Err(error) => Some(Fault::Local(format!("the check did not finish for the watch: {error}"))),
+        Ok(()) => None,
+    };
     let mut keys_left = None;
     if !args.keep {
         printer.progress("deleting the keys");
@@ -133,7 +138,7 @@ pub(super) async fn run(session: &mut Session, args: Bench) -> Outcome {
         (_, Some(report)) if !report.undecided.is_empty() => {
             Err(Fault::Local("the check did not finish for some keys".to_string()))
         }
-        _ => keys_left.map_or(printed.map(|()| 0), Err),
+        _ => unchecked.or(keys_left).map_or(printed.map(|()| 0), Err),
     }
 }
 

@@ -157,6 +157,17 @@ async fn bench_checks_the_responses() {
     }
 }
 
+#[tokio::test]
+async fn a_check_fails_if_its_watch_fails() {
+    let fake = Fake::with(Box::new(|call, _| match call {
+        "watch" => Act::Fail(to_status(&Error::new(Reason::PermissionDenied, ""))),
+        _ => Act::Work,
+    }))
+    .await;
+    let output = cli(&fake, &["bench", "--check", "-n", "20"]).await;
+    assert!(output.exit == 1 && output.err.contains("did not finish for the watch"), "{output:?}");
+}
+
 mod slow {
     use super::*;
 

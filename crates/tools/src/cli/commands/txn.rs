@@ -9,7 +9,8 @@ use crate::cli::args::{self, Command, Delete, Get};
 use crate::cli::batch::line::{Line, next_word, parse, split};
 use crate::terminal::text::escape;
 use crate::terminal::{Fault, Format, Outcome};
-use rushkv_client::error::{Reason, excerpt};
+use rushkv_client::error::{Error, Reason, excerpt};
+use rushkv_client::rpc::HAS_HINT;
 use rushkv_client::{Condition, Etag, Keys, Op, OpResult, Precondition, Txn, TxnOutcome, Write};
 
 pub(in crate::cli) async fn run(session: &mut Session, args: args::Txn) -> Outcome {
@@ -25,29 +26,29 @@ pub(in crate::cli) async fn run(session: &mut Session, args: args::Txn) -> Outco
         })?;
     let printer = &mut session.printer;
     let results = results.as_ref().map(|results| txn.branch(succeeded).iter().zip(results));
-    if printer.format() == Format::Json {
-        let results = results.clone().map(|results| results.map(to_json).collect::<Value>());
-        printer.json(&json!({"succeeded": succeeded, "revision": revision, "results": results}))?;
+    let is_lost = results.is_none() && txn.then.iter().any(returns_data);
+    let printed = if printer.format() == Format::Json {
+        let results = results.map(|results| results.map(to_json).collect::<Value>());
+        printer.json(&json!({"succeeded": succeeded, "revision": revision, "results": results}))
     } else {
         if !succeeded {
             printer.message("a condition does not hold");
         }
-        results.clone().into_iter().flatten().flat_map(to_lines).try_for_each(|line| printer.line(&line))?;
-    }
-    match (succeeded, results) {
-        (false, _) => Ok(Reason::PreconditionFailed.row().exit),
-        (true, None)
-            if txn
-                .then
-                .iter()
-                .any(|op| !matches!(op, Op::Write(it) if !it.action.properties().reveals_value)) =>
-        {
-            Err(Fault::Local(
-                "the transaction took effect, but its results were lost; don't repeat it".into(),
-            ))
+        results.into_iter().flatten().flat_map(to_lines).try_for_each(|line| printer.line(&line))
+    };
+    match printed {
+        Ok(()) | Err(Fault::Pipe) if !succeeded => Ok(Reason::PreconditionFailed.row().exit),
+        // This exit code tells scripts not to repeat a write.
+        _ if succeeded && is_lost => {
+            let message = "the transaction took effect, but its results were lost; don't repeat it";
+            Err(Error::new(Reason::OutcomeUnknown, message).with(HAS_HINT, true).into())
         }
-        (true, _) => Ok(0),
+        printed => printed.map(|()| 0),
     }
+}
+
+fn returns_data(op: &Op) -> bool {
+    !matches!(op, Op::Write(write) if !write.action.properties().reveals_value)
 }
 
 fn conditions(text: &str) -> Result<Vec<Condition>, Fault> {
