@@ -1,8 +1,9 @@
 //! Reads the feed of a local replica: changes, and the pages of a first copy.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 use super::requests::{suspect_error, wait_to_read};
 use super::{Replica, Replicas, refused};
@@ -26,7 +27,7 @@ impl Replicas {
     ) -> Result<ReadFeedResponse> {
         let partition = PartitionId(request.partition);
         let replica = self.replica(partition).ok_or_else(|| self.no_replica(partition))?;
-        let ranges: Vec<Keys> = request.ranges.into_iter().map(Keys::from).collect();
+        let ranges = request.ranges.into_iter().map(Keys::from).collect();
         // Read this first, because a backfill can end during the read.
         let is_backfilling = replica.feed.lacks_until().is_some();
         let reader = Reader {
@@ -62,7 +63,7 @@ struct Reader<'a> {
     replicas: &'a Replicas,
     partition: PartitionId,
     replica: Replica,
-    ranges: Vec<Keys>,
+    ranges: Arc<[Keys]>,
     keys_only: bool,
     after: Option<u64>,
     deadline: Deadline,
@@ -103,7 +104,6 @@ impl Reader<'_> {
     async fn wait(&self) -> Result<ReadFeedResponse> {
         let (until, mut after) = (Instant::now() + WAIT_MAX, self.after);
         while self.leads() && Instant::now() < until {
-            let appended = self.replica.feed.appended();
             let response = self.read(after, self.replica.feed.newest());
             if response.gap {
                 break;
@@ -111,9 +111,7 @@ impl Reader<'_> {
             if response.more || !response.events.is_empty() {
                 return Ok(response);
             }
-            // Move along, so that the changes of other keys can't push this call below the floor.
-            after = Some(response.revision);
-            let _ = timeout_at(until, appended).await;
+            after = Some(self.replica.feed.wait(self.ranges.clone(), response.revision, until).await);
         }
         self.confirm_and_read(after).await
     }

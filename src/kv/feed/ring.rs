@@ -1,16 +1,15 @@
 //! The changes that one replica keeps, and the memory that the rings of a node share.
 
 use std::collections::VecDeque;
-use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::sync::futures::Notified;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::chunk::{Change, Chunk, ChunkWriter};
 use super::event_bytes;
@@ -47,7 +46,7 @@ impl FeedMemory {
     }
 
     pub fn ring(self: &Arc<Self>) -> Arc<Ring> {
-        let ring = Arc::new(Ring { memory: self.clone(), state: Mutex::default(), appended: Notify::new() });
+        let ring = Arc::new(Ring { memory: self.clone(), state: Mutex::default() });
         let mut rings = self.rings.lock();
         rings.retain(|ring| ring.strong_count() > 0);
         rings.push(Arc::downgrade(&ring));
@@ -103,7 +102,20 @@ impl FeedMemory {
 pub struct Ring {
     memory: Arc<FeedMemory>,
     state: Mutex<State>,
-    appended: Notify,
+}
+
+/// A reader that has all changes of its keys.
+#[derive(Debug)]
+struct Waiter {
+    ranges: Arc<[Keys]>,
+    unchanged_until: AtomicU64,
+    changed: Notify,
+}
+
+/// `ranges` are sorted and disjoint.
+fn contains(ranges: &[Keys], key: &[u8]) -> bool {
+    let before = &ranges[..ranges.partition_point(|keys| keys.start[..] <= *key)];
+    before.last().is_some_and(|keys| keys.ends_after(key))
 }
 
 #[derive(Debug, Default)]
@@ -114,6 +126,7 @@ struct State {
     chunks: VecDeque<Chunk>,
     bytes: usize,
     backfill_until: Option<Instant>,
+    waiters: Vec<Weak<Waiter>>,
 }
 
 impl State {
@@ -140,15 +153,27 @@ impl Ring {
         self.state.lock().newest
     }
 
-    /// Resolves at the next revision. Call this before [`Ring::read`], so that none is missed.
-    pub fn appended(&self) -> Notified<'_> {
-        self.appended.notified()
+    /// Waits until `ranges` may have a change after `after`, at most until the deadline. Returns a revision up to which they
+    /// have none, so that the changes of other keys can't push the reader below the floor.
+    pub async fn wait(&self, ranges: Arc<[Keys]>, after: u64, deadline: Instant) -> u64 {
+        let waiter = Arc::new(Waiter { ranges, unchanged_until: after.into(), changed: Notify::new() });
+        {
+            let mut state = self.state.lock();
+            if state.newest != after {
+                return after;
+            }
+            state.waiters.retain(|waiter| waiter.strong_count() > 0);
+            state.waiters.push(Arc::downgrade(&waiter));
+        }
+        let _ = timeout_at(deadline, waiter.changed.notified()).await;
+        waiter.unchanged_until.load(Relaxed)
     }
 
     pub(super) fn restart(&self, revision: u64) {
         let mut state = self.state.lock();
         state.shrink_to(0, &self.memory);
         (state.floor, state.newest) = (revision, revision);
+        state.waiters.drain(..).filter_map(|it| it.upgrade()).for_each(|it| it.changed.notify_one());
         state.backfill_until = (revision > 0).then(|| Instant::now() + BACKFILL_TIME);
     }
 
@@ -156,13 +181,22 @@ impl Ring {
         let (chunk, large) = changes.take().unzip();
         let mut state = self.state.lock();
         state.newest = revision;
+        state.waiters.retain(|waiter| {
+            let Some(waiter) = waiter.upgrade() else { return false };
+            let mut changes = chunk.iter().flat_map(Chunk::changes);
+            let is_changed = changes.any(|(change, _)| contains(&waiter.ranges, change.key));
+            match is_changed {
+                true => waiter.changed.notify_one(),
+                false => waiter.unchanged_until.store(revision, Relaxed),
+            }
+            !is_changed
+        });
         if let Some(chunk) = chunk {
             state.count(&chunk, &self.memory);
             state.chunks.push_back(chunk);
         }
         drop(state);
         self.memory.make_room(large.unwrap_or_default());
-        self.appended.notify_waiters();
     }
 
     /// Returns the changes in `ranges`, which are sorted and disjoint, after one revision and up to another. A response
@@ -185,8 +219,7 @@ impl Ring {
                 return ReadFeedResponse { events, revision, more: true, ..ReadFeedResponse::default() };
             }
             (revision, bytes) = (change.revision, bytes + SKIP_BYTES);
-            let before = &ranges[..ranges.partition_point(|keys| keys.start[..] <= *change.key)];
-            if before.last().is_some_and(|keys| keys.ends_after(change.key)) {
+            if contains(ranges, change.key) {
                 let Some(event) = change.to_event(large.filter(|_| !keys_only)) else { return gap(revision) };
                 bytes += event_bytes(&event);
                 events.push(event);

@@ -90,3 +90,21 @@ fn large_values_reset_only_their_own_watchers() {
     assert!(event_bytes(&read("large", 19).events[0]) > 50 * KIB);
     assert_eq!(ring.read(&[Keys::one("large")], 0, u64::MAX, true).events.len(), 19);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_reader_wakes_only_for_its_keys_or_a_restart() {
+    use futures_util::FutureExt as _;
+    let (ring, mut recorder) = started(&FeedMemory::new(KIB));
+    let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(1);
+    let wait = |key: &'static str| Box::pin(ring.wait([Keys::one(key)].into(), 0, deadline));
+    let (mut a, mut b) = (wait("a"), wait("b"));
+    for index in 1..100 {
+        assert_eq!((a.as_mut().now_or_never(), b.as_mut().now_or_never()), (None, None));
+        put(&mut recorder, index, "other", 100);
+    }
+    put(&mut recorder, 100, "a", 1);
+    put(&mut recorder, 101, "other", 1);
+    assert_eq!((a.now_or_never(), wait("late").now_or_never()), (Some(99), Some(0)));
+    recorder.resume(200);
+    assert_eq!(b.now_or_never(), Some(101));
+}

@@ -30,7 +30,10 @@ use crate::types::PartitionId;
 /// How often an idle watcher gets its position. Without it, the position would become too old to resume from.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
-/// A watch ends if a leader has not responded for this long, which is enough for an election. With the interval above,
+/// Positions are sent at multiples of this time, so that a connection writes those of many watchers together.
+const PROGRESS_STEP: Duration = Duration::from_millis(500);
+
+/// A watch ends if a leader has not responded for this long, which is enough for an election. With the progress interval,
 /// this is less than [`WATCH_SILENCE_MAX`](crate::limits::WATCH_SILENCE_MAX).
 const CONTACT_TIMEOUT: Duration = Duration::from_millis(4500);
 
@@ -114,7 +117,9 @@ impl Watcher {
 
     /// Waits for the next response. It contains whole revisions, and can exceed the size of a message.
     pub async fn next(&mut self) -> Result<WatchResponse> {
-        let progress_at = Instant::now() + PROGRESS_INTERVAL;
+        let origin = self.router.tails.created_at;
+        let steps = origin.elapsed().div_duration_f64(PROGRESS_STEP) as u32;
+        let progress_at = origin + PROGRESS_STEP * steps + PROGRESS_INTERVAL;
         let mut idle_partitions = 0;
         loop {
             if std::mem::take(&mut self.must_reset) {

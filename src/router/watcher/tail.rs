@@ -39,11 +39,16 @@ type Source = (PartitionId, u64);
 pub(in crate::router) struct Tails {
     by_source: Mutex<BTreeMap<Source, Arc<Tail>>>,
     cancellations: Semaphore,
+    pub(super) created_at: Instant,
 }
 
 impl Default for Tails {
     fn default() -> Tails {
-        Tails { by_source: Mutex::default(), cancellations: Semaphore::new(CANCELLED_MAX) }
+        Tails {
+            by_source: Mutex::default(),
+            cancellations: Semaphore::new(CANCELLED_MAX),
+            created_at: Instant::now(),
+        }
     }
 }
 
