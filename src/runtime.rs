@@ -250,6 +250,10 @@ mod world {
         ExpiryNotRecorded,
         /// Reports a watch as synced after its first partition.
         SyncedEarly,
+        /// Sends events only in the response after their position.
+        PositionBeforeEvents,
+        /// Leaves the writes of a failed transaction in the draft.
+        FailedWritesKept,
     }
 
     pub fn is_injected(bug: InjectedBug) -> bool {

@@ -116,6 +116,9 @@ fn evaluate(
     let at = Moment { index: draft.index, revision_base, now: draft.time };
     let mut records = DraftRecords { draft, scanned_bytes: 0, failure: None };
     let result = txn.evaluate(&mut records, at, |response| reserve(response_bytes(response)));
+    if result.is_err() && injected!(FailedWritesKept) {
+        let _ = Txn::default().then(txn.then[0].clone()).evaluate(&mut records, at, |_| Ok(()));
+    }
     records.failure.map_or(Ok(result), Err)
 }
 

@@ -62,6 +62,8 @@ pub struct Watcher {
     must_reset: bool,
     is_synced: bool,
     contact_checked_at: Instant,
+    #[cfg(test)]
+    late_events: Vec<Event>,
 }
 
 impl Router {
@@ -105,6 +107,8 @@ impl Router {
             last: 0,
             is_synced: false,
             contact_checked_at: Instant::now(),
+            #[cfg(test)]
+            late_events: Vec::new(),
         })
     }
 }
@@ -215,6 +219,10 @@ impl Watcher {
 
     fn respond(&mut self, mut events: Vec<Event>) -> Result<WatchResponse> {
         self.check_contact()?;
+        #[cfg(test)]
+        if self.is_synced && injected!(PositionBeforeEvents) {
+            std::mem::swap(&mut events, &mut self.late_events);
+        }
         if self.options.keys_only {
             events
                 .iter_mut()

@@ -268,9 +268,26 @@ pub async fn with_weak_leaders(seed: u64) {
     check(&tags);
 }
 
+/// Transactions that fail after their first write share batches with others that look for this write.
+async fn fail_halfway(seed: u64, number: u32) {
+    let txn = match number % 2 {
+        0 => Txn::default().then(Write::put("{f}", "text")).then(Write::add("{f}", 1)),
+        _ => Txn::default().when(Condition::Exists("{f}".into())).then(Write::delete("{f}")),
+    };
+    let mut client = client(seed, number);
+    for _ in 0..5 {
+        let reply = client.request(Request::Txn(txn.clone())).await;
+        assert!(
+            !matches!(reply, Some(Reply::Txn(it)) if it.succeeded),
+            "a failed transaction has left a write"
+        );
+    }
+}
+
 /// Checks the promises that need a certain order of steps.
 pub async fn step_by_step(seed: u64) {
     start_calm().await;
+    join_all((2..8).map(|number| fail_halfway(seed, number))).await;
     let (tags, mut client) = (tags(), client(seed, 1));
     let put = |key: &'static str| Request::Write(Write::put(key, vec![0; 200]));
     client.request(put("{x}")).await.unwrap();

@@ -314,3 +314,13 @@ fn detects_a_feed_without_expiry() {
 fn detects_a_feed_that_is_synced_early() {
     assert_detected_in(watch::during_faults, InjectedBug::SyncedEarly, LOST_EVENT);
 }
+
+#[test]
+fn detects_a_position_before_its_events() {
+    assert_detected_in(watch::during_faults, InjectedBug::PositionBeforeEvents, LOST_EVENT);
+}
+
+#[test]
+fn detects_the_writes_of_a_failed_transaction() {
+    assert_detected_in(watch::step_by_step, InjectedBug::FailedWritesKept, &["has left a write"]);
+}

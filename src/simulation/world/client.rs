@@ -373,7 +373,8 @@ async fn execute(
 /// A failed precondition is a result for the history, unlike other errors.
 fn rejection(error: Error) -> Result<Reply> {
     let Some(version) = error.metadata.get("current_version") else { return Err(error) };
-    let rejection = Rejection { current_version: version.parse().unwrap(), problem: None };
+    let problem = error.message.ends_with("the transaction had no effect").then(|| error.message.clone());
+    let rejection = Rejection { current_version: version.parse().unwrap(), problem };
     assert_eq!(Error::from(rejection.clone()), error);
     Ok(Reply::Rejected(rejection))
 }
