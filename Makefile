@@ -41,7 +41,8 @@ ADVISORIES         := https://github.com/rustsec/advisory-db
 # Debian packages for packaging and the system tests. Node.js and npm are not included, because other distributions ship
 # them as one package.
 DEBS := binutils cpio debootstrap dpkg-dev iproute2 lintian mandoc nftables openssl procps prometheus python3 \
-        python3-venv rpm rpmlint shellcheck systemd systemd-container util-linux e2fsprogs libfaketime
+        python3-venv rpm rpmlint shellcheck systemd systemd-container util-linux e2fsprogs libfaketime \
+        buildah chromium curl golang-go golang-github-golang-protobuf-1-5-dev golang-google-grpc-dev protoc-gen-go protoc-gen-go-grpc
 
 .DEFAULT_GOAL := build
 .SUFFIXES:
@@ -56,6 +57,7 @@ run: MODE := $(RUN_MODE)
 run: build ## build without optimisation, and run one node on localhost:8080 with its data in ./data/node1
 	@echo "Starting a node on localhost:8080 with its data in ./data/node1. It serves once it logs 'ready'. Ctrl-C stops it."
 	@echo "In another terminal: ./rushkv-cli put greeting hello && ./rushkv-cli get greeting"
+	@echo "In a browser: http://localhost:8080/"
 	@exec ./rushkv -id=node1 -addr=localhost -port=8080 -data=./data/node1
 
 build: ## build ./rushkv, ./rushkvctl and ./rushkv-cli as for the packages

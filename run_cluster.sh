@@ -1,16 +1,36 @@
 #!/bin/sh
 # Starts a cluster of three nodes on localhost:8080 to 8082 that store their data in ./data/cluster. Ctrl-C stops it.
-# The nodes are unoptimised, unless you set MODE=release.
+#   NODES=4       another number of nodes, up to 16; from four on, the replicas of a dead node move after 20 s
+#   SECURE=1      with TLS and a token, in ./data/secure-cluster
+#   MODE=release  optimised nodes
 set -eu
 cd "$(dirname "$0")"
+fail() {
+    echo "run_cluster.sh: $1" >&2
+    exit 2
+}
+count=${NODES:-3}
+case $count in [1-9] | 1[0-6]) ;; *) fail "NODES is $count; use a number from 1 to 16" ;; esac
+case ${SECURE:-0} in
+    0) dir=data/cluster host=localhost scheme=http secret= ;;
+    # Generated gRPC clients accept a list of IP addresses, but not of names.
+    1) dir=data/secure-cluster host=127.0.0.1 scheme=https secret=data/secure-cluster/cluster.secret ;;
+    *) fail "SECURE is $SECURE; use 0 or 1" ;;
+esac
+[ ! -d "$dir/node$((count + 1))" ] || fail "the cluster in $dir has more than $count nodes; raise NODES, or delete $dir"
 make --no-print-directory build MODE="${MODE:-dev}"
-mkdir -p data/cluster
-peers=localhost:8080,localhost:8081,localhost:8082
+mkdir -p "$dir"
+# These may be left over from another cluster.
+unset RUSHKV_URL RUSHKV_CA_FILE RUSHKV_TOKEN_FILE
+# The path of a socket must be absolute and short, which $PWD may not be.
+ctl() { ./rushkvctl -s "unix:/proc/self/cwd/$dir/node1/admin.sock" "$@"; }
+if [ -n "$secret" ] && [ ! -e "$secret" ]; then ./rushkvctl secret generate "$secret" >/dev/null; fi
+peers=$(seq -s , -f "$host:%g" 8080 $((8079 + count)))
 pids=
-for n in 1 2 3; do
+for n in $(seq "$count"); do
     # Start each node in its own session. Otherwise Ctrl-C would reach it twice: directly and through this script.
-    RUSHKV__PEERS=$peers setsid ./rushkv -id="node$n" -addr=localhost -port=$((8079 + n)) -data="./data/cluster/node$n" \
-        >>"data/cluster/node$n.log" 2>&1 &
+    setsid ./rushkv -id="node$n" -addr="$host" -port=$((8079 + n)) -data="./$dir/node$n" --set "peers=$peers" \
+        --set cluster.replace_after=20s --set "security.secret_file=$secret" >>"$dir/node$n.log" 2>&1 &
     pids="$pids $!"
 done
 stop() {
@@ -26,15 +46,16 @@ all_run() {
     for pid in $pids; do
         if ! kill -0 "$pid" 2>/dev/null; then
             echo "run_cluster.sh: a node has exited, possibly because its port is in use; last log lines:" >&2
-            tail -n 3 data/cluster/node*.log >&2
+            tail -n 3 "$dir"/node*.log >&2
             stop 1
         fi
     done
 }
+echo "waiting for $count nodes; their logs are in $dir" >&2
 tries=0
 while :; do
     is_healthy=no
-    if ./rushkvctl -s localhost:8080 cluster health >/dev/null 2>&1; then is_healthy=yes; fi
+    if ctl cluster health >/dev/null 2>&1; then is_healthy=yes; fi
     all_run
     if [ "$is_healthy" = yes ]; then
         # A node whose port is in use exits shortly after it starts, so wait a moment and check again.
@@ -44,7 +65,7 @@ while :; do
     fi
     tries=$((tries + 1))
     if [ "$tries" -ge 120 ]; then
-        echo "run_cluster.sh: the cluster is not healthy after a minute; see data/cluster/*.log" >&2
+        echo "run_cluster.sh: the cluster is not healthy after a minute; see $dir/*.log, or delete $dir to start again" >&2
         stop 1
     fi
     sleep 0.5
@@ -53,11 +74,22 @@ done
 n=0
 for pid in $pids; do
     n=$((n + 1))
-    echo "$pid" >"data/cluster/node$n.pid"
+    echo "$pid" >"$dir/node$n.pid"
 done
-trap 'rm -f data/cluster/node[123].pid' EXIT
-./rushkvctl -s "$peers" node list
-echo "To use all three nodes, run this in another terminal:" >&2
-echo "export RUSHKV_SERVER=$peers"
-echo "the cluster is ready; its logs and process ids are in data/cluster; press Ctrl-C to stop it" >&2
+trap 'rm -f "$dir"/node*.pid' EXIT
+ctl node list || stop 1
+variables="RUSHKV_SERVER=$peers"
+if [ -n "$secret" ]; then
+    ./rushkvctl secret ca "$secret" >"$dir/ca.pem" || stop 1
+    if [ ! -s "$dir/token" ]; then
+        user=$(ctl -o json user add demo --allow 'read,write *' --allow monitor,admin) || stop 1
+        (umask 077 && echo "$user" | grep -o 'rushkv-token-[0-9a-f]*' | head -n 1 >"$dir/token")
+    fi
+    variables="$variables RUSHKV_CA_FILE='$PWD/$dir/ca.pem' RUSHKV_TOKEN_FILE='$PWD/$dir/token'"
+fi
+echo "To use all nodes, run this in another terminal:" >&2
+[ -n "$secret" ] || variables="$variables; unset RUSHKV_CA_FILE RUSHKV_TOKEN_FILE"
+echo "export $variables"
+echo "The console is at $scheme://localhost:8080/${secret:+ and needs the token in $dir/token}" >&2
+echo "the cluster is ready; its logs and process ids are in $dir; press Ctrl-C to stop it" >&2
 wait

@@ -6,6 +6,7 @@
 //! this program for each sample.
 
 mod echo;
+mod http;
 mod load;
 mod redis;
 mod target;
@@ -86,6 +87,8 @@ pub enum TargetKind {
     Stock,
     /// A generated gRPC client for the API of the Go version
     Original,
+    /// RushKV's HTTP API over HTTP/1.1, with one connection for each client
+    Http,
     Etcd,
     Redis,
     Echo,

@@ -19,6 +19,7 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
 use tonic_prost::ProstCodec;
 
+use crate::http::Http;
 use crate::redis::Redis;
 use crate::{Result, Server, TargetKind};
 
@@ -105,6 +106,7 @@ pub enum Target {
     Original(RushKvClient<Channel>),
     Etcd(Grpc<Channel>),
     Redis(Redis),
+    Http(Http),
     Echo(Grpc<Channel>),
 }
 
@@ -114,6 +116,7 @@ pub enum Targets {
     RushKv(Vec<Client>),
     Grpc(TargetKind, Vec<Channel>, Authorization),
     Redis(String),
+    Http(Vec<String>),
 }
 
 impl Targets {
@@ -136,6 +139,7 @@ impl Targets {
                 let clients = (0..count.div_ceil(addresses.len())).map(connect);
                 Ok(Targets::RushKv(clients.collect::<std::result::Result<_, _>>()?))
             }
+            TargetKind::Http => Ok(Targets::Http(addresses)),
             TargetKind::Redis => Ok(Targets::Redis(server.address.clone())),
             kind => {
                 let tls = url.as_ref().and_then(|url| url.ca_hash).map(Tls::pinned);
@@ -171,6 +175,7 @@ impl Targets {
                     _ => Target::Echo(Grpc::new(channel)),
                 }
             }
+            Targets::Http(all) => Target::Http(Http::connect(&all[at(all.len())]).await?),
             Targets::Redis(address) => Target::Redis(Redis::connect(address).await?),
         })
     }
@@ -196,6 +201,7 @@ impl Target {
             Target::Etcd(grpc) => {
                 let _: Ignored = unary(grpc, "/etcdserverpb.KV/Put", KeyValue { key, value }).await?;
             }
+            Target::Http(http) => drop(http.call("PUT", &key, value).await?),
             Target::Redis(redis) => redis.set(&[(key, value)]).await?,
             Target::Echo(grpc) => {
                 let _: KeyValue = unary(grpc, "/bench.Echo/One", KeyValue { key, value }).await?;
@@ -223,6 +229,7 @@ impl Target {
                 let found: RangeResponse = unary(grpc, "/etcdserverpb.KV/Range", request).await?;
                 found.records.first().map(|record| record.value.len())
             }
+            Target::Http(http) => Some(http.call("GET", &key, Bytes::new()).await?.len()),
             Target::Redis(redis) => redis.get(&key).await?,
             // The echo server returns the request, so send a request that is as large as a response to a get.
             Target::Echo(grpc) => {
@@ -259,6 +266,7 @@ impl Target {
                     return Err("an operation of a batch failed".into());
                 }
             }
+            Target::Http(_) => return Err("batches are not measured over HTTP".into()),
             Target::Original(_) => return Err("the API of the Go version has no batches".into()),
             Target::Etcd(grpc) => {
                 let _: Ignored = unary(grpc, "/etcdserverpb.KV/Txn", txn(records)).await?;

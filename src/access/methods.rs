@@ -108,9 +108,10 @@ pub const METHODS: &[Method] = {
         row("/rushkv.v1.Cluster/Leave",                Admin,       Write, Small, Calls,     Unary),
         row("/rushkv.v1.Cluster/ListNodes",            Monitor,     Read,  Small, Calls,     Unary),
         row("/rushkv.v1.Cluster/ListPartitions",       Monitor,     Read,  Small, Calls,     Unary),
-        // Clients need these two methods to find the leader for a key. Only users with the monitor right receive
+        // Clients need LocateKey and WatchTopology to find the leader for a key. Only users with the monitor right receive
         // further details.
         row("/rushkv.v1.Cluster/LocateKey",            AnyUser,     Read,  Small, Calls,     Unary),
+        row("/rushkv.v1.Cluster/Overview",             Monitor,     Read,  Small, Calls,     Unary),
         row("/rushkv.v1.Cluster/WatchTopology",        AnyUser,     Read,  Small, Streams,   Endless),
         row("/rushkv.v1.Kv/Add",                       Keys,        Write, Small, Calls,     Unary),
         row("/rushkv.v1.Kv/BatchGet",                  Keys,        Read,  Large, Calls,     Unary),

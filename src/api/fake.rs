@@ -281,6 +281,7 @@ impl Backend for Fake {
 /// Describes a cluster of one node.
 pub(super) fn cluster_info() -> ClusterInfo {
     let node = v1::Node {
+        calls: None,
         name: "node1".into(),
         number: 1,
         address: "localhost:8080".into(),

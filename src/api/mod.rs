@@ -8,6 +8,7 @@ mod entry;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
 mod grpc;
+pub(crate) mod http;
 pub mod server;
 
 pub use backend::Backend;

@@ -5,27 +5,33 @@
 
 use std::ffi::OsString;
 
-use super::keys::{KEYS, REPLACED};
+use super::keys::{KEYS, Key, REPLACED};
 use super::layers::{Entry, suggest_key};
 use super::problem::{Origin, Problem};
 use super::value::{RawValue, accept};
 
 pub const PREFIX: &str = "RUSHKV__";
 
-/// Parses all variables that start with [`PREFIX`] and ignores the others.
+/// Finds the key for a name such as `RUSHKV_DATA_DIR`. Ignoring it would start a node with the wrong settings.
+fn lookalike(name: &str) -> Option<&'static Key> {
+    let name = name.starts_with("RUSHKV_").then(|| name.replace("__", "_"))?;
+    KEYS.iter().find(|key| key.env_name().replace("__", "_") == name)
+}
+
+/// Parses all variables that start with [`PREFIX`]. Ignores the others, unless they only lack underscores.
 pub fn read(variables: &[(OsString, OsString)], problems: &mut Vec<Problem>) -> Vec<Entry> {
     let mut matching: Vec<(String, &OsString)> = variables
         .iter()
         .map(|(name, value)| (name.to_string_lossy().into_owned(), value))
-        .filter(|(name, _)| name.starts_with(PREFIX))
+        .filter(|(name, _)| name.starts_with(PREFIX) || lookalike(name).is_some())
         .collect();
     matching.sort();
     let mut entries = Vec::new();
     for (name, value) in matching {
         let origin = Origin::Env(name.clone());
         let Some(key) = KEYS.iter().chain(&REPLACED).find(|key| key.env_name() == name) else {
-            let full = name[PREFIX.len()..].replace("__", ".").to_lowercase();
-            let hint = match suggest_key(&full) {
+            let full = name.trim_start_matches(PREFIX).replace("__", ".").to_lowercase();
+            let hint = match lookalike(&name).or_else(|| suggest_key(&full)) {
                 Some(key) => format!("did you mean {}?", key.env_name()),
                 None => "unset it; list all keys with: rushkv --generate config".to_string(),
             };

@@ -93,7 +93,7 @@ pub const SECTIONS: [(&str, &str); 7] = [
         "Protection of connections. If there is a secret file, the node requires TLS and tokens, and only nodes with \
          the same secret can join its cluster.",
     ),
-    ("tls", "The certificate that clients receive. It has no effect without a secret file."),
+    ("tls", "The certificate that clients receive. Without a secret file, only names has an effect."),
     ("metrics", "HTTP server with /metrics, /livez and /readyz."),
     ("log", "Logging to standard error."),
 ];
@@ -143,7 +143,7 @@ settings! {
     /// exists. If empty, the host name is used.
     "node_id" = "" => node_id: String, Kind::NameOrEmpty, Reload::Restart;
 
-    /// Address to listen on for clients and other nodes (gRPC). The port defaults to 8080. Write IPv6 addresses in
+    /// Address to listen on for clients and other nodes (gRPC and HTTP). The port defaults to 8080. Write IPv6 addresses in
     /// brackets: "[::1]:8080". Use "0.0.0.0" or "[::]" to listen on all interfaces. If other hosts can connect, a new
     /// node needs a secret file or security.insecure.
     "addr" = "localhost:8080" => addr: HostPort, Kind::Addr, Reload::Restart;
@@ -169,6 +169,9 @@ settings! {
     /// uses half of the limit, at least 128MiB and at most 256MiB. The limit is that of the service or container, or
     /// the memory of the machine. With more memory, the node caches more records.
     "memory" = "auto" => memory_bytes: u64, Kind::Memory, Reload::Restart;
+
+    /// Serve the console for browsers at addr. It has no more rights than the HTTP API, which this does not turn off.
+    "console" = true => has_console: bool, Kind::Bool, Reload::Restart;
 
     /// Name of the cluster, shown in tools and dashboards. It must be the same on all nodes.
     "cluster.name" = "rushkv" => cluster_name: String, Kind::Name, Reload::Bootstrap;
@@ -224,7 +227,8 @@ settings! {
     "security.plaintext_addr" = "" => plaintext_addr: Option<HostPort>, Kind::AddrOrEmpty, Reload::Restart;
 
     /// Host names and IP addresses at which clients connect to this node, for its certificate. Those in addr and
-    /// advertise_addr, the host name and localhost are added automatically.
+    /// advertise_addr, the host name and localhost are added automatically. Even without TLS, list the names that HTTP
+    /// clients use: without a token, the API only accepts these, the node's addresses, IP addresses and localhost.
     "tls.names" = [] => tls_names: Vec<String>, Kind::HostList, Reload::Restart;
 
     /// PEM file with a certificate for clients, followed by those of intermediate CAs. If the file changes, the node
@@ -245,6 +249,9 @@ settings! {
     /// Log level of RushKV: off, error, warn, info, debug or trace. Libraries log only errors and warnings. To set
     /// levels per module, use a list: "info,rushkv::raft=debug,h2=info".
     "log.level" = "info" => log_level: String, Kind::LogLevel, Reload::Live;
+
+    /// "text", or "json" for one object per line. Errors in the configuration and panics are always text.
+    "log.format" = "text" => log_format: String, Kind::Choice(&["text", "json"]), Reload::Restart;
 }
 
 /// Keys of earlier versions. They have no effect, but cause only a warning, so that a node starts with its old

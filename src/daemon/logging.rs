@@ -26,12 +26,13 @@ impl LevelHandle {
     }
 }
 
-/// Initializes logging with the value of `log.level`. Call it once per process.
-pub fn init(level: &str) -> Result<LevelHandle, String> {
+/// Initializes logging with the values of `log.level` and `log.format`. Call it once per process.
+pub fn init(level: &str, format: &str) -> Result<LevelHandle, String> {
     let (filter, handle) = reload::Layer::new(filter(level)?);
     let registry = tracing_subscriber::registry().with(filter);
     let layer = tracing_subscriber::fmt::layer().with_writer(|| MaskedStderr).log_internal_errors(false);
     let started = match is_journal() {
+        _ if format == "json" => registry.with(layer.json().flatten_event(true)).try_init(),
         true => registry.with(layer.with_ansi(false).event_format(JournalFormat)).try_init(),
         false => registry.with(layer.with_ansi(wants_colour())).try_init(),
     };

@@ -138,7 +138,7 @@ fn exit_code(result: io::Result<()>) -> ExitCode {
 fn start(sources: Sources, loaded: LoadedConfig) -> ExitCode {
     let configured = allocator::configure(loaded.config.memory_bytes);
     process::abort_on_panic();
-    let level = match logging::init(&loaded.config.log_level) {
+    let level = match logging::init(&loaded.config.log_level, &loaded.config.log_format) {
         Ok(level) => level,
         Err(error) => {
             logging::write_plain(Level::ERROR, &format!("rushkv: can't start logging: {error}"));
@@ -254,6 +254,10 @@ async fn serve(
         request_bytes_max: options.memory.request_bytes_max,
         response_bytes_max: options.memory.response_bytes_max,
         drain: servers::DRAIN,
+        host_names: (loaded.tls_settings().names.into_iter())
+            .chain(config.plaintext_addr.clone().map(|it| it.host))
+            .collect(),
+        has_console: config.has_console,
         ..grpc::Options::default()
     };
     let open = {

@@ -11,7 +11,7 @@ use tracing::info;
 use super::admin_socket::AdminSocket;
 use super::lifecycle::{ManagedNode, Servers, Stop, stopped};
 use super::listeners::Port;
-use crate::api::server::{grpc, http};
+use crate::api::server::{grpc, monitoring};
 use crate::error::Result;
 use crate::limits;
 use crate::metrics::Grpc;
@@ -92,14 +92,14 @@ pub fn start(
                 info!(%addr, "listening for HTTP: /metrics, /livez, /readyz");
             }
             let served =
-                http::serve(listener, node, registry, metrics, are_metrics_open, stopped(stop)).await;
+                monitoring::serve(listener, node, registry, metrics, are_metrics_open, stopped(stop)).await;
             served.map_err(|error| format!("the HTTP server failed: {error}"))
         }
     };
     let serve_grpc = async move {
         let port = grpc.listen()?;
         if let Ok(addr) = port.local_addr() {
-            info!(%addr, "listening for gRPC");
+            info!(%addr, "listening for gRPC and HTTP");
         }
         let plaintext = plaintext.map(Port::listen).transpose()?;
         if let Some(Ok(addr)) = plaintext.as_ref().map(TcpListener::local_addr) {

@@ -7,13 +7,15 @@ use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
+use prometheus::core::Metric as _;
 use prometheus::{
     Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, Opts, Registry,
 };
 use tonic::Code;
 
 use super::LATENCY_SECONDS;
-use crate::access::METHODS;
+use crate::access::{Lifetime, METHODS, Right};
+use crate::proto::v1::CallCounters;
 
 /// The number of gRPC status codes (0 to 16).
 const CODES: usize = 17;
@@ -60,7 +62,10 @@ impl Grpc {
     /// Returns an error if `registry` already contains a metric with one of the names.
     pub fn register(registry: &Registry) -> prometheus::Result<Arc<Grpc>> {
         let requests = IntCounterVec::new(
-            Opts::new("rushkv_grpc_requests_total", "Completed gRPC requests, by method and status code."),
+            Opts::new(
+                "rushkv_grpc_requests_total",
+                "Completed requests, by method and status code. HTTP requests count as their gRPC equivalents.",
+            ),
             &["service", "method", "code"],
         )?;
         let seconds = HistogramVec::new(
@@ -83,12 +88,14 @@ impl Grpc {
         let access_denied = IntCounterVec::new(
             Opts::new(
                 "rushkv_grpc_access_denied_total",
-                "Calls and requests for metrics that were rejected because of their token or the rules of their user.",
+                "Calls and requests for metrics that were rejected because of their token, the rules of their user, or a foreign web page.",
             ),
             &["reason"],
         )?;
         // Export these from the start, because Prometheus can't compute the rate of a counter that has just appeared.
-        for reason in ["not_a_node", "no_token", "invalid_token", "expired_token", "not_allowed"] {
+        for reason in
+            ["not_a_node", "no_token", "invalid_token", "expired_token", "not_allowed", "foreign_page"]
+        {
             access_denied.with_label_values(&[reason]);
         }
         let answer_bytes = IntGauge::new(
@@ -143,6 +150,28 @@ impl Grpc {
             started: Instant::now(),
             code: Code::Cancelled,
         }
+    }
+
+    /// Sums up the reads and writes of clients. Forwarded calls are not included, because they count as methods of `Peer`.
+    pub fn client_calls(&self) -> CallCounters {
+        use Code::*;
+        let bound_micros: Vec<u64> = LATENCY_SECONDS.iter().map(|it| (it * 1e6).round() as u64).collect();
+        let mut sum =
+            CallCounters { at_most: vec![0; bound_micros.len()], bound_micros, total: 0, failed: 0 };
+        let methods = METHODS.iter().zip(&self.methods);
+        for (_, method) in
+            methods.filter(|(row, _)| (row.right, row.lifetime) == (Right::Keys, Lifetime::Unary))
+        {
+            let sample = method.seconds.metric();
+            sum.total += sample.get_histogram().get_sample_count();
+            for (count, bucket) in sum.at_most.iter_mut().zip(sample.get_histogram().get_bucket()) {
+                *count += bucket.cumulative_count();
+            }
+            for code in [Unknown, DeadlineExceeded, ResourceExhausted, Internal, Unavailable, DataLoss] {
+                sum.failed += method.requests[code as usize].get().map_or(0, IntCounter::get);
+            }
+        }
+        sum
     }
 
     #[cfg(test)]

@@ -29,7 +29,7 @@ On a [secured cluster](../security.md#connect-applications), use `-cacert ca.pem
 Nodes also serve [reflection](https://grpc.io/docs/guides/reflection/) and the
 [health checks](https://grpc.io/docs/guides/health-checking/) of gRPC. On a secured cluster, reflection needs the token of
 any user, and health checks need no token. For clients without reflection, `make proto` writes a descriptor set to
-`proto/rushkv.pb`. To generate code for your language, use the files in `proto/`.
+`proto/rushkv.pb`. To generate code for your language, use the files in `proto/`, as the [examples](../../examples/README.md) do.
 ";
 
 /// The files that define the public API. The other files define calls between nodes, which may change at any time.

@@ -3,6 +3,7 @@
 
 mod api;
 mod metrics;
+mod openapi;
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -20,6 +21,7 @@ fn generated_files_are_current() {
         ("docs/reference/errors.md", errors()),
         ("docs/reference/metrics.md", metrics::page()),
         ("docs/reference/api.md", api::page()),
+        ("docs/reference/openapi.json", openapi::file()),
         ("docs/reference/rushkv.md", commands(Args::command(), SERVER)),
         ("docs/reference/rushkv-cli.md", commands(rushkv_tools::cli::command(), CLI)),
         ("docs/reference/rushkvctl.md", commands(rushkv_tools::ctl::command(), CTL)),
@@ -97,19 +99,20 @@ fn errors() -> String {
     let mut out = format!(
         "{GENERATED}# Errors\n\n\
          Every failed gRPC call has a status code and a `google.rpc.ErrorInfo` with the domain `{}` and one of the \
-         reasons below. Reasons are stable; messages are not.\n\n\
+         reasons below. The [HTTP API](../http.md#errors-and-retries) returns them as JSON. Reasons are stable; messages are not.\n\n\
          The column *happened* applies to writes, and is also in the metadata `happened` of the `ErrorInfo`. After `no`, \
          the write did not happen and will not happen later, so it is safe to retry if the cause is temporary. After \
          `unknown`, it may have happened or may still happen: read the key before you retry. An error without \
          this `ErrorInfo` comes from a proxy or the connection, and means `unknown`.\n\n\
          `rushkv-cli` and `rushkvctl` exit with the code in the column *exit*.\n\n\
-         | reason | gRPC status | happened | exit | meaning | hint |\n|---|---|---|---|---|---|\n",
+         | reason | gRPC status | HTTP | happened | exit | meaning | hint |\n|---|---|---|---|---|---|---|\n",
         crate::error::DOMAIN
     );
-    for Row { name, grpc, happened, exit, meaning, hint, .. } in &TABLE {
+    for Row { reason, name, grpc, happened, exit, meaning, hint } in &TABLE {
+        let http = reason.http_status().as_u16();
         let (grpc, happened) = (status_name(*grpc), happened.as_str());
         let (meaning, hint) = (sentence(meaning), sentence(hint));
-        let _ = writeln!(out, "| `{name}` | `{grpc}` | {happened} | {exit} | {meaning} | {hint} |");
+        let _ = writeln!(out, "| `{name}` | `{grpc}` | {http} | {happened} | {exit} | {meaning} | {hint} |");
     }
     out.push_str(
         "\nThe metadata of the `ErrorInfo` contains more details, as far as the node knows them:\n\n\

@@ -20,7 +20,7 @@ use super::CertificateFiles;
 
 pub(super) const DAY_SECONDS: u64 = 24 * 60 * 60;
 
-/// The application protocols of the gRPC port and the HTTP port.
+/// The names of the application protocols.
 const HTTP2: &[u8] = b"h2";
 const HTTP1: &[u8] = b"http/1.1";
 
@@ -74,7 +74,7 @@ pub(super) struct Configs {
     /// its own.
     pub certificate_expiry: Option<Duration>,
     pub from_clients: Arc<ServerConfig>,
-    /// For clients of the HTTP port.
+    /// For clients of the port for monitoring.
     pub from_http_clients: Arc<ServerConfig>,
     pub from_peers: Arc<ServerConfig>,
     pub to_peers: Arc<ClientConfig>,
@@ -130,15 +130,12 @@ impl Configs {
             .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(for_peers.clone())));
         to_peers.alpn_protocols = vec![HTTP2.to_vec()];
         to_peers.resumption = Resumption::disabled();
-        let from_clients = server_config(from_clients, for_clients);
-        let mut from_http_clients = ServerConfig::clone(&from_clients);
-        from_http_clients.alpn_protocols = vec![HTTP1.to_vec()];
         Ok(Configs {
             ca_hashes: authorities.iter().map(Authority::key_hash).collect(),
             certificate_expiry,
-            from_clients,
-            from_http_clients: Arc::new(from_http_clients),
-            from_peers: server_config(from_peers, for_peers),
+            from_clients: server_config(from_clients.clone(), for_clients.clone(), &[HTTP2, HTTP1]),
+            from_http_clients: server_config(from_clients, for_clients, &[HTTP1]),
+            from_peers: server_config(from_peers, for_peers, &[HTTP2]),
             to_peers: Arc::new(to_peers),
             inputs,
         })
@@ -148,9 +145,10 @@ impl Configs {
 fn server_config(
     builder: ConfigBuilder<ServerConfig, WantsServerCert>,
     certificate: Arc<CertifiedKey>,
+    protocols: &[&[u8]],
 ) -> Arc<ServerConfig> {
     let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(certificate)));
-    config.alpn_protocols = vec![HTTP2.to_vec()];
+    config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Arc::new(config)

@@ -100,6 +100,17 @@ fn later_sources_override_earlier_ones() {
 }
 
 #[test]
+fn variables_that_lack_an_underscore_are_errors() {
+    let env = &[
+        ("RUSHKV_DATA_DIR", "/d"),
+        ("RUSHKV_STORAGE_ENGINE", "sled"),
+        ("RUSHKV_LOG__LEVEL", "info"),
+        ("RUSHKV_SERVER", "a"),
+    ];
+    insta::assert_snapshot!(outcome(&Case { env, ..Case::default() }));
+}
+
+#[test]
 fn legacy_flags_disable_the_default_file() {
     let etc = ("rushkv.toml", "zone = 'etc'\ndata_dir = '/etc-says'");
     for flag in ["-id=node1", "-addr=localhost", "-port=8080", "-data=./data"] {

@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used)] // a panic fails the test
 
 mod api_cluster;
+mod api_http;
 mod api_input;
 mod api_kv;
 mod api_txn;

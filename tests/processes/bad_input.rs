@@ -162,7 +162,7 @@ async fn garbage_on_the_port_is_harmless() {
     daemon.start();
     daemon.wait_until_serving().await;
     for garbage in [
-        &b"GET / HTTP/1.1\r\n\r\n"[..],
+        &b"GET / NONSENSE\r\n\r\n"[..],
         &[0; 4096],
         &[0xFF; 100_000],
         b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\xFF",

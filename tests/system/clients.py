@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Tests stock gRPC clients for Python and Node.js with a single node and with a cluster of three. They use the legacy
 API, rushkv.v1, and the descriptor set from `make proto`. Also tests TLS and tokens, Join and Leave with separately
-started nodes, and the demo script.
+started nodes, the demo script, and the programs in examples/.
 
 The checks are in tests/python/*.py, which run in an environment created from requirements.txt, and in tests/node/*.js,
 which run with the packages of package-lock.json.
@@ -13,7 +13,9 @@ import json
 import os
 import pathlib
 import pty
+import re
 import shutil
+import subprocess
 import sys
 import tempfile
 
@@ -66,7 +68,7 @@ def ask(argv, addresses, **options):
 
 
 @contextlib.contextmanager
-def secured_cluster(count=3):
+def secured_cluster(count=3, *settings):
     """Start `count` nodes with a secret file. Yield them, the URL for a client, and, for clients that do not support
     URLs, the environment variables that name the CA and token files."""
     ctl = binary("rushkvctl")
@@ -75,7 +77,7 @@ def secured_cluster(count=3):
         secret, ca, token = scratch / "cluster.secret", scratch / "ca.pem", scratch / "token"
         run([ctl, "secret", "generate", secret])
         ca.write_text(run([ctl, "secret", "ca", secret]).stdout, encoding="ascii")
-        with live_cluster(count, "--set", f"security.secret_file={secret}") as nodes:
+        with live_cluster(count, "--set", f"security.secret_file={secret}", *settings) as nodes:
             rules = [word for rule in ("read,write *", "monitor", "admin") for word in ("--allow", rule)]
             added = run([ctl, "--server", nodes[0].socket, "-o", "json", "user", "add", "checks", *rules])
             user = json.loads(added.stdout)
@@ -101,6 +103,42 @@ def secured(python, modules):
                 for address in addresses:
                     verify = ["-CAfile", files["RUSHKV_CA_FILE"], "-verify_return_error", "-verify_ip", "127.0.0.1"]
                     run(["openssl", "s_client", version, "-connect", address, *verify])
+        with check("watches over gRPC and HTTP end when their user loses the right to read"):
+            run([binary("rushkv-cli"), "put", "watched", "v"], env={"RUSHKV_URL": url})
+            header = "Authorization: Bearer " + pathlib.Path(files["RUSHKV_TOKEN_FILE"]).read_text(encoding="ascii")
+            curl = ["curl", "-sN", "--cacert", files["RUSHKV_CA_FILE"], "-H", header, f"https://{addresses[1]}/v1/watch?key=watched"]
+            options = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "env": {**os.environ, "RUSHKV_URL": url, "no_proxy": "*"}}
+            commands = [[binary("rushkv-cli"), "watch", "watched"], curl, [*curl, "--http1.1"]]
+            watchers = [subprocess.Popen(["timeout", "30", *argv], **options) for argv in commands]
+            assert all(b"watched" in it.stdout.readline() for it in watchers)
+            run([binary("rushkvctl"), "-s", nodes[0].socket, "user", "allow", "checks", "write *"])
+            run([binary("rushkv-cli"), "put", "watched", "forbidden"], env={"RUSHKV_URL": url})
+            for watcher in watchers:
+                assert b"forbidden" not in watcher.stdout.read() and watcher.wait() != 124
+
+
+def examples(python, modules):
+    with secured_cluster() as (nodes, _, files), tempfile.TemporaryDirectory(prefix="rushkv-examples-") as scratch:
+        go = shutil.copytree(REPO / "examples/go", f"{scratch}/src/rushkv-example")
+        with check("the code for the examples is generated, and the Go program builds", needed=True):
+            outputs = [f"--{kind}_out={scratch}" for kind in ("python", "grpc_python")]
+            outputs += [f"--{kind}_out=paths=source_relative:{go}" for kind in ("go", "go-grpc")]
+            run([python, "-m", "grpc_tools.protoc", "-Iproto", *outputs, "rushkv/v1/kv.proto"])
+            debian = {"GO111MODULE": "off", "GOPATH": f"{scratch}:/usr/share/gocode", "GOCACHE": str(CACHE / "go")}
+            run(["/usr/bin/go", "build", "-o", "main"], cwd=go, env=debian, timeout=300)
+        added = run([binary("rushkvctl"), "-s", nodes[0].socket, "-o", "json", "user", "add", "reader", "--allow", "read *"])
+        pathlib.Path(scratch, "reader").write_text(json.loads(added.stdout)["token"], encoding="ascii")
+        nodes[0].stop()
+        env = {"RUSHKV_SERVER": ",".join(it.address for it in nodes), "PYTHONPATH": scratch, "NODE_PATH": str(modules), **files}
+        programs = {"Python": [python, "examples/python/main.py"], "Node.js": ["node", "examples/node/main.js"], "Go": [f"{go}/main"]}
+        for name, argv in programs.items():
+            with check(f"the example for {name} works without the first node, and recognizes a write without effect"):
+                run([binary("rushkv-cli"), "delete", "app/score"], env=env, ok=(0, 3))
+                scores = [run(argv, env=env).stdout for _ in range(2)]
+                assert scores == ["the score is 1\n", "the score is 2\n"], scores
+                assert run([binary("rushkv-cli"), "get", "app/score"], env=env).stdout.strip() == "2"
+                refused = run(argv, env={**env, "RUSHKV_TOKEN_FILE": f"{scratch}/reader"}, ok=(1,)).stderr
+                assert "nothing has changed" in refused and "may not write" in refused, refused
 
 
 def main():
@@ -108,6 +146,7 @@ def main():
         python = python_environment()
     with check("the Node.js packages are installed", needed=True):
         modules = node_modules()
+    examples(python, modules)
     secured(python, modules)
     for engine in ("fjall", "sled"):
         settings = ("--set", f"storage.engine={engine}")
@@ -139,6 +178,11 @@ def main():
             left = node.cli("scan", "--keys-only", "-o", "plain").stdout
             if left.strip():
                 raise Failed(left)
+        with check("the commands of docs/http.md print what the page shows"):
+            page = (REPO / "docs/http.md").read_text(encoding="utf-8").replace("localhost:8080", node.address)
+            for commands, shown in re.findall(r"```bash\n(.*?)```\n(?:```text\n(.*?)\n```)?", page, re.S):
+                output = run(["bash", "-euc", commands], env={"no_proxy": "*"}).stdout
+                assert output.rstrip().endswith(shown) and '"happened"' not in output, output
         with check("Ctrl-C reaches a command under a lock, even in a process group of its own"):
             command = ["timeout", "20", "sh", "-c", "echo started; exec sleep 15"]
             pid, terminal = pty.fork()

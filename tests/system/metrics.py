@@ -104,7 +104,7 @@ def load(nodes, seconds):
                 node.cli("get", "nothing-there", ok=None)
                 node.cli("scan", "--limit", "10", ok=None)
                 with socket.create_connection(("127.0.0.1", node.port), timeout=5) as garbage:
-                    garbage.sendall(b"GET / HTTP/1.0\r\n\r\n")  # rejected: not HTTP/2
+                    garbage.sendall(b"\0")  # rejected: not HTTP
             time.sleep(0.2)
         reports = [bench.communicate(timeout=60)[0] for bench in benches]
     finally:

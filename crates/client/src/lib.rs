@@ -54,6 +54,8 @@
 
 pub mod address;
 mod admin;
+#[doc(hidden)]
+pub mod assessment;
 pub mod backoff;
 mod batch;
 mod builder;
@@ -81,7 +83,8 @@ pub mod proto;
 pub mod random;
 mod routes;
 pub mod rpc;
-mod safe_retries;
+#[doc(hidden)]
+pub mod safe_retries;
 mod scan;
 #[cfg(feature = "secret")]
 #[doc(hidden)]

@@ -23,6 +23,16 @@ pub const MESSAGE_BYTES_MAX: usize = 3 * 1024 * 1024;
 /// oversized batch is rejected with an error that names the limit, and not with a transport error.
 pub const DECODE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
+/// Maximum number of fields and array elements in the JSON of an HTTP request: enough for a full batch.
+pub const JSON_ITEMS_MAX: usize = 8 * BATCH_OPERATIONS_MAX;
+
+/// Maximum size in bytes of the JSON of an administrative call over HTTP.
+pub const ADMIN_JSON_BYTES_MAX: usize = 64 * 1024;
+
+/// An HTTP/1.1 connection without a request for this long is closed. Load balancers usually close theirs after 60 s, and
+/// have to do so first.
+pub const HTTP1_IDLE_MAX: Duration = Duration::from_secs(75);
+
 /// Maximum number of operations in a batch. See also [`OPERATION_BYTES`].
 pub const BATCH_OPERATIONS_MAX: usize = 4096;
 
@@ -93,7 +103,7 @@ pub const STRANGER_PROBES_MAX: usize = 4;
 /// How long a connection may take for the TLS handshake and, on the gRPC port, the HTTP/2 preface.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum size of an HTTP/2 header list in bytes.
+/// Maximum size in bytes of the URL and the headers of a request.
 pub const HEADER_BYTES_MAX: u32 = 16 * 1024;
 
 /// Maximum duration of a call. If a client sets a longer deadline, the server shortens it to this value.

@@ -30,7 +30,7 @@ const REFUSALS_MAX: u32 = 3;
 
 /// Creates request ids, which consist of a random number for each client and a counter.
 #[derive(Debug)]
-pub(super) struct RequestIds {
+pub struct RequestIds {
     client: u64,
     next: AtomicU64,
 }
@@ -50,7 +50,7 @@ impl RequestIds {
 
 /// The newest known revision of each partition. The keys of the map are the partitions' last hashes.
 #[derive(Debug, Default)]
-pub(super) struct Revisions(Mutex<BTreeMap<u64, KnownRevision>>);
+pub struct Revisions(Mutex<BTreeMap<u64, KnownRevision>>);
 
 impl Revisions {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, KnownRevision>> {
@@ -103,7 +103,7 @@ impl Revisions {
 
 /// Whether to make another attempt at a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Next {
+pub enum Next {
     Immediately,
     AfterPause,
     Never,
@@ -111,7 +111,7 @@ pub(super) enum Next {
 
 /// What the client knows about a write after some failed attempts.
 #[derive(Debug, Clone)]
-pub(super) struct Progress {
+pub struct Progress {
     /// A revision from before the first attempt, or 0 if no node has returned one.
     pub known_revision: u64,
     /// The error from the first attempt that may have taken effect.

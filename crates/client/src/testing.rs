@@ -336,6 +336,7 @@ impl State {
 
     fn node() -> v1::Node {
         v1::Node {
+            calls: None,
             name: "node1".into(),
             number: 1,
             address: "127.0.0.1:8080".into(),

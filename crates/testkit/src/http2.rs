@@ -76,6 +76,12 @@ pub fn call(path: &str) -> Vec<u8> {
     .concat()
 }
 
+/// Encodes the headers of a request to the HTTP API.
+pub fn route(verb: &str, path: &str) -> Vec<u8> {
+    [field(":method", verb), field(":scheme", "http"), field(":path", path), field(":authority", "localhost")]
+        .concat()
+}
+
 /// Encodes a gRPC message with its length prefix.
 pub fn message(bytes: &[u8]) -> Vec<u8> {
     let length = u32::try_from(bytes.len()).unwrap().to_be_bytes();

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rushkv::api::server::{grpc, http};
+use rushkv::api::server::{grpc, monitoring};
 use rushkv::cluster::options::{BootstrapOptions, Options, Security};
 use rushkv::meta::Settings;
 use rushkv::metrics::{self, Metrics};
@@ -115,7 +115,7 @@ impl TestNode {
         {
             let (node, stopped) = (node.clone(), stopped(stopping));
             servers.spawn(async move {
-                http::serve(http_listener, node, metrics.registry, grpc_metrics, false, stopped)
+                monitoring::serve(http_listener, node, metrics.registry, grpc_metrics, false, stopped)
                     .await
                     .unwrap();
             });

@@ -7,6 +7,7 @@
 
 // Nodes and clusters.
 pub mod cluster;
+pub mod http;
 pub mod in_process;
 pub mod metrics;
 mod ports;

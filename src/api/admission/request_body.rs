@@ -264,7 +264,7 @@ pub(in crate::api) struct DrainedBody(mpsc::Receiver<Result<Frame<Bytes>, Status
 
 impl DrainedBody {
     /// Starts to read `body`. It ends early if the service lags far behind.
-    pub fn new(mut body: RequestBody) -> DrainedBody {
+    pub fn new(mut body: tonic::body::Body) -> DrainedBody {
         let (frames, received) = mpsc::channel(256);
         tokio::spawn(async move {
             loop {

@@ -14,7 +14,7 @@
 //!   drops the stream, which resets it and frees the data queued for it. The trailers of a large response are held back
 //!   until all of its data has been sent, because the stream's future ends after the trailers. The future of a small
 //!   response may end while the response is still queued. If such a response is stuck, the whole connection is closed
-//!   ([`Lingering`]).
+//!   ([`Lingering`]). HTTP has no trailers, so there the last piece counts as a small response.
 //!
 //! The result of a get is not counted until it has been encoded, which happens as soon as the runtime polls the call.
 
@@ -33,7 +33,7 @@ use hyper::body::{Body, Frame, SizeHint};
 use prometheus::IntCounter;
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep};
-use tonic::codegen::http::{HeaderMap, HeaderValue, Response};
+use tonic::codegen::http::{HeaderMap, HeaderValue, Method as Verb, Response, header};
 use tonic::{Code, Status};
 
 use super::connection_state::Connection;
@@ -41,7 +41,7 @@ use super::fair_share::{Grant, Resource, Share};
 use super::request_body::CallGrants;
 use crate::access::{Effect, Lifetime, Method, Right, Size};
 use crate::api::server::listen::stopped;
-use crate::error::{EXCERPT_BYTES_MAX, Error, Reason, Result, to_status};
+use crate::error::{EXCERPT_BYTES_MAX, Error, Happened, Reason, Result, from_status, to_status};
 use crate::limits::MESSAGE_BYTES_MAX;
 use crate::metrics;
 
@@ -212,8 +212,12 @@ tokio::task_local! {
     static PROGRESS: Progress;
 }
 
-/// Runs an HTTP/2 stream. Aborts it, and counts that in `aborted`, if the client reads nothing of the response for
-/// `idle`.
+fn set_pending(is_pending: bool) {
+    let _ = PROGRESS.try_with(|progress| progress.set_pending(is_pending));
+}
+
+/// Runs an HTTP/2 stream or an HTTP/1.1 connection. Aborts it, and counts that in `aborted`, if the client reads nothing of
+/// the response for `idle`.
 pub(in crate::api) async fn abort_if_unread(
     stream: impl Future<Output = ()>,
     idle: Duration,
@@ -256,14 +260,35 @@ pub(in crate::api) struct CallState {
     pub revoked: Option<BoxFuture<'static, Error>>,
 }
 
-/// The body of a response. The trailers carry the status of the call; a response without a body carries it in the
+impl CallState {
+    /// Returns the state of a request that holds no resources, such as a rejected one.
+    pub fn without_method(call: metrics::Call, share: Arc<Share>, connection: Arc<Connection>) -> CallState {
+        CallState { call, method: None, connection, share, _grants: None, revoked: None }
+    }
+}
+
+/// The body of a response of the HTTP API.
+pub(in crate::api) enum Content {
+    Complete(Bytes),
+    /// The function encodes the error that ends the stream.
+    Stream(tonic::body::Body, fn(&Error) -> Bytes),
+}
+
+impl From<Bytes> for Content {
+    fn from(data: Bytes) -> Content {
+        Content::Complete(data)
+    }
+}
+
+/// The body of a response. In gRPC, the trailers carry the status of the call; a response without a body carries it in the
 /// headers.
 pub(in crate::api) struct ResponseBody {
     inner: tonic::body::Body,
     state: CallState,
     /// Whether the headers are counted. Until then, the memory of the call covers them.
     has_chunks: bool,
-    progress: Progress,
+    /// Set for the streams of the HTTP API, which end with an event instead of trailers.
+    last_event: Option<fn(&Error) -> Bytes>,
     /// The unsent rest of the current chunk.
     chunk: Bytes,
     unsent: Arc<UnsentChunks>,
@@ -275,26 +300,55 @@ pub(in crate::api) struct ResponseBody {
 }
 
 impl ResponseBody {
-    /// Wraps the body of a response. Must be called while the stream is being polled if there is a body, because the
-    /// progress is stored in a task-local variable. `stopping` is set for streams without a natural end.
+    /// `stopping` is set for streams without a natural end.
+    fn new(
+        inner: tonic::body::Body,
+        state: CallState,
+        stopping: Option<watch::Receiver<bool>>,
+    ) -> ResponseBody {
+        ResponseBody {
+            inner,
+            state,
+            has_chunks: false,
+            last_event: None,
+            chunk: Bytes::new(),
+            unsent: Arc::default(),
+            trailers: None,
+            stopped: stopping.map(|stopping| stopped(stopping).boxed()),
+            ended: false,
+        }
+    }
+
+    /// Wraps the body of a gRPC response.
     pub fn wrap(
         response: Response<tonic::body::Body>,
         state: CallState,
         stopping: Option<watch::Receiver<bool>>,
     ) -> Response<ResponseBody> {
         let (mut parts, inner) = response.into_parts();
-        let mut body = ResponseBody {
-            inner,
-            state,
-            has_chunks: false,
-            progress: PROGRESS.try_with(Clone::clone).unwrap_or_default(),
-            chunk: Bytes::new(),
-            unsent: Arc::default(),
-            trailers: None,
-            stopped: stopping.map(|stopping| stopped(stopping).boxed()),
-            ended: false,
-        };
+        let mut body = ResponseBody::new(inner, state, stopping);
         body.record_status(&mut parts.headers);
+        Response::from_parts(parts, body)
+    }
+
+    /// Wraps the body of a response of the HTTP API. Complete content is never refused.
+    pub fn of_http(
+        response: Response<Content>,
+        verb: &Verb,
+        state: CallState,
+        stopping: Option<watch::Receiver<bool>>,
+    ) -> Response<ResponseBody> {
+        let (mut parts, content) = response.into_parts();
+        let mut body = ResponseBody::new(tonic::body::Body::empty(), state, stopping);
+        let has_no_data =
+            verb == Verb::HEAD || matches!(&content, Content::Complete(data) if data.is_empty());
+        if has_no_data && let Some(value) = parts.headers.get_mut(header::CONTENT_TYPE) {
+            body.count_until_written(value, value.len(), 0);
+        }
+        match content {
+            Content::Complete(data) => body.start_last_chunk(data),
+            Content::Stream(inner, last_event) => (body.inner, body.last_event) = (inner, Some(last_event)),
+        }
         Response::from_parts(parts, body)
     }
 
@@ -313,27 +367,45 @@ impl ResponseBody {
         // The libraries that implement the standard services repeat any input in their errors.
         let is_cut = !has_details && method.is_some_and(|method| method.path.starts_with("/grpc."));
         let length = if is_cut { message.len().min(EXCERPT_BYTES_MAX) } else { message.len() };
+        self.count_until_written(message, length, text_bytes);
+    }
+
+    /// Cuts `value` to `length` bytes, and counts its headers for as long as it exists.
+    fn count_until_written(&self, value: &mut HeaderValue, length: usize, text_bytes: usize) {
+        let CallState { connection, share, .. } = &self.state;
         let chunk = Chunk {
-            data: Bytes::copy_from_slice(&message.as_bytes()[..length]),
+            data: Bytes::copy_from_slice(&value.as_bytes()[..length]),
             counter: Counter::lingering(&connection.lingering),
             _grant: None,
             _headers: Some(QueuedHeaders::new(text_bytes, share, connection)),
         };
         if let Ok(counted) = HeaderValue::from_maybe_shared(Bytes::from_owner(chunk)) {
-            *message = counted;
+            *value = counted;
             // Otherwise, HPACK would keep the value in its table after it has been written.
-            message.set_sensitive(true);
+            value.set_sensitive(true);
         }
+    }
+
+    fn start_last_chunk(&mut self, data: Bytes) {
+        let grant = self.state.share.reserve_unchecked(Resource::Responses, data.len() + CHUNK_BYTES);
+        self.set_chunk(data, grant);
+        self.ended = true;
     }
 
     /// Starts to send a chunk of data, if there is memory for it.
     fn start_chunk(&mut self, data: Bytes) -> Result<()> {
-        let CallState { method, connection, share, .. } = &self.state;
+        let CallState { method, share, .. } = &self.state;
         let bytes = data.len() + CHUNK_BYTES;
         let grant = match method.map(|method| method.effect) {
             Some(Effect::Read) => share.reserve(Resource::Responses, bytes)?,
             Some(Effect::Write) | None => share.reserve_unchecked(Resource::Responses, bytes),
         };
+        self.set_chunk(data, grant);
+        Ok(())
+    }
+
+    fn set_chunk(&mut self, data: Bytes, grant: Grant) {
+        let CallState { method, connection, share, .. } = &self.state;
         // A watch always has more to send, so it can be aborted without closing the connection.
         let is_watch = method.is_some_and(|it| (it.right, it.lifetime) == (Right::Keys, Lifetime::Endless));
         let counter = match data.len() > PIECE_BYTES || is_watch {
@@ -343,22 +415,27 @@ impl ResponseBody {
         let is_first = !std::mem::replace(&mut self.has_chunks, true);
         let _headers = is_first.then(|| QueuedHeaders::new(0, share, connection));
         self.chunk = Bytes::from_owner(Chunk { data, counter, _grant: Some(grant), _headers });
-        Ok(())
     }
 
     fn piece(&mut self) -> Poll<Option<std::result::Result<Frame<Bytes>, Status>>> {
-        self.progress.set_pending(true);
-        let piece = self.chunk.split_to(self.chunk.len().min(PIECE_BYTES));
+        set_pending(true);
+        let mut piece = self.chunk.split_to(self.chunk.len().min(PIECE_BYTES));
+        if self.ended && self.chunk.is_empty() {
+            // The body is not polled again, so it can't observe whether this piece is sent.
+            set_pending(false);
+            let counter = Counter::lingering(&self.state.connection.lingering);
+            piece = Bytes::from_owner(Chunk { data: piece, counter, _grant: None, _headers: None });
+        }
         Poll::Ready(Some(Ok(Frame::data(piece))))
     }
 
     fn trailers(&mut self, cx: &Context<'_>) -> Poll<Option<std::result::Result<Frame<Bytes>, Status>>> {
         self.unsent.body.register(cx.waker());
         if self.unsent.chunks.load(Ordering::Acquire) > 0 {
-            self.progress.set_pending(true);
+            set_pending(true);
             return Poll::Pending;
         }
-        self.progress.set_pending(false);
+        set_pending(false);
         let mut frame = self.trailers.take();
         // Record the status only when the trailers are sent. An aborted response never sends them, and its call counts
         // as cancelled.
@@ -370,6 +447,11 @@ impl ResponseBody {
 
     /// Ends the response with an error.
     fn fail(&mut self, error: &Error) -> Poll<Option<std::result::Result<Frame<Bytes>, Status>>> {
+        if let Some(last_event) = self.last_event {
+            self.state.call.answered(error.reason.row().grpc);
+            self.start_last_chunk(last_event(error));
+            return self.piece();
+        }
         self.ended = true;
         let mut trailers = HeaderMap::new();
         let added = to_status(error).add_header(&mut trailers);
@@ -390,7 +472,7 @@ impl Body for ResponseBody {
             return self.trailers(cx);
         }
         // A poll for the next piece means that the previous one was sent.
-        self.progress.set_pending(false);
+        set_pending(false);
         if !self.chunk.is_empty() {
             return self.piece();
         }
@@ -416,6 +498,9 @@ impl Body for ResponseBody {
                     self.trailers(cx)
                 }
             },
+            Poll::Ready(Some(Err(status))) if self.last_event.is_some() => {
+                self.fail(&from_status(&status, Happened::No))
+            }
             Poll::Ready(Some(Err(status))) => {
                 self.state.call.answered(status.code());
                 Poll::Ready(Some(Err(status)))
@@ -434,7 +519,7 @@ impl Body for ResponseBody {
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.inner.size_hint()
+        if self.ended { SizeHint::with_exact(self.chunk.len() as u64) } else { self.inner.size_hint() }
     }
 }
 

@@ -4,6 +4,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use futures_util::stream;
+use rushkv_client::assessment;
 use tokio::time::Instant;
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status};
@@ -47,9 +48,21 @@ impl<N: Backend> Cluster for Service<N> {
         respond(Clock::of(&request).unary().read(self.node.cluster_info()).await.map(|info| info.summary))
     }
 
-    async fn identify(&self, _: Request<v1::IdentifyRequest>) -> RpcResult<v1::IdentifyResponse> {
-        let node = self.node.name().to_string();
-        respond(self.node.served_cluster().map(|cluster_id| v1::IdentifyResponse { cluster_id, node }))
+    async fn identify(&self, request: Request<v1::IdentifyRequest>) -> RpcResult<v1::IdentifyResponse> {
+        let mut response = v1::IdentifyResponse { node: self.node.name().into(), ..Default::default() };
+        if let Some(state) = self.node.peer().and_then(|node| node.replicas.metadata().ok()) {
+            response.addresses =
+                state.members.values().map(|it| (it.name.clone(), it.address.clone())).collect();
+        }
+        if let Some(login) = Caller::of(&request).login() {
+            response.user.clone_from(&login.user.name);
+            response.rules = login.user.rules.0.iter().map(|rule| rule.text().into()).collect();
+        }
+        respond(self.node.served_cluster().map(|cluster_id| v1::IdentifyResponse { cluster_id, ..response }))
+    }
+
+    async fn overview(&self, request: Request<v1::OverviewRequest>) -> RpcResult<v1::OverviewResponse> {
+        respond(Clock::of(&request).unary().read(self.node.cluster_info()).await.map(overview))
     }
 
     async fn list_nodes(&self, request: Request<v1::ListNodesRequest>) -> RpcResult<v1::ListNodesResponse> {
@@ -159,6 +172,19 @@ impl<N: Backend> Watch<N> {
             self.node.topology_changed(seen).await;
         }
         self.node.cluster_info().await?.of_member()
+    }
+}
+
+fn overview(ClusterInfo { mut summary, nodes, partitions }: ClusterInfo) -> v1::OverviewResponse {
+    summary.problems = assessment::combined(summary.problems);
+    let blockers =
+        |node: &v1::Node| (node.name.clone(), assessment::blockers(node, &nodes, &partitions).join("; "));
+    v1::OverviewResponse {
+        tolerated_failures: assessment::spare_nodes(&nodes, &partitions) as u32,
+        must_keep_running: nodes.iter().map(blockers).filter(|(_, why)| !why.is_empty()).collect(),
+        info: Some(summary),
+        nodes,
+        partitions,
     }
 }
 

@@ -164,7 +164,7 @@ impl<N: Backend> Kv for Service<N> {
     }
 }
 
-fn write_outcome(write: &kv::Write, outcome: Result<kv::Outcome>) -> v1::WriteOutcome {
+pub(in crate::api) fn write_outcome(write: &kv::Write, outcome: Result<kv::Outcome>) -> v1::WriteOutcome {
     let outcome = outcome.map(|outcome| outcome.to_wire(&write.action)).unwrap_or_else(|error| {
         let happened = error.happened();
         v1::write_outcome::Outcome::Error(operation_error(error, happened))
@@ -187,7 +187,10 @@ pub(super) fn operation_error(error: Error, happened: Happened) -> v1::Operation
 
 /// Builds one result per key. If a record would make the message too large, its result and all following ones are
 /// `not_read`.
-fn fill(keys: Vec<Bytes>, found: Vec<Result<Option<kv::Record>>>) -> Vec<v1::BatchGetResult> {
+pub(in crate::api) fn fill(
+    keys: Vec<Bytes>,
+    found: Vec<Result<Option<kv::Record>>>,
+) -> Vec<v1::BatchGetResult> {
     use v1::batch_get_result::Result as Found;
     // Any key may end up as `not_read`, so reserve space for that result for each key: a tag, a length, a tag and a
     // bool.

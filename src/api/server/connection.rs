@@ -1,23 +1,27 @@
-//! Serves one connection to the gRPC port: the TLS handshake, the connection preface, and HTTP/2.
+//! Serves one connection to the gRPC port: the TLS handshake, the connection preface, and HTTP/2 or HTTP/1.1.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
-use super::graceful_close::{AnyStream, LentStream, ReturnedStream, lend};
+use super::graceful_close::{AnyStream, LentStream, lend};
 use super::grpc::Dispatch;
 use super::input_pacing::Pacing;
 use super::listen::{self, Replaceable};
 use super::streams::Streams;
 use crate::api::admission::connection_state::Connection;
+use crate::api::admission::response::abort_if_unread;
+use crate::api::http;
 use crate::limits;
 use crate::tls::{Accepted, Tls};
 
@@ -67,6 +71,15 @@ struct Opening {
     address: Option<SocketAddr>,
 }
 
+/// What a connection has started with.
+enum Start {
+    /// Another node, whose preface has to arrive by this time.
+    Peer(Instant),
+    Http2,
+    /// The first bytes of a request, whose headers have to arrive by this time.
+    Http1(Bytes, Instant),
+}
+
 /// Serves one connection until it closes. `plaintext` is the [`Remote`] of connections without TLS. If it is
 /// [`Remote::Anonymous`], the port accepts only plaintext.
 pub(super) async fn serve(
@@ -97,9 +110,9 @@ pub(super) async fn serve_local(
     let Ok(peer) = stream.peer_cred() else { return };
     let deadline = Instant::now() + dispatch.options.handshake;
     let mut stream: AnyStream = Box::new(stream);
-    if has_preface(&mut stream, deadline, &dispatch, &stopping).await {
+    if let Some(start) = read_start(&mut stream, deadline, &dispatch, &stopping).await {
         let state = Connection::new(&dispatch.pools, (Remote::Local(peer.uid()), None), false, None);
-        serve_http2(lend(stream, &PREFACE, None), state, dispatch, stopping).await;
+        serve_requests(stream, start, state, dispatch, stopping).await;
     }
 }
 
@@ -125,9 +138,9 @@ async fn wait_for_tls(
         Ok(Ok(Accepted::Peer(stream))) => {
             let Opening { replaceable, deadline, address } = opening;
             drop(replaceable);
-            let stream = lend(Box::new(stream), &[], Some(deadline));
+
             let state = Connection::new(&dispatch.pools, (Remote::Node, address), false, None);
-            serve_http2(stream, state, dispatch, stopping).await;
+            serve_requests(Box::new(stream), Start::Peer(deadline), state, dispatch, stopping).await;
         }
         Ok(Ok(Accepted::Plaintext(stream))) if tls.transition().is_some() => {
             serve_client(Box::new(stream), Remote::Unknown, opening, dispatch, stopping).await;
@@ -146,11 +159,17 @@ async fn wait_for_tls(
     }
 }
 
-/// Closes a connection that does not use TLS. Sends an alert, from which clients can tell that the node requires TLS.
-async fn refuse_plaintext(mut stream: TcpStream) {
+/// Closes a connection that does not use TLS. Sends an alert, from which gRPC clients can tell that the node requires TLS,
+/// or an error that people can read.
+async fn refuse_plaintext(stream: TcpStream) {
+    let (mut stream, deadline): (AnyStream, _) = (Box::new(stream), Instant::now() + LINGER_MAX);
+    let refusal = match timeout_at(deadline, preface(&mut stream, deadline)).await {
+        Ok(Ok(Some(Start::Http1(..)))) => http::tls_required().into_bytes(),
+        _ => TLS_ALERT.to_vec(),
+    };
     // Ignore an error: the client may have closed the connection already.
-    let _ = stream.write_all(&TLS_ALERT).await;
-    let (lent, returned) = lend(Box::new(stream), &[], None);
+    let _ = stream.write_all(&refusal).await;
+    let (lent, returned) = lend(stream, Bytes::new(), None);
     drop(lent);
     returned.close(LINGER_MAX).await;
 }
@@ -163,9 +182,7 @@ async fn serve_client(
     dispatch: Arc<Dispatch>,
     stopping: watch::Receiver<bool>,
 ) {
-    if !has_preface(&mut stream, opening.deadline, &dispatch, &stopping).await {
-        return;
-    }
+    let Some(start) = read_start(&mut stream, opening.deadline, &dispatch, &stopping).await else { return };
     // If clients need a token, the connection stays replaceable until a token arrives. Otherwise, anyone could use up
     // all connections.
     let is_stranger = dispatch.authenticator.needs_token(remote);
@@ -173,46 +190,129 @@ async fn serve_client(
     let state = Connection::new(&dispatch.pools, (remote, opening.address), is_stranger, replaceable);
     let has_share = remote != Remote::Anonymous || dispatch.authenticator.admit_anonymous(&state);
     match dispatch.clients.clone().try_acquire_owned() {
-        Ok(_permit) if has_share => {
-            serve_http2(lend(stream, &PREFACE, None), state, dispatch, stopping).await
-        }
+        Ok(_permit) if has_share => serve_requests(stream, start, state, dispatch, stopping).await,
         _ => dispatch.closed("limit", opening.address, "too many connections are open; closed a new one"),
     }
 }
 
-/// Reads the connection preface. Returns false if the connection must be closed.
-async fn has_preface(
+/// Returns `None` if the connection must be closed.
+async fn read_start(
     stream: &mut AnyStream,
     deadline: Instant,
     dispatch: &Dispatch,
     stopping: &watch::Receiver<bool>,
-) -> bool {
-    // Read the preface here, because hyper would wait for it without a timeout. Besides, connections that don't use
-    // HTTP/2 (from scanners, browsers or clients of other protocols) are then closed without a response.
+) -> Option<Start> {
+    // Read the preface here, because hyper would wait for it without a timeout.
     let preface = tokio::select! {
-        read = timeout_at(deadline, preface(stream)) => read,
-        () = listen::stopped(stopping.clone()) => return false,
+        read = timeout_at(deadline, preface(stream, deadline)) => read,
+        () = listen::stopped(stopping.clone()) => return None,
     };
     match preface {
-        Ok(Ok(true)) => return true,
-        Ok(Ok(false)) => dispatch.metrics.connection_refused("not_http2"),
+        Ok(Ok(Some(start))) => return Some(start),
+        Ok(Ok(None)) => dispatch.metrics.connection_refused("not_http"),
         // The client closed the connection before it had sent the whole preface, as port checks do.
         Ok(Err(_)) => {}
         Err(_) => dispatch.metrics.connection_refused("silent"),
     }
-    false
+    None
 }
 
-async fn serve_http2(
-    (mut stream, returned_stream): (LentStream, ReturnedStream),
+/// Serves a connection until it closes, or exceeds a limit.
+async fn serve_requests(
+    stream: AnyStream,
+    start: Start,
     state: Arc<Connection>,
     dispatch: Arc<Dispatch>,
     stopping: watch::Receiver<bool>,
 ) {
-    stream.pacing = (state.remote != Remote::Node).then(|| Pacing::new(state.clone()));
-    let idle = dispatch.options.response_idle;
+    let (mut stream, returned_stream) = match &start {
+        Start::Peer(deadline) => lend(stream, Bytes::new(), Some(*deadline)),
+        Start::Http2 => lend(stream, Bytes::from_static(&PREFACE), None),
+        Start::Http1(read, _) => lend(stream, read.clone(), None),
+    };
+    stream.pacing =
+        (state.remote != Remote::Node).then(|| Pacing::new(state.clone(), matches!(start, Start::Http1(..))));
+    let is_rejected = Notify::new();
+    let must_end = async {
+        tokio::select! {
+            () = listen::stopped(stopping.clone()) => {}
+            () = is_rejected.notified() => {}
+        }
+    };
+    // Resolves to true if the client may still have to read a response. At that point, the stream has been returned.
+    let served = async {
+        match start {
+            Start::Http1(_, deadline) => {
+                serve_http1(stream, deadline, &state, &dispatch, &stopping, must_end).await
+            }
+            _ => serve_http2(stream, &state, &dispatch, &stopping, must_end).await.unwrap_or_else(|error| {
+                tracing::debug!(%error, "connection failed");
+                false
+            }),
+        }
+    };
+    tokio::select! {
+        must_linger = served => if must_linger {
+            returned_stream.close(LINGER_MAX).await;
+        },
+        // Wait for twice the idle limit. By then, every stream that can be reset individually has been reset.
+        count = state.lingering.wait_until_stuck(dispatch.options.response_idle * 2) => {
+            dispatch.metrics.responses_aborted.inc_by(count as u64);
+            dispatch.closed("unread", state.address, UNREAD);
+        }
+        () = state.overflow.notified() => dispatch.closed("unread", state.address, UNREAD),
+        () = reject(&state, &dispatch, &is_rejected) => {}
+    }
+}
+
+async fn serve_http1(
+    stream: LentStream,
+    deadline: Instant,
+    state: &Arc<Connection>,
+    dispatch: &Arc<Dispatch>,
+    stopping: &watch::Receiver<bool>,
+    must_end: impl Future<Output = ()>,
+) -> bool {
+    let has_request = AtomicBool::new(false);
+    let service = service_fn(|request| {
+        has_request.store(true, Ordering::Relaxed);
+        dispatch.call(request, state, stopping)
+    });
+    let mut builder = hyper::server::conn::http1::Builder::new();
+    builder
+        .timer(TokioTimer::new())
+        .header_read_timeout(limits::HTTP1_IDLE_MAX)
+        .max_buf_size(limits::HEADER_BYTES_MAX as usize);
+    let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service));
+    let is_silent = async {
+        sleep_until(deadline).await;
+        !has_request.load(Ordering::Relaxed)
+    };
+    let served = async {
+        tokio::select! {
+            // hyper has already responded to a malformed request.
+            _ = connection.as_mut() => {}
+            true = is_silent => dispatch.metrics.connection_refused("silent"),
+            () = must_end => {
+                connection.as_mut().graceful_shutdown();
+                let _ = timeout(limits::CALL_DEADLINE_MAX, connection.as_mut()).await;
+            }
+        }
+    };
+    abort_if_unread(served, dispatch.options.response_idle, dispatch.metrics.responses_aborted.clone()).await;
+    true
+}
+
+/// Returns true after a graceful shutdown.
+async fn serve_http2(
+    stream: LentStream,
+    state: &Arc<Connection>,
+    dispatch: &Arc<Dispatch>,
+    stopping: &watch::Receiver<bool>,
+    must_end: impl Future<Output = ()>,
+) -> hyper::Result<bool> {
     let aborted = dispatch.metrics.responses_aborted.clone();
-    let mut streams = Streams::new(idle, aborted.clone(), dispatch.is_disk_fast.clone());
+    let mut streams = Streams::new(dispatch.options.response_idle, aborted, dispatch.is_disk_fast.clone());
     let mut builder = hyper::server::conn::http2::Builder::new(streams.executor());
     builder
         // gRPC does not use this header.
@@ -226,45 +326,18 @@ async fn serve_http2(
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
         .max_local_error_reset_streams(ERROR_RESETS_MAX);
-    let signal = stopping.clone();
-    let is_rejected = Notify::new();
-    let must_end = async {
-        tokio::select! {
-            () = listen::stopped(stopping) => {}
-            () = is_rejected.notified() => {}
-        }
-    };
-    let service = service_fn(|request| dispatch.call(request, &state, &signal));
-    let connection = builder.serve_connection(TokioIo::new(stream), service);
-    // Resolves to true after a graceful shutdown. At that point, the connection has been dropped, and has returned its
-    // stream.
-    let served = async {
-        let mut connection = std::pin::pin!(connection);
-        tokio::select! {
-            ended = streams.run(connection.as_mut()) => ended.map(|()| false),
-            () = must_end => {
-                connection.as_mut().graceful_shutdown();
-                // If the server is stopping, it closes the connection before this timeout expires.
-                match timeout(limits::CALL_DEADLINE_MAX, streams.run(connection.as_mut())).await {
-                    Ok(ended) => ended.map(|()| true),
-                    Err(_) => Ok(false),
-                }
+    let service = service_fn(|request| dispatch.call(request, state, stopping));
+    let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service));
+    tokio::select! {
+        ended = streams.run(connection.as_mut()) => ended.map(|()| false),
+        () = must_end => {
+            connection.as_mut().graceful_shutdown();
+            // If the server is stopping, it closes the connection before this timeout expires.
+            match timeout(limits::CALL_DEADLINE_MAX, streams.run(connection.as_mut())).await {
+                Ok(ended) => ended.map(|()| true),
+                Err(_) => Ok(false),
             }
         }
-    };
-    tokio::select! {
-        result = served => match result {
-            Ok(true) => returned_stream.close(LINGER_MAX).await,
-            Ok(false) => {}
-            Err(error) => tracing::debug!(%error, "connection failed"),
-        },
-        // Wait for twice the idle limit. By then, every stream that can be reset individually has been reset.
-        count = state.lingering.wait_until_stuck(idle * 2) => {
-            aborted.inc_by(count as u64);
-            dispatch.closed("unread", state.address, UNREAD);
-        }
-        () = state.overflow.notified() => dispatch.closed("unread", state.address, UNREAD),
-        () = reject(&state, &dispatch, &is_rejected) => {}
     }
 }
 
@@ -289,8 +362,8 @@ async fn reject(state: &Connection, dispatch: &Dispatch, is_rejected: &Notify) {
     }
 }
 
-/// Reads the connection preface. Returns false as soon as the input differs from the expected bytes.
-async fn preface(stream: &mut AnyStream) -> io::Result<bool> {
+/// Reads the preface of HTTP/2, or until the input differs from it. Returns `None` if it can't be HTTP/1.1 either.
+async fn preface(stream: &mut AnyStream, deadline: Instant) -> io::Result<Option<Start>> {
     let mut read = [0; PREFACE.len()];
     let mut len = 0;
     while len < PREFACE.len() {
@@ -300,10 +373,11 @@ async fn preface(stream: &mut AnyStream) -> io::Result<bool> {
         }
         len += count;
         if read[..len] != PREFACE[..len] {
-            return Ok(false);
+            let is_verb = read[0].is_ascii_uppercase() && !read.starts_with(b"PRI ");
+            return Ok(is_verb.then(|| Start::Http1(Bytes::copy_from_slice(&read[..len]), deadline)));
         }
     }
-    Ok(true)
+    Ok(Some(Start::Http2))
 }
 
 /// Runs a closure when dropped.

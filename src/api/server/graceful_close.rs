@@ -13,6 +13,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep, sleep_until};
@@ -33,7 +34,7 @@ pub(super) struct LentStream {
     stream: Option<AnyStream>,
     back: Option<oneshot::Sender<AnyStream>>,
     /// Input that was read before the stream was lent.
-    read_before: &'static [u8],
+    read_before: Bytes,
     /// Limits the time until the first input arrives. `None` if it has arrived, or if there is no limit.
     first_input: Option<Pin<Box<Sleep>>>,
     /// Set for clients. It starts after `read_before`.
@@ -47,7 +48,7 @@ pub(super) struct ReturnedStream(oneshot::Receiver<AnyStream>);
 /// arrived by then.
 pub(super) fn lend(
     stream: AnyStream,
-    read_before: &'static [u8],
+    read_before: Bytes,
     deadline: Option<Instant>,
 ) -> (LentStream, ReturnedStream) {
     let (back, returned) = oneshot::channel();
@@ -84,11 +85,9 @@ impl AsyncRead for LentStream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let input = self.read_before;
-        if !input.is_empty() {
-            let (now, later) = input.split_at(input.len().min(buf.remaining()));
-            buf.put_slice(now);
-            self.read_before = later;
+        if !self.read_before.is_empty() {
+            let count = self.read_before.len().min(buf.remaining());
+            buf.put_slice(&self.read_before.split_to(count));
             return Poll::Ready(Ok(()));
         }
         if let LentStream { stream: Some(stream), pacing: Some(pacing), .. } = &mut *self {

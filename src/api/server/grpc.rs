@@ -1,4 +1,4 @@
-//! The gRPC server.
+//! The gRPC server. It passes all other requests on its port to the [HTTP API](crate::api::http).
 //!
 //! The server uses hyper directly instead of tonic's server. When a client's deadline passes, tonic's server responds
 //! with `CANCELLED` and drops the call, so the client would not learn whether an in-flight write may have taken place.
@@ -12,11 +12,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::Either;
+use http_body_util::Either as EitherBody;
 use hyper::body::Incoming;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::{Semaphore, watch};
-use tonic::codegen::http::{Request, Response, StatusCode, header};
+use tonic::body::Body;
+use tonic::codegen::http::{HeaderMap, Request, Response, Version, header};
 use tonic::codegen::{BoxFuture, Service as _};
 use tonic::{Code, Status};
 
@@ -24,7 +27,6 @@ use super::connection::{self, Remote};
 use super::deadline::Clock;
 use super::{listen, local_socket};
 use crate::access::{self, Lifetime, Method, Pool, Right};
-use crate::api::Backend;
 use crate::api::admission::caller::{Authenticator, Origin, connection_closing};
 use crate::api::admission::connection_state::Connection;
 use crate::api::admission::fair_share::Pools;
@@ -34,6 +36,7 @@ use crate::api::admission::response::{self, CallState, ResponseBody};
 use crate::api::grpc::pipeline::ShutdownSignal;
 use crate::api::grpc::watch::use_own_body;
 use crate::api::grpc::{cluster, health, kv, legacy, maintenance, peer, users};
+use crate::api::{Backend, http};
 use crate::error::{Error, Happened, Reason, excerpt, from_status, to_status};
 use crate::proto::original::rush_kv_server::RushKvServer;
 use crate::proto::v1::cluster_server::ClusterServer;
@@ -63,7 +66,7 @@ impl From<TcpListener> for Listeners {
 }
 
 /// Limits and timeouts of the gRPC server.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Options {
     /// Maximum number of connections from clients after the HTTP/2 preface. Connections from other nodes don't count.
     pub connections_max: usize,
@@ -84,6 +87,9 @@ pub struct Options {
     pub drain: Duration,
     /// A connection that has not completed the TLS handshake and sent the HTTP/2 preface within this time is closed.
     pub handshake: Duration,
+    /// The names at which HTTP clients without a token may address this node.
+    pub host_names: Vec<String>,
+    pub has_console: bool,
 }
 
 impl Default for Options {
@@ -99,6 +105,8 @@ impl Default for Options {
             response_idle: limits::RESPONSE_IDLE_MAX,
             drain: Duration::from_secs(10),
             handshake: limits::HANDSHAKE_TIMEOUT,
+            host_names: Vec::new(),
+            has_console: true,
         }
     }
 }
@@ -187,25 +195,25 @@ async fn accept(
     .await
 }
 
-type Handler =
-    Box<dyn Fn(Request<RequestBody>) -> BoxFuture<Response<tonic::body::Body>, Infallible> + Send + Sync>;
+type Handler = Box<dyn Fn(Request<Body>) -> BoxFuture<Response<Body>, Infallible> + Send + Sync>;
 
 /// Fails unless the node belongs to the cluster with this id.
 type ClusterCheck = Box<dyn Fn(&str) -> Result<(), Error> + Send + Sync>;
 
 /// Dispatches calls to services by name, and holds the state that all calls share.
-pub(super) struct Dispatch {
+pub(in crate::api) struct Dispatch {
     services: HashMap<&'static str, Handler>,
-    pub(super) authenticator: Arc<Authenticator>,
+    http: http::Routes,
+    pub(in crate::api) authenticator: Arc<Authenticator>,
     /// `None` if the port only accepts plaintext.
     pub(super) tls: Option<Arc<Tls>>,
     pub(super) is_disk_fast: Arc<dyn Fn() -> bool + Send + Sync>,
     check_cluster: ClusterCheck,
-    pub(super) metrics: Arc<metrics::Grpc>,
+    pub(in crate::api) metrics: Arc<metrics::Grpc>,
     pub(super) pools: Arc<Pools>,
     /// One permit per connection from a client.
     pub(super) clients: Arc<Semaphore>,
-    pub(super) options: Options,
+    pub(in crate::api) options: Options,
 }
 
 /// Wraps a service in a [`Handler`].
@@ -215,8 +223,7 @@ macro_rules! handler {
     };
     ($server:expr, $convert_body:expr) => {{
         let server = $server;
-        Box::new(move |request: Request<RequestBody>| server.clone().call(request.map($convert_body)))
-            as Handler
+        Box::new(move |request: Request<Body>| server.clone().call(request.map($convert_body))) as Handler
     }};
 }
 
@@ -233,6 +240,8 @@ impl Dispatch {
             tonic_reflection::server::Builder::configure()
                 .register_encoded_file_descriptor_set(own)
                 .register_encoded_file_descriptor_set(health)
+                // With this, grpcurl shows the reason of an error.
+                .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
         };
         let pools = Pools::new(&options, metrics.answer_bytes.clone());
         node.report_problems_of_port(pools.clone());
@@ -278,6 +287,7 @@ impl Dispatch {
             ),
         ];
         if let Some(node) = node.peer() {
+            node.status.port_metrics.get_or_init(|| metrics.clone());
             let transport = node.transport.server(node.replicas.clone());
             services.push(("rushkv.v1.Transport", handler!(transport)));
             let maintenance = MaintenanceServer::new(maintenance::Service::new(node.clone()))
@@ -287,7 +297,7 @@ impl Dispatch {
             services.push(("rushkv.v1.Users", handler!(users)));
             let peers = PeerServer::new(peer::Service::new(node.clone())).max_decoding_message_size(max);
             let peers = handler!(peers);
-            let checked_peers = move |request: Request<RequestBody>| {
+            let checked_peers = move |request: Request<Body>| {
                 let number = request.headers().get(crate::transport::NODE).map(|value| value.to_str());
                 match node.membership.check_recipient(number.map(|number| number.unwrap_or_default())) {
                     Ok(()) => peers(request),
@@ -298,6 +308,7 @@ impl Dispatch {
         }
         Ok(Dispatch {
             services: services.into_iter().collect(),
+            http: http::Routes::new(node, options.has_console)?,
             authenticator,
             tls,
             is_disk_fast,
@@ -324,56 +335,79 @@ impl Dispatch {
         request: Request<Incoming>,
         connection: &Arc<Connection>,
         stopping: &watch::Receiver<bool>,
-    ) -> impl Future<Output = Result<Response<ResponseBody>, Infallible>> + use<> {
-        let call = self.metrics.call(request.uri().path());
+    ) -> impl Future<Output = Result<Response<EitherBody<ResponseBody, http::Body>>, Infallible>> + use<>
+    {
         let is_grpc = |value: &header::HeaderValue| value.as_bytes().starts_with(b"application/grpc");
-        let is_grpc = request.headers().get(header::CONTENT_TYPE).is_some_and(is_grpc);
-        let admitted = match is_grpc {
-            true => self.admit(&request, connection, stopping),
-            false => Err(Error::new(Reason::InvalidArgument, "the content type must be application/grpc")),
-        };
-        let error = match admitted {
-            Ok((method, origin)) => {
-                return Either::Left(self.clone().respond(request, method, origin, call, stopping.clone()));
-            }
-            Err(error) => error,
-        };
-        let mut response = to_status(&error).into_http();
-        if !is_grpc {
-            // The gRPC protocol requires this status for any other content type.
-            *response.status_mut() = StatusCode::UNSUPPORTED_MEDIA_TYPE;
+        if request.version() != Version::HTTP_2
+            || !request.headers().get(header::CONTENT_TYPE).is_some_and(is_grpc)
+        {
+            let port = http::Port {
+                dispatch: self.clone(),
+                connection: connection.clone(),
+                stopping: stopping.clone(),
+            };
+            return Either::Right(Either::Left(
+                self.http.call(request, port).map(|it| Ok(it.map(EitherBody::Right))),
+            ));
         }
-        let (share, connection) = (connection.refuse(), connection.clone());
-        let state = CallState { call, method: None, connection, share, _grants: None, revoked: None };
-        Either::Right(ready(Ok(ResponseBody::wrap(response, state, None))))
+        let path = request.uri().path();
+        let call = self.metrics.call(path);
+        let method = access::method(path).ok_or_else(|| unknown_method(path));
+        match method.and_then(|it| Ok((it, self.admit(it, request.headers(), connection, stopping)?))) {
+            Ok((method, origin)) => {
+                Either::Left(self.clone().respond(request, method, origin, call, stopping.clone()))
+            }
+            Err(error) => {
+                let state = CallState::without_method(call, connection.refuse(), connection.clone());
+                let response = ResponseBody::wrap(to_status(&error).into_http(), state, None);
+                Either::Right(Either::Right(ready(Ok(response.map(EitherBody::Left)))))
+            }
+        }
     }
 
     /// Checks the rights of the caller, and reserves the resources for a call.
-    fn admit(
+    pub(in crate::api) fn admit(
         &self,
-        request: &Request<Incoming>,
+        method: &Method,
+        headers: &HeaderMap,
         connection: &Arc<Connection>,
         stopping: &watch::Receiver<bool>,
-    ) -> Result<(&'static Method, Origin), Error> {
+    ) -> Result<Origin, Error> {
         // When a cluster secret is removed, connections from other nodes are closed gracefully. Someone who has the old
         // secret could keep such a connection open for a while, so reject new calls on it.
         if connection.remote == Remote::Node && *stopping.borrow() {
             return Err(connection_closing());
         }
-        let path = request.uri().path();
-        let method = access::method(path).ok_or_else(|| unknown_method(path))?;
         // Check this first, because another cluster would reject the token, and the client would not try the next node. A
         // pipeline checks each of its calls instead.
-        if let Some(cluster) =
-            request.headers().get(CLUSTER).filter(|_| method.lifetime != Lifetime::Pipelined)
-        {
+        if let Some(cluster) = headers.get(CLUSTER).filter(|_| method.lifetime != Lifetime::Pipelined) {
             (self.check_cluster)(&String::from_utf8_lossy(cluster.as_bytes()))?;
         }
-        let caller = self.authenticator.identify(method, request.headers(), connection)?;
+        let caller = self.authenticator.identify(method, headers, connection)?;
         let share = caller.share(connection).clone();
         response::check_room(method, &share)?;
-        let grants = Arc::new(CallGrants::new(method, &share, request.headers())?);
-        Ok((method, Origin { connection: connection.clone(), caller, share, grants, is_forwarded: false }))
+        let grants = Arc::new(CallGrants::new(method, &share, headers)?);
+        Ok(Origin { connection: connection.clone(), caller, share, grants, is_forwarded: false })
+    }
+
+    /// Passes an admitted call to its service.
+    pub(in crate::api) fn call_service(
+        &self,
+        method: &Method,
+        request: Request<Body>,
+        origin: &Origin,
+    ) -> impl Future<Output = Response<Body>> + use<> {
+        let (service, _) = method.path[1..].split_once('/').expect("METHODS holds /service/method");
+        let response = match self.services.get(service) {
+            Some(handler) => handler(request),
+            None => Box::pin(ready(Ok(to_status(&unknown_method(method.path)).into_http()))),
+        };
+        // For calls on keys, the entry point does this.
+        let login = origin.caller.login().filter(|_| method.right != Right::Keys).cloned();
+        let (has_details, client) =
+            (method.pool != Pool::Transport && !service.starts_with("grpc."), origin.connection.address);
+        on_behalf_of(login, response)
+            .map(move |Ok(it)| if has_details { with_detail(it, client) } else { it })
     }
 
     async fn respond(
@@ -383,20 +417,10 @@ impl Dispatch {
         origin: Origin,
         call: metrics::Call,
         stopping: watch::Receiver<bool>,
-    ) -> Result<Response<ResponseBody>, Infallible> {
-        let Origin { connection, caller, share, grants, .. } = origin.clone();
-        let (service, _) = method.path[1..].split_once('/').expect("METHODS holds /service/method");
-        let mut response = match self.services.get(service) {
-            Some(handler) => {
-                // For calls on keys, the entry point does this.
-                let login = caller.login().filter(|_| method.right != Right::Keys).cloned();
-                on_behalf_of(login, handler(prepare(request, method, origin, &stopping))).await?
-            }
-            None => to_status(&unknown_method(method.path)).into_http(),
-        };
-        if method.pool != Pool::Transport && !service.starts_with("grpc.") {
-            response = with_detail(response, connection.address);
-        }
+    ) -> Result<Response<EitherBody<ResponseBody, http::Body>>, Infallible> {
+        let mut response =
+            self.call_service(method, prepare(request, method, origin.clone(), &stopping), &origin).await;
+        let Origin { connection, caller, share, grants, .. } = origin;
         if method.pool == Pool::Streams {
             // The first request is gone. From now on, the pool of streams covers the memory.
             grants.bytes.shrink_to(0);
@@ -409,7 +433,7 @@ impl Dispatch {
         };
         let state =
             CallState { call, method: Some(method), connection, share, _grants: Some(grants), revoked };
-        Ok(ResponseBody::wrap(response, state, stopping))
+        Ok(ResponseBody::wrap(response, state, stopping).map(EitherBody::Left))
     }
 }
 
@@ -423,7 +447,7 @@ fn prepare(
     method: &Method,
     origin: Origin,
     stopping: &watch::Receiver<bool>,
-) -> Request<RequestBody> {
+) -> Request<Body> {
     let clock = Clock::start(request.headers());
     let mut request = if method.lifetime == Lifetime::Pipelined {
         let partial = Arc::new(PartialMessage::new(&origin.share));
@@ -439,16 +463,13 @@ fn prepare(
     };
     request.extensions_mut().insert(clock);
     request.extensions_mut().insert(origin);
-    request
+    request.map(Body::new)
 }
 
 /// Adds an error detail to failures that have none, so that the client knows that the call had no effect. RushKV's
 /// services attach a detail to every error. An error without a detail comes from tonic and occurred before the call
 /// reached a service: the request was too large, was compressed or could not be decoded.
-fn with_detail(
-    response: Response<tonic::body::Body>,
-    client: Option<SocketAddr>,
-) -> Response<tonic::body::Body> {
+fn with_detail(response: Response<Body>, client: Option<SocketAddr>) -> Response<Body> {
     let Some(status) = Status::from_header_map(response.headers()) else { return response };
     let (reason, message) = match status.code() {
         Code::Ok => return response,

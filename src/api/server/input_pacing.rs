@@ -33,6 +33,8 @@ const HEADERS: u8 = 1;
 /// Finds the frames in the input that follows the connection preface.
 #[derive(Debug, Default)]
 struct Frames {
+    /// HTTP/1.1 has no frames, and hyper parses only one request at a time.
+    is_http1: bool,
     header: [u8; FRAME_HEADER_BYTES],
     header_len: usize,
     /// The number of bytes of the current frame that have not arrived yet.
@@ -46,6 +48,9 @@ struct Frames {
 impl Frames {
     /// Returns how many bytes of `input` belong to the current portion.
     fn take(&mut self, input: &[u8]) -> usize {
+        if self.is_http1 {
+            return input.len();
+        }
         let mut at = 0;
         while at < input.len() && !self.is_full() {
             if self.missing > 0 {
@@ -87,8 +92,9 @@ pub(super) struct Pacing {
 }
 
 impl Pacing {
-    pub fn new(connection: Arc<Connection>) -> Pacing {
-        Pacing { connection, frames: Frames::default(), rest: Bytes::new(), must_yield: false, pause: None }
+    pub fn new(connection: Arc<Connection>, is_http1: bool) -> Pacing {
+        let frames = Frames { is_http1, ..Frames::default() };
+        Pacing { connection, frames, rest: Bytes::new(), must_yield: false, pause: None }
     }
 
     pub fn poll_read(

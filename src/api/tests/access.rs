@@ -10,7 +10,8 @@ use bytes::Bytes;
 use prost::Message as _;
 use rushkv_client::testing::Encoded;
 use rushkv_client::token::Token;
-use tokio::net::UnixListener;
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::{TcpStream, UnixListener};
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
@@ -26,7 +27,7 @@ use crate::proto::v1::pipeline_request::Call;
 use crate::proto::v1::pipeline_response::Outcome;
 use crate::proto::{original, v1};
 use crate::runtime::unix_ms;
-use crate::tls::testing::{client_channel, node_tls};
+use crate::tls::testing::{client_channel, connect_client, node_tls};
 use crate::tls::{Tls, Transition};
 use crate::transport::FORWARDED;
 
@@ -63,6 +64,30 @@ async fn call(channel: &Channel, path: &str, request: Request<Vec<u8>>) -> Resul
     let mut client = tonic::client::Grpc::new(channel.clone());
     client.ready().await.unwrap();
     client.unary(request, path.parse().unwrap(), Encoded).await.map(Response::into_inner)
+}
+
+/// Sends an HTTP request, and returns the status. The body follows when `pause` has ended.
+async fn over_http(
+    server: &Server,
+    route: &str,
+    token: Option<&Token>,
+    body: &str,
+    pause: impl Future,
+) -> String {
+    let (tls, stream) =
+        (server.node.tls.as_ref().unwrap(), TcpStream::connect(server.address).await.unwrap());
+    stream.set_nodelay(true).unwrap();
+    let mut stream = connect_client(tls, "localhost", stream).await.unwrap();
+    let token = token.map(|it| format!("authorization: Bearer {}\r\n", it.expose())).unwrap_or_default();
+    // With a token, any name of the node is fine.
+    let head = format!(
+        "{route} HTTP/1.1\r\nhost: any\r\nconnection: close\r\n{token}content-length: {}\r\n\r\n",
+        body.len()
+    );
+    stream.write_all(head.as_bytes()).await.unwrap();
+    pause.await;
+    stream.write_all(body.as_bytes()).await.unwrap();
+    String::from_utf8_lossy(&super::port::closed(stream).await[9..12]).into()
 }
 
 fn write(operation: v1::write_operation::Operation) -> Vec<u8> {
@@ -167,6 +192,29 @@ async fn calls_without_the_necessary_right_are_rejected_and_have_no_effect() {
     let answer = call(&channel, "/rushkv.RushKV/Delete", with_token(message, &reader)).await.unwrap();
     let answer = original::DeleteResponse::decode(answer).unwrap();
     assert!(!answer.success && answer.error.starts_with("PERMISSION_DENIED: "), "{answer:?}");
+
+    let data = crate::api::http::ROUTES
+        .map(|(verb, path, name)| (format!("{verb} {}", path.replace("{*key}", "other")), name));
+    let administrative =
+        METHODS.iter().filter(|it| matches!(it.right, Right::Monitor | Right::Admin | Right::ChangeUsers));
+    let administrative = administrative
+        .filter(|it| it.path.contains(".v1."))
+        .map(|it| (format!("POST /v1/rpc{}", it.path), ""));
+    for (route, name) in data.into_iter().chain(administrative) {
+        let body = match name {
+            "Touch" => r#"{"ttl":"1s"}"#,
+            "BatchGet" => r#"{"keys":["app/1","other"]}"#,
+            "BatchWrite" => r#"{"operations":[{"delete":{"key":"app/1"}}]}"#,
+            "Txn" => r#"{"otherwise":[{"delete":{"key":"app/1"}}]}"#,
+            _ => "",
+        };
+        for (token, status) in
+            [(None, "401"), (Some(&expired), "401"), (Some(&revoked), "401"), (Some(&reader), "403")]
+        {
+            assert_eq!(over_http(&server, &route, token, body, async {}).await, status, "{route}");
+        }
+    }
+    assert_eq!(over_http(&server, "GET /v1/kv/app/1", Some(&reader), "", async {}).await, "200");
 
     let mut forwarded = with_token(put("app/1", "w").encode_to_vec(), &reader);
     forwarded.metadata_mut().insert(FORWARDED, "1".parse().unwrap());
@@ -365,6 +413,18 @@ async fn a_request_that_is_completed_after_its_user_lost_rights_has_no_effect() 
         assert_status(&response.unwrap_err(), code, reason, "no");
         assert!(server.node.records.lock().is_empty());
     }
+}
+
+#[tokio::test]
+async fn an_http_body_that_arrives_after_its_user_lost_rights_has_no_effect() {
+    let (dir, token) = (tempfile::tempdir().unwrap(), Token::generate().unwrap());
+    let (server, _) = start(dir.path(), None, index([user("app", &["write *"], &token, None)])).await;
+    let revoke = async {
+        server.eventually(&["rushkv_grpc_requests_in_flight "], 1.0).await;
+        server.node.tokens.send_replace(index([user("app", &["read *"], &token, None)]));
+    };
+    assert_eq!(over_http(&server, "PUT /v1/kv/k", Some(&token), "v", revoke).await, "503");
+    assert!(server.node.records.lock().is_empty());
 }
 
 #[tokio::test]

@@ -3,6 +3,7 @@
 mod access;
 mod calls;
 mod greedy_clients;
+mod http;
 mod pipeline;
 mod port;
 mod slow_clients;

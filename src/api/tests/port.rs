@@ -12,7 +12,7 @@ use tonic::{Code, Request};
 
 use super::{Fake, Metrics, Options, Server, assert_status, put};
 use crate::api::grpc::health;
-use crate::api::server::http;
+use crate::api::server::monitoring;
 use crate::error::{Happened, Reason, from_status};
 use crate::limits::{PROBE_BYTES_MAX, PROBES_PER_CONNECTION_MAX};
 use crate::proto::v1;
@@ -100,17 +100,17 @@ pub(super) async fn closed(mut stream: impl AsyncRead + Unpin) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn input_other_than_http2_closes_the_connection_without_a_response() {
+async fn input_other_than_http_closes_the_connection_without_a_response() {
     let options = Options { handshake: Duration::from_millis(100), ..Options::default() };
     let server = Server::start(options).await;
     let garbage: [&[u8]; 4] =
-        [b"GET / HTTP/1.1\r\n\r\n", b"\x16\x03\x01\x02\x00", &[0xFF; 4096], b"PRI * HTTP/2.0\r\n\r\nXX"];
+        [b"*1\r\n$4\r\nPING\r\n", b"\x16\x03\x01\x02\x00", &[0xFF; 4096], b"PRI * HTTP/2.0\r\n\r\nXX"];
     for bytes in garbage {
         let mut stream = TcpStream::connect(server.address).await.unwrap();
         stream.write_all(bytes).await.unwrap();
         assert_eq!(closed(stream).await, b"", "{bytes:?}");
     }
-    server.eventually(&["refused_total{", "not_http2"], 4.0).await;
+    server.eventually(&["refused_total{", "not_http"], 4.0).await;
 
     // One client sends nothing at all; the other one stops in the middle of the preface.
     let silent = TcpStream::connect(server.address).await.unwrap();
@@ -232,7 +232,7 @@ async fn unknown_methods_are_unimplemented() {
 #[tokio::test]
 async fn a_cancelled_call_is_counted_and_the_drain_has_a_deadline() {
     let options = Options { drain: Duration::from_millis(300), ..Options::default() };
-    let server = Server::start(options).await;
+    let server = Server::start(options.clone()).await;
     server.node.stalled.store(true, Ordering::Relaxed);
     let mut kv = server.kv().await;
     let cancelled = tokio::time::timeout(Duration::from_millis(50), kv.put(put("k", "v"))).await;
@@ -288,7 +288,7 @@ async fn the_http_endpoint_serves_metrics_liveness_and_readiness() {
     };
     let registry = Metrics::new().registry;
     let metrics = crate::metrics::Grpc::register(&registry).unwrap();
-    let done = tokio::spawn(http::serve(listener, node.clone(), registry, metrics, false, shutdown));
+    let done = tokio::spawn(monitoring::serve(listener, node.clone(), registry, metrics, false, shutdown));
 
     let (status, text) = http_get(address, "/metrics").await;
     assert_eq!(status, 200);

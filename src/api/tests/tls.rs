@@ -18,7 +18,7 @@ use tonic_health::pb::health_client::HealthClient;
 
 use super::port::{PREFACE, check_shutdown, closed, http_get_with};
 use super::{Fake, Metrics, Options, Server, assert_status, put};
-use crate::api::server::http;
+use crate::api::server::monitoring;
 use crate::error::{Happened, Reason};
 use crate::meta::ANONYMOUS;
 use crate::proto::v1::HelloRequest;
@@ -69,6 +69,8 @@ async fn plaintext_is_only_accepted_during_a_transition() {
     let alert = [21, 3, 3, 0, 2, 2, 70];
     assert_eq!(closed(stream).await, alert, "clients can tell that the node requires TLS");
     server.eventually(&["refused_total{", "plaintext"], 1.0).await;
+    let reply = rushkv_testkit::http::Http::new(server.address, false).call("GET /", "").await;
+    assert!(reply.status == 400 && reply.json()["detail"].to_string().contains("https://"), "{reply:?}");
     let channel = client_channel(server.tls(), server.address).await;
     let status = KvClient::new(channel).put(put("k", "v")).await.unwrap_err();
     assert_status(&status, Code::Unauthenticated, "UNAUTHENTICATED", "no");
@@ -278,7 +280,7 @@ async fn start_http(node: &Arc<Fake>, host: &str, are_metrics_open: bool) -> Soc
     let port = listener.local_addr().unwrap().port();
     let (registry, never) = (Metrics::new().registry, std::future::pending());
     let metrics = crate::metrics::Grpc::register(&registry).unwrap();
-    tokio::spawn(http::serve(listener, node.clone(), registry, metrics, are_metrics_open, never));
+    tokio::spawn(monitoring::serve(listener, node.clone(), registry, metrics, are_metrics_open, never));
     ([127, 0, 0, 1], port).into()
 }
 

@@ -28,7 +28,7 @@ use crate::replicas::{Replicas, clock};
 use crate::router::Router;
 use crate::runtime::unix_ms;
 use crate::types::{GroupId, NodeId, PartitionId, ReplicaId};
-use crate::{dev_build, raft};
+use crate::{dev_build, metrics, raft};
 use absence::Obstacles;
 use problems::merge;
 use tracker::Subject;
@@ -76,6 +76,8 @@ pub struct ClusterStatus {
     pub(crate) obstacles: Obstacles,
     problem_tracker: tracker::Tracker,
     port_problems: OnceLock<Arc<dyn ProblemSource>>,
+    /// The server sets this when it starts.
+    pub(crate) port_metrics: OnceLock<Arc<metrics::Grpc>>,
     /// Whether the node has finished its start, and whether it is about to stop.
     has_started: AtomicBool,
     pub(crate) is_stopping: AtomicBool,
@@ -98,6 +100,7 @@ impl ClusterStatus {
             obstacles: Obstacles::default(),
             problem_tracker: Default::default(),
             port_problems: OnceLock::new(),
+            port_metrics: OnceLock::new(),
             has_started: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
         })
@@ -246,6 +249,7 @@ impl ClusterStatus {
         info.leader_count = count(led.len());
         info.engine_disk_bytes = self.replicas.store.engine().sizes().map_or(0, |sizes| sizes.disk_bytes);
         info.wal_bytes = self.replicas.wal.disk_bytes();
+        info.calls = self.port_metrics.get().map(|metrics| metrics.client_calls());
         info.security = Some(self.security.describe());
         let partitions = (cluster.routing.routes().iter())
             .filter(|route| led.contains(&route.partition))
@@ -262,6 +266,13 @@ impl ClusterStatus {
     ) -> v1::Partition {
         let mut info = v1::Partition { id: id.0, first_hash, last_hash, ..v1::Partition::default() };
         let Some(replica) = self.replicas.replica(id) else {
+            // During an outage, the operator has to see which nodes hold the partition. Their roles are unknown here.
+            let placed = |it: &ReplicaId| v1::Replica {
+                id: it.0,
+                node: name_of(state, it.node()).unwrap_or_default(),
+                ..v1::Replica::default()
+            };
+            info.replicas = state.current_replicas(id).iter().map(placed).collect();
             return info;
         };
         let status = replica.group.status();

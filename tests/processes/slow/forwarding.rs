@@ -10,6 +10,7 @@ use rushkv::error::{Happened, from_status};
 use rushkv::proto::v1::cluster_client::ClusterClient;
 use rushkv::proto::v1::{ListPartitionsRequest, Partition, Replica, ReplicaRole};
 use rushkv_testkit::cluster::{Cluster, WAIT_MAX, get, put};
+use rushkv_testkit::http::Http;
 
 /// Number of clients that write at the same time. Nodes open a pipeline after the first few calls.
 const WRITERS: usize = 32;
@@ -136,4 +137,33 @@ async fn wait_for_voters(cluster: &Cluster) -> Vec<Partition> {
         assert!(started.elapsed() < WAIT_MAX, "replicas do not become voters: {partitions:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_repeats_the_writes_of_http_clients_exactly_once() {
+    let mut cluster = Cluster::start(3, "fjall").await;
+    cluster.wait_until_leading(1).await;
+    let (http, stop) = (Http::new(cluster.nodes[0].address(), false), AtomicBool::new(false));
+    let count = async |writer: usize| {
+        let add = |tag| format!(r#"{{"add":{{"key":"{tag}{writer}","delta":1}}}}"#);
+        let (route, body, additions) = match writer % 3 {
+            0 => (format!("add/{writer}"), String::new(), 1),
+            1 => ("txn".into(), format!(r#"{{"then":[{}]}}"#, add("a")), 1),
+            _ => (
+                "batch-write".into(),
+                format!(r#"{{"operations":[{}]}}"#, ["a", "b", "c"].map(add).join(",")),
+                3,
+            ),
+        };
+        for sum in (1..).take_while(|_| !stop.load(Ordering::Relaxed)) {
+            let reply = http.call(&format!("POST /v1/{route}?timeout=60s"), &body).await.json().to_string();
+            assert_eq!(reply.matches(&format!(r#""value":{sum},"#)).count(), additions, "{sum}: {reply}");
+        }
+    };
+    let kill = async {
+        tokio::time::sleep(DOWN_FOR).await;
+        cluster.nodes[1].kill();
+        stop.store(true, Ordering::Relaxed);
+    };
+    tokio::join!(futures_util::future::join_all((0..WRITERS).map(count)), kill);
 }

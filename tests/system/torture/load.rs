@@ -21,7 +21,7 @@ impl Load {
         let file = |name| std::fs::File::create(dir.path().join(name)).unwrap();
         let child = Command::new(program)
             .args(["-s", servers, "--timeout", "3s", "-o", "json"])
-            .args(["bench", "--check", "-c", "16", "--keys", "10", "-d", "1h"])
+            .args(["bench", "--check", "--http", "-c", "16", "--keys", "10", "-d", "1h"])
             .stdin(Stdio::null())
             .stdout(file("out"))
             .stderr(file("talk"))

@@ -87,6 +87,7 @@ async fn torture(
     };
     report.close(&response["check"], verdict);
     assert_eq!(code, Some(0), "seed {seed}, {faults:?}:\n{}\n{}", load.talk(), testbed.cluster.logs());
+    assert!(load.out().contains("\"http\""), "no call over HTTP has succeeded: {response}");
     let least = CALLS_MIN * (report.count() + 1);
     assert!(
         response["check"]["operations"].as_u64().is_some_and(|count| count >= least),

@@ -25,6 +25,8 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;
 
+use tonic::codegen::http::StatusCode;
+
 pub use wire::{from_operation, from_status, to_status};
 
 /// The reason why a call failed.
@@ -318,6 +320,27 @@ impl Reason {
     pub fn row(self) -> &'static Row {
         // The fallback is never used: a test checks that every reason has a row.
         TABLE.iter().find(|row| row.reason == self).unwrap_or(&TABLE[TABLE.len() - 1])
+    }
+
+    /// Returns the status in the HTTP API. An unknown outcome is never 502, 503 or 504, which proxies retry.
+    pub fn http_status(self) -> StatusCode {
+        use Reason::*;
+        match self {
+            InvalidArgument => StatusCode::BAD_REQUEST,
+            Unauthenticated => StatusCode::UNAUTHORIZED,
+            PermissionDenied => StatusCode::FORBIDDEN,
+            NotFound => StatusCode::NOT_FOUND,
+            ClusterRefused => StatusCode::CONFLICT,
+            PreconditionFailed => StatusCode::PRECONDITION_FAILED,
+            TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+            Overloaded => StatusCode::TOO_MANY_REQUESTS,
+            OutcomeUnknown | RequestForgotten | Internal => StatusCode::INTERNAL_SERVER_ERROR,
+            Unimplemented => StatusCode::NOT_IMPLEMENTED,
+            Unavailable | Moved | ShuttingDown | DeadlineExceeded | ReplicaCorrupted | PartitionHalted => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
+            DiskLow => StatusCode::INSUFFICIENT_STORAGE,
+        }
     }
 
     /// Returns the reason with this [name](Row::name).

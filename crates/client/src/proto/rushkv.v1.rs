@@ -66,7 +66,7 @@ pub struct PutRequest {
     /// added to the time to live.
     #[prost(uint64, tag = "4")]
     pub ttl_ms: u64,
-    /// Identifies repeated attempts, as described above. Empty if the write will not be repeated.
+    /// For client libraries: identifies repeated attempts. Applications leave this and known_revision empty.
     #[prost(bytes = "bytes", tag = "5")]
     pub request_id: ::prost::bytes::Bytes,
     #[prost(uint64, tag = "6")]
@@ -1716,13 +1716,45 @@ pub mod kv_server {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IdentifyRequest {}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct IdentifyResponse {
     #[prost(string, tag = "1")]
     pub cluster_id: ::prost::alloc::string::String,
     /// The name of the node.
     #[prost(string, tag = "2")]
     pub node: ::prost::alloc::string::String,
+    /// The caller, with its rules as in User. Both are empty if the caller has full access without a token.
+    #[prost(string, tag = "3")]
+    pub user: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", repeated, tag = "4")]
+    pub rules: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// The address of each member, by its name.
+    #[prost(map = "string, string", tag = "5")]
+    pub addresses: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OverviewRequest {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct OverviewResponse {
+    /// A node that does not respond has one problem, which includes its consequences.
+    #[prost(message, optional, tag = "1")]
+    pub info: ::core::option::Option<InfoResponse>,
+    #[prost(message, repeated, tag = "2")]
+    pub nodes: ::prost::alloc::vec::Vec<Node>,
+    #[prost(message, repeated, tag = "3")]
+    pub partitions: ::prost::alloc::vec::Vec<Partition>,
+    /// How many more nodes can fail before a partition or the metadata group loses its majority.
+    #[prost(uint32, tag = "4")]
+    pub tolerated_failures: u32,
+    /// For the name of each node that must keep running, the reason.
+    #[prost(map = "string, string", tag = "5")]
+    pub must_keep_running: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct InfoRequest {}
@@ -1841,6 +1873,23 @@ pub struct Node {
     /// Whether the node runs a development build, which is several times slower. False if the node did not respond.
     #[prost(bool, tag = "20")]
     pub is_unoptimised: bool,
+    /// Not set if the node did not respond.
+    #[prost(message, optional, tag = "21")]
+    pub calls: ::core::option::Option<CallCounters>,
+}
+/// The reads and writes that clients have sent to a node since its start, without scans and watches.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CallCounters {
+    #[prost(uint64, tag = "1")]
+    pub total: u64,
+    /// Those that failed for another reason than their request, rights, precondition or cancellation.
+    #[prost(uint64, tag = "2")]
+    pub failed: u64,
+    /// A cumulative histogram: at_most\[i\] calls took at most bound_micros\[i\] microseconds.
+    #[prost(uint64, repeated, tag = "3")]
+    pub bound_micros: ::prost::alloc::vec::Vec<u64>,
+    #[prost(uint64, repeated, tag = "4")]
+    pub at_most: ::prost::alloc::vec::Vec<u64>,
 }
 /// How a node protects its connections.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2172,7 +2221,7 @@ pub mod cluster_client {
             self
         }
         /// Returns a summary of the cluster, as the responding node knows it. A node that was removed or is fenced reports
-        /// the problem NODE_REMOVED or NODE_FENCED here, and fails all other calls with UNAVAILABLE.
+        /// the problem NODE_REMOVED or NODE_FENCED here, and fails most other calls with UNAVAILABLE.
         pub async fn info(
             &mut self,
             request: impl tonic::IntoRequest<super::InfoRequest>,
@@ -2214,6 +2263,32 @@ pub mod cluster_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("rushkv.v1.Cluster", "Identify"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the summary, the nodes and the partitions of one moment, with an assessment for people. The console calls
+        /// this once a second. Like Info, it also works on a removed or fenced node.
+        pub async fn overview(
+            &mut self,
+            request: impl tonic::IntoRequest<super::OverviewRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::OverviewResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::codec::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/rushkv.v1.Cluster/Overview",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("rushkv.v1.Cluster", "Overview"));
             self.inner.unary(req, path, codec).await
         }
         pub async fn list_nodes(
@@ -2374,7 +2449,7 @@ pub mod cluster_server {
     #[async_trait]
     pub trait Cluster: std::marker::Send + std::marker::Sync + 'static {
         /// Returns a summary of the cluster, as the responding node knows it. A node that was removed or is fenced reports
-        /// the problem NODE_REMOVED or NODE_FENCED here, and fails all other calls with UNAVAILABLE.
+        /// the problem NODE_REMOVED or NODE_FENCED here, and fails most other calls with UNAVAILABLE.
         async fn info(
             &self,
             request: tonic::Request<super::InfoRequest>,
@@ -2385,6 +2460,15 @@ pub mod cluster_server {
             request: tonic::Request<super::IdentifyRequest>,
         ) -> std::result::Result<
             tonic::Response<super::IdentifyResponse>,
+            tonic::Status,
+        >;
+        /// Returns the summary, the nodes and the partitions of one moment, with an assessment for people. The console calls
+        /// this once a second. Like Info, it also works on a removed or fenced node.
+        async fn overview(
+            &self,
+            request: tonic::Request<super::OverviewRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::OverviewResponse>,
             tonic::Status,
         >;
         async fn list_nodes(
@@ -2586,6 +2670,49 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = IdentifySvc(inner);
+                        let codec = crate::proto::codec::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/rushkv.v1.Cluster/Overview" => {
+                    #[allow(non_camel_case_types)]
+                    struct OverviewSvc<T: Cluster>(pub Arc<T>);
+                    impl<T: Cluster> tonic::server::UnaryService<super::OverviewRequest>
+                    for OverviewSvc<T> {
+                        type Response = super::OverviewResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::OverviewRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::overview(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = OverviewSvc(inner);
                         let codec = crate::proto::codec::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

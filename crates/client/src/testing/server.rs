@@ -319,7 +319,14 @@ impl v1::cluster_server::Cluster for State {
         _: Request<v1::IdentifyRequest>,
     ) -> Result<Response<v1::IdentifyResponse>, Status> {
         let cluster_id = self.other_cluster.lock().clone().unwrap_or(CLUSTER_ID.into());
-        Ok(Response::new(v1::IdentifyResponse { cluster_id, node: "node1".into() }))
+        Ok(Response::new(v1::IdentifyResponse { cluster_id, node: "node1".into(), ..Default::default() }))
+    }
+
+    async fn overview(
+        &self,
+        _: Request<v1::OverviewRequest>,
+    ) -> Result<Response<v1::OverviewResponse>, Status> {
+        Err(Status::unimplemented("only the console calls this"))
     }
 
     async fn list_nodes(

@@ -459,6 +459,9 @@ pub struct Bench {
     /// kill nodes and interrupt their connections.
     #[arg(long)]
     pub check: bool,
+    /// With --check: let every fourth client use the HTTP API, without TLS
+    #[arg(long, requires = "check")]
+    pub http: bool,
     /// Number of connections to each server
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..=64))]
     pub connections: u8,

@@ -1,11 +1,11 @@
 //! Implements `rushkvctl cluster info`.
 
-use super::assessment;
-use super::assessment::Health;
 use crate::terminal::table;
 use crate::terminal::table::{Column, column};
 use crate::terminal::{Cell, Format, Outcome, Printer};
 use rushkv_client::Client;
+use rushkv_client::assessment;
+use rushkv_client::assessment::Health;
 use rushkv_client::proto::v1;
 
 /// Prints the properties of the cluster, followed by its nodes. In plain output, each node is a line that starts with

@@ -4,9 +4,10 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use super::{assessment, health};
+use super::health;
 use crate::terminal::{Fault, Format, Outcome, Printer};
 use rushkv_client::Client;
+use rushkv_client::assessment;
 use rushkv_client::proto::v1;
 
 /// How long to wait for other nodes to take over leadership. After an election, a group waits for ten seconds before
@@ -23,7 +24,7 @@ pub(super) async fn drain(node: Option<String>, client: &Client, printer: &mut P
     let changed = !is_drained(&node, &nodes);
     // Check this before the drain, because a new leader does not know yet which replicas respond.
     let blockers = match nodes.iter().find(|one| one.name == node && one.is_reachable) {
-        Some(running) => health::blockers(running, &nodes, &client.partitions().await?),
+        Some(running) => assessment::blockers(running, &nodes, &client.partitions().await?),
         None => Vec::new(),
     };
     client.drain(&node).await?;

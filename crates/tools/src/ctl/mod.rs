@@ -1,7 +1,7 @@
 //! Implements `rushkvctl`, the tool for operators.
 
 mod args;
-mod assessment;
+
 mod change;
 mod cluster;
 mod consistency;

@@ -2,10 +2,11 @@
 
 use serde_json::json;
 
-use super::{assessment, drain};
+use super::drain;
 use crate::terminal::table::column;
 use crate::terminal::{Cell, Format, Outcome, Printer};
 use rushkv_client::Client;
+use rushkv_client::assessment;
 
 pub(super) async fn list(client: &Client, printer: &mut Printer) -> Outcome {
     let mut nodes = client.nodes().await?;

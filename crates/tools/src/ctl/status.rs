@@ -2,10 +2,10 @@
 
 use serde_json::json;
 
-use super::{assessment, health};
 use crate::terminal::table::{self, Column, column};
 use crate::terminal::text::size;
 use crate::terminal::{Cell, Format, Outcome, Printer};
+use rushkv_client::assessment;
 use rushkv_client::proto::v1;
 use rushkv_client::{Client, removed};
 
@@ -34,9 +34,9 @@ pub(super) async fn show(client: &Client, printer: &mut Printer) -> Outcome {
     nodes.sort_by_key(|node| (assessment::state(node) == "active", node.name.clone()));
     let rows: Vec<Vec<Cell>> = nodes.iter().map(row).collect();
     let (is_healthy, tolerated) =
-        (health::is_available(&info.problems), assessment::spare_nodes(&nodes, &partitions));
+        (assessment::is_available(&info.problems), assessment::spare_nodes(&nodes, &partitions));
     let left: u64 = moves.moves.iter().map(|it| it.total_bytes.saturating_sub(it.copied_bytes)).sum();
-    let problems = health::combined(info.problems);
+    let problems = assessment::combined(info.problems);
     if printer.format() == Format::Json {
         let problem =
             |it: &v1::Problem| json!({ "reason": it.reason, "message": it.message, "nodes": it.nodes });

@@ -9,6 +9,7 @@ use super::fault::Fault;
 use super::generate::Generate;
 use super::printer::Format;
 use super::text;
+use rushkv_client::address::HostPort;
 use rushkv_client::cluster_url::ClusterUrl;
 use rushkv_client::token::{self, Token};
 use rushkv_client::{Builder, Client};
@@ -37,7 +38,8 @@ const HEADING: &str = "Common options";
 #[derive(Debug, Clone, clap::Args)]
 pub struct Common {
     /// Server to connect to, or unix:/path for a socket; to add fallbacks, repeat the flag or separate them with commas
-    /// [default: those in --url, $RUSHKV_SERVER, the socket /run/rushkv/rushkv.sock, or localhost:8080]
+    /// [default: those in --url, $RUSHKV_SERVER, the node of the RUSHKV__ variables, the socket /run/rushkv/rushkv.sock, or
+    /// localhost:8080]
     #[arg(long, short = 's', global = true, value_name = "HOST:PORT", help_heading = HEADING)]
     pub server: Vec<String>,
 
@@ -104,9 +106,7 @@ impl Common {
             }
             builder = builder.url(url);
         } else if self.server.is_empty() {
-            let use_socket = ca_file.is_none() && token_file.is_none() && may_open(socket);
-            let default =
-                || if use_socket { format!("unix:{}", socket.display()) } else { SERVER_DEFAULT.into() };
+            let default = || local_node(&variable, socket, ca_file.is_none() && token_file.is_none());
             builder = builder.endpoint(&variable(SERVER_VARIABLE).unwrap_or_else(default));
         }
         builder = builder.endpoint(&self.server.join(","));
@@ -117,6 +117,30 @@ impl Common {
             builder = builder.token(&read_token(&path)?);
         }
         Ok(builder)
+    }
+}
+
+/// Returns the endpoint of the node on this machine. In a container, the variables that configure the node say where it is.
+fn local_node(
+    variable: impl Fn(&str) -> Option<String>,
+    service_socket: &Path,
+    may_use_socket: bool,
+) -> String {
+    let address = variable("RUSHKV__ADDR");
+    let sockets = [
+        variable("RUSHKV__SECURITY__ADMIN_SOCKET").map(PathBuf::from),
+        variable("RUSHKV__DATA_DIR").map(|dir| Path::new(&dir).join("admin.sock")),
+        // If the variables describe a node, the service may be another one.
+        address.is_none().then(|| service_socket.into()),
+    ];
+    if let Some(socket) = sockets.into_iter().flatten().find(|it| may_use_socket && may_open(it)) {
+        return format!("unix:{}", std::path::absolute(&socket).unwrap_or(socket).display());
+    }
+    let address = address.unwrap_or_else(|| SERVER_DEFAULT.into());
+    match HostPort::parse(&address, Some(8080)) {
+        Ok(parsed) if parsed.is_wildcard() => format!("localhost:{}", parsed.port),
+        Ok(parsed) => parsed.to_string(),
+        Err(_) => address,
     }
 }
 
@@ -180,6 +204,10 @@ mod tests {
         };
         check(&[], &[], &missing, &["localhost:8080"]);
         check(&[], &[], &socket, &[&local]);
+        let node = [("RUSHKV__ADDR", "0.0.0.0:7"), ("RUSHKV__DATA_DIR", dir.path().to_str().unwrap())];
+        check(&[], &node, &socket, &["localhost:7"]);
+        let _listener = std::os::unix::net::UnixListener::bind(dir.path().join("admin.sock")).unwrap();
+        check(&[], &node, &socket, &[&format!("unix:{}/admin.sock", node[1].1)]);
         check(&[], &[server], &socket, &["a:1", "b:1"]);
         check(&[], &[server, url, ca_file], &socket, &["url:1", "url:2"]);
         check(&[&other], &[server, url], &socket, &["flag:1"]);

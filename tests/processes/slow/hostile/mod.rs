@@ -5,6 +5,7 @@
 mod floods;
 mod garbage;
 mod http;
+mod monitoring;
 mod peers;
 mod resource_exhaustion;
 mod slow_clients;

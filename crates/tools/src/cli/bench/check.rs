@@ -18,6 +18,7 @@ use futures_util::TryStreamExt as _;
 use serde_json::json;
 
 use super::Shared;
+use super::http::HttpClient;
 use super::load::key;
 use super::report::{Kind, Measurements};
 use super::tags::Tags;
@@ -58,6 +59,8 @@ pub(super) struct Client<'a> {
     shared: &'a Shared,
     /// The connections that this client uses.
     client: &'a rushkv_client::Client,
+    /// If set, it takes the calls for single keys and the batches of writes.
+    http: Option<&'a HttpClient>,
     recorder: &'a Recorder,
     number: u32,
     /// Maximum number of writes in a batch.
@@ -72,7 +75,8 @@ impl<'a> Client<'a> {
     pub(super) fn new(shared: &'a Shared, recorder: &'a Recorder, number: u32) -> Client<'a> {
         let writes_max = shared.batch_max.min(KEYS_PER_CALL_MAX);
         let client = if uses_several_keys(number) { &shared.multi_key_client } else { &shared.client };
-        Client { shared, client, recorder, number, writes_max, puts: 0, versions: BTreeMap::new() }
+        let http = shared.http.as_ref().filter(|_| number.is_multiple_of(4));
+        Client { shared, client, http, recorder, number, writes_max, puts: 0, versions: BTreeMap::new() }
     }
 
     /// Sends one call, and records the response for each of its keys. A failed precondition is a valid response.
@@ -104,7 +108,7 @@ impl<'a> Client<'a> {
         let took = began.elapsed();
         let kind = if is_get { Kind::Get } else { Kind::Put };
         self.record(vec![(operation, result)])?;
-        measurements.record(kind, took, 1);
+        measurements.record(self.http.map_or(kind, |_| Kind::Http), took, 1);
         Ok(())
     }
 
@@ -115,10 +119,13 @@ impl<'a> Client<'a> {
             numbers.iter().zip(&calls).map(|(at, call)| self.begin(*at, *call)).collect();
         let ops: Vec<Write> = operations.iter().filter_map(|one| self.op(one)).collect();
         let began = Instant::now();
-        let outcomes = self.client.batch_write(&ops).await;
+        let outcomes = match self.http {
+            Some(http) => http.batch_write(&ops).await,
+            None => self.client.batch_write(&ops).await,
+        };
         let took = began.elapsed();
         self.record(per_key(operations, outcomes, answer_to_write))?;
-        measurements.record(Kind::Batch, took, ops.len() as u64);
+        measurements.record(self.http.map_or(Kind::Batch, |_| Kind::Http), took, ops.len() as u64);
         Ok(())
     }
 
@@ -267,9 +274,12 @@ impl<'a> Client<'a> {
 
     /// Sends a call on one key.
     async fn send(&self, operation: &Operation) -> Result<Answer> {
-        match self.op(operation) {
-            Some(write) => answer_to_write(operation.call, self.client.write(write).await),
-            None => self.client.get(operation.key.clone()).await.map(|record| self.read(record.as_ref())),
+        let read = |record: Option<Record>| self.read(record.as_ref());
+        match (self.op(operation), self.http) {
+            (Some(write), None) => answer_to_write(operation.call, self.client.write(write).await),
+            (Some(write), Some(http)) => answer_to_write(operation.call, http.write(write).await),
+            (None, None) => self.client.get(operation.key.clone()).await.map(read),
+            (None, Some(http)) => http.get(operation.key.clone().into()).await.map(read),
         }
     }
 

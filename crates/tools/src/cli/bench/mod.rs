@@ -7,6 +7,7 @@
 
 mod check;
 pub(super) mod histogram;
+mod http;
 pub mod load;
 mod report;
 mod tags;
@@ -73,7 +74,16 @@ pub(super) async fn run(session: &mut Session, args: Bench) -> Outcome {
         printer.message(&format!("writing {} keys for the reads", args.keys));
         write_all_keys(&client, &args, 1, |number, key| Write::put(key, values.pick(number))).await?;
     }
+    let http = match args.http {
+        true => Some(http::HttpClient::new(client.endpoints(), client.cluster_id().await?)),
+        false => None,
+    };
+    if let Some(http) = &http {
+        // Otherwise, the check would pass on a secured cluster without a single call over HTTP.
+        http.get(key(&args.prefix, 0).into()).await?;
+    }
     let shared = Arc::new(Shared {
+        http,
         client: client.clone(),
         multi_key_client: client.with_connections(usize::from(args.connections))?,
         prefix: args.prefix.clone(),
@@ -256,6 +266,7 @@ struct Shared {
     client: Client,
     /// The connections for clients that send only multi-key calls. Only used with `--check`.
     multi_key_client: Client,
+    http: Option<http::HttpClient>,
     prefix: String,
     keys: u64,
     workload: Workload,

@@ -25,6 +25,8 @@ pub(super) enum Kind {
     BatchGet,
     Scan,
     Txn,
+    /// Any call over HTTP.
+    Http,
 }
 
 impl Kind {
@@ -36,6 +38,7 @@ impl Kind {
             Kind::BatchGet => "batch_get",
             Kind::Scan => "scan",
             Kind::Txn => "txn",
+            Kind::Http => "http",
         }
     }
 }

@@ -1,6 +1,11 @@
-//! Assesses partitions and nodes, based on the status that the leaders report.
+//! Assesses partitions and nodes, based on the status that the leaders report. `rushkvctl` and the console share these
+//! rules, so that they agree.
 
-use rushkv_client::proto::v1;
+mod problems;
+
+pub use problems::{blockers, combined, is_available};
+
+use crate::proto::v1;
 
 /// A replica counts as missing if it has not responded for more than this time, which is about ten heartbeats.
 const SILENT_MAX_MS: u64 = 2000;
@@ -10,7 +15,7 @@ const READY_BEHIND_MAX: u64 = 100;
 
 /// The health of a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Health {
+pub enum Health {
     /// The partition has all its replicas, and all of them follow the leader.
     Healthy,
     /// The partition has a leader, but a replica is missing, silent or far behind.
@@ -20,7 +25,7 @@ pub(super) enum Health {
 }
 
 /// Describes the state of a node in one word.
-pub(super) fn state(node: &v1::Node) -> &'static str {
+pub fn state(node: &v1::Node) -> &'static str {
     match (node.is_reachable, node.state()) {
         (_, v1::NodeState::Away) => "away",
         (false, _) => "unreachable",
@@ -46,7 +51,7 @@ fn is_ready(partition: &v1::Partition, replica: &v1::Replica) -> bool {
 }
 
 /// Returns whether a replica on another node could take over a partition now. `may_lead` selects the eligible nodes.
-pub(super) fn has_successor(partition: &v1::Partition, may_lead: impl Fn(&str) -> bool) -> bool {
+pub fn has_successor(partition: &v1::Partition, may_lead: impl Fn(&str) -> bool) -> bool {
     let is_successor = |replica: &v1::Replica| {
         replica.role() != v1::ReplicaRole::Learner && may_lead(&replica.node) && is_ready(partition, replica)
     };
@@ -54,14 +59,14 @@ pub(super) fn has_successor(partition: &v1::Partition, may_lead: impl Fn(&str) -
 }
 
 /// Returns whether a node is a voter of the metadata group.
-pub(super) fn votes_in_group0(node: &v1::Node) -> bool {
+pub fn votes_in_group0(node: &v1::Node) -> bool {
     !matches!(node.group0_role(), v1::ReplicaRole::Learner | v1::ReplicaRole::Unspecified)
 }
 
 /// Returns whether a node is certainly down: it did not respond to the node that collected this information, and its
 /// replicas do not respond to their leaders either. A node that is only slow, or disconnected from a single node, is
 /// not down.
-pub(super) fn is_down(node: &v1::Node, nodes: &[v1::Node], partitions: &[v1::Partition]) -> bool {
+pub fn is_down(node: &v1::Node, nodes: &[v1::Node], partitions: &[v1::Partition]) -> bool {
     let is_leader = node.is_group0_leader || partitions.iter().any(|partition| partition.leader == node.name);
     // Only leaders know when a replica last responded.
     let is_reported =
@@ -73,7 +78,7 @@ pub(super) fn is_down(node: &v1::Node, nodes: &[v1::Node], partitions: &[v1::Par
     !node.is_reachable && !is_leader && !replicas.is_empty() && !replicas.into_iter().any(is_responding)
 }
 
-pub(super) fn health(partition: &v1::Partition) -> Health {
+pub fn health(partition: &v1::Partition) -> Health {
     match (partition.leader.is_empty(), partition.is_degraded) {
         (true, _) => Health::WithoutLeader,
         (false, true) => Health::Degraded,
@@ -82,7 +87,7 @@ pub(super) fn health(partition: &v1::Partition) -> Health {
 }
 
 /// Returns whether a partition accepts writes while these nodes are down, without waiting for a replica to catch up.
-pub(super) fn serves_without(partition: &v1::Partition, nodes: &[&str]) -> bool {
+pub fn serves_without(partition: &v1::Partition, nodes: &[&str]) -> bool {
     // A majority of all voters may not be a majority of the old ones, or of the new ones.
     if partition.leader.is_empty() || partition.is_joint {
         return false;
@@ -95,7 +100,7 @@ pub(super) fn serves_without(partition: &v1::Partition, nodes: &[&str]) -> bool 
 
 /// Returns how many more nodes can fail now before a partition or the metadata group loses its majority. As in a plan,
 /// a node that is down counts only in the groups in which it votes.
-pub(super) fn spare_nodes(nodes: &[v1::Node], partitions: &[v1::Partition]) -> usize {
+pub fn spare_nodes(nodes: &[v1::Node], partitions: &[v1::Partition]) -> usize {
     let voters = nodes.iter().filter(|node| votes_in_group0(node));
     let running = voters.clone().filter(|node| node.is_reachable).count();
     let of_group0 = running.saturating_sub(voters.count() / 2 + 1);
@@ -124,7 +129,7 @@ fn spare_replicas(partition: &v1::Partition, down: &[&str]) -> usize {
 
 /// Returns the number of log entries that the slowest replica lacks. If `node` is set, only replicas on that node
 /// count.
-pub(super) fn lag(partitions: &[v1::Partition], node: Option<&str>) -> u64 {
+pub fn lag(partitions: &[v1::Partition], node: Option<&str>) -> u64 {
     let of_node = |replica: &&v1::Replica| node.is_none_or(|node| replica.node == node);
     let lags = partitions
         .iter()

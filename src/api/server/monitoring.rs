@@ -1,4 +1,4 @@
-//! The HTTP server: `/metrics` for Prometheus, `/livez` and `/readyz` for supervisors and load balancers.
+//! The port for monitoring: `/metrics` for Prometheus, `/livez` and `/readyz` for supervisors and load balancers.
 //!
 //! A node is live while all of its event loops respond. A node that is not live should be restarted. A node is ready
 //! unless another node would serve clients better: see `cluster/status/readiness.rs`.

@@ -1,0 +1,15 @@
+# Packs the programs of `make build`. docs/operations/container.md shows how to run the image.
+# The C library of the base must be at least as new as that of the machine that has built them.
+ARG BASE=docker.io/library/debian:stable-slim
+FROM ${BASE}
+
+RUN useradd --uid 10001 --user-group --home-dir /data rushkv && install -d -o rushkv -g rushkv -m 700 /data
+COPY rushkv rushkvctl rushkv-cli /usr/local/bin/
+
+ENV RUSHKV__ADDR=0.0.0.0:8080 RUSHKV__DATA_DIR=/data
+USER 10001:10001
+VOLUME /data
+EXPOSE 8080
+# Not `cluster health`: the failure of another node must not get this one restarted.
+HEALTHCHECK --interval=10s --start-period=60s CMD ["rushkvctl", "cluster", "info"]
+CMD ["rushkv"]

@@ -1,0 +1,85 @@
+// The frame of the page: navigation, signing in, and the loss of the node. Each view has a URL such as #/keys?prefix=a.
+
+import { TOKEN } from "./api.js";
+import { h, keep, mount } from "./dom.js";
+import { duration } from "./format.js";
+import { keepSampling, needsToken, session, setToken } from "./session.js";
+import { cluster } from "./views/cluster.js";
+import { keys } from "./views/keys.js";
+import { overview } from "./views/overview.js";
+import { audit, users } from "./views/users.js";
+import { command, input, link, loaded, notice, placeholder, submit } from "./widgets.js";
+
+const VIEWS = [
+  { name: "", title: "Overview", draw: overview },
+  { name: "cluster", title: "Cluster", draw: cluster },
+  { name: "keys", title: "Keys", draw: keys },
+  { name: "users", title: "Users", draw: users },
+  { name: "audit", title: "Audit log", draw: audit },
+];
+
+const NOT_FOUND = { title: "Not found", draw: () => [h("h1", "Not found"), placeholder("The console has no such page")] };
+
+function signIn() {
+  const state = keep("sign in", () => ({ token: "", error: sessionStorage.getItem(TOKEN) && session.error }));
+  const onsubmit = submit(state, async () => {
+    // This also finds the token in the URL that rushkvctl prints.
+    const token = /rushkv-token-\w+/.exec(state.token);
+    if (!token) throw new Error("A token starts with rushkv-token-");
+    setToken(token[0]);
+  });
+  if (location.protocol !== "https:") {
+    return [h("h1", "Sign in"), notice("warn", "A token must not be sent without TLS. Open the node's main port with https://")];
+  }
+  return h(
+    "form.card.narrow",
+    { onsubmit },
+    h("h1", "Sign in"),
+    h("p", "This cluster is secured. Paste the token of a user. It stays in this tab."),
+    h("label", "Token", h("input", input(state, "token", { type: "password", autofocus: true }))),
+    state.error && notice("bad", state.error.message),
+    h("button.primary", "Sign in"),
+    h("p.muted", "To create a user with all rights, run this on a node:"),
+    command("rushkvctl user add alice --allow monitor,admin --allow 'read,write *'"),
+  );
+}
+
+function header(current) {
+  const { identity, overview } = session;
+  const tab = (view) => h("a", { href: link(view.name), "aria-current": view === current && "page" }, view.title);
+  const place = [identity?.user, identity?.node].filter(Boolean).join(" on ");
+  return h(
+    "header",
+    h(
+      "div.row",
+      h("strong.line", h("img", { src: "/console/icon.svg", alt: "", width: 24, height: 24 }), "RushKV"),
+      h("nav", { "aria-label": "Views" }, VIEWS.map(tab)),
+      h("span.muted.end", place, overview && ` · ${overview.info.clusterName}`),
+      sessionStorage.getItem(TOKEN) && h("button", { onclick: () => setToken() }, "Sign out"),
+    ),
+  );
+}
+
+function offline() {
+  const { identity, error, updatedAt } = session;
+  const others = Object.keys(identity.addresses).filter((name) => name !== identity.node).sort();
+  const open = (name) => h("a", { href: `${location.protocol}//${identity.addresses[name]}/${location.hash}` }, name);
+  return h(
+    "aside.notice.bad.offline",
+    h("strong", { role: "alert" }, `${identity.node} ${error.reason ? `can't serve this page: ${error.message}` : "does not respond"}.`),
+    h("p", `The data on this page is ${duration(Date.now() - updatedAt)} old. Reconnecting…`),
+    others.length > 0 && h("p.row", "Open another node:", others.map(open)),
+  );
+}
+
+mount(() => {
+  const [name, ...query] = location.hash.slice(2).split("?");
+  const view = VIEWS.find((view) => view.name === name) ?? NOT_FOUND;
+  const isStale = session.updatedAt && session.error && !needsToken();
+  document.title = `${view.title} · RushKV`;
+  let content = [h("h1", view.title), h("section.card", loaded(session))];
+  if (needsToken()) content = signIn();
+  else if (session.identity) content = view.draw(Object.fromEntries(new URLSearchParams(query.join("?"))));
+  return [header(view), h(isStale ? "main.stack.stale" : "main.stack", { key: name }, content), isStale && offline()];
+});
+keepSampling();

@@ -1,0 +1,112 @@
+// The keys as a tree, whose levels end with "/" or ":". One branch is open at a time.
+
+import { live, scan, untilChanged } from "../api.js";
+import { field, parse, prefixEnd, show } from "../bytes.js";
+import { h, keep } from "../dom.js";
+import { shorten } from "../format.js";
+import { may, prefixes, session } from "../session.js";
+import { command, forbidden, go, heading, input, keysLink, loaded, missing, placeholder, submit } from "../widgets.js";
+import { newRecord, record } from "./record.js";
+
+const PAGE = 50;
+const SCAN_LIMIT = 26;
+const KEY_BYTES_MAX = 4096;
+const DEPTH_MAX = 8;
+const CREDENTIALS = ' --cacert "$RUSHKV_CA_FILE" -H "Authorization: Bearer $(cat "$RUSHKV_TOKEN_FILE")"';
+
+/** Lists a page of children. Each scan starts after the last child, so the size of a branch does not matter. */
+async function children(prefix, from) {
+  const [found, end] = [new Map(), prefixEnd(prefix)];
+  let start = from.startsWith(prefix) ? from : prefix;
+  do {
+    const page = await scan({ start_base64: btoa(start), end_base64: btoa(end), keys_only: true, limit: SCAN_LIMIT });
+    for (const key of page.records.map((it) => field(it, "key"))) {
+      const level = /^[^/:]*[/:]/.exec(key.slice(prefix.length));
+      const path = level ? prefix + level[0] : key;
+      found.set(path, { path, isBranch: Boolean(level) });
+      start = level || key.length === KEY_BYTES_MAX ? prefixEnd(path) : `${key}\0`;
+    }
+    if (!page.page_token) break;
+  } while (found.size <= PAGE && start && start !== end);
+  return [...found.values()];
+}
+
+export function emptyStore() {
+  const token = location.protocol === "https:" ? CREDENTIALS : "";
+  return placeholder(
+    "The store is empty",
+    h("p", "Write a first key in a terminal. It appears here immediately."),
+    command(`curl${token} -X PUT ${location.origin}/v1/kv/greeting -d hello`),
+  );
+}
+
+function entry(symbol, label, place, isCurrent) {
+  const attributes = { href: keysLink(place), "aria-current": isCurrent };
+  return h("a", attributes, h("span", { "aria-hidden": true }, symbol), h("span.key", shorten(label, 120)));
+}
+
+function level(found, { prefix, from, key }) {
+  const item = ({ path, isBranch }) => {
+    const label = show(path.slice(prefix.length) || path);
+    const content = isBranch ? entry("▸", label, { prefix: path }) : entry("·", label, { prefix, from, key: path }, path === key);
+    return h("li", { key: path }, content);
+  };
+  return h(
+    "ul",
+    from && h("li", entry("↑", "First page", { prefix })),
+    found.slice(0, PAGE).map(item),
+    found.length > PAGE && h("li", entry("↓", "Next page", { prefix, from: found[PAGE].path })),
+    found.length === 0 && h("li.muted", "No keys here."),
+  );
+}
+
+/** Puts the open level below its ancestors. */
+function tree(prefix, content) {
+  for (const part of [...prefix.matchAll(/[^/:]*[/:]|[^/:]+/g)].slice(-DEPTH_MAX).reverse()) {
+    const place = { prefix: prefix.slice(0, part.index + part[0].length) };
+    content = h("ul", h("li", { key: place.prefix }, entry("▾", show(part[0]), place), content));
+  }
+  return h("nav.tree", { "aria-label": "Keys" }, entry("▾", "All keys", {}), content);
+}
+
+/** Returns undefined if the user may read nothing under the prefix. */
+function listing({ prefix, from }) {
+  const wait = (signal, refresh) => untilChanged(prefix, signal, refresh);
+  if (may("read", prefix)) return live(JSON.stringify([prefix, from]), () => children(prefix, from), wait);
+  const allowed = prefixes("read").filter((it) => it.startsWith(prefix));
+  return allowed.length ? { data: allowed.sort().map((path) => ({ path, isBranch: true })) } : undefined;
+}
+
+function details(place, list) {
+  if (place.create) return newRecord(place);
+  if (place.key) return may("read", place.key) ? record(place) : forbidden(`read ${show(place.key)}*`);
+  if (!list) return forbidden(`read ${show(place.prefix)}*`);
+  if (list.data?.length === 0 && !place.prefix && !place.from) return emptyStore();
+  return placeholder("No key is selected", h("p.muted", "Choose a key to see its value. Both sides update as keys change."));
+}
+
+export function keys({ prefix = "", from = "", key = "", create }) {
+  const place = { prefix: parse(prefix), from: parse(from), key: parse(key), create };
+  const list = listing(place);
+  const search = keep(`search ${prefix}`, () => ({ text: prefix }));
+  const onsubmit = submit(search, async () => go(keysLink({ prefix: parse(search.text) })));
+  const mayCreate = prefixes("write").length > 0;
+  const onclick = () => go(keysLink({ prefix: place.prefix, create: true }));
+  return [
+    h(
+      "div.row",
+      heading("Keys"),
+      !mayCreate && missing("write"),
+      h("button.primary", { onclick, disabled: !mayCreate || !!session.error }, "New key"),
+    ),
+    h(
+      "div.browser",
+      h(
+        "section.card",
+        h("form.line", { onsubmit }, h("input.key", input(search, "text", { "aria-label": "Prefix", placeholder: "Prefix" })), h("button", "Go")),
+        tree(place.prefix, list && loaded(list, (found) => level(found, place))),
+      ),
+      h("section.card", details(place, list)),
+    ),
+  ];
+}

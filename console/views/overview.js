@@ -1,0 +1,66 @@
+// The first page: whether everything is fine, each problem with its fix, and the load.
+
+import { chart } from "../chart.js";
+import { h } from "../dom.js";
+import { duration, number, size, sum } from "../format.js";
+import { explainAll, verdict } from "../problems.js";
+import { session } from "../session.js";
+import { SYMBOLS, badge, facts, nodeState, replicasOf, table, withOverview } from "../widgets.js";
+import { emptyStore } from "./keys.js";
+
+const COMMANDS = /(rushkv recover --help|rushkvctl (?:node \w+|cluster leave|moves|partition) [\w.-]*\w)/;
+const SEVERITIES = { bad: "critical", warn: "warning", info: "notice" };
+
+function problemCard({ tone, title, detail, fix, sinceUnixMs }) {
+  const age = sinceUnixMs > 0 && `for ${duration(session.updatedAt - sinceUnixMs)}`;
+  return h(
+    `section.card.problem.${tone}`,
+    h("div.line", badge(tone, SEVERITIES[tone]), h("h2.grow", title), h("span.muted", age)),
+    h("p.muted", detail),
+    h("p", h("strong", "What to do: "), fix.split(COMMANDS).map((part, at) => (at % 2 ? h("code", part) : part))),
+  );
+}
+
+function nodeRow(node) {
+  const known = (text) => (node.isReachable ? text : "–");
+  return [node.name, node.name, nodeState(node), known(replicasOf(node)), known(size(node.diskFreeBytes))];
+}
+
+function draw({ info, nodes, partitions, toleratedFailures }) {
+  const [tone, headline, sentence] = verdict(session.overview);
+  const isComplete = info.partitionsWithLeader === info.partitionCount;
+  const keys = sum(partitions, (it) => it.keyCount);
+  const totals = facts({
+    "Nodes up": `${nodes.filter((node) => node.isReachable).length} of ${nodes.length}`,
+    "Partitions up": `${info.partitionsWithLeader} of ${info.partitionCount}`,
+    "Tolerated failures": toleratedFailures,
+    Keys: isComplete ? number(keys) : "unknown",
+    Data: isComplete ? size(sum(partitions, (it) => it.dataBytes)) : "unknown",
+  });
+  return [
+    h(
+      `section.line.verdict.${tone}`,
+      h("span.symbol", { "aria-hidden": true }, SYMBOLS[tone]),
+      h("div", { role: "status" }, h("h1", headline), h("p", sentence)),
+    ),
+    h("section.card", totals),
+    h(
+      "div.halves",
+      h(
+        "div.stack",
+        info.problems.length > 0 && h("div.stack", explainAll(info).map(problemCard)),
+        h("section.card", h("h2", "Nodes"), table("Nodes", ["Node", "State", "Replicas", "Free disk"], nodes.map(nodeRow))),
+        tone !== "bad" && keys === 0 && h("section.card", emptyStore()),
+      ),
+      h(
+        "div.charts",
+        chart("Calls", "calls", (it) => `${number(it)}/s`),
+        chart("Errors", "errors", (it) => `${number(it)}/s`, session.history.some((it) => it.errors) ? "bad" : "info"),
+        chart("Latency, p99", "latency", (it) => `${number(it)} ms`),
+        chart("Disk, with logs", "disk", size),
+      ),
+    ),
+  ];
+}
+
+export const overview = () => withOverview("Overview", draw);

@@ -1,0 +1,3 @@
+module rushkv-example
+
+go 1.19

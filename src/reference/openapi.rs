@@ -1,0 +1,208 @@
+//! Generates the OpenAPI file from the table of routes and the messages in `proto/`. `tests/library/api_http.rs` compares a
+//! real node with it.
+
+use prost_reflect::{FieldDescriptor, FileDescriptor, Kind, MessageDescriptor};
+use serde_json::{Map, Value, json};
+
+use crate::api::http::ROUTES;
+use crate::api::http::json::{NOT_PARAMETERS, OPAQUE, OPTIONAL, fields, messages, short_name};
+use crate::error::TABLE;
+use crate::limits::SCAN_MESSAGE_RECORDS;
+
+const ABOUT: &str = "Reads and writes keys on any node; docs/http.md has examples. In JSON, keys and values are text, or else \
+    Base64 in a field whose name ends with _base64. A secured cluster needs https and a token.";
+
+pub fn file() -> String {
+    let (mut paths, mut schemas) = (json!({}), Schemas::default());
+    for (verb, path, name) in ROUTES {
+        paths[path.replace('*', "")][verb.as_str().to_lowercase()] =
+            schemas.operation(verb == "POST", path, name);
+    }
+    let text = json!({"type": "string"});
+    schemas.all.insert(
+        "Problem".into(),
+        json!({
+            "type": "object", "additionalProperties": false, "required": ["title", "detail", "reason", "happened"],
+            "properties": {
+                "title": text, "detail": text, "metadata": {"type": "object", "additionalProperties": text},
+                "reason": {"type": "string", "enum": TABLE.map(|row| row.name)},
+                "happened": {"type": "string", "enum": ["no", "unknown"], "description": "Whether a write took effect."},
+            },
+        }),
+    );
+    let file = json!({
+        "openapi": "3.1.0",
+        "info": {"title": "RushKV", "version": "1", "description": ABOUT},
+        "servers": [{"url": "http://localhost:8080"}],
+        "security": [{}, {"token": []}],
+        "paths": paths,
+        "components": {"schemas": schemas.all, "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}}},
+    });
+    format!("{file:#}\n")
+}
+
+fn comment(file: &FileDescriptor, path: &[i32]) -> Option<String> {
+    let locations = &file.file_descriptor_proto().source_code_info.as_ref()?.location;
+    let text = locations.iter().find(|it| it.path == path)?.leading_comments.as_ref()?;
+    Some(text.split_whitespace().collect::<Vec<_>>().join(" "))
+}
+
+fn text_parameter(place: &str, name: &str, about: &str) -> Value {
+    json!({"in": place, "name": name, "required": place == "path", "description": about, "schema": {"type": "string"}})
+}
+
+fn reference(name: &str) -> Value {
+    json!({"$ref": format!("#/components/schemas/{name}")})
+}
+
+#[derive(Default)]
+struct Schemas {
+    all: Map<String, Value>,
+    is_request: bool,
+}
+
+impl Schemas {
+    fn operation(&mut self, is_post: bool, path: &str, name: &str) -> Value {
+        let (method, has_key) = (messages(&format!("/rushkv.v1.Kv/{name}")), path.ends_with('}'));
+        let about = match name {
+            "Get" => "Reads a value. If the key does not exist, the status is 404.".into(),
+            "Scan" => "Returns one page of a range in key order. Continue until there is no page_token.".into(),
+            "Watch" => "Streams the present records, then synced, and then each change once, or else a reset. The data of \
+                        each server-sent event is a WatchResponse, and its id is the position. An event of the type \
+                        problem ends the stream."
+                .into(),
+            _ => comment(&method.parent_file(), method.path()).unwrap(),
+        };
+        let mut operation = json!({"operationId": name, "description": about});
+        let mut parameters = vec![
+            text_parameter("query", "timeout", "Such as 2s. Except for watches, 10s by default."),
+            text_parameter(
+                "header",
+                "RushKV-Cluster-Id",
+                "Fail with 503 unless the node belongs to this cluster.",
+            ),
+        ];
+        let raw = json!({"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}});
+        self.is_request = true;
+        if has_key {
+            parameters.extend([
+                text_parameter("path", "key", "1 to 4096 bytes, percent-encoded."),
+                text_parameter("header", "If-Match", "Fail with 412 unless the key has this ETag."),
+                text_parameter(
+                    "header",
+                    "If-None-Match",
+                    "*: write only if the key is absent. For reads, an ETag.",
+                ),
+            ]);
+        }
+        if is_post && !has_key {
+            let content = json!({"application/json": {"schema": self.message(&method.input())}});
+            operation["requestBody"] = json!({"required": true, "content": content});
+        } else {
+            let is_elsewhere =
+                |it: &FieldDescriptor| it.is_list() || (has_key && NOT_PARAMETERS.contains(&it.name()));
+            for (name, mut schema) in
+                fields(&method.input()).filter(|it| !is_elsewhere(it)).flat_map(|it| self.field(&it))
+            {
+                match name.as_str() {
+                    "limit" => {
+                        schema = json!({"type": "integer", "minimum": 1, "maximum": SCAN_MESSAGE_RECORDS, "default": 100})
+                    }
+                    "delta" => schema["default"] = 1.into(),
+                    _ => {}
+                }
+                parameters.push(json!({"in": "query", "name": name, "schema": schema}));
+            }
+        }
+        self.is_request = false;
+        let (output, problem) = (self.message(&method.output()), reference("Problem"));
+        let mut responses = json!({
+            "200": {"description": "Success.", "content": {"application/json": {"schema": output}}},
+            "default": {"description": "An error.", "content": {"application/problem+json": {"schema": problem}}},
+        });
+        let header = |about: &str| json!({"description": about, "schema": {"type": "string"}});
+        match name {
+            "Get" => {
+                responses["304"] = json!({"description": "The key has the ETag in If-None-Match."});
+                responses["200"]["content"] = raw.clone();
+                responses["200"]["headers"] = json!({
+                    "ETag": header("Identifies this value."),
+                    "RushKV-Revision": header("The revision of the last write."),
+                    "RushKV-TTL-Ms": header("Milliseconds until the key expires, if it does."),
+                });
+            }
+            "Put" | "Add" => {
+                responses["200"]["headers"]["ETag"] = header("Set for a new key, and after If-Match.")
+            }
+            "Watch" => {
+                responses["200"]["content"] = json!({"text/event-stream": {"schema": output}});
+                parameters.push(text_parameter("header", "Last-Event-ID", "Takes the place of position."));
+            }
+            _ => {}
+        }
+        if name == "Put" {
+            operation["requestBody"] = json!({"description": "The value, up to 1 MiB.", "content": raw});
+        }
+        (operation["parameters"], operation["responses"]) = (parameters.into(), responses);
+        operation
+    }
+
+    /// Adds the schema of a message, and returns a reference to it.
+    fn message(&mut self, of: &MessageDescriptor) -> Value {
+        let properties: Map<_, _> = fields(of).flat_map(|it| self.field(&it)).collect();
+        let mut schema = json!({"type": "object", "additionalProperties": false, "properties": properties});
+        if !self.is_request {
+            let is_optional = |it: &FieldDescriptor| {
+                it.supports_presence() || it.kind() == Kind::Bytes || OPTIONAL.contains(&it.name())
+            };
+            schema["required"] =
+                fields(of).filter(|it| !is_optional(it)).map(|it| it.name().to_string()).collect();
+        }
+        if of.name() == "Record" {
+            schema["properties"]["etag"] = json!({"type": "string", "description": "For preconditions."});
+        }
+        let mut about = Vec::from_iter(comment(&of.parent_file(), of.path()));
+        for choice in of.oneofs() {
+            let names: Vec<_> = choice.fields().map(|it| it.name().to_string()).collect();
+            about.push(format!("Has exactly one of: {}.", names.join(", ")));
+        }
+        if !about.is_empty() {
+            schema["description"] = about.join(" ").into();
+        }
+        self.all.insert(of.name().into(), schema);
+        reference(of.name())
+    }
+
+    /// Returns the name and the schema for each spelling of a field.
+    fn field(&mut self, field: &FieldDescriptor) -> Vec<(String, Value)> {
+        let (name, list) =
+            (field.name(), |it| if field.is_list() { json!({"type": "array", "items": it}) } else { it });
+        let mut schema = list(match field.kind() {
+            _ if field.is_map() => json!({"type": "object", "additionalProperties": {"type": "string"}}),
+            Kind::Message(of) if of.name() != "Etag" => self.message(&of),
+            Kind::Message(_) | Kind::Bytes | Kind::String => json!({"type": "string"}),
+            Kind::Enum(of) => {
+                json!({"type": "string", "enum": of.values().map(short_name).collect::<Value>()})
+            }
+            Kind::Bool => json!({"type": "boolean"}),
+            _ => json!({"type": "integer", "format": "int64"}),
+        });
+        if let Some(about) = comment(&field.parent_file(), field.path()) {
+            schema["description"] = about.into();
+        }
+        let mut all = vec![(name.to_string(), schema)];
+        if field.kind() == Kind::Bytes && !OPAQUE.contains(&name) {
+            all.push((
+                format!("{name}_base64"),
+                list(json!({"type": "string", "contentEncoding": "base64"})),
+            ));
+        }
+        if let Some(short) = name.strip_suffix("_ms").filter(|_| self.is_request) {
+            all.push((
+                short.into(),
+                json!({"type": "string", "description": format!("Like {name}, with a unit: 30m.")}),
+            ));
+        }
+        all
+    }
+}

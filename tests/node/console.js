@@ -1,0 +1,287 @@
+// Uses the console in Chromium. tests/system/console.py starts the cluster, and describes it on standard input.
+// If SCREENSHOTS names a directory, it receives a picture of each inspected state in both themes.
+
+const assert = require("node:assert/strict");
+const fs = require("node:fs");
+const http = require("node:http");
+const axe = require("axe-core");
+const { chromium } = require("playwright-core");
+
+const { nodes, tokens, ...setup } = JSON.parse(fs.readFileSync(0, "utf8"));
+const SLACK = Number(process.env.RUSHKV_SLACK ?? 1);
+const HOSTILE = `<img src=x onerror="alert(1)"><script>alert(2)`;
+const base = nodes[0].url;
+const complaints = [];
+let page;
+
+const see = (text) => page.getByText(text).first().waitFor();
+const button = (name) => page.getByRole("button", { name, exact: true });
+const follow = (name) => page.getByRole("link", { name, exact: true }).click();
+const input = (name) => page.getByRole("textbox", { name, exact: true });
+const visit = (place) => page.goto(`${base}/#/${place}`);
+
+/** Calls the API like another client. */
+function api(method, path, data) {
+  return page.request.fetch(`${base}/v1/${path}`, { method, data, headers: { authorization: `Bearer ${tokens.admin}` } });
+}
+const valueOf = async (key) => (await api("GET", `kv/${key}`)).text();
+
+async function putAll(puts) {
+  const response = await api("POST", "batch-write", { operations: puts.map((put) => ({ put })) });
+  assert((await response.json()).outcomes.every((outcome) => outcome.put));
+}
+
+/** Checks the accessibility and the width of the page: light on a desktop, and dark on a phone. */
+async function inspect(name) {
+  if (!(await page.evaluate("'axe' in window"))) await page.evaluate(axe.source);
+  const screenshots = process.env.SCREENSHOTS;
+  for (const [colorScheme, width] of [["dark", 390], ...(screenshots ? [["dark", 1280]] : []), ["light", 1280]]) {
+    await page.emulateMedia({ colorScheme });
+    await page.setViewportSize({ width, height: 760 });
+    const path = `${screenshots}/${tokens.admin ? "secured" : "open"}-${name}-${colorScheme}-${width}.png`;
+    if (screenshots) await page.screenshot({ path, fullPage: true, caret: "initial" });
+    const violations = await page.evaluate("axe.run({ resultTypes: ['violations'] }).then((it) => it.violations)");
+    complaints.push(...violations.map((it) => `${name}, ${colorScheme}: ${it.id}: ${it.nodes[0].html}`));
+    if (await page.evaluate("document.documentElement.scrollWidth > innerWidth")) complaints.push(`${name}: too wide`);
+  }
+}
+
+async function signIn(token) {
+  if (await button("Sign out").count()) await Promise.all([page.waitForEvent("load"), button("Sign out").click()]);
+  await page.getByLabel("Token", { exact: true }).fill(token);
+  await Promise.all([page.waitForEvent("load"), page.keyboard.press("Enter")]);
+}
+
+async function signingIn() {
+  await signIn(`rushkv-token-${"0".repeat(64)}`);
+  await see("is mistyped");
+  await inspect("sign-in");
+  await signIn(tokens.admin);
+  assert.deepEqual(await page.evaluate("[Object.values(sessionStorage), localStorage.length]"), [[tokens.admin], 0]);
+}
+
+async function anEmptyStore() {
+  await see("Everything is fine");
+  await see("1 node can fail");
+  await inspect("empty-overview");
+  await follow("Keys");
+  await see(`-X PUT ${base}/v1/kv/greeting`);
+  await inspect("empty-keys");
+  await api("PUT", "kv/greeting", "hello");
+  await follow("greeting");
+  await see(/^hello$/);
+}
+
+async function theTreeSkipsLargeBranches() {
+  await visit("cluster");
+  for (let batch = 0; batch < 10; batch++) {
+    await putAll(Array.from({ length: 500 }, (_, at) => ({ key: `session:${1000 + 500 * batch + at}`, value: "s" })));
+  }
+  await putAll([{ key: "user:1", value: '{"name":"Alice","id":12345678901234567890,"roles":["a"]}', ttl: "3h" }]);
+  const scans = new Set();
+  page.on("request", (request) => request.url().includes("/v1/kv?") && scans.add(request.url()));
+  await follow("Keys");
+  await see("user:");
+  assert.equal(scans.size, 2);
+  await follow("session:");
+  await follow("Next page");
+  await see("1050");
+  await page.goBack();
+  await see("1049");
+  await visit("keys?prefix=user:&key=user:1");
+  await see('"id": 12345678901234567890');
+  await see("3 h");
+  await inspect("keys");
+  await button("Hex").click();
+  await see("7b 22 6e");
+}
+
+async function editsOverwriteNobody() {
+  await button("New key").press("Enter");
+  await input("Key").fill("greeting");
+  await page.keyboard.press("Tab");
+  await page.keyboard.type("first");
+  await button("Save").press("Enter");
+  await see("the key exists");
+  await input("Key").fill("app/a");
+  await input("Time to live").fill("1h");
+  await button("Save").click();
+  await button("Edit").click();
+  await input("Value").fill("mine");
+  await page.keyboard.press("Shift+ArrowLeft");
+  const box = await input("Value").boundingBox();
+  await api("PUT", "kv/app/a?keep_ttl=true", "theirs");
+  await see("while you were editing");
+  // The focus, the selection, the text and the layout have survived the refresh.
+  await page.keyboard.type("E");
+  assert.deepEqual([await input("Value").inputValue(), await input("Value").boundingBox()], ["minE", box]);
+  await button("Save").click();
+  await see("Nothing was changed");
+  await inspect("conflict");
+  assert.equal(await valueOf("app/a"), "theirs");
+  await button("Let my edit replace it").click();
+  await button("Save").click();
+  await button("Delete…").click();
+  const saved = await api("GET", "kv/app/a");
+  assert.deepEqual([await saved.text(), saved.headers()["rushkv-ttl-ms"] > 0], ["minE", true]);
+  await api("PUT", "kv/app/a", "newer");
+  await see("newer");
+  await button("Delete").click();
+  await see("Nothing was changed");
+  await page.keyboard.press("Escape");
+  await button("Delete…").click();
+  await button("Delete").click();
+  await see("This key does not exist");
+}
+
+async function hostileKeysAndValues() {
+  const keys = [HOSTILE, "..", "__proto__", "create", "a?b#c&d=%2F+,@ \xc2\xa0", "\xff\0", "\\x41", "\xe2\x80\xaetxt", "\xff".repeat(4096)];
+  const values = [HOSTILE, "a\r\nb", "\xef\xbb\xbf", "", "\xff\0", "[".repeat(999) + "]".repeat(999), "null", " ", "x".repeat(9999)];
+  await putAll(keys.map((key, at) => ({ key_base64: btoa(key), value_base64: btoa(values[at]) })));
+  const read = async () => (await (await api("POST", "batch-get", { keys_base64: keys.map(btoa) })).json()).results;
+  const before = await read();
+  await follow("All keys");
+  await see(HOSTILE);
+  for (const link of await page.locator(".tree a[href*='key=']").all()) {
+    await link.click();
+    await link.and(page.locator("[aria-current]")).waitFor();
+    await button("Edit").click();
+    await button("Save").click();
+    await input("Value").waitFor({ state: "detached" });
+  }
+  await inspect("hostile");
+  const content = (added) => ({ record }) => [record.value, record.value_base64, record.version + added];
+  assert.deepEqual((await read()).map(content(0)), before.map(content(1)));
+}
+
+async function foreignPagesGetNothing() {
+  const server = http.createServer((_, response) => response.end("foreign")).listen(0, "127.0.0.1").unref();
+  const other = await page.context().newPage();
+  await other.goto(`http://127.0.0.1:${server.address().port}/`);
+  await other.evaluate((url) => fetch(url, { method: "POST", mode: "no-cors" }).catch(() => {}), `${base}/v1/add/foreign`);
+  // This name resolves to the node, as after a DNS rebinding.
+  await other.goto(base.replace("127.0.0.1", "rebound.test"));
+  await other.getByText("is not a name of this node").waitFor();
+  await other.close();
+  assert.match(await valueOf("foreign"), /NOT_FOUND/);
+}
+
+async function drainingUsersAndAuditLog() {
+  await follow("Cluster");
+  await button("Drain node2").click();
+  await see("rushkvctl node drain node2");
+  await inspect("drain");
+  await button("Drain").click();
+  await button("Undrain node2").click();
+  await button("Undrain").click();
+  await button("Drain node2").waitFor();
+  await inspect("cluster");
+  await follow("Users");
+  await see(tokens.admin ? "read app/*" : "There are no users");
+  await inspect("users");
+  await follow("Audit log");
+  await see("undrain node2");
+  await inspect("audit");
+  await follow("Overview");
+  await api("PUT", "kv/app/b", "readable");
+  await page.locator(".chart", { hasText: /^Calls.*peak (?!0\/s)\d/ }).waitFor();
+  await page.locator(".chart", { hasText: /^Latency.*peak \d/ }).waitFor();
+}
+
+async function usersWithFewerRights() {
+  await signIn(tokens.reader);
+  await see("Tolerated failures");
+  await visit("keys?prefix=app/&key=app/b");
+  await see("readable");
+  await see("Needs the right write");
+  for (const name of ["New key", "Edit", "Delete…"]) assert(await button(name).isDisabled(), name);
+  await inspect("read-only");
+  await follow("Cluster");
+  await see("Needs the right admin");
+  for (const name of ["Drain node2", "Remove node2"]) assert(await button(name).isDisabled(), name);
+  await signIn(tokens.app);
+  for (const [view, right] of [["Overview", "monitor"], ["Users", "admin"], ["Cluster", "monitor"], ["Audit log", "admin"]]) {
+    await follow(view);
+    await see(`lacks the right ${right}`);
+  }
+  await inspect("forbidden");
+  for (const name of ["Keys", "app/", "b"]) await follow(name);
+  await see("readable");
+  await api("POST", "rpc/Users/RemoveUser", { user: "app" });
+  await see("was revoked");
+  await signIn(tokens.admin);
+}
+
+async function aRemovalShowsItsPlanFirst() {
+  await follow("Cluster");
+  await button("Remove node3").click();
+  await see(/partition \d: node3 → node/);
+  await see("rushkvctl cluster leave node3");
+  await inspect("remove");
+  await page.goBack();
+  await button("Remove").waitFor({ state: "detached" });
+}
+
+async function aNodeDiesAndIsRemoved() {
+  await follow("Overview");
+  await see("Everything is fine");
+  // Small replicas would move between two samples.
+  await api("POST", "rpc/Maintenance/ControlMoves", { control: "MOVE_CONTROL_PAUSE" });
+  const killedAt = Date.now();
+  process.kill(nodes[3].pid, "SIGKILL");
+  await page.getByText("node4 is down").first().waitFor({ timeout: 3000 * SLACK });
+  console.log(`the page showed the failure after ${Date.now() - killedAt} ms`);
+  await see("rushkvctl node replace node4");
+  await inspect("down");
+  await follow("Cluster");
+  await page.locator("tr", { hasText: /Partition \d: node4 → .*waiting/ }).first().waitFor({ timeout: 40_000 * SLACK });
+  await inspect("moving");
+  await api("POST", "rpc/Maintenance/ControlMoves", { control: "MOVE_CONTROL_RESUME" });
+  await page.locator("tr", { hasText: /Partition \d: node4 → node.*moved/ }).first().waitFor();
+  await page.locator("td[aria-label=down]").first().waitFor({ state: "detached" });
+  await inspect("healed");
+  await button("Remove node4").click();
+  await button("Remove").click();
+  await button("Remove node4").waitFor({ state: "detached" });
+}
+
+async function theOwnNodeHangs() {
+  process.kill(nodes[0].pid, "SIGSTOP");
+  try {
+    await see(/is \d+ s old/);
+    assert.equal(await page.getByRole("link", { name: "node2" }).getAttribute("href"), `${nodes[1].url}/#/cluster`);
+    assert(await button("Drain node2").isDisabled());
+    await inspect("disconnected");
+  } finally {
+    process.kill(nodes[0].pid, "SIGCONT");
+  }
+  await page.locator("main:not(.stale)").waitFor();
+}
+
+async function main() {
+  const args = ["--disable-gpu", "--no-proxy-server", "--host-resolver-rules=MAP rebound.test 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"];
+  const browser = await chromium.launch({ executablePath: setup.chromium, args });
+  page = await (await browser.newContext({ ignoreHTTPSErrors: true })).newPage();
+  page.setDefaultTimeout(20_000 * SLACK);
+  page.on("pageerror", (error) => complaints.push(error.stack));
+  page.on("dialog", (dialog) => complaints.push("a script in a key or value has run") && dialog.dismiss());
+  page.on("console", (it) => it.type() === "error" && !it.text().includes("Failed to load") && complaints.push(it.text()));
+  page.on("request", (it) => (!it.url().startsWith(base) || it.url().includes("rushkv-token")) && complaints.push(it.url()));
+  const common = [anEmptyStore, theTreeSkipsLargeBranches, editsOverwriteNobody, hostileKeysAndValues, drainingUsersAndAuditLog];
+  const steps = tokens.admin ? [signingIn, ...common, usersWithFewerRights] : [...common, foreignPagesGetNothing];
+  try {
+    await visit("");
+    for (const step of [...steps, aRemovalShowsItsPlanFirst, aNodeDiesAndIsRemoved, theOwnNodeHangs]) {
+      await step();
+      console.log(`passed: ${step.name}`);
+    }
+    assert.equal(complaints.length, 0);
+  } catch (error) {
+    console.error((await page.innerText("body")).slice(0, 1000), complaints, error);
+    process.exitCode = 1;
+  } finally {
+    await browser.close();
+  }
+}
+
+main();

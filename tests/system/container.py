@@ -1,0 +1,80 @@
+#!/usr/bin/env python3
+"""Builds the Dockerfile with Buildah, and runs the image with the variables of the documented `docker run` line. Buildah needs
+no container engine, but can't publish ports, so the node gets a network namespace of its own."""
+
+import contextlib
+import json
+import os
+import pathlib
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().parent))
+from harness import REPO, binary, check, finish, poll, root_copy, run
+
+NAMESPACE = f"rushkv-container-{os.getpid()}"
+INSIDE = ["nsenter", f"--net=/run/netns/{NAMESPACE}"]
+
+
+def build(buildah, context):
+    with root_copy() as root:
+        base = run([*buildah, "from", "scratch"]).stdout.strip()
+        run([*buildah, "add", base, root, "/"], timeout=300)
+        run([*buildah, "commit", "--rm", base, "localhost/base"], timeout=300)
+    context.mkdir()
+    for path in [REPO / "Dockerfile", REPO / ".dockerignore", *map(binary, ("rushkv", "rushkvctl", "rushkv-cli"))]:
+        shutil.copy(path, context)
+    options = ["--isolation=chroot", "--format=docker", "--pull-never", "--build-arg=BASE=localhost/base"]
+    run([*buildah, "bud", *options, "-t", "rushkv", context], timeout=300)
+    return json.loads(run([*buildah, "inspect", "--type=image", "rushkv"]).stdout)["Docker"]["config"]
+
+
+def curl(*words):
+    """Like a published port, connect to another address than the one in the URL."""
+    return run([*INSIDE, "curl", "-sf", "--noproxy", "*", "--connect-to", "::127.0.0.2:", "localhost:8080/v1/kv/k", *words]).stdout
+
+
+def nodes():
+    """Return the ids of the nodes that Buildah has started for this test."""
+    pids = run(["ip", "netns", "pids", NAMESPACE]).stdout.split()
+    return [int(pid) for pid in pids if run(["ps", "-o", "comm=", pid], ok=None).stdout == "rushkv\n"]
+
+
+def main():
+    with contextlib.ExitStack() as stack:
+        scratch = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="rushkv-image-", dir="/var/tmp")))
+        buildah = ["buildah", "--storage-driver=vfs", "--root", scratch / "store", "--runroot", scratch / "run"]
+        with check("the image builds, and has one volume", needed=True):
+            image = build(buildah, scratch / "context")
+            assert list(image["Volumes"]) == ["/data"], image
+        run(["ip", "netns", "add", NAMESPACE])
+        stack.callback(run, ["ip", "netns", "delete", NAMESPACE])
+        run([*INSIDE, "ip", "link", "set", "lo", "up"])
+        container = run([*buildah, "from", "--pull-never", "rushkv"], timeout=300).stdout.strip()
+        variables = re.findall(r" -e (\S+)", (REPO / "docs/operations/container.md").read_text(encoding="utf-8"))
+        options = [f"--env={it}" for it in [*variables, "RUSHKV__LOG__FORMAT=json"]]
+        execute = [*INSIDE, *buildah, "run", "--isolation=chroot", *options, container]
+        is_healthy = lambda: run([*execute, *image["Healthcheck"]["Test"][1:]], ok=None).returncode == 0
+        for start in ("first", "second"):
+            with check(f"{start} start: it becomes healthy without root, keeps its data, logs JSON and stops"):
+                assert not is_healthy(), "healthy without a node"
+                node = subprocess.Popen([*execute, *image["Cmd"]], stderr=subprocess.PIPE, text=True)
+                try:
+                    poll("the container is healthy", is_healthy, 60)
+                    if start == "first":
+                        curl("-X", "PUT", "-d", "kept")
+                    users = run(["ps", "-o", "uid=", *nodes()]).stdout.split()
+                    assert (users, curl()) == (["10001"], "kept"), users
+                finally:
+                    for pid in nodes():
+                        os.kill(pid, signal.SIGTERM)
+                log = node.communicate(timeout=60)[1]
+                assert node.returncode == 0 and "stopped" in [json.loads(it)["message"] for it in log.splitlines()], log
+
+
+if __name__ == "__main__":
+    finish(main)
