@@ -151,8 +151,11 @@ fn decode_into(
         let path = format!("{path}{}", excerpt(&name));
         let Some((spelling, field)) = allowed().find_map(|it| Some((spelling(&it, &name)?, it))) else {
             let known: Vec<_> = allowed().map(|it| it.name().trim_end_matches("_ms").to_string()).collect();
-            let hint =
-                if known.is_empty() { "omit it".into() } else { format!("use one of: {}", known.join(", ")) };
+            let hint = if known.is_empty() {
+                "this route has no fields, and takes its precondition from If-Match".into()
+            } else {
+                format!("use one of: {}", known.join(", "))
+            };
             return Err(invalid(format!("{path}: unknown field; {hint}")));
         };
         let place = field.containing_oneof().ok_or(field.number());

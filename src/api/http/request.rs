@@ -61,30 +61,26 @@ impl Call {
         // Otherwise, a client could start a request, lose its rights, and still complete it.
         origin.caller.credential(&port.stopping).map_or(Ok(()), |mut it| it.check())?;
         let call = Call { head, body, query, method, messages, origin, clock, port: port.clone() };
-        call.refuse_headers(&[header::CONTENT_ENCODING, header::CONTENT_RANGE, header::IF_UNMODIFIED_SINCE])?;
-        if call
-            .head
-            .headers
-            .get_all(header::TRANSFER_ENCODING)
-            .iter()
-            .any(|it| !it.as_bytes().eq_ignore_ascii_case(b"chunked"))
-        {
-            return Err(invalid(
-                "the only supported Transfer-Encoding is chunked; send the body uncompressed",
-            ));
-        }
-        if call.encoded_key().is_none() || method.right != Right::Keys {
-            call.refuse_headers(&[header::IF_MATCH, header::IF_NONE_MATCH])?;
-        }
-        Ok(call)
+        call.check_headers().map(|()| call)
     }
 
-    /// Ignoring one of these headers would write something that the client did not intend.
-    fn refuse_headers(&self, names: &[HeaderName]) -> Result<()> {
-        let found = names.iter().find(|name| self.head.headers.contains_key(*name));
-        found.map_or(Ok(()), |name| {
-            Err(invalid(format!("this route does not support the header {name}; omit it")))
-        })
+    /// Ignoring one of these headers would write something that the client did not intend, and so would just omitting it.
+    fn check_headers(&self) -> Result<()> {
+        let has_key = self.method.right == Right::Keys && self.encoded_key().is_some();
+        for (name, value) in &self.head.headers {
+            let hint = match name.as_str() {
+                "transfer-encoding" if value.as_bytes().eq_ignore_ascii_case(b"chunked") => continue,
+                "content-encoding" | "transfer-encoding" => "send the body uncompressed",
+                "content-range" => "send the whole body in one request",
+                "if-unmodified-since" => "use the ETag of the key as a precondition",
+                "if-match" | "if-none-match" if !has_key => {
+                    "only single keys have ETags; in JSON, give each write a precondition"
+                }
+                _ => continue,
+            };
+            return Err(invalid(format!("this route does not support this {name} header; {hint}")));
+        }
+        Ok(())
     }
 
     /// The routes of single keys have the form `/v1/OPERATION/KEY`, and the other routes of `Kv` are shorter.

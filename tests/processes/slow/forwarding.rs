@@ -144,6 +144,7 @@ async fn a_node_repeats_the_writes_of_http_clients_exactly_once() {
     let mut cluster = Cluster::start(3, "fjall").await;
     cluster.wait_until_leading(1).await;
     let (http, stop) = (Http::new(cluster.nodes[0].address(), false), AtomicBool::new(false));
+    let (progress, mut highest_sum) = tokio::sync::watch::channel(0);
     let count = async |writer: usize| {
         let add = |tag| format!(r#"{{"add":{{"key":"{tag}{writer}","delta":1}}}}"#);
         let (route, body, additions) = match writer % 3 {
@@ -155,13 +156,14 @@ async fn a_node_repeats_the_writes_of_http_clients_exactly_once() {
                 3,
             ),
         };
-        for sum in (1..).take_while(|_| !stop.load(Ordering::Relaxed)) {
+        for sum in (1_u32..).take_while(|_| !stop.load(Ordering::Relaxed)) {
             let reply = http.call(&format!("POST /v1/{route}?timeout=60s"), &body).await.json().to_string();
             assert_eq!(reply.matches(&format!(r#""value":{sum},"#)).count(), additions, "{sum}: {reply}");
+            progress.send_modify(|highest| *highest = sum.max(*highest));
         }
     };
     let kill = async {
-        tokio::time::sleep(DOWN_FOR).await;
+        tokio::time::timeout(WAIT_MAX, highest_sum.wait_for(|sum| *sum >= 10)).await.unwrap().unwrap();
         cluster.nodes[1].kill();
         stop.store(true, Ordering::Relaxed);
     };
