@@ -26,7 +26,7 @@ BUILT     = $(TARGET)/$(if $(filter dev,$(MODE)),debug,$(MODE))
 # Cargo enables the features that tests need only if it also builds a test or an example. With the small example, a
 # development build is the same as that of `make test`, which then reuses it.
 BUILD_dev     = $(CARGO) build --locked --workspace --example quickstart $(addprefix --bin ,$(1))
-BUILD_release = $(CARGO) build --locked --release --package rushkv --package rushkv-tools $(addprefix --bin ,$(1))
+BUILD_release = $(CARGO) build --locked --release --package rushkv --package rushkv-tools --features rushkv-tools/s3 $(addprefix --bin ,$(1))
 BUILD_pgo     = packaging/pgo
 BUILD         = $(or $(call BUILD_$(MODE),$(1)),$(error MODE is "$(MODE)"; use release, dev or pgo))
 

@@ -7,13 +7,14 @@
 
 use std::path::PathBuf;
 
-const PROTOS: [&str; 7] = [
+const PROTOS: [&str; 8] = [
     "rushkv.proto",
     "rushkv/v1/kv.proto",
     "rushkv/v1/cluster.proto",
     "rushkv/v1/transport.proto",
     "rushkv/v1/maintenance.proto",
     "rushkv/v1/users.proto",
+    "rushkv/v1/backup.proto",
     "rushkv/v1/peer.proto",
 ];
 

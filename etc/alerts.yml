@@ -212,3 +212,15 @@ groups:
           summary: "{{ $labels.instance }} has not scrubbed its data for 3 days"
           description: "A scrub should finish once a day. Without it, corrupted records are only found when they are read."
           runbook_url: https://github.com/rushkv/rushkv/blob/main/docs/operations/alerts.md#rushkvscruboverdue
+
+      # This suits daily backups. With rushkvctl backup run, you can lower the age to a few minutes.
+      - alert: RushKVBackupOverdue
+        expr: |
+          time() - max by (job) (rushkv_cluster_backup_timestamp_seconds) > 25 * 3600
+          and max by (job) (rushkv_node_keys) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "The cluster {{ $labels.job }} has no backup from the last day"
+          description: "Replicas do not protect against deleted keys, or against the loss of the whole cluster."
+          runbook_url: https://github.com/rushkv/rushkv/blob/main/docs/operations/alerts.md#rushkvbackupoverdue

@@ -13,6 +13,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::cluster::audit::{self, Audit};
+use crate::cluster::backup::Backups;
 use crate::cluster::changes::Changes;
 use crate::cluster::gauges::{Gauges, Sources};
 use crate::cluster::healing::{self, Healer};
@@ -68,6 +69,7 @@ pub struct Node {
     pub throttle: Arc<Throttle>,
     pub settings: Arc<ClusterSettings>,
     pub audit: Arc<Audit>,
+    pub backups: Backups,
     pub users: Arc<UserDirectory>,
     pub transport: Arc<Transport>,
     /// `None` if the node is open.
@@ -174,6 +176,7 @@ impl Node {
         };
         let reconciler = Reconciler::new(replicas.clone(), router.clone(), hooks);
         let node = Arc::new(Node {
+            backups: Backups::new(replicas.clone(), router.clone()),
             replicas,
             router,
             grpc_peers,

@@ -254,6 +254,14 @@ mod world {
         PositionBeforeEvents,
         /// Leaves the writes of a failed transaction in the draft.
         FailedWritesKept,
+        /// Takes a cut without comparing its two rounds.
+        CutNotCompared,
+        /// Lets a late import take effect.
+        ImportOrderNotChecked,
+        /// Lets records expire while their partition is closed.
+        ClockRunsWhileClosed,
+        /// Opens a partition with revisions below those that it has imported.
+        BaseNotRaised,
     }
 
     pub fn is_injected(bug: InjectedBug) -> bool {

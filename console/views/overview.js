@@ -36,6 +36,7 @@ function draw({ info, nodes, partitions, toleratedFailures }) {
     "Tolerated failures": toleratedFailures,
     Keys: isComplete ? number(keys) : "unknown",
     Data: isComplete ? size(sum(partitions, (it) => it.dataBytes)) : "unknown",
+    Backup: info.backupAtUnixMs > 0 ? `${duration(session.updatedAt - info.backupAtUnixMs)} old` : "none",
   });
   return [
     h(

@@ -28,6 +28,8 @@ pub enum Right {
     Admin,
     /// Like `Admin`, but the call needs a token even while the cluster moves to TLS, because its effect outlasts the move.
     ChangeUsers,
+    /// Users with the rule `backup`.
+    Backup,
     /// Other nodes of the cluster.
     Nodes,
 }
@@ -82,7 +84,7 @@ pub const METHODS: &[Method] = {
     use Effect::{Read, Write};
     use Lifetime::{Duplex, Endless, Finite, Pipelined, Unary};
     use Pool::{Calls, Probes, Scans, Streams, Transport};
-    use Right::{Admin, AnyUser, Anyone, ChangeUsers, Keys, Monitor, Nodes};
+    use Right::{Admin, AnyUser, Anyone, Backup, ChangeUsers, Keys, Monitor, Nodes};
     use Size::{Large, Small};
     const fn row(
         path: &'static str, right: Right, effect: Effect, response: Size, pool: Pool, lifetime: Lifetime,
@@ -102,6 +104,13 @@ pub const METHODS: &[Method] = {
         row("/rushkv.RushKV/Join",                     Admin,       Write, Small, Calls,     Unary),
         row("/rushkv.RushKV/Leave",                    Admin,       Write, Small, Calls,     Unary),
         row("/rushkv.RushKV/Put",                      Keys,        Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Backup/BeginRestore",          ChangeUsers, Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Backup/FinishRestore",         ChangeUsers, Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Backup/ImportRecords",         ChangeUsers, Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Backup/LeaseTarget",           Backup,      Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Backup/ReadChanges",           Backup,      Read,  Large, Calls,     Unary),
+        row("/rushkv.v1.Backup/ReportBackup",          Backup,      Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Backup/TakeCut",               Backup,      Read,  Large, Calls,     Unary),
         row("/rushkv.v1.Cluster/Identify",             AnyUser,     Read,  Small, Calls,     Unary),
         row("/rushkv.v1.Cluster/Info",                 Monitor,     Read,  Small, Calls,     Unary),
         row("/rushkv.v1.Cluster/Join",                 Admin,       Write, Small, Calls,     Unary),
@@ -190,7 +199,8 @@ mod tests {
             let is_internal = is_in("/rushkv.v1.Peer/") || is_in("/rushkv.v1.Transport/");
             assert_eq!(*right == Right::Nodes, is_internal, "{path}");
             let changes_users = is_in("/rushkv.v1.Users/") && *effect == Effect::Write;
-            assert_eq!(*right == Right::ChangeUsers, changes_users, "{path}");
+            let restores = path.ends_with("Restore") || path.ends_with("/ImportRecords");
+            assert_eq!(*right == Right::ChangeUsers, changes_users || restores, "{path}");
             let has_deadline = matches!(lifetime, Lifetime::Unary | Lifetime::Finite);
             assert!(has_deadline || !matches!(pool, Pool::Calls | Pool::Scans), "{path}");
         }

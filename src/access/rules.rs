@@ -21,13 +21,16 @@ pub enum Action {
     Monitor,
     /// Change the cluster and its users.
     Admin,
+    /// Read all records and the hashes of all tokens, and take cuts.
+    Backup,
 }
 
-const NAMES: [(&str, Action); 4] = [
+const NAMES: [(&str, Action); 5] = [
     ("read", Action::Read),
     ("write", Action::Write),
     ("monitor", Action::Monitor),
     ("admin", Action::Admin),
+    ("backup", Action::Backup),
 ];
 
 impl Action {
@@ -53,7 +56,7 @@ pub fn range_prefix<'a>(start: Option<&'a [u8]>, end: Option<&[u8]>) -> &'a [u8]
 ///
 /// - `read,write app/*`: the actions, a space, and a prefix of keys, which can consist of any bytes. `*` stands for all
 ///   keys.
-/// - `monitor` or `admin`: actions that apply to the cluster.
+/// - `monitor`, `admin` or `backup`: actions that apply to the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule {
     /// At least one action, in order. Either all or none of them apply to keys.
@@ -96,7 +99,7 @@ impl Rule {
             let Some((_, action)) = NAMES.iter().find(|(known, _)| known.as_bytes() == name) else {
                 let name = String::from_utf8_lossy(name);
                 return Err(format!(
-                    "unknown action {:?}; use read, write, monitor or admin",
+                    "unknown action {:?}; use read, write, monitor, admin or backup",
                     excerpt(&name)
                 ));
             };
@@ -106,11 +109,15 @@ impl Rule {
         actions.dedup();
         let for_keys = actions.iter().filter(|action| action.is_for_keys()).count();
         if for_keys != 0 && for_keys != actions.len() {
-            return Err("monitor and admin apply to the cluster, not to keys; use a separate rule".into());
+            return Err(
+                "monitor, admin and backup apply to the cluster, not to keys; use a separate rule".into()
+            );
         }
         let prefix: &[u8] = match (for_keys, keys) {
             (0, None) => &[],
-            (0, Some(_)) => return Err("monitor and admin apply to the cluster; omit the keys".into()),
+            (0, Some(_)) => {
+                return Err("monitor, admin and backup apply to the cluster; omit the keys".into());
+            }
             (_, None) => return Err("the keys are missing; use \"read app/*\", or \"read *\" for all".into()),
             (_, Some(keys)) => keys
                 .strip_suffix(b"*")

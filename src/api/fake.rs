@@ -93,8 +93,10 @@ impl Fake {
             return Err(error);
         }
         let mut records = self.records.lock();
-        let at =
-            Moment { index: self.revision.fetch_add(1, Ordering::Relaxed) as u64 + 1, ..Moment::default() };
+        let at = Moment {
+            revision: self.revision.fetch_add(1, Ordering::Relaxed) as u64 + 1,
+            ..Moment::default()
+        };
         let (outcome, effect) = write.clone().apply(records.get(&write.key), at)?;
         match effect {
             Effect::Store(record) => drop(records.insert(write.key.clone(), record)),
@@ -224,8 +226,10 @@ impl Backend for Fake {
 
     async fn txn(&self, txn: Txn, _: Option<Attempt>, _: bool, _: Deadline) -> Routed<v1::TxnResponse> {
         self.ready().await;
-        let at =
-            Moment { index: self.revision.fetch_add(1, Ordering::Relaxed) as u64 + 1, ..Moment::default() };
+        let at = Moment {
+            revision: self.revision.fetch_add(1, Ordering::Relaxed) as u64 + 1,
+            ..Moment::default()
+        };
         txn.evaluate(&mut *self.records.lock(), at, |_| Ok(())).map(|(response, _)| response).into()
     }
 
@@ -319,6 +323,7 @@ pub(super) fn cluster_info() -> ClusterInfo {
         term: 1,
         commit_index: 9,
         applied_index: 9,
+        revision: 9,
         key_count: 0,
         data_bytes: 0,
         is_degraded: false,

@@ -45,6 +45,7 @@ pub(crate) struct Gauges {
     halted: IntGauge,
     members: IntGauge,
     epoch: IntGauge,
+    backup_time: IntGauge,
     has_leader: IntGauge,
     lag: IntGauge,
     silent: IntGauge,
@@ -132,6 +133,10 @@ impl Gauges {
                 "rushkv_cluster_members",
                 "Members of the cluster, including those that are leaving.",
             )?,
+            backup_time: gauge(
+                "rushkv_cluster_backup_timestamp_seconds",
+                "Unix time of the newest verified backup, or 0 if there is none.",
+            )?,
             epoch: gauge(
                 "rushkv_cluster_epoch",
                 "Epoch of the cluster, which grows with every change to the members or the placement.",
@@ -209,6 +214,7 @@ impl Gauges {
         let (members, epoch) = state.map_or((0, 0), |state| (state.members.len() as u64, state.epoch.0));
         set(&self.members, members);
         set(&self.epoch, epoch);
+        set(&self.backup_time, state.map_or(0, |state| state.backups.verified_at / 1000));
         let meta = local_member.map(|local_member| (local_member.meta.key(), local_member.meta.status()));
         let has_leader = meta.as_ref().is_some_and(|(_, status)| status.live_leader().is_some());
         set(&self.has_leader, u64::from(has_leader));

@@ -5,6 +5,7 @@
 //! Most parts decide in a `plan.rs` without side effects, and act in a short loop.
 
 pub mod audit;
+pub mod backup;
 pub mod changes;
 pub mod gauges;
 pub mod healing;

@@ -8,10 +8,6 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::codec::{Malformed, Reader};
 
-/// Maximum number of assignments to keep. A replay starts at the last checkpoint, and there are never more assignments
-/// than this between two checkpoints.
-const ASSIGNMENTS_MAX: usize = 16;
-
 /// The range of the hash space that a partition holds. The partition rejects keys outside this range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Assignment {
@@ -20,10 +16,11 @@ pub struct Assignment {
     pub last: u64,
     /// Sequence number of this assignment within the partition, starting at 1.
     pub generation: u64,
-    /// Added to a write's log index to get its revision. Keys that are moved from another partition keep their
-    /// revisions, and the base ensures that their next revisions are greater. All later assignments keep the base of
-    /// the first one.
+    /// Added to a write's log index to get its revision. It never falls. Imported records keep their revisions, and the base
+    /// ensures that their next ones are greater.
     pub revision_base: u64,
+    /// A closed partition takes only imports, and its time stands still.
+    pub is_open: bool,
 }
 
 impl Assignment {
@@ -31,11 +28,17 @@ impl Assignment {
         (self.first..=self.last).contains(&hash)
     }
 
+    /// Returns whether clients may use the keys with this hash.
+    pub fn serves(&self, hash: u64) -> bool {
+        self.is_open && self.contains(hash)
+    }
+
     fn write(&self, out: &mut BytesMut) {
         out.put_u64_le(self.first);
         out.put_u64_le(self.last);
         out.put_u64_le(self.generation);
         out.put_u64_le(self.revision_base);
+        out.put_u8(self.is_open.into());
     }
 
     fn read(input: &mut Reader) -> Result<Assignment, Malformed> {
@@ -44,6 +47,10 @@ impl Assignment {
             last: input.u64()?,
             generation: input.u64()?,
             revision_base: input.u64()?,
+            is_open: match input.u8()? {
+                flag @ (0 | 1) => flag == 1,
+                other => return Err(Malformed::new("assignments", format!("{other} is not a flag"))),
+            },
         })
     }
 }
@@ -62,8 +69,9 @@ impl Assignments {
         self.at(u64::MAX)
     }
 
-    pub fn revision_base(&self) -> u64 {
-        self.newest().map_or(0, |assignment| assignment.revision_base)
+    /// Returns the revision of the entry at `index`.
+    pub fn revision(&self, index: u64) -> u64 {
+        self.at(index).map_or(0, |assignment| assignment.revision_base) + index
     }
 
     /// Adds an assignment that takes effect at `index`. Returns false if it is already known or outdated.
@@ -76,16 +84,14 @@ impl Assignments {
             return false;
         }
         if let Some(before) = self.newest() {
-            assignment.revision_base = before.revision_base;
+            assignment.revision_base = assignment.revision_base.max(before.revision_base);
         }
         self.0.push((index, assignment));
-        let excess = self.0.len().saturating_sub(ASSIGNMENTS_MAX);
-        self.0.drain(..excess);
         true
     }
 
     pub fn encode(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(self.0.len() * 40);
+        let mut out = BytesMut::with_capacity(self.0.len() * 41);
         for (since, assignment) in &self.0 {
             out.put_u64_le(*since);
             assignment.write(&mut out);
@@ -108,13 +114,19 @@ mod tests {
     use super::*;
 
     fn assignment(generation: u64) -> Assignment {
-        Assignment { first: 0, last: u64::MAX >> generation, generation, revision_base: generation * 100 }
+        Assignment {
+            first: 0,
+            last: u64::MAX >> generation,
+            generation,
+            revision_base: generation * 100,
+            is_open: true,
+        }
     }
 
     #[test]
     fn each_log_entry_uses_the_assignment_in_force() {
         let mut assignments = Assignments::default();
-        assert_eq!((assignments.at(1), assignments.revision_base()), (None, 0));
+        assert_eq!((assignments.at(1), assignments.revision(1)), (None, 1));
         assert!(assignments.assign(5, assignment(1)));
         assert!(!assignments.assign(6, assignment(1)), "proposed again");
         assert!(assignments.assign(9, assignment(2)));
@@ -122,21 +134,11 @@ mod tests {
         for _ in 0..2 {
             let generation = |index| assignments.at(index).map_or(0, |assignment| assignment.generation);
             assert_eq!([4, 5, 8, 9, 20].map(generation), [0, 1, 1, 2, 2]);
-            assert_eq!(assignments.revision_base(), 100, "the base of the first assignment");
+            assert_eq!([8, 9].map(|index| assignments.revision(index)), [108, 209]);
             // Replaying the log adds no assignments.
             assert!(!assignments.assign(5, assignment(1)) && !assignments.assign(9, assignment(2)));
         }
         assert_eq!(Assignments::decode(assignments.encode()).unwrap(), assignments);
         assert!(assignment(1).contains(u64::MAX >> 1) && !assignment(1).contains(1 << 63));
-    }
-
-    #[test]
-    fn the_oldest_assignments_are_dropped() {
-        let mut assignments = Assignments::default();
-        for generation in 1..=40 {
-            assert!(assignments.assign(generation * 2, assignment(generation)));
-        }
-        assert_eq!(assignments.0.len(), ASSIGNMENTS_MAX);
-        assert_eq!(assignments.newest(), Some(&Assignment { revision_base: 100, ..assignment(40) }));
     }
 }

@@ -7,39 +7,22 @@ use super::{Command, Record, Response};
 use crate::codec::{Malformed, decode, encode};
 
 /// The value that the engine stores for a key: its record or, after a delete, a tombstone until the next checkpoint.
-/// Revisions are stored without the partition's [base](super::Assignment::revision_base). The expiry is a partition time.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Stored {
-    Live(Record),
-    /// Only used with engines that, in a crash, may lose one write but keep a later one: see
-    /// [`recovers_prefix`](crate::storage::Engine::recovers_prefix). When the log is replayed, the tombstone shows that
-    /// the delete at `mod_revision` has already taken effect.
-    Tombstone {
-        mod_revision: u64,
-    },
-}
-
-impl Stored {
-    pub(super) fn mod_revision(&self) -> u64 {
-        match self {
-            Stored::Live(record) => record.mod_revision,
-            Stored::Tombstone { mod_revision } => *mod_revision,
-        }
-    }
-
-    /// Returns the log index of the last write, or 0 if the record was moved from another partition.
-    pub(super) fn changed_at(&self) -> u64 {
-        // A revision from another partition is lower than this partition's base, so the stored difference is negative.
-        i64::try_from(self.mod_revision()).map_or(0, i64::unsigned_abs)
-    }
+pub(super) struct Stored {
+    /// The log index of the last change, which shows a replay what has already taken effect. Revisions can't, because
+    /// imported records keep theirs.
+    pub index: u64,
+    /// `None` for a tombstone. Tombstones are only used with engines that, in a crash, may lose one write but keep a later
+    /// one: see [`recovers_prefix`](crate::storage::Engine::recovers_prefix).
+    pub record: Option<Record>,
 }
 
 /// Record kinds. A new kind needs a newer cluster version.
-pub(super) const VALUE: u8 = 1;
+const VALUE: u8 = 1;
 const TOMBSTONE: u8 = 2;
 
-/// Size of the fields before the checksum: kind, flags, version, create revision, mod revision and expiry (0 if none).
-pub(super) const FIELDS_BYTES: usize = 1 + 1 + 8 + 8 + 8 + 8;
+/// Size of the fields before the checksum: kind, flags, version, create revision, mod revision, expiry and log index.
+pub(super) const FIELDS_BYTES: usize = 1 + 1 + 5 * 8;
 
 /// Size of the header, which consists of the fields and their checksum. The value follows.
 pub(super) const HEADER_BYTES: usize = FIELDS_BYTES + 4;
@@ -50,20 +33,16 @@ pub(super) const HEADER_BYTES: usize = FIELDS_BYTES + 4;
 /// store the same bytes during a rolling upgrade. A new format therefore needs a new kind of command.
 ///
 /// The checksum also covers the key, so that a record stored under the wrong key is detected.
-pub(super) fn encode_stored(key: &[u8], stored: &Stored) -> Bytes {
-    let (kind, version, create, expiry, value) = match stored {
-        Stored::Live(record) => {
-            (VALUE, record.version, record.create_revision, record.expiry, &record.value[..])
+pub(super) fn encode_stored(key: &[u8], index: u64, record: Option<&Record>) -> Bytes {
+    let (kind, numbers, value) = match record {
+        Some(it) => {
+            (VALUE, [it.version, it.create_revision, it.mod_revision, it.expiry, index], &it.value[..])
         }
-        Stored::Tombstone { .. } => (TOMBSTONE, 0, 0, 0, &[][..]),
+        None => (TOMBSTONE, [0, 0, 0, 0, index], &[][..]),
     };
     let mut out = BytesMut::with_capacity(HEADER_BYTES + value.len());
-    out.put_u8(kind);
-    out.put_u8(0);
-    out.put_u64_le(version);
-    out.put_u64_le(create);
-    out.put_u64_le(stored.mod_revision());
-    out.put_u64_le(expiry);
+    out.put_slice(&[kind, 0]);
+    numbers.into_iter().for_each(|number| out.put_u64_le(number));
     let sum = checksum(key, &out, value);
     out.put_u32_le(sum);
     out.put_slice(value);
@@ -80,8 +59,7 @@ pub(super) fn decode_stored(key: &[u8], bytes: &Bytes) -> Result<Stored, ReadErr
     let (header, mut sum) = header.split_at(FIELDS_BYTES);
     let (mut fields, sum) = (header, sum.get_u32_le());
     let (kind, flags) = (fields.get_u8(), fields.get_u8());
-    let (version, create_revision) = (fields.get_u64_le(), fields.get_u64_le());
-    let (mod_revision, expiry) = (fields.get_u64_le(), fields.get_u64_le());
+    let [version, create_revision, mod_revision, expiry, index] = [(); 5].map(|()| fields.get_u64_le());
     let value = bytes.slice_ref(value);
     // The error reaches logs and users that may not read the key.
     let problem = |problem: String| Malformed::new("record", problem);
@@ -89,10 +67,11 @@ pub(super) fn decode_stored(key: &[u8], bytes: &Bytes) -> Result<Stored, ReadErr
         return Err(problem("checksum mismatch".into()).into());
     }
     match kind {
-        VALUE if flags == 0 => {
-            Ok(Stored::Live(Record { value, version, create_revision, mod_revision, expiry }))
-        }
-        TOMBSTONE if (flags, expiry) == (0, 0) => Ok(Stored::Tombstone { mod_revision }),
+        VALUE if flags == 0 => Ok(Stored {
+            index,
+            record: Some(Record { value, version, create_revision, mod_revision, expiry }),
+        }),
+        TOMBSTONE if (flags, expiry) == (0, 0) => Ok(Stored { index, record: None }),
         _ => Err(ReadError::Unsupported(problem(format!(
             "unknown format: kind {kind}, flags {flags}, expiry {expiry}"
         )))),
@@ -186,8 +165,14 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, Malformed> {
         }
         Command::Writes(ops) => ops.iter().map(|op| op.key.len()).max(),
         Command::Decided(decided) => decided.records.keys().map(Bytes::len).max(),
+        Command::Import(import) => import.records.keys().map(Bytes::len).max(),
         Command::RemoveExpired(expired) => expired.iter().map(|one| one.key.len()).max(),
-        Command::Seal | Command::Unseal | Command::Mark | Command::Verdict(_) | Command::Assign(_) => None,
+        Command::Seal
+        | Command::Unseal
+        | Command::Mark
+        | Command::Verdict(_)
+        | Command::Assign(_)
+        | Command::RaiseRevisions(_) => None,
     };
     match longest_key.unwrap_or(0) {
         0..=KEY_BYTES_HARD_MAX => Ok(command),
@@ -301,28 +286,27 @@ mod tests {
         let record =
             Record { value: "v".into(), version: 3, create_revision: 258, mod_revision: 772, expiry: 0 };
         let expiring = Record { expiry: 1286, ..record.clone() };
-        let hex = |stored| {
-            let bytes = encode_stored(b"k", &stored);
-            bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()
+        let hex = |record| {
+            encode_stored(b"k", 9, record).iter().map(|byte| format!("{byte:02x}")).collect::<String>()
         };
         assert_eq!(
-            hex(Stored::Live(record)),
-            "0100030000000000000002010000000000000403000000000000000000000000000090e9ed8c76"
+            hex(Some(&record)),
+            "010003000000000000000201000000000000040300000000000000000000000000000900000000000000caaabc2f76"
         );
         assert_eq!(
-            hex(Stored::Live(expiring)),
-            "01000300000000000000020100000000000004030000000000000605000000000000880e92d776"
+            hex(Some(&expiring)),
+            "010003000000000000000201000000000000040300000000000006050000000000000900000000000000ecb402de76"
         );
         assert_eq!(
-            hex(Stored::Tombstone { mod_revision: 772 }),
-            "02000000000000000000000000000000000004030000000000000000000000000000e09e33bf"
+            hex(None),
+            "0200000000000000000000000000000000000000000000000000000000000000000009000000000000000e783e6c"
         );
     }
 
     #[test]
     fn records_of_a_newer_version_are_not_reported_as_corrupted() {
         let record = Record { value: "v".into(), version: 1, create_revision: 1, mod_revision: 1, expiry: 0 };
-        let good = encode_stored(b"k", &Stored::Live(record));
+        let good = encode_stored(b"k", 9, Some(&record));
         // Offsets of the kind and the flags.
         for at in [0, 1] {
             let mut newer = good.to_vec();
@@ -360,7 +344,7 @@ mod tests {
 
         #[test]
         fn assignments_round_trip(first: u64, last: u64, generation: u64, revision_base: u64) {
-            let assignment = Assignment { first, last, generation, revision_base };
+            let assignment = Assignment { first, last, generation, revision_base, is_open: true };
             prop_assert_eq!(decode_command(&encode_command(&Command::Assign(assignment))).unwrap(), Command::Assign(assignment));
         }
 
@@ -370,8 +354,8 @@ mod tests {
             bit: usize,
         ) {
             let record = Record { value, version, create_revision: create, mod_revision: modified, expiry };
-            let bytes = encode_stored(&key, &Stored::Live(record.clone()));
-            prop_assert_eq!(decode_stored(&key, &bytes).unwrap(), Stored::Live(record));
+            let bytes = encode_stored(&key, 9, Some(&record));
+            prop_assert_eq!(decode_stored(&key, &bytes).unwrap(), Stored { index: 9, record: Some(record) });
             let mut changed = bytes.to_vec();
             let bit = bit % (changed.len() * 8);
             changed[bit / 8] ^= 1 << (bit % 8);

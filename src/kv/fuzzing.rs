@@ -59,7 +59,8 @@ pub fn record(input: &[u8]) -> bool {
     let stored = decode_stored(key, &fixed.into());
     if let Ok(stored) = &stored {
         assert_eq!(
-            &decode_stored(key, &encode_stored(key, stored)).expect("encoded records can be decoded"),
+            &decode_stored(key, &encode_stored(key, stored.index, stored.record.as_ref()))
+                .expect("encoded records can be decoded"),
             stored
         );
     }
@@ -93,11 +94,25 @@ pub fn command_seeds() -> Vec<Vec<u8>> {
         Command::Seal,
         Command::Unseal,
         Command::Mark,
-        Command::Assign(Assignment { first: 0, last: u64::MAX, generation: 1, revision_base: 0 }),
+        Command::Assign(Assignment {
+            first: 0,
+            last: u64::MAX,
+            generation: 1,
+            revision_base: 0,
+            is_open: true,
+        }),
         Command::Verdict(Verdict::Majority { mark: 9, hash: 1 << 100 }),
         Command::Verdict(Verdict::NoMajority { mark: 9 }),
         Command::Writes(vec![Write::put_keeping_ttl(key.clone(), "value"), Write::persist(key.clone())]),
         Command::Decided(super::Decided { checksum: 1, index: 2, hash: 3, records, reply: "reply".into() }),
+        Command::Import(super::Import {
+            index: 1,
+            generation: 2,
+            position: "p".into(),
+            time: 3,
+            ..Default::default()
+        }),
+        Command::RaiseRevisions(4),
     ];
     let answers = [
         Response::Outcomes(outcomes.to_vec()),
@@ -108,6 +123,6 @@ pub fn command_seeds() -> Vec<Vec<u8>> {
 }
 
 pub fn record_seeds() -> Vec<Vec<u8>> {
-    let live = |kind: u8| [&[b'k', kind, 0][..], &[1; 24], &[0; 8], &[0; 4], b"value"].concat();
-    vec![live(1), live(2), vec![0; 32], vec![0; 24], vec![0; 40], vec![0; 80]]
+    let live = |kind: u8| [&[b'k', kind, 0][..], &[1; 24], &[0; 16], &[0; 4], b"value"].concat();
+    vec![live(1), live(2), vec![0; 32], vec![0; 24], vec![0; 40], vec![0; 82]]
 }

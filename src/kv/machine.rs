@@ -9,6 +9,7 @@
 //! - `h`: halts
 //! - `m`: marks
 //! - `p`: assignments
+//! - `i`: the position of the last import
 //! - `c`: the partition time; missing until the first entry with a stamp
 //! - `e` followed by an expiry and a key: the expiry index
 
@@ -18,6 +19,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::RwLock;
+use rushkv_client::txn::effect::Changed;
 use rushkv_client::write::effect::{Effect, Moment};
 
 use super::assignment::{Assignment, Assignments};
@@ -31,8 +33,9 @@ use super::feed::{Recorder, Ring};
 use super::read::{check_assigned, live, verify};
 use super::seals::Seals;
 use super::totals::{Summary, count};
-use super::{Command, Decided, Mark, Outcome, Record, Rejection, Response, Verdict, Write};
+use super::{Command, Decided, Import, Mark, Outcome, Record, Rejection, Response, Verdict, Write};
 use crate::codec::{Malformed, encode};
+use crate::limits::LOST_REVISIONS_MAX;
 use crate::placement;
 use crate::raft::{ApplyBatch, ApplyError, Clock, Key, Space};
 use crate::runtime::injected;
@@ -43,6 +46,7 @@ pub(super) const SEALS: &[u8] = b"s";
 pub(super) const HALTS: &[u8] = b"h";
 pub(super) const MARKS: &[u8] = b"m";
 pub(super) const ASSIGNMENTS: &[u8] = b"p";
+pub(super) const IMPORT: &[u8] = b"i";
 pub(super) const TIME: &[u8] = b"c";
 pub(super) const EXPIRIES: u8 = b'e';
 
@@ -70,7 +74,7 @@ impl Totals {
         *self.assignment.read()
     }
 
-    /// Returns the `base` argument for [`get`](super::get), [`get_in`](super::get_in) and [`scan`](super::scan).
+    /// See [`Assignment::revision_base`].
     pub fn revision_base(&self) -> u64 {
         self.assignment().map_or(0, |assignment| assignment.revision_base)
     }
@@ -134,7 +138,7 @@ pub struct Machine {
     /// Whether a delete leaves a tombstone until the next checkpoint. This is necessary for engines that, in a crash,
     /// may lose one write but keep a later one: see [`recovers_prefix`](crate::storage::Engine::recovers_prefix).
     keep_tombstones: bool,
-    /// Keys and revisions of the tombstones, oldest first.
+    /// Keys and log indexes of the tombstones, oldest first.
     tombstones: VecDeque<(Bytes, u64)>,
     /// Highest log index that the engine's last checkpoint covers.
     checkpointed: u64,
@@ -186,7 +190,7 @@ impl Machine {
 
     fn moment(&self, index: u64, batch: &ApplyBatch<'_>) -> Moment {
         // The entry has no stamp if no record of the partition has an expiry.
-        Moment { index, revision_base: self.assignments.revision_base(), now: batch.time().unwrap_or(0) }
+        Moment { revision: self.assignments.revision(index), now: batch.time().unwrap_or(0) }
     }
 
     fn apply_decided(
@@ -198,18 +202,57 @@ impl Machine {
         if decided.index != index && !injected!(IndexNotChecked) {
             return Ok(Response::Misplaced);
         }
-        if !self.assignments.at(index).is_some_and(|assignment| assignment.contains(decided.hash)) {
+        if !self.assignments.at(index).is_some_and(|assignment| assignment.serves(decided.hash)) {
             return Ok(Response::Moved);
         }
-        for (key, new) in decided.records {
+        self.store_all(index, decided.records, batch)?;
+        Ok(Response::Decided(decided.reply))
+    }
+
+    fn apply_import(
+        &mut self,
+        index: u64,
+        import: Import,
+        batch: &mut ApplyBatch<'_>,
+    ) -> Result<Response, ApplyError> {
+        if import.index != index {
+            return Ok(Response::Misplaced);
+        }
+        batch.put(batch.key([IMPORT]), import.stored_position());
+        self.advance_time(index, import.time);
+        self.store_all(index, import.records, batch)?;
+        Ok(Response::Done)
+    }
+
+    fn advance_time(&mut self, index: u64, now: u64) {
+        // During a replay, the stored time may be newer than this log entry.
+        if index >= self.time.index {
+            self.time = Time { index, now: now.max(self.time.now), ..self.time };
+        }
+    }
+
+    fn assign(&mut self, index: u64, assignment: Assignment, batch: &mut ApplyBatch<'_>) {
+        if self.assignments.assign(index, assignment) {
+            batch.put(batch.key([ASSIGNMENTS]), self.assignments.encode());
+            self.reassigned = true;
+        }
+    }
+
+    fn store_all(
+        &mut self,
+        index: u64,
+        records: Changed,
+        batch: &mut ApplyBatch<'_>,
+    ) -> Result<(), ApplyError> {
+        for (key, new) in records {
             if index > self.replay_until || !has_taken_effect(index, &key, batch)? {
                 let record_key = batch.key([&[RECORD], &key]);
-                let old = live(&key, batch.get(&record_key)?, 0)?;
+                let old = live(&key, batch.get(&record_key)?)?;
                 self.replace(index, (key, record_key), old, new, batch);
             }
         }
         self.written |= self.changed;
-        Ok(Response::Decided(decided.reply))
+        Ok(())
     }
 
     fn apply_write(
@@ -220,7 +263,7 @@ impl Machine {
     ) -> Result<Result<Outcome, Rejection>, ApplyError> {
         let key = write.key.clone();
         let record_key = batch.key([&[RECORD], &key]);
-        let stored = live(&key, batch.get(&record_key)?, 0)?;
+        let stored = live(&key, batch.get(&record_key)?)?;
         Ok(write.apply(stored.as_ref(), self.moment(index, batch)).map(|(outcome, effect)| {
             match effect {
                 Effect::Store(record) => self.replace(index, (key, record_key), stored, Some(record), batch),
@@ -240,9 +283,11 @@ impl Machine {
         new: Option<Record>,
         batch: &mut ApplyBatch<'_>,
     ) {
-        self.feed.record(&key, old.as_ref(), new.as_ref(), self.moment(index, batch));
+        let replaced = old.as_ref().map(|old| (old, self.summary.subtract(&key, old) as u64));
+        if self.assignments.at(index).is_some_and(|assignment| assignment.is_open) {
+            self.feed.record(&key, replaced, new.as_ref(), self.moment(index, batch));
+        }
         if let Some(old) = &old {
-            self.summary.subtract(&key, old);
             self.changed = true;
             if old.expiry != 0 {
                 batch.delete(batch.key([&index_key(old.expiry, &key)]));
@@ -252,9 +297,9 @@ impl Machine {
             self.summary.add(&key, &new);
             self.changed = true;
             index_expiry(&key, &new, batch);
-            batch.put(record_key, encode_stored(&key, &Stored::Live(new)));
+            batch.put(record_key, encode_stored(&key, index, Some(&new)));
         } else if old.is_some() && self.keep_tombstones {
-            batch.put(record_key, encode_stored(&key, &Stored::Tombstone { mod_revision: index }));
+            batch.put(record_key, encode_stored(&key, index, None));
             self.tombstones.push_back((key, index));
         } else if old.is_some() {
             batch.delete(record_key);
@@ -272,7 +317,7 @@ impl Machine {
         let now = batch.time().unwrap_or(0);
         for Expired { key, expiry, revision } in expired {
             let record_key = batch.key([&[RECORD], &key]);
-            let stored = live(&key, batch.get(&record_key)?, 0)?;
+            let stored = live(&key, batch.get(&record_key)?)?;
             let is_due = |record: &Record| record.mod_revision == revision && record.has_expired(now);
             if stored.as_ref().is_some_and(is_due) {
                 self.replace(index, (key, record_key), stored, None, batch);
@@ -374,7 +419,7 @@ impl Machine {
                 Some((_, index)) if *index <= self.checkpointed => {}
                 _ => return Ok(()),
             }
-            let Some((key, revision)) = self.tombstones.pop_front() else {
+            let Some((key, index)) = self.tombstones.pop_front() else {
                 return Ok(());
             };
             self.changed = true;
@@ -382,7 +427,7 @@ impl Machine {
             let Some(bytes) = batch.get(&record_key)? else {
                 continue;
             };
-            if decode_stored(&key, &bytes)? == (Stored::Tombstone { mod_revision: revision }) {
+            if decode_stored(&key, &bytes)? == (Stored { index, record: None }) {
                 batch.delete(record_key);
             }
         }
@@ -446,7 +491,7 @@ impl crate::raft::Machine for Machine {
     }
 
     fn resumed(&mut self, applied: u64) {
-        self.feed.resume(self.assignments.revision_base() + applied);
+        self.feed.resume(self.assignments.revision(applied));
     }
 
     fn apply(&mut self, index: u64, command: Bytes, batch: &mut ApplyBatch<'_>) -> Result<Bytes, ApplyError> {
@@ -455,19 +500,16 @@ impl crate::raft::Machine for Machine {
         // assignment is not an error.
         let is_replayed = self.written && (1..index).contains(&self.replay_until);
         check_assigned(&self.assignments, !is_replayed)?;
-        // During a replay, the stored time may be newer than this log entry.
-        if let Some(now) = batch.time()
-            && index > self.time.index
-        {
-            self.time = Time { index, now, ..self.time };
+        if let Some(now) = batch.time() {
+            self.advance_time(index, now);
         }
         let mut ops = match decode_command(&command).map_err(ApplyError::Unsupported)? {
-            Command::Writes(_) | Command::RemoveExpired(_) | Command::Decided(_)
+            Command::Writes(_) | Command::RemoveExpired(_) | Command::Decided(_) | Command::Import(_)
                 if self.seals.contains(index) =>
             {
                 return Ok(encode(&Response::Sealed));
             }
-            Command::Writes(_) | Command::RemoveExpired(_) | Command::Decided(_)
+            Command::Writes(_) | Command::RemoveExpired(_) | Command::Decided(_) | Command::Import(_)
                 if self.halts.contains(index) =>
             {
                 return Ok(encode(&Response::Halted));
@@ -481,12 +523,21 @@ impl crate::raft::Machine for Machine {
                 _ => return Ok(encode(&Response::Moved)),
             },
             Command::Assign(assignment) => {
-                if self.assignments.assign(index, assignment) {
-                    batch.put(batch.key([ASSIGNMENTS]), self.assignments.encode());
-                    self.reassigned = true;
+                self.assign(index, assignment, batch);
+                return Ok(encode(&Response::Done));
+            }
+            Command::RaiseRevisions(least) => {
+                if let Some(old) = self.assignments.at(index).copied() {
+                    let revision_base = least.max(old.revision_base + LOST_REVISIONS_MAX);
+                    self.assign(
+                        index,
+                        Assignment { revision_base, generation: old.generation + 1, ..old },
+                        batch,
+                    );
                 }
                 return Ok(encode(&Response::Done));
             }
+            Command::Import(import) => return Ok(encode(&self.apply_import(index, import, batch)?)),
             Command::Seal => {
                 self.seals.seal(index);
                 batch.put(batch.key([SEALS]), self.seals.encode());
@@ -530,20 +581,22 @@ impl crate::raft::Machine for Machine {
     }
 
     fn published(&mut self, index: u64) {
-        if std::mem::take(&mut self.reassigned) {
-            self.publish_assignment();
-        }
         self.totals.keys.store(self.summary.keys, Ordering::Relaxed);
         self.totals.bytes.store(self.summary.bytes, Ordering::Relaxed);
         self.totals.consistent.store(!self.inconsistent, Ordering::Relaxed);
         self.totals.written.store(self.written, Ordering::Relaxed);
         self.totals.expiring.store(self.summary.expiring, Ordering::Relaxed);
-        // While the partition is halted, clients can't renew their records, so its time must not advance.
+        // While the partition is halted or closed, clients can't renew their records, so its time must not advance.
         let is_halted = self.halts.is_open();
-        self.totals.clock.publish(self.time.now, self.summary.expiring > 0 && !is_halted);
-        // The first write after a halt needs a stamp, so the clock must be running before writes are accepted again.
+        let is_open =
+            self.assignments.newest().is_some_and(|it| it.is_open) || injected!(ClockRunsWhileClosed);
+        self.totals.clock.publish(self.time.now, self.summary.expiring > 0 && is_open && !is_halted);
+        // The first write afterwards needs a stamp, so the clock must be running before writes are accepted again.
         self.totals.halted.store(is_halted, Ordering::Release);
-        self.feed.publish(self.assignments.revision_base() + index);
+        if std::mem::take(&mut self.reassigned) {
+            self.publish_assignment();
+        }
+        self.feed.publish(self.assignments.revision(index));
     }
 
     fn checkpointed(&mut self, index: u64) {
@@ -570,9 +623,9 @@ impl crate::raft::Machine for Machine {
 fn has_taken_effect(index: u64, key: &[u8], batch: &mut ApplyBatch<'_>) -> Result<bool, ApplyError> {
     let stored =
         batch.get(&batch.key([&[RECORD], key]))?.map(|bytes| decode_stored(key, &bytes)).transpose()?;
-    let newer = stored.filter(|stored| stored.changed_at() >= index);
+    let newer = stored.filter(|stored| stored.index >= index);
     // The engine may have lost the record's entry in the expiry index.
-    if let Some(Stored::Live(record)) = &newer {
+    if let Some(Stored { record: Some(record), .. }) = &newer {
         index_expiry(key, record, batch);
     }
     Ok(newer.is_some())
@@ -586,5 +639,5 @@ fn index_expiry(key: &[u8], record: &Record, batch: &mut ApplyBatch<'_>) {
 }
 
 fn holds_all(assignment: &Assignment, ops: &[Write]) -> bool {
-    ops.iter().all(|op| assignment.contains(placement::hash(&op.key)))
+    ops.iter().all(|op| assignment.serves(placement::hash(&op.key)))
 }

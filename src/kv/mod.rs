@@ -10,6 +10,7 @@ mod expiry;
 pub mod feed;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
+pub mod import;
 mod machine;
 mod read;
 mod removal_turns;
@@ -25,10 +26,11 @@ use bytes::Bytes;
 pub use assignment::Assignment;
 pub use codec::{decode_command, decode_response, encode_command};
 pub use expiry::{Expired, expire};
+pub use import::Import;
 pub use machine::{Machine, Totals};
 #[cfg(test)]
 pub use read::assignment;
-pub use read::{ReadError, get, get_in, hash_at, page, scan, verify};
+pub use read::{ReadError, get, get_in, hash_at, page, scan, state, stored_in, time_in, verify};
 pub use removal_turns::RemovalTurns;
 pub use totals::Summary;
 
@@ -58,6 +60,10 @@ pub enum Command {
     RemoveExpired(Vec<Expired>),
     /// The result of a transaction.
     Decided(Decided),
+    /// Stores records from a backup in a closed partition.
+    Import(Import),
+    /// Skips the revisions that lost replicas may have used, and all below this one. `rushkv recover` writes it to the log.
+    RaiseRevisions(u64),
 }
 
 /// What the leader has decided on the basis of any records. Replicas store it without a check.
@@ -87,6 +93,8 @@ impl Command {
             | Command::Verdict(_)
             | Command::Assign(_)
             | Command::RemoveExpired(_)
+            | Command::Import(_)
+            | Command::RaiseRevisions(_)
             | Command::Decided(_) => FIRST_VERSION,
         }
     }
@@ -98,9 +106,13 @@ impl Command {
             Command::RemoveExpired(_) => true,
             // It gets the stamp of its transaction.
             Command::Decided(_) => false,
-            Command::Seal | Command::Unseal | Command::Mark | Command::Verdict(_) | Command::Assign(_) => {
-                false
-            }
+            Command::Seal
+            | Command::Unseal
+            | Command::Mark
+            | Command::Verdict(_)
+            | Command::Assign(_)
+            | Command::Import(_)
+            | Command::RaiseRevisions(_) => false,
         }
     }
 }

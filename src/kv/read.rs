@@ -8,14 +8,15 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use super::assignment::Assignment;
 use super::assignment::Assignments;
 use super::checksums::Marks;
-use super::codec::{Stored, decode_stored, decode_value};
+use super::codec::{decode_stored, decode_value};
 use super::expiry::Time;
-use super::machine::{ASSIGNMENTS, HALTS, MARKS, RECORD, SEALS, TIME, TOTALS};
+use super::machine::{ASSIGNMENTS, HALTS, IMPORT, MARKS, RECORD, SEALS, TIME, TOTALS};
 use super::seals::Seals;
 use super::totals::{Summary, count};
-use super::{Keys, Record};
+use super::{Keys, Record, import};
 use crate::codec::Malformed;
 use crate::hint::START_NEWER;
+use crate::proto::v1::PartitionState;
 use crate::raft::{ApplyError, Space, SpaceView};
 use crate::storage::{self, KeyRange, Order, Pair};
 
@@ -49,13 +50,38 @@ impl From<ReadError> for ApplyError {
     }
 }
 
-/// Decodes a stored record and adds `base`, the partition's [`Assignment::revision_base`], to its revisions. Returns
-/// `None` for a tombstone. The record may have expired.
-pub(super) fn live(key: &[u8], bytes: Option<Bytes>, base: u64) -> Result<Option<Record>, ReadError> {
-    match bytes.map(|bytes| decode_stored(key, &bytes)).transpose()? {
-        Some(Stored::Live(record)) => Ok(Some(record.with_base(base))),
-        Some(Stored::Tombstone { .. }) | None => Ok(None),
-    }
+/// Decodes a stored record, which may have expired. Returns `None` for a tombstone.
+pub(super) fn live(key: &[u8], bytes: Option<Bytes>) -> Result<Option<Record>, ReadError> {
+    Ok(bytes.map(|bytes| decode_stored(key, &bytes)).transpose()?.and_then(|stored| stored.record))
+}
+
+/// Describes the partition in `view`, whose last entry is at `index`. Returns `None` before its first assignment.
+pub fn state(view: &SpaceView, partition: u32, index: u64) -> Result<Option<PartitionState>, ReadError> {
+    let assignments = decode_value(view.get(ASSIGNMENTS)?, Assignments::decode)?.unwrap_or_default();
+    let Some(assignment) = assignments.newest() else { return Ok(None) };
+    let (summary, _) = decode_value(view.get(TOTALS)?, Summary::decode)?.unwrap_or_default();
+    Ok(Some(PartitionState {
+        partition,
+        generation: assignment.generation,
+        first_hash: assignment.first,
+        last_hash: assignment.last,
+        revision: assignments.revision(index),
+        time: time_in(view)?,
+        keys: summary.keys,
+        bytes: summary.bytes,
+        set_hash: summary.hash as u64,
+        import_position: import::position(view.get(IMPORT)?, assignment.generation)?,
+    }))
+}
+
+/// Returns the partition time in `view`.
+pub fn time_in(view: &SpaceView) -> Result<u64, ReadError> {
+    decode_now(view.get(TIME)?)
+}
+
+/// Reads the stored record of a key, which may have expired.
+pub fn stored_in(view: &SpaceView, key: &[u8]) -> Result<Option<Record>, ReadError> {
+    live(key, view.get(&record_key(key))?)
 }
 
 /// Returns the newest assignment in `space`.
@@ -97,25 +123,25 @@ pub fn verify(view: &SpaceView, pace: impl FnMut(usize) -> bool) -> Result<Optio
     }
 }
 
-/// Reads the record of a key from `space`. `base` is the partition's [`Totals::revision_base`].
+/// Reads the record of a key from `space`.
 ///
 /// A record that is not cached is read from the engine on the caller's thread. In the meantime, the thread's other
 /// tasks can continue on other threads.
-pub fn get(space: &Space, key: &[u8], base: u64) -> Result<Option<Record>, ReadError> {
+pub fn get(space: &Space, key: &[u8]) -> Result<Option<Record>, ReadError> {
     let record_key = record_key(key);
-    let record = live(key, space.get_in_task(&record_key)?, base)?;
+    let record = live(key, space.get_in_task(&record_key)?)?;
     if record.as_ref().is_none_or(|record| record.expiry == 0) {
         return Ok(record);
     }
     // Read the time before the record. Otherwise, a record that was renewed between the two reads would appear to have
     // expired.
     let now = decode_now(space.get_in_task(TIME)?)?;
-    Ok(live(key, space.get_in_task(&record_key)?, base)?.and_then(|record| record.at(now)))
+    Ok(live(key, space.get_in_task(&record_key)?)?.and_then(|record| record.at(now)))
 }
 
 /// Reads the record of a key from `view`.
-pub fn get_in(view: &SpaceView, key: &[u8], base: u64) -> Result<Option<Record>, ReadError> {
-    match live(key, view.get(&record_key(key))?, base)? {
+pub fn get_in(view: &SpaceView, key: &[u8]) -> Result<Option<Record>, ReadError> {
+    match stored_in(view, key)? {
         Some(record) if record.expiry != 0 => Ok(record.at(decode_now(view.get(TIME)?)?)),
         record => Ok(record),
     }
@@ -131,7 +157,6 @@ pub fn scan(
     view: &SpaceView,
     range: KeyRange,
     order: Order,
-    base: u64,
 ) -> impl Iterator<Item = Result<(Bytes, Record), ReadError>> + '_ {
     let all = storage::prefix_range(&[RECORD]);
     let bound = |bound: Bound<Bytes>, open: Bound<Bytes>| match bound {
@@ -145,7 +170,7 @@ pub fn scan(
     let mut read = move |pair: storage::Result<Pair>| -> Result<Option<(Bytes, Record)>, ReadError> {
         let (key, value) = pair?;
         let key = key.slice(1..);
-        let mut record = live(&key, Some(value), base)?;
+        let mut record = live(&key, Some(value))?;
         if record.as_ref().is_some_and(|record| record.expiry != 0) {
             let now = match time {
                 Some(now) => now,
@@ -164,16 +189,15 @@ pub(super) fn record_range(keys: &Keys) -> KeyRange {
     (Bound::Included(record_key(&keys.start)), Bound::Excluded(end))
 }
 
-/// Passes the first records of `keys` to `visit`. Stops after `bytes_max`, including records that have expired or were
-/// deleted, and then returns the key to continue with.
+/// Passes the first stored records of `keys` to `visit`. Stops after `bytes_max`, including tombstones, and then returns the
+/// key to continue with.
 pub fn page(
     view: &SpaceView,
     keys: &Keys,
-    base: u64,
     bytes_max: usize,
     mut visit: impl FnMut(Bytes, Record),
 ) -> Result<Option<Bytes>, ReadError> {
-    let (now, mut bytes) = (decode_now(view.get(TIME)?)?, 0);
+    let mut bytes = 0;
     for pair in view.scan(record_range(keys), Order::Ascending) {
         let (key, value) = pair?;
         let key = Bytes::copy_from_slice(&key[1..]);
@@ -181,7 +205,7 @@ pub fn page(
             return Ok(Some(key));
         }
         bytes += key.len() + value.len() + size_of::<Record>();
-        if let Some(record) = live(&key, Some(value), base)?.and_then(|record| record.at(now)) {
+        if let Some(record) = live(&key, Some(value))? {
             visit(key, record);
         }
     }

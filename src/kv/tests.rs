@@ -51,7 +51,8 @@ fn refused(current_version: u64) -> Applied {
 }
 
 /// An assignment of the whole hash space.
-const WHOLE: Assignment = Assignment { first: 0, last: u64::MAX, generation: 1, revision_base: 0 };
+const WHOLE: Assignment =
+    Assignment { first: 0, last: u64::MAX, generation: 1, revision_base: 0, is_open: true };
 
 /// Returns a state machine without records, to which the whole hash space is assigned.
 fn assigned_machine(bench: &mut Bench, recovers_prefix: bool) -> Machine {
@@ -86,7 +87,7 @@ fn versions_revisions_and_preconditions() {
     assert_eq!(run(12, delete("k", None)), found(false, 12));
     assert_eq!(run(13, put("k", "d", Version(3))), refused(0));
     assert_eq!(run(14, put("k", "e", Absent)), written(1, 14));
-    let record = get(&bench.space(), b"k", 0).unwrap().unwrap();
+    let record = get(&bench.space(), b"k").unwrap().unwrap();
     assert_eq!((record.version, record.create_revision, record.mod_revision), (1, 14, 14));
     assert_eq!(record.value, "e");
     assert_eq!((machine.totals().keys(), machine.totals().bytes()), (1, 2));
@@ -104,7 +105,7 @@ fn operations_of_one_command_see_each_other() {
     ];
     let outcomes = run(&mut bench, &mut machine, 3, &ops);
     assert_eq!(outcomes[3], written(1, 3));
-    assert_eq!(get(&bench.space(), b"k", 0).unwrap().unwrap().value, "c");
+    assert_eq!(get(&bench.space(), b"k").unwrap().unwrap().value, "c");
 }
 
 #[test]
@@ -113,7 +114,7 @@ fn tombstones_are_invisible_and_deleted_after_a_checkpoint() {
     let mut machine = assigned_machine(&mut bench, false);
     run(&mut bench, &mut machine, 1, &[put("a", "1", Precondition::None), put("b", "2", Precondition::None)]);
     run(&mut bench, &mut machine, 2, &[delete("a", Precondition::None)]);
-    assert_eq!(get(&bench.space(), b"a", 0).unwrap(), None);
+    assert_eq!(get(&bench.space(), b"a").unwrap(), None);
     let keys = |bench: &Bench| {
         let view = bench.space().view().unwrap();
         let all = (std::ops::Bound::Unbounded, std::ops::Bound::Unbounded);
@@ -131,7 +132,7 @@ fn tombstones_are_invisible_and_deleted_after_a_checkpoint() {
     assert_eq!(keys(&bench), 3);
     let view = bench.space().view().unwrap();
     let all = (std::ops::Bound::Unbounded, std::ops::Bound::Unbounded);
-    assert_eq!(scan(&view, all, Order::Descending, 0).count(), 1);
+    assert_eq!(scan(&view, all, Order::Descending).count(), 1);
 }
 
 fn any_op() -> impl Strategy<Value = Write> {
@@ -184,7 +185,7 @@ fn a_sealed_partition_rejects_writes_and_reports_earlier_ones() {
     }
     let mut machine = Machine::new(true);
     bench.load(&mut machine, false);
-    assert_eq!(get(&bench.space(), b"a", 0).unwrap(), None);
+    assert_eq!(get(&bench.space(), b"a").unwrap(), None);
     bench.apply(&mut machine, 6, encode_command(&Command::Unseal));
     run(&mut bench, &mut machine, 7, &[put("a", "1", Precondition::None)]);
     run(&mut bench, &mut machine, 8, &[delete("a", Precondition::None)]);
@@ -203,6 +204,7 @@ fn any_assignment() -> impl Strategy<Value = Assignment> {
         last,
         generation,
         revision_base: generation * 10,
+        is_open: true,
     })
 }
 
@@ -229,7 +231,7 @@ fn a_partition_rejects_keys_that_it_does_not_hold() {
     apply(7, encode_command(&Command::Assign(WHOLE)));
     assert_eq!(apply(8, write(&["a"])), Response::Moved, "an older assignment changes nothing");
     assert_eq!(totals.assignment(), Some(Assignment { revision_base: 100, ..lower }));
-    let record = get(&bench.space(), b"b", totals.revision_base()).unwrap().unwrap();
+    let record = get(&bench.space(), b"b").unwrap().unwrap();
     assert_eq!((record.create_revision, record.mod_revision), (103, 106));
 }
 
@@ -310,6 +312,12 @@ fn any_command() -> impl Strategy<Value = Bytes> {
         1 => Just(encode_command(&Command::Verdict(Verdict::NoMajority { mark: 1 }))),
         1 => Just(encode_command(&Command::Verdict(Verdict::Majority { mark: 0, hash: 0 }))),
         1 => any_assignment().prop_map(|assignment| encode_command(&Command::Assign(assignment))),
+        1 => Just(encode_command(&Command::RaiseRevisions(1000))),
+        2 => (any_op(), 0..3u64).prop_map(|(op, version)| {
+            let record = Record { value: "1".into(), version, create_revision: 1, mod_revision: 2, expiry: 100 * (version / 2) };
+            let records = [(op.key, Some(record).filter(|_| version > 0))].into();
+            encode_command(&Command::Import(Import { records, ..Import::default() }))
+        }),
         2 => Just(Bytes::new()),
     ]
 }
@@ -318,7 +326,7 @@ fn any_command() -> impl Strategy<Value = Bytes> {
 fn records(bench: &Bench) -> BTreeMap<Bytes, Record> {
     let view = bench.space().view().unwrap();
     let all = (std::ops::Bound::Unbounded, std::ops::Bound::Unbounded);
-    scan(&view, all, Order::Ascending, 0).map(Result::unwrap).collect()
+    scan(&view, all, Order::Ascending).map(Result::unwrap).collect()
 }
 
 proptest! {
@@ -420,7 +428,7 @@ fn a_record_under_another_key_is_not_served() {
         .map(|(_, value)| ("rb".into(), value))
         .collect();
     let bench = Bench::with(Kind::Memory, &moved);
-    assert!(matches!(get(&bench.space(), b"b", 0), Err(ReadError::Malformed(_))));
+    assert!(matches!(get(&bench.space(), b"b"), Err(ReadError::Malformed(_))));
 }
 
 /// Returns a state machine with three records.
@@ -442,7 +450,7 @@ fn a_changed_record_with_a_valid_checksum_is_detected() {
     let (bench, _) = machine_with_records();
     assert_eq!(check(&bench).unwrap().unwrap().keys, 3);
     let record = Record { value: "other".into(), version: 1, create_revision: 2, mod_revision: 2, expiry: 0 };
-    let forged = super::codec::encode_stored(b"b", &super::codec::Stored::Live(record));
+    let forged = super::codec::encode_stored(b"b", 2, Some(&record));
     let mut changed = bench.raw();
     changed.insert("rb".into(), forged);
     let mut lost = bench.raw();
@@ -494,5 +502,5 @@ fn a_halted_partition_rejects_writes_until_the_replicas_agree() {
     bench.apply(&mut machine, 7, encode_command(&Command::Verdict(Verdict::Majority { mark: index, hash })));
     assert!(!machine.totals().is_halted());
     assert!(matches!(decode_response(&bench.apply(&mut machine, 8, op)).unwrap(), Response::Outcomes(_)));
-    assert_eq!(get(&bench.space(), b"a", 0).unwrap().unwrap().mod_revision, 8);
+    assert_eq!(get(&bench.space(), b"a").unwrap().unwrap().mod_revision, 8);
 }

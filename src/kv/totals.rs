@@ -6,11 +6,11 @@
 //! forgery.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128, xxh3_128_with_seed};
+use xxhash_rust::xxh3::xxh3_128;
 
 use super::Record;
 use super::assignment::Assignment;
-use super::codec::{FIRST_NUMBER_MAX, Stored, VALUE, decode_stored};
+use super::codec::{FIRST_NUMBER_MAX, Stored, decode_stored};
 use super::machine::RECORD;
 use super::read::ReadError;
 use crate::codec::{Malformed, Reader};
@@ -30,37 +30,23 @@ pub struct Summary {
     pub expiring: u64,
 }
 
-/// Returns the hash of a record: the XXH3-128 hash of its value. The seed is the XXH3-64 hash of the other fields,
-/// which in turn is seeded with the XXH3-64 hash of the key.
-///
-/// The hash covers the fields of the record and not its stored bytes, so that replicas can be compared even if they
-/// store records differently.
-fn hash(key: &[u8], record: &Record) -> u128 {
-    let mut fields = [0; 34];
-    fields[0] = VALUE;
-    // Byte 1 is reserved for flags.
-    fields[2..10].copy_from_slice(&record.version.to_le_bytes());
-    fields[10..18].copy_from_slice(&record.create_revision.to_le_bytes());
-    fields[18..26].copy_from_slice(&record.mod_revision.to_le_bytes());
-    fields[26..34].copy_from_slice(&record.expiry.to_le_bytes());
-    xxh3_128_with_seed(&record.value, xxh3_64_with_seed(&fields, xxh3_64(key)))
-}
-
 impl Summary {
     pub(super) fn add(&mut self, key: &[u8], record: &Record) {
         self.keys += 1;
         self.bytes += (key.len() + record.value.len()) as u64;
-        self.hash = self.hash.wrapping_add(hash(key, record));
+        self.hash = self.hash.wrapping_add(record.hash(key));
         self.expiring += u64::from(record.expiry != 0);
     }
 
     /// Subtracts a record. The totals of a corrupted replica may be too low. They then wrap around instead of causing a
-    /// panic, and a consistency check detects the corruption later.
-    pub(super) fn subtract(&mut self, key: &[u8], record: &Record) {
+    /// panic, and a consistency check detects the corruption later. Returns the hash of the record.
+    pub(super) fn subtract(&mut self, key: &[u8], record: &Record) -> u128 {
+        let hash = record.hash(key);
         self.keys = self.keys.wrapping_sub(1);
         self.bytes = self.bytes.wrapping_sub((key.len() + record.value.len()) as u64);
-        self.hash = self.hash.wrapping_sub(hash(key, record));
+        self.hash = self.hash.wrapping_sub(hash);
         self.expiring = self.expiring.wrapping_sub(u64::from(record.expiry != 0));
+        hash
     }
 
     /// Returns the hash that consistency checks compare. It includes the assignment, so that replicas with different
@@ -107,7 +93,7 @@ pub(super) struct RecordCount {
     pub summary: Summary,
     /// Log index of the newest write or delete, or 0 if there is none.
     pub newest: u64,
-    /// Keys and revisions of the tombstones.
+    /// Keys and log indexes of the tombstones.
     pub tombstones: Vec<(Bytes, u64)>,
 }
 
@@ -124,11 +110,11 @@ pub(super) fn count(
             return Ok(None);
         }
         let key = key.slice(1..);
-        let decoded = decode_stored(&key, &stored)?;
-        counted.newest = counted.newest.max(decoded.changed_at());
-        match decoded {
-            Stored::Live(record) => counted.summary.add(&key, &record),
-            Stored::Tombstone { mod_revision } => counted.tombstones.push((key, mod_revision)),
+        let Stored { index, record } = decode_stored(&key, &stored)?;
+        counted.newest = counted.newest.max(index);
+        match record {
+            Some(record) => counted.summary.add(&key, &record),
+            None => counted.tombstones.push((key, index)),
         }
     }
     Ok(Some(counted))
@@ -150,10 +136,11 @@ mod tests {
     fn the_hashes_of_records_and_assignments_never_change() {
         let record =
             Record { value: "v".into(), version: 3, create_revision: 258, mod_revision: 772, expiry: 0 };
-        assert_eq!(format!("{:032x}", hash(b"k", &record)), "70c60777c371870aebe5d23cdb904d17");
+        assert_eq!(format!("{:032x}", record.hash(b"k")), "70c60777c371870aebe5d23cdb904d17");
         let expiring = Record { expiry: 1286, ..record };
-        assert_eq!(format!("{:032x}", hash(b"k", &expiring)), "a2f56d88d27671bec865fddc4b59f697");
-        let assignment = Assignment { first: 1, last: u64::MAX >> 1, generation: 3, revision_base: 258 };
+        assert_eq!(format!("{:032x}", expiring.hash(b"k")), "a2f56d88d27671bec865fddc4b59f697");
+        let assignment =
+            Assignment { first: 1, last: u64::MAX >> 1, generation: 3, revision_base: 258, is_open: true };
         let totals = Summary { hash: 1, ..Summary::default() };
         let hash_with = |assignment| format!("{:032x}", totals.hash_with(assignment));
         assert_eq!(hash_with(Some(&assignment)), "f83ab48519dbcd1e8c7342c4f100a9a7");

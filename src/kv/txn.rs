@@ -7,7 +7,7 @@ use prost::Message as _;
 use rushkv_client::txn::effect::{Changed, Records, Visitor};
 use rushkv_client::write::effect::Moment;
 
-use super::codec::{Stored, encode_stored};
+use super::codec::encode_stored;
 use super::machine::TIME;
 use super::read::{decode_now, live, record_key, record_range};
 use super::{Decided, Keys, ReadError, Record, Txn};
@@ -113,7 +113,7 @@ fn evaluate(
     revision_base: u64,
     reserve: impl Fn(usize) -> Result<()>,
 ) -> Evaluated<(TxnResponse, Changed)> {
-    let at = Moment { index: draft.index, revision_base, now: draft.time };
+    let at = Moment { revision: revision_base + draft.index, now: draft.time };
     let mut records = DraftRecords { draft, scanned_bytes: 0, failure: None };
     let result = txn.evaluate(&mut records, at, |response| reserve(response_bytes(response)));
     if result.is_err() && injected!(FailedWritesKept) {
@@ -136,11 +136,11 @@ fn abort(failure: &mut Option<ReadError>, cause: impl Into<ReadError>) -> Error 
 impl Records for DraftRecords<'_> {
     fn get(&mut self, key: &Bytes) -> Result<Option<Record>> {
         let stored = self.draft.get(&record_key(key)).map_err(|error| abort(&mut self.failure, error))?;
-        live(key, stored, 0).map_err(|error| abort(&mut self.failure, error))
+        live(key, stored).map_err(|error| abort(&mut self.failure, error))
     }
 
     fn set(&mut self, key: &Bytes, record: Option<Record>) {
-        self.draft.set(record_key(key), record.map(|record| encode_stored(key, &Stored::Live(record))));
+        self.draft.set(record_key(key), record.map(|record| encode_stored(key, 0, Some(&record))));
     }
 
     fn scan(&mut self, keys: &Keys, reverse: bool, visit: Visitor<'_>) -> Result<()> {
@@ -148,7 +148,7 @@ impl Records for DraftRecords<'_> {
         let mut continues = Ok(true);
         let scanned = self.draft.scan(record_range(keys), order, |(key, stored)| {
             self.scanned_bytes += key.len() + stored.len() + size_of::<Record>();
-            continues = match live(&key[1..], Some(stored), 0) {
+            continues = match live(&key[1..], Some(stored)) {
                 _ if self.scanned_bytes > SCANNED_BYTES_MAX => {
                     let message = format!("{keys} has too many records that are waiting for their removal");
                     Err(Error::new(Reason::Overloaded, message))

@@ -13,6 +13,7 @@ use rushkv_client::address::canonical;
 
 use super::FIRST_VERSION;
 use super::audit::AuditEntry;
+use super::backups::BackupCommand;
 use super::group0_replica;
 use super::moves::MoveControl;
 use super::partition::{CreationState, Partition};
@@ -160,6 +161,7 @@ pub enum Command {
     Approve,
     /// Like [`Command::Approve`], for something that has already happened. Its actor is not checked.
     Record,
+    Backup(BackupCommand),
 }
 
 /// Decodes the command inside the variant with the number `OUTER`. It must be a later variant, because unlimited nesting
@@ -245,6 +247,7 @@ impl State {
             Command::StartMoves(ids) => self.start_waiting(&ids)?,
             Command::ControlMoves(control) => self.control_moves(control)?,
             Command::Approve | Command::Record => {}
+            Command::Backup(command) => self.apply_backup(command)?,
             Command::Planned { basis, command } if basis == self.basis() => return self.apply(*command),
             Command::Planned { command, .. } => {
                 // A repeated command has changed the basis itself.

@@ -151,6 +151,16 @@ pub fn history_seeds() -> Vec<Vec<u8>> {
         Command::ControlMoves(MoveControl::Cancel(Epoch(3))),
         Command::ControlMoves(MoveControl::Rebalance),
         Command::ControlMoves(MoveControl::Pause),
+        Command::Backup(super::BackupCommand::Lease {
+            target: 1,
+            runner: "r".into(),
+            release: false,
+            now: 2,
+        }),
+        Command::Backup(super::BackupCommand::BeginRestore {
+            restore: super::Restore { point: "p".into(), expired_before: 1 },
+            revision_base: 2,
+        }),
     ];
     let framed = |command: &Command| {
         let bytes = encode_command(command);

@@ -6,13 +6,14 @@
 //! [`super::users`].
 
 use super::audit::{Actor, AuditEntry};
+use super::backups::BackupCommand;
 use super::command::{Command, CreateCluster, Join};
 use super::state::{JoinTarget, Member};
 use super::users::{ANONYMOUS, UserChange};
 use crate::access::{Action, Rules};
 use crate::limits::{
     ADDRESS_BYTES_MAX, AUDIT_ACTION_BYTES_MAX, ID_BYTES_MAX, MEMBERS_MAX, NAME_BYTES_MAX, PARTITIONS_MAX,
-    RULES_BYTES_MAX, RULES_PER_USER_MAX,
+    RULES_BYTES_MAX, RULES_PER_USER_MAX, TOKENS_PER_USER_MAX,
 };
 
 /// Checks the sizes and characters of a command's fields.
@@ -48,6 +49,7 @@ pub fn check_bounds(command: &Command) -> Result<(), String> {
             }
             false => Ok(()),
         },
+        Command::Backup(command) => check_backup(command),
         Command::Planned { command, .. } => check_bounds(command),
         Command::Audited { entry: AuditEntry { actor, action, .. }, command } => {
             check_bounds(command)?;
@@ -92,6 +94,31 @@ pub fn check_id(what: &str, id: &str) -> Result<(), String> {
     }
 }
 
+fn check_backup(command: &BackupCommand) -> Result<(), String> {
+    let check_point = |point| check_length("the name of the point", point, ADDRESS_BYTES_MAX);
+    match command {
+        BackupCommand::Lease { runner, .. } => check_name("the name of the runner", runner),
+        // JSON numbers are exact up to 2^53.
+        BackupCommand::BeginRestore { revision_base, .. } if *revision_base > 3 << 51 => {
+            Err(format!("revisions would start at {revision_base}, which is too high; is the clock right?"))
+        }
+        BackupCommand::BeginRestore { restore, .. } => check_point(&restore.point),
+        BackupCommand::FinishRestore { point, ancestors, users, settings } => {
+            for user in users {
+                let add = UserChange::Add { rules: user.rules.clone(), token: user.tokens.first().copied() };
+                check_user_change(&user.name, &add)?;
+                if user.tokens.len() > TOKENS_PER_USER_MAX {
+                    return Err(format!("the user {} has more than {TOKENS_PER_USER_MAX} tokens", user.name));
+                }
+            }
+            settings.iter().try_for_each(|(setting, value)| setting.check(*value).map(drop))?;
+            ancestors.iter().try_for_each(|id| check_id("the cluster id", id))?;
+            check_point(point)
+        }
+        BackupCommand::Verified { .. } | BackupCommand::AbortRestore(_) => Ok(()),
+    }
+}
+
 fn check_user_change(name: &str, change: &UserChange) -> Result<(), String> {
     check_name("the user name", name)?;
     let (rules, has_token) = match change {
@@ -108,8 +135,10 @@ fn check_user_change(name: &str, change: &UserChange) -> Result<(), String> {
             "the user {ANONYMOUS} can't have a token, because it stands for clients without one; add it with --no-token"
         ));
     }
-    if name == ANONYMOUS && rules.is_some_and(|rules| rules.allow(Action::Admin)) {
-        return Err(format!("the user {ANONYMOUS} can't be an administrator"));
+    if name == ANONYMOUS
+        && rules.is_some_and(|rules| rules.allow(Action::Admin) || rules.allow(Action::Backup))
+    {
+        return Err(format!("the user {ANONYMOUS} can't be an administrator, or make backups"));
     }
     rules.map_or(Ok(()), check_rules)
 }

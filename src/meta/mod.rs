@@ -5,6 +5,7 @@
 //! group's leader adds and removes replicas until the group matches the desired replicas, and reports the actual ones.
 
 mod audit;
+mod backups;
 mod codec;
 mod command;
 #[cfg(any(test, feature = "fuzzing"))]
@@ -25,6 +26,7 @@ mod version;
 
 pub use crate::version::{FIRST_VERSION, supported_version};
 pub use audit::{Actor, AuditEntry};
+pub use backups::{BackupCommand, Restore};
 pub use codec::{decode_command, decode_response, encode_command};
 pub use command::{Command, CreateCluster, Join, Response};
 pub use limits::{check_bounds, check_id, check_member};

@@ -8,6 +8,7 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use super::group0_replica;
 use super::partition::{CreationState, Holders};
 use super::state::{MemberState, State, Tombstone};
+use crate::limits::LOST_REVISIONS_MAX;
 use crate::types::{NodeId, PartitionId, ReplicaId};
 
 /// The surviving members and replicas. All others are lost and cannot return, because the cluster gets a new id.
@@ -19,11 +20,13 @@ pub struct Recovery {
     pub group0: NodeId,
     /// For each partition, the replica that is kept. A partition without a surviving replica starts empty.
     pub partitions: BTreeMap<PartitionId, ReplicaId>,
+    /// The least [`State::revision_base`].
+    pub revision_base: u64,
 }
 
 impl State {
     pub(super) fn recover(&mut self, recovery: Recovery) -> Result<(), String> {
-        let Recovery { cluster_id, members, group0, partitions } = recovery;
+        let Recovery { cluster_id, members, group0, partitions, revision_base } = recovery;
         if self.cluster_id == cluster_id {
             return Ok(());
         }
@@ -36,7 +39,8 @@ impl State {
         if !partitions.iter().all(is_here) {
             return Err("the recovery contains replicas that cannot exist".into());
         }
-        self.cluster_id = cluster_id;
+        self.backups.add_ancestor(std::mem::replace(&mut self.cluster_id, cluster_id));
+        self.revision_base = revision_base.max(self.revision_base + LOST_REVISIONS_MAX);
         self.sealed = None;
         self.absent.clear();
         self.moves.clear();

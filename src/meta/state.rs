@@ -6,6 +6,7 @@ use std::sync::Arc;
 use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::audit::AuditEntry;
+use super::backups::Backups;
 use super::moves::Undo;
 use super::partition::{Desired, Holders, Partition, largest_odd};
 use super::presence::{Move, Presence};
@@ -111,6 +112,9 @@ pub struct State {
     /// The values of all settings except for `replicas`. See [`State::setting`].
     pub(super) settings: Settings,
     pub users: Users,
+    pub backups: Backups,
+    /// All new revisions are above this number. Restores and recoveries raise it.
+    pub revision_base: u64,
     /// The latest administrative changes, starting with the oldest. The entries are shared, because the whole state is
     /// cloned after each change.
     pub audit_log: VecDeque<Arc<AuditEntry>>,

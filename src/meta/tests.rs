@@ -253,12 +253,13 @@ fn a_recovered_cluster_continues_with_the_survivors() {
         })
         .collect();
     let recovery = Recovery {
+        revision_base: 0,
         cluster_id: "b".into(),
         members: [NodeId(2), NodeId(4)].into(),
         group0: NodeId(4),
         partitions: survivors.clone(),
     };
-    let unknown = Recovery { members: [NodeId(4), NodeId(9)].into(), ..recovery.clone() };
+    let unknown = Recovery { revision_base: 0, members: [NodeId(4), NodeId(9)].into(), ..recovery.clone() };
     assert_rejected(&mut state, Command::Recover(unknown), "not members");
     apply(&mut state, Command::Recover(recovery)).unwrap();
     assert_eq!(state.cluster_id, "b");
@@ -443,7 +444,8 @@ fn a_partition_that_is_not_serving_yet_moves_with_the_one_that_holds_its_keys() 
     // No replica of any partition survives, so all groups are created again.
     let members: BTreeSet<NodeId> = state.active().map(|(number, _)| number).collect();
     let group0 = *members.first().unwrap();
-    let recovery = Recovery { cluster_id: "b".into(), members, group0, partitions: BTreeMap::new() };
+    let recovery =
+        Recovery { revision_base: 0, cluster_id: "b".into(), members, group0, partitions: BTreeMap::new() };
     apply(&mut state, Command::Recover(recovery)).unwrap();
     assert_eq!(state.partitions[&id].initial_replicas.len(), 3);
 }
@@ -534,6 +536,7 @@ fn commands_and_responses_round_trip() {
         impairment: 2,
     };
     let recovery = Recovery {
+        revision_base: 0,
         cluster_id: "b".into(),
         members: [NodeId(1), NodeId(3)].into(),
         group0: NodeId(3),

@@ -135,6 +135,20 @@ impl Users {
         Ok(self.revision)
     }
 
+    /// Adds the users whose names are not taken, or none of them.
+    pub(super) fn add_missing(&mut self, users: Vec<User>) -> Result<(), String> {
+        let mut all = self.clone();
+        for User { name, rules, tokens } in
+            users.into_iter().filter(|it| !self.by_name.contains_key(&it.name))
+        {
+            tokens.iter().try_for_each(|token| all.check_unused(&token.hash))?;
+            all.add(name.clone(), rules, None)?;
+            Arc::make_mut(all.existing(&name)?).tokens = tokens;
+        }
+        *self = Users { revision: self.revision + 1, ..all };
+        Ok(())
+    }
+
     fn add(&mut self, name: String, rules: Rules, token: Option<Token>) -> Result<bool, String> {
         if let Some(user) = self.by_name.get(&name) {
             // Tokens are unique, so if the user already has this one, the command is being repeated.

@@ -98,6 +98,11 @@ impl Stamper {
             return None;
         }
         let now = Instant::now();
+        let applied = Duration::from_millis(self.clock.applied());
+        if applied > self.time {
+            // An import has advanced the time.
+            (self.time, self.stamped_at) = (applied, now);
+        }
         self.time += runtime::measured(now - self.stamped_at).min(STEP_MAX);
         self.stamped_at = now;
         let time = u64::try_from(self.time.as_millis()).unwrap_or(u64::MAX);

@@ -1,7 +1,7 @@
 //! Detects wrong system clocks, and limits their effect: tokens expire according to the clock of the node that checks
 //! them.
 
-use crate::meta::{Command, UserChange};
+use crate::meta::{BackupCommand, Command, UserChange};
 use crate::proto::v1;
 
 /// Clocks may differ by this many seconds. A time service keeps the difference well below one second.
@@ -32,6 +32,12 @@ pub(super) fn set_time(command: &mut Command, now: u64) {
         Command::Audited { entry, command } => {
             entry.at = now;
             return set_time(command, now);
+        }
+        Command::Backup(
+            BackupCommand::Lease { now: time, .. } | BackupCommand::Verified { now: time, .. },
+        ) => {
+            *time = now;
+            return;
         }
         Command::ChangeUser { change, .. } => change,
         _ => return,

@@ -180,11 +180,18 @@ impl Disk {
     /// free: a delete needs space in the log before it frees any, and without a touch, a record would expire.
     pub(crate) fn check(&self, write: &Write) -> Result<()> {
         let properties = write.action.properties();
-        self.count(if properties.copies_value { VALUE_BYTES_MAX } else { write.bytes() } as u64);
-        match properties.adds_data {
-            true => self.problem().map_or(Ok(()), |message| Err(Error::new(Reason::DiskLow, message))),
-            false => self.check_delete(),
+        let bytes = if properties.copies_value { VALUE_BYTES_MAX } else { write.bytes() };
+        if properties.adds_data {
+            return self.check_added(bytes);
         }
+        self.count(bytes as u64);
+        self.check_delete()
+    }
+
+    /// Checks whether there is space for new data.
+    pub(crate) fn check_added(&self, bytes: usize) -> Result<()> {
+        self.count(bytes as u64);
+        self.problem().map_or(Ok(()), |message| Err(Error::new(Reason::DiskLow, message)))
     }
 
     /// Returns why puts are rejected and what the operator can do about it, or `None` if they are accepted.

@@ -8,9 +8,11 @@ use tokio::time::Instant;
 use super::requests::{suspect_error, wait_to_read};
 use super::{Replica, Replicas, refused};
 use crate::error::{Error, Reason, Result};
+use crate::kv::feed::Detail;
 use crate::kv::{self, Keys};
 use crate::proto::v1::read_feed_request::Mode;
-use crate::proto::v1::{Event, EventKind, ReadFeedRequest, ReadFeedResponse};
+use crate::proto::v1::{CutRound, Event, EventKind, ReadFeedRequest, ReadFeedResponse};
+use crate::raft::SpaceView;
 use crate::request::{Consistency, Deadline};
 use crate::runtime::{self, injected};
 use crate::types::PartitionId;
@@ -36,15 +38,21 @@ impl Replicas {
             replica,
             ranges,
             after: request.after,
-            keys_only: request.keys_only,
+            detail: match (request.raw, request.keys_only) {
+                (true, _) => Detail::Raw,
+                (false, true) => Detail::Keys,
+                (false, false) => Detail::Events,
+            },
             deadline,
         };
         let response = match request.mode {
             Some(Mode::BackfillUntil(until)) => return reader.backfill(until),
             Some(Mode::Wait(_)) => reader.wait().await?,
             Some(Mode::Page(keys)) => reader.page(keys.into()).await?,
+            Some(Mode::Cut(round)) => reader.cut(round.try_into().unwrap_or_default()).await?,
             None => reader.confirm_and_read(reader.after).await?,
         };
+        let response = reader.add_omitted_values(response).await?;
         // A replica that has been deposed in the meantime may have applied changes that its leader has not.
         if !reader.leads() {
             return Err(self.no_leader(partition.group()));
@@ -64,7 +72,7 @@ struct Reader<'a> {
     partition: PartitionId,
     replica: Replica,
     ranges: Arc<[Keys]>,
-    keys_only: bool,
+    detail: Detail,
     after: Option<u64>,
     deadline: Deadline,
 }
@@ -81,7 +89,7 @@ impl Reader<'_> {
 
     fn read(&self, after: Option<u64>, until: u64) -> ReadFeedResponse {
         match after {
-            Some(after) => self.replica.feed.read(&self.ranges, after, until, self.keys_only),
+            Some(after) => self.replica.feed.read(&self.ranges, after, until, self.detail),
             None => ReadFeedResponse { revision: until, ..ReadFeedResponse::default() },
         }
     }
@@ -108,7 +116,7 @@ impl Reader<'_> {
             if response.gap {
                 break;
             }
-            if response.more || !response.events.is_empty() {
+            if response.more || !response.events.is_empty() || !response.changes.is_empty() {
                 return Ok(response);
             }
             after = Some(self.replica.feed.wait(self.ranges.clone(), response.revision, until).await);
@@ -134,16 +142,70 @@ impl Reader<'_> {
         if response.gap || response.more {
             return Ok(response);
         }
-        let read = runtime::spawn_blocking(move || {
-            let _permit = permit;
-            let cursor = kv::page(&view, &keys, base, bytes_max, |key, record| {
-                response
-                    .events
-                    .push(Event { kind: EventKind::Put.into(), record: Some(record.to_wire(key)) });
+        let is_raw = self.detail == Detail::Raw;
+        let read = move |view: &SpaceView| {
+            let (_permit, now) = (permit, kv::time_in(view)?);
+            let cursor = kv::page(view, &keys, bytes_max, |key, record| {
+                if is_raw {
+                    response.page.push(record.to_change(key));
+                } else if let Some(record) = record.at(now) {
+                    response
+                        .events
+                        .push(Event { kind: EventKind::Put.into(), record: Some(record.to_wire(key)) });
+                }
             });
             Ok(ReadFeedResponse { cursor: cursor?.unwrap_or_default(), ..response })
-        });
-        let read = read.await.map_err(|error| Error::new(Reason::Internal, error.to_string()))?;
+        };
+        self.read_view(view, read).await
+    }
+
+    /// Reads the large values that the ring lacks from the engine. It is a gap only if one was overwritten since.
+    async fn add_omitted_values(&self, mut response: ReadFeedResponse) -> Result<ReadFeedResponse> {
+        if response.changes.iter().all(|change| change.omitted_bytes == 0) {
+            return Ok(response);
+        }
+        let permit = wait_to_read(&self.replicas.page_readers, self.deadline).await?;
+        let (view, _) = self.replicas.leader_view(self.partition, &self.replica, self.deadline).await?;
+        let read = move |view: &SpaceView| {
+            let _permit = permit;
+            for change in response.changes.iter_mut().filter(|change| change.omitted_bytes > 0) {
+                match kv::stored_in(view, &change.key)? {
+                    Some(it)
+                        if (it.create_revision, it.version) == (change.create_revision, change.version) =>
+                    {
+                        (change.value, change.omitted_bytes) = (it.value, 0);
+                    }
+                    _ => return Ok(ReadFeedResponse { gap: true, ..ReadFeedResponse::default() }),
+                }
+            }
+            Ok(response)
+        };
+        self.read_view(view, read).await
+    }
+
+    async fn cut(&self, round: CutRound) -> Result<ReadFeedResponse> {
+        let Reader { replicas, partition, ref replica, deadline, .. } = *self;
+        let hold = (round == CutRound::Release).then(|| replica.hold.take());
+        if round == CutRound::Prepare {
+            replica.hold.check()?;
+        }
+        match round {
+            CutRound::Hold => replica.hold.start(&replica.group).await?,
+            _ => drop(replicas.intact_replica(partition, Consistency::Linearizable, deadline).await?),
+        }
+        let (view, index) = replicas.leader_view(partition, replica, deadline).await?;
+        drop(hold);
+        let state = self.read_view(view, move |view| kv::state(view, partition.0, index)).await?;
+        Ok(ReadFeedResponse { state, ..ReadFeedResponse::default() })
+    }
+
+    async fn read_view<T: Send + 'static>(
+        &self,
+        view: SpaceView,
+        read: impl FnOnce(&SpaceView) -> Result<T, kv::ReadError> + Send + 'static,
+    ) -> Result<T> {
+        let read = runtime::spawn_blocking(move || read(&view)).await;
+        let read = read.map_err(|error| Error::new(Reason::Internal, error.to_string()))?;
         read.map_err(|error| self.replicas.read_error(self.partition, &error))
     }
 

@@ -6,8 +6,10 @@ pub mod clock;
 mod copy_rate;
 pub mod disk_space;
 pub mod feed;
+mod hold;
 pub mod identity;
 pub mod impairment;
+mod import;
 pub mod local_member;
 pub mod memory;
 pub mod problem;
@@ -53,6 +55,9 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 /// apply it after the next heartbeat.
 pub(crate) const APPLY_TIMEOUT: Duration = Duration::from_millis(500);
 
+pub(crate) const RESTORING: &str = "the cluster is being restored from a backup, and serves no keys; if rushkvctl restore \
+    was interrupted, run it again";
+
 /// Returns the error for a node that can't start, or can't do something now.
 pub(crate) fn refused(message: impl std::fmt::Display) -> Error {
     Error::new(Reason::Unavailable, message.to_string())
@@ -67,6 +72,7 @@ pub struct LocalReplica {
     pub group: raft::Group,
     pub totals: Arc<kv::Totals>,
     pub feed: Arc<kv::feed::Ring>,
+    pub hold: hold::Hold,
 }
 
 /// The cluster, as described by the latest state of group 0 that this node has applied.
@@ -350,6 +356,9 @@ impl Replicas {
         partition: PartitionId,
         keys: impl Iterator<Item = &'a Bytes>,
     ) -> Error {
+        if self.cluster().is_some_and(|cluster| cluster.state.backups.restore.is_some()) {
+            return refused(RESTORING).with(HAS_HINT, true);
+        }
         let mut holders = keys.filter_map(|key| self.locate(key).ok()).map(|(_, holder)| holder);
         match holders.find(|holder| *holder != partition) {
             Some(holder) => Error::new(

@@ -68,7 +68,11 @@ impl Replicas {
             // The proposer has checked this, too, and may have applied a new cluster version earlier.
             self.wait_for_version(command.needed_version()).await?;
         }
-        if let kv::Command::Assign(_) = command {
+        if let kv::Command::Import(import) = command {
+            // The future is boxed, because each write would otherwise need memory for it.
+            return Box::pin(self.import_local(partition, &replica, import, encoded, deadline)).await;
+        }
+        if let kv::Command::Assign(_) | kv::Command::RaiseRevisions(_) = command {
             let message = "only the leader of a partition proposes its range";
             return Err(Error::new(Reason::InvalidArgument, message));
         }
@@ -100,6 +104,21 @@ impl Replicas {
     ) -> Result<()> {
         // The replicas would reject the command anyway, but its stamp would advance the partition time. Records
         // could then expire before clients can renew them.
+        if replica.totals.assignment().is_some() && replica.group.damage().is_none() {
+            self.check_open(partition, replica)?;
+        }
+        self.check_intact(partition, replica)?;
+        writes.try_for_each(|write| self.disk.check(write))
+    }
+
+    fn check_open(&self, partition: PartitionId, replica: &Replica) -> Result<()> {
+        match replica.totals.assignment().is_some_and(|assignment| assignment.is_open) {
+            true => Ok(()),
+            false => Err(self.moved_error(partition, [].iter())),
+        }
+    }
+
+    pub(super) fn check_intact(&self, partition: PartitionId, replica: &Replica) -> Result<()> {
         if replica.totals.is_halted() {
             return Err(halted_error(partition));
         }
@@ -107,7 +126,7 @@ impl Replicas {
         if replica.group.is_suspect() {
             return Err(suspect_error(partition));
         }
-        writes.try_for_each(|write| self.disk.check(write))
+        Ok(())
     }
 
     pub(super) async fn replicate(
@@ -226,8 +245,8 @@ impl Replicas {
                 true => None,
                 false => Some(wait_to_read(&self.key_readers, deadline).await?),
             };
-            let base = replica.totals.revision_base();
-            let record = kv::get(&space, key, base).map_err(|error| self.read_error(partition, &error));
+
+            let record = kv::get(&space, key).map_err(|error| self.read_error(partition, &error));
             if permit.is_some() {
                 // The task keeps that thread until it yields, so the permit has to last as long.
                 tokio::task::yield_now().await;
@@ -236,11 +255,10 @@ impl Replicas {
             reserve(record.iter().flatten().map(|record| record.value.len()).sum())?;
             return Ok(vec![record]);
         }
-        let (asked, base) = (keys.clone(), replica.totals.revision_base());
+        let asked = keys.clone();
         let permit = wait_to_read(&self.key_readers, deadline).await?;
         let read =
-            crate::runtime::spawn_blocking(move || (read_keys(&space, &asked, base, reserve), permit).0)
-                .await;
+            crate::runtime::spawn_blocking(move || (read_keys(&space, &asked, reserve), permit).0).await;
         let read =
             read.map_err(|error| Error::new(Reason::Internal, format!("the read was aborted: {error}")))?;
         let records = read.map_err(|error| self.read_error(partition, &error))??;
@@ -259,7 +277,7 @@ impl Replicas {
     ) -> Result<()> {
         let assignment = replica.totals.assignment();
         let holds =
-            |key: &Bytes| assignment.is_some_and(|assignment| assignment.contains(placement::hash(key)));
+            |key: &Bytes| assignment.is_some_and(|assignment| assignment.serves(placement::hash(key)));
         match keys.iter().all(holds) {
             true => Ok(()),
             false => Err(self.moved_error(partition, keys.iter())),
@@ -281,6 +299,19 @@ impl Replicas {
 
     /// Returns this node's replica of a partition, and a [`Space`] with its records at the requested consistency level.
     pub(crate) async fn readable_replica(
+        &self,
+        partition: PartitionId,
+        consistency: Consistency,
+        deadline: Deadline,
+    ) -> Result<(Replica, Space)> {
+        let (replica, space) = self.intact_replica(partition, consistency, deadline).await?;
+        // The check after the read is not enough, because the partition could open in between.
+        self.check_open(partition, &replica)?;
+        Ok((replica, space))
+    }
+
+    /// Like [`Replicas::readable_replica`], even if the partition is closed.
+    pub(super) async fn intact_replica(
         &self,
         partition: PartitionId,
         consistency: Consistency,
@@ -400,7 +431,7 @@ type Found = std::result::Result<Option<kv::Record>, kv::ReadError>;
 fn read_keys(
     space: &Space,
     keys: &[Bytes],
-    base: u64,
+
     reserve: impl Fn(usize) -> Result<()>,
 ) -> std::result::Result<Result<Vec<Found>>, kv::ReadError> {
     let view = space.view()?;
@@ -410,7 +441,7 @@ fn read_keys(
         if bytes >= MESSAGE_BYTES_MAX {
             break;
         }
-        let record = kv::get_in(&view, key, base);
+        let record = kv::get_in(&view, key);
         if let Ok(Some(record)) = &record {
             bytes += key.len() + record.value.len();
             match reserve(record.value.len()) {

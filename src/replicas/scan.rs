@@ -36,7 +36,7 @@ impl Replicas {
             let reads = partitions.keys().map(|partition| async move {
                 let replica = self.readable_replica(*partition, query.consistency, deadline).await;
                 let (replica, space) = replica.map_err(|error| with_partition(error, *partition))?;
-                Ok::<_, Error>(((*partition, space, replica.totals.revision_base()), replica))
+                Ok::<_, Error>(((*partition, space), replica))
             });
             let (spaces, replicas): (Vec<_>, Vec<_>) = try_join_all(reads).await?.into_iter().unzip();
             let asked = query.clone();
@@ -76,26 +76,21 @@ fn with_partition(error: Error, partition: PartitionId) -> Error {
     error.with(PARTITION, partition.0)
 }
 
-/// Merges the records of several partitions in key order. Each entry of `spaces` includes the partition's revision
-/// base.
+/// Merges the records of several partitions in key order.
 fn scan_page(
-    spaces: &[(PartitionId, Space, u64)],
+    spaces: &[(PartitionId, Space)],
     query: &ScanQuery,
 ) -> std::result::Result<ScanPage, (PartitionId, kv::ReadError)> {
-    let views: Vec<(PartitionId, SpaceView, u64)> = spaces
+    let views: Vec<(PartitionId, SpaceView)> = spaces
         .iter()
-        .map(|(partition, space, base)| {
-            Ok((*partition, space.view().map_err(|error| (*partition, error.into()))?, *base))
-        })
+        .map(|(partition, space)| Ok((*partition, space.view().map_err(|error| (*partition, error.into()))?)))
         .collect::<std::result::Result<_, (PartitionId, kv::ReadError)>>()?;
     let start = query.start.clone().map_or(Bound::Unbounded, Bound::Included);
     let end = query.end.clone().map_or(Bound::Unbounded, Bound::Excluded);
     let order = if query.reverse { Order::Descending } else { Order::Ascending };
     let mut sources: Vec<_> = views
         .iter()
-        .map(|(partition, view, base)| {
-            (*partition, kv::scan(view, (start.clone(), end.clone()), order, *base))
-        })
+        .map(|(partition, view)| (*partition, kv::scan(view, (start.clone(), end.clone()), order)))
         .collect();
 
     let mut heads = BinaryHeap::new();

@@ -98,12 +98,13 @@ impl Router {
                 ranges: vec![KeyRange::default()],
                 after: Some(after),
                 mode: Some(Mode::BackfillUntil(floor)),
+                raw: true,
                 ..ReadFeedRequest::default()
             };
             let response = self.read_feed_at(node, request).await?;
             match response.gap {
                 true => older = Backfill::after(response.revision),
-                false => older.push(&response.events, &self.replicas.feed_memory),
+                false => older.push(&response.changes, &self.replicas.feed_memory),
             }
             after = response.revision;
         }

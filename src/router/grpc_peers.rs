@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::peers::{Hop, Peers, kind_of};
 use crate::error::{Error, Reason, Result, from_operation};
 use crate::kv::{Outcome, Record, Txn, Write};
-use crate::limits::DECODE_BYTES_MAX;
+use crate::limits::{DECODE_BYTES_MAX, FEED_RESPONSE_BYTES_MAX};
 use crate::meta::Generations;
 use crate::proto::v1;
 use crate::proto::v1::peer_client::PeerClient;
@@ -174,9 +174,8 @@ impl Peers for GrpcPeers {
         deadline: Deadline,
     ) -> BoxFuture<'_, Result<v1::ReadFeedResponse>> {
         Box::pin(async move {
-            // A revision is never divided, and a batch can cause two events for each of its keys.
             let send = |channel, request| async move {
-                peer(channel).max_decoding_message_size(3 * DECODE_BYTES_MAX).read_feed(request).await
+                peer(channel).max_decoding_message_size(FEED_RESPONSE_BYTES_MAX).read_feed(request).await
             };
             self.ask_node(node, Kind::Read, request, deadline, &send).await
         })

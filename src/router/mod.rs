@@ -4,6 +4,7 @@
 
 pub mod authorization;
 pub mod cluster_version;
+mod copy;
 mod deposed_leader;
 pub mod feed;
 mod forward_limit;
@@ -314,16 +315,16 @@ impl Router {
             Ok(_) => true,
             Err(error) => matches!(error.reason, Reason::PreconditionFailed | Reason::RequestForgotten),
         };
-        last_target.filter(|_| done).and_then(|target| self.leader_at(key, target))
+        last_target.filter(|_| done).and_then(|target| self.leader_at(placement::hash(key), target))
     }
 
-    fn leader_at(&self, key: &[u8], target: Target) -> Option<Leader> {
+    fn leader_at(&self, hash: u64, target: Target) -> Option<Leader> {
         let Target::Remote(node) = target else { return None };
         let cluster = self.replicas.cluster()?;
         Some(Leader {
             cluster_id: cluster.state.cluster_id.clone(),
             epoch: cluster.state.epoch,
-            partition: cluster.routing.partition_of(placement::hash(key)),
+            partition: cluster.routing.partition_of(hash),
             address: self.peers.address(node)?,
         })
     }

@@ -241,8 +241,9 @@ async fn the_console_gets_its_files_and_all_administrative_calls() {
     let (_dir, node, _) = start(Kind::Fjall).await;
     let http = Http::new(node.grpc, false);
     for method in METHODS.iter().filter(|it| it.path.starts_with("/rushkv.v1.")) {
-        let is_served =
-            method.lifetime == Lifetime::Unary && !matches!(method.right, Right::Keys | Right::Nodes);
+        let is_served = method.lifetime == Lifetime::Unary
+            && !method.path.contains(".Backup/")
+            && !matches!(method.right, Right::Keys | Right::Nodes);
         let reply = http.call(&format!("POST /v1/rpc{}", method.path), r#"{"unknown":1}"#).await;
         assert_eq!(reply.status, if is_served { 400 } else { 404 }, "{}", method.path);
     }

@@ -72,13 +72,13 @@ async fn every_list_is_limited_before_it_is_decoded() {
     for Field { method, path, descriptor } in lists {
         let (outer, own) = path.split_at(path.len() - 1);
         let items = match descriptor.r#type() {
-            Type::Message | Type::String | Type::Bytes => nest(own, b"").repeat(5000),
-            _ => nest(own, &[0; 5000]),
+            Type::Message | Type::String | Type::Bytes => nest(own, b"").repeat(33_000),
+            _ => nest(own, &vec![0; 33_000]),
         };
         // With the malformed end, prost would reject the request for another reason.
         let request = [nest(outer, &items), vec![0xff]].concat();
         let status = call(&node, &method, Request::new(request)).await.unwrap_err();
-        assert!(status.message().contains(" 5000 "), "{method}: {}: {status:?}", descriptor.name());
+        assert!(status.message().contains(" 33000 "), "{method}: {}: {status:?}", descriptor.name());
         assert_eq!(from_status(&status, Happened::No).reason, Reason::TooLarge);
     }
     node.stop().await;

@@ -370,3 +370,20 @@ tests:
         exp_samples:
           - labels: 'ALERTS{alertname="RushKVScrubOverdue", alertstate="firing", severity="warning", job="rushkv", instance="kv1"}'
             value: 1
+
+  # The second cluster has a recent backup, and the third one has no keys.
+  - name: a backup that is overdue
+    interval: 5m
+    input_series:
+      - {series: 'rushkv_cluster_backup_timestamp_seconds{job="rushkv", instance="kv1"}', values: '0x330'}
+      - {series: 'rushkv_cluster_backup_timestamp_seconds{job="second", instance="kv2"}', values: '0+300x330'}
+      - {series: 'rushkv_cluster_backup_timestamp_seconds{job="third", instance="kv3"}', values: '0x330'}
+      - {series: 'rushkv_node_keys{job="rushkv", instance="kv1"}', values: '1x330'}
+      - {series: 'rushkv_node_keys{job="second", instance="kv2"}', values: '1x330'}
+      - {series: 'rushkv_node_keys{job="third", instance="kv3"}', values: '0x330'}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 27h
+        exp_samples:
+          - labels: 'ALERTS{alertname="RushKVBackupOverdue", alertstate="firing", severity="warning", job="rushkv"}'
+            value: 1

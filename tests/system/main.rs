@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used)] // a panic fails the test
 
+mod backup_long;
 mod bootstrap_long;
 mod churn_long;
 mod cluster_long;

@@ -352,6 +352,21 @@ def _processes(machine):
     return machine.run(["pgrep", "-x", "rushkv"], ok=None).stdout.split()
 
 
+def backup(node):
+    machine = node.machine
+    with check("rushkv-backup.service needs only its URL, and the server can't read its settings"):
+        machine.run(["install", "-d", "-o", "rushkv-backup", "/mnt/backups"])
+        machine.run(["sed", "-i", "s|^BACKUP_URL=|&/mnt/backups|", "/etc/rushkv/backup.env"])
+        machine.run(["runuser", "-u", "rushkv", "cat", "/etc/rushkv/backup.env"], ok=(1,))
+        node.systemctl("start", UNIT)
+        machine.run(["rushkvctl", "backup", "create", "/mnt/backups"])
+        node.systemctl("enable", "--now", "rushkv-backup")
+        poll("a backup is running", lambda: "running" in machine.run(["rushkvctl", "backup", "list", "/mnt/backups"]).stdout, 60)
+        node.systemctl("stop", "rushkv-backup")
+        expect(machine.journal("rushkv-backup"), "warning" not in machine.journal("rushkv-backup"))
+        machine.run(["runuser", "-u", "rushkv-backup", "rushkvctl", "backup", "verify", "/mnt/backups"])
+
+
 def main():
     package = packages("deb")
     with root_copy() as root:
@@ -368,6 +383,7 @@ def main():
             other_engine(node)
             stop(node)
             secure(node)
+            backup(node)
             remove(node)
 
 

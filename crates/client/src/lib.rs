@@ -57,6 +57,7 @@ mod admin;
 #[doc(hidden)]
 pub mod assessment;
 pub mod backoff;
+mod backup;
 mod batch;
 mod builder;
 mod call;

@@ -59,6 +59,15 @@ pub const TXN_REMEMBERED_BYTES_MAX: usize = 1024;
 /// Maximum number of ranges whose changes a node requests from a leader. It merges the closest ones of its watchers.
 pub const FEED_RANGES_MAX: usize = 64;
 
+/// Maximum size of a response with changes. A revision is never divided, and includes the values of touched keys.
+pub const FEED_RESPONSE_BYTES_MAX: usize = 3 * DECODE_BYTES_MAX + BATCH_TOUCHES_MAX * VALUE_BYTES_MAX;
+
+/// How many of the clusters that it was restored or recovered from a cluster remembers.
+pub const ANCESTORS_MAX: usize = 64;
+
+/// How many revisions a restore or a recovery skips at least, because the old cluster may have used them.
+pub const LOST_REVISIONS_MAX: u64 = 1 << 32;
+
 /// Maximum duration of the stream of a watch. The client then resumes it.
 pub const WATCH_DEADLINE_MAX: Duration = Duration::from_hours(365 * 24);
 

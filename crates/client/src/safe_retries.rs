@@ -93,9 +93,9 @@ impl Revisions {
         let mut partitions = self.lock();
         let old = std::mem::take(&mut *partitions);
         partitions.extend(topology.partitions.iter().map(|partition| {
-            let v1::Partition { first_hash, last_hash, applied_index, .. } = *partition;
+            let v1::Partition { first_hash, last_hash, revision, .. } = *partition;
             let known = old.get(&last_hash).filter(|known| known.first_hash == first_hash);
-            let revision = known.map_or(applied_index, |known| known.revision.max(applied_index));
+            let revision = known.map_or(revision, |known| known.revision.max(revision));
             (last_hash, KnownRevision { revision, first_hash, last_hash })
         }));
     }
@@ -281,10 +281,10 @@ mod tests {
 
     #[test]
     fn a_routing_table_contains_a_revision_of_each_partition() {
-        let partition = |first_hash, last_hash, applied_index| v1::Partition {
+        let partition = |first_hash, last_hash, revision| v1::Partition {
             first_hash,
             last_hash,
-            applied_index,
+            revision,
             ..v1::Partition::default()
         };
         let partitions = vec![partition(0, 9, 5), partition(10, 19, 6), partition(20, u64::MAX, 0)];

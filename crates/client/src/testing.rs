@@ -208,7 +208,7 @@ impl Fake {
                 first_hash,
                 last_hash,
                 leader: name,
-                applied_index: 1,
+                revision: 1,
                 ..v1::Partition::default()
             });
         }
@@ -301,7 +301,7 @@ impl State {
     /// Applies a write. The time stands still, so records never expire.
     fn write(&self, write: Write) -> Result<Outcome, Status> {
         let (mut records, key) = (self.records.lock(), write.key.clone());
-        let at = Moment { index: self.next_revision(), ..Moment::default() };
+        let at = Moment { revision: self.next_revision(), ..Moment::default() };
         let stored = records.get(&key).map(|record| Record::from_wire(record.clone()).1);
         let (outcome, effect) = write.apply(stored.as_ref(), at).map_err(|why| to_status(&why.into()))?;
         match effect {
@@ -378,6 +378,7 @@ impl State {
             term: 3,
             commit_index: 7,
             applied_index: 7,
+            revision: 7,
             key_count: 1200,
             data_bytes: 345_678,
             is_degraded: false,

@@ -17,9 +17,9 @@ pub enum Corruption {
     RecordAndHash,
 }
 
-/// Length of the fields before the checksum: kind, flags, version, create revision, mod revision and expiry
+/// Length of the fields before the checksum: kind, flags, version, create revision, mod revision, expiry and log index
 /// (`docs/internals/formats/engine.md`).
-const HEADER: usize = 34;
+const HEADER: usize = 42;
 
 struct LocatedRecord {
     engine: Arc<dyn Engine>,
@@ -67,7 +67,7 @@ pub fn replace_value(data_dir: &Path, engine: &str, key: &str, value: &str, corr
     let mut batch = Batch::default();
     if corruption == Corruption::RecordAndHash {
         let hash = |stored: &[u8]| {
-            let seed = xxh3_64_with_seed(&stored[..HEADER], xxh3_64(key.as_bytes()));
+            let seed = xxh3_64_with_seed(&stored[..HEADER - 8], xxh3_64(key.as_bytes()));
             xxh3_128_with_seed(&stored[HEADER + 4..], seed)
         };
         let space = full.len() - 1 - key.len();

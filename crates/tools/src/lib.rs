@@ -2,6 +2,7 @@
 //!
 //! Both access the cluster only through the client library.
 
+mod backup;
 pub mod cli;
 pub mod ctl;
 mod files;

@@ -211,8 +211,8 @@ fn only_address(node: v1::Node) -> v1::Node {
 
 /// Keeps only the fields that clients need to find the replicas of a partition, and to retry writes.
 fn without_state(partition: v1::Partition) -> v1::Partition {
-    let v1::Partition { id, first_hash, last_hash, leader, replicas, applied_index, .. } = partition;
+    let v1::Partition { id, first_hash, last_hash, leader, replicas, revision, .. } = partition;
     let replica = |replica: v1::Replica| v1::Replica { match_index: 0, silent_ms: None, ..replica };
     let replicas = replicas.into_iter().map(replica).collect();
-    v1::Partition { id, first_hash, last_hash, leader, replicas, applied_index, ..v1::Partition::default() }
+    v1::Partition { id, first_hash, last_hash, leader, replicas, revision, ..v1::Partition::default() }
 }

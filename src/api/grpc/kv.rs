@@ -47,7 +47,7 @@ impl<N> Service<N> {
 type RpcResult<T> = std::result::Result<Response<T>, Status>;
 
 /// Builds a response. Adds the leader hint, if there is one, to both successful and failed responses.
-fn respond<T>(Routed { result, leader }: Routed<T>) -> RpcResult<T> {
+pub(super) fn respond<T>(Routed { result, leader }: Routed<T>) -> RpcResult<T> {
     let mut response = result.map(Response::new).map_err(|error| to_status(&error));
     if let Some(leader) = leader {
         leader.write(match &mut response {

@@ -1,5 +1,6 @@
 //! The gRPC services, one file each, and the validation of their requests.
 
+pub(super) mod backup;
 pub(super) mod cluster;
 pub(super) mod health;
 pub(super) mod kv;

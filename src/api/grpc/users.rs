@@ -25,7 +25,7 @@ pub(in crate::api) struct Service {
 
 type RpcResult<T> = std::result::Result<Response<T>, Status>;
 
-fn respond<T>(result: Result<T>) -> RpcResult<T> {
+pub(super) fn respond<T>(result: Result<T>) -> RpcResult<T> {
     result.map(Response::new).map_err(|error| to_status(&error))
 }
 
@@ -129,7 +129,7 @@ impl Users for Service {
     }
 }
 
-fn rules(texts: &[Bytes]) -> Result<Rules> {
+pub(super) fn rules(texts: &[Bytes]) -> Result<Rules> {
     check_size("the user has", texts.len(), RULES_PER_USER_MAX, "rules")?;
     let parse = |text: &Bytes| {
         check_size("the rule is", text.len(), RULES_BYTES_MAX, "bytes")?;
@@ -139,10 +139,14 @@ fn rules(texts: &[Bytes]) -> Result<Rules> {
     Ok(Rules(texts.iter().map(parse).collect::<Result<_>>()?))
 }
 
+pub(super) fn token_hash(hash: &[u8]) -> Result<TokenHash> {
+    let wrong_size = |_| invalid(format!("the hash of the token is {} bytes; it must be 32", hash.len()));
+    Ok(TokenHash::from_bytes(hash.try_into().map_err(wrong_size)?))
+}
+
 fn new_token(token: v1::NewToken, now: u64) -> Result<Token> {
     let v1::NewToken { hash, ttl_seconds } = token;
-    let wrong_size = |_| invalid(format!("the hash of the token is {} bytes; it must be 32", hash.len()));
-    let hash = TokenHash::from_bytes(<[u8; 32]>::try_from(&hash[..]).map_err(wrong_size)?);
+    let hash = token_hash(&hash)?;
     let expires_at = (ttl_seconds > 0).then(|| after(now, ttl_seconds));
     Ok(Token { hash, created_at: now, expires_at })
 }

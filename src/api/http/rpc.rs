@@ -18,7 +18,12 @@ use crate::error::{Error, Happened, Reason, Result, excerpt, from_status};
 pub(super) fn methods() -> impl Iterator<Item = (&'static str, &'static Method)> {
     let is_served =
         |it: &&Method| it.lifetime == Lifetime::Unary && !matches!(it.right, Right::Keys | Right::Nodes);
-    METHODS.iter().filter(is_served).filter_map(|it| Some((it.path.strip_prefix("/rushkv.v1.")?, it)))
+    // The messages of backups are too large for JSON.
+    METHODS
+        .iter()
+        .filter(is_served)
+        .filter(|it| !it.path.starts_with("/rushkv.v1.Backup/"))
+        .filter_map(|it| Some((it.path.strip_prefix("/rushkv.v1.")?, it)))
 }
 
 pub(super) async fn call(

@@ -35,10 +35,11 @@ use crate::api::admission::request_body::{CallGrants, DrainedBody, PartialMessag
 use crate::api::admission::response::{self, CallState, ResponseBody};
 use crate::api::grpc::pipeline::ShutdownSignal;
 use crate::api::grpc::watch::use_own_body;
-use crate::api::grpc::{cluster, health, kv, legacy, maintenance, peer, users};
+use crate::api::grpc::{backup, cluster, health, kv, legacy, maintenance, peer, users};
 use crate::api::{Backend, http};
 use crate::error::{Error, Happened, Reason, excerpt, from_status, to_status};
 use crate::proto::original::rush_kv_server::RushKvServer;
+use crate::proto::v1::backup_server::BackupServer;
 use crate::proto::v1::cluster_server::ClusterServer;
 use crate::proto::v1::kv_server::KvServer;
 use crate::proto::v1::maintenance_server::MaintenanceServer;
@@ -295,6 +296,9 @@ impl Dispatch {
             services.push(("rushkv.v1.Maintenance", handler!(maintenance)));
             let users = UsersServer::new(users::Service::new(node.clone())).max_decoding_message_size(max);
             services.push(("rushkv.v1.Users", handler!(users)));
+            let backup =
+                BackupServer::new(backup::Service { node: node.clone() }).max_decoding_message_size(max);
+            services.push(("rushkv.v1.Backup", handler!(backup)));
             let peers = PeerServer::new(peer::Service::new(node.clone())).max_decoding_message_size(max);
             let peers = handler!(peers);
             let checked_peers = move |request: Request<Body>| {

@@ -124,9 +124,12 @@ async fn calls_without_the_necessary_right_are_rejected_and_have_no_effect() {
         let (code, reason) = match right {
             Right::Anyone => continue,
             Right::Nodes => (Code::PermissionDenied, "PERMISSION_DENIED"),
-            Right::AnyUser | Right::Keys | Right::Monitor | Right::Admin | Right::ChangeUsers => {
-                (Code::Unauthenticated, "UNAUTHENTICATED")
-            }
+            Right::AnyUser
+            | Right::Keys
+            | Right::Monitor
+            | Right::Admin
+            | Right::ChangeUsers
+            | Right::Backup => (Code::Unauthenticated, "UNAUTHENTICATED"),
         };
         for (name, request) in [
             ("no token", Request::new(Vec::new())),
@@ -198,7 +201,7 @@ async fn calls_without_the_necessary_right_are_rejected_and_have_no_effect() {
     let administrative =
         METHODS.iter().filter(|it| matches!(it.right, Right::Monitor | Right::Admin | Right::ChangeUsers));
     let administrative = administrative
-        .filter(|it| it.path.contains(".v1."))
+        .filter(|it| it.path.contains(".v1.") && !it.path.contains(".Backup/"))
         .map(|it| (format!("POST /v1/rpc{}", it.path), ""));
     for (route, name) in data.into_iter().chain(administrative) {
         let body = match name {

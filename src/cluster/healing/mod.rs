@@ -268,6 +268,7 @@ mod tests {
             term: 1,
             commit_index: 500,
             applied_index: 500,
+            revision: 500,
             key_count: 500,
             data_bytes: 1 << 30,
             is_degraded: false,

@@ -283,7 +283,13 @@ pub fn missing_range(
         return None;
     }
     let route = routing.routes().iter().find(|route| route.partition == partition)?;
-    let range = kv::Assignment { first: route.first, last: route.last, generation, revision_base: 0 };
+    let range = kv::Assignment {
+        first: route.first,
+        last: route.last,
+        generation,
+        revision_base: if crate::runtime::injected!(BaseNotRaised) { 0 } else { state.revision_base },
+        is_open: state.backups.restore.is_none(),
+    };
     let is_allowed = state.allows(kv::Command::Assign(range).needed_version()).is_ok();
     is_allowed.then_some(range)
 }

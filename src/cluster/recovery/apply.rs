@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::stopped::{StoppedNode, check_owner, inspect};
 use super::{Plan, VERSION, copy};
+use crate::cluster::backup::revision_by_clock;
 use crate::cluster::membership::bootstrap::intent::{FENCE, JOINING};
 use crate::proto::v1::JoinIntent;
 use crate::replicas::identity::Identity;
@@ -195,10 +196,12 @@ async fn become_only_voter(plan: &Plan, term: u64, stopped: &StoppedNode) -> Res
             raft::forget(key, store.clone(), wal.log(key), false).await.map_err(text)?;
         }
     }
+    // Group 0 raises the revisions, too, but a partition could take writes before that.
+    let raise = kv::encode_command(&kv::Command::RaiseRevisions(revision_by_clock()));
     for key in chosen {
         let machine = kv::Machine::new(store.engine().recovers_prefix());
         let log = wal.log(key);
-        raft::become_only_voter(key, store.clone(), log, machine, metrics, term, Vec::new())
+        raft::become_only_voter(key, store.clone(), log, machine, metrics, term, vec![raise.clone()])
             .await
             .map_err(text)?;
     }
@@ -235,5 +238,11 @@ fn recovery(plan: &Plan) -> meta::Recovery {
         .collect();
     let members: BTreeSet<NodeId> = plan.reports.iter().map(|report| NodeId(report.number)).collect();
     let group0 = plan.chosen.get(&GroupId::META.0).map_or(NodeId(0), |choice| NodeId(choice.number));
-    meta::Recovery { cluster_id: plan.new_cluster_id.clone(), members, group0, partitions }
+    meta::Recovery {
+        cluster_id: plan.new_cluster_id.clone(),
+        members,
+        group0,
+        partitions,
+        revision_base: revision_by_clock(),
+    }
 }

@@ -183,6 +183,7 @@ impl ClusterStatus {
             answered_by: nodes.iter().find(|node| node.name == self.replicas.name()).cloned(),
             problems,
             settings: self.settings.current_settings(),
+            backup_at_unix_ms: state.backups.verified_at,
             cluster_url: self.cluster_url().map(|url| url.expose()).unwrap_or_default(),
         };
         Ok(ClusterInfo { summary, nodes, partitions })
@@ -281,6 +282,7 @@ impl ClusterStatus {
         info.term = status.term;
         info.commit_index = status.committed.map_or(0, |id| id.index);
         info.applied_index = status.applied.map_or(0, |id| id.index);
+        info.revision = replica.feed.newest();
         info.key_count = replica.totals.keys();
         info.data_bytes = replica.totals.bytes();
         let key = replica.group.key();

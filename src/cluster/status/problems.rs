@@ -10,9 +10,9 @@ use super::tracker::Subject;
 use crate::meta::{self, CreationState, Desired, MemberState, Presence};
 use crate::proto::v1;
 use crate::raft::{Role, Status};
-use crate::replicas::Replica;
 use crate::replicas::local_member::leads;
 use crate::replicas::problem::{Problem, ProblemSource};
+use crate::replicas::{RESTORING, Replica};
 use crate::runtime::unix_ms;
 use crate::types::{GroupId, LogKey, NodeId, PartitionId};
 
@@ -325,7 +325,7 @@ impl ClusterStatus {
         problems
     }
 
-    /// Returns the problems that don't keep this node from serving all its partitions.
+    /// Returns the problems that don't affect this node's start or its readiness.
     fn minor_problems(&self) -> Vec<Problem> {
         let is_affected = |replica: &Replica| replica.totals.is_expiry_index_corrupted();
         let replicas = self.replicas.all().into_iter().filter(|(_, replica)| is_affected(replica));
@@ -337,7 +337,9 @@ impl ClusterStatus {
             partitions: vec![id],
         });
         let of_port = self.port_problems.get().map(|port| port.problems()).unwrap_or_default();
-        self.security.problem().into_iter().chain(indexes).chain(of_port).collect()
+        let is_restoring = self.replicas.cluster().is_some_and(|it| it.state.backups.restore.is_some());
+        let restore = is_restoring.then(|| Problem::new("CLUSTER_RESTORING", RESTORING));
+        self.security.problem().into_iter().chain(restore).chain(indexes).chain(of_port).collect()
     }
 
     /// Adds the problems of the gRPC port to those that this node reports. Only the first call has an effect.

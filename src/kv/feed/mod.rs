@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use rushkv_client::write::effect::Moment;
 
-use chunk::{Change, ChunkWriter};
-pub use ring::{Backfill, FeedMemory, Ring};
+use chunk::{Change, ChunkWriter, INLINE_BYTES_MAX};
+pub use ring::{Backfill, Detail, FeedMemory, Ring};
 
 use super::Record;
 use crate::proto::v1::{Event, EventKind};
@@ -57,26 +57,33 @@ impl Recorder {
         self.pending = Some(ChunkWriter::default());
     }
 
-    /// Records that a stored record is replaced.
-    pub fn record(&mut self, key: &[u8], old: Option<&Record>, new: Option<&Record>, at: Moment) {
+    /// Records that a stored record is replaced. `old` includes its hash.
+    pub fn record(&mut self, key: &[u8], old: Option<(&Record, u64)>, new: Option<&Record>, at: Moment) {
         let Some(pending) = &mut self.pending else { return };
-        let of = |kind| Change { kind, revision: at.revision_base + at.index, key, ..Change::default() };
-        let current = old.filter(|old| !old.has_expired(at.now));
+        let of = |kind, replaced: Option<(&Record, u64)>| {
+            let (replaced_hash, replaced_expiry) = replaced.map_or((0, 0), |(old, hash)| (hash, old.expiry));
+            Change { kind, revision: at.revision, key, replaced_hash, replaced_expiry, ..Change::default() }
+        };
+        let current = old.filter(|(old, _)| !old.has_expired(at.now));
         if old.is_some() && current.is_none() && !injected!(ExpiryNotRecorded) {
-            pending.push(&of(EventKind::Expire));
+            pending.push(&of(EventKind::Expire, old));
         }
         if let Some(new) = new {
-            let is_touch = current
-                .is_some_and(|old| (old.create_revision, old.version) == (new.create_revision, new.version));
+            let is_touch = current.is_some_and(|(old, _)| {
+                (old.create_revision, old.version) == (new.create_revision, new.version)
+            });
             pending.push(&Change {
-                value: if is_touch { &[] } else { &new.value },
+                // Watchers don't need the value of a touch, so a large one must not displace those that they do need.
+                value: if is_touch && new.value.len() > INLINE_BYTES_MAX { &[] } else { &new.value },
+                value_bytes: new.value.len(),
                 version: new.version,
-                create_revision: new.create_revision.wrapping_add(at.revision_base),
+                create_revision: new.create_revision,
+                expiry: new.expiry,
                 ttl_ms: if new.expiry == 0 { 0 } else { new.expiry.saturating_sub(at.now).max(1) },
-                ..of(if is_touch { EventKind::Touch } else { EventKind::Put })
+                ..of(if is_touch { EventKind::Touch } else { EventKind::Put }, current)
             });
         } else if current.is_some() {
-            pending.push(&of(EventKind::Delete));
+            pending.push(&of(EventKind::Delete, current));
         }
     }
 

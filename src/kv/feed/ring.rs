@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout_at};
 use super::chunk::{Change, Chunk, ChunkWriter};
 use super::event_bytes;
 use crate::kv::Keys;
-use crate::proto::v1::{Event, ReadFeedResponse};
+use crate::proto::v1::{self, ReadFeedResponse};
 use crate::runtime::injected;
 
 /// Younger changes are evicted last, even from the largest ring, so that current watchers can read a burst.
@@ -95,6 +95,16 @@ impl FeedMemory {
             state.shrink_to(kept, self);
         }
     }
+}
+
+/// What a reader needs of each change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Detail {
+    /// An event, whose value may be omitted.
+    Keys,
+    Events,
+    /// The stored record, whose value is omitted if it was evicted.
+    Raw,
 }
 
 /// All changes of a partition after some revision, the floor.
@@ -200,8 +210,8 @@ impl Ring {
     }
 
     /// Returns the changes in `ranges`, which are sorted and disjoint, after one revision and up to another. A response
-    /// contains only whole revisions. With `keys_only`, large values are omitted.
-    pub fn read(&self, ranges: &[Keys], after: u64, until: u64, keys_only: bool) -> ReadFeedResponse {
+    /// contains only whole revisions.
+    pub fn read(&self, ranges: &[Keys], after: u64, until: u64, detail: Detail) -> ReadFeedResponse {
         let state = self.state.lock();
         let gap = |revision| ReadFeedResponse { gap: true, revision, ..ReadFeedResponse::default() };
         let until = until.min(state.newest);
@@ -210,22 +220,30 @@ impl Ring {
         }
         let chunks = state.chunks.range(state.chunks.partition_point(|chunk| chunk.last <= after)..);
         let changes = chunks.flat_map(Chunk::changes).skip_while(|(change, _)| change.revision <= after);
-        let (mut events, mut revision, mut bytes) = (Vec::new(), after, 0);
+        let (mut response, mut revision, mut bytes) = (ReadFeedResponse::default(), after, 0);
         for (change, large) in changes.take_while(|(change, _)| change.revision <= until) {
             if change.revision > revision && bytes >= self.memory.response_bytes() {
                 if injected!(ProgressPassesChange) {
                     break;
                 }
-                return ReadFeedResponse { events, revision, more: true, ..ReadFeedResponse::default() };
+                return ReadFeedResponse { revision, more: true, ..response };
             }
             (revision, bytes) = (change.revision, bytes + SKIP_BYTES);
-            if contains(ranges, change.key) {
-                let Some(event) = change.to_event(large.filter(|_| !keys_only)) else { return gap(revision) };
+            if !contains(ranges, change.key) {
+                continue;
+            }
+            if detail == Detail::Raw {
+                bytes += size_of::<v1::Change>() + change.key.len() + change.value_bytes;
+                response.changes.push(change.to_raw(large));
+            } else {
+                let Some(event) = change.to_event(large.filter(|_| detail == Detail::Events)) else {
+                    return gap(revision);
+                };
                 bytes += event_bytes(&event);
-                events.push(event);
+                response.events.push(event);
             }
         }
-        ReadFeedResponse { events, revision: until, ..ReadFeedResponse::default() }
+        ReadFeedResponse { revision: until, ..response }
     }
 
     /// Returns the floor if the ring has just started, so that other replicas may have the changes up to it.
@@ -276,9 +294,9 @@ impl Backfill {
     }
 
     /// Adds whole revisions. The other node may have more memory, so this can evict earlier ones.
-    pub fn push(&mut self, events: &[Event], memory: &FeedMemory) {
+    pub fn push(&mut self, changes: &[v1::Change], memory: &FeedMemory) {
         let mut writer = ChunkWriter::default();
-        events.iter().filter_map(Change::of).for_each(|change| writer.push(&change));
+        changes.iter().map(Change::of).for_each(|change| writer.push(&change));
         self.chunks.extend(writer.take());
         let size = |(chunk, large): &(Chunk, Vec<Arc<Bytes>>)| {
             chunk.bytes() + large.iter().map(|it| it.len()).sum::<usize>()

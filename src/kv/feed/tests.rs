@@ -27,7 +27,7 @@ fn put(recorder: &mut Recorder, index: u64, key: &str, bytes: usize) {
         key.as_bytes(),
         None,
         Some(&record(index, bytes, 0)),
-        Moment { index, ..Moment::default() },
+        Moment { revision: index, ..Moment::default() },
     );
     recorder.publish(index);
 }
@@ -45,11 +45,19 @@ fn a_write_to_an_expired_record_reports_the_expiry() {
         (None, None, &[]),
     ] {
         let (ring, mut recorder) = started(&FeedMemory::new(KIB));
-        recorder.record(b"k", old, new, Moment { index: 2, revision_base: 0, now: 10 });
-        assert_eq!(ring.read(&[Keys::default()], 0, 2, false).events, [], "the engine does not have it yet");
+        recorder.record(b"k", old.map(|old| (old, 1)), new, Moment { revision: 2, now: 10 });
+        assert_eq!(
+            ring.read(&[Keys::default()], 0, 2, Detail::Events).events,
+            [],
+            "the engine does not have it yet"
+        );
         recorder.publish(2);
         assert_eq!(
-            ring.read(&[Keys::default()], 0, 2, false).events.iter().map(Event::kind).collect::<Vec<_>>(),
+            ring.read(&[Keys::default()], 0, 2, Detail::Events)
+                .events
+                .iter()
+                .map(Event::kind)
+                .collect::<Vec<_>>(),
             kinds
         );
     }
@@ -65,7 +73,7 @@ async fn a_busy_partition_evicts_only_its_own_changes() {
         assert!(memory.bytes() <= 64 * KIB);
         tokio::time::advance(std::time::Duration::from_millis(10)).await;
     }
-    let read = |ring: &Ring, after| ring.read(&[Keys::default()], after, u64::MAX, false);
+    let read = |ring: &Ring, after| ring.read(&[Keys::default()], after, u64::MAX, Detail::Events);
     let floor = read(&busy.0, 0).revision;
     assert!(read(&busy.0, floor - 1).gap && read(&busy.0, 1000).gap);
     assert_eq!((subject(&read(&busy.0, floor).events[0]).1, read(&quiet.0, 0).events.len()), (floor + 1, 1));
@@ -82,13 +90,13 @@ fn large_values_reset_only_their_own_watchers() {
     put(&mut recorder, 1, "small", chunk::INLINE_BYTES_MAX);
     (2..=20).for_each(|index| put(&mut recorder, index, "large", 50 * KIB));
     assert!(memory.bytes() <= 256 * KIB);
-    let read = |key: &'static str, after| ring.read(&[Keys::one(key)], after, u64::MAX, false);
+    let read = |key: &'static str, after| ring.read(&[Keys::one(key)], after, u64::MAX, Detail::Events);
     assert_eq!(
         (read("small", 0).events.len(), read("small", 1).revision, read("large", 0).gap),
         (1, 20, true)
     );
     assert!(event_bytes(&read("large", 19).events[0]) > 50 * KIB);
-    assert_eq!(ring.read(&[Keys::one("large")], 0, u64::MAX, true).events.len(), 19);
+    assert_eq!(ring.read(&[Keys::one("large")], 0, u64::MAX, Detail::Keys).events.len(), 19);
 }
 
 #[tokio::test(start_paused = true)]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 
 use super::*;
-use crate::kv::codec::{Stored, decode_stored};
+use crate::kv::codec::decode_stored;
 use crate::kv::expiry::{Due, Progress, find_expired, index_key, index_value};
 use crate::raft::Group;
 
@@ -20,6 +20,10 @@ fn touch(ttl_ms: u64) -> Write {
 
 /// Returns `command`, or, if it is empty, the removal of all records that have expired so far.
 pub(super) fn resolve(bench: &Bench, command: Bytes) -> Bytes {
+    if let Ok(Command::Import(import)) = decode_command(&command) {
+        // See `time_at`.
+        return encode_command(&Command::Import(Import { index: bench.time.unwrap() / 10, ..import }));
+    }
     if !command.is_empty() {
         return command;
     }
@@ -31,8 +35,8 @@ pub(super) fn resolve(bench: &Bench, command: Bytes) -> Bytes {
 pub(super) fn is_indexed(bench: &Bench) -> bool {
     let content = bench.raw();
     content.iter().filter(|(key, _)| key.starts_with(b"r")).all(|(key, value)| {
-        match decode_stored(&key[1..], value).unwrap() {
-            Stored::Live(record) if record.expiry != 0 => {
+        match decode_stored(&key[1..], value).unwrap().record {
+            Some(record) if record.expiry != 0 => {
                 content.get(&index_key(record.expiry, &key[1..])) == Some(&index_value(&record))
             }
             _ => true,
@@ -45,9 +49,9 @@ pub(super) fn is_indexed(bench: &Bench) -> bool {
 fn read(bench: &Bench) -> Option<(u64, u64)> {
     let view = bench.space().view().unwrap();
     let all = (std::ops::Bound::Unbounded, std::ops::Bound::Unbounded);
-    let scanned = scan(&view, all, Order::Ascending, 0).map(|pair| pair.unwrap().1).next();
-    let found = get(&bench.space(), b"k", 0).unwrap();
-    assert_eq!((&found, &found), (&scanned, &get_in(&view, b"k", 0).unwrap()));
+    let scanned = scan(&view, all, Order::Ascending).map(|pair| pair.unwrap().1).next();
+    let found = get(&bench.space(), b"k").unwrap();
+    assert_eq!((&found, &found), (&scanned, &get_in(&view, b"k").unwrap()));
     found.map(|record| (record.version, record.expiry))
 }
 
@@ -334,7 +338,7 @@ async fn records_expire_even_if_their_index_is_corrupted() {
     let (group, totals) = start(&replica).await;
     let task = tokio::spawn(expire(group.clone(), totals.clone(), crate::kv::RemovalTurns::default()));
     let deadline = Instant::now() + Duration::from_secs(30);
-    while get(&group.stale().unwrap(), b"k0", 0).unwrap().is_some() {
+    while get(&group.stale().unwrap(), b"k0").unwrap().is_some() {
         assert!(Instant::now() < deadline, "the record does not expire");
         sleep(Duration::from_millis(5)).await;
     }

@@ -383,6 +383,11 @@ impl Group {
         }
     }
 
+    /// Waits for the proposals in flight. New ones stay in the queue until the result is dropped.
+    pub async fn hold_proposals(&self) -> impl Send + use<> {
+        (self.metrics.hold_seconds.start_timer(), self.proposal_gate.clone().write_owned().await)
+    }
+
     /// Starts a linearizable read. The returned space contains every write that was acknowledged before this call.
     pub async fn read(&self, deadline: Instant) -> Result<Space, ReadError> {
         if let Some(why) = self.damage() {

@@ -1,6 +1,7 @@
 //! A scenario starts a cluster, does something to it, and checks a promise from the outside. The invariants are checked
 //! during all of them.
 
+pub mod backup;
 pub mod drain;
 pub mod expiry;
 pub mod healing;

@@ -6,7 +6,8 @@ use std::time::Duration;
 use super::{JOIN_AND_LEAVE, WATCH, message_of, run_seeds};
 use crate::runtime::InjectedBug;
 use crate::simulation::scenarios::{
-    drain, expiry, healing, healing_limits, healing_rules, moves, repetition, routing, settings, watch,
+    backup, drain, expiry, healing, healing_limits, healing_rules, moves, repetition, routing, settings,
+    watch,
 };
 use crate::simulation::{run, simulate};
 
@@ -323,4 +324,24 @@ fn detects_a_position_before_its_events() {
 #[test]
 fn detects_the_writes_of_a_failed_transaction() {
     assert_detected_in(watch::step_by_step, InjectedBug::FailedWritesKept, &["has left a write"]);
+}
+
+#[test]
+fn cuts_and_restores_are_exact_during_faults() {
+    for seed in 1..=super::number("RUSHKV_SIM_SEEDS").unwrap_or(4) {
+        simulate(seed, None, false, backup::cuts(seed));
+        simulate(seed, None, false, backup::restore(seed));
+    }
+}
+
+#[test]
+fn detects_a_cut_without_a_second_round() {
+    assert_detected_in(backup::cuts, InjectedBug::CutNotCompared, &["not the one before it"]);
+}
+
+#[test]
+fn detects_wrong_restores() {
+    assert_detected_in(backup::restore, InjectedBug::ImportOrderNotChecked, &["an old import"]);
+    assert_detected_in(backup::restore, InjectedBug::ClockRunsWhileClosed, &["expired early"]);
+    assert_detected_in(backup::restore, InjectedBug::BaseNotRaised, &["gone back"]);
 }

@@ -10,8 +10,8 @@ use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_f
 use super::v1;
 use crate::error::Result;
 use crate::limits::{
-    BATCH_OPERATIONS_MAX, FEED_RANGES_MAX, MEMBERS_MAX, PARTITIONS_MAX, PEER_FRAME_MESSAGES_MAX,
-    RULES_PER_USER_MAX, TXN_ITEMS_MAX, check_size,
+    ANCESTORS_MAX, BATCH_OPERATIONS_MAX, FEED_RANGES_MAX, MEMBERS_MAX, PARTITIONS_MAX,
+    PEER_FRAME_MESSAGES_MAX, RULES_PER_USER_MAX, TOKENS_PER_USER_MAX, TXN_ITEMS_MAX, USERS_MAX, check_size,
 };
 
 /// What a list contains.
@@ -52,6 +52,14 @@ pub(super) fn check<M: 'static>(message: &[u8]) -> Result<()> {
     list(check, &[1], Numbers, "the check has", partitions_max, "partitions")?;
     list(TypeId::of::<v1::AddUserRequest>(), &[2], Records, "the user has", RULES_PER_USER_MAX, "rules")?;
     list(TypeId::of::<v1::SetRulesRequest>(), &[2], Records, "the user has", RULES_PER_USER_MAX, "rules")?;
+    let (import, restore) =
+        (TypeId::of::<v1::ImportRecordsRequest>(), TypeId::of::<v1::FinishRestoreRequest>());
+    list(import, &[6], Records, "the import has", BATCH_OPERATIONS_MAX, "changes")?;
+    list(restore, &[2], Records, "the restore has", ANCESTORS_MAX, "ancestors")?;
+    list(restore, &[3], Records, "the restore has", USERS_MAX, "users")?;
+    list(restore, &[3, 2], Records, "the restore has", USERS_MAX * RULES_PER_USER_MAX, "rules")?;
+    list(restore, &[3, 3], Records, "the restore has", USERS_MAX * TOKENS_PER_USER_MAX, "tokens")?;
+    list(restore, &[4], Records, "the restore has", 64, "settings")?;
     // A node lists itself, and each of its peers.
     list(TypeId::of::<v1::HelloRequest>(), &[1, 3], Records, "the node has", 2 * MEMBERS_MAX, "peers")?;
     list(TypeId::of::<v1::HelloRequest>(), &[1, 7], Records, "the cluster has", MEMBERS_MAX, "members")?;

@@ -1796,6 +1796,9 @@ pub struct InfoResponse {
     /// not use TLS.
     #[prost(string, tag = "13")]
     pub cluster_url: ::prost::alloc::string::String,
+    /// The instant of the newest verified backup, in milliseconds since the Unix epoch. 0 if there is none.
+    #[prost(uint64, tag = "14")]
+    pub backup_at_unix_ms: u64,
 }
 /// A setting of the cluster.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1961,6 +1964,9 @@ pub struct Partition {
     /// Whether the voters are changing, so that both the old and the new ones need a majority.
     #[prost(bool, tag = "12")]
     pub is_joint: bool,
+    /// The revision of the last applied entry.
+    #[prost(uint64, tag = "13")]
+    pub revision: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListPartitionsRequest {}
@@ -4618,8 +4624,8 @@ pub mod maintenance_server {
 pub struct User {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// What the user may do: the actions "read", "write" or both with a key prefix, such as "read,write app/*", or one of
-    /// "monitor", "admin" and "monitor,admin". Everything else is denied.
+    /// What the user may do: the actions "read", "write" or both with a key prefix, such as "read,write app/*", or any of
+    /// "monitor", "admin" and "backup", separated by commas. Everything else is denied.
     #[prost(bytes = "bytes", repeated, tag = "2")]
     pub rules: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     #[prost(message, repeated, tag = "3")]
@@ -5481,6 +5487,1008 @@ pub mod users_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TakeCutRequest {
+    /// Delay no write. The states of the partitions are then from different moments.
+    #[prost(bool, tag = "1")]
+    pub dry_run: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Cut {
+    #[prost(string, tag = "1")]
+    pub cluster_id: ::prost::alloc::string::String,
+    /// The clusters that this one was restored or recovered from.
+    #[prost(string, repeated, tag = "2")]
+    pub ancestors: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// In milliseconds since the Unix epoch. All writes in the cut happened earlier.
+    #[prost(uint64, tag = "3")]
+    pub at_unix_ms: u64,
+    /// Sorted by their ranges.
+    #[prost(message, repeated, tag = "4")]
+    pub partitions: ::prost::alloc::vec::Vec<PartitionState>,
+    #[prost(message, repeated, tag = "5")]
+    pub users: ::prost::alloc::vec::Vec<SavedUser>,
+    #[prost(message, repeated, tag = "6")]
+    pub settings: ::prost::alloc::vec::Vec<Setting>,
+    /// As in NodeSecurity. The secret can't be derived from them.
+    #[prost(bytes = "bytes", repeated, tag = "7")]
+    pub ca_hashes: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+/// A partition between two log entries.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PartitionState {
+    #[prost(uint32, tag = "1")]
+    pub partition: u32,
+    /// Increases when the range changes, and when the partition is closed or opened.
+    #[prost(uint64, tag = "2")]
+    pub generation: u64,
+    /// The range of key hashes. Both ends are inclusive.
+    #[prost(uint64, tag = "3")]
+    pub first_hash: u64,
+    #[prost(uint64, tag = "4")]
+    pub last_hash: u64,
+    #[prost(uint64, tag = "5")]
+    pub revision: u64,
+    /// The partition time in milliseconds.
+    #[prost(uint64, tag = "6")]
+    pub time: u64,
+    /// The number of records, and the size of their keys and values. Expired records count until they are removed.
+    #[prost(uint64, tag = "7")]
+    pub keys: u64,
+    #[prost(uint64, tag = "8")]
+    pub bytes: u64,
+    /// The sum of the hashes of these records, modulo 2^64.
+    #[prost(fixed64, tag = "9")]
+    pub set_hash: u64,
+    /// The position of the last import since the partition was closed. Empty if there is none.
+    #[prost(bytes = "bytes", tag = "10")]
+    pub import_position: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SavedUser {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub rules: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    #[prost(message, repeated, tag = "3")]
+    pub tokens: ::prost::alloc::vec::Vec<SavedToken>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SavedToken {
+    /// The SHA-256 hash of the token's text.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub hash: ::prost::bytes::Bytes,
+    /// Both in milliseconds since the Unix epoch.
+    #[prost(uint64, tag = "2")]
+    pub created_at_unix_ms: u64,
+    #[prost(uint64, optional, tag = "3")]
+    pub expires_at_unix_ms: ::core::option::Option<u64>,
+}
+/// The new stored record of a key, or its removal.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Change {
+    #[prost(enumeration = "EventKind", tag = "1")]
+    pub kind: i32,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub value: ::prost::bytes::Bytes,
+    /// 0 if the record was removed.
+    #[prost(uint64, tag = "4")]
+    pub version: u64,
+    #[prost(uint64, tag = "5")]
+    pub create_revision: u64,
+    #[prost(uint64, tag = "6")]
+    pub mod_revision: u64,
+    /// The partition time at which the record expires, or 0.
+    #[prost(uint64, tag = "7")]
+    pub expiry: u64,
+    /// The hash of the previous record, or 0 if there was none, and its expiry.
+    #[prost(fixed64, tag = "8")]
+    pub replaced_hash: u64,
+    #[prost(uint64, tag = "9")]
+    pub replaced_expiry: u64,
+    /// The time to live when the change was made.
+    #[prost(uint64, tag = "10")]
+    pub ttl_ms: u64,
+    /// Only between nodes: the size of a value that is omitted.
+    #[prost(uint32, tag = "11")]
+    pub omitted_bytes: u32,
+}
+/// The reader's copy of the keys below the cursor equals the partition at the revision.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CopyPosition {
+    #[prost(string, tag = "1")]
+    pub cluster_id: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "2")]
+    pub partition: u32,
+    #[prost(uint64, tag = "3")]
+    pub generation: u64,
+    /// Not set before the first page.
+    #[prost(uint64, optional, tag = "4")]
+    pub revision: ::core::option::Option<u64>,
+    /// Empty before the first page, and after the last one.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub cursor: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadChangesRequest {
+    #[prost(message, optional, tag = "1")]
+    pub position: ::core::option::Option<CopyPosition>,
+    /// Also return the next page, if there is one. The first call always does.
+    #[prost(bool, tag = "2")]
+    pub page: bool,
+    /// If there is nothing to return, wait for up to a second.
+    #[prost(bool, tag = "3")]
+    pub wait: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReadChangesResponse {
+    /// The changes of the keys that the reader has, in order.
+    #[prost(message, repeated, tag = "1")]
+    pub changes: ::prost::alloc::vec::Vec<Change>,
+    /// The records from the old cursor up to the new one.
+    #[prost(message, repeated, tag = "2")]
+    pub page: ::prost::alloc::vec::Vec<Change>,
+    /// Not set if changes were lost, so that the copy has to start again.
+    #[prost(message, optional, tag = "3")]
+    pub next: ::core::option::Option<CopyPosition>,
+    /// The response is full, so there are newer changes, and no page was read.
+    #[prost(bool, tag = "4")]
+    pub more: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeaseTargetRequest {
+    /// A hash of the target's URL.
+    #[prost(uint64, tag = "1")]
+    pub target: u64,
+    /// A unique name of the process: up to 64 letters, digits, '.', '_' and '-'.
+    #[prost(string, tag = "2")]
+    pub runner: ::prost::alloc::string::String,
+    #[prost(bool, tag = "3")]
+    pub release: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeaseTargetResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportBackupRequest {
+    /// Both as in the cut.
+    #[prost(string, tag = "1")]
+    pub cluster_id: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub at_unix_ms: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportBackupResponse {}
+/// What a restore needs to resume with the same result.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Restore {
+    /// The name of the point in its target.
+    #[prost(string, tag = "1")]
+    pub point: ::prost::alloc::string::String,
+    /// Keys that expire before this time are left out. In milliseconds since the Unix epoch, or 0 to keep all.
+    #[prost(uint64, tag = "2")]
+    pub expired_before_unix_ms: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BeginRestoreRequest {
+    #[prost(message, optional, tag = "1")]
+    pub restore: ::core::option::Option<Restore>,
+    /// The highest known revision of the old cluster.
+    #[prost(uint64, tag = "2")]
+    pub revision_max: u64,
+    /// Only check that the cluster has no keys, or is being restored.
+    #[prost(bool, tag = "3")]
+    pub dry_run: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BeginRestoreResponse {
+    /// The restore that is in progress, if there is one.
+    #[prost(message, optional, tag = "1")]
+    pub restore: ::core::option::Option<Restore>,
+    /// The state of this cluster, without the tokens of its users.
+    #[prost(message, optional, tag = "2")]
+    pub cluster: ::core::option::Option<Cut>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ImportRecordsRequest {
+    #[prost(uint32, tag = "1")]
+    pub partition: u32,
+    #[prost(uint64, tag = "2")]
+    pub generation: u64,
+    /// The import takes effect only if the partition's import position equals `after`, and replaces it with `position`.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub after: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "4")]
+    pub position: ::prost::bytes::Bytes,
+    /// Advances the partition time to this value.
+    #[prost(uint64, tag = "5")]
+    pub time: u64,
+    /// In order. The limits of a batch apply.
+    #[prost(message, repeated, tag = "6")]
+    pub changes: ::prost::alloc::vec::Vec<Change>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ImportRecordsResponse {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FinishRestoreRequest {
+    #[prost(string, tag = "1")]
+    pub point: ::prost::alloc::string::String,
+    /// The clusters whose backup targets this one may use from now on. Up to 64.
+    #[prost(string, repeated, tag = "2")]
+    pub ancestors: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// A user is skipped if its name is taken.
+    #[prost(message, repeated, tag = "3")]
+    pub users: ::prost::alloc::vec::Vec<SavedUser>,
+    /// The setting "replicas" is ignored.
+    #[prost(message, repeated, tag = "4")]
+    pub settings: ::prost::alloc::vec::Vec<Setting>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FinishRestoreResponse {}
+/// Generated client implementations.
+pub mod backup_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    #[derive(Debug, Clone)]
+    pub struct BackupClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl BackupClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> BackupClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> BackupClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            BackupClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Returns the state that all partitions had at one instant. Writes wait meanwhile, so a second cut within a second
+        /// fails with RESOURCE_EXHAUSTED. Fails with UNAVAILABLE, and delays no write, while a partition has no leader.
+        pub async fn take_cut(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TakeCutRequest>,
+        ) -> std::result::Result<tonic::Response<super::Cut>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::codec::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/rushkv.v1.Backup/TakeCut");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Backup", "TakeCut"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Copies the stored records of a partition page by page, and follows their changes.
+        pub async fn read_changes(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadChangesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadChangesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::codec::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/rushkv.v1.Backup/ReadChanges",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("rushkv.v1.Backup", "ReadChanges"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Acquires or renews the lease for continuous backups to a target, for 30 seconds, or releases it.
+        pub async fn lease_target(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LeaseTargetRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::LeaseTargetResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::codec::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/rushkv.v1.Backup/LeaseTarget",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("rushkv.v1.Backup", "LeaseTarget"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Records that the backup of a cut is stored and verified.
+        pub async fn report_backup(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReportBackupRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReportBackupResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::codec::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/rushkv.v1.Backup/ReportBackup",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("rushkv.v1.Backup", "ReportBackup"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Closes a cluster without keys to its clients. Repeat the call to resume. Like the next two calls, it also needs the
+        /// rule "write *".
+        pub async fn begin_restore(
+            &mut self,
+            request: impl tonic::IntoRequest<super::BeginRestoreRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::BeginRestoreResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::codec::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/rushkv.v1.Backup/BeginRestore",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("rushkv.v1.Backup", "BeginRestore"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Stores records in a closed partition. Repeating the last call has no effect.
+        pub async fn import_records(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ImportRecordsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ImportRecordsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::codec::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/rushkv.v1.Backup/ImportRecords",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("rushkv.v1.Backup", "ImportRecords"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Adds users and settings, and opens the cluster, in one step.
+        pub async fn finish_restore(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FinishRestoreRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FinishRestoreResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::codec::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/rushkv.v1.Backup/FinishRestore",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("rushkv.v1.Backup", "FinishRestore"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+#[cfg(any(test, feature = "server"))]
+pub mod backup_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with BackupServer.
+    #[async_trait]
+    pub trait Backup: std::marker::Send + std::marker::Sync + 'static {
+        /// Returns the state that all partitions had at one instant. Writes wait meanwhile, so a second cut within a second
+        /// fails with RESOURCE_EXHAUSTED. Fails with UNAVAILABLE, and delays no write, while a partition has no leader.
+        async fn take_cut(
+            &self,
+            request: tonic::Request<super::TakeCutRequest>,
+        ) -> std::result::Result<tonic::Response<super::Cut>, tonic::Status>;
+        /// Copies the stored records of a partition page by page, and follows their changes.
+        async fn read_changes(
+            &self,
+            request: tonic::Request<super::ReadChangesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadChangesResponse>,
+            tonic::Status,
+        >;
+        /// Acquires or renews the lease for continuous backups to a target, for 30 seconds, or releases it.
+        async fn lease_target(
+            &self,
+            request: tonic::Request<super::LeaseTargetRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::LeaseTargetResponse>,
+            tonic::Status,
+        >;
+        /// Records that the backup of a cut is stored and verified.
+        async fn report_backup(
+            &self,
+            request: tonic::Request<super::ReportBackupRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReportBackupResponse>,
+            tonic::Status,
+        >;
+        /// Closes a cluster without keys to its clients. Repeat the call to resume. Like the next two calls, it also needs the
+        /// rule "write *".
+        async fn begin_restore(
+            &self,
+            request: tonic::Request<super::BeginRestoreRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::BeginRestoreResponse>,
+            tonic::Status,
+        >;
+        /// Stores records in a closed partition. Repeating the last call has no effect.
+        async fn import_records(
+            &self,
+            request: tonic::Request<super::ImportRecordsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ImportRecordsResponse>,
+            tonic::Status,
+        >;
+        /// Adds users and settings, and opens the cluster, in one step.
+        async fn finish_restore(
+            &self,
+            request: tonic::Request<super::FinishRestoreRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FinishRestoreResponse>,
+            tonic::Status,
+        >;
+    }
+    #[derive(Debug)]
+    pub struct BackupServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> BackupServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for BackupServer<T>
+    where
+        T: Backup,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/rushkv.v1.Backup/TakeCut" => {
+                    #[allow(non_camel_case_types)]
+                    struct TakeCutSvc<T: Backup>(pub Arc<T>);
+                    impl<T: Backup> tonic::server::UnaryService<super::TakeCutRequest>
+                    for TakeCutSvc<T> {
+                        type Response = super::Cut;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::TakeCutRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Backup>::take_cut(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TakeCutSvc(inner);
+                        let codec = crate::proto::codec::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/rushkv.v1.Backup/ReadChanges" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReadChangesSvc<T: Backup>(pub Arc<T>);
+                    impl<
+                        T: Backup,
+                    > tonic::server::UnaryService<super::ReadChangesRequest>
+                    for ReadChangesSvc<T> {
+                        type Response = super::ReadChangesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReadChangesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Backup>::read_changes(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReadChangesSvc(inner);
+                        let codec = crate::proto::codec::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/rushkv.v1.Backup/LeaseTarget" => {
+                    #[allow(non_camel_case_types)]
+                    struct LeaseTargetSvc<T: Backup>(pub Arc<T>);
+                    impl<
+                        T: Backup,
+                    > tonic::server::UnaryService<super::LeaseTargetRequest>
+                    for LeaseTargetSvc<T> {
+                        type Response = super::LeaseTargetResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::LeaseTargetRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Backup>::lease_target(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = LeaseTargetSvc(inner);
+                        let codec = crate::proto::codec::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/rushkv.v1.Backup/ReportBackup" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReportBackupSvc<T: Backup>(pub Arc<T>);
+                    impl<
+                        T: Backup,
+                    > tonic::server::UnaryService<super::ReportBackupRequest>
+                    for ReportBackupSvc<T> {
+                        type Response = super::ReportBackupResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReportBackupRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Backup>::report_backup(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReportBackupSvc(inner);
+                        let codec = crate::proto::codec::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/rushkv.v1.Backup/BeginRestore" => {
+                    #[allow(non_camel_case_types)]
+                    struct BeginRestoreSvc<T: Backup>(pub Arc<T>);
+                    impl<
+                        T: Backup,
+                    > tonic::server::UnaryService<super::BeginRestoreRequest>
+                    for BeginRestoreSvc<T> {
+                        type Response = super::BeginRestoreResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::BeginRestoreRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Backup>::begin_restore(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = BeginRestoreSvc(inner);
+                        let codec = crate::proto::codec::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/rushkv.v1.Backup/ImportRecords" => {
+                    #[allow(non_camel_case_types)]
+                    struct ImportRecordsSvc<T: Backup>(pub Arc<T>);
+                    impl<
+                        T: Backup,
+                    > tonic::server::UnaryService<super::ImportRecordsRequest>
+                    for ImportRecordsSvc<T> {
+                        type Response = super::ImportRecordsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ImportRecordsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Backup>::import_records(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ImportRecordsSvc(inner);
+                        let codec = crate::proto::codec::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/rushkv.v1.Backup/FinishRestore" => {
+                    #[allow(non_camel_case_types)]
+                    struct FinishRestoreSvc<T: Backup>(pub Arc<T>);
+                    impl<
+                        T: Backup,
+                    > tonic::server::UnaryService<super::FinishRestoreRequest>
+                    for FinishRestoreSvc<T> {
+                        type Response = super::FinishRestoreResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::FinishRestoreRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Backup>::finish_restore(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = FinishRestoreSvc(inner);
+                        let codec = crate::proto::codec::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for BackupServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "rushkv.v1.Backup";
+    impl<T> tonic::server::NamedService for BackupServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
 /// Settings on which all initial members must agree.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClusterSettings {
@@ -5781,8 +6789,11 @@ pub struct ReadFeedRequest {
     /// The values of changes may be omitted, so it is no gap if one of them is lost.
     #[prost(bool, tag = "10")]
     pub keys_only: bool,
+    /// Return stored records instead of events, including those that have expired.
+    #[prost(bool, tag = "11")]
+    pub raw: bool,
     /// If this is not set, the leader responds immediately.
-    #[prost(oneof = "read_feed_request::Mode", tags = "6, 7, 8")]
+    #[prost(oneof = "read_feed_request::Mode", tags = "6, 7, 8, 12")]
     pub mode: ::core::option::Option<read_feed_request::Mode>,
 }
 /// Nested message and enum types in `ReadFeedRequest`.
@@ -5799,6 +6810,9 @@ pub mod read_feed_request {
         /// Any replica returns the changes up to this revision, for a replica that lacks them.
         #[prost(uint64, tag = "8")]
         BackfillUntil(u64),
+        /// The leader returns only the state of the partition.
+        #[prost(enumeration = "super::CutRound", tag = "12")]
+        Cut(i32),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -5817,6 +6831,13 @@ pub struct ReadFeedResponse {
     /// The start of the next page. Empty after the last one.
     #[prost(bytes = "bytes", tag = "5")]
     pub cursor: ::prost::bytes::Bytes,
+    /// In a raw response, these two replace the events.
+    #[prost(message, repeated, tag = "6")]
+    pub changes: ::prost::alloc::vec::Vec<Change>,
+    #[prost(message, repeated, tag = "7")]
+    pub page: ::prost::alloc::vec::Vec<Change>,
+    #[prost(message, optional, tag = "8")]
+    pub state: ::core::option::Option<PartitionState>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MembershipRequest {
@@ -5920,6 +6941,42 @@ pub struct CompactHereRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CompactHereResponse {}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum CutRound {
+    /// Confirm the leadership.
+    Probe = 0,
+    /// Hold back new writes, and wait for those in flight.
+    Hold = 1,
+    /// Confirm the leadership, and then let the writes continue.
+    Release = 2,
+    /// Confirm the leadership, and that a hold is allowed now.
+    Prepare = 3,
+}
+impl CutRound {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Probe => "CUT_ROUND_PROBE",
+            Self::Hold => "CUT_ROUND_HOLD",
+            Self::Release => "CUT_ROUND_RELEASE",
+            Self::Prepare => "CUT_ROUND_PREPARE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "CUT_ROUND_PROBE" => Some(Self::Probe),
+            "CUT_ROUND_HOLD" => Some(Self::Hold),
+            "CUT_ROUND_RELEASE" => Some(Self::Release),
+            "CUT_ROUND_PREPARE" => Some(Self::Prepare),
+            _ => None,
+        }
+    }
+}
 /// Generated client implementations.
 pub mod peer_client {
     #![allow(

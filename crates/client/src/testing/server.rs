@@ -138,8 +138,10 @@ impl v1::kv_server::Kv for State {
             let mut copy: std::collections::BTreeMap<_, _> =
                 records.values().cloned().map(Record::from_wire).collect();
             let step = u64::from(!txn.is_read_only());
-            let at =
-                Moment { index: self.revision.fetch_add(step, Ordering::SeqCst) + step, ..Moment::default() };
+            let at = Moment {
+                revision: self.revision.fetch_add(step, Ordering::SeqCst) + step,
+                ..Moment::default()
+            };
             let (response, _) = txn.evaluate(&mut copy, at, |_| Ok(())).map_err(|error| to_status(&error))?;
             *records = copy.into_iter().map(|(key, record)| (key.clone(), record.to_wire(key))).collect();
             Ok(response)
@@ -308,6 +310,7 @@ impl v1::cluster_server::Cluster for State {
                 answered_by: Some(State::node()),
                 problems,
                 settings: settings.iter().map(setting).collect(),
+                backup_at_unix_ms: 0,
                 cluster_url: state.cluster_url.lock().clone(),
             })
         })

@@ -90,7 +90,7 @@ impl Evaluation<'_> {
             succeeded = succeeded && self.holds(condition)?;
         }
         let results = txn.branch(succeeded).iter().map(|op| self.execute(op)).collect::<Result<_>>()?;
-        let revision = self.at.revision_base + self.at.index;
+        let revision = self.at.revision;
         Ok(v1::TxnResponse { succeeded, revision, results, results_lost: false })
     }
 
@@ -153,7 +153,7 @@ impl Evaluation<'_> {
     fn get(&mut self, key: &Bytes) -> Result<Option<v1::Record>> {
         let current = self.stored(key)?.and_then(|record| record.at(self.at.now));
         // A slice of the request would keep its whole buffer allocated until the response is read.
-        Ok(current.map(|record| record.with_base(self.at.revision_base).to_wire(Bytes::copy_from_slice(key))))
+        Ok(current.map(|record| record.to_wire(Bytes::copy_from_slice(key))))
     }
 
     fn scan(&mut self, keys: &Keys, limit: u64, keys_only: bool, reverse: bool) -> Result<Vec<v1::Record>> {
@@ -165,7 +165,7 @@ impl Evaluation<'_> {
                 record.value = Bytes::new();
             }
             // The key may be a slice of a whole block of the engine.
-            found.push(record.with_base(self.at.revision_base).to_wire(Bytes::copy_from_slice(&key)));
+            found.push(record.to_wire(Bytes::copy_from_slice(&key)));
             Ok(found.len() as u64 != limit)
         })?;
         Ok(found)

@@ -23,7 +23,7 @@ impl Store {
         txn.check()?;
         assert_eq!(Txn::from_wire(txn.to_wire(None)), Ok((txn.clone(), None)));
         self.index += 1;
-        let at = Moment { index: self.index, revision_base: BASE, now: self.now };
+        let at = Moment { revision: BASE + self.index, now: self.now };
         Ok(txn.outcome(txn.evaluate(&mut self.records, at, |_| Ok(()))?.0).unwrap())
     }
 

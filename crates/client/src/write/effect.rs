@@ -7,6 +7,7 @@
 #![doc(hidden)]
 
 use bytes::Bytes;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128_with_seed};
 
 use super::{Action, Outcome, Write};
 use crate::Precondition;
@@ -46,11 +47,41 @@ impl Record {
         Some(Record { expiry: left.max(1), ..self })
     }
 
-    /// Converts the log indexes of a stored record to revisions.
-    pub fn with_base(self, base: u64) -> Record {
-        let [create_revision, mod_revision] =
-            [self.create_revision, self.mod_revision].map(|it| it.wrapping_add(base));
-        Record { create_revision, mod_revision, ..self }
+    /// Returns the hash of a stored record: the XXH3-128 hash of its value. The seed is the XXH3-64 hash of the other
+    /// fields, which in turn is seeded with the XXH3-64 hash of the key.
+    ///
+    /// It does not depend on how the record is stored, so that replicas and backups can be compared.
+    pub fn hash(&self, key: &[u8]) -> u128 {
+        // The first two bytes are the kind of the record, and flags.
+        let mut fields = [0; 34];
+        fields[0] = 1;
+        fields[2..10].copy_from_slice(&self.version.to_le_bytes());
+        fields[10..18].copy_from_slice(&self.create_revision.to_le_bytes());
+        fields[18..26].copy_from_slice(&self.mod_revision.to_le_bytes());
+        fields[26..34].copy_from_slice(&self.expiry.to_le_bytes());
+        xxh3_128_with_seed(&self.value, xxh3_64_with_seed(&fields, xxh3_64(key)))
+    }
+
+    /// Returns the change that creates this stored record.
+    pub fn to_change(self, key: Bytes) -> v1::Change {
+        let Record { value, version, create_revision, mod_revision, expiry } = self;
+        let kind = v1::EventKind::Put.into();
+        v1::Change {
+            kind,
+            key,
+            value,
+            version,
+            create_revision,
+            mod_revision,
+            expiry,
+            ..v1::Change::default()
+        }
+    }
+
+    /// Returns the stored record after a change, or `None` after a removal.
+    pub fn after(change: &v1::Change) -> Option<Record> {
+        let v1::Change { ref value, version, create_revision, mod_revision, expiry, .. } = *change;
+        (version > 0).then(|| Record { value: value.clone(), version, create_revision, mod_revision, expiry })
     }
 
     pub fn to_wire(self, key: Bytes) -> v1::Record {
@@ -68,10 +99,7 @@ impl Record {
 /// When a write is applied.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Moment {
-    /// The log index of the write. Stored records contain indexes instead of revisions.
-    pub index: u64,
-    /// Added to an index to get a revision.
-    pub revision_base: u64,
+    pub revision: u64,
     /// The partition time in milliseconds.
     pub now: u64,
 }
@@ -110,7 +138,7 @@ impl Write {
     pub fn apply(self, stored: Option<&Record>, at: Moment) -> Result<(Outcome, Effect), Rejection> {
         let current = stored.filter(|record| !record.has_expired(at.now));
         let current_version = current.map_or(0, |record| record.version);
-        let created = current.map(|record| record.create_revision.wrapping_add(at.revision_base));
+        let created = current.map(|record| record.create_revision);
         let holds = match self.precondition {
             Precondition::None => true,
             Precondition::Version(version) => current_version == version,
@@ -124,20 +152,16 @@ impl Write {
             return Err(Rejection { current_version, problem: None });
         }
         let reject = |problem: &str| Rejection { current_version, problem: Some(problem.into()) };
-        let outcome = Outcome {
-            revision: at.revision_base + at.index,
-            existed: current.is_some(),
-            ..Outcome::default()
-        };
+        let outcome = Outcome { revision: at.revision, existed: current.is_some(), ..Outcome::default() };
         let set = |value, expiry, sum| {
             let version = current_version + 1;
-            let create_revision = current.map_or(at.index, |record| record.create_revision);
-            let record = Record { value, version, create_revision, mod_revision: at.index, expiry };
+            let create_revision = current.map_or(at.revision, |record| record.create_revision);
+            let record = Record { value, version, create_revision, mod_revision: at.revision, expiry };
             (Outcome { version, sum, ..outcome }, Effect::Store(record))
         };
         let after = |ttl_ms| at.now.saturating_add(ttl_ms);
         let touch = |expiry| {
-            let touched = |old: &Record| Record { mod_revision: at.index, expiry, ..old.clone() };
+            let touched = |old: &Record| Record { mod_revision: at.revision, expiry, ..old.clone() };
             (outcome, current.map(touched).map_or(Effect::Nothing, Effect::Store))
         };
         let kept = current.map(|record| record.expiry);

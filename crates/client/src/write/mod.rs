@@ -1,7 +1,6 @@
 //! A write has one shape, from the client through batches, pipelines and forwarding to the log: [`Write`]. The client and
 //! the server validate it with the same function, and it has one kind of result: [`Outcome`].
 
-#[cfg(any(test, feature = "server"))]
 pub mod effect;
 mod wire;
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use clap::{Parser, Subcommand};
 
-use crate::terminal;
 use crate::terminal::{Common, text};
+use crate::{backup, terminal};
 
 const EXAMPLES: &str = "Examples:
   rushkvctl status
@@ -24,6 +24,7 @@ const EXAMPLES: &str = "Examples:
   rushkvctl node drain node2
   rushkvctl node compact node2
   rushkvctl partition check && echo consistent
+  rushkvctl backup create /mnt/backups/rushkv
   rushkvctl secret generate /etc/rushkv/cluster.secret
   rushkvctl security status
   rushkvctl user add app --allow 'read,write app/*'
@@ -32,6 +33,9 @@ const EXAMPLES: &str = "Examples:
 
 /// See [`terminal::Synonyms`]. The first match counts.
 pub const SYNONYMS: &terminal::Synonyms = &[
+    ("snapshot restore", "rushkvctl restore URL"),
+    ("backup restore", "rushkvctl restore URL"),
+    ("snapshot", "rushkvctl backup create URL"),
     ("node add", JOIN),
     ("node join", JOIN),
     ("member add", JOIN),
@@ -90,6 +94,7 @@ Rules:
   read,write PREFIX*   both
   monitor              read the state of the cluster and its metrics
   admin                change the cluster and its users
+  backup               make backups; this reads all keys, and the hashes of all tokens
 
 Everything else is denied. A new user has one token. Give it to the clients that act as this user.
 A cluster without a secret file does not check tokens: every client that can connect has full access.";
@@ -136,6 +141,12 @@ pub enum Command {
         #[command(subcommand)]
         control: Option<Moves>,
     },
+    /// Create, list, verify and prune backups
+    #[command(subcommand, after_help = backup::args::BACKUP_EXAMPLES)]
+    Backup(backup::args::Command),
+    /// Restore a backup into a new cluster, or put the keys of a prefix back
+    #[command(after_help = backup::args::RESTORE_EXAMPLES)]
+    Restore(backup::args::Restore),
     /// Create or replace the secret of a cluster, and print its certificate authority
     #[command(subcommand)]
     Secret(Secret),

@@ -24,7 +24,7 @@ use std::process::ExitCode;
 use clap::CommandFactory as _;
 
 use super::terminal::{Fault, Outcome, Printer};
-use crate::terminal;
+use crate::{backup, terminal};
 use args::{Args, Cluster, Command, Moves, Node, Partition, Secret, Security};
 use rushkv_client::Client;
 
@@ -66,6 +66,9 @@ fn execute(args: Args, printer: &mut Printer) -> Outcome {
         // These commands run without a client, because its settings may refer to files that they create.
         Command::Secret(Secret::Generate { file }) => return secret::generate(&file, printer),
         Command::Secret(Secret::Ca { file }) => return secret::ca(&file, printer),
+        Command::Backup(command) => {
+            return terminal::block_on(Box::pin(backup::run(command, &args.common, printer)))?;
+        }
         // Operators add nodes while they set up a cluster, so the server may still be starting. Retry until the
         // timeout.
         Command::Join(_) | Command::Cluster(Cluster::Join(_)) => args.common.client_builder()?.build()?,
@@ -116,7 +119,10 @@ async fn run_command(command: Command, client: &Client, printer: &mut Printer) -
         Command::Partition(Partition::List) => partition::list(client, printer).await,
         Command::Partition(Partition::Show { key }) => partition::show(key, client, printer).await,
         Command::Secret(Secret::Rotate { file }) => secret::rotate(&file, client, printer).await,
-        Command::Secret(_) => unreachable!("`execute` runs these commands without a client"),
+        Command::Restore(args) => Box::pin(backup::restore(args, client, printer)).await,
+        Command::Secret(_) | Command::Backup(_) => {
+            unreachable!("`execute` runs these commands without a client")
+        }
         Command::Security(Security::Status) => security::status(client, printer).await,
         Command::User(command) => users::run(command, client, printer).await,
         Command::Audit => users::audit(client, printer).await,

@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use crate::terminal::table::{self, Column, column};
-use crate::terminal::text::size;
+use crate::terminal::text::{self, size};
 use crate::terminal::{Cell, Format, Outcome, Printer};
 use rushkv_client::assessment;
 use rushkv_client::proto::v1;
@@ -12,7 +12,7 @@ use rushkv_client::{Client, removed};
 /// The width of the screen, and how many lines each list may take.
 const COLUMNS_MAX: usize = 100;
 const NODES_MAX: usize = 9;
-const PROBLEM_LINES_MAX: usize = 8;
+const PROBLEM_LINES_MAX: usize = 7;
 
 const NODE_COLUMNS: [Column; 7] = [
     column("NODE", "node"),
@@ -36,6 +36,7 @@ pub(super) async fn show(client: &Client, printer: &mut Printer) -> Outcome {
     let (is_healthy, tolerated) =
         (assessment::is_available(&info.problems), assessment::spare_nodes(&nodes, &partitions));
     let left: u64 = moves.moves.iter().map(|it| it.total_bytes.saturating_sub(it.copied_bytes)).sum();
+    let backup_at = Some(info.backup_at_unix_ms).filter(|at| *at > 0);
     let problems = assessment::combined(info.problems);
     if printer.format() == Format::Json {
         let problem =
@@ -44,6 +45,7 @@ pub(super) async fn show(client: &Client, printer: &mut Printer) -> Outcome {
             "cluster": info.cluster_name, "healthy": is_healthy, "tolerated_failures": tolerated,
             "nodes": table::rows_json(&NODE_COLUMNS, &rows),
             "moves": { "partitions": moves.moves.len(), "bytes_left": left, "paused": moves.paused },
+            "backup_at": backup_at.map(text::time),
             "problems": problems.iter().map(problem).collect::<Vec<_>>(),
         }))?;
         return Ok(0);
@@ -65,6 +67,11 @@ pub(super) async fn show(client: &Client, printer: &mut Printer) -> Outcome {
             (count, paused) => {
                 format!("Moves:     {count}{paused}, with {} left; rushkvctl moves lists them", size(left))
             }
+        });
+        let age = |at| text::rounded(std::time::Duration::from_millis(text::unix_ms().saturating_sub(at)));
+        lines.push(match backup_at {
+            Some(at) => format!("Backup:    {} old, verified", age(at)),
+            None => "Backup:    none; see rushkvctl backup --help".into(),
         });
     }
     lines.push(format!(

@@ -4,6 +4,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use chrono::{DateTime, SecondsFormat, Utc};
 use rushkv_client::units;
 use serde_json::{Map, Value};
 
@@ -90,18 +91,25 @@ pub fn unix_ms() -> u64 {
 
 /// Formats a time in UTC, as in RFC 3339. `unix_ms` is in milliseconds since the Unix epoch.
 pub fn time(unix_ms: u64) -> String {
-    let (days, seconds) = (unix_ms / 86_400_000, unix_ms / 1000 % 86_400);
-    // This is the algorithm `civil_from_days` by Howard Hinnant. It counts days from 1 March of the year 0, so that
-    // leap days are at the end of a year. An era has 400 years.
-    let (era, day_of_era) = ((days + 719_468) / 146_097, (days + 719_468) % 146_097);
-    let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let month_since_march = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * month_since_march + 2) / 5 + 1;
-    let month = (month_since_march + 2) % 12 + 1;
-    let year = 400 * era + year_of_era + u64::from(month <= 2);
-    let (hour, minute, second) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
+    let time = i64::try_from(unix_ms).ok().and_then(DateTime::from_timestamp_millis);
+    time.unwrap_or(DateTime::<Utc>::MAX_UTC).to_rfc3339_opts(SecondsFormat::Secs, true)
+}
+
+/// Parses a time as in RFC 3339, or a duration before now. Returns milliseconds since the Unix epoch.
+pub fn past(text: &str) -> Result<u64, String> {
+    let at = match (DateTime::parse_from_rfc3339(text), period(text)) {
+        (Ok(time), _) => u64::try_from(time.timestamp_millis()).unwrap_or(0),
+        (_, Ok(ago)) => unix_ms().saturating_sub(ago.as_millis() as u64),
+        _ => {
+            return Err(
+                "use a time with its zone, such as 2026-12-24T18:00:00Z, or 10m for ten minutes ago".into()
+            );
+        }
+    };
+    // A time in the wrong zone would select the newest point, which may be after the accident.
+    (at <= unix_ms() + 60_000)
+        .then_some(at)
+        .ok_or_else(|| format!("this is in the future; it is {} now", time(unix_ms())))
 }
 
 #[cfg(test)]

@@ -1,0 +1,84 @@
+//! The calls behind `rushkvctl backup` and `rushkvctl restore`. `proto/rushkv/v1/backup.proto` describes them. All of
+//! them are safe to repeat.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::call::BatchStatus;
+use crate::error::Result;
+use crate::proto::v1;
+use crate::proto::v1::backup_client::BackupClient;
+use crate::rpc::{GatedChannel, Kind};
+use crate::{Client, limits};
+
+/// The time that a read of changes needs at each endpoint, including its wait.
+const READ_TIME: Duration = Duration::from_secs(2);
+
+#[doc(hidden)]
+impl Client {
+    pub async fn take_cut(&self, request: v1::TakeCutRequest) -> Result<v1::Cut> {
+        self.query(request, |channel, it| async move { client(channel).take_cut(it).await }).await
+    }
+
+    /// Prefers the leader of the partition that holds `hash`.
+    pub async fn read_changes(
+        &self,
+        hash: u64,
+        request: &v1::ReadChangesRequest,
+    ) -> Result<v1::ReadChangesResponse> {
+        let deadline = self.deadline().max(Instant::now() + READ_TIME * self.inner.pool.usable(&[]) as u32);
+        let send = |channel, it| async move { client(channel).read_changes(it).await };
+        Ok(self
+            .caller()
+            .call_for_keys(Kind::Read, &[hash], request, deadline, send, |_| BatchStatus::Done)
+            .await?
+            .0)
+    }
+
+    pub async fn lease_target(&self, request: v1::LeaseTargetRequest) -> Result<v1::LeaseTargetResponse> {
+        self.query(request, |channel, it| async move { client(channel).lease_target(it).await }).await
+    }
+
+    pub async fn report_backup(&self, request: v1::ReportBackupRequest) -> Result<v1::ReportBackupResponse> {
+        self.query(request, |channel, it| async move { client(channel).report_backup(it).await }).await
+    }
+
+    pub async fn begin_restore(&self, request: v1::BeginRestoreRequest) -> Result<v1::BeginRestoreResponse> {
+        self.query(request, |channel, it| async move { client(channel).begin_restore(it).await }).await
+    }
+
+    /// Prefers the leader of the partition that holds `hash`.
+    pub async fn import_records(&self, hash: u64, request: &v1::ImportRecordsRequest) -> Result<()> {
+        let (deadline, send) =
+            (self.deadline(), |channel, it| async move { client(channel).import_records(it).await });
+        self.caller()
+            .call_for_keys(Kind::Write, &[hash], request, deadline, send, |_| BatchStatus::Done)
+            .await
+            .map(drop)
+    }
+
+    pub async fn finish_restore(
+        &self,
+        request: v1::FinishRestoreRequest,
+    ) -> Result<v1::FinishRestoreResponse> {
+        self.query(request, |channel, it| async move { client(channel).finish_restore(it).await }).await
+    }
+}
+
+impl v1::CopyPosition {
+    /// Returns the position from which to copy a partition.
+    pub fn start(cluster_id: &str, state: &v1::PartitionState) -> v1::CopyPosition {
+        let v1::PartitionState { partition, generation, .. } = *state;
+        v1::CopyPosition { cluster_id: cluster_id.into(), partition, generation, ..Default::default() }
+    }
+
+    /// Returns whether all pages have been read.
+    pub fn is_complete(&self) -> bool {
+        self.revision.is_some() && self.cursor.is_empty()
+    }
+}
+
+fn client(channel: GatedChannel) -> BackupClient<GatedChannel> {
+    BackupClient::new(channel).max_decoding_message_size(limits::FEED_RESPONSE_BYTES_MAX)
+}

@@ -1,0 +1,230 @@
+//! Makes one backup: reads all partitions, takes cuts, and queues the result for the upload. Only pages wait for the rate
+//! limit and for the upload. Changes never do, because the nodes keep them only for seconds.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use indicatif::ProgressBar;
+use parking_lot::Mutex;
+use prost::Message as _;
+use rushkv_client::Client;
+use rushkv_client::proto::v1::{Cut, ReadChangesRequest, TakeCutRequest};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep};
+
+use super::catalog::{self, Catalog, PointName};
+use super::recorder::{Output, Recorder};
+use super::target::Target;
+use super::upload::{self, Upload};
+use super::{PATIENCE, Result, is_transient, patiently, prune, refused};
+use crate::terminal::{Fault, text};
+
+/// If more bytes wait for the upload, the backup ends. Pages wait above a quarter of this.
+const BUFFER_BYTES: usize = 64 << 20;
+const BUFFER_FILES: usize = 256;
+
+/// The pause between the reads of a partition that is up to date, so that each brings many changes.
+const READ_PAUSE: Duration = Duration::from_millis(50);
+const TICK: Duration = Duration::from_millis(20);
+
+/// Limits on concurrent calls.
+const READS_MAX: usize = 256;
+const PAGES_MAX: usize = 4;
+
+/// The usual size of a page, for the rate limit.
+const PAGE_BYTES: usize = 256 << 10;
+
+/// How often the copy of a partition may start again without a point in between.
+const RESTARTS_MAX: u32 = 5;
+
+/// What all backups of a command share.
+#[derive(Clone)]
+pub struct Setup {
+    pub client: Client,
+    pub target: Target,
+    /// In bytes per second.
+    pub rate: Option<u64>,
+    /// `None` ends the backup after its first point.
+    pub interval: Option<Duration>,
+    pub bar: ProgressBar,
+    pub notes: mpsc::Sender<String>,
+}
+
+impl Setup {
+    pub fn note(&self, note: String) {
+        // A terminal that is stuck must not stop the backup.
+        let _ = self.notes.try_send(note);
+    }
+}
+
+pub struct Capture {
+    pub setup: Setup,
+    pub name: String,
+    pub cluster: Cut,
+    /// The newest point that is stored and verified.
+    pub newest: Mutex<Option<PointName>>,
+    pub may_have_point: AtomicBool,
+    pub buffered_bytes: AtomicUsize,
+}
+
+/// The reads of one partition.
+#[derive(Default)]
+struct Schedule {
+    is_reading: bool,
+    paused_until: Option<Instant>,
+    restarts: u32,
+}
+
+impl Capture {
+    /// Claims a name in the target.
+    pub async fn begin(setup: Setup) -> Result<Capture> {
+        let cluster = super::describe(&setup.client).await?;
+        let (name, target) = (catalog::new_backup(&cluster)?, &setup.target);
+        Catalog::read_own(target, &cluster).await?;
+        target.put(&catalog::marker(&name), "This backup is running, or was killed.\n".into()).await?;
+        // Of two clusters that start at the same moment, at least one sees the other now.
+        if let Err(fault) = Catalog::read_own(target, &cluster).await {
+            return target.delete(&catalog::marker(&name)).await.and(Err(fault));
+        }
+        setup.bar.set_length(cluster.partitions.iter().map(|state| state.bytes).sum());
+        Ok(Capture {
+            setup,
+            name,
+            cluster,
+            newest: Mutex::default(),
+            may_have_point: false.into(),
+            buffered_bytes: 0.into(),
+        })
+    }
+
+    pub async fn run(&self) -> Result<()> {
+        let (queue, uploads) = mpsc::channel(BUFFER_FILES);
+        tokio::try_join!(self.read(queue), upload::run(self, uploads)).map(drop)
+    }
+
+    /// Marks the backup as finished, or frees its space if it has no point. If this fails, `prune` does it later.
+    pub async fn end(&self) {
+        let target = &self.setup.target;
+        let end = async {
+            if self.may_have_point.load(Relaxed) {
+                return target.delete(&catalog::marker(&self.name)).await;
+            }
+            let own =
+                Catalog::read(target).await?.backups.into_iter().find(|backup| backup.name == self.name);
+            prune::remove(target, &own.unwrap_or_default()).await
+        };
+        if let Err(fault) = end.await {
+            self.setup.note(format!("warning: {fault}"));
+        }
+    }
+
+    async fn read(&self, queue: mpsc::Sender<Upload>) -> Result<()> {
+        let Setup { client, rate, interval, bar, .. } = &self.setup;
+        let cost = |bytes: usize| {
+            rate.map_or(Duration::ZERO, |rate| Duration::from_secs_f64(bytes as f64 / rate as f64))
+        };
+        let (mut recorder, mut schedules) = (Recorder::new(&self.cluster), BTreeMap::<u32, Schedule>::new());
+        let (mut reads, mut cuts, mut pages) = (FuturesUnordered::new(), FuturesUnordered::new(), 0);
+        let (mut page_at, mut cut_at, mut failing_since) = (Instant::now(), Instant::now(), None);
+        loop {
+            let (now, is_crowded) = (Instant::now(), recorder.readers.len() > READS_MAX);
+            let has_room = self.buffered_bytes.load(Relaxed) < BUFFER_BYTES / 4;
+            for (&partition, reader) in &recorder.readers {
+                let (schedule, is_complete) =
+                    (schedules.entry(partition).or_default(), reader.position.is_complete());
+                let page = !is_complete && has_room && pages < PAGES_MAX && now >= page_at;
+                let is_due = reader.position.revision.is_some() && schedule.paused_until <= Some(now);
+                if schedule.is_reading || !(page || (is_due && reads.len() < READS_MAX)) {
+                    continue;
+                }
+                if page {
+                    (pages, page_at) = (pages + 1, page_at.max(now - TICK) + cost(PAGE_BYTES));
+                }
+                schedule.is_reading = true;
+                let (position, hash) = (Some(reader.position.clone()), reader.first_hash);
+                let request = ReadChangesRequest { position, page, wait: is_complete && !is_crowded };
+                reads.push(async move {
+                    (partition, page, patiently(|| client.read_changes(hash, &request)).await)
+                });
+            }
+            if now >= cut_at && cuts.is_empty() && recorder.begin_cut() {
+                cut_at = now + interval.unwrap_or_default();
+                cuts.push(client.take_cut(TakeCutRequest::default()));
+            }
+            tokio::select! {
+                Some((partition, page, response)) = reads.next() => {
+                    let (response, schedule) = (response?, schedules.entry(partition).or_default());
+                    let pause = READ_PAUSE * if is_crowded { recorder.readers.len() as u32 / 32 } else { 1 };
+                    schedule.is_reading = false;
+                    schedule.paused_until = (!response.more).then(|| Instant::now() + pause);
+                    if page {
+                        let bytes = response.page.iter().map(|it| it.key.len() + it.value.len()).sum();
+                        (pages, page_at) = (pages - 1, page_at + cost(bytes) - cost(PAGE_BYTES));
+                        bar.inc(bytes as u64);
+                    }
+                    if response.next.is_none() {
+                        self.count_restart(partition, schedule)?;
+                    }
+                    recorder.add(partition, response);
+                }
+                Some(cut) = cuts.next() => match cut {
+                    Ok(cut) => {
+                        failing_since = None;
+                        recorder.set_cut(cut);
+                    }
+                    Err(error) => {
+                        // Each attempt can delay writes, so they become rarer.
+                        let failing = failing_since.get_or_insert(now).elapsed();
+                        if !is_transient(&error) || (interval.is_none() && failing > PATIENCE) {
+                            return Err(error.into());
+                        }
+                        self.setup.note(format!("warning: no cut was possible; trying again: {error}"));
+                        cut_at = Instant::now() + failing.min(PATIENCE / 6);
+                        recorder.abandon_cut();
+                    }
+                },
+                () = sleep(TICK) => {}
+            }
+            for output in recorder.take() {
+                let is_point = matches!(output, Output::Point(_));
+                self.enqueue(output, &queue)?;
+                if is_point && interval.is_none() {
+                    return Ok(());
+                } else if is_point {
+                    schedules.values_mut().for_each(|schedule| schedule.restarts = 0);
+                }
+            }
+        }
+    }
+
+    fn count_restart(&self, partition: u32, schedule: &mut Schedule) -> Result<()> {
+        schedule.restarts += 1;
+        let problem = format!("the nodes no longer have all changes of partition {partition}");
+        if schedule.restarts > RESTARTS_MAX {
+            return Err(refused(format!(
+                "{problem}, again and again; unless the cluster was replaced, give the nodes more memory, or run the backup \
+                 closer to them"
+            )));
+        }
+        self.setup.note(format!("warning: {problem}; copying it again"));
+        Ok(())
+    }
+
+    fn enqueue(&self, output: Output, queue: &mpsc::Sender<Upload>) -> Result<()> {
+        let upload = match output {
+            Output::Segment(segment) => Upload::Segment(segment.encode_to_vec()),
+            Output::Point(point) => Upload::Point(point),
+        };
+        let buffered = self.buffered_bytes.fetch_add(upload.bytes(), Relaxed);
+        if buffered > BUFFER_BYTES || queue.try_send(upload).is_err() {
+            let (target, size) = (&self.setup.target, text::size(buffered as u64));
+            return Err(Fault::Local(format!(
+                "{target} does not keep up with the writes: the buffer is full at {size}"
+            )));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,122 @@
+//! Implements `rushkvctl restore --prefix`. It reads a backup backwards, so the first change that it finds for a key is the
+//! state at the point, and clients never see an older one.
+
+use std::collections::HashSet;
+use std::os::unix::ffi::OsStringExt as _;
+
+use futures_util::TryStreamExt as _;
+use rushkv_client::error::Reason;
+use rushkv_client::limits::BATCH_OPERATIONS_MAX;
+use rushkv_client::{Action, Client, Precondition, Write};
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::args::Restore;
+use super::restore::{BATCH_BYTES, Replay};
+use super::{Result, bar};
+use crate::terminal::table::column;
+use crate::terminal::{Cell, Outcome, Printer, text};
+
+/// The keys of changes have to be remembered. If there can be more, the backup is read once for each share of the keys.
+const CHANGES_PER_PASS: u64 = 3_000_000;
+
+#[derive(Default)]
+struct Writer {
+    batch: Vec<Write>,
+    bytes: usize,
+    written: u64,
+    existing: u64,
+}
+
+impl Writer {
+    async fn flush(&mut self, client: &Client, dry_run: bool) -> Result<()> {
+        let batch = std::mem::take(&mut self.batch);
+        self.bytes = 0;
+        if dry_run || batch.is_empty() {
+            self.written += batch.len() as u64;
+            return Ok(());
+        }
+        for result in client.batch_write(&batch).await? {
+            match result {
+                Ok(_) => self.written += 1,
+                Err(error) if error.reason == Reason::PreconditionFailed => self.existing += 1,
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(())
+    }
+}
+
+pub async fn restore(replay: Replay, args: Restore, client: &Client, printer: &mut Printer) -> Outcome {
+    let prefix = args.prefix.unwrap_or_default().into_vec();
+    let into = args.into.map_or(prefix.clone(), |into| into.into_vec());
+    let precondition = if args.overwrite { Precondition::None } else { Precondition::Absent };
+    client.cluster_id().await?;
+    let mut changes = 0;
+    replay
+        .verify(printer, |frame| {
+            changes += frame.changes.iter().filter(|it| it.key.starts_with(&prefix)).count()
+        })
+        .await?;
+    let passes = changes as u64 / CHANGES_PER_PASS + 1;
+    let (bar, mut writer, mut expired) =
+        (bar(printer, passes * replay.name.segments, "restoring"), Writer::default(), 0);
+    let all = async {
+        for pass in 0..passes {
+            let (mut seen, mut segments) = (HashSet::new(), replay.frames((0..replay.name.segments).rev()));
+            while let Some(frames) = segments.try_next().await? {
+                let now = if args.keep_ttl { 0 } else { text::unix_ms() }.max(replay.name.at_unix_ms);
+                let changes = frames.iter().flat_map(|it| {
+                    it.changes.iter().map(|it| (it, false)).chain(it.page.iter().map(|it| (it, true)))
+                });
+                for (change, is_oldest) in changes.rev() {
+                    let Some(rest) = change.key.strip_prefix(&prefix[..]) else { continue };
+                    let hash = xxh3_128(rest);
+                    let is_newest = hash as u64 % passes == pass
+                        && if is_oldest { !seen.contains(&hash) } else { seen.insert(hash) };
+                    if !is_newest || change.version == 0 {
+                        continue;
+                    }
+                    let Some(expiry) = replay.expiry(&change.key, change.expiry, now) else {
+                        expired += 1;
+                        continue;
+                    };
+                    // A slice would keep the whole segment in memory.
+                    let (value, ttl_ms) =
+                        (change.value.to_vec().into(), (expiry > 0).then(|| (expiry - now).max(1)));
+                    let write = Write::new([&into, rest].concat(), Action::Put { value, ttl_ms })
+                        .only_if(precondition);
+                    write.check()?;
+                    writer.bytes += write.bytes();
+                    writer.batch.push(write);
+                    if writer.bytes >= BATCH_BYTES || writer.batch.len() == BATCH_OPERATIONS_MAX {
+                        writer.flush(client, args.dry_run).await?;
+                    }
+                }
+                writer.flush(client, args.dry_run).await?;
+                bar.inc(1);
+            }
+        }
+        Result::Ok(())
+    };
+    let result = all.await;
+    drop(bar);
+    result.inspect_err(|_| {
+        printer.message("Not all keys were put back. It is safe to run the command again.")
+    })?;
+    let keys = writer.written + writer.existing;
+    if keys + expired == 0 {
+        let message = format!(
+            "the point has no key with the prefix \"{}\"; choose an earlier one with --at",
+            text::escape(&prefix)
+        );
+        return Err(crate::terminal::Fault::not_found(message));
+    }
+    printer.record(&[
+        (column("Point", "point"), replay.name.time().into()),
+        (column("Keys", "keys"), Cell::Number(keys)),
+        (column("Written", "written"), Cell::Number(if args.dry_run { 0 } else { writer.written })),
+        (column("Left as they are", "existing"), Cell::Number(writer.existing).known(!args.dry_run)),
+        (column("Expired keys", "expired"), Cell::Number(expired)),
+    ])?;
+    Ok(0)
+}

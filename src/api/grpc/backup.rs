@@ -1,0 +1,189 @@
+//! The `rushkv.v1.Backup` service. A thin adapter for [`Node`].
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tonic::{Request, Response, Status};
+
+use super::kv::respond as respond_routed;
+use super::request::invalid;
+use super::users::{respond, rules, token_hash};
+use crate::access::Action;
+use crate::api::admission::caller::Origin;
+use crate::api::server::deadline::Clock;
+use crate::cluster::backup::Cut;
+use crate::error::{Result, excerpt, to_status};
+use crate::limits::{KEY_BYTES_MAX, check_size};
+use crate::meta::{Actor, BackupCommand, Command, Restore, Setting, Settings, Token, User};
+use crate::node::Node;
+use crate::proto::v1;
+use crate::proto::v1::backup_server::Backup;
+use crate::types::PartitionId;
+
+#[derive(Debug)]
+pub(in crate::api) struct Service {
+    pub node: Arc<Node>,
+}
+
+type RpcResult<T> = std::result::Result<Response<T>, Status>;
+
+#[tonic::async_trait]
+impl Backup for Service {
+    async fn take_cut(&self, request: Request<v1::TakeCutRequest>) -> RpcResult<v1::Cut> {
+        let limit = Clock::of(&request).unary();
+        let cut = limit.read(self.node.backups.cut(request.get_ref().dry_run, limit.node)).await;
+        respond(cut.map(|cut| self.to_wire(cut)))
+    }
+
+    async fn read_changes(
+        &self,
+        request: Request<v1::ReadChangesRequest>,
+    ) -> RpcResult<v1::ReadChangesResponse> {
+        let (limit, request, router) = (Clock::of(&request).unary(), request.into_inner(), &self.node.router);
+        let (partition, bytes) =
+            request.position.as_ref().map_or((0, 0), |it| (it.partition, it.cursor.len()));
+        check_size("the cursor is", bytes, KEY_BYTES_MAX, "bytes").map_err(|error| to_status(&error))?;
+        let read = limit.read(router.read_changes(request, limit.node)).await;
+        respond_routed(router.with_leader(PartitionId(partition), read))
+    }
+
+    async fn lease_target(
+        &self,
+        request: Request<v1::LeaseTargetRequest>,
+    ) -> RpcResult<v1::LeaseTargetResponse> {
+        let limit = Clock::of(&request).unary();
+        let v1::LeaseTargetRequest { target, runner, release } = request.into_inner();
+        let lease = Command::Backup(BackupCommand::Lease { target, runner, release, now: 0 });
+        respond(
+            limit
+                .write(self.node.router.change(&lease, limit.node))
+                .await
+                .map(|_| v1::LeaseTargetResponse {}),
+        )
+    }
+
+    async fn report_backup(
+        &self,
+        request: Request<v1::ReportBackupRequest>,
+    ) -> RpcResult<v1::ReportBackupResponse> {
+        let (limit, request) = (Clock::of(&request).unary(), request.into_inner());
+        self.node.replicas.check_cluster_id(&request.cluster_id).map_err(|error| to_status(&error))?;
+        let report = Command::Backup(BackupCommand::Verified { at: request.at_unix_ms, now: 0 });
+        respond(
+            limit
+                .write(self.node.router.change(&report, limit.node))
+                .await
+                .map(|_| v1::ReportBackupResponse {}),
+        )
+    }
+
+    async fn begin_restore(
+        &self,
+        request: Request<v1::BeginRestoreRequest>,
+    ) -> RpcResult<v1::BeginRestoreResponse> {
+        let (limit, by, backups) = (Clock::of(&request).unary(), restorer(&request)?, &self.node.backups);
+        let v1::BeginRestoreRequest { restore, revision_max, dry_run } = request.into_inner();
+        let v1::Restore { point, expired_before_unix_ms: expired_before } = restore.unwrap_or_default();
+        let restore = Restore { point, expired_before };
+        let cut = match dry_run {
+            true => limit.read(backups.check_restore(limit.node)).await,
+            false => limit.write(backups.begin_restore(restore, revision_max, &by, limit.node)).await,
+        };
+        respond(cut.map(|cut| {
+            let restore = cut.metadata.backups.restore.clone();
+            let restore =
+                restore.map(|it| v1::Restore { point: it.point, expired_before_unix_ms: it.expired_before });
+            let mut cluster = self.to_wire(cut);
+            cluster.users.iter_mut().for_each(|user| user.tokens.clear());
+            v1::BeginRestoreResponse { restore, cluster: Some(cluster) }
+        }))
+    }
+
+    async fn import_records(
+        &self,
+        request: Request<v1::ImportRecordsRequest>,
+    ) -> RpcResult<v1::ImportRecordsResponse> {
+        let (limit, _, router) = (Clock::of(&request).unary(), restorer(&request)?, &self.node.router);
+        let partition = PartitionId(request.get_ref().partition);
+        let imported = limit.write(async {
+            if !self.node.replicas.metadata()?.partitions.contains_key(&partition) {
+                return Err(invalid(format!("there is no partition {partition}")));
+            }
+            router.import(partition, request.into_inner().into(), limit.node).await
+        });
+        respond_routed(router.with_leader(partition, imported.await.map(|()| v1::ImportRecordsResponse {})))
+    }
+
+    async fn finish_restore(
+        &self,
+        request: Request<v1::FinishRestoreRequest>,
+    ) -> RpcResult<v1::FinishRestoreResponse> {
+        let (limit, by) = (Clock::of(&request).unary(), restorer(&request)?);
+        let v1::FinishRestoreRequest { point, ancestors, users, settings } = request.into_inner();
+        let finished = limit.write(async {
+            let names: Vec<&str> = users.iter().map(|user| &*user.name).collect();
+            let action =
+                excerpt(&format!("restore finished; users in the backup: {}", names.join(","))).to_string();
+            let (users, settings) = (users.into_iter().map(user).collect::<Result<_>>()?, parse(&settings)?);
+            let finish = BackupCommand::FinishRestore { point, ancestors, users, settings };
+            self.node.backups.change(finish, &action, &by, limit.node).await
+        });
+        respond(finished.await.map(|_| v1::FinishRestoreResponse {}))
+    }
+}
+
+impl Service {
+    fn to_wire(&self, Cut { metadata, mut partitions, at_unix_ms }: Cut) -> v1::Cut {
+        let token = |token: &Token| v1::SavedToken {
+            hash: Bytes::copy_from_slice(token.hash.as_bytes()),
+            created_at_unix_ms: token.created_at,
+            expires_at_unix_ms: token.expires_at,
+        };
+        let user = |user: &Arc<User>| v1::SavedUser {
+            name: user.name.clone(),
+            rules: user.rules.0.iter().map(|rule| rule.text().into()).collect(),
+            tokens: user.tokens.iter().map(token).collect(),
+        };
+        let ca_hashes = self.node.tls.iter().flat_map(|tls| tls.ca_hashes());
+        partitions.sort_by_key(|partition| partition.first_hash);
+        v1::Cut {
+            cluster_id: metadata.cluster_id.clone(),
+            ancestors: metadata.backups.ancestors.clone(),
+            at_unix_ms,
+            partitions,
+            users: metadata.users.by_name.values().map(user).collect(),
+            settings: self.node.settings.current_settings(),
+            ca_hashes: ca_hashes.map(|hash| Bytes::copy_from_slice(&hash)).collect(),
+        }
+    }
+}
+
+/// Returns the administrator, who must also have the right to write all keys.
+fn restorer<T>(request: &Request<T>) -> Result<Actor, Status> {
+    let origin = Origin::of(request);
+    origin.caller.check_range(Action::Write, None, None).map_err(|error| to_status(&error))?;
+    Ok(origin.actor())
+}
+
+fn user(saved: v1::SavedUser) -> Result<User> {
+    let token = |it: &v1::SavedToken| {
+        Ok(Token {
+            hash: token_hash(&it.hash)?,
+            created_at: it.created_at_unix_ms,
+            expires_at: it.expires_at_unix_ms,
+        })
+    };
+    Ok(User {
+        name: saved.name,
+        rules: rules(&saved.rules)?,
+        tokens: saved.tokens.iter().map(token).collect::<Result<_>>()?,
+    })
+}
+
+/// Leaves out the settings that depend on the size of the cluster.
+fn parse(saved: &[v1::Setting]) -> Result<Settings> {
+    let settings = Setting::ALL.into_iter().filter(|setting| *setting != Setting::Replicas);
+    let found =
+        settings.filter_map(|setting| Some((setting, saved.iter().find(|it| it.name == setting.name())?)));
+    found.map(|(setting, saved)| Ok((setting, setting.parse(&saved.value).map_err(invalid)?))).collect()
+}

@@ -1,0 +1,118 @@
+//! The cluster's part of backups and restores: cuts, and closing and opening all partitions.
+//! `docs/decisions/0047-backups.md` explains the design.
+
+use std::sync::Arc;
+
+use crate::error::{Error, Reason, Result};
+use crate::limits::LOST_REVISIONS_MAX;
+use crate::meta::{Actor, BackupCommand, Command, Restore, State};
+use crate::proto::v1::PartitionState;
+use crate::replicas::{RESTORING, Replicas, refused};
+use crate::request::Deadline;
+use crate::router::Router;
+use crate::runtime::{self, unix_ms};
+
+/// Returns a revision that no earlier cluster has reached if the clock is right, because no partition logs a million entries
+/// per second.
+pub(crate) fn revision_by_clock() -> u64 {
+    unix_ms().saturating_mul(1000)
+}
+
+/// The states of group 0 and of all partitions.
+#[derive(Debug)]
+pub struct Cut {
+    pub metadata: Arc<State>,
+    pub partitions: Vec<PartitionState>,
+    pub at_unix_ms: u64,
+}
+
+#[derive(Debug)]
+pub struct Backups {
+    replicas: Arc<Replicas>,
+    router: Arc<Router>,
+}
+
+impl Backups {
+    pub(crate) fn new(replicas: Arc<Replicas>, router: Arc<Router>) -> Backups {
+        Backups { replicas, router }
+    }
+
+    /// Answers `Backup.TakeCut`.
+    pub async fn cut(&self, dry_run: bool, deadline: Deadline) -> Result<Cut> {
+        let metadata = self.replicas.metadata()?;
+        if metadata.backups.restore.is_some() {
+            return Err(Error::new(Reason::ClusterRefused, RESTORING));
+        } else if dry_run {
+            return self.describe(metadata, deadline).await;
+        }
+        // The task releases the writes even if the caller disconnects.
+        let (router, generations) = (self.router.clone(), metadata.generations());
+        let cut = runtime::spawn(async move { router.cut(&generations).await });
+        let (partitions, at_unix_ms) = cut.await.map_err(refused)??;
+        Ok(Cut { metadata, partitions, at_unix_ms })
+    }
+
+    async fn describe(&self, metadata: Arc<State>, deadline: Deadline) -> Result<Cut> {
+        let partitions = self.router.states(&metadata.generations(), deadline).await?;
+        Ok(Cut { metadata, partitions, at_unix_ms: unix_ms() })
+    }
+
+    /// Fails unless the cluster has no keys, or is being restored.
+    pub async fn check_restore(&self, deadline: Deadline) -> Result<Cut> {
+        let cut = self.describe(self.replicas.metadata()?, deadline).await?;
+        if cut.metadata.backups.restore.is_none() {
+            check_empty(&cut)?;
+        }
+        Ok(cut)
+    }
+
+    /// Returns once all partitions are closed, and contain nothing but imports.
+    pub async fn begin_restore(
+        &self,
+        restore: Restore,
+        revision_max: u64,
+        by: &Actor,
+        deadline: Deadline,
+    ) -> Result<Cut> {
+        self.check_restore(deadline).await?;
+        let revision_base = revision_by_clock().max(revision_max.saturating_add(LOST_REVISIONS_MAX));
+        let begin = BackupCommand::BeginRestore { restore: restore.clone(), revision_base };
+        let cut = self.change(begin, &format!("restore {}", restore.point), by, deadline).await?;
+        // Each caller sees the same keys here, so nobody has imported anything if there are some.
+        if let Err(error) = check_empty(&cut) {
+            self.change(BackupCommand::AbortRestore(restore), "restore aborted", by, deadline).await?;
+            return Err(error);
+        }
+        Ok(cut)
+    }
+
+    /// Closes or opens the cluster, and waits until all partitions have followed.
+    pub async fn change(
+        &self,
+        command: BackupCommand,
+        action: &str,
+        by: &Actor,
+        deadline: Deadline,
+    ) -> Result<Cut> {
+        let closes = matches!(command, BackupCommand::BeginRestore { .. });
+        self.router.change_audited(by, action, Command::Backup(command), deadline).await?;
+        let mut clusters = self.replicas.cluster.subscribe();
+        let applied = clusters
+            .wait_for(|it| it.as_ref().is_some_and(|it| it.state.backups.restore.is_some() == closes));
+        let unknown = |why: &str| Error::new(Reason::OutcomeUnknown, format!("{action}: {why}"));
+        drop(tokio::time::timeout_at(deadline, applied).await.map_err(|_| unknown("this node lags behind"))?);
+        self.describe(self.replicas.metadata()?, deadline).await.map_err(|error| unknown(&error.message))
+    }
+}
+
+fn check_empty(cut: &Cut) -> Result<()> {
+    let keys: u64 = cut.partitions.iter().filter(|it| it.import_position.is_empty()).map(|it| it.keys).sum();
+    if keys == 0 {
+        return Ok(());
+    }
+    let restored = cut.metadata.backups.restored.as_ref().map_or("", |_| " has been restored already, and");
+    let message = format!(
+        "the cluster{restored} is not empty (keys: {keys}); restore into a new cluster, or use --prefix to put some keys back"
+    );
+    Err(Error::new(Reason::ClusterRefused, message))
+}

@@ -1,0 +1,98 @@
+//! Imports store records that come from elsewhere, with their versions and revisions. Each import names the position of
+//! the one before it, so a late or repeated one has no effect. The leader checks this, not the replicas (invariant 23).
+
+use borsh::{BorshDeserialize, BorshSerialize};
+use bytes::Bytes;
+use rushkv_client::txn::effect::Changed;
+
+use super::assignment::Assignment;
+use super::machine::IMPORT;
+use super::{ReadError, Record};
+use crate::codec::{decode, encode};
+use crate::error::{Error, Reason, Result};
+use crate::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX, check_batch, check_key, check_size};
+use crate::placement;
+use crate::proto::v1::ImportRecordsRequest;
+use crate::raft::Draft;
+
+/// Larger versions and times can't be genuine, and could overflow later.
+const NUMBER_MAX: u64 = 1 << 53;
+
+/// See [`ImportRecordsRequest`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub struct Import {
+    /// The log index for which the leader has checked the position. At any other, the command has no effect.
+    pub index: u64,
+    pub generation: u64,
+    pub after: Bytes,
+    pub position: Bytes,
+    pub time: u64,
+    pub records: Changed,
+}
+
+impl From<ImportRecordsRequest> for Import {
+    fn from(request: ImportRecordsRequest) -> Import {
+        let ImportRecordsRequest { generation, after, position, time, changes, .. } = request;
+        let mut records = Changed::new();
+        records.extend(changes.iter().map(|change| (change.key.clone(), Record::after(change))));
+        Import { index: 0, generation, after, position, time, records }
+    }
+}
+
+impl Import {
+    /// Returns the size of all keys and values.
+    pub fn bytes(&self) -> usize {
+        self.records
+            .iter()
+            .map(|(key, record)| key.len() + record.as_ref().map_or(0, |it| it.value.len()))
+            .sum()
+    }
+
+    /// Checks the limits, and that the records fit into a partition with this assignment.
+    pub fn check(&self, assignment: &Assignment) -> Result<()> {
+        let invalid =
+            |problem: &str| Err(Error::new(Reason::InvalidArgument, format!("the import {problem}")));
+        check_batch(self.records.len().max(1), self.bytes())?;
+        check_size("the position is", self.position.len().max(self.after.len()), 2 * KEY_BYTES_MAX, "bytes")?;
+        if self.position.is_empty() || self.time > NUMBER_MAX {
+            return invalid("needs a position, and a time below 2^53");
+        }
+        for (key, record) in &self.records {
+            check_key(key)?;
+            if !assignment.contains(placement::hash(key)) {
+                return invalid("contains a key of another partition");
+            }
+            let Some(record) = record else { continue };
+            check_size("the value is", record.value.len(), VALUE_BYTES_MAX, "bytes")?;
+            if record.version.max(record.mod_revision).max(record.create_revision) > NUMBER_MAX {
+                return invalid("contains a version or a revision above 2^53");
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the command for the draft's index, or `None` if the partition has moved on.
+    pub fn decide(mut self, draft: &mut Draft, assignment: &Assignment) -> Result<Option<Import>, ReadError> {
+        let current = position(draft.get(IMPORT)?, assignment.generation)?;
+        if assignment.is_open || assignment.generation != self.generation {
+            return Ok(None);
+        } else if current == self.position {
+            // The entry is still needed: the earlier attempt may be in the same batch, and fail.
+            self.records.clear();
+        } else if current != self.after && !crate::runtime::injected!(ImportOrderNotChecked) {
+            return Ok(None);
+        }
+        draft.set(Bytes::from_static(IMPORT), Some(self.stored_position()));
+        Ok(Some(Import { index: draft.index, ..self }))
+    }
+
+    pub(super) fn stored_position(&self) -> Bytes {
+        encode(&(self.generation, &self.position))
+    }
+}
+
+/// Decodes the position of the last import. It is empty if there was none in this generation.
+pub(super) fn position(stored: Option<Bytes>, generation: u64) -> Result<Bytes, ReadError> {
+    let stored = stored.map(|bytes| decode::<(u64, Bytes)>("import position", &bytes)).transpose()?;
+    Ok(stored.filter(|(of, _)| *of == generation).unwrap_or_default().1)
+}

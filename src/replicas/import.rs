@@ -1,0 +1,49 @@
+//! Makes one attempt at an import, in a partition that this node leads.
+
+use bytes::Bytes;
+use tokio::sync::oneshot;
+
+use super::{Replica, Replicas};
+use crate::error::{Error, Reason, Result};
+use crate::kv::{self, Import};
+use crate::raft::Draft;
+use crate::request::Deadline;
+use crate::types::PartitionId;
+
+impl Replicas {
+    /// `encoded` is the command as it was received. Returns the encoded response.
+    pub(super) async fn import_local(
+        &self,
+        partition: PartitionId,
+        replica: &Replica,
+        import: Import,
+        encoded: Bytes,
+        deadline: Deadline,
+    ) -> Result<Bytes> {
+        self.check_intact(partition, replica)?;
+        let assignment = replica.totals.assignment().filter(|it| it.generation >= import.generation);
+        let assignment = assignment.ok_or_else(|| self.no_leader(partition.group()))?;
+        import.check(&assignment)?;
+        self.disk.check_added(import.bytes())?;
+        let (totals, (sender, mut decided)) = (replica.totals.clone(), oneshot::channel());
+        let program = move |draft: &mut Draft| {
+            let (import, result) = match import.decide(draft, &totals.assignment().unwrap_or(assignment)) {
+                Ok(Some(import)) => (import, Ok(true)),
+                other => (Import::default(), other.map(|_| false)),
+            };
+            // Ignore a failed send: the caller has stopped waiting.
+            let _ = sender.send(result);
+            kv::encode_command(&kv::Command::Import(import))
+        };
+        let answer = self.replicate(replica, encoded, Some(Box::new(program)), None, deadline).await?;
+        match decided.try_recv() {
+            Ok(Err(error)) => Err(self.read_error(partition, &error)),
+            Ok(Ok(false)) => {
+                let why =
+                    format!("partition {partition} does not expect this import; is another restore running?");
+                Err(Error::new(Reason::ClusterRefused, why))
+            }
+            _ => Ok(answer),
+        }
+    }
+}

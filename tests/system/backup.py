@@ -1,0 +1,219 @@
+"""Backups as an operator uses them: to real S3 servers and to directories, with everything that can go wrong."""
+
+import contextlib
+import datetime
+import json
+import os
+import pathlib
+import shutil
+import signal
+import subprocess
+import tempfile
+import time
+
+from harness import REPO, Node, binary, check, finish, free_port, live_node, note, poll, run
+
+CACHE = pathlib.Path(os.environ.get("CACHE", pathlib.Path.home() / ".cache/rushkv"))
+SERVERS = CACHE / "s3/bin"
+USER, PASSWORD = "tester", "not-a-secret"
+
+
+def tool_with_s3():
+    """Return the tool under test, or a build of it with S3 if it has none."""
+    if "does not support S3" not in run([binary("rushkvctl"), "backup", "list", "s3://"], ok=None).stderr:
+        return binary("rushkvctl")
+    target = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", REPO / "target")) / "s3"
+    build = ["build", "--locked", "--package", "rushkv-tools", "--bin", "rushkvctl", "--features", "s3"]
+    run([os.environ.get("CARGO", "cargo"), *build, "--target-dir", target], timeout=1500)
+    return target / "debug/rushkvctl"
+
+
+def ctl(*words, **options):
+    return run([ctl.path, *words], timeout=120, **options)
+
+
+def data(*words, **options):
+    return json.loads(ctl("-o", "json", *words, **options).stdout)
+
+
+def fails(text, *words, **options):
+    done = ctl(*words, ok=range(1, 7), **options)
+    assert text in done.stderr, done.stderr
+
+
+def states(url):
+    return [row["state"] for row in data("backup", "list", url)]
+
+
+@contextlib.contextmanager
+def background(*argv, **env):
+    with tempfile.NamedTemporaryFile() as log:
+        with subprocess.Popen([str(it) for it in argv], stdout=log, stderr=log, env={**os.environ, **env}) as process:
+            process.says = lambda text: poll(text, lambda: text in pathlib.Path(log.name).read_text(), 120)
+            try:
+                yield process
+            finally:
+                process.kill()
+
+
+@contextlib.contextmanager
+def s3(kind, root):
+    address = f"127.0.0.1:{free_port()}"
+    (root / "bucket").mkdir(parents=True)
+    argv = {"minio": ["server", root, "--address", address], "rclone": ["serve", "s3", root, "--addr", address, "--auth-key", f"{USER},{PASSWORD}"]}
+    os.environ.update(AWS_ENDPOINT_URL=f"http://{address}", AWS_ACCESS_KEY_ID=USER, AWS_SECRET_ACCESS_KEY=PASSWORD, NO_PROXY="127.0.0.1")
+    with background(SERVERS / kind, *argv[kind], MINIO_ROOT_USER=USER, MINIO_ROOT_PASSWORD=PASSWORD, MINIO_UPDATE="off", MINIO_BROWSER="off") as server:
+        poll(f"{kind} serves", lambda: ctl("backup", "list", "s3://bucket", ok=None).returncode == 0, 60)
+        yield server
+
+
+def disaster(scratch):
+    secret, port, url = scratch / "secret", free_port(), "s3://bucket/disaster"
+    ctl("secret", "generate", secret)
+
+    @contextlib.contextmanager
+    def cluster():
+        with tempfile.TemporaryDirectory(dir=scratch) as home:
+            node = Node(pathlib.Path(home), ["--set", f"security.secret_file={secret}"], port=port)
+            try:
+                node.await_ready()
+                yield ["-s", node.socket]
+            finally:
+                node.stop()
+
+    def user(name, rule):
+        return {"RUSHKV_URL": data(*root, "user", "add", name, "--allow", rule)["url"]}
+
+    def cli(*words, **options):
+        return run([binary("rushkv-cli"), *words], **{"env": app, **options}).stdout.strip()
+
+    token = ["lock", "l", "--", "printenv", "RUSHKV_FENCING_TOKEN"]
+    with cluster() as root, check("a backup needs its own rule and valid credentials, and the cluster knows of it", needed=True):
+        app, saver, former = user("app", "read,write *"), user("saver", "backup"), user("former", "read *")
+        fails("may not make backups", "backup", "create", url, env=app)
+        fails("AWS_SECRET_ACCESS_KEY", "backup", "create", url, env={**saver, "AWS_SECRET_ACCESS_KEY": "wrong"})
+        ctl(*root, "cluster", "set", "replace_after=17m", "--yes")
+        cli("put", "long", "v", "--ttl", "1h")
+        cli("put", "short", "v", "--ttl", "8s")
+        at = data("backup", "create", url, env=saver)["point"]
+        assert data(*root, "status")["backup_at"]
+        fails("is not empty", *root, "restore", url)
+        time.sleep(8)
+        ctl(*root, "user", "remove", "former")
+        cli("put", "later", "v")
+        ctl("backup", "create", url, env=saver)
+        old_token = int(cli(*token))
+    with cluster() as root:
+        with check("the empty cluster after a disaster can't use the target"):
+            for words in (["create"], ["run"], ["prune", "--keep", "1s"]):
+                fails("has backups of cluster", *root, "backup", *words, url)
+            assert states(url) == ["complete", "complete"]
+        with check("after a restore, old URLs work, fencing tokens rise, and the target is usable"):
+            fails("may not write", "restore", url, env=user("operator", "admin"))
+            for flags in (["--dry-run"], []):
+                assert data(*root, "restore", url, "--at", at, *flags) == {"point": at, "keys": 1, "expired": 1, "users": ["app", "saver"]}
+            assert cli("scan", "--keys-only") == "long" and 3400 < int(cli("ttl", "long").rstrip("s")) <= 3592
+            assert int(cli(*token)) > old_token and "17m" in ctl(*root, "cluster", "settings").stdout
+            cli("get", "long", env=former, ok=range(1, 7))
+            ctl("backup", "create", url, env=saver)
+            assert len(data("backup", "prune", url, "--keep", "1ms", "--dry-run", env=saver)) == 2
+    with live_node() as node, check("--keep-ttl brings expired keys back, and a missing secret is reported"):
+        assert "this one has none" in ctl("-s", node.address, "restore", url, "--at", at, "--keep-ttl").stderr
+        node.cli("get", "short")
+        poll("the key expires", lambda: node.cli("get", "short", ok=(0, 3)).returncode, 30)
+
+
+def slow_target(server):
+    url = "s3://bucket/slow"
+    with live_node() as node, background(ctl.path, "-s", node.address, "backup", "run", url, "--point-every=1s") as runner:
+        with check("a target that hangs fills the buffer, leaves a gap, and gets a new full backup"):
+            runner.says("following changes")
+            server.send_signal(signal.SIGSTOP)
+            for _ in range(20):
+                node.cli("bench", "put", "-c1", "-n256", "--value-size=16k", "--keep", "--reuse")
+                time.sleep(0.3)
+            server.send_signal(signal.SIGCONT)
+            runner.says("the buffer is full")
+            poll("a gap is listed", lambda: states(url) == ["complete", "gap", "running"], 60)
+            ctl("backup", "verify", url)
+
+
+def runners(node):
+    url, server = "s3://bucket/runs", ["-s", node.address]
+    argv = [ctl.path, *server, "backup", "run", url]
+    with background(*argv) as first, background(*node.cli_argv("bench", "put", "-c2", "-d5m", "--keys=1000")):
+        first.says("following changes")
+        with check("a deleted prefix comes back as it was at most 15 s earlier"):
+            for key in "abc":
+                node.cli("put", f"orders/{key}", "old")
+            node.cli("delete", "orders/c")
+            for _ in range(40):
+                node.cli("put", "orders/time", time.time())
+                time.sleep(0.4)
+            accident = datetime.datetime.now().astimezone()
+            node.cli("delete", "--prefix", "orders/", "--yes")
+            node.cli("put", "orders/b", "new")
+            time.sleep(12)
+            undo = [*server, "restore", url, "--at", accident.isoformat(), "--prefix", "orders/"]
+            assert [data(*undo, *flags)["written"] for flags in (["--dry-run"], [], [], ["--into", "copy/"])] == [0, 2, 0, 3]
+            assert [node.cli("get", key).stdout.strip() for key in ("orders/a", "orders/b", "copy/b")] == ["old", "new", "old"]
+            assert data(*undo, "--overwrite")["written"] == 3
+            note(f"{(lost := accident.timestamp() - float(node.cli('get', 'orders/time').stdout)):.1f} s were lost")
+            assert lost <= 15
+        with background(*argv, "--full-every=3s", "--point-every=2s", "--keep=1s") as second:
+            with check("a second runner stands by, takes over and prunes, and the first one harms nothing when it continues"):
+                second.says("standing by: ")
+                first.send_signal(signal.SIGSTOP)
+                second.says("following changes")
+                first.send_signal(signal.SIGCONT)
+                first.says("standing by: ")
+                second.says("removed backup")
+                for runner in (first, second):
+                    runner.terminate()
+                    assert runner.wait(60) == 0
+                ctl("backup", "verify", url)
+
+
+def damage(node, target):
+    create = ["-s", node.address, "backup", "create", target]
+    with check("a full target is named, and keeps its good backup"):
+        node.cli("put", "key", "value")
+        good = data(*create)
+        (target / "filler").write_bytes(bytes(shutil.disk_usage(target).free - 4096))
+        fails("No space left on device", *create)
+        (target / "filler").unlink()
+        assert states(target) == ["complete"]
+    with live_node() as new, check("a flipped bit and a missing file are named, and neither restore nor prune acts on them"):
+        time.sleep(1)
+        segment = target / data(*create)["backup"] / "000000000.data"
+        flipped = bytearray(segment.read_bytes())
+        flipped[len(flipped) // 2] ^= 1
+        for spoil, problem in ((lambda: segment.write_bytes(flipped), "is corrupted"), (segment.unlink, "is missing")):
+            spoil()
+            fails(f"{segment} {problem}", "backup", "verify", target)
+            fails(f"{segment} {problem}", "-s", new.address, "restore", target)
+            assert data("-s", node.address, "backup", "prune", target, "--keep=1ms") == []
+        assert data("-s", new.address, "restore", target, "--at", good["point"])["keys"] == good["keys"]
+
+
+def main():
+    if not (SERVERS / "rclone").exists():
+        run(["micromamba", "create", "--yes", "--prefix", SERVERS.parent, "--channel", "conda-forge", "minio-server", "rclone"], timeout=600)
+    ctl.path = tool_with_s3()
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as scratch, live_node() as node:
+        scratch = pathlib.Path(scratch)
+        with s3("minio", scratch / "minio") as server:
+            disaster(scratch)
+            slow_target(server)
+        # This server silently overwrites on "put if absent".
+        with s3("rclone", scratch / "rclone"):
+            runners(node)
+        run(["mount", "--mkdir", "-t", "tmpfs", "-o", "size=8m", "tmpfs", scratch / "small"])
+        try:
+            damage(node, scratch / "small")
+        finally:
+            run(["umount", scratch / "small"])
+
+
+if __name__ == "__main__":
+    finish(main)
