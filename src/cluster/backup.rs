@@ -4,13 +4,13 @@
 use std::sync::Arc;
 
 use crate::error::{Error, Reason, Result};
-use crate::limits::LOST_REVISIONS_MAX;
 use crate::meta::{Actor, BackupCommand, Command, Restore, State};
 use crate::proto::v1::PartitionState;
 use crate::replicas::{RESTORING, Replicas, refused};
 use crate::request::Deadline;
 use crate::router::Router;
 use crate::runtime::{self, unix_ms};
+use rushkv_client::write::effect::revision_after_loss;
 
 /// Returns a revision that no earlier cluster has reached if the clock is right, because no partition logs a million entries
 /// per second.
@@ -75,7 +75,7 @@ impl Backups {
         deadline: Deadline,
     ) -> Result<Cut> {
         self.check_restore(deadline).await?;
-        let revision_base = revision_by_clock().max(revision_max.saturating_add(LOST_REVISIONS_MAX));
+        let revision_base = revision_after_loss(revision_by_clock(), revision_max);
         let begin = BackupCommand::BeginRestore { restore: restore.clone(), revision_base };
         let cut = self.change(begin, &format!("restore {}", restore.point), by, deadline).await?;
         // Each caller sees the same keys here, so nobody has imported anything if there are some.

@@ -35,10 +35,10 @@ use super::seals::Seals;
 use super::totals::{Summary, count};
 use super::{Command, Decided, Import, Mark, Outcome, Record, Rejection, Response, Verdict, Write};
 use crate::codec::{Malformed, encode};
-use crate::limits::LOST_REVISIONS_MAX;
 use crate::placement;
 use crate::raft::{ApplyBatch, ApplyError, Clock, Key, Space};
 use crate::runtime::injected;
+use rushkv_client::write::effect::revision_after_loss;
 
 pub(super) const RECORD: u8 = b'r';
 pub(super) const TOTALS: &[u8] = b"t";
@@ -528,7 +528,7 @@ impl crate::raft::Machine for Machine {
             }
             Command::RaiseRevisions(least) => {
                 if let Some(old) = self.assignments.at(index).copied() {
-                    let revision_base = least.max(old.revision_base + LOST_REVISIONS_MAX);
+                    let revision_base = revision_after_loss(least, old.revision_base + index);
                     self.assign(
                         index,
                         Assignment { revision_base, generation: old.generation + 1, ..old },

@@ -8,8 +8,8 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use super::group0_replica;
 use super::partition::{CreationState, Holders};
 use super::state::{MemberState, State, Tombstone};
-use crate::limits::LOST_REVISIONS_MAX;
 use crate::types::{NodeId, PartitionId, ReplicaId};
+use rushkv_client::write::effect::revision_after_loss;
 
 /// The surviving members and replicas. All others are lost and cannot return, because the cluster gets a new id.
 #[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
@@ -40,7 +40,7 @@ impl State {
             return Err("the recovery contains replicas that cannot exist".into());
         }
         self.backups.add_ancestor(std::mem::replace(&mut self.cluster_id, cluster_id));
-        self.revision_base = revision_base.max(self.revision_base + LOST_REVISIONS_MAX);
+        self.revision_base = revision_after_loss(revision_base, self.revision_base);
         self.sealed = None;
         self.absent.clear();
         self.moves.clear();

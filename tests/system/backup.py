@@ -110,6 +110,9 @@ def disaster(scratch):
             assert states(url) == ["complete", "complete"]
         with check("after a restore, old URLs work, fencing tokens rise, and the target is usable"):
             fails("may not write", "restore", url, env=user("operator", "admin"))
+            user("app", "monitor")
+            fails("the user app exists already", *root, "restore", url)
+            ctl(*root, "user", "remove", "app")
             for flags in (["--dry-run"], []):
                 assert data(*root, "restore", url, "--at", at, *flags) == {"point": at, "keys": 1, "expired": 1, "users": ["app", "saver"]}
             assert cli("scan", "--keys-only") == "long" and 3400 < int(cli("ttl", "long").rstrip("s")) <= 3592
@@ -123,9 +126,19 @@ def disaster(scratch):
         poll("the key expires", lambda: node.cli("get", "short", ok=(0, 3)).returncode, 30)
 
 
+def repeated_restores():
+    with check("two restores of the same backup of a restored cluster use different revisions"):
+        revisions = []
+        for _ in range(2):
+            with live_node() as node:
+                ctl("-s", node.address, "restore", "s3://bucket/disaster")
+                revisions.append(json.loads(node.cli("-o", "json", "put", "k", "v").stdout)["revision"])
+        assert revisions[1] > revisions[0] + 100_000, revisions
+
+
 def slow_target(server):
     url = "s3://bucket/slow"
-    with live_node() as node, background(ctl.path, "-s", node.address, "backup", "run", url, "--point-every=1s") as runner:
+    with live_node() as node, background(ctl.path, "-s", node.address, "backup", "run", url, "--point-every=2s") as runner:
         with check("a target that hangs fills the buffer, leaves a gap, and gets a new full backup"):
             runner.says("following changes")
             server.send_signal(signal.SIGSTOP)
@@ -155,7 +168,7 @@ def runners(node):
             node.cli("put", "orders/b", "new")
             time.sleep(12)
             undo = [*server, "restore", url, "--at", accident.isoformat(), "--prefix", "orders/"]
-            assert [data(*undo, *flags)["written"] for flags in (["--dry-run"], [], [], ["--into", "copy/"])] == [0, 2, 0, 3]
+            assert [data(*undo, *flags)["written"] for flags in (["--dry-run"], [], [], ["--into", "copy/"])] == [2, 2, 0, 3]
             assert [node.cli("get", key).stdout.strip() for key in ("orders/a", "orders/b", "copy/b")] == ["old", "new", "old"]
             assert data(*undo, "--overwrite")["written"] == 3
             note(f"{(lost := accident.timestamp() - float(node.cli('get', 'orders/time').stdout)):.1f} s were lost")
@@ -204,6 +217,7 @@ def main():
         scratch = pathlib.Path(scratch)
         with s3("minio", scratch / "minio") as server:
             disaster(scratch)
+            repeated_restores()
             slow_target(server)
         # This server silently overwrites on "put if absent".
         with s3("rclone", scratch / "rclone"):

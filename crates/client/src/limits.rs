@@ -65,9 +65,6 @@ pub const FEED_RESPONSE_BYTES_MAX: usize = 3 * DECODE_BYTES_MAX + BATCH_TOUCHES_
 /// How many of the clusters that it was restored or recovered from a cluster remembers.
 pub const ANCESTORS_MAX: usize = 64;
 
-/// How many revisions a restore or a recovery skips at least, because the old cluster may have used them.
-pub const LOST_REVISIONS_MAX: u64 = 1 << 32;
-
 /// Maximum duration of the stream of a watch. The client then resumes it.
 pub const WATCH_DEADLINE_MAX: Duration = Duration::from_hours(365 * 24);
 

@@ -308,7 +308,7 @@ impl Session {
             Action::Read => format!("the user {user} may not read {keys}"),
             Action::Write => format!("the user {user} may not write {keys}"),
             Action::Monitor => format!("the user {user} may not read the state of the cluster"),
-            Action::Backup => format!("the user {user} may not make backups"),
+            Action::Backup => format!("the user {user} may not make backups, which read all data"),
             Action::Admin => format!("the user {user} may not administer the cluster"),
         };
         // Don't log the key: readers of the log may not be allowed to see it.

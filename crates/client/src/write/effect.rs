@@ -96,6 +96,13 @@ impl Record {
     }
 }
 
+/// Returns the revision from which a restored or recovered cluster continues. `clock` is the Unix time in microseconds, and
+/// `highest` the highest known revision. The result exceeds the clock only if that is wrong, because two restores of one
+/// backup would then get the same revisions.
+pub fn revision_after_loss(clock: u64, highest: u64) -> u64 {
+    if clock > highest { clock } else { highest.saturating_add(1 << 32) }
+}
+
 /// When a write is applied.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Moment {

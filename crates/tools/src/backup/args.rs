@@ -54,7 +54,7 @@ pub enum Command {
         #[command(flatten)]
         place: Place,
         /// Keep all points that are younger than this: 12h, 7d
-        #[arg(long, value_name = "TIME", value_parser = text::duration)]
+        #[arg(long, value_name = "TIME", value_parser = text::with_unit)]
         keep: Duration,
         /// Only list the backups that would be removed
         #[arg(long)]
@@ -83,12 +83,12 @@ pub struct Run {
     #[command(flatten)]
     pub source: Source,
     /// Keep all points that are younger than this
-    #[arg(long, value_name = "TIME", default_value = "7d", value_parser = text::duration)]
+    #[arg(long, value_name = "TIME", default_value = "7d", value_parser = text::with_unit)]
     pub keep: Duration,
     /// Start a new full backup after this time
-    #[arg(long, value_name = "TIME", default_value = "1d", value_parser = text::duration)]
+    #[arg(long, value_name = "TIME", default_value = "1d", value_parser = text::with_unit)]
     pub full_every: Duration,
-    /// Add a restorable point after this time, from 1s to 10m
+    /// Add a restorable point after this time, from 2s to 10m
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = interval)]
     pub point_every: Duration,
 }
@@ -106,12 +106,15 @@ pub struct PointInTime {
 pub struct Restore {
     #[command(flatten)]
     pub point: PointInTime,
-    /// Check the backup and the cluster, and change nothing
+    /// Verify the backup and show the result, but change nothing
     #[arg(long)]
     pub dry_run: bool,
     /// Give each key the time to live that it had in the backup, even if that has run out since
     #[arg(long)]
     pub keep_ttl: bool,
+    /// Continue if users of the backup exist already; their old tokens then stay invalid
+    #[arg(long, conflicts_with = "prefix")]
+    pub keep_users: bool,
     /// Put the missing keys with this prefix back into a running cluster, as ordinary writes
     #[arg(long)]
     pub prefix: Option<OsString>,
@@ -130,6 +133,6 @@ fn rate(text: &str) -> Result<u64, String> {
 
 fn interval(text: &str) -> Result<Duration, String> {
     Some(text::duration(text)?)
-        .filter(|it| (1..=600).contains(&it.as_secs()))
-        .ok_or_else(|| "must be from 1s to 10m".into())
+        .filter(|it| (2..=600).contains(&it.as_secs()))
+        .ok_or_else(|| "must be from 2s to 10m".into())
 }

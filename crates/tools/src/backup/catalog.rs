@@ -129,8 +129,8 @@ impl Catalog {
         match catalog.clusters().into_iter().find(is_other) {
             None => Ok(catalog),
             Some(other) => Err(refused(format!(
-                "{target} has backups of cluster {other}, but this is cluster {}; restore this cluster from them first, \
-                 or use another directory or prefix",
+                "{target} has backups of cluster {other}, but this is cluster {}; if this one is new, restore it from \
+                 them; otherwise, use another directory or prefix",
                 cluster.cluster_id
             ))),
         }
@@ -150,8 +150,14 @@ impl Catalog {
     /// Returns the last point up to a time.
     pub fn select(&self, at: Option<u64>) -> Result<&PointName> {
         let (points, url, at) = (self.points(), &self.url, at.unwrap_or(u64::MAX));
-        let oldest =
-            points.first().ok_or_else(|| Fault::not_found(format!("{url} has no complete backup")))?.time();
+        let oldest = points
+            .first()
+            .ok_or_else(|| {
+                Fault::not_found(format!(
+                    "{url} has no complete backup; use the same URL as for backup create"
+                ))
+            })?
+            .time();
         let too_early = || {
             Fault::not_found(format!("{url} has no point up to {}; the oldest is {oldest}", text::time(at)))
         };

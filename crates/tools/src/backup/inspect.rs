@@ -46,7 +46,7 @@ pub async fn list(target: &Target, printer: &mut Printer) -> Outcome {
         rows.push((pair[0].at_unix_ms, row));
     }
     if rows.is_empty() {
-        printer.message(&format!("{target} has no backups."));
+        printer.message(&format!("{target} has no backups, or does not exist."));
     }
     rows.sort_by_key(|(at, _)| *at);
     let columns = [
@@ -74,7 +74,7 @@ pub async fn print_point(target: &Target, name: &PointName, printer: &mut Printe
         (column("Cluster ID", "cluster_id"), Cell::name(&cut.cluster_id)),
         (column("Keys", "keys"), Cell::Number(cut.partitions.iter().map(|it| it.keys).sum())),
         (column("Data", "data_bytes"), Cell::Size(cut.partitions.iter().map(|it| it.bytes).sum())),
-        (column("Revisions", "revisions"), Cell::List(revisions.collect())),
+        (column("Revision by partition", "revisions"), Cell::List(revisions.collect())),
         (column("Users", "users"), Cell::List(cut.users.iter().map(|it| it.name.clone()).collect())),
         (column("Settings", "settings"), Cell::List(settings.collect())),
     ])?;
@@ -102,7 +102,7 @@ pub async fn verify(target: &Target, printer: &mut Printer) -> Outcome {
                 "damaged"
             }
         };
-        rows.push(vec![state.into(), time(backup.points[..intact].last()), Cell::name(&backup.name)]);
+        rows.push(vec![state.into(), time(intact), Cell::name(&backup.name)]);
     }
     drop(bar);
     printer.rows(

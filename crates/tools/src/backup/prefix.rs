@@ -32,7 +32,13 @@ impl Writer {
         let batch = std::mem::take(&mut self.batch);
         self.bytes = 0;
         if dry_run || batch.is_empty() {
-            self.written += batch.len() as u64;
+            for writes in batch.chunks(64) {
+                let keys: Vec<_> = writes.iter().map(|write| write.key.clone()).collect();
+                for (write, found) in writes.iter().zip(client.batch_get(&keys).await?) {
+                    let is_kept = found?.is_some() && write.precondition == Precondition::Absent;
+                    *(if is_kept { &mut self.existing } else { &mut self.written }) += 1;
+                }
+            }
             return Ok(());
         }
         for result in client.batch_write(&batch).await? {
@@ -106,16 +112,21 @@ pub async fn restore(replay: Replay, args: Restore, client: &Client, printer: &m
     let keys = writer.written + writer.existing;
     if keys + expired == 0 {
         let message = format!(
-            "the point has no key with the prefix \"{}\"; choose an earlier one with --at",
+            "the point has no key with the prefix \"{}\"; check the prefix, which takes no *, or use an earlier --at",
             text::escape(&prefix)
         );
         return Err(crate::terminal::Fault::not_found(message));
     }
+    if args.dry_run {
+        printer.message(
+            "Nothing was changed, and the right to write was not checked. This would be the result:",
+        );
+    }
     printer.record(&[
         (column("Point", "point"), replay.name.time().into()),
         (column("Keys", "keys"), Cell::Number(keys)),
-        (column("Written", "written"), Cell::Number(if args.dry_run { 0 } else { writer.written })),
-        (column("Left as they are", "existing"), Cell::Number(writer.existing).known(!args.dry_run)),
+        (column("Written", "written"), Cell::Number(writer.written)),
+        (column("Left as they are", "existing"), Cell::Number(writer.existing)),
         (column("Expired keys", "expired"), Cell::Number(expired)),
     ])?;
     Ok(0)

@@ -109,6 +109,7 @@ pub async fn restore(args: Restore, client: &Client, printer: &mut Printer) -> O
     let newest = newest_cut(&target, &catalog, printer).await?;
     let is_new = |user: &&v1::SavedUser| cluster.users.iter().all(|it| it.name != user.name);
     let users: Vec<String> = newest.users.iter().filter(is_new).map(|user| user.name.clone()).collect();
+    check_cluster(&newest, &cluster, args.keep_users)?;
     warn(&newest, &replay.point.cut, &cluster, printer);
 
     let mut expired = 0u64;
@@ -199,6 +200,22 @@ async fn newest_cut(target: &Target, catalog: &Catalog, printer: &mut Printer) -
     Err(Fault::not_found(format!("{target} has no readable point")))
 }
 
+fn check_cluster(newest: &Cut, cluster: &Cut, keep_users: bool) -> Result<()> {
+    if newest.cluster_id == cluster.cluster_id {
+        return Err(refused(
+            "the backup is of this very cluster; use --prefix to put keys back, or --prefix '' for all"
+                .into(),
+        ));
+    }
+    match newest.users.iter().find(|user| !keep_users && cluster.users.iter().any(|it| it.name == user.name))
+    {
+        Some(v1::SavedUser { name, .. }) => Err(refused(format!(
+            "the user {name} exists already, so its old tokens would not work; run rushkvctl user remove {name}, or add --keep-users"
+        ))),
+        None => Ok(()),
+    }
+}
+
 fn warn(newest: &Cut, restored: &Cut, cluster: &Cut, printer: &mut Printer) {
     let mut warn = |warning: &str| printer.message(&format!("warning: {warning}"));
     match (newest.ca_hashes.first(), cluster.ca_hashes.first()) {
@@ -207,17 +224,15 @@ fn warn(newest: &Cut, restored: &Cut, cluster: &Cut, printer: &mut Printer) {
             "the old cluster had a secret, and this one has none: anyone who can connect has full access",
         ),
         _ => warn(
-            "this cluster has another secret than the old one, so the old URLs of applications don't work",
+            "this cluster has another secret than the old one, so the old URLs of applications don't work; to fix \
+             that, stop all nodes, and start them with the old secret file",
         ),
     }
     if !newest.users.is_empty() {
-        let at = text::time(newest.at_unix_ms);
+        let at = text::time(newest.at_unix_ms + 999);
         warn(&format!(
             "the users are those of {at}; tokens and rules that were revoked later are valid again"
         ));
-    }
-    for user in newest.users.iter().filter(|user| cluster.users.iter().any(|it| it.name == user.name)) {
-        warn(&format!("the user {} exists already, so its old rules and tokens are not restored", user.name));
     }
     if let Some(old) =
         restored.settings.iter().find(|it| it.name == "replicas" && !cluster.settings.contains(it))
@@ -243,15 +258,23 @@ async fn import(replay: &Replay, limit: u64, closed: &Cut, client: &Client, prin
     while let Some(frames) = next {
         let mut parts = vec![Vec::new(); partitions.len()];
         for change in frames.into_iter().flat_map(|frame| frame.changes.into_iter().chain(frame.page)) {
+            number += 1;
+            let at = place_of(&partitions, &change.key);
+            let Some(partition) =
+                partitions.get(at).filter(|it| it.import_position[..] < number.to_be_bytes()[..])
+            else {
+                continue;
+            };
             let change = match replay.expiry(&change.key, change.expiry, limit) {
+                // The time of a partition never goes back, and an earlier restore may have advanced it.
+                Some(expiry) if expiry > 0 && limit == 0 => Change {
+                    expiry: expiry.saturating_add(partition.time.saturating_sub(replay.name.at_unix_ms)),
+                    ..change
+                },
                 Some(expiry) => Change { expiry, ..change },
                 None => Change { key: change.key, ..Change::default() },
             };
-            number += 1;
-            let at = place_of(&partitions, &change.key);
-            if partitions.get(at).is_some_and(|it| it.import_position[..] < number.to_be_bytes()[..]) {
-                parts[at].push((number, change));
-            }
+            parts[at].push((number, change));
         }
         let sent = partitions.iter_mut().zip(parts).map(|(partition, part)| async move {
             let (mut part, mut batch, mut bytes) = (part.into_iter().peekable(), Vec::new(), 0);

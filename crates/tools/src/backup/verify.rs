@@ -61,20 +61,25 @@ pub fn segments(
         .buffered(4)
 }
 
-/// Verifies the points of a backup in order, and advances `bar` for each segment. Returns how many are intact, and what is
-/// wrong with the next one.
-pub async fn backup(target: &Target, backup: &Backup, bar: &ProgressBar) -> (usize, Result<()>) {
-    let (mut sums, mut read, mut intact) = (Sums::default(), 0, 0);
+/// Verifies the points of a backup in order, and advances `bar` for each segment. Returns the last intact one, and a problem
+/// if there is any.
+pub async fn backup<'a>(
+    target: &Target,
+    backup: &'a Backup,
+    bar: &ProgressBar,
+) -> (Option<&'a PointName>, Result<()>) {
+    let (mut sums, mut read, mut intact) = (Sums::default(), 0, None);
     let all = async {
+        let missing = (0..backup.points.len().max(1))
+            .find(|at| backup.points.get(*at).is_none_or(|it| it.number != *at as u64));
+        let mut problem =
+            missing.map(|at| Fault::Local(format!("{target}/{}/{at:09}-*.point is missing", backup.name)));
         let mut segments =
             segments(target, &backup.name, 0..backup.points.last().map_or(0, |it| it.segments));
-        let mut points =
-            stream::iter(&backup.points).map(|name| format::read(target, name.file())).buffered(8);
-        while let Some(point) = points.try_next().await? {
-            let name = &backup.points[intact];
-            if name.number != intact as u64 {
-                break;
-            }
+        let mut points = stream::iter(&backup.points)
+            .map(async |name| (name, format::read(target, name.file()).await))
+            .buffered(8);
+        while let Some((name, point)) = points.next().await {
             while read < name.segments
                 && let Some(segment) = segments.try_next().await?
             {
@@ -82,13 +87,13 @@ pub async fn backup(target: &Target, backup: &Backup, bar: &ProgressBar) -> (usi
                 read += 1;
                 bar.inc(1);
             }
-            sums.check(name, &point)?;
-            intact += 1;
+            // No point needs the file of another one.
+            match point.and_then(|point| sums.check(name, &point)) {
+                Ok(()) => intact = Some(name),
+                Err(fault) => problem = problem.or(Some(fault)),
+            }
         }
-        match intact < backup.points.len().max(1) {
-            true => Err(Fault::Local(format!("{target}/{}/{intact:09}-*.point is missing", backup.name))),
-            false => Ok(()),
-        }
+        problem.map_or(Ok(()), Err)
     };
     let result = all.await;
     (intact, result)

@@ -95,9 +95,17 @@ pub fn time(unix_ms: u64) -> String {
     time.unwrap_or(DateTime::<Utc>::MAX_UTC).to_rfc3339_opts(SecondsFormat::Secs, true)
 }
 
+/// Parses a duration for which seconds would be a dangerous guess.
+pub fn with_unit(text: &str) -> Result<Duration, String> {
+    match text.ends_with(char::is_alphabetic) {
+        true => duration(text),
+        false => Err("the unit is missing: 7d, 12h, 10m".into()),
+    }
+}
+
 /// Parses a time as in RFC 3339, or a duration before now. Returns milliseconds since the Unix epoch.
 pub fn past(text: &str) -> Result<u64, String> {
-    let at = match (DateTime::parse_from_rfc3339(text), period(text)) {
+    let at = match (DateTime::parse_from_rfc3339(text), with_unit(text)) {
         (Ok(time), _) => u64::try_from(time.timestamp_millis()).unwrap_or(0),
         (_, Ok(ago)) => unix_ms().saturating_sub(ago.as_millis() as u64),
         _ => {
