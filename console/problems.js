@@ -12,6 +12,7 @@ const KNOWN = {
   NODE_UNREACHABLE: ["warn", "NODE is down"],
   NODE_AWAY: ["warn", "NODE has been down for a while", "Start NODE again. If it is lost, remove it: rushkvctl cluster leave NODE"],
   CLUSTER_RESTORING: ["bad", "The cluster is being restored", "Wait for the restore. If it was interrupted, run its command again."],
+  PARTITION_UNBALANCED: ["info", "One partition has far more than its share", "Spread the keys or calls over more tags."],
   NODE_FAILED: ["bad", "NODE has failed", "Fix the cause, and start NODE again."],
   NODE_FENCED: ["bad", "NODE is fenced", "Follow docs/operations/fenced-node.md."],
   NODE_REMOVED: ["bad", "NODE was removed", "Stop it, and use another node."],

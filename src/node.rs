@@ -322,6 +322,7 @@ async fn run_checks(node: Weak<Node>, mut gauges: Gauges) {
 fn check(node: &Node, gauges: &mut Gauges) {
     let engine = node.compaction.measure_engine();
     node.replicas.disk.refresh();
+    node.replicas.all().iter().for_each(|(_, replica)| replica.calls.fade());
     node.membership.impairment.update(&node.replicas);
     node.throttle.update_copy_rate();
     node.status.update_problems();

@@ -262,6 +262,18 @@ mod world {
         ClockRunsWhileClosed,
         /// Opens a partition with revisions below those that it has imported.
         BaseNotRaised,
+        /// Records imports and the removal of moved records in the feed.
+        ImportsRecorded,
+        /// Opens a new partition as soon as group 0 routes to it.
+        ChildOpensEarly,
+        /// Lets scans return records that have moved to another partition.
+        ScanNotFiltered,
+        /// Starts the time of a new partition at 0.
+        TimeNotCarried,
+        /// Keeps the keys that are missing from a page when a partition is copied again.
+        PageDeletesNothing,
+        /// Lets a watcher follow only the old partition after a split.
+        ChildNotWatched,
     }
 
     pub fn is_injected(bug: InjectedBug) -> bool {

@@ -30,7 +30,7 @@ function role(node, partition, move) {
 }
 
 function grid(nodes, partitions) {
-  const moves = new Map(session.moves.map((move) => [move.partition, move]));
+  const moves = new Map(session.moves.filter((move) => !move.isSplit).map((move) => [move.partition, move]));
   const cell = (node) => (partition) => {
     const name = role(node, partition, moves.get(partition.id));
     if (!name) return h("td.cell");
@@ -62,6 +62,7 @@ function nodeRow(node) {
     nodeState(node),
     node.address,
     known(replicasOf(node)),
+    known(`${node.bytesPercent} % / ${node.callsPercent} %`),
     known(`${size(node.diskFreeBytes)} of ${size(node.diskTotalBytes)}`),
     known(`${node.version}, ${node.engine}`),
     h("div.line", button(node.state === "NODE_STATE_DRAINED" ? "Undrain" : "Drain"), button("Remove")),
@@ -70,12 +71,14 @@ function nodeRow(node) {
 
 const route = (partition, from, to) => `Partition ${partition}: ${from.join(", ") || "new"} → ${to.join(", ") || "removed"}`;
 
-function moveRow({ partition, from, to, state, copiedBytes, totalBytes, problem }) {
+function moveRow({ partition, from, to, state, copiedBytes, totalBytes, problem, isSplit }) {
   const bar = h("progress", { value: Math.min(1, copiedBytes / Math.max(totalBytes, 1)), "aria-label": "Copied" });
   const status = state.replace("MOVE_STATE_", "").toLowerCase() + (problem && `: ${problem}`);
+  const copied = [bar, `${size(copiedBytes)} of ${size(totalBytes)}`];
+  if (isSplit) return [`split ${partition}`, `Partition ${partition}: split in two`, copied, status];
   // The replica of a failed node has no target until its move can start.
   if (state === "MOVE_STATE_WAITING" && !to.length) return [partition, route(partition, from, ["not decided"]), "–", status];
-  return [partition, route(partition, from, to), [bar, `${size(copiedBytes)} of ${size(totalBytes)}`], status];
+  return [partition, route(partition, from, to), copied, status];
 }
 
 function finishedRow({ partition, from, to, dataBytes, at }) {
@@ -86,7 +89,7 @@ function finishedRow({ partition, from, to, dataBytes, at }) {
 function draw({ nodes, partitions }, parameters) {
   const legend = Object.entries(CELLS).map(([name, [style, symbol]]) => h("span", h(`span.cell.${style}`, symbol), name));
   const moves = [...session.moves.map(moveRow), ...Array.from(session.finishedMoves.values(), finishedRow)];
-  const columns = ["Node", "State", "Address", "Replicas", "Free disk", "Version", "Actions"];
+  const columns = ["Node", "State", "Address", "Replicas", "Bytes / calls", "Free disk", "Version", "Actions"];
   return [
     heading("Cluster"),
     h(

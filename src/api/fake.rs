@@ -285,6 +285,8 @@ impl Backend for Fake {
 /// Describes a cluster of one node.
 pub(super) fn cluster_info() -> ClusterInfo {
     let node = v1::Node {
+        bytes_percent: Default::default(),
+        calls_percent: Default::default(),
         calls: None,
         name: "node1".into(),
         number: 1,
@@ -311,6 +313,7 @@ pub(super) fn cluster_info() -> ClusterInfo {
     let partition = v1::Partition {
         id: 0,
         first_hash: 0,
+        calls_per_second: Default::default(),
         last_hash: u64::MAX,
         replicas: vec![v1::Replica {
             id,

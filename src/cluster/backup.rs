@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use crate::error::{Error, Reason, Result};
-use crate::meta::{Actor, BackupCommand, Command, Restore, State};
+use crate::meta::{Actor, BackupCommand, Command, Restore, SplitPhase, State};
 use crate::proto::v1::PartitionState;
 use crate::replicas::{RESTORING, Replicas, refused};
 use crate::request::Deadline;
@@ -44,6 +44,9 @@ impl Backups {
             return Err(Error::new(Reason::ClusterRefused, RESTORING));
         } else if dry_run {
             return self.describe(metadata, deadline).await;
+        }
+        if metadata.splits.values().any(|split| split.phase == SplitPhase::Cleaning(None)) {
+            return Err(refused("the partitions are still removing moved records after the recovery"));
         }
         // The task releases the writes even if the caller disconnects.
         let (router, generations) = (self.router.clone(), metadata.generations());

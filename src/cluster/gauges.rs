@@ -46,6 +46,8 @@ pub(crate) struct Gauges {
     members: IntGauge,
     epoch: IntGauge,
     backup_time: IntGauge,
+    partitions: IntGauge,
+    partitions_wanted: IntGauge,
     has_leader: IntGauge,
     lag: IntGauge,
     silent: IntGauge,
@@ -137,6 +139,11 @@ impl Gauges {
                 "rushkv_cluster_backup_timestamp_seconds",
                 "Unix time of the newest verified backup, or 0 if there is none.",
             )?,
+            partitions: gauge("rushkv_cluster_partitions", "Partitions that serve keys.")?,
+            partitions_wanted: gauge(
+                "rushkv_cluster_partitions_wanted",
+                "Partitions once all splits are complete.",
+            )?,
             epoch: gauge(
                 "rushkv_cluster_epoch",
                 "Epoch of the cluster, which grows with every change to the members or the placement.",
@@ -214,6 +221,8 @@ impl Gauges {
         let (members, epoch) = state.map_or((0, 0), |state| (state.members.len() as u64, state.epoch.0));
         set(&self.members, members);
         set(&self.epoch, epoch);
+        set(&self.partitions, state.map_or(0, |state| state.generations().len() as u64));
+        set(&self.partitions_wanted, state.map_or(0, |state| state.partitions_wanted.into()));
         set(&self.backup_time, state.map_or(0, |state| state.backups.verified_at / 1000));
         let meta = local_member.map(|local_member| (local_member.meta.key(), local_member.meta.status()));
         let has_leader = meta.as_ref().is_some_and(|(_, status)| status.live_leader().is_some());

@@ -108,7 +108,7 @@ impl Security {
 pub struct BootstrapOptions {
     pub cluster_name: String,
     pub replicas: u32,
-    /// Number of partitions. Must be a power of two.
+    /// Number of partitions. A power of two, or 0 for as many as needed.
     pub partitions: u32,
     /// The values of all other cluster settings. They may differ between the initial members.
     pub settings: Settings,

@@ -44,6 +44,7 @@ impl ClusterSettings {
     fn configured(&self, setting: Setting) -> u64 {
         let bootstrap = &self.bootstrap;
         match setting {
+            Setting::Partitions => bootstrap.partitions.into(),
             Setting::Replicas => bootstrap.replicas.into(),
             _ => bootstrap.settings.get(&setting).copied().unwrap_or(0),
         }
@@ -71,19 +72,12 @@ impl ClusterSettings {
     /// Logs a warning for each setting in `[cluster]` that differs from the existing cluster's value.
     pub(crate) fn warn_of_ignored_settings(&self, state: &State) {
         let wanted = &self.bootstrap;
-        let partitions = state.partitions.len();
+
         if wanted.cluster_name != state.cluster_name {
             tracing::warn!(
                 configured = wanted.cluster_name,
                 actual = state.cluster_name,
                 "cluster.name has no effect: the cluster exists already"
-            );
-        }
-        if wanted.partitions as usize != partitions {
-            tracing::warn!(
-                configured = wanted.partitions,
-                actual = partitions,
-                "cluster.partitions has no effect: the cluster exists already"
             );
         }
         let number = self.replicas.local_member().map(|local_member| local_member.number());

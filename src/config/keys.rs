@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use rushkv_client::address::HostPort;
 
 use super::value::{FromValue, Value};
-use crate::limits::{PARTITIONS_MAX, REPLICAS_MAX, WEIGHT_MAX};
+use crate::limits::{REPLICAS_MAX, WEIGHT_MAX};
 use crate::meta::Setting;
 use crate::storage;
 use crate::tls::Transition;
@@ -51,8 +51,6 @@ pub enum Kind {
     Bool,
     /// An integer from `min` to `max`, inclusive.
     Number { min: u64, max: u64 },
-    /// A power of two up to `max`.
-    PowerOfTwo { max: u64 },
     /// A size of at least `min` bytes: a number of bytes or a string such as `128MiB`.
     Bytes { min: u64 },
     /// A size, a percentage of the memory limit, or `auto`.
@@ -84,7 +82,7 @@ pub const SECTIONS: [(&str, &str); 7] = [
     (
         "cluster",
         "Initial settings of the cluster. They are only used when this node bootstraps a cluster. To change them \
-         later, use rushkvctl cluster set; the name and the number of partitions can't be changed. A node can only \
+         later, use rushkvctl cluster set; the name can't be changed. A node can only \
          join a cluster that has the same name.",
     ),
     ("storage", "Storage engine and disk space."),
@@ -179,9 +177,9 @@ settings! {
     /// Number of replicas of each partition, 1 to 7. It is limited by the number of nodes.
     "cluster.replicas" = 3 => replicas: u32, Kind::Number { min: 1, max: REPLICAS_MAX as u64 }, Reload::Cluster;
 
-    /// Number of partitions (shards), a power of two up to 4096. Each partition is a Raft group: more partitions spread
-    /// the data more evenly across many nodes, but increase the cost per write.
-    "cluster.partitions" = 8 => partitions: u32, Kind::PowerOfTwo { max: PARTITIONS_MAX as u64 }, Reload::Bootstrap;
+    /// Number of partitions (shards). With "auto", partitions split as nodes and data are added. A power of two up to 4096
+    /// turns this off. The number never falls.
+    "cluster.partitions" = "auto" => partitions: u32, Kind::Cluster(Setting::Partitions), Reload::Cluster;
 
     /// If a node does not respond for this long, its replicas move to other nodes: a time such as "10m" or "2h", or
     /// "off". Choose a time that is longer than a machine takes to restart.

@@ -200,7 +200,6 @@ pub fn accept(kind: Kind, raw: &RawValue) -> Result<Value, ValueError> {
         Kind::FileOrEmpty => file(text(raw)?).map(Value::Text),
         Kind::Bool => boolean(raw).map(Value::Bool),
         Kind::Number { min, max } => number(raw, min, max).map(Value::Number),
-        Kind::PowerOfTwo { max } => power_of_two(raw, max).map(Value::Number),
         Kind::Bytes { min } => bytes(raw, min).map(Value::Number),
         Kind::Memory => memory(raw).map(|amount| match amount {
             Amount::Auto => Value::Text("auto".to_string()),
@@ -372,18 +371,6 @@ fn number(raw: &RawValue, min: u64, max: u64) -> Result<u64, ValueError> {
     match u64::try_from(integer(raw)?) {
         Ok(number) if (min..=max).contains(&number) => Ok(number),
         _ => invalid("is out of range", format!("use a number from {min} to {max}")),
-    }
-}
-
-fn power_of_two(raw: &RawValue, max: u64) -> Result<u64, ValueError> {
-    let input = number(raw, 1, max)?;
-    if input.is_power_of_two() {
-        return Ok(input);
-    }
-    let above = input.next_power_of_two();
-    match above <= max {
-        true => invalid("is not a power of two", format!("use {} or {above}", above / 2)),
-        false => invalid("is not a power of two", format!("use {}", above / 2)),
     }
 }
 

@@ -111,6 +111,9 @@ fn describe(plan: &Plan) -> String {
             "Partition {partition} has no usable replica: ALL ITS KEYS ARE LOST. It starts empty."
         ));
     }
+    for partition in &plan.torn_partitions {
+        lines.push(format!("Partition {partition} and the metadata group disagree about a split: EVEN OLD KEYS MAY BE LOST. Prefer a backup."));
+    }
     lines.push(USERS_WARNING.into());
     lines.join("\n") + "\n"
 }

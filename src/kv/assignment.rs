@@ -3,10 +3,12 @@
 //! Earlier assignments are kept for replays of the log. Each write must be accepted or rejected according to the
 //! assignment that was in effect when the write was first applied.
 
-use borsh::{BorshDeserialize, BorshSerialize};
-use bytes::{BufMut, Bytes, BytesMut};
+use std::sync::Arc;
 
-use crate::codec::{Malformed, Reader};
+use borsh::{BorshDeserialize, BorshSerialize};
+use bytes::Bytes;
+
+use crate::codec::{Malformed, encode};
 
 /// The range of the hash space that a partition holds. The partition rejects keys outside this range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
@@ -21,6 +23,8 @@ pub struct Assignment {
     pub revision_base: u64,
     /// A closed partition takes only imports, and its time stands still.
     pub is_open: bool,
+    /// The partition that gets the rest of the previous range, if this assignment is part of a split.
+    pub child: Option<u32>,
 }
 
 impl Assignment {
@@ -31,27 +35,6 @@ impl Assignment {
     /// Returns whether clients may use the keys with this hash.
     pub fn serves(&self, hash: u64) -> bool {
         self.is_open && self.contains(hash)
-    }
-
-    fn write(&self, out: &mut BytesMut) {
-        out.put_u64_le(self.first);
-        out.put_u64_le(self.last);
-        out.put_u64_le(self.generation);
-        out.put_u64_le(self.revision_base);
-        out.put_u8(self.is_open.into());
-    }
-
-    fn read(input: &mut Reader) -> Result<Assignment, Malformed> {
-        Ok(Assignment {
-            first: input.u64()?,
-            last: input.u64()?,
-            generation: input.u64()?,
-            revision_base: input.u64()?,
-            is_open: match input.u8()? {
-                flag @ (0 | 1) => flag == 1,
-                other => return Err(Malformed::new("assignments", format!("{other} is not a flag"))),
-            },
-        })
     }
 }
 
@@ -90,22 +73,21 @@ impl Assignments {
         true
     }
 
+    /// Returns the assignments, each with the revision of its own entry.
+    pub fn history(&self) -> Arc<[(u64, Assignment)]> {
+        self.0.iter().map(|(since, assignment)| (assignment.revision_base + since, *assignment)).collect()
+    }
+
     pub fn encode(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(self.0.len() * 41);
-        for (since, assignment) in &self.0 {
-            out.put_u64_le(*since);
-            assignment.write(&mut out);
-        }
-        out.freeze()
+        self.0.iter().flat_map(encode).collect()
     }
 
     pub fn decode(bytes: Bytes) -> Result<Assignments, Malformed> {
-        let mut input = Reader::new("assignments", bytes);
-        let mut assignments = Vec::new();
-        while input.remaining() > 0 {
-            assignments.push((input.u64()?, Assignment::read(&mut input)?));
-        }
-        Ok(Assignments(assignments))
+        let mut rest = &bytes[..];
+        let all = std::iter::from_fn(|| (!rest.is_empty()).then(|| BorshDeserialize::deserialize(&mut rest)));
+        all.collect::<Result<_, _>>()
+            .map(Assignments)
+            .map_err(|error| Malformed::new("assignments", error.to_string()))
     }
 }
 
@@ -120,6 +102,7 @@ mod tests {
             generation,
             revision_base: generation * 100,
             is_open: true,
+            child: None,
         }
     }
 

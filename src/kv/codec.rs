@@ -344,7 +344,7 @@ mod tests {
 
         #[test]
         fn assignments_round_trip(first: u64, last: u64, generation: u64, revision_base: u64) {
-            let assignment = Assignment { first, last, generation, revision_base, is_open: true };
+            let assignment = Assignment { first, last, generation, revision_base, is_open: true, child: None };
             prop_assert_eq!(decode_command(&encode_command(&Command::Assign(assignment))).unwrap(), Command::Assign(assignment));
         }
 

@@ -100,6 +100,7 @@ pub fn command_seeds() -> Vec<Vec<u8>> {
             generation: 1,
             revision_base: 0,
             is_open: true,
+            child: None,
         }),
         Command::Verdict(Verdict::Majority { mark: 9, hash: 1 << 100 }),
         Command::Verdict(Verdict::NoMajority { mark: 9 }),
@@ -124,5 +125,5 @@ pub fn command_seeds() -> Vec<Vec<u8>> {
 
 pub fn record_seeds() -> Vec<Vec<u8>> {
     let live = |kind: u8| [&[b'k', kind, 0][..], &[1; 24], &[0; 16], &[0; 4], b"value"].concat();
-    vec![live(1), live(2), vec![0; 32], vec![0; 24], vec![0; 40], vec![0; 82]]
+    vec![live(1), live(2), vec![0; 32], vec![0; 24], vec![0; 40], vec![0; 84]]
 }

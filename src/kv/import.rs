@@ -1,4 +1,7 @@
-//! Imports store records that come from elsewhere, with their versions and revisions. Each import names the position of
+//! Imports store records that come from elsewhere, with their versions and revisions, or remove those that a split has
+//! moved. Watchers see neither.
+//!
+//! Each import names the position of
 //! the one before it, so a late or repeated one has no effect. The leader checks this, not the replicas (invariant 23).
 
 use borsh::{BorshDeserialize, BorshSerialize};
@@ -11,9 +14,9 @@ use super::{ReadError, Record};
 use crate::codec::{decode, encode};
 use crate::error::{Error, Reason, Result};
 use crate::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX, check_batch, check_key, check_size};
-use crate::placement;
+use crate::placement::{self, Tally};
 use crate::proto::v1::ImportRecordsRequest;
-use crate::raft::Draft;
+use crate::raft::{Draft, SpaceView};
 
 /// Larger versions and times can't be genuine, and could overflow later.
 const NUMBER_MAX: u64 = 1 << 53;
@@ -28,6 +31,31 @@ pub struct Import {
     pub position: Bytes,
     pub time: u64,
     pub records: Changed,
+    /// The records outside of the partition's range that remain after this import.
+    pub moved: Tally,
+}
+
+/// The last import of a partition.
+#[derive(Debug, Clone, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub struct Imported {
+    pub generation: u64,
+    pub position: Bytes,
+    pub moved: Tally,
+}
+
+impl Imported {
+    pub fn read(view: &SpaceView) -> Result<Imported, ReadError> {
+        Imported::decode(view.get(IMPORT)?)
+    }
+
+    pub(super) fn decode(stored: Option<Bytes>) -> Result<Imported, ReadError> {
+        Ok(stored.map(|bytes| decode("last import", &bytes)).transpose()?.unwrap_or_default())
+    }
+
+    /// Each generation starts without a position.
+    pub fn during(self, generation: u64) -> Imported {
+        if self.generation == generation { self } else { Imported::default() }
+    }
 }
 
 impl From<ImportRecordsRequest> for Import {
@@ -35,7 +63,7 @@ impl From<ImportRecordsRequest> for Import {
         let ImportRecordsRequest { generation, after, position, time, changes, .. } = request;
         let mut records = Changed::new();
         records.extend(changes.iter().map(|change| (change.key.clone(), Record::after(change))));
-        Import { index: 0, generation, after, position, time, records }
+        Import { index: 0, generation, after, position, time, records, moved: Tally::default() }
     }
 }
 
@@ -59,8 +87,9 @@ impl Import {
         }
         for (key, record) in &self.records {
             check_key(key)?;
-            if !assignment.contains(placement::hash(key)) {
-                return invalid("contains a key of another partition");
+            let is_own = assignment.contains(placement::hash(key));
+            if is_own == assignment.is_open || (!is_own && record.is_some()) {
+                return invalid("contains a key of another partition, or one that clients can use");
             }
             let Some(record) = record else { continue };
             check_size("the value is", record.value.len(), VALUE_BYTES_MAX, "bytes")?;
@@ -73,8 +102,8 @@ impl Import {
 
     /// Returns the command for the draft's index, or `None` if the partition has moved on.
     pub fn decide(mut self, draft: &mut Draft, assignment: &Assignment) -> Result<Option<Import>, ReadError> {
-        let current = position(draft.get(IMPORT)?, assignment.generation)?;
-        if assignment.is_open || assignment.generation != self.generation {
+        let current = Imported::decode(draft.get(IMPORT)?)?.during(assignment.generation).position;
+        if assignment.generation != self.generation {
             return Ok(None);
         } else if current == self.position {
             // The entry is still needed: the earlier attempt may be in the same batch, and fail.
@@ -82,17 +111,11 @@ impl Import {
         } else if current != self.after && !crate::runtime::injected!(ImportOrderNotChecked) {
             return Ok(None);
         }
-        draft.set(Bytes::from_static(IMPORT), Some(self.stored_position()));
+        draft.set(Bytes::from_static(IMPORT), Some(encode(&self.imported())));
         Ok(Some(Import { index: draft.index, ..self }))
     }
 
-    pub(super) fn stored_position(&self) -> Bytes {
-        encode(&(self.generation, &self.position))
+    pub(super) fn imported(&self) -> Imported {
+        Imported { generation: self.generation, position: self.position.clone(), moved: self.moved }
     }
-}
-
-/// Decodes the position of the last import. It is empty if there was none in this generation.
-pub(super) fn position(stored: Option<Bytes>, generation: u64) -> Result<Bytes, ReadError> {
-    let stored = stored.map(|bytes| decode::<(u64, Bytes)>("import position", &bytes)).transpose()?;
-    Ok(stored.filter(|(of, _)| *of == generation).unwrap_or_default().1)
 }

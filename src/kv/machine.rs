@@ -15,10 +15,10 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use parking_lot::RwLock;
+
 use rushkv_client::txn::effect::Changed;
 use rushkv_client::write::effect::{Effect, Moment};
 
@@ -33,7 +33,9 @@ use super::feed::{Recorder, Ring};
 use super::read::{check_assigned, live, verify};
 use super::seals::Seals;
 use super::totals::{Summary, count};
-use super::{Command, Decided, Import, Mark, Outcome, Record, Rejection, Response, Verdict, Write};
+use super::{
+    Command, Decided, Import, Imported, Mark, Outcome, Record, Rejection, Response, Totals, Verdict, Write,
+};
 use crate::codec::{Malformed, encode};
 use crate::placement;
 use crate::raft::{ApplyBatch, ApplyError, Clock, Key, Space};
@@ -53,69 +55,6 @@ pub(super) const EXPIRIES: u8 = b'e';
 /// Maximum number of tombstones to delete in one batch. This limit prevents a very large batch after a checkpoint.
 const TOMBSTONES_PER_BATCH: usize = 1024;
 
-/// Statistics and status of a partition, which can be read without access to its state machine.
-#[derive(Debug, Default)]
-pub struct Totals {
-    keys: AtomicU64,
-    bytes: AtomicU64,
-    written: AtomicBool,
-    halted: AtomicBool,
-    consistent: AtomicBool,
-    assignment: RwLock<Option<Assignment>>,
-    expiring: AtomicU64,
-    pub(super) expiry_index_corrupted: AtomicBool,
-    pub(super) clock: Arc<Clock>,
-}
-
-impl Totals {
-    /// Returns the partition's current assignment. Check it after reading records: if the range has changed in the
-    /// meantime, the partition may already have deleted some of the records.
-    pub fn assignment(&self) -> Option<Assignment> {
-        *self.assignment.read()
-    }
-
-    /// See [`Assignment::revision_base`].
-    pub fn revision_base(&self) -> u64 {
-        self.assignment().map_or(0, |assignment| assignment.revision_base)
-    }
-
-    pub fn keys(&self) -> u64 {
-        self.keys.load(Ordering::Relaxed)
-    }
-
-    /// Returns the number of keys with an expiry, including those that have expired but have not been removed yet.
-    pub fn expiring_keys(&self) -> u64 {
-        self.expiring.load(Ordering::Relaxed)
-    }
-
-    /// Returns whether this replica is the leader but can't remove expired records because the expiry index is
-    /// corrupted.
-    pub fn is_expiry_index_corrupted(&self) -> bool {
-        self.expiry_index_corrupted.load(Ordering::Relaxed)
-    }
-
-    /// Returns whether any write has ever taken effect, even if its record has been deleted since.
-    pub fn is_written(&self) -> bool {
-        self.written.load(Ordering::Relaxed)
-    }
-
-    /// Returns the total size of all keys and values in bytes, without storage overhead.
-    pub fn bytes(&self) -> u64 {
-        self.bytes.load(Ordering::Relaxed)
-    }
-
-    /// Returns whether the partition is halted. A halted partition rejects linearizable calls, because its replicas
-    /// differ and no majority agrees.
-    pub fn is_halted(&self) -> bool {
-        self.halted.load(Ordering::Acquire)
-    }
-
-    /// Returns whether the stored totals match the stored records. They may differ while the log is being replayed.
-    pub fn is_consistent(&self) -> bool {
-        self.consistent.load(Ordering::Relaxed)
-    }
-}
-
 /// The state machine of a partition.
 #[derive(Debug)]
 pub struct Machine {
@@ -132,6 +71,7 @@ pub struct Machine {
     seals: Seals,
     halts: Seals,
     marks: Marks,
+    imported: Imported,
     time: Time,
     /// The partition time that is stored, or that the next `finish` stores.
     stored_time: Time,
@@ -163,6 +103,7 @@ impl Machine {
             seals: Seals::default(),
             halts: Seals::default(),
             marks: Marks::default(),
+            imported: Imported::default(),
             time: Time::default(),
             stored_time: Time::default(),
             keep_tombstones: !recovers_prefix,
@@ -184,8 +125,7 @@ impl Machine {
     }
 
     fn publish_assignment(&self) {
-        let newest = self.assignments.newest().copied();
-        *self.totals.assignment.write() = newest;
+        *self.totals.assignments.write() = self.assignments.history();
     }
 
     fn moment(&self, index: u64, batch: &ApplyBatch<'_>) -> Moment {
@@ -218,9 +158,15 @@ impl Machine {
         if import.index != index {
             return Ok(Response::Misplaced);
         }
-        batch.put(batch.key([IMPORT]), import.stored_position());
+        self.imported = import.imported();
+        batch.put(batch.key([IMPORT]), encode(&self.imported));
         self.advance_time(index, import.time);
+        // For readers of the feed, these keys don't change.
+        let feed = (!injected!(ImportsRecorded)).then(|| std::mem::take(&mut self.feed));
         self.store_all(index, import.records, batch)?;
+        if let Some(feed) = feed {
+            self.feed = feed;
+        }
         Ok(Response::Done)
     }
 
@@ -235,6 +181,10 @@ impl Machine {
         if self.assignments.assign(index, assignment) {
             batch.put(batch.key([ASSIGNMENTS]), self.assignments.encode());
             self.reassigned = true;
+            if assignment.child.is_some() {
+                // The same batch may remove moved records, which no reader must find missing.
+                self.publish_assignment();
+            }
         }
     }
 
@@ -284,9 +234,7 @@ impl Machine {
         batch: &mut ApplyBatch<'_>,
     ) {
         let replaced = old.as_ref().map(|old| (old, self.summary.subtract(&key, old) as u64));
-        if self.assignments.at(index).is_some_and(|assignment| assignment.is_open) {
-            self.feed.record(&key, replaced, new.as_ref(), self.moment(index, batch));
-        }
+        self.feed.record(&key, replaced, new.as_ref(), self.moment(index, batch));
         if let Some(old) = &old {
             self.changed = true;
             if old.expiry != 0 {
@@ -316,6 +264,14 @@ impl Machine {
     ) -> Result<(), ApplyError> {
         let now = batch.time().unwrap_or(0);
         for Expired { key, expiry, revision } in expired {
+            if !self
+                .assignments
+                .at(index)
+                .is_some_and(|assignment| assignment.contains(placement::hash(&key)))
+            {
+                // The new partition of the key may still need this record.
+                continue;
+            }
             let record_key = batch.key([&[RECORD], &key]);
             let stored = live(&key, batch.get(&record_key)?)?;
             let is_due = |record: &Record| record.mod_revision == revision && record.has_expired(now);
@@ -445,6 +401,7 @@ impl crate::raft::Machine for Machine {
         self.seals = decode_value(space.get(SEALS)?, Seals::decode)?.unwrap_or_default();
         self.halts = decode_value(space.get(HALTS)?, Seals::decode)?.unwrap_or_default();
         self.marks = decode_value(space.get(MARKS)?, Marks::decode)?.unwrap_or_default();
+        self.imported = Imported::decode(space.get(IMPORT)?)?;
         let mut tombstones = 0;
         if let Some(totals) = decode_value(space.get(TOTALS)?, Summary::decode)? {
             (self.summary, tombstones) = totals;
@@ -531,7 +488,7 @@ impl crate::raft::Machine for Machine {
                     let revision_base = revision_after_loss(least, old.revision_base + index);
                     self.assign(
                         index,
-                        Assignment { revision_base, generation: old.generation + 1, ..old },
+                        Assignment { revision_base, generation: old.generation + 1, child: None, ..old },
                         batch,
                     );
                 }
@@ -581,8 +538,11 @@ impl crate::raft::Machine for Machine {
     }
 
     fn published(&mut self, index: u64) {
-        self.totals.keys.store(self.summary.keys, Ordering::Relaxed);
-        self.totals.bytes.store(self.summary.bytes, Ordering::Relaxed);
+        let moved =
+            self.imported.clone().during(self.assignments.newest().map_or(0, |it| it.generation)).moved;
+        self.totals.moved_bytes.store(moved.bytes, Ordering::Relaxed);
+        self.totals.keys.store(self.summary.keys.saturating_sub(moved.keys), Ordering::Relaxed);
+        self.totals.bytes.store(self.summary.bytes.saturating_sub(moved.bytes), Ordering::Relaxed);
         self.totals.consistent.store(!self.inconsistent, Ordering::Relaxed);
         self.totals.written.store(self.written, Ordering::Relaxed);
         self.totals.expiring.store(self.summary.expiring, Ordering::Relaxed);
@@ -593,10 +553,13 @@ impl crate::raft::Machine for Machine {
         self.totals.clock.publish(self.time.now, self.summary.expiring > 0 && is_open && !is_halted);
         // The first write afterwards needs a stamp, so the clock must be running before writes are accepted again.
         self.totals.halted.store(is_halted, Ordering::Release);
-        if std::mem::take(&mut self.reassigned) {
+        if self.reassigned {
             self.publish_assignment();
         }
         self.feed.publish(self.assignments.revision(index));
+        if std::mem::take(&mut self.reassigned) {
+            self.feed.wake_readers();
+        }
     }
 
     fn checkpointed(&mut self, index: u64) {

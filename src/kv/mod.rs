@@ -10,8 +10,9 @@ mod expiry;
 pub mod feed;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
-pub mod import;
+mod import;
 mod machine;
+mod published;
 mod read;
 mod removal_turns;
 mod seals;
@@ -26,8 +27,9 @@ use bytes::Bytes;
 pub use assignment::Assignment;
 pub use codec::{decode_command, decode_response, encode_command};
 pub use expiry::{Expired, expire};
-pub use import::Import;
-pub use machine::{Machine, Totals};
+pub use import::{Import, Imported};
+pub use machine::Machine;
+pub use published::Totals;
 #[cfg(test)]
 pub use read::assignment;
 pub use read::{ReadError, get, get_in, hash_at, page, scan, state, stored_in, time_in, verify};
@@ -60,7 +62,7 @@ pub enum Command {
     RemoveExpired(Vec<Expired>),
     /// The result of a transaction.
     Decided(Decided),
-    /// Stores records from a backup in a closed partition.
+    /// Stores records in a closed partition, or removes those outside of the range.
     Import(Import),
     /// Skips the revisions that lost replicas may have used, and all below this one. `rushkv recover` writes it to the log.
     RaiseRevisions(u64),

@@ -10,10 +10,10 @@ use super::assignment::Assignments;
 use super::checksums::Marks;
 use super::codec::{decode_stored, decode_value};
 use super::expiry::Time;
-use super::machine::{ASSIGNMENTS, HALTS, IMPORT, MARKS, RECORD, SEALS, TIME, TOTALS};
+use super::machine::{ASSIGNMENTS, HALTS, MARKS, RECORD, SEALS, TIME, TOTALS};
 use super::seals::Seals;
 use super::totals::{Summary, count};
-use super::{Keys, Record, import};
+use super::{Imported, Keys, Record};
 use crate::codec::Malformed;
 use crate::hint::START_NEWER;
 use crate::proto::v1::PartitionState;
@@ -60,6 +60,7 @@ pub fn state(view: &SpaceView, partition: u32, index: u64) -> Result<Option<Part
     let assignments = decode_value(view.get(ASSIGNMENTS)?, Assignments::decode)?.unwrap_or_default();
     let Some(assignment) = assignments.newest() else { return Ok(None) };
     let (summary, _) = decode_value(view.get(TOTALS)?, Summary::decode)?.unwrap_or_default();
+    let Imported { position, moved, .. } = Imported::read(view)?.during(assignment.generation);
     Ok(Some(PartitionState {
         partition,
         generation: assignment.generation,
@@ -67,10 +68,11 @@ pub fn state(view: &SpaceView, partition: u32, index: u64) -> Result<Option<Part
         last_hash: assignment.last,
         revision: assignments.revision(index),
         time: time_in(view)?,
-        keys: summary.keys,
-        bytes: summary.bytes,
-        set_hash: summary.hash as u64,
-        import_position: import::position(view.get(IMPORT)?, assignment.generation)?,
+        keys: summary.keys.saturating_sub(moved.keys),
+        bytes: summary.bytes.saturating_sub(moved.bytes),
+        set_hash: (summary.hash as u64).wrapping_sub(moved.hash),
+        is_splitting: assignment.child.is_some() && position.is_empty(),
+        import_position: position,
     }))
 }
 

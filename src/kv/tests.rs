@@ -52,7 +52,7 @@ fn refused(current_version: u64) -> Applied {
 
 /// An assignment of the whole hash space.
 const WHOLE: Assignment =
-    Assignment { first: 0, last: u64::MAX, generation: 1, revision_base: 0, is_open: true };
+    Assignment { first: 0, last: u64::MAX, generation: 1, revision_base: 0, is_open: true, child: None };
 
 /// Returns a state machine without records, to which the whole hash space is assigned.
 fn assigned_machine(bench: &mut Bench, recovers_prefix: bool) -> Machine {
@@ -205,6 +205,7 @@ fn any_assignment() -> impl Strategy<Value = Assignment> {
         generation,
         revision_base: generation * 10,
         is_open: true,
+        child: None,
     })
 }
 

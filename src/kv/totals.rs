@@ -139,8 +139,14 @@ mod tests {
         assert_eq!(format!("{:032x}", record.hash(b"k")), "70c60777c371870aebe5d23cdb904d17");
         let expiring = Record { expiry: 1286, ..record };
         assert_eq!(format!("{:032x}", expiring.hash(b"k")), "a2f56d88d27671bec865fddc4b59f697");
-        let assignment =
-            Assignment { first: 1, last: u64::MAX >> 1, generation: 3, revision_base: 258, is_open: true };
+        let assignment = Assignment {
+            first: 1,
+            last: u64::MAX >> 1,
+            generation: 3,
+            revision_base: 258,
+            is_open: true,
+            child: None,
+        };
         let totals = Summary { hash: 1, ..Summary::default() };
         let hash_with = |assignment| format!("{:032x}", totals.hash_with(assignment));
         assert_eq!(hash_with(Some(&assignment)), "f83ab48519dbcd1e8c7342c4f100a9a7");

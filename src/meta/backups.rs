@@ -95,6 +95,9 @@ impl State {
             BackupCommand::BeginRestore { restore, revision_base } => match &backups.restore {
                 Some(running) if *running == restore => {}
                 Some(_) => return Err("another restore is in progress".into()),
+                None if !self.splits.is_empty() => {
+                    return Err("partitions are being split; wait with rushkvctl moves --watch".into());
+                }
                 None => {
                     self.revision_base = self.revision_base.max(revision_base);
                     self.set_restore(Some(restore));

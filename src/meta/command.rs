@@ -20,10 +20,11 @@ use super::partition::{CreationState, Partition};
 use super::presence::{Move, Presence};
 use super::recovery::Recovery;
 use super::settings::Setting;
+use super::splits::SplitCommand;
 use super::state::{CANT_WRITE, JoinTarget, Member, MemberState, State, Tombstone};
 use super::users::UserChange;
 use crate::limits::{MEMBERS_MAX, PARTITIONS_MAX, REPLICAS_MAX, WEIGHT_MAX};
-use crate::placement::{Placement, RoutingTable, place, place_around};
+use crate::placement::{Placement, RoutingTable, partitions_needed, place, place_around};
 use crate::types::{Epoch, GroupId, NodeId, PartitionId, ReplicaId};
 
 /// Parameters of a new cluster.
@@ -34,7 +35,7 @@ pub struct CreateCluster {
     /// The newest cluster version that all initial members support.
     pub version: u32,
     pub replicas: u32,
-    /// Must be a power of two.
+    /// A power of two, or 0 for as many as the members need.
     pub partitions: u32,
     /// The initial members, numbered by [`number_members`](super::number_members).
     pub members: BTreeMap<NodeId, Member>,
@@ -162,6 +163,7 @@ pub enum Command {
     /// Like [`Command::Approve`], for something that has already happened. Its actor is not checked.
     Record,
     Backup(BackupCommand),
+    Split(SplitCommand),
 }
 
 /// Decodes the command inside the variant with the number `OUTER`. It must be a later variant, because unlimited nesting
@@ -247,6 +249,7 @@ impl State {
             Command::StartMoves(ids) => self.start_waiting(&ids)?,
             Command::ControlMoves(control) => self.control_moves(control)?,
             Command::Approve | Command::Record => {}
+            Command::Split(command) => self.apply_split(command)?,
             Command::Backup(command) => self.apply_backup(command)?,
             Command::Planned { basis, command } if basis == self.basis() => return self.apply(*command),
             Command::Planned { command, .. } => {
@@ -282,7 +285,7 @@ impl State {
             };
         }
         check_parameters(&form)?;
-        let routes = RoutingTable::equal(form.partitions);
+
         let count = u32::try_from(form.members.len()).expect("a cluster has at most MEMBERS_MAX members");
         self.cluster_id = form.cluster_id;
         self.cluster_name = form.cluster_name;
@@ -292,11 +295,17 @@ impl State {
         self.next_number = NodeId(count + 1);
         self.epoch = Epoch(1);
         self.group0.replicas = self.members.keys().map(|number| group0_replica(*number)).collect();
+        self.settings.insert(Setting::Partitions, form.partitions.into());
+        self.partitions_wanted = match form.partitions {
+            0 => partitions_needed(&self.candidates(), self.replicas, 0, 1),
+            count => count,
+        };
+        let routes = RoutingTable::equal(self.partitions_wanted);
         let placement = place(&Placement::new(), &routes, &self.candidates(), self.replicas);
         self.partitions = (routes.routes().iter())
             .map(|route| (route.partition, Partition::new(route.first, &placement[&route.partition])))
             .collect();
-        self.next_partition = PartitionId(form.partitions);
+        self.next_partition = PartitionId(self.partitions_wanted);
         Ok(())
     }
 
@@ -547,7 +556,7 @@ fn check_parameters(form: &CreateCluster) -> Result<(), String> {
     if form.cluster_id.is_empty() {
         return Err("the cluster id is empty".into());
     }
-    if !form.partitions.is_power_of_two() || form.partitions > PARTITIONS_MAX {
+    if Setting::Partitions.check(form.partitions.into()).is_err() {
         return Err(format!(
             "the number of partitions is {}; it must be a power of two up to {PARTITIONS_MAX}",
             form.partitions

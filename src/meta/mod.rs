@@ -17,6 +17,7 @@ mod partition;
 mod presence;
 mod recovery;
 mod settings;
+mod splits;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -36,6 +37,7 @@ pub use partition::{CreationState, Desired, Holders, Partition};
 pub use presence::{Move, Presence};
 pub use recovery::Recovery;
 pub use settings::{Setting, Settings};
+pub use splits::{CHILD_GENERATION, Split, SplitCommand, SplitPhase};
 pub use state::{
     CANT_WRITE, Generations, IMPAIRMENT_MARGIN, JoinTarget, Member, MemberState, State, Tombstone,
     group0_replica, group0_voters, number_members,

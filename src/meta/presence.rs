@@ -151,22 +151,17 @@ impl State {
 
     /// Replaces one node of a partition with another, which takes its place in the order of the replicas.
     fn replace_node(&mut self, id: PartitionId, Move { from, to }: Move) {
-        let routes = self.routing().expect("the partitions of an existing cluster cover the hash space");
-        for (other, partition) in &mut self.partitions {
-            // A partition that is not serving yet is on the same nodes as the partition that still holds its keys.
-            if *other == id || !partition.is_serving && routes.partition_of(partition.first) == id {
-                let nodes = partition.replicas.iter().map(|replica| replica.node());
-                let nodes: Vec<NodeId> = nodes.map(|node| if node == from { to } else { node }).collect();
-                let waiting = self.waiting.remove(other);
-                if let Some(old) = &waiting {
-                    // The move has not started, so the new replicas were never in the group.
-                    partition.replicas.clone_from(old);
-                }
-                partition.place(&nodes);
-                if let Some(old) = waiting.filter(|_| !partition.is_held()) {
-                    self.waiting.insert(*other, old);
-                }
-            }
+        let Some(partition) = self.partitions.get_mut(&id) else { return };
+        let nodes = partition.replicas.iter().map(|replica| replica.node());
+        let nodes: Vec<NodeId> = nodes.map(|node| if node == from { to } else { node }).collect();
+        let waiting = self.waiting.remove(&id);
+        if let Some(old) = &waiting {
+            // The move has not started, so the new replicas were never in the group.
+            partition.replicas.clone_from(old);
+        }
+        partition.place(&nodes);
+        if let Some(old) = waiting.filter(|_| !partition.is_held()) {
+            self.waiting.insert(id, old);
         }
     }
 

@@ -70,6 +70,7 @@ impl State {
             partition.holders = Holders { replicas: replicas.clone(), index: 0 };
             partition.replicas = replicas;
         }
+        self.recover_splits();
         self.place_partitions();
         for partition in self.partitions.values_mut().filter(|one| one.creation == CreationState::Creating) {
             // No replica has survived, so the partition gets a new group with an empty log.

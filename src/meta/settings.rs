@@ -7,7 +7,7 @@ use rushkv_client::units;
 
 use super::command::check_replicas;
 use super::state::State;
-use crate::limits::REPLICAS_MAX;
+use crate::limits::{PARTITIONS_MAX, REPLICAS_MAX};
 
 /// A setting of the cluster. All values are numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, BorshSerialize, BorshDeserialize)]
@@ -20,6 +20,8 @@ pub enum Setting {
     ScrubInterval,
     /// Maximum rate at which a node sends replicas to others, in bytes per second. 0 means unlimited.
     MoveRate,
+    /// The number of partitions, a power of two. 0 means as many as the members and the data need.
+    Partitions,
 }
 
 /// Values of settings.
@@ -44,13 +46,19 @@ enum Unit {
 const YEAR: u64 = 365 * 86_400;
 
 impl Setting {
-    pub const ALL: [Setting; 4] =
-        [Setting::Replicas, Setting::ReplaceAfter, Setting::ScrubInterval, Setting::MoveRate];
+    pub const ALL: [Setting; 5] = [
+        Setting::Replicas,
+        Setting::Partitions,
+        Setting::ReplaceAfter,
+        Setting::ScrubInterval,
+        Setting::MoveRate,
+    ];
 
     /// Returns the setting's name, which is also its key in the `cluster` section of the configuration.
     pub fn name(self) -> &'static str {
         match self {
             Setting::Replicas => "replicas",
+            Setting::Partitions => "partitions",
             Setting::ReplaceAfter => "replace_after",
             Setting::ScrubInterval => "scrub_interval",
             Setting::MoveRate => "move_rate",
@@ -60,6 +68,9 @@ impl Setting {
     fn format(self) -> Format {
         match self {
             Setting::Replicas => Format { unit: Unit::Count, min: 1, max: REPLICAS_MAX.into(), zero: None },
+            Setting::Partitions => {
+                Format { unit: Unit::Count, min: 1, max: PARTITIONS_MAX.into(), zero: Some("auto") }
+            }
             Setting::ReplaceAfter => Format { unit: Unit::Seconds, min: 1, max: YEAR, zero: Some("off") },
             Setting::ScrubInterval => Format { unit: Unit::Seconds, min: 3600, max: YEAR, zero: Some("off") },
             Setting::MoveRate => {
@@ -74,7 +85,8 @@ impl Setting {
     /// Returns a hint that describes valid values.
     pub fn check(self, value: u64) -> Result<u64, String> {
         let Format { min, max, zero, .. } = self.format();
-        match value == 0 && zero.is_some() || (min..=max).contains(&value) {
+        let fits = (min..=max).contains(&value) && (self != Setting::Partitions || value.is_power_of_two());
+        match value == 0 && zero.is_some() || fits {
             true => Ok(value),
             false => Err(self.hint()),
         }
@@ -87,7 +99,8 @@ impl Setting {
     /// Describes the valid values.
     pub fn values(self) -> String {
         let Format { min, max, zero, .. } = self.format();
-        let range = format!("a value from {} to {}", self.show(min), self.show(max));
+        let kind = if self == Setting::Partitions { "a power of two" } else { "a value" };
+        let range = format!("{kind} from {} to {}", self.show(min), self.show(max));
         match zero {
             Some(zero) => format!("{range}, or \"{zero}\""),
             None => range,
@@ -154,6 +167,9 @@ impl State {
             self.replicas = replicas;
             self.place_partitions();
             return Ok(());
+        }
+        if setting == Setting::Partitions && to > 0 {
+            self.want_partitions(to)?;
         }
         self.settings.insert(setting, to);
         self.epoch.0 += 1;

@@ -11,6 +11,7 @@ use super::moves::Undo;
 use super::partition::{Desired, Holders, Partition, largest_odd};
 use super::presence::{Move, Presence};
 use super::settings::Settings;
+use super::splits::Split;
 use super::users::Users;
 use crate::placement::{Candidate, Placement, Route, RoutingTable};
 use crate::types::{Epoch, GroupId, NodeId, PartitionId, ReplicaId};
@@ -95,6 +96,11 @@ pub struct State {
     pub partitions: BTreeMap<PartitionId, Partition>,
     /// Id for the next partition. Ids are never reused.
     pub(super) next_partition: PartitionId,
+    /// Partitions are split until there are this many. It is a power of two.
+    pub partitions_wanted: u32,
+    /// The splits in progress, by their parents.
+    pub splits: BTreeMap<PartitionId, Split>,
+    pub(super) was_split: bool,
     /// Set while this cluster is being dissolved.
     pub sealed: Option<JoinTarget>,
     /// The members that are not [present](Presence::Present).

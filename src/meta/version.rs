@@ -36,6 +36,7 @@ impl Command {
             | Command::StartMoves(_)
             | Command::Approve
             | Command::Record
+            | Command::Split(_)
             | Command::Backup(_)
             | Command::ControlMoves(_) => FIRST_VERSION,
             Command::Planned { command, .. } | Command::Audited { command, .. } => command.needed_version(),

@@ -3,6 +3,7 @@
 
 mod absent;
 mod assignment;
+mod growth;
 mod min_cost_flow;
 mod quota;
 mod ring;
@@ -12,6 +13,7 @@ mod tests;
 
 pub use absent::place_around;
 pub use assignment::{Placement, check, place};
+pub use growth::{Tally, partitions_needed};
 pub use ring::Candidate;
 pub use rushkv_client::partitioning::{Route, RoutingTable, hash, hash_tag};
 pub use substitute::substitute;

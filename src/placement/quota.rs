@@ -43,6 +43,13 @@ pub(super) struct Shares {
 }
 
 impl Shares {
+    /// Returns whether each member gets enough replicas to lead one, and at most a quarter more than its share.
+    pub(super) fn are_even(&self) -> bool {
+        self.shares.iter().all(|it| {
+            it.floor() >= self.copies.into() && 4 * u128::from(it.ceil()) * it.denominator <= 5 * it.numerator
+        })
+    }
+
     pub(super) fn new(members: &[&Candidate], partitions: usize, replicas: u32) -> Shares {
         let copies = replicas.min(u32::try_from(members.len()).unwrap_or(u32::MAX));
         let mut zones: BTreeMap<&str, Vec<usize>> = BTreeMap::new();

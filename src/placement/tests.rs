@@ -258,3 +258,41 @@ proptest! {
         })?;
     }
 }
+
+#[test]
+fn the_number_of_partitions_follows_members_and_data() {
+    let needed = |nodes, gib: u64| partitions_needed(&plain(nodes), 3, gib << 30, 1);
+    assert_eq!([1, 2, 3, 4, 5, 6, 8, 9].map(|nodes| needed(nodes, 0)), [1, 2, 4, 4, 8, 8, 8, 16]);
+    assert_eq!([4, 5, 20, 1 << 20].map(|gib| needed(1, gib)), [1, 2, 8, 4096]);
+    assert_eq!(partitions_needed(&[node(1, "", 1), node(2, "", 1000)], 1, 0, 1), 16);
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_cluster_that_grows_to_100_nodes_stays_balanced_and_moves_little() {
+        let mut placement = place(&Placement::new(), &RoutingTable::equal(4), &plain(3), 3);
+        for nodes in 4..=100 {
+            let (members, old) = (plain(nodes), placement.len() as u32);
+            let joined = place(&placement, &RoutingTable::equal(old), &members, 3);
+            let count = partitions_needed(&members, 3, 0, old);
+            let split = (0..count)
+                .map(|id| (PartitionId(id), joined[&PartitionId(id * old / count)].clone()))
+                .collect();
+            let balanced = place(&split, &RoutingTable::equal(count), &members, 3);
+            let share = f64::from(3 * count) / f64::from(nodes);
+            let steps = [moved(&placement, &joined) * (count / old) as usize, moved(&split, &balanced)];
+            assert!(
+                steps[0] as f64 <= 2.0 * share && (count > old || steps[1] == 0),
+                "{nodes} nodes: {steps:?}"
+            );
+            assert!(
+                loads(&balanced, &members).iter().all(|load| *load as f64 <= 1.25 * share),
+                "{nodes} nodes"
+            );
+            assert_eq!(balanced.values().map(|nodes| nodes[0]).collect::<BTreeSet<_>>().len(), members.len());
+            placement = balanced;
+        }
+    }
+}

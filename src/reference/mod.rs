@@ -84,7 +84,6 @@ fn configuration() -> String {
 fn values(key: &Key) -> Option<String> {
     match key.kind {
         Kind::Number { min, max } => Some(format!("{min} to {max}")),
-        Kind::PowerOfTwo { max } => Some(format!("powers of two up to {max}")),
         Kind::Bytes { min } => Some(format!("at least {min} bytes, or a size such as `\"128MiB\"`")),
         Kind::Memory => Some("`\"auto\"`, a percentage, or a size of at least `\"128MiB\"`".to_string()),
         Kind::Cluster(setting) => Some(setting.values()),

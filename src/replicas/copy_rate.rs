@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::Replicas;
 use crate::raft::ProposeError;
@@ -49,11 +50,17 @@ const BUCKETS: usize = 100;
 pub(crate) struct CopyRate {
     latencies: [AtomicU64; BUCKETS],
     controller: Mutex<Controller>,
+    /// The bytes of splits in this second, and when they may continue.
+    splits: Mutex<(u64, Option<Instant>)>,
 }
 
 impl Default for CopyRate {
     fn default() -> CopyRate {
-        CopyRate { latencies: [const { AtomicU64::new(0) }; BUCKETS], controller: Mutex::default() }
+        CopyRate {
+            latencies: [const { AtomicU64::new(0) }; BUCKETS],
+            controller: Mutex::default(),
+            splits: Mutex::default(),
+        }
     }
 }
 
@@ -64,6 +71,16 @@ impl CopyRate {
         if matches!(answer, Ok(_) | Err(ProposeError::DeadlineBefore | ProposeError::Unknown(_))) {
             self.latencies[bucket(latency)].fetch_add(1, Ordering::Relaxed);
         }
+    }
+
+    /// Counts the bytes that a split has copied since `started`, and returns when it may continue. 0 is no `limit`.
+    pub fn pace_split(&self, bytes: usize, started: Instant, limit: u64) -> Instant {
+        let rate = if limit == 0 { self.get() } else { self.get().min(limit) };
+        let (total, next) = &mut *self.splits.lock();
+        *total += bytes as u64;
+        *next.insert(
+            next.map_or(started, |it| it.max(started)) + Duration::from_secs_f64(bytes as f64 / rate as f64),
+        )
     }
 
     /// Returns the rate in bytes per second.
@@ -84,6 +101,7 @@ impl Replicas {
     pub(crate) fn update_copy_rate(&self, copied_bytes: u64) {
         let latencies = self.copy_rate.latencies.iter().map(|count| count.swap(0, Ordering::Relaxed));
         let latencies: Vec<u64> = latencies.collect();
+        let copied_bytes = copied_bytes + std::mem::take(&mut self.copy_rate.splits.lock().0);
         let largest = self.all().iter().map(|(_, replica)| replica.totals.bytes()).max();
         let second = Second {
             latencies: &latencies,

@@ -218,7 +218,7 @@ impl Disk {
         self.exhausted.load(Ordering::Relaxed)
     }
 
-    fn check_delete(&self) -> Result<()> {
+    pub(super) fn check_delete(&self) -> Result<()> {
         if !self.is_exhausted() {
             return Ok(());
         }

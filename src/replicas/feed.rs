@@ -10,8 +10,9 @@ use super::{Replica, Replicas, refused};
 use crate::error::{Error, Reason, Result};
 use crate::kv::feed::Detail;
 use crate::kv::{self, Keys};
+use crate::placement;
 use crate::proto::v1::read_feed_request::Mode;
-use crate::proto::v1::{CutRound, Event, EventKind, ReadFeedRequest, ReadFeedResponse};
+use crate::proto::v1::{Child, CutRound, Event, EventKind, HashRange, ReadFeedRequest, ReadFeedResponse};
 use crate::raft::SpaceView;
 use crate::request::{Consistency, Deadline};
 use crate::runtime::{self, injected};
@@ -32,10 +33,24 @@ impl Replicas {
         let ranges = request.ranges.into_iter().map(Keys::from).collect();
         // Read this first, because a backfill can end during the read.
         let is_backfilling = replica.feed.lacks_until().is_some();
+        let moved = || self.moved_error(partition, [].iter());
+        // An assignment is published a moment before its revision.
+        let current = || {
+            let newest = replica.feed.newest();
+            replica
+                .totals
+                .assignments()
+                .iter()
+                .rfind(|(since, _)| *since <= newest)
+                .map_or(0, |(_, it)| it.generation)
+        };
+        let generation = if request.generation == 0 { current() } else { request.generation };
         let reader = Reader {
+            generation,
+            hashes: request.hashes,
             replicas: self,
             partition,
-            replica,
+            replica: replica.clone(),
             ranges,
             after: request.after,
             detail: match (request.raw, request.keys_only) {
@@ -47,6 +62,9 @@ impl Replicas {
         };
         let response = match request.mode {
             Some(Mode::BackfillUntil(until)) => return reader.backfill(until),
+            _ if generation == 0 || current() < generation => {
+                return reader.confirm().await.and(Err(moved()));
+            }
             Some(Mode::Wait(_)) => reader.wait().await?,
             Some(Mode::Page(keys)) => reader.page(keys.into()).await?,
             Some(Mode::Cut(round)) => reader.cut(round.try_into().unwrap_or_default()).await?,
@@ -57,12 +75,9 @@ impl Replicas {
         if !reader.leads() {
             return Err(self.no_leader(partition.group()));
         }
-        if reader.replica.totals.assignment().is_none_or(|now| now.generation != request.generation) {
-            return Err(self.moved_error(partition, [].iter()));
-        }
         match response.gap && is_backfilling {
             true => Err(refused(format!("the leader of partition {partition} is fetching earlier changes"))),
-            false => Ok(response),
+            false => Ok(ReadFeedResponse { generation: current(), time: replica.totals.time(), ..response }),
         }
     }
 }
@@ -73,6 +88,8 @@ struct Reader<'a> {
     replica: Replica,
     ranges: Arc<[Keys]>,
     detail: Detail,
+    generation: u64,
+    hashes: Option<HashRange>,
     after: Option<u64>,
     deadline: Deadline,
 }
@@ -87,11 +104,41 @@ impl Reader<'_> {
         (self.replica.group.leads() || injected!(FollowerFeeds)) && self.is_intact()
     }
 
+    /// Returns the revision at which the requested generation began, and the assignment that has ended it.
+    fn span(&self) -> (u64, Option<(u64, kv::Assignment)>) {
+        let all = self.replica.totals.assignments();
+        let last = all.iter().rposition(|(_, assignment)| match self.hashes {
+            Some(hashes) => assignment.contains(hashes.first),
+            None => assignment.generation == self.generation,
+        });
+        let start = last.filter(|_| self.hashes.is_none()).map_or(0, |at| all[at].0);
+        (start, all.get(last.map_or(0, |at| at + 1)).copied())
+    }
+
+    /// `until` must have been applied before this call, so that an assignment up to it is known.
     fn read(&self, after: Option<u64>, until: u64) -> ReadFeedResponse {
-        match after {
+        let (start, next) = self.span();
+        let next = next.filter(|(end, _)| *end <= until);
+        let until = next.map_or(until, |(end, _)| end);
+
+        let after = after.map(|after| after.max(start)).filter(|after| next.is_none() || *after < until);
+        let mut response = match after {
             Some(after) => self.replica.feed.read(&self.ranges, after, until, self.detail),
             None => ReadFeedResponse { revision: until, ..ReadFeedResponse::default() },
+        };
+        response.ended = next.is_some() && !response.gap && !response.more;
+        if let Some(HashRange { first, last }) = self.hashes {
+            response.changes.retain(|change| (first..=last).contains(&placement::hash(&change.key)));
+        } else if let Some((_, next)) = next.filter(|_| response.ended) {
+            let child = next.child.filter(|_| next.generation == self.generation + 1);
+            response.child = child.map(|partition| Child { partition, first_hash: next.last + 1 });
+            // After a restore or a recovery, the copy has to start again.
+            (response.gap, response.more) = (child.is_none(), true);
         }
+        if response.gap {
+            response.events.clear();
+        }
+        response
     }
 
     async fn confirm(&self) -> Result<()> {
@@ -113,7 +160,7 @@ impl Reader<'_> {
         let (until, mut after) = (Instant::now() + WAIT_MAX, self.after);
         while self.leads() && Instant::now() < until {
             let response = self.read(after, self.replica.feed.newest());
-            if response.gap {
+            if response.gap || response.ended {
                 break;
             }
             if response.more || !response.events.is_empty() || !response.changes.is_empty() {
@@ -136,9 +183,13 @@ impl Reader<'_> {
             self.confirm().await?;
             index = self.replica.feed.newest();
         }
-        let (base, bytes_max) =
-            (self.replica.totals.revision_base(), self.replicas.feed_memory.response_bytes());
-        let mut response = self.read(self.after, base + index);
+        let assignments = self.replica.totals.assignments();
+        let in_view =
+            assignments.iter().rfind(|(since, assignment)| *since <= assignment.revision_base + index);
+        let (_, assignment) = in_view.ok_or_else(|| self.replicas.moved_error(self.partition, [].iter()))?;
+        let hashes = self.hashes.map_or(assignment.first..=assignment.last, |it| it.first..=it.last);
+        let bytes_max = self.replicas.feed_memory.response_bytes();
+        let mut response = self.read(self.after, assignment.revision_base + index);
         if response.gap || response.more {
             return Ok(response);
         }
@@ -146,6 +197,9 @@ impl Reader<'_> {
         let read = move |view: &SpaceView| {
             let (_permit, now) = (permit, kv::time_in(view)?);
             let cursor = kv::page(view, &keys, bytes_max, |key, record| {
+                if !hashes.contains(&placement::hash(&key)) {
+                    return;
+                }
                 if is_raw {
                     response.page.push(record.to_change(key));
                 } else if let Some(record) = record.at(now) {
@@ -214,7 +268,7 @@ impl Reader<'_> {
             return Err(suspect_error(self.partition));
         }
         match self.replica.feed.newest() >= until {
-            true => Ok(self.read(self.after, until)),
+            true => Ok(self.replica.feed.read(&self.ranges, self.after.unwrap_or(until), until, self.detail)),
             false => Err(refused(format!("this replica has not applied revision {until} yet"))),
         }
     }

@@ -23,8 +23,20 @@ impl Replicas {
         self.check_intact(partition, replica)?;
         let assignment = replica.totals.assignment().filter(|it| it.generation >= import.generation);
         let assignment = assignment.ok_or_else(|| self.no_leader(partition.group()))?;
+        let unexpected = || {
+            Error::new(
+                Reason::ClusterRefused,
+                format!("partition {partition} does not expect this import; is another restore running?"),
+            )
+        };
+        if assignment.generation > import.generation {
+            return Err(unexpected());
+        }
         import.check(&assignment)?;
-        self.disk.check_added(import.bytes())?;
+        match assignment.is_open {
+            true => self.disk.check_delete()?,
+            false => self.disk.check_added(import.bytes())?,
+        }
         let (totals, (sender, mut decided)) = (replica.totals.clone(), oneshot::channel());
         let program = move |draft: &mut Draft| {
             let (import, result) = match import.decide(draft, &totals.assignment().unwrap_or(assignment)) {
@@ -38,11 +50,7 @@ impl Replicas {
         let answer = self.replicate(replica, encoded, Some(Box::new(program)), None, deadline).await?;
         match decided.try_recv() {
             Ok(Err(error)) => Err(self.read_error(partition, &error)),
-            Ok(Ok(false)) => {
-                let why =
-                    format!("partition {partition} does not expect this import; is another restore running?");
-                Err(Error::new(Reason::ClusterRefused, why))
-            }
+            Ok(Ok(false)) => Err(unexpected()),
             _ => Ok(answer),
         }
     }

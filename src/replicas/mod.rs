@@ -1,6 +1,7 @@
 //! What this node holds: its open replicas, the latest state of group 0, and its disk. Everything here is local, and never
 //! calls another node. A call for a partition that this node does not lead fails, and the router tries elsewhere.
 
+mod call_rate;
 pub mod checkpoints;
 pub mod clock;
 mod copy_rate;
@@ -73,6 +74,9 @@ pub struct LocalReplica {
     pub totals: Arc<kv::Totals>,
     pub feed: Arc<kv::feed::Ring>,
     pub hold: hold::Hold,
+    pub calls: call_rate::CallRate,
+    /// Why the split that this replica drives does not continue. Empty if it does.
+    pub split_problem: Mutex<String>,
 }
 
 /// The cluster, as described by the latest state of group 0 that this node has applied.

@@ -100,7 +100,7 @@ impl Replicas {
         &self,
         partition: PartitionId,
         replica: &Replica,
-        mut writes: impl Iterator<Item = &'a Write>,
+        writes: impl Iterator<Item = &'a Write>,
     ) -> Result<()> {
         // The replicas would reject the command anyway, but its stamp would advance the partition time. Records
         // could then expire before clients can renew them.
@@ -108,7 +108,7 @@ impl Replicas {
             self.check_open(partition, replica)?;
         }
         self.check_intact(partition, replica)?;
-        writes.try_for_each(|write| self.disk.check(write))
+        writes.inspect(|_| replica.calls.add(1)).try_for_each(|write| self.disk.check(write))
     }
 
     fn check_open(&self, partition: PartitionId, replica: &Replica) -> Result<()> {
@@ -144,6 +144,14 @@ impl Replicas {
         let started = Instant::now();
         let answer = replica.group.propose_request(encoded, program, request, deadline).await;
         self.copy_rate.record(started.elapsed(), &answer);
+        if let (Err(ProposeError::Reused), Some(attempt)) = (&answer, attempt)
+            && let Some((since, range)) = replica.totals.assignments().last()
+            && range.child.is_some()
+            && attempt.known_revision < *since
+        {
+            // The first attempt may have been the same batch, which was divided differently then.
+            return Err(self.forgotten_error(replica.group.key().group, since - range.revision_base));
+        }
         answer.map_err(|error| self.proposal_error(replica.group.key().group, error))
     }
 
@@ -175,7 +183,7 @@ impl Replicas {
     }
 
     /// Opens a view of a partition that this node leads, and returns the index of the last entry in it.
-    pub(super) async fn leader_view(
+    pub(crate) async fn leader_view(
         &self,
         partition: PartitionId,
         replica: &Replica,
@@ -238,6 +246,7 @@ impl Replicas {
         deadline: Deadline,
     ) -> Result<Vec<Result<Option<kv::Record>>>> {
         let (replica, space) = self.readable_replica(partition, consistency, deadline).await?;
+        replica.calls.add(keys.len());
         let reserve = read_budget::current();
         if let [key] = &keys[..] {
             // A read from a slow disk takes a thread of its own.

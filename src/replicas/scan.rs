@@ -15,7 +15,7 @@ use crate::raft::{Space, SpaceView};
 use crate::request::{Deadline, ScanPage, ScanQuery};
 use crate::storage::{self, Order};
 use crate::types::PartitionId;
-use crate::{kv, runtime};
+use crate::{kv, placement, runtime};
 
 /// How many times to try to read a page if its view expires.
 const VIEW_ATTEMPTS: usize = 3;
@@ -33,10 +33,13 @@ impl Replicas {
         deadline: Deadline,
     ) -> Result<ScanPage> {
         for _ in 0..VIEW_ATTEMPTS {
-            let reads = partitions.keys().map(|partition| async move {
+            let reads = partitions.iter().map(|(partition, generation)| async move {
                 let replica = self.readable_replica(*partition, query.consistency, deadline).await;
                 let (replica, space) = replica.map_err(|error| with_partition(error, *partition))?;
-                Ok::<_, Error>(((*partition, space), replica))
+                let range = replica.totals.assignment().filter(|it| it.generation == *generation);
+                let range = range
+                    .ok_or_else(|| with_partition(self.moved_error(*partition, [].iter()), *partition))?;
+                Ok::<_, Error>(((*partition, space, range), replica))
             });
             let (spaces, replicas): (Vec<_>, Vec<_>) = try_join_all(reads).await?.into_iter().unzip();
             let asked = query.clone();
@@ -78,19 +81,26 @@ fn with_partition(error: Error, partition: PartitionId) -> Error {
 
 /// Merges the records of several partitions in key order.
 fn scan_page(
-    spaces: &[(PartitionId, Space)],
+    spaces: &[(PartitionId, Space, kv::Assignment)],
     query: &ScanQuery,
 ) -> std::result::Result<ScanPage, (PartitionId, kv::ReadError)> {
     let views: Vec<(PartitionId, SpaceView)> = spaces
         .iter()
-        .map(|(partition, space)| Ok((*partition, space.view().map_err(|error| (*partition, error.into()))?)))
+        .map(|(partition, space, _)| {
+            Ok((*partition, space.view().map_err(|error| (*partition, error.into()))?))
+        })
         .collect::<std::result::Result<_, (PartitionId, kv::ReadError)>>()?;
     let start = query.start.clone().map_or(Bound::Unbounded, Bound::Included);
     let end = query.end.clone().map_or(Bound::Unbounded, Bound::Excluded);
     let order = if query.reverse { Order::Descending } else { Order::Ascending };
-    let mut sources: Vec<_> = views
-        .iter()
-        .map(|(partition, view)| (*partition, kv::scan(view, (start.clone(), end.clone()), order)))
+    let mut sources: Vec<_> = (views.iter().zip(spaces))
+        .map(|((partition, view), (.., range))| {
+            // After a split, the partition has records of the other half for a while.
+            let is_own =
+                |key: &Bytes| range.contains(placement::hash(key)) || runtime::injected!(ScanNotFiltered);
+            let records = kv::scan(view, (start.clone(), end.clone()), order);
+            (*partition, records.filter(move |record| record.as_ref().map_or(true, |(key, _)| is_own(key))))
+        })
         .collect();
 
     let mut heads = BinaryHeap::new();

@@ -8,10 +8,10 @@ use tokio::time::{Instant, sleep};
 use super::{PAUSE, Router, Target, is_worth_repeating};
 use crate::error::{Reason, Result};
 use crate::kv;
-use crate::meta::Generations;
+use crate::meta::{CHILD_GENERATION, Generations};
 use crate::proto::v1::read_feed_request::Mode;
 use crate::proto::v1::{
-    CopyPosition, CutRound, KeyRange, PartitionState, ReadChangesRequest, ReadChangesResponse,
+    Child, CopyPosition, CutRound, KeyRange, PartitionState, ReadChangesRequest, ReadChangesResponse,
     ReadFeedRequest,
 };
 use crate::replicas::refused;
@@ -55,7 +55,7 @@ impl Router {
         let mode = Some(Mode::Cut(round.into()));
         let response =
             self.read_feed(ReadFeedRequest { partition, generation, mode, ..Default::default() }).await?;
-        let state = response.state.filter(|state| state.generation == generation);
+        let state = response.state.filter(|state| state.generation == generation && !state.is_splitting);
         state.ok_or_else(|| self.replicas.moved_error(PartitionId(partition), [].iter()))
     }
 
@@ -67,10 +67,7 @@ impl Router {
     ) -> Result<ReadChangesResponse> {
         let position = request.position.unwrap_or_default();
         let CopyPosition { partition, generation, revision: after, ref cursor, .. } = position;
-        let state = self.replicas.metadata()?;
-        let is_outdated =
-            state.partitions.get(&PartitionId(partition)).is_none_or(|it| it.generation > generation);
-        if is_outdated || state.cluster_id != position.cluster_id {
+        if self.replicas.served_cluster()? != position.cluster_id {
             return Ok(ReadChangesResponse::default());
         }
         let has_page = after.is_none() || (request.page && !position.is_complete());
@@ -84,7 +81,16 @@ impl Router {
         let read = until_led(deadline, || self.read_feed(request.clone())).await?;
         self.authorize_again()?;
         let cursor = if has_page && !read.more { read.cursor } else { position.cursor };
-        let next = (!read.gap).then_some(CopyPosition { revision: Some(read.revision), cursor, ..position });
+        let revision = Some(read.revision).filter(|_| after.is_some() || !read.ended);
+        let position = CopyPosition { revision, cursor, ..position };
+        let next = match read.child {
+            _ if read.gap => Vec::new(),
+            None => vec![position],
+            Some(Child { partition, first_hash }) => vec![
+                CopyPosition { generation: generation + 1, ..position.clone() },
+                CopyPosition { partition, generation: CHILD_GENERATION, first_hash, ..position },
+            ],
+        };
         Ok(ReadChangesResponse { changes: read.changes, page: read.page, next, more: read.more })
     }
 

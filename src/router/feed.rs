@@ -25,7 +25,7 @@ const BACKFILL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Router {
     /// Makes one attempt to read the feed of a partition's leader.
-    pub(super) async fn read_feed(&self, request: ReadFeedRequest) -> Result<ReadFeedResponse> {
+    pub(crate) async fn read_feed(&self, request: ReadFeedRequest) -> Result<ReadFeedResponse> {
         // A shutdown does not wait for this call.
         drop(self.enter()?);
         let partition = PartitionId(request.partition);

@@ -81,6 +81,8 @@ struct Simulation {
     /// While this is false, nodes that start wait with their healing loop, so no moves start.
     is_healing: watch::Sender<bool>,
     snapshots: Cell<u64>,
+    /// The number of partitions at the end.
+    partitions: Cell<u32>,
     started: Instant,
     /// The latest time in the history.
     last_ns: Cell<u64>,
@@ -193,6 +195,7 @@ fn simulate<T: 'static>(
         pages: Cell::new(0),
         is_healing: watch::Sender::new(true),
         snapshots: Cell::new(0),
+        partitions: Cell::new(PARTITIONS),
         started,
         last_ns: Cell::new(0),
     });
@@ -390,7 +393,10 @@ impl Simulation {
         if !state.waiting.is_empty() {
             return Some(format!("partitions have not started to move: {:?}", state.waiting));
         }
-        for group in (0..=PARTITIONS).map(GroupId) {
+        if state.is_splitting() || state.partitions_wanted < self.partitions.get() {
+            return Some(format!("partitions are still splitting: {:?}", state.splits));
+        }
+        for group in (0..=self.partitions.get()).map(GroupId) {
             let desired = state.desired(group)?;
             let mut wanted: Vec<_> = desired.voters.iter().chain(&desired.learners).copied().collect();
             // A node that has failed permanently stays in group 0.

@@ -208,7 +208,7 @@ fn all_problems_are_reported_with_their_position() {
             ("RUSHKV__PEERS", "10.0.0.2, 10.0.0.2:8080"),
             ("RUSHKV__storage__engine", "sled"),
         ],
-        flags: &["cluster.partitions=0", "partitons=4", "zone=-"],
+        flags: &["cluster.partitions=8192", "partitons=4", "zone=-"],
         ..Case::default()
     }));
 }

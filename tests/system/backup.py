@@ -1,3 +1,4 @@
+#!/usr/bin/env python3
 """Backups as an operator uses them: to real S3 servers and to directories, with everything that can go wrong."""
 
 import contextlib

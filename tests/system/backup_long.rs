@@ -34,7 +34,7 @@ fn key(number: u64) -> String {
 }
 
 /// Returns a KiB that is cheap to compute, and that compression can't shrink.
-fn value(seed: u64) -> &'static [u8] {
+pub fn value(seed: u64) -> &'static [u8] {
     static NOISE: std::sync::LazyLock<Vec<u8>> = std::sync::LazyLock::new(|| {
         let mut rng = Random::new(1);
         (0..1 << 20).flat_map(|_| rng.next_u64().to_le_bytes()).collect()
@@ -46,11 +46,11 @@ fn addresses(cluster: &Cluster) -> String {
     cluster.nodes.iter().map(Daemon::address).collect::<Vec<_>>().join(",")
 }
 
-fn client(cluster: &Cluster) -> Client {
+pub fn client(cluster: &Cluster) -> Client {
     Client::connect(&addresses(cluster)).unwrap().with_timeout(WAIT_MAX)
 }
 
-fn ctl(cluster: &Cluster, words: &[&str]) -> Child {
+pub fn ctl(cluster: &Cluster, words: &[&str]) -> Child {
     let server =
         std::env::var_os("RUSHKV_PROGRAM").map_or_else(|| rushkv_testkit::program("rushkv"), PathBuf::from);
     let mut command = Command::new(server.with_file_name("rushkvctl"));
@@ -145,7 +145,7 @@ async fn restores_equal_the_state_at_the_cut() {
     drop(source);
     history.retain(|(number, _, outcome)| !unknown.contains(number) && !is_later(*number, outcome.unwrap()));
     history.sort_by_key(|it| it.2.unwrap().revision);
-    let mut expected = BTreeMap::new();
+    let mut expected: BTreeMap<_, (_, [u64; 3])> = BTreeMap::new();
     for (number, seed, outcome) in history {
         let Outcome { version, revision, .. } = outcome.unwrap();
         let created = expected.remove(&number).map_or(revision, |(_, [_, created, _])| created);

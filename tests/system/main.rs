@@ -9,6 +9,7 @@ mod churn_long;
 mod cluster_long;
 mod crash_long;
 mod disk_space;
+mod growth;
 mod partition;
 mod power_loss;
 mod power_loss_engine;

@@ -356,6 +356,8 @@ impl State {
             is_reachable: true,
             group0_role: v1::ReplicaRole::Leader.into(),
             security: None,
+            bytes_percent: 100,
+            calls_percent: 100,
             is_unoptimised: false,
         }
     }
@@ -379,6 +381,7 @@ impl State {
             commit_index: 7,
             applied_index: 7,
             revision: 7,
+            calls_per_second: 0,
             key_count: 1200,
             data_bytes: 345_678,
             is_degraded: false,

@@ -106,7 +106,10 @@ impl Backup for Service {
         let (limit, _, router) = (Clock::of(&request).unary(), restorer(&request)?, &self.node.router);
         let partition = PartitionId(request.get_ref().partition);
         let imported = limit.write(async {
-            if !self.node.replicas.metadata()?.partitions.contains_key(&partition) {
+            let state = self.node.replicas.metadata()?;
+            if state.backups.restore.is_none() {
+                return Err(crate::replicas::refused("no restore is in progress"));
+            } else if !state.partitions.contains_key(&partition) {
                 return Err(invalid(format!("there is no partition {partition}")));
             }
             router.import(partition, request.into_inner().into(), limit.node).await
@@ -182,7 +185,9 @@ fn user(saved: v1::SavedUser) -> Result<User> {
 
 /// Leaves out the settings that depend on the size of the cluster.
 fn parse(saved: &[v1::Setting]) -> Result<Settings> {
-    let settings = Setting::ALL.into_iter().filter(|setting| *setting != Setting::Replicas);
+    let settings = Setting::ALL
+        .into_iter()
+        .filter(|setting| !matches!(setting, Setting::Replicas | Setting::Partitions));
     let found =
         settings.filter_map(|setting| Some((setting, saved.iter().find(|it| it.name == setting.name())?)));
     found.map(|(setting, saved)| Ok((setting, setting.parse(&saved.value).map_err(invalid)?))).collect()

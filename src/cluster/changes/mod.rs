@@ -375,7 +375,18 @@ impl Changes {
             moves.extend(answer.moves);
             stuck.extend(answer.stuck_partitions);
         }
-        let reported: BTreeSet<u32> = moves.iter().map(|it| it.partition).collect();
+        let reported: BTreeSet<u32> = moves.iter().filter(|it| it.is_split).map(|it| it.partition).collect();
+        let leaderless = |(it, _)| v1::Move { problem: "waiting for a leader".into(), ..it };
+        let begun = state
+            .splits
+            .iter()
+            .map(|(parent, split)| leaderless(progress::describe_split(state, *parent, split)));
+        let waiting = state
+            .to_split()
+            .into_iter()
+            .map(|route| progress::describe_waiting_split(state, route.partition));
+        moves.extend(begun.chain(waiting).filter(|it| !reported.contains(&it.partition)));
+        let reported: BTreeSet<u32> = moves.iter().filter(|it| !it.is_split).map(|it| it.partition).collect();
         let is_unknown = |id: &&PartitionId| !reported.contains(&id.0);
         let unknown = state.partitions.keys().filter(is_unknown);
         moves.extend(unknown.filter_map(|id| {
@@ -415,7 +426,17 @@ impl Changes {
             }
             progress::describe(&cluster.state, *id, &status, bytes, is_halted, transfer, is_connected)
         });
-        led.collect()
+        let splits = cluster.state.splits.iter().filter_map(|(parent, split)| {
+            let (it, driver) = progress::describe_split(&cluster.state, *parent, split);
+            let replica = self.replicas.replica(driver).filter(|replica| replica.group.leads())?;
+            let copied_bytes = match driver == *parent {
+                true => split.bytes.saturating_sub(replica.totals.moved_bytes()),
+                false => split.bytes.min(replica.totals.bytes()),
+            };
+            let problem = replica.split_problem.lock().clone();
+            Some(v1::Move { copied_bytes, problem, ..it })
+        });
+        led.chain(splits).collect()
     }
 
     /// Returns the partitions whose moves can't start, with the reasons. Only the leader of group 0 knows the reasons.

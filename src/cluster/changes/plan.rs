@@ -122,12 +122,19 @@ pub fn plan(change: &Change, inputs: &Inputs<'_>) -> v1::Plan {
     let tolerated_after = tolerated(&after, &reports, planned, |_, node| reports.contains_key(&node));
     let joining = inputs.joining.as_ref().map(|(join, _)| (&join.name, &join.zone, join.weight));
     let risk = risk(state, &after, (tolerated_before, tolerated_after));
+    let splits = splits(state, &after, &leaders);
+    let (waits, lacks_space) = check(&splits, &after, &leaders, &reports);
+    warnings.extend(waits.into_iter().chain(lacks_space));
     let assumptions = format!("{} {change} {joining:?} {risk}", state.basis());
     v1::Plan {
         id: change.plan_id(crc32c::crc32c(assumptions.as_bytes())),
-        bytes: moves.iter().map(Moved::total_bytes).sum(),
-        seconds: seconds(&moves, &leaders, inputs.bytes_per_second),
-        moves: moves.iter().map(|it| it.describe(&after)).collect(),
+        bytes: moves.iter().chain(&splits).map(Moved::total_bytes).sum(),
+        seconds: [&moves, &splits].map(|all| seconds(all, &leaders, inputs.bytes_per_second)).iter().sum(),
+        moves: moves
+            .iter()
+            .map(|it| it.describe(&after))
+            .chain(splits.iter().map(|it| v1::Move { is_split: true, ..it.describe(&after) }))
+            .collect(),
         tolerated_before,
         // While voters are replaced, both the old and the new ones need a majority.
         tolerated_during: tolerated_before.min(tolerated_after),
@@ -159,6 +166,9 @@ fn risk(before: &State, after: &State, now: (u32, u32)) -> String {
     match [now, (at_best(before), at_best(after))].into_iter().find(|(before, after)| after < before) {
         Some((before, after)) => {
             format!("the cluster would tolerate the failure of {after} instead of {before} nodes")
+        }
+        None if after.partitions_wanted > before.partitions_wanted => {
+            format!("splitting into {} partitions can't be undone", after.partitions_wanted)
         }
         None => String::new(),
     }
@@ -266,6 +276,16 @@ fn moves(before: &State, after: &State, leaders: &Leaders<'_>) -> Vec<Moved> {
     };
     let moved = after.placement().into_iter().map(moved);
     moved.filter(|it| !(it.from.is_empty() && it.to.is_empty())).collect()
+}
+
+/// Returns what additional splits copy: half of each partition for each doubling.
+fn splits(before: &State, after: &State, leaders: &Leaders<'_>) -> Vec<Moved> {
+    let doublings = (after.partitions_wanted / before.partitions_wanted.max(1)).checked_ilog2().unwrap_or(0);
+    let split = |(id, nodes): (PartitionId, Vec<NodeId>)| {
+        let bytes = leaders.get(&id).map_or(0, |(_, copies)| copies.bytes) / 2 * u64::from(doublings);
+        Moved { id, from: Vec::new(), to: nodes.clone(), copies: nodes, bytes }
+    };
+    before.placement().into_iter().filter(|_| doublings > 0).map(split).collect()
 }
 
 /// Returns the replicas that a member still has although it is leaving already, for example after a cancelled join.

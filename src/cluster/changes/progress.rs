@@ -1,7 +1,7 @@
 //! Describes the moves of partitions, as seen by their leaders.
 
 use crate::cluster::status::replicas::missing_entries;
-use crate::meta::{MemberState, Presence, State};
+use crate::meta::{MemberState, Presence, Split, SplitPhase, State};
 use crate::proto::v1;
 use crate::raft::{Status, Transfer};
 use crate::types::{NodeId, PartitionId, ReplicaId};
@@ -116,6 +116,27 @@ pub fn describe_lost(state: &State, id: PartitionId) -> Option<v1::Move> {
     let lost: Vec<ReplicaId> = state.current_replicas(id).iter().filter(is_lost).copied().collect();
     let waiting = v1::MoveState::Waiting.into();
     (!lost.is_empty()).then(|| v1::Move { state: waiting, ..between(state, id, &lost, &[]) })
+}
+
+/// Returns a split that has not started.
+pub fn describe_waiting_split(state: &State, parent: PartitionId) -> v1::Move {
+    v1::Move {
+        is_split: true,
+        state: v1::MoveState::Waiting.into(),
+        ..between(state, parent, &[], state.current_replicas(parent))
+    }
+}
+
+/// Returns a split in progress, and the partition whose leader knows more about it.
+pub fn describe_split(state: &State, parent: PartitionId, split: &Split) -> (v1::Move, PartitionId) {
+    let (step, driver) = match split.phase {
+        SplitPhase::Cleaning(_) => (v1::MoveState::Finishing, parent),
+        _ => (v1::MoveState::Copying, split.child),
+    };
+    (
+        v1::Move { state: step.into(), total_bytes: split.bytes, ..describe_waiting_split(state, parent) },
+        driver,
+    )
 }
 
 fn between(state: &State, id: PartitionId, from: &[ReplicaId], to: &[ReplicaId]) -> v1::Move {

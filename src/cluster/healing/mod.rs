@@ -21,7 +21,7 @@ use crate::proto::v1::{self, ReplicaRole};
 use crate::replicas::Replicas;
 use crate::router::Router;
 use crate::types::{NodeId, PartitionId, ReplicaId};
-use crate::{dev_build, raft};
+use crate::{dev_build, placement, raft};
 use plan::{Copies, Decision, Report, View, decide};
 
 /// How often the leader of group 0 checks whether a member has returned.
@@ -32,6 +32,9 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Timeout for the reports of the members.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The number of partitions follows the members only once these have not changed for this long.
+const GROWTH_DELAY: Duration = Duration::from_mins(1);
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -63,6 +66,7 @@ pub(crate) async fn run(healer: Weak<Healer>) {
     // The term in which this node leads group 0, and when it noticed its election.
     let mut leads_since: Option<(u64, Instant)> = None;
     let mut next_report = Instant::now();
+    let mut unchanged = (Vec::new(), Instant::now());
     loop {
         sleep(dev_build::pause(CHECK_INTERVAL)).await;
         let Some(healer) = healer.upgrade() else { return };
@@ -80,9 +84,16 @@ pub(crate) async fn run(healer: Weak<Healer>) {
         if !state.has_cluster() {
             continue;
         }
+        if unchanged.0 != state.candidates() {
+            unchanged = (state.candidates(), Instant::now());
+        } else if unchanged.1.elapsed() >= dev_build::pause(GROWTH_DELAY) {
+            unchanged.1 = Instant::now();
+            healer.grow(&state).await;
+        }
         // Collect reports more often while replicas move. Otherwise, a joining node could wait up to five seconds for
         // each of its replicas.
-        let is_moving = !state.is_paused() && (!state.waiting.is_empty() || !state.moves.is_empty());
+        let is_moving = !state.is_paused()
+            && (!state.waiting.is_empty() || !state.moves.is_empty() || state.is_splitting());
         if Instant::now() >= next_report || is_moving || healer.has_member_returned(&state) {
             let is_done = healer.heal(&state, local_member.number(), &status, since.elapsed()).await;
             next_report =
@@ -92,6 +103,32 @@ pub(crate) async fn run(healer: Weak<Healer>) {
 }
 
 impl Healer {
+    /// Raises the number of partitions if it is automatic, and the members or the data need more.
+    async fn grow(&self, state: &meta::State) {
+        // A join can still be cancelled while its replicas move, and a split can't.
+        if state.setting(Setting::Partitions) != Some(0) || state.last_change().is_some() {
+            return;
+        }
+        let bytes = self
+            .reports(state)
+            .await
+            .values()
+            .flat_map(|report| report.led.values())
+            .map(|it| it.bytes)
+            .sum();
+        let partitions =
+            placement::partitions_needed(&state.candidates(), state.replicas, bytes, state.partitions_wanted);
+        if partitions > state.partitions_wanted && !state.is_splitting() {
+            let (by, grow) = (
+                meta::Actor::node(self.replicas.name()),
+                Command::Split(meta::SplitCommand::Grow(partitions)),
+            );
+            let action = format!("split into {partitions} partitions");
+            // If this fails, the next check tries again.
+            let _ = self.router.change_audited(&by, &action, grow, Instant::now() + COMMAND_TIMEOUT).await;
+        }
+    }
+
     /// Returns whether this node is connected to a member that counts as away.
     fn has_member_returned(&self, state: &meta::State) -> bool {
         let mut absent = state.absent.iter().filter(|(_, presence)| **presence != Presence::Drained);
@@ -111,6 +148,7 @@ impl Healer {
         };
         // Usually, there is nothing to do, so don't ask the members for reports.
         let is_idle = state.moves.is_empty()
+            && !state.is_splitting()
             && state.waiting.is_empty()
             && self.status.unreachable().keys().all(is_settled)
             && state.absent.keys().all(is_settled);
@@ -269,6 +307,7 @@ mod tests {
             commit_index: 500,
             applied_index: 500,
             revision: 500,
+            calls_per_second: 0,
             key_count: 500,
             data_bytes: 1 << 30,
             is_degraded: false,

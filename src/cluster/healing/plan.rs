@@ -9,13 +9,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::hint::START_OR_RECOVER;
-use crate::meta::{Command, MemberState, Move, Presence, State};
+use crate::meta::{Command, MemberState, Move, Presence, SplitCommand, SplitPhase, State};
 use crate::placement::{Candidate, substitute};
 use crate::types::{GroupId, NodeId, PartitionId, ReplicaId};
 use load::Load;
 
 /// If the target of a move is unreachable for this long, another node takes its place. A restart takes less time.
 const TARGET_SILENCE_MAX: Duration = Duration::from_secs(30);
+
+/// Maximum number of splits in the cluster at a time.
+const SPLITS_MAX: usize = 32;
 
 /// What a member reports to the leader of group 0.
 #[derive(Debug, Clone, Default)]
@@ -91,6 +94,7 @@ pub fn decide(view: &View<'_>) -> Decision {
         decision.obstacles.extend(lost.map(|number| (*number, why.clone())));
     } else if decision.commands.is_empty() {
         view.start_moves(&mut decision);
+        view.start_splits(&mut decision);
     }
     decision
 }
@@ -213,12 +217,9 @@ impl View<'_> {
     /// Starts to move the replicas of lost members, beginning with the partitions that have the fewest complete copies.
     /// Then starts the moves that the latest changes to the cluster require.
     fn start_moves(&self, decision: &mut Decision) {
-        let mut leaders = Leaders::new();
-        for (number, report) in self.reports {
-            leaders.extend(report.led.iter().map(|(id, copies)| (*id, (*number, copies))));
-        }
+        let leaders = self.leaders();
         let mut load = Load::new(self, &leaders);
-        let needed = self.state.partitions.iter().filter(|(_, partition)| partition.is_serving);
+        let needed = self.state.partitions.iter();
         let needed = needed.filter_map(|(id, _)| Some((*id, self.lost_node(*id, &leaders)?)));
         let mut needed: Vec<(PartitionId, NodeId)> = needed.collect();
         needed.sort_by_key(|(id, _)| complete_copies(&leaders, *id));
@@ -236,6 +237,63 @@ impl View<'_> {
             }
         }
         self.start_waiting(&leaders, &mut load, decision);
+    }
+
+    fn leaders(&self) -> Leaders<'_> {
+        let mut leaders = Leaders::new();
+        for (number, report) in self.reports {
+            leaders.extend(report.led.iter().map(|(id, copies)| (*id, (*number, copies))));
+        }
+        leaders
+    }
+
+    /// Starts splits with what moves leave of the nodes' capacity.
+    fn start_splits(&self, decision: &mut Decision) {
+        let (state, leaders) = (self.state, self.leaders());
+        let mut load = Load::new(self, &leaders);
+        let nodes = |id| state.current_replicas(id).iter().map(|replica| replica.node());
+        for split in state.splits.values().filter(|split| split.phase == SplitPhase::Copying) {
+            nodes(split.child).for_each(|node| load.add_split(node, split.bytes));
+        }
+        let mut room =
+            if decision.commands.is_empty() { SPLITS_MAX.saturating_sub(state.splits.len()) } else { 0 };
+        for parent in state.to_split().into_iter().map(|route| route.partition) {
+            match self.bytes_to_split(parent, &leaders, &load) {
+                Err(why) => drop(decision.stuck.entry(parent).or_insert(why)),
+                Ok(bytes)
+                    if room > 0
+                        && state.partitions[&parent].is_settled()
+                        && nodes(parent).all(|node| load.is_free(node, bytes)) =>
+                {
+                    room -= 1;
+                    nodes(parent).for_each(|node| load.add_split(node, bytes));
+                    let generation = state.partitions[&parent].generation;
+                    decision.commands.push(Command::Split(SplitCommand::Begin { parent, generation, bytes }));
+                }
+                Ok(_) => {}
+            }
+        }
+    }
+
+    /// Returns how much a split of this partition would copy, or why it has to wait.
+    fn bytes_to_split(&self, id: PartitionId, leaders: &Leaders<'_>, load: &Load) -> Result<u64, String> {
+        if self.state.is_paused() {
+            return Err(PAUSED.into());
+        } else if self.state.backups.restore.is_some() {
+            return Err("the cluster is being restored".into());
+        }
+        let (_, copies) = leaders.get(&id).ok_or_else(|| without_majority(id))?;
+        let mut nodes = self.state.current_replicas(id).iter().map(|replica| replica.node());
+        if let Some(why) = nodes.clone().find_map(|node| self.refusal(node, copies.bytes / 2, load)) {
+            return Err(why);
+        }
+        let is_moving = !self.state.partitions[&id].is_settled() || !copies.copying.is_empty();
+        match !copies.is_halted && nodes.all(|node| copies.complete.contains(&node)) {
+            true => Ok(copies.bytes / 2),
+            // Waiting for a move is no problem.
+            false if is_moving => Err(String::new()),
+            false => Err("a replica lags behind or differs; see rushkvctl cluster health".into()),
+        }
     }
 
     /// Returns the command that moves the replica of a partition from one node to another, or `None` if all suitable

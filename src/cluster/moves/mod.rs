@@ -7,6 +7,7 @@ mod leader_transfer;
 pub mod open;
 mod plan;
 mod ranges;
+mod split;
 pub mod throttle;
 
 use std::sync::Arc;
@@ -60,6 +61,7 @@ impl Reconciler {
     pub(crate) fn start(self: &Arc<Self>) {
         self.replicas.spawn(open::run(Arc::downgrade(self)));
         self.replicas.spawn(ranges::run(Arc::downgrade(self)));
+        self.replicas.spawn(split::run(Arc::downgrade(self)));
         self.replicas.spawn(execute::run(Arc::downgrade(self)));
     }
 }

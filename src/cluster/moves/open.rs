@@ -140,7 +140,8 @@ impl Reconciler {
         }
         group.elect_if_alone().await;
         self.replicas.spawn(kv::expire(group.clone(), totals.clone(), self.removal_turns.clone()));
-        self.replicas.insert(id, LocalReplica { group, totals, feed, hold: Default::default() });
+        let (hold, calls, split_problem) = Default::default();
+        self.replicas.insert(id, LocalReplica { group, totals, feed, hold, calls, split_problem });
         Ok(())
     }
 

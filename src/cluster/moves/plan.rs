@@ -282,6 +282,13 @@ pub fn missing_range(
     if !is_voter || known.is_some_and(|known| known.generation >= generation) {
         return None;
     }
+    let is_switching = |split: &meta::Split| split.phase == meta::SplitPhase::Switching;
+    // A new partition opens itself, once it has the last writes of its parent.
+    if state.split_into(partition).is_some_and(|(_, split)| is_switching(&split))
+        && !crate::runtime::injected!(ChildOpensEarly)
+    {
+        return None;
+    }
     let route = routing.routes().iter().find(|route| route.partition == partition)?;
     let range = kv::Assignment {
         first: route.first,
@@ -289,6 +296,7 @@ pub fn missing_range(
         generation,
         revision_base: if crate::runtime::injected!(BaseNotRaised) { 0 } else { state.revision_base },
         is_open: state.backups.restore.is_none(),
+        child: state.splits.get(&partition).copied().filter(is_switching).map(|split| split.child.0),
     };
     let is_allowed = state.allows(kv::Command::Assign(range).needed_version()).is_ok();
     is_allowed.then_some(range)

@@ -52,6 +52,8 @@ pub struct Replica {
     pub term: u64,
     /// The voters of the group. There are two sets during a membership change.
     pub voters: Vec<Vec<u64>>,
+    /// The last hash of the range that the replica serves, if it serves one.
+    pub last_hash: Option<u64>,
     /// Why the replica can't be used, or `None` if it can.
     pub problem: Option<String>,
 }
@@ -66,6 +68,8 @@ pub struct Cluster {
     pub addresses: Vec<String>,
     /// Replica ids by partition.
     pub partitions: BTreeMap<u32, Vec<u64>>,
+    /// The last hash of each partition that serves.
+    pub last_hashes: BTreeMap<u32, u64>,
 }
 
 /// The recovery plan, which is the same for all surviving nodes.
@@ -82,6 +86,8 @@ pub struct Plan {
     pub chosen: BTreeMap<u32, Choice>,
     /// Partitions without a usable replica. They are empty after the recovery.
     pub lost_partitions: Vec<u32>,
+    /// Partitions whose replica and the metadata group are from different sides of a split.
+    pub torn_partitions: Vec<u32>,
     /// Names of the members without a report.
     pub lost_members: Vec<String>,
     pub reports: Vec<Report>,

@@ -23,7 +23,7 @@ pub fn plan(mut reports: Vec<Report>, lost: &[String]) -> Result<Plan, String> {
     let Some(cluster) = cluster.and_then(|report| report.cluster.clone()) else {
         return Err(format!("{} can't read its replica of the metadata group", meta.node));
     };
-    let Cluster { members, partitions, .. } = cluster;
+    let Cluster { members, partitions, last_hashes, .. } = cluster;
     if let Some(former) = reports.iter().find(|report| members.get(&report.number) != Some(&report.node)) {
         return Err(format!("{} is no longer a member: omit its report", former.node));
     }
@@ -42,10 +42,14 @@ pub fn plan(mut reports: Vec<Report>, lost: &[String]) -> Result<Plan, String> {
         });
     }
     let mut chosen = BTreeMap::from([(0, meta)]);
-    let mut lost_partitions = Vec::new();
+    let (mut lost_partitions, mut torn_partitions) = (Vec::new(), Vec::new());
     for (partition, named) in partitions {
         match choose(&reports, partition + 1, &named) {
-            Some((choice, _)) => _ = chosen.insert(partition + 1, choice),
+            Some((choice, replica)) => {
+                torn_partitions
+                    .extend((replica.last_hash.as_ref() != last_hashes.get(&partition)).then_some(partition));
+                chosen.insert(partition + 1, choice);
+            }
             None => lost_partitions.push(partition),
         }
     }
@@ -62,6 +66,7 @@ pub fn plan(mut reports: Vec<Report>, lost: &[String]) -> Result<Plan, String> {
         term: replicas.map(|replica| replica.term.max(replica.last_term)).max().unwrap_or(0) + 1,
         chosen,
         lost_partitions,
+        torn_partitions,
         lost_members: missing.into_iter().cloned().collect(),
         reports,
     })
@@ -137,6 +142,7 @@ mod tests {
             term: last.0,
             voters: vec![vec![1, 2, 3]],
             problem: None,
+            last_hash: None,
         }
     }
 
@@ -152,7 +158,12 @@ mod tests {
             number,
             disk_id: format!("disk{number}"),
             replicas,
-            cluster: Some(Cluster { members, addresses: Vec::new(), partitions }),
+            cluster: Some(Cluster {
+                members,
+                addresses: Vec::new(),
+                last_hashes: BTreeMap::new(),
+                partitions,
+            }),
         }
     }
 

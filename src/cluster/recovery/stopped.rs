@@ -58,11 +58,12 @@ impl StoppedNode {
         let mut replicas = Vec::new();
         let mut cluster = None;
         for survivor in raft::survivors(&self.store, &self.wal).map_err(text)? {
-            let key = survivor.key;
+            let (key, machine) = (survivor.key, kv::Machine::new(self.store.engine().recovers_prefix()));
+            let totals = machine.totals();
             let loaded = match (&survivor.problem, key.group) {
                 (Some(_), _) => Ok(()),
                 (None, GroupId::META) => self.cluster(key).await.map(|read| cluster = Some(read)),
-                (None, _) => self.load(key, kv::Machine::new(self.store.engine().recovers_prefix())).await,
+                (None, _) => self.load(key, machine).await,
             };
             let problem = match loaded {
                 Ok(()) => survivor.problem,
@@ -76,6 +77,7 @@ impl StoppedNode {
                 last_entry: survivor.last.index,
                 last_term: survivor.last.term,
                 term: survivor.term,
+                last_hash: totals.assignment().filter(|it| it.is_open).map(|it| it.last),
                 voters: survivor.voters.iter().map(|set| set.iter().map(|id| id.0).collect()).collect(),
                 problem,
             });
@@ -107,7 +109,9 @@ impl StoppedNode {
             (id.0, named.map(|replica| replica.0).collect())
         });
         let addresses = state.members.values().map(|member| member.address.clone()).collect();
-        Ok(Cluster { members: members.collect(), addresses, partitions: partitions.collect() })
+        let last_hashes =
+            state.routing().iter().flat_map(|it| it.routes()).map(|it| (it.partition.0, it.last)).collect();
+        Ok(Cluster { last_hashes, members: members.collect(), addresses, partitions: partitions.collect() })
     }
 }
 

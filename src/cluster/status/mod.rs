@@ -2,6 +2,7 @@
 //! leads, and the node that is asked merges these descriptions. That also works while group 0 has no leader.
 
 pub mod absence;
+mod balance;
 pub mod problems;
 mod readiness;
 pub mod replicas;
@@ -146,7 +147,7 @@ impl ClusterStatus {
         led.extend(mine_led.into_iter().map(|one| (PartitionId(one.id), one)));
         let group0 = local_member.meta.status();
         let leader = group0.live_leader().and_then(|leader| name_of(state, leader.node()));
-        let nodes: Vec<v1::Node> = (state.members.iter())
+        let mut nodes: Vec<v1::Node> = (state.members.iter())
             .map(|(number, member)| {
                 let mut info = match responses.remove(number) {
                     Some(info) => v1::Node { is_reachable: true, ..info },
@@ -164,12 +165,17 @@ impl ClusterStatus {
             .filter(|_| !is_excluded)
             .map(|route| {
                 let by_leader = led.remove(&route.partition);
-                by_leader
-                    .unwrap_or_else(|| self.partition_info(state, route.partition, (route.first, route.last)))
+                let info = by_leader.unwrap_or_else(|| {
+                    self.partition_info(state, route.partition, (route.first, route.last))
+                });
+                // The leader may know of a split earlier or later than this node.
+                v1::Partition { first_hash: route.first, last_hash: route.last, ..info }
             })
             .collect();
         let unknown = self.unknown_leaders(state, &partitions, &problems);
         problems.extend(unknown);
+        problems.extend(balance::outlier(&partitions));
+        balance::set_shares(&mut nodes, &partitions);
         let summary = v1::InfoResponse {
             cluster_id: state.cluster_id.clone(),
             cluster_name: state.cluster_name.clone(),
@@ -252,9 +258,12 @@ impl ClusterStatus {
         info.wal_bytes = self.replicas.wal.disk_bytes();
         info.calls = self.port_metrics.get().map(|metrics| metrics.client_calls());
         info.security = Some(self.security.describe());
-        let partitions = (cluster.routing.routes().iter())
-            .filter(|route| led.contains(&route.partition))
-            .map(|route| self.partition_info(&cluster.state, route.partition, (route.first, route.last)))
+        // A partition that a split is filling has no route yet, but needs healing like any other.
+        let ranges: BTreeMap<_, _> =
+            cluster.routing.routes().iter().map(|it| (it.partition, (it.first, it.last))).collect();
+        let partitions = led
+            .iter()
+            .map(|id| self.partition_info(&cluster.state, *id, ranges.get(id).copied().unwrap_or_default()))
             .collect();
         Ok((info, partitions))
     }
@@ -283,6 +292,7 @@ impl ClusterStatus {
         info.commit_index = status.committed.map_or(0, |id| id.index);
         info.applied_index = status.applied.map_or(0, |id| id.index);
         info.revision = replica.feed.newest();
+        info.calls_per_second = replica.calls.per_second();
         info.key_count = replica.totals.keys();
         info.data_bytes = replica.totals.bytes();
         let key = replica.group.key();

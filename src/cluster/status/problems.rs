@@ -364,7 +364,10 @@ impl ClusterStatus {
                 // A partition that is being created accepts no writes until it knows its range.
                 let is_led = status.live_leader().is_some()
                     && (is_created(id) || replica.totals.assignment().is_some());
-                !is_new && !is_led
+                let is_filling = cluster
+                    .as_ref()
+                    .is_some_and(|it| it.state.partitions.get(id).is_none_or(|it| !it.is_serving));
+                !is_new && !is_led && !is_filling
             })
             .map(|(id, _)| id)
             .collect()

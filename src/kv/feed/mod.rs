@@ -87,6 +87,10 @@ impl Recorder {
         }
     }
 
+    pub fn wake_readers(&self) {
+        self.ring.iter().for_each(|ring| ring.wake_all());
+    }
+
     /// Makes the changes up to `revision` readable. Call this once the engine has them.
     pub fn publish(&mut self, revision: u64) {
         if let (Some(ring), Some(pending)) = (&self.ring, &mut self.pending) {

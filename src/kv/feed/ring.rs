@@ -140,6 +140,10 @@ struct State {
 }
 
 impl State {
+    fn wake_all(&mut self) {
+        self.waiters.drain(..).filter_map(|it| it.upgrade()).for_each(|it| it.changed.notify_one());
+    }
+
     fn count(&mut self, chunk: &Chunk, memory: &FeedMemory) {
         self.bytes += chunk.bytes();
         memory.chunk_bytes.fetch_add(chunk.bytes(), Relaxed);
@@ -179,11 +183,15 @@ impl Ring {
         waiter.unchanged_until.load(Relaxed)
     }
 
+    pub(super) fn wake_all(&self) {
+        self.state.lock().wake_all();
+    }
+
     pub(super) fn restart(&self, revision: u64) {
         let mut state = self.state.lock();
         state.shrink_to(0, &self.memory);
         (state.floor, state.newest) = (revision, revision);
-        state.waiters.drain(..).filter_map(|it| it.upgrade()).for_each(|it| it.changed.notify_one());
+        state.wake_all();
         state.backfill_until = (revision > 0).then(|| Instant::now() + BACKFILL_TIME);
     }
 

@@ -19,6 +19,8 @@ use crate::runtime::injected;
 pub(super) struct Fanout {
     /// The revision up to which the changes in `cover` have arrived, or `None` before the first response.
     pub head: Option<u64>,
+    /// The generation of the partition at `head`, or 0.
+    pub generation: u64,
     pub cover: Cover,
     /// The changes after `floor`.
     recent: VecDeque<Event>,
@@ -108,6 +110,7 @@ impl Fanout {
 
     /// Adds the response to a request for the changes after `head`. Keeps up to `kept_bytes` of earlier ones.
     pub fn add(&mut self, response: ReadFeedResponse, kept_bytes: usize) {
+        self.generation = response.generation;
         let before = self.head.replace(response.revision).unwrap_or(response.revision);
         let kept_bytes = if response.events.is_empty() { 0 } else { kept_bytes };
         while self.recent_bytes > kept_bytes

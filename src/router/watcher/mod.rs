@@ -22,7 +22,7 @@ use super::{PAUSE, Router};
 use crate::error::{Error, Reason, Result};
 use crate::kv::Keys;
 use crate::limits::check_size;
-use crate::placement;
+
 use crate::proto::v1::{Event, EventKind, ReadFeedResponse, WatchResponse};
 use crate::runtime::injected;
 use crate::types::PartitionId;
@@ -51,8 +51,9 @@ pub struct Watcher {
     router: Arc<Router>,
     scope: Scope,
     position: Position,
+    position_bytes: usize,
     options: WatchOptions,
-    /// For each partition of the scope, whether its leader has confirmed the copy as current since the start or the last
+    /// For each partition of the position, whether its leader has confirmed the copy as current since the start or the last
     /// reset, and the subscription.
     partitions: Vec<(bool, Subscription)>,
     wake: Arc<Notify>,
@@ -79,44 +80,47 @@ impl Router {
         let keys =
             Keys { start: Bytes::copy_from_slice(&keys.start), end: Bytes::copy_from_slice(&keys.end) };
         let cluster = self.replicas.require_cluster()?;
-        let only = keys.tag().map(|_| cluster.routing.partition_of(placement::hash(&keys.start)));
-        let sources =
-            cluster.state.generations().into_iter().filter(|(id, _)| only.is_none_or(|only| only == *id));
-        let scope = Scope::new(&cluster.state.cluster_id, keys, sources.collect(), options.changes_only);
-        check_size(
-            "the keys have no common tag, and are in",
-            scope.partitions.len(),
-            TAILS_MAX,
-            "partitions",
-        )?;
-        let position = Position::decode(&std::mem::take(&mut options.position), &scope)?;
-        let wake = Arc::new(Notify::new());
-        let subscribe =
-            |source| Ok((false, Subscription::new(self, source, scope.keys.clone(), wake.clone())?));
-        let partitions = scope.partitions.iter().copied().map(subscribe).collect::<Result<_>>()?;
+        let (scope, given) = (
+            Scope::new(&cluster.state.cluster_id, keys, options.changes_only),
+            std::mem::take(&mut options.position),
+        );
+        let resumed = if given.is_empty() { None } else { Position::decode(&given, &scope)? };
+        let must_reset = resumed.is_none() && !given.is_empty();
+        let position = resumed.unwrap_or_else(|| Position::start(&cluster, &scope));
+        check_size("the keys have no common tag, and are in", position.parts.len(), TAILS_MAX, "partitions")?;
+        if let Some(unknown) =
+            position.parts.iter().find(|part| !cluster.state.partitions.contains_key(&part.partition))
+        {
+            return Err(no_contact(unknown.partition, None));
+        }
         self.routing_metrics.watchers.inc();
-        Ok(Watcher {
+        let mut watcher = Watcher {
             router: self.clone(),
-            must_reset: position.is_none(),
-            position: position.unwrap_or_default(),
+            must_reset,
+            position_bytes: given.len(),
+            position,
             scope,
             options,
-            partitions,
-            wake,
+            partitions: Vec::new(),
+            wake: Arc::default(),
             turns,
             last: 0,
             is_synced: false,
             contact_checked_at: Instant::now(),
             #[cfg(test)]
             late_events: Vec::new(),
-        })
+        };
+        watcher.subscribe().map(|()| watcher)
     }
 }
 
 impl Watcher {
     /// Returns the memory that depends on the keys, in bytes.
     pub fn bytes(&self) -> usize {
-        self.partitions.len() * PARTITION_BYTES + self.scope.keys.start.len() + self.scope.keys.end.len()
+        self.partitions.len() * PARTITION_BYTES
+            + self.position_bytes
+            + self.scope.keys.start.len()
+            + self.scope.keys.end.len()
     }
 
     /// Waits for the next response. It contains whole revisions, and can exceed the size of a message.
@@ -127,7 +131,9 @@ impl Watcher {
         let mut idle_partitions = 0;
         loop {
             if std::mem::take(&mut self.must_reset) {
-                (self.position, self.is_synced) = (Position::default(), false);
+                (self.position, self.is_synced) =
+                    (Position::start(&*self.router.replicas.require_cluster()?, &self.scope), false);
+                self.subscribe()?;
                 self.partitions.iter_mut().for_each(|(is_current, _)| *is_current = false);
                 self.router.routing_metrics.resets.inc();
                 return Ok(WatchResponse { reset: true, ..self.respond(Vec::new())? });
@@ -158,6 +164,21 @@ impl Watcher {
         }
     }
 
+    /// Makes the subscriptions match the partitions of the position.
+    fn subscribe(&mut self) -> Result<()> {
+        let pairs = self.partitions.iter().zip(&self.position.parts);
+        let kept =
+            pairs.take_while(|((_, subscription), part)| subscription.partition() == part.partition).count();
+        self.partitions.truncate(kept);
+        for part in &self.position.parts[kept..] {
+            self.partitions.push((
+                false,
+                Subscription::new(&self.router, part.partition, self.scope.keys.clone(), self.wake.clone())?,
+            ));
+        }
+        Ok(())
+    }
+
     fn is_current(&self) -> bool {
         let needed = if injected!(SyncedEarly) { 1 } else { self.partitions.len() };
         self.partitions[..needed].iter().all(|(is_current, _)| *is_current)
@@ -166,8 +187,8 @@ impl Watcher {
     /// Returns `None` if the partition has to be read from its leader.
     fn read_tail(&mut self, at: usize) -> Option<Vec<Event>> {
         match &self.partitions[at] {
-            (true, subscription) => subscription.read(&mut self.position.revisions[at]),
-            (false, _) => (at > self.position.complete()).then(Vec::new),
+            (true, subscription) => subscription.read(&mut self.position.parts[at]),
+            (false, _) => self.position.must_wait(at).then(Vec::new),
         }
     }
 
@@ -176,7 +197,8 @@ impl Watcher {
         let response = self.ask_leader(at).await?;
         self.must_reset = response.gap;
         if !response.gap {
-            self.partitions[at].0 |= self.position.advance(at, &response);
+            self.partitions[at].0 |= self.position.advance(at, &response, &self.scope);
+            self.subscribe()?;
         }
         Ok(response.events)
     }
@@ -201,7 +223,7 @@ impl Watcher {
             }
             sleep(PAUSE).await;
         }
-        Err(no_contact(self.scope.partitions[at].0, cause.as_ref()))
+        Err(no_contact(self.position.parts[at].partition, cause.as_ref()))
     }
 
     /// Fails if a partition may have changes that don't arrive.

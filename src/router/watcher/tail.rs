@@ -1,5 +1,6 @@
 //! A tail follows the feed of one partition for all watchers on this node, with one waiting call to the leader.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,6 +10,7 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep};
 
 use super::fanout::Fanout;
+use super::position::Part;
 use super::{CONTACT_TIMEOUT, no_contact};
 use crate::error::{Error, Reason, Result};
 use crate::kv::Keys;
@@ -31,13 +33,10 @@ const BACKLOG_TIME_MAX: Duration = Duration::from_millis(500);
 /// Maximum number of cancelled calls that other nodes may not have seen yet. They take many more for an attack.
 const CANCELLED_MAX: usize = 8;
 
-/// A partition, and the generation of its assignment.
-type Source = (PartitionId, u64);
-
 /// The tails of a node.
 #[derive(Debug)]
 pub(in crate::router) struct Tails {
-    by_source: Mutex<BTreeMap<Source, Arc<Tail>>>,
+    by_partition: Mutex<BTreeMap<PartitionId, Arc<Tail>>>,
     cancellations: Semaphore,
     pub(super) created_at: Instant,
 }
@@ -45,7 +44,7 @@ pub(in crate::router) struct Tails {
 impl Default for Tails {
     fn default() -> Tails {
         Tails {
-            by_source: Mutex::default(),
+            by_partition: Mutex::default(),
             cancellations: Semaphore::new(CANCELLED_MAX),
             created_at: Instant::now(),
         }
@@ -54,7 +53,7 @@ impl Default for Tails {
 
 #[derive(Debug)]
 struct Tail {
-    source: Source,
+    partition: PartitionId,
     fanout: Mutex<Fanout>,
     /// When the leader last responded, and the last error since.
     contact: Mutex<(Instant, Option<Error>)>,
@@ -70,19 +69,24 @@ pub(super) struct Subscription {
 
 impl Subscription {
     /// Subscribes to some keys. `wake` is notified when there is something to read.
-    pub fn new(router: &Arc<Router>, source: Source, keys: Keys, wake: Arc<Notify>) -> Result<Subscription> {
-        let mut tails = router.tails.by_source.lock();
-        if tails.len() >= TAILS_MAX && !tails.contains_key(&source) {
+    pub fn new(
+        router: &Arc<Router>,
+        partition: PartitionId,
+        keys: Keys,
+        wake: Arc<Notify>,
+    ) -> Result<Subscription> {
+        let mut tails = router.tails.by_partition.lock();
+        if tails.len() >= TAILS_MAX && !tails.contains_key(&partition) {
             let message = format!(
                 "the watches of a node can span {TAILS_MAX} partitions in total; watch only a few keys or tags, \
                  end other watches, or use another node"
             );
             return Err(Error::new(Reason::Overloaded, message));
         }
-        let tail = tails.entry(source).or_insert_with(|| {
+        let tail = tails.entry(partition).or_insert_with(|| {
             let contact = Mutex::new((Instant::now(), None));
             let tail =
-                Arc::new(Tail { source, fanout: Mutex::default(), contact, subscribed: Notify::new() });
+                Arc::new(Tail { partition, fanout: Mutex::default(), contact, subscribed: Notify::new() });
             router.replicas.spawn(tail.clone().run(router.clone()));
             tail
         });
@@ -91,9 +95,18 @@ impl Subscription {
         Ok(Subscription { tail: tail.clone(), id })
     }
 
-    /// See [`Fanout::read`].
-    pub fn read(&self, revision: &mut u64) -> Option<Vec<Event>> {
-        self.tail.fanout.lock().read(self.id, revision)
+    pub fn partition(&self) -> PartitionId {
+        self.tail.partition
+    }
+
+    /// See [`Fanout::read`]. Only the leader knows how an older generation has ended.
+    pub fn read(&self, part: &mut Part) -> Option<Vec<Event>> {
+        let mut fanout = self.tail.fanout.lock();
+        match part.generation.cmp(&fanout.generation) {
+            Ordering::Less => None,
+            Ordering::Equal => fanout.read(self.id, part.revision.as_mut()?),
+            Ordering::Greater => Some(Vec::new()),
+        }
     }
 
     /// Returns the error of the last call to the leader, if it failed.
@@ -106,7 +119,7 @@ impl Subscription {
         let (responded_at, error) = &*self.tail.contact.lock();
         match responded_at.elapsed() < CONTACT_TIMEOUT {
             true => Ok(()),
-            false => Err(no_contact(self.tail.source.0, error.as_ref())),
+            false => Err(no_contact(self.tail.partition, error.as_ref())),
         }
     }
 }
@@ -121,20 +134,24 @@ impl Tail {
     async fn run(self: Arc<Self>, router: Arc<Router>) {
         let mut tidied_at = Instant::now();
         let mut behind_since: Option<Instant> = None;
-        let (mut may_wait, mut cancellation) = (false, None);
+        let (mut may_wait, mut cancellation, mut is_reassigned) = (false, None, false);
         loop {
             let is_due = tidied_at.elapsed() >= TIDY_INTERVAL;
             if is_due {
                 tidied_at = Instant::now();
-                let mut tails = router.tails.by_source.lock();
+                let mut tails = router.tails.by_partition.lock();
                 if self.fanout.lock().is_empty() {
-                    tails.remove(&self.source);
+                    tails.remove(&self.partition);
                     return;
                 }
             }
-            let skips = behind_since.is_some_and(|since| since.elapsed() >= BACKLOG_TIME_MAX);
+            let skips =
+                is_reassigned || behind_since.is_some_and(|since| since.elapsed() >= BACKLOG_TIME_MAX);
             let mut request = self.next_request(is_due, may_wait && !skips);
-            request.after = request.after.filter(|_| !skips);
+            if skips {
+                (request.after, request.generation) = (None, 0);
+            }
+            let generation = request.generation;
             let is_outdated = async {
                 while !self.fanout.lock().has_uncovered() {
                     self.subscribed.notified().await;
@@ -153,7 +170,11 @@ impl Tail {
             drop(cancellation.take());
             may_wait = result.is_ok();
             match result {
+                Ok(response) if response.ended || ![0, response.generation].contains(&generation) => {
+                    is_reassigned = true
+                }
                 Ok(mut response) => {
+                    is_reassigned = false;
                     response.gap |= skips;
                     behind_since = response.more.then(|| behind_since.unwrap_or_else(Instant::now));
                     *self.contact.lock() = (Instant::now(), None);
@@ -175,8 +196,8 @@ impl Tail {
         let mut fanout = self.fanout.lock();
         fanout.update_cover(tighten);
         ReadFeedRequest {
-            partition: self.source.0.0,
-            generation: self.source.1,
+            partition: self.partition.0,
+            generation: fanout.generation,
             ranges: fanout.cover.0.iter().cloned().map(Keys::into).collect(),
             after: fanout.head,
             mode: may_wait.then_some(Mode::Wait(true)),

@@ -70,7 +70,7 @@ async fn copy(rng: &Rng, state: &PartitionState, end: Instant) -> Vec<(u64, u64,
             let response =
                 call(rng, async move |it, deadline| it.router.read_changes(request, deadline).await).await;
             changes.extend(response.changes.into_iter().chain(response.page));
-            next = response.next;
+            next = response.next.first().cloned();
         }
         copies.extend(span.map(|(first, last)| (first, last, changes)));
     }
@@ -169,6 +169,7 @@ pub async fn restore(seed: u64) {
                         after,
                         position,
                         time: 100_000,
+                        moved: Default::default(),
                         records: [(key.into(), Some(record))].into(),
                     };
                     it.router.import(PartitionId(partition), import, deadline).await

@@ -12,4 +12,5 @@ pub mod moves;
 pub mod repetition;
 pub mod routing;
 pub mod settings;
+pub mod splits;
 pub mod watch;

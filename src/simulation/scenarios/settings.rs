@@ -63,7 +63,7 @@ pub async fn change_settings(seed: u64) {
 }
 
 /// Changes a setting. Retries the change if the node's state is outdated.
-async fn set(rng: &Rng, setting: Setting, to: u64) {
+pub async fn set(rng: &Rng, setting: Setting, to: u64) {
     loop {
         let node = *rng.pick(&sim().members());
         if let Some(meta) = sim().meta(node) {

@@ -7,7 +7,7 @@ use super::{JOIN_AND_LEAVE, WATCH, message_of, run_seeds};
 use crate::runtime::InjectedBug;
 use crate::simulation::scenarios::{
     backup, drain, expiry, healing, healing_limits, healing_rules, moves, repetition, routing, settings,
-    watch,
+    splits, watch,
 };
 use crate::simulation::{run, simulate};
 
@@ -344,4 +344,42 @@ fn detects_wrong_restores() {
     assert_detected_in(backup::restore, InjectedBug::ImportOrderNotChecked, &["an old import"]);
     assert_detected_in(backup::restore, InjectedBug::ClockRunsWhileClosed, &["expired early"]);
     assert_detected_in(backup::restore, InjectedBug::BaseNotRaised, &["gone back"]);
+}
+
+#[test]
+fn split_seeds() {
+    let run = |seed, verbose| simulate(seed, None, verbose, splits::during_faults(seed));
+    super::run_selected_seeds(super::Scenario { test: "slow::split_seeds", run }, 4);
+}
+
+#[test]
+fn splits_survive_lost_changes() {
+    for seed in 1..=super::number("RUSHKV_SIM_SEEDS").unwrap_or(4) {
+        simulate(seed, None, false, splits::with_lost_changes(seed));
+    }
+}
+
+#[test]
+fn detects_wrong_copies_in_splits() {
+    use InjectedBug::{ChildOpensEarly, PageDeletesNothing, ScanNotFiltered};
+    for bug in [ChildOpensEarly, ScanNotFiltered, PageDeletesNothing] {
+        assert_detected_in(
+            splits::with_lost_changes,
+            bug,
+            &["lost, doubled or stale", "removed records differ"],
+        );
+    }
+}
+
+#[test]
+fn detects_splits_that_clients_notice() {
+    use InjectedBug::{BaseNotRaised, ChildNotWatched, ImportsRecorded, TimeNotCarried};
+    assert_detected_in(splits::with_lost_changes, TimeNotCarried, &["started again"]);
+    for bug in [ImportsRecorded, ChildNotWatched, BaseNotRaised] {
+        assert_detected_in(
+            splits::during_faults,
+            bug,
+            &["watcher", "transaction", "linearizability", "expired", "fencing token"],
+        );
+    }
 }

@@ -454,6 +454,10 @@ fn answer(key: u64, call: Call, reply: Reply) -> Answer {
 fn check_committed(group: GroupId, write: &Write, outcome: &Outcome) {
     let command = hash_of(&kv::encode_command(&kv::Command::Writes(vec![write.clone()])));
     let sim = sim();
+    if sim.partitions.get() > PARTITIONS {
+        // A client knows neither the group nor the log index of a write once partitions split.
+        return;
+    }
     let invariants = &mut *sim.invariants.borrow_mut();
     invariants.acknowledged.write(&invariants.safety, group, outcome.revision, command);
 }

@@ -152,6 +152,11 @@ impl Peers for SimulatedPeers {
         deadline: Deadline,
     ) -> BoxFuture<'_, Result<v1::ReadFeedResponse>> {
         self.call(node, Kind::Read, deadline, async |process, deadline| {
+            // The holds of the other partitions end before this one starts.
+            let hold = v1::read_feed_request::Mode::Cut(v1::CutRound::Hold.into());
+            if request.mode == Some(hold) && sim().network.rng.chance(30) {
+                tokio::time::sleep(sim().network.rng.ms(500, 900)).await;
+            }
             process.router.peer_feed(request, deadline).await
         })
     }

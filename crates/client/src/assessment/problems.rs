@@ -6,7 +6,8 @@ use crate::assessment;
 use crate::proto::v1;
 
 /// Reason codes for problems that do not affect availability. Scripts must not wait for an operator to solve them.
-const HARMLESS: [&str; 4] = ["CLOCKS_DIFFER", "NODE_DRAINED", "NOT_SECURED", "TLS_NOT_UPDATED"];
+const HARMLESS: [&str; 5] =
+    ["CLOCKS_DIFFER", "PARTITION_UNBALANCED", "NODE_DRAINED", "NOT_SECURED", "TLS_NOT_UPDATED"];
 
 /// Returns whether the cluster is fully available.
 pub fn is_available(problems: &[v1::Problem]) -> bool {

@@ -1879,6 +1879,11 @@ pub struct Node {
     /// Not set if the node did not respond.
     #[prost(message, optional, tag = "21")]
     pub calls: ::core::option::Option<CallCounters>,
+    /// The node's share of the bytes in all replicas, and of the calls that all leaders execute.
+    #[prost(uint32, tag = "22")]
+    pub bytes_percent: u32,
+    #[prost(uint32, tag = "23")]
+    pub calls_percent: u32,
 }
 /// The reads and writes that clients have sent to a node since its start, without scans and watches.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1967,6 +1972,9 @@ pub struct Partition {
     /// The revision of the last applied entry.
     #[prost(uint64, tag = "13")]
     pub revision: u64,
+    /// The keys that the leader reads and writes per second, averaged over about half a minute.
+    #[prost(uint64, tag = "14")]
+    pub calls_per_second: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListPartitionsRequest {}
@@ -3531,7 +3539,8 @@ pub struct Plan {
     /// Why the moves will have to wait, although the change can be made.
     #[prost(string, repeated, tag = "9")]
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Says how many failures the cluster would tolerate, if these are fewer than now. Empty otherwise.
+    /// Says how many failures the cluster would tolerate, if these are fewer than now, or that the change can't be undone.
+    /// Empty otherwise.
     #[prost(string, tag = "10")]
     pub risk: ::prost::alloc::string::String,
 }
@@ -3572,6 +3581,9 @@ pub struct Move {
     /// Why the move does not start or continue. Empty if it does.
     #[prost(string, tag = "8")]
     pub problem: ::prost::alloc::string::String,
+    /// Half of the keys move to a new partition on the nodes in `to`. While it is finishing, they are removed from this one.
+    #[prost(bool, tag = "9")]
+    pub is_split: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListMovesRequest {}
@@ -3682,7 +3694,7 @@ impl MoveState {
 #[repr(i32)]
 pub enum MoveControl {
     Unspecified = 0,
-    /// Starts no further moves, not even to replace a failed node. Copies in progress are completed.
+    /// Starts no further moves, not even to replace a failed node. Copies of replicas are completed, but splits pause.
     Pause = 1,
     Resume = 2,
     /// Restores the placement, the members, the weights and the number of replicas from before a change.
@@ -5543,6 +5555,9 @@ pub struct PartitionState {
     /// The position of the last import since the partition was closed. Empty if there is none.
     #[prost(bytes = "bytes", tag = "10")]
     pub import_position: ::prost::bytes::Bytes,
+    /// For a moment after a split, the totals still include the records of the other half. Never set in a cut.
+    #[prost(bool, tag = "11")]
+    pub is_splitting: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SavedUser {
@@ -5610,6 +5625,9 @@ pub struct CopyPosition {
     /// Empty before the first page, and after the last one.
     #[prost(bytes = "bytes", tag = "5")]
     pub cursor: ::prost::bytes::Bytes,
+    /// Where the range of the partition starts.
+    #[prost(uint64, tag = "6")]
+    pub first_hash: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadChangesRequest {
@@ -5630,9 +5648,9 @@ pub struct ReadChangesResponse {
     /// The records from the old cursor up to the new one.
     #[prost(message, repeated, tag = "2")]
     pub page: ::prost::alloc::vec::Vec<Change>,
-    /// Not set if changes were lost, so that the copy has to start again.
-    #[prost(message, optional, tag = "3")]
-    pub next: ::core::option::Option<CopyPosition>,
+    /// Two positions if the partition was split. None if changes were lost, so that the copy has to start again.
+    #[prost(message, repeated, tag = "3")]
+    pub next: ::prost::alloc::vec::Vec<CopyPosition>,
     /// The response is full, so there are newer changes, and no page was read.
     #[prost(bool, tag = "4")]
     pub more: bool,
@@ -5720,7 +5738,7 @@ pub struct FinishRestoreRequest {
     /// A user is skipped if its name is taken.
     #[prost(message, repeated, tag = "3")]
     pub users: ::prost::alloc::vec::Vec<SavedUser>,
-    /// The setting "replicas" is ignored.
+    /// The settings "replicas" and "partitions" are ignored.
     #[prost(message, repeated, tag = "4")]
     pub settings: ::prost::alloc::vec::Vec<Setting>,
 }
@@ -6774,7 +6792,7 @@ pub struct ReadFeedRequest {
     pub cluster_id: ::prost::alloc::string::String,
     #[prost(uint32, tag = "2")]
     pub partition: u32,
-    /// The generation of the partition's assignment.
+    /// The changes stop where this generation of the partition's assignment ends. 0 stands for the current one.
     #[prost(uint64, tag = "3")]
     pub generation: u64,
     /// Return only changes in these ranges, which are sorted and disjoint. Up to 64.
@@ -6792,6 +6810,10 @@ pub struct ReadFeedRequest {
     /// Return stored records instead of events, including those that have expired.
     #[prost(bool, tag = "11")]
     pub raw: bool,
+    /// Return only keys with these hashes, even if the partition has given them up. The changes stop there, and any
+    /// generation from the given one on will do.
+    #[prost(message, optional, tag = "13")]
+    pub hashes: ::core::option::Option<HashRange>,
     /// If this is not set, the leader responds immediately.
     #[prost(oneof = "read_feed_request::Mode", tags = "6, 7, 8, 12")]
     pub mode: ::core::option::Option<read_feed_request::Mode>,
@@ -6814,6 +6836,22 @@ pub mod read_feed_request {
         #[prost(enumeration = "super::CutRound", tag = "12")]
         Cut(i32),
     }
+}
+/// Both ends are inclusive.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HashRange {
+    #[prost(uint64, tag = "1")]
+    pub first: u64,
+    #[prost(uint64, tag = "2")]
+    pub last: u64,
+}
+/// The partition that has taken over the hashes from `first_hash` on.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Child {
+    #[prost(uint32, tag = "1")]
+    pub partition: u32,
+    #[prost(uint64, tag = "2")]
+    pub first_hash: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReadFeedResponse {
@@ -6838,6 +6876,17 @@ pub struct ReadFeedResponse {
     pub page: ::prost::alloc::vec::Vec<Change>,
     #[prost(message, optional, tag = "8")]
     pub state: ::core::option::Option<PartitionState>,
+    /// The generation or the hashes of the request have no changes after the revision.
+    #[prost(bool, tag = "9")]
+    pub ended: bool,
+    /// Set if the generation has ended with a split. Both partitions continue it.
+    #[prost(message, optional, tag = "10")]
+    pub child: ::core::option::Option<Child>,
+    /// The current generation and time of the partition.
+    #[prost(uint64, tag = "11")]
+    pub generation: u64,
+    #[prost(uint64, tag = "12")]
+    pub time: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MembershipRequest {

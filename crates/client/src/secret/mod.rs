@@ -102,7 +102,7 @@ fn write_new(path: &Path, secret: &Secret) -> io::Result<()> {
 
 fn write(mut file: &File, secrets: &[Secret]) -> io::Result<()> {
     let mut text = "# The secret of a RushKV cluster. Whoever can read it controls the cluster.\n\
-                    # Copy this file to every node, and to no other machine.\n"
+                    # Copy this file to every node, and keep one safe copy for restores.\n"
         .to_string();
     for Secret(secret) in secrets {
         text.push_str(&encode(PREFIX, secret));

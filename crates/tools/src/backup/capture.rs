@@ -144,10 +144,11 @@ impl Capture {
                     (pages, page_at) = (pages + 1, page_at.max(now - TICK) + cost(PAGE_BYTES));
                 }
                 schedule.is_reading = true;
-                let (position, hash) = (Some(reader.position.clone()), reader.first_hash);
+                let (position, hash, copy) =
+                    (Some(reader.position.clone()), reader.position.first_hash, reader.copy);
                 let request = ReadChangesRequest { position, page, wait: is_complete && !is_crowded };
                 reads.push(async move {
-                    (partition, page, patiently(|| client.read_changes(hash, &request)).await)
+                    (partition, copy, page, patiently(|| client.read_changes(hash, &request)).await)
                 });
             }
             if now >= cut_at && cuts.is_empty() && recorder.begin_cut() {
@@ -155,7 +156,7 @@ impl Capture {
                 cuts.push(client.take_cut(TakeCutRequest::default()));
             }
             tokio::select! {
-                Some((partition, page, response)) = reads.next() => {
+                Some((partition, copy, page, response)) = reads.next() => {
                     let (response, schedule) = (response?, schedules.entry(partition).or_default());
                     let pause = READ_PAUSE * if is_crowded { recorder.readers.len() as u32 / 32 } else { 1 };
                     schedule.is_reading = false;
@@ -165,10 +166,10 @@ impl Capture {
                         (pages, page_at) = (pages - 1, page_at + cost(bytes) - cost(PAGE_BYTES));
                         bar.inc(bytes as u64);
                     }
-                    if response.next.is_none() {
+                    if response.next.is_empty() {
                         self.count_restart(partition, schedule)?;
                     }
-                    recorder.add(partition, response);
+                    recorder.add(partition, copy, response);
                 }
                 Some(cut) = cuts.next() => match cut {
                     Ok(cut) => {

@@ -22,8 +22,7 @@ pub enum Output {
 #[derive(Debug)]
 pub struct Reader {
     pub position: CopyPosition,
-    pub first_hash: u64,
-    copy: u32,
+    pub copy: u32,
 }
 
 #[derive(Debug, Default)]
@@ -41,27 +40,29 @@ impl Recorder {
     pub fn new(cluster: &Cut) -> Recorder {
         let reader = |(state, copy): (&PartitionState, u32)| {
             let position = CopyPosition::start(&cluster.cluster_id, state);
-            (state.partition, Reader { position, first_hash: state.first_hash, copy })
+            (state.partition, Reader { position, copy })
         };
         let readers: BTreeMap<_, _> = cluster.partitions.iter().zip(1..).map(reader).collect();
         Recorder { copies: readers.len() as u32, readers, ..Recorder::default() }
     }
 
-    pub fn add(
-        &mut self,
-        partition: u32,
-        ReadChangesResponse { changes, page, next, .. }: ReadChangesResponse,
-    ) {
-        let Some(reader) = self.readers.get_mut(&partition) else { return };
-        let Some(next) = next else {
-            self.copies += 1;
-            (reader.copy, reader.position.revision, reader.position.cursor) =
-                (self.copies, None, Default::default());
+    /// Adds the response to a request that was made for this copy.
+    pub fn add(&mut self, partition: u32, copy: u32, response: ReadChangesResponse) {
+        let ReadChangesResponse { changes, page, next, .. } = response;
+        if self.readers.get(&partition).is_none_or(|reader| reader.copy != copy) {
+            return;
+        }
+        if next.is_empty() {
+            // After a split, the partitions share the earlier frames of their copy.
+            for reader in self.readers.values_mut().filter(|reader| reader.copy == copy) {
+                self.copies += 1;
+                (reader.copy, reader.position.revision, reader.position.cursor) =
+                    (self.copies, None, Default::default());
+            }
             return self.abandon_cut();
-        };
-        reader.position = next;
-        let frame = Frame { copy: reader.copy, partition, changes, page };
-        self.push(frame);
+        }
+        self.readers.extend(next.into_iter().map(|position| (position.partition, Reader { position, copy })));
+        self.push(Frame { copy, partition, changes, page });
         if self.bytes > HELD_BYTES_MAX {
             self.abandon_cut();
         }

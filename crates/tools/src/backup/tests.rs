@@ -42,15 +42,15 @@ proptest! {
             let after = recorder.readers[&0].position.revision;
             match step {
                 0..4 => newest += 1,
-                4..7 => recorder.add(0, ReadChangesResponse {
+                4..7 => recorder.add(0, recorder.readers[&0].copy, ReadChangesResponse {
                     changes: (after.unwrap_or(newest) + 1..=newest).map(change).collect(),
                     page: Vec::from_iter(after.is_none().then(|| record(newest).to_change("k".into()))),
-                    next: Some(CopyPosition { revision: Some(newest), ..Default::default() }),
+                    next: vec![CopyPosition { revision: Some(newest), ..Default::default() }],
                     ..Default::default()
                 }),
                 7 | 8 if in_flight.is_none() && recorder.begin_cut() => in_flight = Some(cut(newest)),
                 9 | 10 => in_flight.take().into_iter().for_each(|cut| recorder.set_cut(cut)),
-                11 => recorder.add(0, ReadChangesResponse::default()),
+                11 => recorder.add(0, recorder.readers[&0].copy, ReadChangesResponse::default()),
                 _ => {}
             }
             for output in recorder.take() {

@@ -343,7 +343,7 @@ pub enum Partition {
 pub enum Secret {
     /// Create a file with the secret of a new cluster
     ///
-    /// Copy the file to every node, and to no other machine. Whoever can read it controls the cluster.
+    /// Copy the file to every node, and keep one safe copy for restores. Whoever can read it controls the cluster.
     Generate {
         /// The file to create
         file: PathBuf,

@@ -66,7 +66,7 @@ fn row(it: &v1::Move, format: Format) -> Vec<Cell> {
         Cell::Number(it.partition.into()),
         Cell::List(it.from.clone()),
         Cell::List(it.to.clone()),
-        state.into(),
+        format!("{}{state}", if it.is_split { "split: " } else { "" }).into(),
         Cell::Size(it.copied_bytes),
         Cell::Size(it.total_bytes),
         Cell::Size(it.bytes_per_second).known(it.bytes_per_second > 0),
@@ -134,7 +134,7 @@ pub(super) async fn wait(client: &Client, printer: &mut Printer) -> Result<(), F
 
 pub(super) async fn pause(client: &Client, printer: &mut Printer) -> Outcome {
     client.control_moves(v1::MoveControl::Pause).await?;
-    let text = "all moves are paused, and failed nodes are not replaced; copies in progress are completed; to \
+    let text = "all moves are paused, and failed nodes are not replaced; copies of replicas are completed; to \
                 continue, use rushkvctl moves resume";
     report(text, "paused", true, printer)
 }

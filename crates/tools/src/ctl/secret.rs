@@ -19,7 +19,9 @@ pub(super) fn generate(file: &Path, printer: &mut Printer) -> Outcome {
     match printer.format() {
         Format::Json => printer.json(&json!({ "file": name }))?,
         Format::Table | Format::Plain => {
-            printer.line(&format!("created {name}; copy it to every node, and to no other machine"))?;
+            printer.line(&format!(
+                "created {name}; copy it to every node, and keep one safe copy for restores"
+            ))?;
         }
     }
     Ok(0)

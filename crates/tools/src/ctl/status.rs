@@ -14,11 +14,13 @@ const COLUMNS_MAX: usize = 100;
 const NODES_MAX: usize = 9;
 const PROBLEM_LINES_MAX: usize = 7;
 
-const NODE_COLUMNS: [Column; 7] = [
+const NODE_COLUMNS: [Column; 9] = [
     column("NODE", "node"),
     column("STATE", "state"),
     column("REPLICAS", "replica_count"),
     column("LEADS", "leader_count"),
+    column("BYTES%", "bytes_percent"),
+    column("CALLS%", "calls_percent"),
     column("DATA", "engine_disk_bytes"),
     column("FREE", "disk_free_bytes"),
     column("ADDRESS", "address"),
@@ -94,6 +96,8 @@ fn row(node: &v1::Node) -> Vec<Cell> {
     let figures = [
         Cell::Number(node.replica_count.into()),
         Cell::Number(node.leader_count.into()),
+        Cell::Number(node.bytes_percent.into()),
+        Cell::Number(node.calls_percent.into()),
         Cell::Size(node.engine_disk_bytes),
         Cell::Size(node.disk_free_bytes),
     ];

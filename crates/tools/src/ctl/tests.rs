@@ -296,7 +296,7 @@ async fn a_secret_is_created_once_and_determines_the_ca() {
     let output = run("ca", "plain").await;
     assert!(output.exit == 1 && output.err.contains("rushkvctl secret generate creates it"), "{output:?}");
     let output = run("generate", "plain").await;
-    let expected = format!("created {path}; copy it to every node, and to no other machine\n");
+    let expected = format!("created {path}; copy it to every node, and keep one safe copy for restores\n");
     assert_eq!((output.exit, output.text()), (0, expected), "{output:?}");
     let output = run("generate", "plain").await;
     assert!(output.exit == 1 && output.err.contains("use this file, or choose another name"), "{output:?}");

@@ -50,12 +50,20 @@ impl Load {
     }
 
     pub(super) fn add_transfer(&mut self, to: NodeId, leader: NodeId, bytes: u64) {
-        for node in [to, leader] {
-            let (count, total) = self.moves.entry(node).or_default();
-            *count += 1;
-            *total = total.saturating_add(bytes);
-        }
-        self.reserve_space(to, bytes);
+        self.add_split(to, bytes);
+        self.count(leader, bytes);
+    }
+
+    /// A split needs as much of a node as a replica that it receives.
+    pub(super) fn add_split(&mut self, node: NodeId, bytes: u64) {
+        self.count(node, bytes);
+        self.reserve_space(node, bytes);
+    }
+
+    fn count(&mut self, node: NodeId, bytes: u64) {
+        let (count, total) = self.moves.entry(node).or_default();
+        *count += 1;
+        *total = total.saturating_add(bytes);
     }
 
     fn reserve_space(&mut self, to: NodeId, bytes: u64) {

@@ -1,6 +1,7 @@
 //! Tests each rule of self-healing, and all rules together while nodes fail one after another.
 
 mod absence;
+mod splits;
 mod waiting;
 
 use proptest::prelude::*;

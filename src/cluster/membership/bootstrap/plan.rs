@@ -314,7 +314,8 @@ fn differing_settings(me: &v1::PeerState, other: &v1::PeerState) -> Option<Strin
         return Some(differs("replicas", &mine.replicas, &theirs.replicas));
     }
     if mine.partitions != theirs.partitions {
-        return Some(differs("partitions", &mine.partitions, &theirs.partitions));
+        let show = |count: u32| crate::meta::Setting::Partitions.show(count.into());
+        return Some(differs("partitions", &show(mine.partitions), &show(theirs.partitions)));
     }
     None
 }

@@ -1,0 +1,385 @@
+//! Carries out splits. The leader of the new partition, the child, copies its keys from the feed of the parent, and opens.
+//! Then the leader of the parent removes them. Both log their progress with each import, so any later leader continues.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use borsh::{BorshDeserialize, BorshSerialize};
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use rushkv_client::txn::effect::Changed;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::Reconciler;
+use crate::codec::{decode, encode};
+use crate::error::{Reason, Result};
+use crate::kv::{self, Assignment, Import, Imported, Keys, Record};
+use crate::limits::BATCH_OPERATIONS_MAX;
+use crate::meta::{Command, CreationState, Setting, Split, SplitCommand, SplitPhase, State};
+use crate::placement::{self, Tally};
+use crate::proto::v1::read_feed_request::Mode;
+use crate::proto::v1::{HashRange, ReadFeedRequest, ReadFeedResponse};
+use crate::raft::SpaceView;
+use crate::replicas::{Replica, Replicas, refused};
+use crate::router::Router;
+use crate::runtime::{self, injected};
+use crate::types::PartitionId;
+use crate::{crash_point, dev_build};
+
+/// How often to look for new leaderships, and the pause after a failure.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The pause between reads that bring no page. It is short, because clients wait during the switch.
+const PAUSE: Duration = Duration::from_millis(10);
+
+const STEP_TIMEOUT: Duration = Duration::from_secs(5);
+const IMPORT_BYTES: usize = 1 << 20;
+
+/// How far a partition has come.
+#[derive(Debug, Clone, Default, BorshSerialize, BorshDeserialize)]
+struct Progress {
+    /// The term, and the numbers of the attempt and of the import. No two imports have the same position.
+    id: [u64; 3],
+    /// The keys below the cursor equal those of the parent at this revision. `None` before the first page.
+    revision: Option<u64>,
+    cursor: Bytes,
+    /// What the child had when it opened.
+    inherited: Tally,
+}
+
+impl Progress {
+    fn is_complete(&self) -> bool {
+        self.revision.is_some() && self.cursor.is_empty()
+    }
+}
+
+fn is_cleaning(split: &Split) -> bool {
+    matches!(split.phase, SplitPhase::Cleaning(_))
+}
+
+pub(super) async fn run(reconciler: Weak<Reconciler>) {
+    let (mut jobs, mut busy, mut attempts) = (FuturesUnordered::new(), BTreeSet::new(), 0);
+    while let Some(strong) = reconciler.upgrade() {
+        let mut clusters = strong.replicas.cluster.subscribe();
+        let splits =
+            clusters.borrow_and_update().as_ref().map(|it| it.state.splits.clone()).unwrap_or_default();
+        for (&parent, split) in &splits {
+            let id = if is_cleaning(split) { parent } else { split.child };
+            let Some(replica) = strong.replicas.replica(id).filter(|it| it.group.leads() && busy.insert(id))
+            else {
+                continue;
+            };
+            attempts += 1;
+            let progress = Progress { id: [replica.group.status().term, attempts, 0], ..Progress::default() };
+            let (replicas, router) = (strong.replicas.clone(), strong.router.clone());
+            jobs.push(
+                Job {
+                    replicas,
+                    router,
+                    id,
+                    replica,
+                    parent,
+                    child: split.child,
+                    progress,
+                    last: Imported::default(),
+                }
+                .run(),
+            );
+        }
+        drop(strong);
+        tokio::select! {
+            biased;
+            Some(id) = jobs.next() => drop(busy.remove(&id)),
+            _ = clusters.changed() => {}
+            () = sleep(if splits.is_empty() { IDLE_INTERVAL } else { CHECK_INTERVAL }) => {}
+        }
+    }
+}
+
+/// One attempt at the part that a local leader has in a split.
+struct Job {
+    replicas: Arc<Replicas>,
+    router: Arc<Router>,
+    id: PartitionId,
+    replica: Replica,
+    parent: PartitionId,
+    child: PartitionId,
+    progress: Progress,
+    last: Imported,
+}
+
+impl Job {
+    async fn run(mut self) -> PartitionId {
+        let result = if self.id == self.parent { self.clean_up().await } else { self.fill().await };
+        *self.replica.split_problem.lock() = result.err().map(|error| error.message).unwrap_or_default();
+        sleep(dev_build::pause(CHECK_INTERVAL)).await;
+        self.id
+    }
+
+    /// Fails if this replica no longer has the job.
+    fn current(&self) -> Result<(Arc<State>, Split)> {
+        let state = self.replicas.require_cluster()?.state.clone();
+        let split = state.split_into(self.child).filter(|_| self.replica.group.leads());
+        Ok((state, split.ok_or_else(|| self.replicas.no_leader(self.id.group()))?.1))
+    }
+
+    async fn fill(&mut self) -> Result<()> {
+        let (state, split) = self.current()?;
+        let (partition, is_switching) = (&state.partitions[&self.id], split.phase != SplitPhase::Copying);
+        let closed = Assignment {
+            first: partition.first,
+            last: split.last,
+            generation: partition.generation - u64::from(is_switching),
+            revision_base: state.revision_base,
+            is_open: false,
+            child: None,
+        };
+        let is_open = |it: Assignment| it.is_open && (is_switching || it.generation > closed.generation);
+        if self.replica.totals.assignment().is_some_and(is_open) {
+            self.resume(None).await?;
+        } else {
+            self.assign(closed).await?;
+            crash_point::reached("split.created");
+            self.resume(Some(closed.generation)).await?;
+            let end = self.follow(HashRange { first: closed.first, last: closed.last }).await?;
+            crash_point::reached("split.ended");
+            let own = self.read(|view| kv::state(view, 0, 0)).await?.unwrap_or_default();
+            self.progress.inherited = Tally { keys: own.keys, bytes: own.bytes, hash: own.set_hash };
+            self.import(Changed::new(), 0).await?;
+            let revision_base = if injected!(BaseNotRaised) { 0 } else { end };
+            self.assign(Assignment {
+                generation: closed.generation + 1,
+                revision_base,
+                is_open: true,
+                ..closed
+            })
+            .await?;
+            crash_point::reached("split.opened");
+        }
+        self.report(SplitCommand::Opened(self.id, self.progress.inherited)).await
+    }
+
+    /// Copies pages and changes until the parent has given up the hashes. Returns the revision at which it did.
+    async fn follow(&mut self, hashes: HashRange) -> Result<u64> {
+        let (mut page_at, mut has_switched) = (Instant::now(), false);
+        loop {
+            let ((state, split), started) = (self.current()?, Instant::now());
+            has_switched |= split.phase != SplitPhase::Copying;
+            let is_due = has_switched || (!state.is_paused() && started >= page_at);
+            let (page, cursor) = (is_due && !self.progress.is_complete(), self.progress.cursor.clone());
+            let request = ReadFeedRequest {
+                partition: self.parent.0,
+                generation: state.partitions[&self.parent].generation,
+                ranges: vec![Keys { end: cursor.clone(), ..Keys::default() }.into()],
+                after: self.progress.revision,
+                mode: page.then(|| Mode::Page(Keys { start: cursor, ..Keys::default() }.into())),
+                raw: true,
+                hashes: Some(hashes),
+                ..ReadFeedRequest::default()
+            };
+            let response = match self.router.read_feed(request).await {
+                // The parent is about to log its range.
+                Err(error) if error.reason == Reason::Moved => {
+                    sleep(PAUSE).await;
+                    continue;
+                }
+                response => response?,
+            };
+            let ReadFeedResponse { gap, more, ended, revision, .. } = response;
+            if gap {
+                tracing::warn!(partition = %self.parent, "the split has missed changes, and compares all keys again");
+                (self.progress.revision, self.progress.cursor) = (None, Bytes::new());
+                continue;
+            }
+            if page {
+                page_at = self.pace(
+                    &state,
+                    response.page.iter().map(|it| it.key.len() + it.value.len()).sum(),
+                    started,
+                );
+            }
+            self.apply(response, page && !more).await?;
+            crash_point::reached("split.copying");
+            let (is_current, silent) = (self.progress.is_complete() && !more, self.silent_node(&state));
+            if is_current && ended {
+                return Ok(revision);
+            }
+            let is_created = state.partitions[&self.id].creation == CreationState::Created;
+            if is_current && !has_switched && !state.is_paused() && silent.is_none() && is_created {
+                self.report(SplitCommand::Switch(self.id)).await?;
+                crash_point::reached("split.switched");
+                has_switched = true;
+            } else if !more && (is_current || !has_switched) {
+                let next = started + if has_switched { PAUSE } else { 5 * PAUSE };
+                sleep_until(if is_current || state.is_paused() { next } else { next.min(page_at) }).await;
+            }
+            *self.replica.split_problem.lock() =
+                silent.map(|name| name + " does not respond; start it").unwrap_or_default();
+        }
+    }
+
+    /// The keys are unavailable if either partition fails during the switch, so it waits until both have all their nodes.
+    fn silent_node(&self, state: &State) -> Option<String> {
+        let mut nodes = [self.parent, self.child]
+            .into_iter()
+            .flat_map(|id| state.current_replicas(id))
+            .map(|it| it.node());
+        let here = self.replica.group.key().replica.node();
+        nodes
+            .find(|node| *node != here && !self.router.peers.is_connected(*node))
+            .map(|node| self.replicas.member_name(node))
+    }
+
+    async fn apply(&mut self, response: ReadFeedResponse, has_page: bool) -> Result<()> {
+        let mut records = Changed::new();
+        records.extend(
+            response.changes.iter().chain(&response.page).map(|it| (it.key.clone(), Record::after(it))),
+        );
+        // A page replaces what an earlier pass has left between the two cursors.
+        let mut start = has_page.then(|| self.progress.cursor.clone());
+        while let Some(from) = start {
+            let (own, mut deleted);
+            ((own, start), deleted) =
+                (self.page(Keys { start: from, end: response.cursor.clone() }).await?, Changed::new());
+            for (key, record) in own {
+                match records.get(&key) {
+                    Some(new) if new.as_ref() == Some(&record) => drop(records.remove(&key)),
+                    None if !injected!(PageDeletesNothing) => drop(deleted.insert(key, None)),
+                    _ => {}
+                }
+            }
+            if !deleted.is_empty() {
+                self.import(deleted, 0).await?;
+            }
+        }
+        // Only the last piece advances the position. The others are repeated after a failure.
+        let (mut piece, mut bytes) = (Changed::new(), 0);
+        for (key, record) in records {
+            if bytes >= IMPORT_BYTES || piece.len() == BATCH_OPERATIONS_MAX {
+                bytes = 0;
+                self.import(std::mem::take(&mut piece), 0).await?;
+            }
+            bytes += key.len() + record.as_ref().map_or(0, |it| it.value.len());
+            piece.insert(key, record);
+        }
+        self.progress.revision =
+            Some(response.revision).filter(|_| has_page || self.progress.revision.is_some());
+        if has_page {
+            self.progress.cursor = response.cursor;
+        } else if piece.is_empty() && !response.ended {
+            return Ok(());
+        }
+        self.import(piece, if injected!(TimeNotCarried) { 0 } else { response.time }).await
+    }
+
+    async fn clean_up(&mut self) -> Result<()> {
+        let (state, split) = self.current()?;
+        let range = self
+            .replica
+            .totals
+            .assignment()
+            .filter(|it| it.generation == state.partitions[&self.id].generation);
+        let range = range.ok_or_else(|| self.replicas.moved_error(self.id, [].iter()))?;
+        let moved = if let SplitPhase::Cleaning(moved) = split.phase { moved } else { None };
+        self.resume(Some(range.generation)).await?;
+        if self.last.position.is_empty() {
+            // From here on, the totals and the set hash leave the moved records out.
+            self.last.moved = moved.unwrap_or_default();
+            self.import(Changed::new(), 0).await?;
+        }
+        while !self.progress.is_complete() {
+            let ((state, _), started) = (self.current()?, Instant::now());
+            if state.is_paused() {
+                return Ok(());
+            }
+            let (mut records, next) =
+                self.page(Keys { start: self.progress.cursor.clone(), ..Keys::default() }).await?;
+            records.retain(|(key, _)| !range.contains(placement::hash(key)));
+            let (left, bytes) = (
+                &mut self.last.moved,
+                records.iter().map(|(key, it)| key.len() + it.value.len()).sum::<usize>(),
+            );
+            left.keys = left.keys.saturating_sub(records.len() as u64);
+            left.bytes = left.bytes.saturating_sub(bytes as u64);
+            left.hash = records
+                .iter()
+                .fold(left.hash, |sum, (key, record)| sum.wrapping_sub(record.hash(key) as u64));
+            if next.is_none() && std::mem::take(left) != Tally::default() && moved.is_some() {
+                tracing::error!(partition = %self.id, "the records that a split has removed differ from those that it has copied");
+                #[cfg(test)]
+                panic!("the removed records differ");
+            }
+            (self.progress.revision, self.progress.cursor) = (Some(0), next.unwrap_or_default());
+            self.import(records.into_iter().map(|(key, _)| (key, None)).collect(), 0).await?;
+            crash_point::reached("split.cleaning");
+            self.replica.split_problem.lock().clear();
+            // Removing a record takes less work than copying it.
+            sleep_until(self.pace(&state, bytes / 2, started)).await;
+        }
+        self.report(SplitCommand::Done(self.child)).await
+    }
+
+    /// Continues after the last import of a generation, or of any.
+    async fn resume(&mut self, generation: Option<u64>) -> Result<()> {
+        let last = self.read(Imported::read).await?;
+        let generation = generation.unwrap_or(last.generation);
+        self.last = Imported { generation, ..last.during(generation) };
+        self.progress =
+            Progress { id: self.progress.id, ..decode("progress", &self.last.position).unwrap_or_default() };
+        Ok(())
+    }
+
+    fn pace(&self, state: &State, bytes: usize, started: Instant) -> Instant {
+        self.replicas.copy_rate.pace_split(bytes, started, state.setting(Setting::MoveRate).unwrap_or(0))
+    }
+
+    /// Returns the first local records of `keys`, and the key to continue with.
+    async fn page(&self, keys: Keys) -> Result<(Vec<(Bytes, Record)>, Option<Bytes>)> {
+        let (bytes_max, mut records) = (self.replicas.feed_memory.response_bytes(), Vec::new());
+        self.read(move |view| {
+            kv::page(view, &keys, bytes_max, |key, record| records.push((key, record)))
+                .map(|next| (records, next))
+        })
+        .await
+    }
+
+    async fn read<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&SpaceView) -> Result<T, kv::ReadError> + Send + 'static,
+    ) -> Result<T> {
+        let (view, _) =
+            self.replicas.leader_view(self.id, &self.replica, Instant::now() + STEP_TIMEOUT).await?;
+        let read = runtime::spawn_blocking(move || read(&view)).await.map_err(refused)?;
+        read.map_err(|error| self.replicas.read_error(self.id, &error))
+    }
+
+    async fn import(&mut self, records: Changed, time: u64) -> Result<()> {
+        self.progress.id[2] += 1;
+        let (Imported { generation, moved, .. }, position) = (self.last.clone(), encode(&self.progress));
+        let after = std::mem::replace(&mut self.last.position, position.clone());
+        let import = Import { index: 0, generation, after, position, time, records, moved };
+        self.router.import(self.id, import, Instant::now() + STEP_TIMEOUT).await
+    }
+
+    async fn assign(&self, assignment: Assignment) -> Result<()> {
+        if self.replica.totals.assignment().is_none_or(|it| it.generation < assignment.generation) {
+            let command = kv::encode_command(&kv::Command::Assign(assignment));
+            self.replica.group.propose(command, Instant::now() + STEP_TIMEOUT).await.map_err(refused)?;
+        }
+        Ok(())
+    }
+
+    async fn report(&self, command: SplitCommand) -> Result<()> {
+        self.router.change(&Command::Split(command), Instant::now() + STEP_TIMEOUT).await?;
+        let step = match command {
+            SplitCommand::Switch(_) => "keys copied",
+            SplitCommand::Opened(..) => "new partition opened",
+            _ => "moved keys removed",
+        };
+        tracing::info!(partition = %self.parent, new = %self.child, step, "split step completed");
+        Ok(())
+    }
+}

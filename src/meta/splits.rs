@@ -1,0 +1,169 @@
+//! The steps of splits. Each split halves one partition, and can't be cancelled. `docs/decisions/0048-splits.md` explains
+//! the design.
+
+use borsh::{BorshDeserialize, BorshSerialize};
+
+use super::{Partition, Setting, State};
+use crate::placement::{Route, Tally};
+use crate::types::{NodeId, PartitionId};
+
+/// The generation with which a new partition opens. It is filled in the one before.
+pub const CHILD_GENERATION: u64 = 2;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub struct Split {
+    /// The new partition, and the end of its range.
+    pub child: PartitionId,
+    pub last: u64,
+    /// An estimate of what moves.
+    pub bytes: u64,
+    pub phase: SplitPhase,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub enum SplitPhase {
+    /// The child follows the parent, which serves all keys.
+    Copying,
+    /// Calls go to the child, which opens once the parent has logged its smaller range.
+    Switching,
+    /// The parent removes these records. After a recovery, they are unknown.
+    Cleaning(Option<Tally>),
+}
+
+/// Each step names the child, so that a late one can't affect the next split of the same parent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub enum SplitCommand {
+    /// Raises the number of partitions, if it is automatic.
+    Grow(u32),
+    Begin {
+        parent: PartitionId,
+        generation: u64,
+        bytes: u64,
+    },
+    Switch(PartitionId),
+    Opened(PartitionId, Tally),
+    Done(PartitionId),
+}
+
+impl State {
+    /// Returns the split that fills this partition, and its parent.
+    pub fn split_into(&self, child: PartitionId) -> Option<(PartitionId, Split)> {
+        let found = self.splits.iter().find(|(_, split)| split.child == child);
+        found.map(|(parent, split)| (*parent, *split))
+    }
+
+    pub fn is_splitting(&self) -> bool {
+        !self.splits.is_empty() || self.partitions.len() < self.partitions_wanted as usize
+    }
+
+    /// Returns the partitions that are too wide, and take no part in a split yet.
+    pub fn to_split(&self) -> Vec<Route> {
+        let Some(routing) = self.is_splitting().then(|| self.routing().ok()).flatten() else {
+            return Vec::new();
+        };
+        let is_wide = |it: &Route| it.last - it.first > u64::MAX / u64::from(self.partitions_wanted.max(1));
+        let is_free =
+            |it: &Route| !self.splits.contains_key(&it.partition) && self.split_into(it.partition).is_none();
+        routing.routes().iter().copied().filter(|route| is_wide(route) && is_free(route)).collect()
+    }
+
+    /// Sets the number of partitions. All of them get the width of the narrowest one, at least.
+    pub(super) fn want_partitions(&mut self, count: u64) -> Result<(), String> {
+        let least =
+            self.partitions.values().map(|it| 1u64 << (u64::BITS - it.first.trailing_zeros()).min(32)).max();
+        let least = least.unwrap_or(1);
+        if Setting::Partitions.check(count)? < least {
+            return Err(format!(
+                "the number of partitions can't fall below {least}; for fewer, restore a backup into a new cluster"
+            ));
+        }
+        let was_splitting = self.is_splitting();
+        self.partitions_wanted = count as u32;
+        if was_splitting && !self.is_splitting() {
+            self.place_partitions();
+        }
+        Ok(())
+    }
+
+    pub(super) fn apply_split(&mut self, command: SplitCommand) -> Result<(), String> {
+        use SplitPhase::{Cleaning, Copying, Switching};
+        let child = match command {
+            SplitCommand::Grow(count)
+                if self.setting(Setting::Partitions) == Some(0) && count > self.partitions_wanted =>
+            {
+                return self.want_partitions(count.into()).map(|()| self.epoch.0 += 1);
+            }
+            SplitCommand::Grow(_) => return Ok(()),
+            SplitCommand::Begin { parent, generation, bytes } => {
+                return self.begin_split(parent, generation, bytes);
+            }
+            SplitCommand::Switch(child) | SplitCommand::Opened(child, _) | SplitCommand::Done(child) => child,
+        };
+        let Some((parent, split)) = self.split_into(child) else { return Ok(()) };
+        match (command, split.phase) {
+            (SplitCommand::Switch(_), Copying) => {
+                self.check_not_paused()?;
+                for (_, partition) in
+                    self.partitions.iter_mut().filter(|(id, _)| [parent, child].contains(id))
+                {
+                    (partition.generation, partition.is_serving) = (partition.generation + 1, true);
+                }
+                self.splits.insert(parent, Split { phase: Switching, ..split });
+            }
+            (SplitCommand::Opened(_, moved), Switching) => {
+                self.splits
+                    .insert(parent, Split { phase: Cleaning(Some(moved)), bytes: moved.bytes, ..split });
+            }
+            (SplitCommand::Done(_), Cleaning(_)) => {
+                self.splits.remove(&parent);
+                if !self.is_splitting() {
+                    self.place_partitions();
+                }
+            }
+            _ => return Ok(()),
+        }
+        self.epoch.0 += 1;
+        Ok(())
+    }
+
+    fn begin_split(&mut self, parent: PartitionId, generation: u64, bytes: u64) -> Result<(), String> {
+        let route = self.to_split().into_iter().find(|route| route.partition == parent);
+        let Some(Route { first, last, .. }) =
+            route.filter(|_| self.partitions[&parent].generation == generation)
+        else {
+            return Ok(());
+        };
+        self.check_not_paused()?;
+        if self.sealed.is_some() || self.backups.restore.is_some() {
+            return Err("the cluster is being dissolved or restored".into());
+        }
+        let nodes: Vec<NodeId> =
+            self.partitions[&parent].replicas.iter().map(|replica| replica.node()).collect();
+        let child = self.next_partition;
+        self.partitions.insert(
+            child,
+            Partition { is_serving: false, ..Partition::new(first.midpoint(last) + 1, &nodes) },
+        );
+        self.splits.insert(parent, Split { child, last, bytes, phase: SplitPhase::Copying });
+        self.next_partition.0 += 1;
+        self.epoch.0 += 1;
+        // The earlier placement lacks the child.
+        (self.undo, self.was_split) = (None, true);
+        Ok(())
+    }
+
+    /// A replica that has survived may be from before any split, so each partition looks for records of others.
+    pub(super) fn recover_splits(&mut self) {
+        self.splits.retain(|_, split| !matches!(split.phase, SplitPhase::Cleaning(_)));
+        for id in self.partitions.keys().filter(|_| self.was_split) {
+            if self.split_into(*id).is_none() {
+                self.splits.entry(*id).or_insert(Split {
+                    child: *id,
+                    last: 0,
+                    bytes: 0,
+                    phase: SplitPhase::Cleaning(None),
+                });
+            }
+        }
+    }
+}
