@@ -90,7 +90,7 @@ def deb(scratch):
         expect_equal("mode of rushkv.toml", files["/etc/rushkv/rushkv.toml"][0], "-rw-r--r--")
     with check("the configuration files are conffiles"):
         seen = sorted((unpacked / "DEBIAN/conffiles").read_text().split())
-        expect_equal("conffiles", seen, ["/etc/rushkv/conf.d/README", "/etc/rushkv/rushkv.toml"])
+        expect_equal("conffiles", seen, ["/etc/rushkv/backup.env", "/etc/rushkv/conf.d/README", "/etc/rushkv/rushkv.toml"])
     with check("the package does not start the service"):
         postinst = (unpacked / "DEBIAN/postinst").read_text()
         if re.search(r"deb-systemd-invoke\s+(start|restart)\b", postinst) or "systemctl start" in postinst:
@@ -140,7 +140,7 @@ def rpm(scratch):
     with check("the configuration files are marked noreplace"):
         flags = run(["rpm", "-qp", "--qf", "[%{FILENAMES} %{FILEFLAGS:fflags}\n]", package]).stdout
         config = sorted(line.split()[0] for line in flags.splitlines() if "cn" in (line.split() + [""])[1])
-        expect_equal("config files", config, ["/etc/rushkv/conf.d/README", "/etc/rushkv/rushkv.toml"])
+        expect_equal("config files", config, ["/etc/rushkv/backup.env", "/etc/rushkv/conf.d/README", "/etc/rushkv/rushkv.toml"])
     with check("the .rpm requires exactly the glibc symbols that the binaries use, systemd and a shell"):
         unpacked = scratch / "rpm"
         unpacked.mkdir()
