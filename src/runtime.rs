@@ -272,6 +272,8 @@ mod world {
         TimeNotCarried,
         /// Keeps the keys that are missing from a page when a partition is copied again.
         PageDeletesNothing,
+        /// Removes the moved keys before the new partition has opened.
+        CleansUpEarly,
         /// Lets a watcher follow only the old partition after a split.
         ChildNotWatched,
     }

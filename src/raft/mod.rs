@@ -33,6 +33,7 @@ mod tests;
 mod types;
 
 pub use clock::Clock;
+pub use group::creation::create_log;
 pub use group::destroy::complete_deletions;
 pub use group::membership::{MembershipError, Removed};
 pub use group::status::{Changes, Role, Status};
@@ -42,7 +43,7 @@ pub use network::carrier::{Carrier, CarrierError, Class, Inbox, NoPeers, Route};
 pub use network::snapshot_send::Transfer;
 pub use program::{Draft, Program};
 pub use recovery::{Survivor, become_only_voter, forget, load, survivors};
-pub use requests::{Request, RequestId, checksum};
+pub use requests::{Recalled, Request, RequestId, checksum};
 pub use state::engine_rebuild::{RebuildReport, is_due as rebuild_reason, rebuild};
 pub use state::keyspace::{Space, SpaceView};
 pub use state::machine::{ApplyBatch, ApplyError, Key, Machine};

@@ -34,6 +34,14 @@ pub struct Request {
     pub known: u64,
 }
 
+/// What a replica knows about the earlier attempts at a request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Recalled {
+    Reply(Bytes),
+    NeverApplied,
+    Unknown,
+}
+
 /// The caller that is waiting for the result of a proposal.
 #[derive(Debug)]
 pub(super) struct Caller {
@@ -215,6 +223,16 @@ impl Requests {
         // Ignore a failed send: the caller may have stopped waiting.
         let _ = caller.answer.send(result);
         None
+    }
+
+    /// Looks up a request that can only have taken effect up to the entry `end`. This replica need not lead.
+    pub fn recall(&self, request: Request, command: &[u8], end: u64) -> Recalled {
+        let inner = self.lock();
+        match inner.newer.find(&request.id).or_else(|| inner.older.find(&request.id)) {
+            Some((first, reply)) if first == checksum(command) => Recalled::Reply(reply),
+            None if inner.applied >= end && !is_forgotten(request.known, &inner) => Recalled::NeverApplied,
+            _ => Recalled::Unknown,
+        }
     }
 
     /// Completes a request that was admitted in `term`. Waiting retries receive the same result.

@@ -12,7 +12,7 @@ use crate::codec::Malformed;
 use crate::error::{Error, Reason, Result};
 use crate::kv::{self, Write};
 use crate::limits::MESSAGE_BYTES_MAX;
-use crate::raft::{Group, Program, ProposeError, ReadError, Request, Space, SpaceView};
+use crate::raft::{Group, Program, ProposeError, ReadError, Recalled, Request, Space, SpaceView};
 use crate::request::{Attempt, Consistency, Deadline};
 use crate::runtime::unix_ms;
 use crate::transport::KnownRevision;
@@ -137,10 +137,18 @@ impl Replicas {
         attempt: Option<Attempt>,
         deadline: Deadline,
     ) -> Result<Bytes> {
-        let request = attempt.map(|Attempt { id, known_revision }| Request {
+        let mut request = attempt.map(|Attempt { id, known_revision }| Request {
             id,
             known: known_revision.saturating_sub(replica.totals.revision_base()),
         });
+        if let Some((request, attempt)) = request.as_mut().filter(|it| it.known == 0).zip(attempt) {
+            match self.recall_from_parent(replica, attempt, &encoded) {
+                Recalled::Reply(reply) => return Ok(reply),
+                // Any attempt that took effect is in this partition's own log.
+                Recalled::NeverApplied => request.known = 1,
+                Recalled::Unknown => {}
+            }
+        }
         let started = Instant::now();
         let answer = replica.group.propose_request(encoded, program, request, deadline).await;
         self.copy_rate.record(started.elapsed(), &answer);
@@ -153,6 +161,19 @@ impl Replicas {
             return Err(self.forgotten_error(replica.group.key().group, since - range.revision_base));
         }
         answer.map_err(|error| self.proposal_error(replica.group.key().group, error))
+    }
+
+    /// Looks up a request from before the split that created `child`. The parent has its replicas on the same nodes.
+    fn recall_from_parent(&self, child: &Replica, attempt: Attempt, command: &[u8]) -> Recalled {
+        let child = child.group.key().group.0.checked_sub(1);
+        let recalled = self.all().into_iter().find_map(|(_, parent)| {
+            let &(since, range) =
+                parent.totals.assignments().iter().find(|(_, range)| range.child == child)?;
+            let request =
+                Request { id: attempt.id, known: attempt.known_revision.saturating_sub(range.revision_base) };
+            Some(parent.group.recall(request, command, since - range.revision_base))
+        });
+        recalled.unwrap_or(Recalled::Unknown)
     }
 
     /// Returns the error for a response that is not the result of the writes to `keys`.

@@ -184,12 +184,22 @@ async fn one_node_grows_to_six() {
     cluster.compare_replicas().await;
     let growths = writer.audit_log().await.unwrap().into_iter().filter(|it| it.action.starts_with("split"));
     assert_eq!(growths.count(), 2, "nodes that join one by one cause one round of splits");
-    sleep(12 * SECOND).await;
+    let list = || -> serde_json::Value {
+        serde_json::from_str(&ok(ctl(&cluster, &["backup", "list", url]).wait_with_output().unwrap()))
+            .unwrap()
+    };
+    // The next point may be from a cut before the last write.
+    for _ in 0..2 {
+        let (before, started) = (list(), Instant::now());
+        while list()[0]["to"] == before[0]["to"] {
+            assert!(started.elapsed() < WAIT_MAX, "there is no new point: {before}");
+            sleep(SECOND).await;
+        }
+    }
     runner.kill().unwrap();
     runner.wait().unwrap();
-    let listed: serde_json::Value =
-        serde_json::from_str(&ok(ctl(&cluster, &["backup", "list", url]).wait_with_output().unwrap()))
-            .unwrap();
+    let listed = list();
+    println!("{listed}");
     // On a slow machine, a point can be late, which the list shows in a row without a backup.
     let backups = listed.as_array().unwrap().iter().filter(|row| !row["backup"].is_null());
     assert_eq!(backups.count(), 1, "the copy has started again: {listed}");

@@ -168,7 +168,11 @@ fn risk(before: &State, after: &State, now: (u32, u32)) -> String {
             format!("the cluster would tolerate the failure of {after} instead of {before} nodes")
         }
         None if after.partitions_wanted > before.partitions_wanted => {
-            format!("splitting into {} partitions can't be undone", after.partitions_wanted)
+            format!(
+                "splitting from {} to {} partitions can't be undone",
+                before.partitions.len(),
+                after.partitions_wanted
+            )
         }
         None => String::new(),
     }

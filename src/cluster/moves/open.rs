@@ -3,7 +3,7 @@
 //!
 //! A node opens a replica only if the applied state contains the replica's id, never because of a message. Only the
 //! initial voters of a group may initialize it, all with the same members, and only while its state is `Creating`
-//! (invariant 8). The first initial voter does this. If it does not respond, another one takes over.
+//! (invariant 8).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -16,7 +16,7 @@ use crate::error::Result;
 use crate::replicas::local_member::LocalMember;
 use crate::replicas::{Cluster, LocalReplica, refused};
 use crate::types::{LogKey, NodeId, PartitionId, ReplicaId};
-use crate::{crash_point, kv, meta};
+use crate::{crash_point, kv, meta, raft};
 
 /// Pause before a failed report to group 0 is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -25,9 +25,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// even if nothing changes.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
-/// Time allowed for the first initial voter to initialize and report a group before another voter takes over. It does
-/// no harm if both initialize the group: they write the same first entry, and one of them is elected.
-const INITIALIZATION_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time allowed for the first initial voter to report a new group, before the others do.
+const REPORT_DELAY: Duration = Duration::from_secs(5);
 
 /// Timeout for a report to group 0.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -123,22 +122,28 @@ impl Reconciler {
         let machine =
             kv::Machine::new(self.replicas.store.engine().recovers_prefix()).with_feed(feed.clone());
         let totals = machine.totals();
+        let is_new = match initialize {
+            Some(voters) => raft::create_log(self.replicas.wal.log(key), &voters).await.map_err(refused)?,
+            None => false,
+        };
         let group = (self.hooks.open)(&self.replicas, key, machine).await?;
-        if let Some(partition) = state.partitions.get(&id)
+        let initial = state.partitions.get(&id).map_or(&[][..], |partition| &partition.initial_replicas);
+        if initial == [replica]
+            && state.current_replicas(id) == [replica]
             && group.damage().is_none()
             && !group.is_initialized().await.map_err(refused)?
         {
-            if let Some(voters) = initialize {
-                crash_point::reached("bootstrap.partition-created");
-                group.initialize(&voters).await.map_err(refused)?;
-            } else if state.current_replicas(id) == [replica] && partition.initial_replicas == [replica] {
-                return Err(refused(format!(
-                    "the log of partition {id} is empty, but this node had the only copy of its data: \
-                     restore the whole data_dir, wal included, from a copy"
-                )));
-            }
+            return Err(refused(format!(
+                "the log of partition {id} is empty, but this node had the only copy of its data: restore the whole \
+                 data_dir, wal included, from a copy"
+            )));
         }
-        group.elect_if_alone().await;
+        if is_new {
+            crash_point::reached("bootstrap.partition-created");
+            group.start_first_election(initial.first() == Some(&replica)).await;
+        } else {
+            group.elect_if_alone().await;
+        }
         self.replicas.spawn(kv::expire(group.clone(), totals.clone(), self.removal_turns.clone()));
         let (hold, calls, split_problem) = Default::default();
         self.replicas.insert(id, LocalReplica { group, totals, feed, hold, calls, split_problem });
@@ -152,9 +157,8 @@ impl Reconciler {
         Ok(data.map(|(number, replica)| (PartitionId(number), replica)).collect())
     }
 
-    /// Initializes groups that the first initial voter has not initialized in time, and reports initialized groups to
-    /// group 0. Returns whether anything is left to do. `since` contains the time at which this node started to wait
-    /// for each group.
+    /// Reports new groups to group 0. Returns whether anything is left to do. `since` contains the time at which this node
+    /// started to wait for each group.
     async fn report_created(&self, since: &mut BTreeMap<LogKey, Instant>) -> bool {
         let Some(cluster) = self.replicas.cluster() else { return false };
         let mut more = false;
@@ -172,14 +176,7 @@ impl Reconciler {
                 continue; // a quarantined replica does not respond
             }
             let waited = since.entry(key).or_insert_with(Instant::now).elapsed();
-            let is_turn =
-                partition.initial_replicas.first() == Some(&key.replica) || waited >= INITIALIZATION_TIMEOUT;
-            if is_turn && !replica.group.is_initialized().await.unwrap_or(true) {
-                tracing::warn!(partition = %id, %key, "initializing the group instead of its first replica");
-                if let Err(error) = replica.group.initialize(&voters).await {
-                    tracing::warn!(%error, partition = %id, "failed to initialize a group, retrying");
-                }
-            }
+            let is_turn = partition.initial_replicas.first() == Some(&key.replica) || waited >= REPORT_DELAY;
             // Report the group only after it has applied an entry, because applied entries are on a majority of disks.
             // A group that exists on only one disk could be lost with that disk.
             let begun = replica.totals.assignment().is_some();

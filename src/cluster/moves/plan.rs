@@ -332,7 +332,7 @@ pub fn replicas_to_open(
             if present.contains(&(*id, replica)) || tombstones.contains(&(*id, replica)) {
                 continue;
             }
-            let initializes = creating && partition.initial_replicas.first() == Some(&replica);
+            let initializes = creating && partition.initial_voters().contains(&replica);
             let initialize = initializes.then(|| partition.initial_voters());
             open.push(Open { partition: *id, replica, initialize });
         }

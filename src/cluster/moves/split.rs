@@ -67,7 +67,10 @@ pub(super) async fn run(reconciler: Weak<Reconciler>) {
         let splits =
             clusters.borrow_and_update().as_ref().map(|it| it.state.splits.clone()).unwrap_or_default();
         for (&parent, split) in &splits {
-            let id = if is_cleaning(split) { parent } else { split.child };
+            let is_early = injected!(CleansUpEarly)
+                && split.phase == SplitPhase::Switching
+                && strong.replicas.replica(split.child).is_none_or(|it| !it.group.leads());
+            let id = if is_cleaning(split) || is_early { parent } else { split.child };
             let Some(replica) = strong.replicas.replica(id).filter(|it| it.group.leads() && busy.insert(id))
             else {
                 continue;
@@ -183,6 +186,8 @@ impl Job {
             let response = match self.router.read_feed(request).await {
                 // The parent is about to log its range.
                 Err(error) if error.reason == Reason::Moved => {
+                    *self.replica.split_problem.lock() =
+                        format!("waiting for partition {} to switch", self.parent);
                     sleep(PAUSE).await;
                     continue;
                 }

@@ -4,6 +4,7 @@
 //! confirmation. Queues are bounded. If a queue is full, a new request is rejected before it has any effect.
 
 pub(super) mod batching;
+pub(super) mod creation;
 pub(super) mod destroy;
 mod election;
 pub(super) mod inbound;
@@ -28,7 +29,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::clock::Stamper;
 use super::network::snapshot_receive;
-use super::requests::{Caller, Request};
+use super::requests::{Caller, Recalled, Request, Requests};
 use super::types::{TypeConfig, log_id};
 use super::{Metrics, Program, SpaceView};
 use crate::limits::{GROUP_PENDING_BYTES_MAX, GROUP_PENDING_MAX};
@@ -102,6 +103,7 @@ fn describe_leader(leader: &Option<ReplicaId>) -> String {
 }
 
 /// A handle to one replica of a group. Clones refer to the same replica.
+#[derive(Clone)]
 pub struct Group {
     pub(super) key: LogKey,
     pub(super) raft: Raft<TypeConfig, StateMachine>,
@@ -112,6 +114,7 @@ pub struct Group {
     pub(super) suspicion: Suspicion,
     machine_lifetime: MachineLifetime,
     proposals: mpsc::Sender<Proposal>,
+    requests: Arc<Requests>,
     pub(super) proposal_gate: ProposalGate,
     /// Limits the total size of unanswered proposals.
     proposal_bytes: Arc<Semaphore>,
@@ -137,34 +140,6 @@ pub(super) struct PurgeState {
     /// See [`PurgeInput::snapshot_log_bytes`].
     snapshot_log_bytes: AtomicU64,
     pub(super) retention: Mutex<Retention>,
-}
-
-impl Clone for Group {
-    fn clone(&self) -> Group {
-        Group {
-            key: self.key,
-            raft: self.raft.clone(),
-            metrics: self.metrics.clone(),
-            space: self.space.clone(),
-            damage: self.damage.clone(),
-            failure: self.failure.clone(),
-            suspicion: self.suspicion.clone(),
-            machine_lifetime: self.machine_lifetime.clone(),
-            proposals: self.proposals.clone(),
-            proposal_gate: self.proposal_gate.clone(),
-            proposal_bytes: self.proposal_bytes.clone(),
-            readers: self.readers.clone(),
-            appends: self.appends.clone(),
-            controls: self.controls.clone(),
-            snapshots: self.snapshots.clone(),
-            last_contact: self.last_contact.clone(),
-            committed: self.committed.clone(),
-            outgoing: self.outgoing.clone(),
-            log: self.log.clone(),
-            purge_state: self.purge_state.clone(),
-            store: self.store.clone(),
-        }
-    }
 }
 
 impl fmt::Debug for Group {
@@ -238,7 +213,7 @@ impl Group {
             proposal_gate: proposal_gate.clone(),
             space: space.clone(),
             stamper,
-            requests,
+            requests: requests.clone(),
             term: 0,
             metrics: metrics.clone(),
         };
@@ -265,6 +240,7 @@ impl Group {
             suspicion,
             machine_lifetime,
             proposals,
+            requests,
             proposal_gate,
             proposal_bytes: Arc::new(Semaphore::new(GROUP_PENDING_BYTES_MAX)),
             readers,
@@ -372,6 +348,11 @@ impl Group {
             Ok(Err(_)) => Err(ProposeError::Unknown("the group has stopped".into())),
             Err(_) => Err(ProposeError::Unknown("no response before the deadline".into())),
         }
+    }
+
+    /// Looks up a request that can only have taken effect up to the entry `end`.
+    pub fn recall(&self, request: Request, command: &[u8], end: u64) -> Recalled {
+        self.requests.recall(request, command, end)
     }
 
     /// Waits until every proposal to this replica has been answered, or until the deadline. After a leadership

@@ -9,12 +9,26 @@ use super::backup::call;
 use super::{healing, settings, watch};
 use crate::kv::Write;
 use crate::meta::{Command, MoveControl, Setting, SplitPhase};
-use crate::request::{Consistency, ScanQuery};
+use crate::request::{Attempt, Consistency, ScanQuery};
 use crate::simulation::world::host::Process;
 use crate::simulation::world::rng::Rng;
 use crate::simulation::{Summary, run_scenario, sim};
+use crate::types::PartitionId;
 
 const SECOND: Duration = Duration::from_secs(1);
+
+/// Waits until this holds on some node.
+async fn until(holds: &dyn Fn(&crate::meta::State) -> bool) {
+    while !sim()
+        .members()
+        .into_iter()
+        .filter_map(|node| sim().meta(node))
+        .any(|meta| holds(&meta.state.borrow()))
+    {
+        assert!(sim().started.elapsed() < 200 * SECOND, "the split does not continue");
+        sleep(SECOND / 1000).await;
+    }
+}
 
 /// Splits two partitions into eight, during faults, joins and leaves, under locks and expiry or transactions and watches.
 pub async fn during_faults(seed: u64) -> Summary {
@@ -40,17 +54,6 @@ pub async fn with_lost_changes(seed: u64) {
             it.router.write_batch(writes, deadline).await.into_iter().try_for_each(|it| it.map(drop))
         })
         .await;
-    };
-    let until = async |holds: &dyn Fn(&crate::meta::State) -> bool| {
-        while !sim()
-            .members()
-            .into_iter()
-            .filter_map(|node| sim().meta(node))
-            .any(|meta| holds(&meta.state.borrow()))
-        {
-            assert!(sim().started.elapsed() < 200 * SECOND, "the split does not continue");
-            sleep(SECOND / 1000).await;
-        }
     };
     let control = async |control| {
         call(rng, async move |it, deadline| it.router.change(&Command::ControlMoves(control), deadline).await)
@@ -85,6 +88,10 @@ pub async fn with_lost_changes(seed: u64) {
         until(&|state| state.splits.values().any(|split| split.phase != SplitPhase::Copying)).await;
         sleep(rng.ms(0, 30)).await;
         lose_power();
+        // The old partitions return first.
+        sim().network.muted.replace([2, 3].map(|id| PartitionId(id).group()).into());
+        sleep(rng.ms(0, 4000)).await;
+        sim().network.muted.take();
         until(&|state| state.partitions.len() == 4 && !state.is_splitting()).await;
         is_done.set(true);
     };
@@ -118,5 +125,46 @@ pub async fn with_lost_changes(seed: u64) {
             it.router.get(key.into(), Consistency::Linearizable, deadline).await
         };
         assert_eq!(call(rng, get).await, None, "a time to live has started again");
+    }
+}
+
+/// The preferred leader of a new partition fails when another node has voted for it, but has none of its entries yet.
+pub async fn without_first_leader(seed: u64) {
+    healing::start_nodes(3, true, Duration::ZERO).await;
+    let child = |node| sim().process(node)?.replicas.replica(PartitionId(2));
+    let fail = async {
+        let has_voted = |node| child(node).is_some_and(|it| it.group.status().term > 0);
+        until(&|_| sim().members().into_iter().all(has_voted)).await;
+        let first = sim().meta(sim().members()[0]).unwrap().state.borrow().partitions[&PartitionId(2)]
+            .initial_replicas[0];
+        sim().crash(first.node(), true);
+    };
+    join(settings::set(&Rng::new(seed, "splits"), Setting::Partitions, 4), fail).await;
+    until(&|_| sim().members().into_iter().filter_map(child).any(|it| it.group.leads())).await;
+}
+
+/// Writes are retried after a split. Half of them had taken effect before it.
+pub async fn with_retries(seed: u64) {
+    let rng = &Rng::new(seed, "splits");
+    healing::start_nodes(3, true, Duration::ZERO).await;
+    let add = async |number: u8| {
+        let attempt = Some(Attempt { id: [number; 16], known_revision: 1 });
+        call(rng, async move |it, deadline| {
+            let written =
+                it.router.write_routed(Write::add(number.to_string(), 1), attempt, deadline).await.result;
+            written.inspect_err(|error| assert_ne!(error.reason, crate::error::Reason::RequestForgotten))
+        })
+        .await
+    };
+    let mut outcomes = Vec::new();
+    for number in 0..16 {
+        outcomes.push(add(number).await);
+    }
+    settings::set(rng, Setting::Partitions, 4).await;
+    until(&|state| state.partitions.len() == 4 && !state.is_splitting()).await;
+    for number in (0..32).chain(0..32) {
+        let outcome = add(number).await;
+        assert_eq!(outcome.sum, Some(1));
+        assert!(outcomes.get(usize::from(number)).is_none_or(|first| *first == outcome));
     }
 }

@@ -360,9 +360,23 @@ fn splits_survive_lost_changes() {
 }
 
 #[test]
+fn a_split_elects_a_leader_without_its_first_node() {
+    for seed in 1..=4 {
+        simulate(seed, None, false, splits::without_first_leader(seed));
+    }
+}
+
+#[test]
+fn retries_across_a_split_get_their_first_outcome() {
+    for seed in 1..=2 {
+        simulate(seed, None, false, splits::with_retries(seed));
+    }
+}
+
+#[test]
 fn detects_wrong_copies_in_splits() {
-    use InjectedBug::{ChildOpensEarly, PageDeletesNothing, ScanNotFiltered};
-    for bug in [ChildOpensEarly, ScanNotFiltered, PageDeletesNothing] {
+    use InjectedBug::{ChildOpensEarly, CleansUpEarly, PageDeletesNothing, ScanNotFiltered};
+    for bug in [ChildOpensEarly, CleansUpEarly, ScanNotFiltered, PageDeletesNothing] {
         assert_detected_in(
             splits::with_lost_changes,
             bug,

@@ -19,7 +19,7 @@ use super::rng::Rng;
 use super::trace::{Event, hash_of};
 use crate::raft::{Carrier, CarrierError, Class, Route};
 use crate::simulation::sim;
-use crate::types::NodeId;
+use crate::types::{GroupId, NodeId};
 
 type SendResult = Result<Bytes, CarrierError>;
 
@@ -51,6 +51,8 @@ pub struct Network {
     pub rng: Rng,
     /// The chance that a call between routers is lost on a healthy link, and likewise its response.
     pub lost_percent: Cell<u64>,
+    /// All messages of these groups are lost.
+    pub muted: RefCell<BTreeSet<GroupId>>,
     /// Factor by which delays are multiplied.
     slowness: Cell<u32>,
 }
@@ -62,6 +64,7 @@ impl Network {
             cut: watch::Sender::new(BTreeSet::new()),
             rng,
             lost_percent: Cell::new(2),
+            muted: RefCell::default(),
             slowness: Cell::new(1),
         }
     }
@@ -161,7 +164,7 @@ async fn deliver(link: Rc<Link>) {
         sleep_until(at).await;
         wait_while_cut(link.from, link.to).await;
         let sim = sim();
-        if link.connection.get() != connection {
+        if link.connection.get() != connection || sim.network.muted.borrow().contains(&route.group) {
             let _ = answer.send(Err(CarrierError::Broken("the connection broke".into())));
             continue;
         }

@@ -133,7 +133,7 @@ pub enum Command {
     Join(Join),
     /// Remove a node; short for `cluster leave`
     Leave(Leave),
-    /// List the replicas that are moving; pause, resume or cancel moves
+    /// List moves and splits; pause, resume or cancel them
     Moves {
         /// Show the progress until all replicas have moved
         #[arg(long)]
@@ -251,7 +251,7 @@ pub enum Cluster {
     Settings,
     /// Change a cluster setting, or the weight of a node
     Set {
-        /// The setting and its new value: replicas=5, replace_after=30m, or weight NODE=2
+        /// The setting and its new value: replicas=5, partitions=16, replace_after=30m, or weight NODE=2
         #[arg(value_name = "NAME=VALUE", required = true, num_args = 1..=2)]
         setting: Vec<String>,
         #[command(flatten)]

@@ -108,7 +108,8 @@ fn result(
         ),
         ["set", setting] => {
             let (name, value) = setting.split_once('=').unwrap_or_default();
-            (format!("{name} is now {value}"), json!({ "setting": name, "value": value }))
+            let verb = if is_split(plan) && !is_done { "is rising to" } else { "is now" };
+            (format!("{name} {verb} {value}"), json!({ "setting": name, "value": value }))
         }
         _ if is_done || plan.moves.is_empty() => ("the replicas are balanced".into(), json!({})),
         _ => ("the replicas are being balanced".into(), json!({})),
@@ -224,6 +225,10 @@ fn approve<'a>(plan: &'a v1::Plan, flags: &'a PlanFlags, printer: &mut Printer) 
     }
 }
 
+fn is_split(plan: &v1::Plan) -> bool {
+    plan.moves.iter().any(|it| it.is_split)
+}
+
 fn fields(plan: &v1::Plan, format: Format) -> Vec<(Column, Cell)> {
     let time = match format {
         Format::Json | Format::Plain => Cell::Number(plan.seconds),
@@ -231,7 +236,13 @@ fn fields(plan: &v1::Plan, format: Format) -> Vec<(Column, Cell)> {
     };
     vec![
         (column("Plan", "plan"), Cell::name(&plan.id)),
-        (column("Partitions that move", "partitions"), Cell::Number(plan.moves.len() as u64)),
+        (
+            column(
+                if is_split(plan) { "Partitions that split" } else { "Partitions that move" },
+                "partitions",
+            ),
+            Cell::Number(plan.moves.len() as u64),
+        ),
         (column("Data to copy", "bytes"), Cell::Size(plan.bytes)),
         (column("Estimated time", "seconds"), time),
         (column("Tolerated failures", "tolerated_before"), Cell::Number(plan.tolerated_before.into())),

@@ -146,7 +146,11 @@ pub(super) async fn resume(client: &Client, printer: &mut Printer) -> Outcome {
 
 /// Undoes the last change while its replicas are moving.
 pub(super) async fn cancel(client: &Client, printer: &mut Printer) -> Outcome {
-    let change = client.moves().await?.change;
+    let v1::ListMovesResponse { change, moves, .. } = client.moves().await?;
+    if change == 0 && moves.iter().any(|it| it.is_split) {
+        let why = "a split can't be cancelled; rushkvctl moves pause pauses it";
+        return Err(Error::new(Reason::ClusterRefused, why).into());
+    }
     if change == 0 {
         let why = "no change can be cancelled: all replicas have moved, or the cluster has changed since the last \
                    change, for example because a node has failed or left; make the opposite change instead";

@@ -173,8 +173,7 @@ fn a_node_opens_its_replicas_and_never_reopens_destroyed_ones() {
     assert_eq!(open.len(), 4);
     for it in &open {
         let partition = &state.partitions[&it.partition];
-        let initializes = partition.initial_replicas[0] == it.replica;
-        assert_eq!(it.initialize, initializes.then(|| partition.initial_voters()));
+        assert_eq!(it.initialize, Some(partition.initial_voters()));
     }
     let have = [(open[0].partition, open[0].replica)].into();
     let left = replicas_to_open(&state, NodeId(2), &have, &none);
