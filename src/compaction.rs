@@ -16,11 +16,11 @@ use crate::replicas::disk_space::Space;
 use crate::request::Deadline;
 use crate::router::Router;
 use crate::router::grpc_peers::GrpcPeers;
-use crate::storage::{self, Sizes, Trigger};
+use crate::storage::{self, Sizes};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Minimum amount of garbage for an automatic compaction. There must also be at least as much garbage as live data,
+/// Minimum amount of garbage for an automatic compaction. There must also be half as much garbage as live data,
 /// because otherwise rewriting the files costs more than it gains.
 const GARBAGE_BYTES_MIN: u64 = 128 * 1024 * 1024;
 
@@ -79,7 +79,7 @@ impl Schedule {
         self.garbage = self.garbage.min(garbage);
         let least = match space.is_low {
             true => GARBAGE_BYTES_MIN_LOW,
-            false => GARBAGE_BYTES_MIN.max(space.live),
+            false => GARBAGE_BYTES_MIN.max(space.live / 2),
         };
         let least = least.cast_signed();
         let is_more = garbage - self.garbage >= least;
@@ -134,10 +134,8 @@ pub(crate) async fn run(compaction: Weak<Compaction>, seconds: Histogram) {
             return compaction.replicas.fail(format!("checkpoint failed: {error}"));
         }
         let store = compaction.replicas.store.clone();
-        let trigger = if is_requested { Trigger::Operator } else { Trigger::Automatic };
         // A join error means that the runtime is shutting down.
-        let Ok(compacted) =
-            tokio::task::spawn_blocking(move || store.engine().compact(before.live, trigger)).await
+        let Ok(compacted) = tokio::task::spawn_blocking(move || store.engine().compact(before.live)).await
         else {
             return;
         };

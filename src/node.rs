@@ -224,9 +224,10 @@ impl Node {
         let mut gauges = Gauges::register(metrics).map_err(register)?;
         let checkpoint_seconds = checkpoints::register(metrics).map_err(register)?;
         let compaction_seconds = compaction::register(metrics).map_err(register)?;
-        check(&node, &mut gauges);
+        check(&node, node.compaction.measure_engine(), &mut gauges);
         tasks.spawn(run_checks(Arc::downgrade(&node), gauges));
         tasks.spawn(checkpoints::run_checkpoints(Arc::downgrade(&node.replicas), checkpoint_seconds));
+        tasks.spawn(checkpoints::run_sweeps(Arc::downgrade(&node.replicas)));
         tasks.spawn(compaction::run(Arc::downgrade(&node.compaction), compaction_seconds));
         tasks.spawn(checkpoints::watch_log(Arc::downgrade(&node.replicas), node.replicas.wal.clone()));
         Ok(node)
@@ -312,15 +313,15 @@ async fn run_checks(node: Weak<Node>, mut gauges: Gauges) {
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
-        match node.upgrade() {
-            Some(node) => check(&node, &mut gauges),
-            None => return,
-        }
+        let Some(node) = node.upgrade() else { return };
+        // A large engine has thousands of files.
+        let compaction = node.compaction.clone();
+        let engine = tokio::task::spawn_blocking(move || compaction.measure_engine()).await;
+        check(&node, engine.ok().flatten(), &mut gauges);
     }
 }
 
-fn check(node: &Node, gauges: &mut Gauges) {
-    let engine = node.compaction.measure_engine();
+fn check(node: &Node, engine: Option<crate::storage::Sizes>, gauges: &mut Gauges) {
     node.replicas.disk.refresh();
     node.replicas.all().iter().for_each(|(_, replica)| replica.calls.fade());
     node.membership.impairment.update(&node.replicas);

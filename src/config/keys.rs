@@ -164,7 +164,8 @@ settings! {
     "weight" = 1 => weight: u32, Kind::Number { min: 1, max: WEIGHT_MAX as u64 }, Reload::Restart;
 
     /// Memory for this node: a size of at least "128MiB", or a percentage of the memory limit, such as "50%". "auto"
-    /// uses half of the limit, at least 128MiB and at most 256MiB. The limit is that of the service or container, or
+    /// uses half of the limit, at least 128MiB and at most 256MiB, or 1GiB if the limit is 8GiB or more.
+    /// The limit is that of the service or container, or
     /// the memory of the machine. With more memory, the node caches more records.
     "memory" = "auto" => memory_bytes: u64, Kind::Memory, Reload::Restart;
 

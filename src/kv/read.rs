@@ -109,20 +109,20 @@ pub fn hash_at(space: &Space, mark: u64) -> Result<Option<u128>, ReadError> {
 /// [`ReadError::Malformed`] if a record is corrupted or the totals differ, [`ReadError::Unsupported`] if a newer
 /// version wrote a record.
 pub fn verify(view: &SpaceView, pace: impl FnMut(usize) -> bool) -> Result<Option<Summary>, ReadError> {
-    let stored = decode_value(view.get(TOTALS)?, Summary::decode)?;
-    let assignments = decode_value(view.get(ASSIGNMENTS)?, Assignments::decode)?.unwrap_or_default();
-    check_assigned(&assignments, stored.is_none())?;
-    for key in [SEALS, HALTS] {
-        decode_value(view.get(key)?, Seals::decode)?;
-    }
-    decode_value(view.get(MARKS)?, Marks::decode)?;
+    // A long view can only be read in key order.
     let expiring = decode_value(view.get(TIME)?, Time::decode)?.unwrap_or_default().expiring;
-    let stored = stored.map(|(summary, _)| summary).unwrap_or_default();
-    let stored = Summary { expiring, ..stored };
-    match count(view, pace)? {
-        Some(counted) if counted.summary != stored => Err(stored.mismatch(&counted.summary).into()),
-        counted => Ok(counted.map(|counted| counted.summary)),
+    decode_value(view.get(HALTS)?, Seals::decode)?;
+    decode_value(view.get(MARKS)?, Marks::decode)?;
+    let assignments = decode_value(view.get(ASSIGNMENTS)?, Assignments::decode)?.unwrap_or_default();
+    let Some(counted) = count(view, pace)? else { return Ok(None) };
+    decode_value(view.get(SEALS)?, Seals::decode)?;
+    let stored = decode_value(view.get(TOTALS)?, Summary::decode)?;
+    check_assigned(&assignments, stored.is_none())?;
+    let stored = Summary { expiring, ..stored.map(|(summary, _)| summary).unwrap_or_default() };
+    if counted.summary != stored {
+        return Err(stored.mismatch(&counted.summary).into());
     }
+    Ok(Some(stored))
 }
 
 /// Reads the record of a key from `space`.

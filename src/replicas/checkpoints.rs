@@ -60,6 +60,19 @@ pub(crate) async fn watch_log(replicas: Weak<Replicas>, wal: crate::wal::Wal) {
     }
 }
 
+/// Deletes the records of replicas that have left. This is a task of its own, because it can wait for a merge.
+pub(crate) async fn run_sweeps(replicas: Weak<Replicas>) {
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let Some(replicas) = replicas.upgrade() else { return };
+        let store = replicas.store.clone();
+        // A join error means that the runtime is shutting down.
+        if let Ok(Err(error)) = crate::runtime::spawn_blocking(move || store.sweep_retired()).await {
+            return replicas.fail(format!("failed to delete replaced data: {error}"));
+        }
+    }
+}
+
 pub(crate) async fn run_checkpoints(replicas: Weak<Replicas>, checkpoint_seconds: Histogram) {
     let mut last_checkpoint = Instant::now();
     let mut log_bytes = 0;
@@ -99,12 +112,6 @@ pub(crate) async fn run_checkpoints(replicas: Weak<Replicas>, checkpoint_seconds
         timer.observe_duration();
         is_purged = now_applied == applied;
         (last_checkpoint, log_bytes, applied) = (Instant::now(), written, now_applied);
-        let store = replicas.store.clone();
-        // A join error means that the runtime is shutting down.
-        if let Ok(Err(error)) = crate::runtime::spawn_blocking(move || store.sweep_retired()).await {
-            replicas.fail(format!("failed to delete replaced data: {error}"));
-            return;
-        }
     }
 }
 

@@ -13,9 +13,8 @@ const MIB: u64 = 1024 * 1024;
 /// Minimum total. A node without load needs 50 MiB, and with smaller shares, it could not process the largest requests.
 pub const TOTAL_BYTES_MIN: u64 = 128 * MIB;
 
-/// Maximum total if the setting is "auto". It is enough for the data of small clusters, and leaves the memory of larger
-/// machines to other processes and to the page cache.
-pub const AUTO_BYTES_MAX: u64 = 256 * MIB;
+/// The total that "auto" chooses on small machines. Below it, a node saves memory at the expense of speed.
+pub const NORMAL_BYTES: u64 = 256 * MIB;
 
 /// Added to the limit for requests, so that a node with the minimum memory accepts 15 of the largest values from one
 /// connection. Another node may forward the calls of all its clients over a single connection.
@@ -24,8 +23,8 @@ const REQUEST_BYTES_ADDED: u64 = 16 * MIB;
 /// The setting `memory`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Amount {
-    /// Half of the memory limit, but at most 256 MiB. The other half is for the page cache, and for buffers that fill
-    /// up only briefly.
+    /// Half of the memory limit, but at most 256 MiB, or 1 GiB from a limit of 8 GiB on. The rest is for the page cache, and
+    /// for buffers that fill up only briefly.
     Auto,
     /// A percentage of the memory limit.
     Percent(u64),
@@ -37,7 +36,8 @@ impl Amount {
     /// that the process may use: see [`limit`].
     pub fn resolve(self, limit: u64) -> u64 {
         let bytes = match self {
-            Amount::Auto => (limit / 2).min(AUTO_BYTES_MAX),
+            Amount::Auto if limit >= 8192 * MIB => 1024 * MIB,
+            Amount::Auto => (limit / 2).min(NORMAL_BYTES),
             Amount::Percent(percent) => limit.saturating_mul(percent) / 100,
             Amount::Bytes(bytes) => bytes,
         };
@@ -81,7 +81,7 @@ impl Memory {
         let share = |divisor: u64, mib_max: u64| (total / divisor).min(mib_max * MIB);
         // The memory for an idle node, for messages between nodes and for the largest requests does not depend on the
         // total. When the total is below the default, the other shares must therefore shrink faster than the total.
-        let missing = AUTO_BYTES_MAX.saturating_sub(total);
+        let missing = NORMAL_BYTES.saturating_sub(total);
         let reduced = total - missing / 2;
         // Above 1 GiB, most other shares have reached their maximum. A quarter of the total remains unassigned, because
         // the allocator needs up to a fifth more than the size of the cached data.
@@ -95,7 +95,7 @@ impl Memory {
                 record_cache_bytes: cache_bytes / 2,
                 engine_cache_bytes: cache_bytes / 2,
                 // Reduce memtables less than the caches, because small ones are merged more often.
-                write_buffer_bytes: share(4, 128) - missing / 16,
+                write_buffer_bytes: share(4, 256) - missing / 16,
             },
             log_cache_bytes: share(16, 64) as usize,
             log_queue_bytes: (reduced / 32).min(16 * MIB) as usize,
@@ -133,9 +133,9 @@ impl Memory {
 }
 
 impl Default for Memory {
-    /// Returns the shares of a node with the default settings, on a machine with enough memory.
+    /// Returns the shares of a node with the default settings, on a small machine.
     fn default() -> Memory {
-        Memory::of(AUTO_BYTES_MAX)
+        Memory::of(NORMAL_BYTES)
     }
 }
 
@@ -232,7 +232,7 @@ mod tests {
     #[test]
     fn a_connection_has_room_for_many_of_the_largest_values() {
         use crate::limits::VALUE_BYTES_MAX;
-        for (total, values) in [(TOTAL_BYTES_MIN, 15), (AUTO_BYTES_MAX, 48)] {
+        for (total, values) in [(TOTAL_BYTES_MIN, 15), (NORMAL_BYTES, 48)] {
             let Memory { request_bytes_max, response_bytes_max, .. } = Memory::of(total);
             // If no other connection has requests in flight, a connection gets a fifth of the limit.
             assert!(request_bytes_max / 5 >= values * VALUE_BYTES_MAX, "{request_bytes_max}");
@@ -265,7 +265,8 @@ mod tests {
     #[test]
     fn the_total_depends_on_the_limit_unless_it_is_a_size() {
         for (amount, limit_mib, total_mib) in [
-            (Amount::Auto, 64 * 1024, 256),
+            (Amount::Auto, 8 * 1024, 1024),
+            (Amount::Auto, 7 * 1024, 256),
             (Amount::Auto, 300, 150),
             (Amount::Auto, 100, 128),
             (Amount::Percent(50), 64 * 1024, 32 * 1024),

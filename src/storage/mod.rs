@@ -2,8 +2,8 @@
 //! memory.
 //!
 //! Writes are made durable by the write-ahead log, not by the engine. An engine only has to apply batches atomically
-//! and to make them durable at each [`Engine::checkpoint`]. Keys are opaque bytes here; the layers above assign their
-//! prefixes.
+//! and to make them durable at each [`Engine::checkpoint`]. Keys are opaque bytes here, except for the
+//! prefixes of [spaces](space).
 //!
 //! `docs/decisions/0002-storage-engines.md` explains why there are two engines and what each of them guarantees.
 //! [`DataDir`] manages the directory that contains their files.
@@ -16,6 +16,7 @@ mod memory;
 mod preimages;
 mod record_cache;
 mod sled;
+pub mod space;
 mod stall_detection;
 pub mod testing;
 
@@ -65,14 +66,6 @@ pub enum Kind {
     Sled,
     /// For tests only: the data is lost when the engine is dropped.
     Memory,
-}
-
-/// The reason for a compaction.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Trigger {
-    Automatic,
-    /// An operator has requested it, so it may include a merge that takes minutes and can't be interrupted.
-    Operator,
 }
 
 /// Limits for the memory that an engine uses.
@@ -277,8 +270,8 @@ pub trait Engine: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Like [`Engine::view_of`], but for views that may stay open for minutes. Such a view needs little memory, no
-    /// matter how much is written in the meantime. However, opening or closing it can block on the disk, and single-key
-    /// reads are slower.
+    /// matter how much is written in the meantime. However, opening or closing it can block on the disk, and it may
+    /// only be read forward: each get or scan must start after the records that earlier ones have passed.
     fn long_view_of(&self, prefix: Bytes) -> Result<Box<dyn View>> {
         self.view_of(prefix)
     }
@@ -287,13 +280,30 @@ pub trait Engine: fmt::Debug + Send + Sync + 'static {
     /// may remain until the call is repeated.
     fn delete_range(&self, range: KeyRange) -> Result<()>;
 
+    /// Returns the size of the pieces that suit [`Engine::load`].
+    fn load_bytes(&self) -> usize {
+        0
+    }
+
+    /// Adds a piece to a new [space], which nothing else uses until the last piece. The writes of all pieces must be puts
+    /// in ascending key order. They are durable after the next checkpoint, or earlier. An engine may store a space separately
+    /// if it was created in this way, even with one empty piece.
+    fn load(&self, _prefix: &[u8], writes: &[Write], _is_last: bool) -> Result<()> {
+        if writes.is_empty() { Ok(()) } else { self.write(writes) }
+    }
+
+    /// Deletes a [space] that nothing reads or writes, without reading its records. Returns false if the engine can't.
+    fn drop_space(&self, _prefix: &[u8]) -> Result<bool> {
+        Ok(false)
+    }
+
     /// Makes all batches that were applied before the call durable, using a real fsync.
     fn checkpoint(&self) -> Result<()>;
 
     /// Frees the disk space of deleted and overwritten records. This can take a long time after many deletions, but
     /// reads and writes continue in the meantime. `live_bytes` is an upper bound for the total size of the remaining
     /// records before compression.
-    fn compact(&self, _live_bytes: u64, _trigger: Trigger) -> Result<()> {
+    fn compact(&self, _live_bytes: u64) -> Result<()> {
         Ok(())
     }
 

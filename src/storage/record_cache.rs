@@ -22,7 +22,7 @@ use quick_cache::sync::Cache;
 // A simulation pauses this clock, so that a busy machine can't make its reads slow.
 use tokio::time::Instant;
 
-use super::{Batch, Engine, KeyRange, Kind, Result, Sizes, Trigger, View, Write};
+use super::{Batch, Engine, KeyRange, Kind, Result, Sizes, View, Write};
 
 /// Maximum size of a cached value. For larger values, a cache would save little, because most of the time is spent on
 /// reading the value and not on finding it.
@@ -220,12 +220,28 @@ impl<E: Engine> Engine for CachedEngine<E> {
         super::delete_by_batches(self, range)
     }
 
+    fn load_bytes(&self) -> usize {
+        self.engine.load_bytes()
+    }
+
+    fn load(&self, prefix: &[u8], writes: &[Write], is_last: bool) -> Result<()> {
+        let loaded = self.engine.load(prefix, writes, is_last);
+        // Nothing reads the space meanwhile, but an earlier read may have found that a key is missing.
+        writes.iter().for_each(|write| drop(self.records.remove(write.key())));
+        loaded
+    }
+
+    fn drop_space(&self, prefix: &[u8]) -> Result<bool> {
+        self.records.retain(|key, _| !key.starts_with(prefix));
+        self.engine.drop_space(prefix)
+    }
+
     fn checkpoint(&self) -> Result<()> {
         self.engine.checkpoint()
     }
 
-    fn compact(&self, live_bytes: u64, trigger: Trigger) -> Result<()> {
-        self.engine.compact(live_bytes, trigger)
+    fn compact(&self, live_bytes: u64) -> Result<()> {
+        self.engine.compact(live_bytes)
     }
 
     fn reusable_file_bytes(&self) -> u64 {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 
-use super::{Batch, Engine, KeyRange, Kind, Result, Sizes, Trigger, View, Write};
+use super::{Batch, Engine, KeyRange, Kind, Result, Sizes, View, Write};
 
 /// A call that has not returned yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -152,13 +152,27 @@ impl<E: Engine> Engine for MonitoredEngine<E> {
         super::delete_by_batches(self, range)
     }
 
+    fn load_bytes(&self) -> usize {
+        self.engine.load_bytes()
+    }
+
+    fn load(&self, prefix: &[u8], writes: &[Write], is_last: bool) -> Result<()> {
+        let _call = self.list("loading a replica", self.write_max);
+        self.engine.load(prefix, writes, is_last)
+    }
+
+    fn drop_space(&self, prefix: &[u8]) -> Result<bool> {
+        let _call = self.list("dropping a replica", CHECKPOINT_MAX);
+        self.engine.drop_space(prefix)
+    }
+
     fn checkpoint(&self) -> Result<()> {
         let _call = self.list("creating a checkpoint", CHECKPOINT_MAX);
         self.engine.checkpoint()
     }
 
-    fn compact(&self, live_bytes: u64, trigger: Trigger) -> Result<()> {
-        self.engine.compact(live_bytes, trigger)
+    fn compact(&self, live_bytes: u64) -> Result<()> {
+        self.engine.compact(live_bytes)
     }
 
     fn reusable_file_bytes(&self) -> u64 {

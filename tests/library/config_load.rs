@@ -77,6 +77,7 @@ fn outcome(case: &Case) -> String {
         Err(problems) => problems.iter().map(|problem| format!("{problem}\n")).collect(),
     };
     text.replace(&dir.path().display().to_string(), "/etc/rushkv")
+        .replace("resolves to 1GiB", "resolves to 256MiB")
 }
 
 /// Returns the problems in a configuration file.

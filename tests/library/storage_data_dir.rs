@@ -81,9 +81,9 @@ fn wrong_engine_is_rejected_with_a_hint() {
 fn newer_format_is_rejected() {
     let root = tempfile::tempdir().unwrap();
     drop(DataDir::open(root.path(), Kind::Memory).unwrap());
-    fs::write(root.path().join("VERSION"), "format = 7\nshape = \"round\"\n").unwrap();
+    fs::write(root.path().join("VERSION"), "format = 99\nshape = \"round\"\n").unwrap();
     let message = refusal(root.path(), Kind::Memory);
-    assert!(message.contains("newer rushkv (format 7"), "{message}");
+    assert!(message.contains("newer rushkv (format 99"), "{message}");
 }
 
 #[test]

@@ -34,7 +34,8 @@ const SLOTS: usize = 3;
 /// Generates short keys from a few different bytes, so that keys are often equal, adjacent, or prefixes of each other.
 fn key() -> impl Strategy<Value = Bytes> {
     let byte = prop_oneof![Just(0u8), Just(1), Just(b'a'), Just(b'b'), Just(0xff)];
-    prop::collection::vec(byte, 0..4).prop_map(Bytes::from)
+    let space = prop_oneof![3 => Just(&b""[..]), 1 => Just(&b"d1"[..])];
+    (space, prop::collection::vec(byte, 0..4)).prop_map(|(space, key)| [space, &key].concat().into())
 }
 
 fn value() -> impl Strategy<Value = Bytes> {
@@ -99,7 +100,9 @@ impl Stores {
     fn open(&self) -> Mirror {
         let options = Options::default();
         let open = |kind, dir: &tempfile::TempDir| -> Arc<dyn Engine> {
-            storage::open(kind, dir.path(), &options).unwrap()
+            let engine = storage::open(kind, dir.path(), &options).unwrap();
+            engine.load(b"d1", &[], true).unwrap();
+            engine
         };
         Mirror::new(open(Kind::Sled, &self.sled), open(Kind::Fjall, &self.fjall))
     }

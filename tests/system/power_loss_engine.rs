@@ -17,7 +17,7 @@ const WRITER_DIR: &str = "RUSHKV_TEST_WRITER_DIR";
 const WRITER_LOAD: &str = "RUSHKV_TEST_WRITER_LOAD";
 
 const OPTIONS: Options =
-    Options { record_cache_bytes: 8 << 20, engine_cache_bytes: 8 << 20, write_buffer_bytes: 128 << 20 };
+    Options { record_cache_bytes: 8 << 20, engine_cache_bytes: 8 << 20, write_buffer_bytes: 8 << 20 };
 
 /// Returns batch `n`. It puts three keys with values derived from `n`, and deletes one key of an earlier batch. With
 /// `large`, some values are larger than a page, and some are so large that engines store them separately.
@@ -33,8 +33,15 @@ fn batch(n: u64, large: bool) -> Batch {
     batch
 }
 
+fn create(kind: Kind, dir: &Path) -> std::sync::Arc<dyn Engine> {
+    let engine = storage::open(kind, dir, &OPTIONS).unwrap();
+    (0..3).for_each(|part| engine.load(&key(0, part)[..2], &[], true).unwrap());
+    engine
+}
+
 fn key(n: u64, part: u64) -> Vec<u8> {
-    format!("{part}/{:08}", n.wrapping_mul(7919) % 100_000_000).into_bytes()
+    // Each part is in another space.
+    format!("d{part}/{:08}", n.wrapping_mul(7919) % 100_000_000).into_bytes()
 }
 
 fn value(n: u64, part: u64, large: bool) -> Bytes {
@@ -94,7 +101,7 @@ const LOADS: [Load; 8] = [
 
 /// Runs in the writer process. Writes until the disk fails.
 fn write_until_the_disk_fails(kind: Kind, dir: &Path, load: Load) {
-    let engine = storage::open(kind, dir, &OPTIONS).unwrap();
+    let engine = create(kind, dir);
     let is_disk_error =
         |error: Error| assert!(matches!(error, Error::Io { .. }), "a disk error must be Io: {error}");
     for n in 1.. {
@@ -179,7 +186,7 @@ fn lose_power(kind: Kind, name: &str, number: usize) -> u64 {
 
 /// Runs in the writer process. Makes a checkpoint every 20 batches until the disk is full.
 fn write_until_the_disk_is_full(kind: Kind, dir: &Path) {
-    let engine = storage::open(kind, dir, &OPTIONS).unwrap();
+    let engine = create(kind, dir);
     for n in 1.. {
         let written = engine.apply(batch(n, true)).and_then(|()| {
             if n % 20 == 0 {

@@ -63,7 +63,8 @@ impl Daemon {
             namespace: None,
             engine,
             log,
-            env: Vec::new(),
+            // The default depends on the machine.
+            env: vec![("RUSHKV__MEMORY", "256MiB".into())],
             open_files: None,
             dialer: None,
         }

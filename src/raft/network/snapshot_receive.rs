@@ -120,7 +120,7 @@ impl Receiver {
                 let count = records.len() as u64;
                 let bytes: usize = records.iter().map(|(key, value)| key.len() + value.len()).sum();
                 let received = current.received.clone();
-                let written = runtime::spawn_blocking(move || received.write(records)).await;
+                let written = runtime::spawn_blocking(move || received.write(records, false)).await;
                 match written {
                     Ok(Ok(())) => {}
                     Ok(Err(error)) => {
@@ -150,10 +150,13 @@ impl Receiver {
 
     async fn install(&self, transfer: Transfer) -> Result<SnapshotAnswer, String> {
         let Transfer { vote, meta, received, from, .. } = transfer;
-        let received = Arc::into_inner(received).ok_or("a chunk is still being written")?;
         if let Some(space) = received.space() {
-            let verify = self.verify;
-            let verified = runtime::spawn_blocking(move || verify(&space)).await;
+            let (verify, received) = (self.verify, received.clone());
+            let verified = runtime::spawn_blocking(move || {
+                received.write(Vec::new(), true)?;
+                verify(&space)
+            })
+            .await;
             if let Err(error) = verified.map_err(|error| error.to_string())? {
                 self.metrics.snapshots_abandoned.inc();
                 match &error {
@@ -169,6 +172,7 @@ impl Receiver {
                 return Err(format!("the snapshot failed verification: {error}"));
             }
         }
+        let received = Arc::into_inner(received).ok_or("a chunk is still being written")?;
         let snapshot = Snapshot { meta, snapshot: SnapshotData::Received(received) };
         match self.raft.install_full_snapshot(vote, snapshot).await {
             Ok(answer) => Ok(SnapshotAnswer::Ended(answer.vote)),

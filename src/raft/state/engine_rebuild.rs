@@ -13,7 +13,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 
 use super::gc;
-use super::keyspace::{DATA, whole};
+use super::keyspace::{DATA, prefix, whole};
 use super::replica_store::{InitialState, StoreError, damage_key, initial_states, membership_key};
 use crate::raft::codec::decode_stored_membership;
 use crate::storage::{self, Batch, Engine, Error, KeyRange, Order};
@@ -69,6 +69,7 @@ pub fn rebuild(old: &dyn Engine, new: &dyn Engine) -> Result<Result<RebuildRepor
             // Skip the replica's records, because it was already quarantined.
             continue;
         }
+        new.load(&prefix(initial.space), &[], true)?;
         match copy(old, new, whole(initial.space))? {
             Ok(records) => report.records += records,
             Err(error) if !can_be_rebuilt(new, key, &initial)? => {

@@ -12,7 +12,7 @@ use std::ops::Bound;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::keyspace::{SpaceId, next_space, whole};
+use super::keyspace::{SpaceId, next_space, prefix, whole};
 use crate::storage::{self, Batch, Engine, Error, Order};
 
 /// First byte of a note's key. A note marks an unused space that may be corrupted.
@@ -71,9 +71,13 @@ pub(super) fn is_note(key: &[u8]) -> bool {
 pub(super) fn delete(engine: &dyn Engine, space: SpaceId) -> storage::Result<()> {
     let note = note_key(space);
     let is_noted = engine.get(&note)?.is_some();
-    let read = if is_noted { read_all(engine, space) } else { Ok(()) };
+    let deleted = engine.drop_space(&prefix(space)).and_then(|is_dropped| match is_dropped {
+        true => Ok(()),
+        false if is_noted => read_all(engine, space).and_then(|()| engine.delete_range(whole(space))),
+        false => engine.delete_range(whole(space)),
+    });
     let mut batch = Batch::default();
-    match read.and_then(|()| engine.delete_range(whole(space))) {
+    match deleted {
         Ok(()) if is_noted => batch.delete(note),
         Ok(()) => return Ok(()),
         Err(error @ Error::Corrupt { .. }) => {

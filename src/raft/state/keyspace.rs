@@ -9,10 +9,9 @@ use std::sync::Arc;
 use super::state_machine::blocking;
 use bytes::{BufMut, Bytes, BytesMut};
 
+pub(super) use crate::storage::space::DATA;
+use crate::storage::space::{FOUR_BYTE_MARKER, TWO_BYTE_MARKER};
 use crate::storage::{self, Engine, KeyRange, Order, Pair, View};
-
-/// First byte of every data key in the engine. The keys are documented in `docs/internals/formats/engine.md`.
-pub(super) const DATA: u8 = b'd';
 
 /// The number of a space in its engine. A number is reused only after all keys of the old space have been deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -76,7 +75,7 @@ impl Space {
         Ok(SpaceView { view: self.engine.view_of(self.key(&[]))?, space: self.clone() })
     }
 
-    /// Returns a consistent view for reading the whole space, which can take minutes.
+    /// Returns a consistent view for reading the whole space once, in key order, which can take minutes.
     pub fn long_view(&self) -> storage::Result<SpaceView> {
         Ok(SpaceView { view: self.engine.long_view_of(self.key(&[]))?, space: self.clone() })
     }
@@ -124,15 +123,8 @@ impl SpaceView {
     }
 }
 
-/// Maximum length of a prefix in bytes. A prefix consists of a type byte and the number of the space. Small numbers
-/// take one byte, because short keys are cheaper. Larger numbers take three or five bytes, as indicated by their first
-/// byte. No prefix is the start of another one, and prefixes are sorted in the same order as the numbers.
+/// Maximum length of a [prefix](storage::space) in bytes.
 const PREFIX_BYTES_MAX: usize = 6;
-
-/// First byte of a number that is followed by two more bytes. Numbers below this value take a single byte.
-const TWO_BYTE_MARKER: u8 = 0xF0;
-/// First byte of a number that is followed by four more bytes.
-const FOUR_BYTE_MARKER: u8 = 0xF1;
 
 const TWO_BYTE_MIN: u32 = TWO_BYTE_MARKER as u32;
 const FOUR_BYTE_MIN: u32 = TWO_BYTE_MIN + (1 << 16);
@@ -178,6 +170,10 @@ fn full_key<const N: usize>(id: SpaceId, parts: [&[u8]; N]) -> Bytes {
         full.put_slice(part);
     }
     full.freeze()
+}
+
+pub(super) fn prefix(id: SpaceId) -> Bytes {
+    full_key(id, [])
 }
 
 pub(crate) fn whole(id: SpaceId) -> KeyRange {

@@ -37,7 +37,7 @@ use layout::{
 pub(super) use layout::{damage_key, membership_key};
 
 use super::gc;
-use super::keyspace::{Space, SpaceId};
+use super::keyspace::{Space, SpaceId, prefix};
 use crate::codec::Malformed;
 use crate::raft::codec::{decode_stored_membership, encode_stored_membership, put_log_id};
 use crate::raft::requests::RequestMemory;
@@ -330,6 +330,8 @@ impl Store {
     fn create(&self, key: LogKey) -> Result<InitialState, StoreError> {
         let initial =
             InitialState { space: self.new_space(), applied: None, membership: StoredMembership::default() };
+        // The engine may create files for the space. The first apply must not wait for that.
+        self.engine.load(&prefix(initial.space), &[], true)?;
         let mut batch = Batch::default();
         batch.put(state_key(key), encode_initial_state(&initial));
         self.engine.apply(batch)?;

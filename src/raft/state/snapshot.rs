@@ -13,7 +13,7 @@ use super::keyspace::{Space, SpaceView};
 use super::replica_store::Store;
 use super::state_machine::{DamageMark, blocking};
 use crate::raft::types::TypeConfig;
-use crate::storage::{self, Batch, Order, Pair};
+use crate::storage::{self, Order, Pair, Write};
 
 pub(crate) type RaftSnapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
@@ -82,24 +82,42 @@ pub struct Received {
     store: Arc<Store>,
     /// `None` once the space has been taken for installation.
     space: Option<Space>,
+    pending: Mutex<Pending>,
+}
+
+/// Records that are not in the engine yet.
+#[derive(Debug, Default)]
+struct Pending {
+    writes: Vec<Write>,
+    bytes: usize,
+    last_key: Bytes,
 }
 
 impl Received {
     pub(crate) fn new(store: Arc<Store>) -> Received {
         let space = Space::new(store.engine().clone(), store.new_space());
-        Received { store, space: Some(space) }
+        Received { store, space: Some(space), pending: Mutex::default() }
     }
 
-    /// Writes records to the space. Blocks on disk I/O.
-    pub(crate) fn write(&self, records: Vec<Pair>) -> storage::Result<()> {
-        let Some(space) = &self.space else {
-            return Ok(());
-        };
-        let mut batch = Batch::default();
+    /// Adds records, which must be in key order. They can be read after the last ones. Blocks on disk I/O.
+    pub(crate) fn write(&self, records: Vec<Pair>, is_last: bool) -> storage::Result<()> {
+        let Some(space) = &self.space else { return Ok(()) };
+        let mut pending = self.pending.lock();
         for (key, value) in records {
-            batch.put(space.key(&key), value);
+            let key = space.key(&key);
+            if std::mem::replace(&mut pending.last_key, key.clone()) >= key {
+                return Err(storage::Error::Refused(
+                    "the records of the snapshot are not in key order".into(),
+                ));
+            }
+            pending.bytes += size_of::<Write>() + key.len() + value.len();
+            pending.writes.push(Write::Put(key, value));
         }
-        self.store.engine().apply(batch)
+        if !is_last && pending.bytes < space.engine().load_bytes() {
+            return Ok(());
+        }
+        pending.bytes = 0;
+        space.engine().load(&space.key(&[]), &std::mem::take(&mut pending.writes), is_last)
     }
 
     pub(crate) fn space(&self) -> Option<Space> {

@@ -446,10 +446,11 @@ impl StateMachine {
         let received = Received::new(self.store.clone());
         loop {
             let records = pinned.read(INSTALL_BYTES)?;
-            if records.is_empty() {
+            let is_last = records.is_empty();
+            received.write(records, is_last)?;
+            if is_last {
                 return Ok(received.take());
             }
-            received.write(records)?;
         }
     }
 

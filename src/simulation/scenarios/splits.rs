@@ -86,11 +86,14 @@ pub async fn with_lost_changes(seed: u64) {
     let split = async {
         control(MoveControl::Resume).await;
         until(&|state| state.splits.values().any(|split| split.phase != SplitPhase::Copying)).await;
-        sleep(rng.ms(0, 30)).await;
+        // In some runs, the old partitions get far ahead of the new ones.
+        let pause = if seed.is_multiple_of(3) { 3 * SECOND } else { rng.ms(0, 30) };
+        sim().network.muted.replace(
+            [2, 3].into_iter().filter(|_| pause > SECOND).map(|id| PartitionId(id).group()).collect(),
+        );
+        sleep(pause).await;
         lose_power();
-        // The old partitions return first.
-        sim().network.muted.replace([2, 3].map(|id| PartitionId(id).group()).into());
-        sleep(rng.ms(0, 4000)).await;
+        sleep(pause).await;
         sim().network.muted.take();
         until(&|state| state.partitions.len() == 4 && !state.is_splitting()).await;
         is_done.set(true);

@@ -1,264 +1,309 @@
-//! Compaction for fjall, which frees the disk space of deleted and overwritten records.
+//! Merges tables and rewrites blob files, in steps that each concern one tree. Only one step runs at a time, which bounds the
+//! disk space that merges need.
 //!
-//! Without this module, fjall 3.1 would only free space when more data is written. Deletions stay in the memtable until
-//! it is full. Once they are on disk, the deleted records remain until the level that contains the tombstones is full.
-//! Tables that have been merged are only deleted at the next flush.
+//! fjall does not let its users choose tables. So each [`Step`] is one of its strategies, with settings that leave it one choice.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::sync::atomic::Ordering::Relaxed;
 
-use fjall::{AbstractTree as _, Error as FjallError, Guard, PersistMode, Readable as _, compaction::Leveled};
+use bytes::Bytes;
+use fjall::AbstractTree as _;
+use lsm_tree::compaction::{CompactionStrategy, Leveled, PullDown};
+use parking_lot::MutexGuard;
 
-use super::{Fjall, LEVEL0_TABLES_MAX, Open, WAIT_STEP};
-use crate::storage::data_dir::free_bytes;
-use crate::storage::{Error, Result, Trigger, corruption_marker};
+use super::trees::{BLOB_STEPS, Tree};
+use super::{Db, WAIT_STEP, io_error};
+use crate::storage::{Result, free_bytes};
 
-/// A key that no record can have, because [`super::encode_key`] never returns it.
-const UNUSED_KEY: [u8; 2] = [0, 1];
+const MIB: u64 = 1 << 20;
+
+/// Number of tables in level 0 at which they are merged. More of them mean fewer bytes written, but slower reads.
+pub(super) const LEVEL0_TABLES_MERGED: u8 = 8;
+const TABLE_BYTES: u64 = 16 * MIB;
+
+/// With less free space, level 0 is merged at half its size, so that the result fits into `storage.disk_reserve`.
+const AMPLE_BYTES: u64 = 2048 * MIB;
+
+/// Free space that a step must leave.
+const SPARE_BYTES: u64 = 64 * MIB;
+
+/// Tables of this total size are merged in one step.
+pub(super) const STEP_BYTES: u64 = 256 * MIB;
+
+/// fjall merges at most this many tables of the target size.
+const STEP_TABLES_MAX: u64 = 50;
+
+/// A received replica has a table for each piece. With many small ones, fjall takes long to choose a merge.
+const SMALL_TABLES_MAX: usize = 256;
+
+/// Less garbage in blob files waits for a regular merge.
+const GARBAGE_BYTES_MIN: u64 = 32 * MIB;
 
 /// Number of closed snapshots after which fjall checks which old data is still needed.
 const SNAPSHOTS_PER_GC: usize = 10_000;
 
-/// fjall merges at most this many tables of the target size in one step.
-const STEP_TABLES_MAX: u64 = 50;
+/// Tombstones only disappear in the last level.
+const LAST: usize = 6;
 
-/// Minimum and maximum target size of a table. The actual target size depends on the free disk space, so that no
-/// compaction step can fill the disk.
-const TABLE_BYTES_MIN: u64 = 1024 * 1024;
-const TABLE_BYTES_MAX: u64 = 16 * 1024 * 1024;
-
-/// Compaction stops if there is less free disk space than this.
-const FREE_BYTES_MIN: u64 = STEP_TABLES_MAX * TABLE_BYTES_MIN;
-
-/// Maximum amount of data that is merged in a single step regardless of the load. Such a merge blocks fjall's own
-/// merges, and also blocks writers once level 0 is full. The watchdog aborts the process if writers are blocked for
-/// minutes.
-const FULL_MERGE_BYTES_MAX: u64 = 1024 * 1024 * 1024;
-
-/// A low estimate of the rate at which a merge reads tables.
-const MERGE_BYTES_PER_SECOND: u64 = 20 * 1024 * 1024;
-
-/// How long to wait for fjall's own threads, which may be flushing or merging the same data.
-const FLUSH_MAX: Duration = Duration::from_secs(60);
-const MERGE_MAX: Duration = Duration::from_secs(2);
-
-/// The last level of the tree. Tombstones are only removed when they are merged into this level. In the levels above,
-/// they hide records that are further down.
-const LAST_LEVEL: usize = 6;
-
-/// Describes which older versions of the tree are still needed.
-struct Versions {
-    /// No view needs records that were overwritten before this sequence number.
-    watermark: u64,
-    /// Whether older versions still exist, either because a view needs them or because a flush has just finished.
-    has_old_versions: bool,
-}
-
-/// A merge of all tables in a single step, which can't be interrupted.
-#[derive(Debug, Clone, Copy)]
-struct FullMerge {
-    trigger: Trigger,
-    live_bytes: u64,
-    table_bytes: u64,
-    free_bytes: u64,
-    written_bytes_per_second: u64,
-    /// Amount of data that can be written during the merge before writers have to wait.
-    level0_bytes: u64,
-}
-
-/// A reason not to start a [`FullMerge`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Obstacle {
-    /// The disk needs this much free space.
-    Space { needed_bytes: u64 },
-    /// The merge is large, and no operator has requested it. Many deletes are often followed by an import, which would
-    /// then stall on all nodes at the same time.
-    Size,
-    /// Writes could fill level 0 before the merge ends.
-    Load,
+enum Step {
+    /// Merges a level that is too large into the next one.
+    Regular,
+    /// Merges a whole level with the last one. fjall only rewrites a blob file in a merge of all tables that refer to it.
+    Whole,
+    /// Merges level 0 with a level above the last one, which leaves older blob files alone.
+    Shallow,
+    /// Merges a few tables of the lowest level that can be merged.
+    Drain,
+    /// Merges the highest levels into tables with narrow key ranges, so that they can be drained.
+    Divide,
 }
 
-impl FullMerge {
-    /// Returns an upper bound for the size of the merged tables. Merging never makes the tables larger. They are often
-    /// much smaller than the live data, because fjall compresses them.
-    fn merged_bytes(self) -> u64 {
-        self.live_bytes.min(self.table_bytes)
-    }
-
-    fn obstacle(self) -> Option<Obstacle> {
-        let needed_bytes = (2 * self.merged_bytes()).max(FREE_BYTES_MIN);
-        let seconds = self.table_bytes / MERGE_BYTES_PER_SECOND;
-        if self.free_bytes < needed_bytes {
-            Some(Obstacle::Space { needed_bytes })
-        } else if self.merged_bytes() < FULL_MERGE_BYTES_MAX {
-            None
-        } else if self.trigger == Trigger::Automatic {
-            Some(Obstacle::Size)
-        } else if self.written_bytes_per_second.saturating_mul(seconds) > self.level0_bytes / 2 {
-            Some(Obstacle::Load)
-        } else {
-            None
-        }
-    }
-
-    fn warn_of(self, obstacle: Obstacle) {
-        match obstacle {
-            Obstacle::Space { needed_bytes } => tracing::warn!(
-                free_mib = self.free_bytes >> 20,
-                needed_free_mib = needed_bytes.div_ceil(1 << 20),
-                "compaction incomplete: too little free space to merge all tables; delete other files or \
-                 enlarge the disk, then run rushkvctl node compact"
-            ),
-            Obstacle::Size => tracing::warn!(
-                table_mib = self.table_bytes >> 20,
-                "compaction incomplete: too much data to merge all tables automatically; run rushkvctl node \
-                 compact while there are few writes"
-            ),
-            Obstacle::Load => tracing::warn!(
-                written_kib_per_second = self.written_bytes_per_second >> 10,
-                "compaction incomplete: merging all tables could stall writes; run rushkvctl node compact \
-                 again while there are fewer writes"
-            ),
-        }
-    }
+/// The sizes of a tree, in bytes unless they count entries.
+#[derive(Debug, Default)]
+struct Shape {
+    levels: Vec<u64>,
+    entries: u64,
+    upper_entries: u64,
+    blobs: u64,
+    /// The known garbage in blob files. Merges find more.
+    garbage: u64,
+    free: u64,
+    /// Whether a long view keeps the current files on disk.
+    is_pinned: bool,
 }
 
-impl Fjall {
-    /// Merges all records into the last level, which removes deleted records. Uses a single step if little live data is
-    /// left, and many small steps otherwise. Logs a warning if some tables can't be merged.
-    pub(super) fn merge_all(&self, live_bytes: u64, trigger: Trigger) -> Result<()> {
-        let _guard = self.compacting.lock();
-        let (started, written_before) = (Instant::now(), self.written_bytes.load(Ordering::Relaxed));
-        self.flush(&self.handles()?)?;
-        let mut idle_since = Instant::now();
-        loop {
-            // This returns an error once the engine is closed, which ends the loop.
-            let open = self.handles()?;
-            let Versions { watermark, has_old_versions } = self.drop_old_versions(&open)?;
-            let is_done = (0..LAST_LEVEL).all(|level| open.keyspace.tree.level_table_count(level) == Some(0));
-            let free =
-                free_bytes(&self.dir).map_err(|error| super::io_error("reading the free space", error))?;
-            if is_done {
-                return Ok(());
+impl Shape {
+    fn tables(&self) -> u64 {
+        self.levels.iter().sum()
+    }
+
+    /// Returns the lowest level with tables, except for the last one.
+    fn lowest(&self) -> usize {
+        self.levels[..LAST].iter().rposition(|bytes| *bytes > 0).unwrap_or(0)
+    }
+
+    /// Returns how much of the blob files a merge copies at most. 70 % of each file that it rewrites can be in use.
+    fn copied(&self) -> u64 {
+        self.blobs
+            .saturating_sub(self.garbage)
+            .min(self.garbage / 3 * 7)
+            .min(self.blobs / BLOB_STEPS / 10 * 7)
+    }
+
+    /// Returns whether a step that writes this many bytes of tables has enough disk space.
+    fn fits(&self, tables: u64) -> bool {
+        let pinned = if self.is_pinned { 2 * (self.tables() + self.blobs) } else { 0 };
+        tables + self.copied() + pinned + SPARE_BYTES < self.free
+    }
+
+    /// Returns whether the garbage in blob files is worth a merge of all tables.
+    fn has_garbage(&self) -> bool {
+        self.garbage > self.tables().max(GARBAGE_BYTES_MIN)
+    }
+
+    fn strategy(&self, step: Step) -> Arc<dyn CompactionStrategy> {
+        let leveled =
+            |tables, bytes| Leveled::default().with_l0_threshold(tables).with_table_target_size(bytes);
+        match step {
+            Step::Regular if self.free < AMPLE_BYTES => {
+                Arc::new(leveled(LEVEL0_TABLES_MERGED / 2, TABLE_BYTES))
             }
-            let written = self.written_bytes.load(Ordering::Relaxed) - written_before;
-            let merge = FullMerge {
-                trigger,
-                live_bytes,
-                table_bytes: open.keyspace.disk_space(),
-                free_bytes: free,
-                written_bytes_per_second: written / started.elapsed().as_secs().max(1),
-                level0_bytes: self.memtable_bytes * LEVEL0_TABLES_MAX as u64,
-            };
-            // fjall never picks a table whose key range extends beyond the next level's range or overlaps too much of
-            // that level. Tables with tombstones often do, so they need a full merge.
-            let is_stuck = idle_since.elapsed() >= MERGE_MAX || free < FREE_BYTES_MIN;
-            let is_small = merge.merged_bytes() < (free / 2).min(FULL_MERGE_BYTES_MAX);
-            if is_stuck || (is_small && live_bytes < merge.table_bytes / 2) {
-                match merge.obstacle() {
-                    Some(obstacle) => merge.warn_of(obstacle),
-                    None => {
-                        self.check_result(open.keyspace.major_compact())?;
-                        self.drop_old_versions(&open)?;
+            Step::Regular => Arc::new(leveled(LEVEL0_TABLES_MERGED, TABLE_BYTES)),
+            Step::Whole => Arc::new(PullDown(self.lowest() as u8, LAST as u8)),
+            Step::Shallow => Arc::new(PullDown(
+                0,
+                (1..LAST).find(|level| self.levels[*level] > 0).unwrap_or(LAST - 1) as u8,
+            )),
+            // With a threshold of 0, every level is too large.
+            Step::Drain => {
+                Arc::new(leveled(0, (self.free / 2 / STEP_TABLES_MAX).clamp(MIB, 2 * TABLE_BYTES)))
+            }
+            Step::Divide => {
+                let upper = self.tables() - self.levels[LAST];
+                let narrow = upper / (self.tables() / (4 * TABLE_BYTES)).max(16);
+                // What could not be drained must not count as too large.
+                Arc::new(
+                    leveled(1, narrow.max(self.levels[LAST - 1]) + 4096).with_level_ratio_policy(vec![1e9]),
+                )
+            }
+        }
+    }
+}
+
+impl Db {
+    /// The loop of the merge thread.
+    pub(super) fn run_merges(&self) {
+        while !self.is_closing.load(Relaxed) {
+            let is_flushing = self.sealed_count() > 0;
+            self.is_flushing.store(is_flushing, Relaxed);
+            match self.merge_round() {
+                Ok(true) => {}
+                Ok(false) if is_flushing => std::thread::sleep(4 * WAIT_STEP),
+                Ok(false) => std::thread::park(),
+                Err(_) if self.is_closing.load(Relaxed) => {}
+                Err(error) => {
+                    tracing::error!(%error, "a merge has failed");
+                    return self.has_failed.store(true, Relaxed);
+                }
+            }
+        }
+    }
+
+    /// Gives each tree a turn. Returns whether anything was merged.
+    fn merge_round(&self) -> Result<bool> {
+        let mut has_merged = false;
+        for prefix in self.prefixes() {
+            has_merged |= self.step(&prefix, |tree, shape| {
+                let is_cheap = shape.tables() <= STEP_BYTES && !shape.is_pinned && shape.fits(shape.tables());
+                let is_due = shape.has_garbage() && shape.garbage > shape.blobs / 3;
+                let is_new =
+                    || shape.lowest() > 0 || tree.tried_garbage.swap(shape.garbage, Relaxed) != shape.garbage;
+                if is_cheap && (tree.keyspace.table_count() > SMALL_TABLES_MAX || (is_due && is_new())) {
+                    &[Step::Whole]
+                } else if shape.copied() < SPARE_BYTES || shape.fits(shape.tables().min(STEP_BYTES)) {
+                    &[Step::Regular]
+                } else if tree.keyspace.l0_table_count() >= usize::from(LEVEL0_TABLES_MERGED / 2) {
+                    &[Step::Shallow]
+                } else {
+                    &[]
+                }
+            })?;
+        }
+        self.measure_backlog();
+        Ok(has_merged)
+    }
+
+    /// Moves all records to the last level, which removes deleted ones. `live_bytes` is an upper bound for what remains.
+    pub(super) fn compact(&self, live_bytes: u64, step_bytes: u64) -> Result<()> {
+        // fjall would move a single table down without dividing it, so add a second one.
+        self.flush()?;
+        {
+            let _merging = self.merging.lock();
+            self.touch(&self.committing.lock(), self.trees().0.values().skip(1))?;
+        }
+        self.flush()?;
+        self.release_old_files()?;
+        for prefix in self.prefixes() {
+            // Clients may write faster than this merges, so the steps are counted.
+            let (mut steps, mut tried, mut left) = (0, None, None);
+            while self.step(&prefix, |_, shape| {
+                steps += 1;
+                let merged = shape.tables().min(live_bytes);
+                left = None;
+                if steps > 16 * BLOB_STEPS + shape.tables() / (4 * MIB) {
+                    &[]
+                } else if (merged <= step_bytes || shape.has_garbage()) && shape.fits(merged) {
+                    let is_done = shape.lowest() == 0
+                        && tried.replace(shape.garbage).is_some_and(|before| {
+                            before == shape.garbage || shape.garbage <= shape.blobs / 16
+                        });
+                    if is_done { &[] } else { &[Step::Whole] }
+                } else if shape.upper_entries < shape.entries / 50 {
+                    left = shape.has_garbage().then_some(shape.free);
+                    &[]
+                } else {
+                    left = Some(shape.free)
+                        .filter(|_| shape.upper_entries > shape.entries / 10 && !shape.is_pinned);
+                    match (shape.lowest(), shape.fits(shape.levels[..LAST].iter().sum())) {
+                        (0, true) => &[Step::Divide],
+                        (_, true) => &[Step::Drain, Step::Divide],
+                        (1.., false) if shape.fits(0) => &[Step::Drain],
+                        _ => &[],
                     }
                 }
-                return Ok(());
+            })? {}
+            if let Some(free) = left {
+                tracing::warn!(
+                    free_mib = free >> 20,
+                    "compaction incomplete: the next step is too large; more free disk space allows larger ones"
+                );
             }
-            if has_old_versions && !is_small {
-                // While a view needs the old tables, they would remain on disk alongside the merged ones. Space is low,
-                // so wait until the view is closed.
-                std::thread::sleep(WAIT_STEP);
-                continue;
-            }
-            let target_bytes = (free / 2 / STEP_TABLES_MAX).clamp(TABLE_BYTES_MIN, TABLE_BYTES_MAX);
-            // With a threshold of 0, fjall considers every level except the last one too large, and merges it into the
-            // next.
-            let strategy = Leveled::default().with_l0_threshold(0).with_table_target_size(target_bytes);
-            let before = open.keyspace.tree.current_version().id();
-            let result = open.keyspace.tree.compact(Arc::new(strategy), watermark);
-            self.check_result(result.map_err(FjallError::from))?;
-            match open.keyspace.tree.current_version().id() == before {
-                true => std::thread::sleep(WAIT_STEP),
-                false => idle_since = Instant::now(),
-            }
-        }
-    }
-
-    fn flush(&self, open: &Open) -> Result<()> {
-        self.check_result(open.keyspace.rotate_memtable())?;
-        let started = Instant::now();
-        while open.keyspace.sealed_memtable_count() > 0 && started.elapsed() < FLUSH_MAX {
-            // Returns an error if one of fjall's threads has failed.
-            self.check_result(open.database.persist(PersistMode::Buffer))?;
-            std::thread::sleep(WAIT_STEP);
         }
         Ok(())
     }
 
-    /// Deletes tables that only belong to older versions of the tree, unless a view needs them.
-    fn drop_old_versions(&self, open: &Open) -> Result<Versions> {
-        self.rewrite_first_record(open)?;
-        for _ in 0..SNAPSHOTS_PER_GC {
-            drop(open.database.snapshot());
-        }
-        let watermark = open.database.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
-        let mut versions = open.keyspace.tree.get_version_history_lock();
-        let dropped = versions.maintenance(open.keyspace.path(), watermark);
-        let has_old_versions = versions.free_list_len() > 0;
-        drop(versions);
-        self.check_result(dropped.map_err(FjallError::from))?;
-        Ok(Versions { watermark, has_old_versions })
+    /// Returns the prefixes of the trees, that with the fullest level 0 first.
+    fn prefixes(&self) -> Vec<Bytes> {
+        let trees = self.trees();
+        let mut prefixes: Vec<Bytes> = trees.0.keys().cloned().collect();
+        prefixes.sort_by_cached_key(|prefix| std::cmp::Reverse(trees.0[prefix].keyspace.l0_table_count()));
+        prefixes
     }
 
-    /// Rewrites the first record with its current value. This is necessary because fjall only deletes an old version of
-    /// the tree if there has been a write since the version was replaced.
-    fn rewrite_first_record(&self, open: &Open) -> Result<()> {
-        let committing = self.committing.lock();
-        let mut batch = fjall::OwnedWriteBatch::with_capacity(open.database.clone(), 1);
-        match open.database.snapshot().first_key_value(&open.keyspace).map(Guard::into_inner) {
-            Some(first) => {
-                let (key, value) = self.check_result(first)?;
-                batch.insert(&open.keyspace, key, value);
-            }
-            None => batch.remove(&open.keyspace, UNUSED_KEY),
-        }
-        self.commit(&committing, batch, &open.database)
-    }
-
-    fn check_result<T>(&self, result: Result<T, FjallError>) -> Result<T> {
-        let result = self.mark_if_poisoned(result, "compacting");
-        if let Err(error @ Error::Corrupt { .. }) = &result {
-            corruption_marker::write(&self.dir, error);
-        }
-        result
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const MIB: u64 = 1024 * 1024;
-    const GIB: u64 = 1024 * MIB;
-
-    #[test]
-    fn a_large_merge_needs_space_a_request_and_few_writes() {
-        let large = FullMerge {
-            trigger: Trigger::Operator,
-            live_bytes: 10 * GIB,
-            table_bytes: 15 * GIB,
-            free_bytes: 20 * GIB,
-            written_bytes_per_second: 10_000,
-            level0_bytes: 288 * MIB,
+    /// Takes the first of the chosen steps that is possible. Returns whether there was one.
+    fn step(&self, prefix: &Bytes, choose: impl FnOnce(&Tree, &Shape) -> &'static [Step]) -> Result<bool> {
+        let merging = self.merging.lock();
+        self.check_running()?;
+        let Some(tree) = self.trees().0.get(prefix).filter(|tree| !tree.is_loading.load(Relaxed)).cloned()
+        else {
+            return Ok(false);
         };
-        assert_eq!(large.obstacle(), None);
-        let cramped = FullMerge { free_bytes: 19 * GIB, ..large };
-        assert_eq!(cramped.obstacle(), Some(Obstacle::Space { needed_bytes: 20 * GIB }));
-        assert_eq!(FullMerge { trigger: Trigger::Automatic, ..large }.obstacle(), Some(Obstacle::Size));
-        let busy = FullMerge { written_bytes_per_second: MIB, ..large };
-        assert_eq!(busy.obstacle(), Some(Obstacle::Load));
-        let small = FullMerge { trigger: Trigger::Automatic, live_bytes: 100 * MIB, ..busy };
-        assert_eq!(small.obstacle(), None);
+        let (lsm, shape, _busy) = (&tree.keyspace.tree, self.shape(&tree)?, self.busy.clone());
+        let before = lsm.current_version().id();
+        let has_merged = || lsm.current_version().id() != before;
+        for step in choose(&tree, &shape).iter().take_while(|_| !has_merged()) {
+            self.check(
+                lsm.compact(shape.strategy(*step), self.watermark()).map_err(Into::into),
+                "merging tables",
+            )?;
+        }
+        if has_merged() {
+            // Blob files without any live value are only deleted by the next merge. One of two empty levels will do.
+            if lsm.stale_blob_bytes() != shape.garbage
+                && (1..=2).all(|level| lsm.level_table_count(level) == Some(0))
+            {
+                self.check(
+                    lsm.compact(Arc::new(PullDown(1, 2)), self.watermark()).map_err(Into::into),
+                    "deleting blob files",
+                )?;
+            }
+            self.measure_backlog();
+            self.release_old_files()?;
+        }
+        MutexGuard::unlock_fair(merging);
+        Ok(has_merged())
+    }
+
+    fn shape(&self, tree: &Tree) -> Result<Shape> {
+        let version = tree.keyspace.tree.current_version();
+        let entries = |levels| {
+            version
+                .iter_levels()
+                .take(levels)
+                .flat_map(|level| level.iter())
+                .flat_map(|run| run.iter())
+                .map(|table| table.metadata.item_count)
+                .sum()
+        };
+        Ok(Shape {
+            levels: version.iter_levels().map(|level| level.size()).collect(),
+            entries: entries(LAST + 1),
+            upper_entries: entries(LAST),
+            blobs: version.blob_files.on_disk_size(),
+            garbage: version.gc_stats().stale_bytes(),
+            free: free_bytes(&self.dir).map_err(|error| io_error("reading the free space", error))?,
+            is_pinned: Arc::strong_count(&tree.long_views) > 1,
+        })
+    }
+
+    /// No view needs what was replaced before this sequence number.
+    pub(super) fn watermark(&self) -> u64 {
+        self.database.supervisor.snapshot_tracker.get_seqno_safe_to_gc()
+    }
+
+    /// Deletes the files that merges have replaced, unless a view needs them. fjall would wait for the next flush.
+    pub(super) fn release_old_files(&self) -> Result<()> {
+        self.touch(&self.committing.lock(), [])?;
+        (0..SNAPSHOTS_PER_GC).for_each(|_| drop(self.database.snapshot()));
+        for keyspace in self.trees().keyspaces().filter(|it| it.tree.version_free_list_len() > 0) {
+            let mut versions = keyspace.tree.get_version_history_lock();
+            // Deleting files takes time, so keep them until readers and writers have the lock again.
+            let oldest = versions.get_version_for_snapshot(0);
+            let released = versions.maintenance(keyspace.path(), self.watermark());
+            drop((versions, oldest));
+            self.check(released.map_err(Into::into), "deleting merged files")?;
+        }
+        Ok(())
     }
 }

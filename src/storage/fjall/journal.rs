@@ -261,3 +261,12 @@ fn read_array<const N: usize>(reader: &mut impl Read) -> io::Result<Option<[u8; 
         Err(error) => Err(error),
     }
 }
+
+/// Writes most of the journal to disk, so that fjall's own fsync, which blocks all writers, is short.
+pub(super) fn sync_ahead(dir: &Path) -> io::Result<()> {
+    match active_journal(dir)?.map(std::fs::File::open) {
+        Some(Ok(file)) => file.sync_data(),
+        // fjall has just deleted the file.
+        _ => Ok(()),
+    }
+}

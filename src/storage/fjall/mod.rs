@@ -1,132 +1,116 @@
-//! The fjall storage engine: a log-structured merge tree with its own journal.
-//!
-//! All records are in one keyspace of one database. RushKV's write-ahead log makes writes durable, so fjall's journal
-//! is only fsynced by [`Engine::checkpoint`], and by fjall itself before it flushes a memtable.
+//! The fjall storage engine: a log-structured merge tree for each replica, and one journal for all of them.
+//! `docs/decisions/0049-a-tree-per-replica.md` explains the design.
 //!
 //! # Why recovery restores a prefix of the batches
-//! [`Engine::recovers_prefix`] returns true because of how fjall 3.1.13 works with a single keyspace:
-//! - `commit` in `batch/mod.rs` holds the journal writer's mutex while it assigns a sequence number to a batch, appends
-//!   the batch to the journal and inserts it into the memtable. So the order of the batches in the journal is the order
-//!   in which they took effect.
-//! - In the journal, a batch consists of a Start with the number of items, the items, and an End with a checksum
-//!   (`journal/batch_reader.rs`). Replay stops at the first batch without an End, and truncates the journal there.
-//! - `inner_rotate_memtable` in `keyspace/mod.rs` takes the same mutex, so no batch is split between two memtables.
-//!   `worker_pool.rs` fsyncs the journal before it flushes a memtable, and lsm-tree fsyncs a table and its directory
-//!   before it writes a version that refers to the table. So the tables always contain all batches up to a certain
-//!   sequence number, and `recover` in `db.rs` only replays newer batches.
-//! - `rotate` in `journal/writer.rs` fsyncs a journal before it creates the next one.
+//! [`Engine::recovers_prefix`] returns true because of how fjall 3.1.13 works:
+//! - The order of the batches in the journal is the order in which they took effect (`commit` in `batch/mod.rs`).
+//! - Replay stops at the first incomplete batch (`journal/batch_reader.rs`), and gives each tree what its tables lack.
+//! - Tables only contain batches that are durable in the journal, because [`Db::seal`] fsyncs it first. fjall's own fsync
+//!   does not cover a memtable that is sealed just before the flush starts.
+//! - A journal is fsynced before the next one is created, and deleted once all trees have flushed its batches.
 //!
 //! There are two exceptions, which the module [`journal`] handles:
-//! - After a power loss, a page may be missing from the *middle* of a batch that was never fsynced, although the End of
-//!   the batch is present.
+//! - After a power loss, a page may be missing from the *middle* of a batch that was never fsynced.
 //! - After a failed fsync, replay may read data from the page cache that never reached the disk.
 //!
 //! In addition, the module [`version`] verifies a checksum that fjall writes but does not check.
 
 mod compaction;
 pub(super) mod journal;
-mod long_view;
+mod spaces;
+mod trees;
 pub(super) mod version;
+mod view;
 
-use std::borrow::Cow;
 use std::fmt;
-use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
 use fjall::{
-    AbstractTree as _, CompressionType, Database, Error as FjallError, Guard, Keyspace,
-    KeyspaceCreateOptions, LsmError, PersistMode, Readable as _, Slice, Snapshot, compaction::Leveled,
+    AbstractTree as _, CompressionType, Database, Error as FjallError, LsmError, OwnedWriteBatch,
+    PersistMode, Snapshot,
 };
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use super::{
-    ENGINE_KEY_BYTES_MAX, Engine, Error, KeyRange, Kind, Options, Order, Pair, Result, Sizes, Trigger, View,
-    Write, check_keys, clamp_bounds, closed_error, corruption_marker, delete_by_batches, engine_dir,
-    free_bytes, is_empty_range,
+    Engine, Error, KeyRange, Kind, Options, Result, Sizes, View, Write, check_keys, closed_error,
+    corruption_marker, delete_by_batches, engine_dir,
 };
 use journal::{DurableMark, JournalTail};
-use long_view::LongView;
+use trees::{EDGE_KEYS, LIST_KEY, Tree, Trees, encode_key};
+use view::{LongView, ShortView};
 
-/// The name of the only keyspace.
-const KEYSPACE: &str = "records";
-
-/// Size at which fjall seals a memtable, to flush it to disk. fjall stores this value when it creates the keyspace, and
-/// can't change it later. For smaller memtables, see [`Fjall::seal_full_memtable`].
-const MEMTABLE_BYTES_MAX: u64 = 32 * 1024 * 1024;
-
-/// Free space that the memtable must have for [`Engine::is_ready`] to return true. A reserve is necessary because
+/// Free space that the memtables must have for [`Engine::is_ready`] to return true. A reserve is necessary because
 /// several threads may see the same free space and then all write.
-const READY_BYTES: u64 = 2 * 1024 * 1024;
+const READY_BYTES: u64 = 2 << 20;
 
-/// Number of sealed memtables at which writers wait for flushes. fjall itself blocks writers at 4 sealed memtables, but
-/// does not check whether its flush thread is still alive while they wait. This module therefore blocks them earlier
-/// and checks the thread itself.
-const SEALED_MEMTABLES_MAX: usize = 3;
+/// Number of sealed memtables in a tree at which writers wait. At fjall's own limit, they would not notice a failed flush.
+const SEALED_MEMTABLES_MAX: usize = 2;
 
-/// Number of tables in level 0 at which writers wait for compaction. This is lower than fjall's own limit of 20 for the
-/// same reason as [`SEALED_MEMTABLES_MAX`].
-const LEVEL0_TABLES_MAX: usize = 18;
-
-/// Number of tables in level 0 at which fjall merges them into the next level. Each merge also rewrites that level, so
-/// merging less often than fjall's default of 4 tables means fewer bytes written
-/// (`docs/internals/write-amplification.md`). In exchange, reads have to check more tables. fjall stores this constant
-/// and the next one when it creates the keyspace.
-const LEVEL0_TABLES_MERGED: u8 = 8;
-
-/// Size of merged tables. The level after level 0 holds [`LEVEL0_TABLES_MERGED`] of them. At this size, merging the two
-/// levels needs about 384 MiB, the same as with fjall's defaults, which fits within the default `storage.disk_reserve`.
-const TABLE_BYTES: u64 = 16 * 1024 * 1024;
-
-/// Total size of the journals at which fjall flushes memtables early, so that it can delete the oldest journal. This
-/// limit is only a safeguard. fjall seals a journal at the first memtable flush after the journal has reached 64 MB,
-/// and deletes it once that memtable is on disk. So with one keyspace, there are rarely more than two journals.
-const JOURNALS_BYTES_MAX: u64 = 256 * 1024 * 1024;
+/// From this many overlapping tables in level 0 on, writers are delayed by [`DELAY`] for each round of memtables, and twice as
+/// much with each further table. They stop at the second number, before fjall's own limit of 20.
+const BACKLOG_DELAYED: usize = 11;
+const BACKLOG_MAX: usize = 18;
+const DELAY: Duration = Duration::from_millis(125);
 
 /// Approximate space that a write takes in a memtable, in addition to its key and value.
 const MEMTABLE_ENTRY_BYTES: usize = 64;
 
-/// Number of fjall's threads, regardless of the number of cores. fjall reserves the first one for flushes. If that
-/// thread receives a request to merge, it puts the request back into the queue and receives it again, which takes a
-/// whole core until another thread is idle (`worker_pool.rs`). With two threads, this happens during every merge.
-const WORKERS: usize = 4;
+/// A piece of a received replica fits into one blob file, and its fsync hardly delays those of the log.
+const LOAD_BYTES: u64 = 3 << 20;
 
-/// Polling interval of threads that wait for fjall's flushes and merges.
+/// How many sequence numbers a start skips. fjall does not recover those with which it has created and deleted keyspaces, and
+/// it reuses their ids. So an old deletion could override a new keyspace.
+const SEQUENCE_GAP: u64 = 1 << 16;
+
+/// Polling interval of threads that wait for flushes and merges.
 const WAIT_STEP: Duration = Duration::from_millis(5);
 
 pub(super) struct Fjall {
-    dir: PathBuf,
-    /// Size at which a memtable is sealed.
-    memtable_bytes: u64,
-    mark: DurableMark,
-    /// Number of checkpoints that are fsyncing the journal or waiting for its lock.
-    syncing: AtomicUsize,
-    /// Approximate amount of memtable space that all batches have taken since the engine was opened.
-    written_bytes: AtomicU64,
-    /// This lock is held while a batch is committed. Lock order: `committing`, then `latest_snapshot`.
-    committing: Mutex<()>,
-    /// This lock is held while a full memtable is sealed.
-    sealing: Mutex<()>,
-    /// This lock is held during a compaction.
-    compacting: Mutex<()>,
-    /// A snapshot taken after the last complete batch, or `None` if the engine is closed. All reads use it instead of
-    /// opening their own snapshots, because those may contain an incomplete batch: if a flush or merge finishes while a
-    /// batch is being committed, new snapshots show the part of the batch that has been inserted so far
-    /// (`upgrade_version` in `lsm-tree`).
-    latest_snapshot: RwLock<Option<Arc<Snapshot>>>,
-    /// Each open [`LongView`] has a clone of this reference.
-    long_views: Arc<()>,
-    /// The database handles, or `None` if the engine is closed.
-    open: Arc<RwLock<Option<Open>>>,
+    handle: Handle,
 }
 
+/// The database, until the engine is closed.
 #[derive(Clone)]
-struct Open {
+struct Handle(Arc<RwLock<Option<Arc<Db>>>>);
+
+impl Handle {
+    fn get(&self) -> Result<Arc<Db>> {
+        self.0.read().clone().ok_or_else(|| closed_error(Kind::Fjall))
+    }
+}
+
+type Committing<'a> = MutexGuard<'a, ()>;
+
+/// An open database. Lock order: `merging`, `committing`, and then any one of the others.
+struct Db {
+    dir: PathBuf,
+    /// Total size at which the memtables of all trees are sealed.
+    memtable_bytes: u64,
+    unsealed_bytes: AtomicU64,
+    mark: DurableMark,
+    /// Each operation that may keep a writer waiting for the disk has a clone: see `docs/internals/disk-waits.md`.
+    busy: Arc<()>,
+    /// The highest number of overlapping tables in a level 0.
+    backlog: AtomicUsize,
+    /// Writers serve their delays in turn.
+    delaying: Mutex<()>,
+    committing: Mutex<()>,
+    merging: Mutex<()>,
+    merger: Mutex<Option<JoinHandle<()>>>,
+    /// Set when memtables are sealed. The merge thread clears it.
+    is_flushing: AtomicBool,
+    has_failed: AtomicBool,
+    is_closing: AtomicBool,
+    /// A snapshot taken after the last complete batch, which all reads use. If a flush or merge finishes while a batch is
+    /// being committed, new snapshots show a part of it (`upgrade_version` in `lsm-tree`).
+    snapshot: RwLock<Arc<Snapshot>>,
+    trees: RwLock<Arc<Trees>>,
     database: Database,
-    keyspace: Keyspace,
 }
 
 impl Fjall {
@@ -138,8 +122,9 @@ impl Fjall {
                 // Disable compression, so that the module `journal` can repair the journal without a decompressor. The
                 // larger size does not matter, because journals are short-lived.
                 .journal_compression(CompressionType::None)
-                .max_journaling_size(JOURNALS_BYTES_MAX)
-                .worker_threads(WORKERS)
+                // fjall must not seal memtables by itself.
+                .max_journaling_size(u64::MAX)
+                .worker_threads(1)
                 .open()
         };
         let opening = || format!("opening {}", dir.display());
@@ -164,109 +149,200 @@ impl Fjall {
             opened => opened,
         };
         let database = database.map_err(|error| convert(error, opening))?;
-        let keyspace = database
-            .keyspace(KEYSPACE, || {
-                let merges = Leveled::default()
-                    .with_l0_threshold(LEVEL0_TABLES_MERGED)
-                    .with_table_target_size(TABLE_BYTES);
-                KeyspaceCreateOptions::default()
-                    .compaction_strategy(Arc::new(merges))
-                    .max_memtable_size(MEMTABLE_BYTES_MAX)
-                    .manual_journal_persist(true)
-            })
-            .map_err(|error| convert(error, || format!("opening the keyspace in {}", dir.display())))?;
-        // All recovered batches are durable now, so update the mark. The mark must be fsynced, too. If recovery
-        // discarded batches, new batches reuse their sequence numbers, and the old mark would wrongly declare them
-        // durable.
+        let trees = Trees::open(&database)?;
+        // All recovered batches are durable now. The mark must be fsynced, too: if recovery has discarded batches, new ones
+        // may reuse their sequence numbers.
         mark.write(database.visible_seqno())
             .and_then(|()| mark.sync())
             .map_err(|error| io_error("writing checkpoint.rushkv", error))?;
-        Ok(Fjall {
+        database.supervisor.seqno.fetch_max(database.seqno() + SEQUENCE_GAP);
+        let (busy, backlog, delaying, committing, merging, merger, is_flushing, has_failed, is_closing) =
+            Default::default();
+        let db = Arc::new(Db {
             dir: dir.to_path_buf(),
-            // There are up to `SEALED_MEMTABLES_MAX` sealed memtables, and the active one.
-            memtable_bytes: (options.write_buffer_bytes / (SEALED_MEMTABLES_MAX as u64 + 1))
-                .min(MEMTABLE_BYTES_MAX),
+            // fjall also keeps the last flushed memtables, and the active ones.
+            memtable_bytes: options.write_buffer_bytes / (SEALED_MEMTABLES_MAX as u64 + 2),
+            unsealed_bytes: trees.keyspaces().map(|it| it.tree.active_memtable().size()).sum::<u64>().into(),
             mark,
-            syncing: AtomicUsize::new(0),
-            written_bytes: AtomicU64::new(0),
-            committing: Mutex::default(),
-            sealing: Mutex::default(),
-            compacting: Mutex::default(),
-            latest_snapshot: RwLock::new(Some(Arc::new(database.snapshot()))),
-            long_views: Arc::default(),
-            open: Arc::new(RwLock::new(Some(Open { database, keyspace }))),
-        })
+            busy,
+            backlog,
+            delaying,
+            committing,
+            merging,
+            merger,
+            is_flushing,
+            has_failed,
+            is_closing,
+            snapshot: RwLock::new(Arc::new(database.snapshot())),
+            trees: RwLock::new(Arc::new(trees)),
+            database,
+        });
+        db.delete_unused_trees()?;
+        let merged = db.clone();
+        let merger =
+            std::thread::Builder::new().name("fjall:merge".into()).spawn(move || merged.run_merges());
+        *db.merger.lock() = Some(merger.map_err(|error| io_error("starting a thread", error))?);
+        Ok(Fjall { handle: Handle(Arc::new(RwLock::new(Some(db)))) })
     }
 
-    fn handles(&self) -> Result<Open> {
-        handles(&self.open)
+    /// Waits for the current step of merges. Dropping the database then releases its file lock.
+    fn stop(&self) {
+        let Some(db) = self.handle.0.write().take() else { return };
+        db.is_closing.store(true, Relaxed);
+        let merger = db.merger.lock().take();
+        // A panic has already been reported.
+        drop(merger.inspect(|it| it.thread().unpark()).map(JoinHandle::join));
+        drop(db.merging.lock());
+    }
+}
+
+impl Drop for Fjall {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+impl Db {
+    fn trees(&self) -> Arc<Trees> {
+        self.trees.read().clone()
     }
 
-    fn latest_snapshot(&self) -> Result<Arc<Snapshot>> {
-        let latest_snapshot = self.latest_snapshot.read();
-        latest_snapshot.clone().ok_or_else(|| closed_error(Kind::Fjall))
+    fn snapshot(&self) -> Arc<Snapshot> {
+        self.snapshot.read().clone()
     }
 
-    fn commit(
-        &self,
-        committing: &MutexGuard<'_, ()>,
-        batch: fjall::OwnedWriteBatch,
-        database: &Database,
-    ) -> Result<()> {
-        self.mark_if_poisoned(batch.commit(), "applying a batch")?;
-        self.refresh_snapshot(committing, database);
+    fn write(&self, writes: &[Write]) -> Result<()> {
+        let (trees, mut bytes) = (self.trees(), 0);
+        let mut batch = OwnedWriteBatch::with_capacity(self.database.clone(), writes.len());
+        for write in writes {
+            let tree = trees.of(write.key());
+            bytes += (MEMTABLE_ENTRY_BYTES + write.key().len()) as u64;
+            match write {
+                Write::Put(key, value) => {
+                    bytes += value.len() as u64;
+                    batch.insert(&tree.keyspace, encode_key(key).as_ref(), value.as_ref());
+                }
+                Write::Delete(key) => batch.remove(&tree.keyspace, encode_key(key).as_ref()),
+            }
+        }
+        self.wait_for_merges(bytes)?;
+        self.commit(&self.committing.lock(), batch)?;
+        let before = self.unsealed_bytes.fetch_add(bytes, Relaxed);
+        // The others go on while the first writer at the limit waits for the disk, but only for a while.
+        match before + bytes >= self.memtable_bytes
+            && !(self.memtable_bytes..self.memtable_bytes / 4 * 5).contains(&before)
+        {
+            true => self.seal(self.memtable_bytes),
+            false => Ok(()),
+        }
+    }
+
+    fn commit(&self, _committing: &Committing<'_>, batch: OwnedWriteBatch) -> Result<()> {
+        self.check_running()?;
+        self.check(batch.commit(), "applying a batch")?;
+        *self.snapshot.write() = Arc::new(self.database.snapshot());
         Ok(())
     }
 
-    /// Seals the active memtable if it is full, so that fjall flushes it to disk.
-    fn seal_full_memtable(&self, open: &Open) -> Result<()> {
-        // In the common case, avoid looking up the active memtable. This size is an upper bound, because it includes
-        // the sealed memtables.
-        if open.database.write_buffer_size() < self.memtable_bytes {
+    /// Writes the list of trees, and the edge keys of some. Any write also lets go of the previous snapshot.
+    fn touch<'a>(
+        &self,
+        committing: &Committing<'_>,
+        edges: impl IntoIterator<Item = &'a Arc<Tree>>,
+    ) -> Result<()> {
+        let (trees, mut batch) = (self.trees(), self.database.batch());
+        batch.insert(trees.root(), LIST_KEY, trees.list());
+        for tree in edges.into_iter().filter(|tree| !tree.is_loading.load(Relaxed)) {
+            EDGE_KEYS.into_iter().for_each(|key| batch.insert(&tree.keyspace, key, ""));
+        }
+        self.commit(committing, batch)
+    }
+
+    fn wait_for_merges(&self, bytes: u64) -> Result<()> {
+        let Some(excess) = self.backlog.load(Relaxed).min(BACKLOG_MAX).checked_sub(BACKLOG_DELAYED) else {
+            return Ok(());
+        };
+        let _turn = self.delaying.lock();
+        std::thread::sleep(
+            DELAY.mul_f64((bytes << excess) as f64 / self.memtable_bytes.max(bytes + 1) as f64),
+        );
+        self.wait_while(|| self.measure_backlog() >= BACKLOG_MAX)
+    }
+
+    fn measure_backlog(&self) -> usize {
+        let backlog = self.trees().keyspaces().map(|it| it.tree.l0_run_count()).max().unwrap_or(0);
+        self.backlog.store(backlog, Relaxed);
+        backlog
+    }
+
+    fn sealed_count(&self) -> usize {
+        self.trees().keyspaces().map(|it| it.sealed_memtable_count()).max().unwrap_or(0)
+    }
+
+    /// Seals the memtables of all trees, if they still have this size. A tree that was left out would keep the journal on disk.
+    fn seal(&self, bytes_min: u64) -> Result<()> {
+        journal::sync_ahead(&self.dir).map_err(|error| io_error("syncing the journal", error))?;
+        let (_busy, _committing) = (self.busy.clone(), self.committing.lock());
+        if self.unsealed_bytes.load(Relaxed) < bytes_min {
             return Ok(());
         }
-        // If the lock is taken, another thread is already sealing the memtable.
-        let Some(_sealing) = self.sealing.try_lock() else { return Ok(()) };
-        if open.keyspace.tree.active_memtable().size() >= self.memtable_bytes {
-            self.mark_if_poisoned(open.keyspace.rotate_memtable(), "sealing a memtable")?;
+        self.wait_while(|| self.sealed_count() >= SEALED_MEMTABLES_MAX)?;
+        self.sync_journal()?;
+        for keyspace in self.trees().keyspaces() {
+            self.check(keyspace.rotate_memtable(), "sealing a memtable")?;
+        }
+        self.unsealed_bytes.store(0, Relaxed);
+        self.is_flushing.store(true, Relaxed);
+        self.measure_backlog();
+        self.merger.lock().iter().for_each(|merger| merger.thread().unpark());
+        Ok(())
+    }
+
+    /// Writes all memtables to tables.
+    fn flush(&self) -> Result<()> {
+        self.wait_while(|| self.measure_backlog() >= BACKLOG_MAX)?;
+        self.seal(0)?;
+        let sealed = self.database.seqno();
+        let is_left = |it: &fjall::Keyspace| {
+            it.sealed_memtable_count() > 0 && it.tree.get_highest_persisted_seqno() < Some(sealed)
+        };
+        self.wait_while(|| self.trees().keyspaces().any(is_left))
+    }
+
+    fn sync_journal(&self) -> Result<()> {
+        let _busy = self.busy.clone();
+        self.check(self.database.persist(PersistMode::SyncAll), "syncing the journal")
+    }
+
+    fn wait_while(&self, condition: impl Fn() -> bool) -> Result<()> {
+        while condition() {
+            self.check_running()?;
+            // This call fails if fjall's thread has died.
+            self.check(self.database.persist(PersistMode::Buffer), "waiting for a flush")?;
+            std::thread::sleep(WAIT_STEP);
         }
         Ok(())
     }
 
-    /// Replaces the snapshot that reads use with a new one. The guard ensures that no batch is being committed at the
-    /// same time.
-    fn refresh_snapshot(&self, _committing: &MutexGuard<'_, ()>, database: &Database) {
-        let mut latest_snapshot = self.latest_snapshot.write();
-        if latest_snapshot.is_some() {
-            *latest_snapshot = Some(Arc::new(database.snapshot()));
+    fn check_running(&self) -> Result<()> {
+        match (self.is_closing.load(Relaxed), self.has_failed.load(Relaxed)) {
+            (true, _) => Err(closed_error(Kind::Fjall)),
+            (_, true) => Err(convert(FjallError::Poisoned, || "writing".into())),
+            _ => Ok(()),
         }
     }
 
-    /// Replaces the snapshot that reads use, so that the old snapshot of an idle engine does not keep obsolete data on
-    /// disk. Does nothing while a batch is being committed, because the commit replaces the snapshot anyway. This runs
-    /// at each checkpoint and whenever the sizes are read, which the node does regularly for its metrics.
-    fn release_old_snapshot(&self, database: &Database) {
-        if let Some(committing) = self.committing.try_lock() {
-            self.refresh_snapshot(&committing, database);
-        }
-    }
-
-    /// Returns whether tables are being merged, by fjall's threads or by [`Engine::compact`].
-    fn is_merging(&self, database: &Database) -> bool {
-        database.active_compactions() > 0 || self.compacting.is_locked()
-    }
-
-    /// Writes the corruption marker if an operation failed because fjall is poisoned by an earlier error. fjall does
-    /// not report that error. It may have been corruption, because flushes and merges also read data.
-    fn mark_if_poisoned<T>(&self, written: Result<T, FjallError>, operation: &'static str) -> Result<T> {
-        let is_poisoned = matches!(written, Err(FjallError::Poisoned));
-        let written = written.map_err(|error| convert(error, || operation.into()));
-        if let Err(error) = &written
-            && is_poisoned
-        {
-            corruption_marker::write(&self.dir, error);
-        }
-        written
+    /// Converts an error, and writes the corruption marker unless it is known to have another cause. fjall does not report
+    /// what has poisoned it.
+    fn check<T>(&self, result: Result<T, FjallError>, operation: &'static str) -> Result<T> {
+        result.map_err(|error| {
+            let is_poisoned = matches!(error, FjallError::Poisoned);
+            let error = convert(error, || operation.into());
+            if is_poisoned || matches!(error, Error::Corrupt { .. }) {
+                corruption_marker::write(&self.dir, &error);
+            }
+            error
+        })
     }
 }
 
@@ -295,25 +371,6 @@ fn repair_journal(dir: &Path, mark: &DurableMark, replay_error: &Error) -> Resul
     }
 }
 
-fn handles(open: &RwLock<Option<Open>>) -> Result<Open> {
-    open.read().clone().ok_or_else(|| closed_error(Kind::Fjall))
-}
-
-impl Open {
-    /// Waits while flushes or compaction are too far behind.
-    fn wait_for_room(&self) -> Result<(), FjallError> {
-        while self.keyspace.sealed_memtable_count() >= SEALED_MEMTABLES_MAX
-            || self.keyspace.l0_table_count() >= LEVEL0_TABLES_MAX
-        {
-            // This call writes at most one buffer to the file. Its only purpose is to return an error if a worker
-            // thread has died.
-            self.database.persist(PersistMode::Buffer)?;
-            std::thread::sleep(WAIT_STEP);
-        }
-        Ok(())
-    }
-}
-
 impl Engine for Fjall {
     fn kind(&self) -> Kind {
         Kind::Fjall
@@ -324,192 +381,81 @@ impl Engine for Fjall {
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
-        get(&*self.latest_snapshot()?, &self.handles()?.keyspace, key)
+        let db = self.handle.get()?;
+        let snapshot = db.snapshot();
+        db.trees().get(&snapshot, key)
     }
 
-    /// Returns false if a new batch might have to wait: for a running fsync of the journal, for the fsync that precedes
-    /// the next memtable flush, for compaction, or for the lock on the list of tables.
     fn is_ready(&self) -> bool {
-        // fjall holds the lock on the list of tables for several fsyncs at the end of each flush and merge: see
-        // `docs/internals/disk-waits.md`. The first check rules out a flush, because a memtable counts towards the
-        // write buffer until it has been flushed. Counting tables takes the lock, so that check comes last.
-        let has_room = |open: &Open| {
-            open.database.write_buffer_size() + READY_BYTES <= self.memtable_bytes
-                && !self.is_merging(&open.database)
-                && open.keyspace.l0_table_count() < LEVEL0_TABLES_MAX
-        };
-        self.syncing.load(Ordering::Acquire) == 0 && self.handles().is_ok_and(|open| has_room(&open))
+        self.handle.get().is_ok_and(|db| {
+            db.unsealed_bytes.load(Relaxed) + READY_BYTES <= db.memtable_bytes
+                && !db.is_flushing.load(Relaxed)
+                && db.database.active_compactions() == 0
+                && Arc::strong_count(&db.busy) == 1
+                && db.backlog.load(Relaxed) < BACKLOG_DELAYED
+        })
     }
 
     fn write(&self, writes: &[Write]) -> Result<()> {
         check_keys(writes, Kind::Fjall)?;
-        let open = self.handles()?;
-        self.mark_if_poisoned(open.wait_for_room(), "waiting for a flush")?;
-        let mut batch = fjall::OwnedWriteBatch::with_capacity(open.database.clone(), writes.len());
-        let mut bytes = 0;
-        for write in writes {
-            bytes += MEMTABLE_ENTRY_BYTES + write.key().len();
-            match write {
-                Write::Put(key, value) => {
-                    bytes += value.len();
-                    batch.insert(&open.keyspace, encode_key(key).as_ref(), Slice::from(value.as_ref()));
-                }
-                Write::Delete(key) => batch.remove(&open.keyspace, encode_key(key).as_ref()),
-            }
-        }
-        let committing = self.committing.lock();
-        self.commit(&committing, batch, &open.database)?;
-        drop(committing);
-        self.written_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-        self.seal_full_memtable(&open)
+        self.handle.get()?.write(writes)
     }
 
     fn view(&self) -> Result<Box<dyn View>> {
-        Ok(Box::new(FjallView { open: self.open.clone(), snapshot: self.latest_snapshot()? }))
+        Ok(Box::new(ShortView { snapshot: self.handle.get()?.snapshot(), handle: self.handle.clone() }))
     }
 
-    fn long_view_of(&self, _prefix: Bytes) -> Result<Box<dyn View>> {
-        Ok(Box::new(LongView::open(self)?))
+    fn long_view_of(&self, prefix: Bytes) -> Result<Box<dyn View>> {
+        Ok(Box::new(LongView::open(self.handle.clone(), &prefix)?))
     }
 
     fn delete_range(&self, range: KeyRange) -> Result<()> {
         delete_by_batches(self, range)
     }
 
-    fn checkpoint(&self) -> Result<()> {
-        let open = self.handles()?;
-        let visible = open.database.visible_seqno();
-        self.syncing.fetch_add(1, Ordering::AcqRel);
-        let synced = open.database.persist(PersistMode::SyncAll);
-        self.syncing.fetch_sub(1, Ordering::AcqRel);
-        self.mark_if_poisoned(synced, "syncing the journal")?;
-        self.release_old_snapshot(&open.database);
-        self.mark.write(visible).map_err(|error| io_error("writing checkpoint.rushkv", error))
+    fn load_bytes(&self) -> usize {
+        self.handle.get().map_or(0, |db| LOAD_BYTES.min(db.memtable_bytes / 4) as usize)
     }
 
-    fn compact(&self, live_bytes: u64, trigger: Trigger) -> Result<()> {
-        // As long as a long view is open, the tables that it reads remain on disk alongside the merged ones. If there
-        // may not be enough space for both, leave the compaction to a later call.
-        let free = free_bytes(&self.dir).map_err(|error| io_error("reading the free space", error))?;
-        let table_bytes = self.handles()?.keyspace.disk_space();
-        if Arc::strong_count(&self.long_views) > 1 && table_bytes > free / 2 {
-            tracing::info!(free, "compaction postponed: a snapshot or scrub is still reading the tables");
-            return Ok(());
-        }
-        self.merge_all(live_bytes, trigger)
+    fn load(&self, prefix: &[u8], writes: &[Write], is_last: bool) -> Result<()> {
+        check_keys(writes, Kind::Fjall)?;
+        self.handle.get()?.load(prefix, writes, is_last)
+    }
+
+    fn drop_space(&self, prefix: &[u8]) -> Result<bool> {
+        self.handle.get()?.drop_space(prefix)
+    }
+
+    fn checkpoint(&self) -> Result<()> {
+        let db = self.handle.get()?;
+        db.check_running()?;
+        journal::sync_ahead(&db.dir).map_err(|error| io_error("syncing the journal", error))?;
+        let visible = db.database.visible_seqno();
+        db.sync_journal()?;
+        db.mark.write(visible).map_err(|error| io_error("writing checkpoint.rushkv", error))
+    }
+
+    fn compact(&self, live_bytes: u64) -> Result<()> {
+        self.handle.get()?.compact(live_bytes, compaction::STEP_BYTES)
     }
 
     fn sizes(&self) -> Result<Sizes> {
-        let open = self.handles()?;
-        self.release_old_snapshot(&open.database);
-        let disk_bytes = engine_dir::disk_bytes(&self.dir)
+        let db = self.handle.get()?;
+        let disk_bytes = engine_dir::disk_bytes(&db.dir)
             .map_err(|error| io_error("measuring the engine's files", error))?;
-        // This excludes flushed memtables, which fjall keeps until the next memtable is sealed and for as long as an
-        // older view is open. `memtable_size_sum` in `lsm-tree` can't be used instead, because it counts a memtable
-        // once for each tree version that refers to it.
-        Ok(Sizes { disk_bytes, memory_bytes: open.database.cache_size() + open.database.write_buffer_size() })
+        // This excludes flushed memtables, which fjall keeps until the next ones are sealed, and while an older view is open.
+        Ok(Sizes { disk_bytes, memory_bytes: db.database.cache_size() + db.database.write_buffer_size() })
     }
 
     fn close(&self) -> Result<()> {
-        self.checkpoint()?;
-        let open = {
-            let mut guard = self.open.write();
-            *self.latest_snapshot.write() = None;
-            guard.take()
-        };
-        // Wait for a running compaction, which stops after its current step.
-        let _compacted = self.compacting.lock();
-        // Drop the last handles, which stops fjall's threads and releases its file lock.
-        open.map(drop).ok_or_else(|| closed_error(Kind::Fjall))
+        self.checkpoint().map(|()| self.stop())
     }
 }
 
 impl fmt::Debug for Fjall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Fjall").field("dir", &self.dir).finish_non_exhaustive()
+        f.debug_struct("Fjall").finish_non_exhaustive()
     }
-}
-
-/// A view of the engine. It does not hold a database handle, so that the engine can be closed while views are open.
-struct FjallView {
-    open: Arc<RwLock<Option<Open>>>,
-    snapshot: Arc<Snapshot>,
-}
-
-impl View for FjallView {
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
-        get(&self.snapshot, &handles(&self.open)?.keyspace, key)
-    }
-
-    fn scan(&self, range: KeyRange, order: Order) -> Box<dyn Iterator<Item = Result<Pair>> + Send + '_> {
-        let open = match handles(&self.open) {
-            Ok(open) => open,
-            Err(error) => return Box::new(std::iter::once(Err(error))),
-        };
-        match encode_range(range) {
-            Some(range) => {
-                decode_records(self.snapshot.range(&open.keyspace, range).map(Guard::into_inner), order)
-            }
-            None => Box::new(std::iter::empty()),
-        }
-    }
-}
-
-/// A range of keys as fjall stores them.
-type EncodedRange = (Bound<Vec<u8>>, Bound<Vec<u8>>);
-
-/// Returns `None` if the range can't contain any keys.
-fn encode_range(range: KeyRange) -> Option<EncodedRange> {
-    let range = clamp_bounds(range);
-    let encode = |bound: Bound<Bytes>| bound.map(|key| encode_key(&key).into_owned());
-    (!is_empty_range(&range)).then(|| (encode(range.0), encode(range.1)))
-}
-
-/// Decodes the records of a range, which are in ascending order. The returned iterator ends after the first error.
-fn decode_records(
-    mut records: impl DoubleEndedIterator<Item = Result<(Slice, Slice), FjallError>> + Send + 'static,
-    order: Order,
-) -> Box<dyn Iterator<Item = Result<Pair>> + Send> {
-    let mut failed = false;
-    Box::new(std::iter::from_fn(move || {
-        if failed {
-            return None;
-        }
-        let record = match order {
-            Order::Ascending => records.next(),
-            Order::Descending => records.next_back(),
-        }?;
-        failed = record.is_err();
-        let pair = record.map(|(key, value)| (decode_key(&key), to_bytes(value)));
-        Some(pair.map_err(|error| convert(error, || "scanning".into())))
-    }))
-}
-
-/// Reads a key. Returns `None` if the key is too long, because fjall would panic.
-fn get(snapshot: &Snapshot, keyspace: &Keyspace, key: &[u8]) -> Result<Option<Bytes>> {
-    if key.len() > ENGINE_KEY_BYTES_MAX {
-        return Ok(None);
-    }
-    let value = snapshot.get(keyspace, encode_key(key).as_ref());
-    Ok(value.map_err(|error| convert(error, || "reading a key".into()))?.map(to_bytes))
-}
-
-/// Encodes a key. fjall does not accept empty keys, so a zero byte is prepended to the empty key and to all keys that
-/// start with a zero byte. The encoded keys are distinct and have the same order as the original ones: "" < 00 < 00 00
-/// < 01 becomes 00 < 00 00 < 00 00 00 < 01.
-fn encode_key(key: &[u8]) -> Cow<'_, [u8]> {
-    match key.first() {
-        Some(first) if *first != 0 => key.into(),
-        _ => [&[0], key].concat().into(),
-    }
-}
-
-fn decode_key(encoded: &[u8]) -> Bytes {
-    Bytes::copy_from_slice(encoded.strip_prefix(&[0]).unwrap_or(encoded))
-}
-
-fn to_bytes(slice: Slice) -> Bytes {
-    Bytes::copy_from_slice(&slice)
 }
 
 fn io_error(operation: impl Into<String>, source: std::io::Error) -> Error {

@@ -1,10 +1,11 @@
 //! Tests for the fjall engine: recovery of the journal after a simulated power loss, and compaction.
 
 use std::fs;
+use std::ops::Bound;
 use std::path::{Path, PathBuf};
 
 use super::*;
-use crate::storage::Batch;
+use crate::storage::{Batch, Order, prefix_range};
 
 const PAGE: usize = 4096;
 const OPTIONS: Options =
@@ -161,7 +162,6 @@ fn corruption_of_a_checkpointed_batch_is_not_mistaken_for_a_torn_tail() {
     assert_eq!(prefix(&Fjall::open(dir.path(), &OPTIONS).unwrap()), 4);
 }
 
-/// fjall itself keeps using the memtable size that was configured when the database was created.
 #[test]
 fn a_smaller_size_of_memtables_applies_to_existing_databases() {
     const MEMTABLE_BYTES: u64 = 1 << 20;
@@ -169,10 +169,10 @@ fn a_smaller_size_of_memtables_applies_to_existing_databases() {
     Fjall::open(dir.path(), &OPTIONS).unwrap().close().unwrap();
     let options = Options { write_buffer_bytes: 4 * MEMTABLE_BYTES, ..OPTIONS };
     let engine = Fjall::open(dir.path(), &options).unwrap();
-    let open = engine.handles().unwrap();
+    let open = engine.handle.get().unwrap();
     for n in 1..=300 {
         engine.apply(batch(n)).unwrap();
-        let bytes = open.keyspace.tree.active_memtable().size();
+        let bytes = open.trees().root().tree.active_memtable().size();
         assert!(bytes < MEMTABLE_BYTES, "the memtable has {bytes} bytes after batch {n}");
     }
 }
@@ -182,12 +182,12 @@ fn a_smaller_size_of_memtables_applies_to_existing_databases() {
 fn the_reported_memory_does_not_grow_with_the_number_of_flushes() {
     let dir = tempfile::tempdir().unwrap();
     let engine = Fjall::open(dir.path(), &OPTIONS).unwrap();
-    let open = engine.handles().unwrap();
+    let open = engine.handle.get().unwrap();
     engine.apply(batch(1)).unwrap();
     let _view = engine.view().unwrap();
     for n in 2..=30 {
         engine.apply(batch(n)).unwrap();
-        open.keyspace.rotate_memtable_and_wait().unwrap();
+        open.flush().unwrap();
     }
     let memory_bytes = engine.sizes().unwrap().memory_bytes;
     let memtable_bytes = memory_bytes.saturating_sub(open.database.cache_size());
@@ -200,14 +200,14 @@ fn the_reported_memory_does_not_grow_with_the_number_of_flushes() {
 fn flushed_memtables_are_freed_while_a_long_view_is_open() {
     let dir = tempfile::tempdir().unwrap();
     let engine = Fjall::open(dir.path(), &OPTIONS).unwrap();
-    let open = engine.handles().unwrap();
+    let open = engine.handle.get().unwrap();
     engine.apply(batch(1)).unwrap();
     let view = engine.long_view_of(Bytes::new()).unwrap();
     let mut memtables = Vec::new();
     for n in 2..=30 {
         engine.apply(batch(n)).unwrap();
-        memtables.push(Arc::downgrade(&open.keyspace.tree.active_memtable()));
-        open.keyspace.rotate_memtable_and_wait().unwrap();
+        memtables.push(Arc::downgrade(&open.trees().root().tree.active_memtable()));
+        open.flush().unwrap();
     }
     let in_memory = memtables.iter().filter(|memtable| memtable.strong_count() > 0).count();
     // The view still holds the first memtable, and fjall does not free the last few until later.
@@ -224,86 +224,145 @@ const LIVE_BYTES: u64 = 50_000_000;
 fn seven_flushed_memtables_are_not_merged() {
     let dir = tempfile::tempdir().unwrap();
     let engine = Fjall::open(dir.path(), &OPTIONS).unwrap();
-    let open = engine.handles().unwrap();
+    let open = engine.handle.get().unwrap();
     for _ in 0..7 {
         engine.apply(batch(1)).unwrap();
-        open.keyspace.rotate_memtable_and_wait().unwrap();
+        open.flush().unwrap();
     }
     // fjall may have moved the first table to the last level without rewriting it.
-    assert!(open.keyspace.l0_table_count() >= 6, "{} tables", open.keyspace.l0_table_count());
+    assert!(open.trees().root().l0_table_count() >= 6, "{} tables", open.trees().root().l0_table_count());
 }
 
-/// At the end of a merge, fjall fsyncs while holding a lock that every batch needs.
-#[test]
-fn the_engine_is_not_ready_while_tables_are_merged() {
-    let dir = tempfile::tempdir().unwrap();
-    let engine = Fjall::open(dir.path(), &OPTIONS).unwrap();
-    engine.apply(batch(1)).unwrap();
-    let compacting = engine.compacting.lock();
-    assert!(!engine.is_ready());
-    drop(compacting);
-    // fjall itself may be looking for tables to merge.
-    while !engine.is_ready() {
-        std::thread::sleep(WAIT_STEP);
-    }
-}
-
-/// Returns the total size of all tables.
+/// Returns the total size of all tables and blob files.
 fn table_bytes(dir: &Path) -> u64 {
-    let tables = fs::read_dir(dir.join("keyspaces/1/tables")).unwrap();
-    tables.map(|table| table.unwrap().metadata().unwrap().len()).sum()
+    engine_dir::disk_bytes(&dir.join("keyspaces")).unwrap()
+}
+
+/// Returns a put with a value that can't be compressed, in the space with the prefix `d1`.
+fn record(n: u32, bytes: u32) -> Write {
+    let value =
+        (0..bytes / 8).flat_map(|i| xxhash_rust::xxh3::xxh3_64(&(n * bytes + i).to_le_bytes()).to_le_bytes());
+    Write::Put(format!("d1{n:06}").into(), value.collect())
+}
+
+fn records_in(engine: &Fjall, prefix: &[u8]) -> Vec<Write> {
+    let view = engine.view().unwrap();
+    view.scan(prefix_range(prefix), Order::Ascending)
+        .map(Result::unwrap)
+        .map(|(key, value)| Write::Put(key, value))
+        .collect()
 }
 
 #[test]
 fn compaction_returns_the_space_of_deleted_records() {
+    // Blob files, a tree that is merged in one step, and one that is too large for that.
+    for (bytes, step_bytes) in [(2000, u64::MAX), (400, u64::MAX), (400, 0)] {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = Fjall::open(dir.path(), &Options { write_buffer_bytes: 1 << 20, ..OPTIONS }).unwrap();
+        let mut records: Vec<Write> = (0..10_000).map(|n| record(n, bytes)).collect();
+        records.chunks(100).for_each(|piece| engine.load(b"d1", piece, false).unwrap());
+        engine.load(b"d1", &[], true).unwrap();
+        for _ in 0..2 {
+            let full = table_bytes(dir.path());
+            let deletes: Vec<Write> =
+                records.iter().skip(1).step_by(2).map(|it| Write::Delete(it.key().clone())).collect();
+            records = records.into_iter().step_by(2).collect();
+            engine.write(&deletes).unwrap();
+            engine.handle.get().unwrap().compact(u64::MAX, step_bytes).unwrap();
+            let left = table_bytes(dir.path());
+            assert!(
+                left < full / 4 * 3,
+                "{bytes}, {step_bytes}: half of the records take {left} of {full} bytes"
+            );
+            assert!(records_in(&engine, b"") == records);
+        }
+    }
+}
+
+#[test]
+fn a_space_is_written_once_and_leaves_no_file_behind() {
     let dir = tempfile::tempdir().unwrap();
     let engine = Fjall::open(dir.path(), &OPTIONS).unwrap();
-    let value = |n: u32| -> Vec<u8> {
-        (0..250u32)
-            .flat_map(|i| xxhash_rust::xxh3::xxh3_64(&(n * 250 + i).to_le_bytes()).to_le_bytes())
-            .collect()
+    for piece in 0..20 {
+        engine.load(b"d1", &[record(2 * piece, 100), record(2 * piece + 1, 50_000)], piece == 19).unwrap();
+    }
+    assert_eq!(engine.handle.get().unwrap().trees().of(b"d1").keyspace.tree.level_table_count(6), Some(20));
+    engine.write(&[record(40, 50_000)]).unwrap();
+    assert_eq!(records_in(&engine, b"d1").len(), 41);
+    assert!(engine.drop_space(b"d1").unwrap());
+    let files = dir.path().join("keyspaces/2");
+    let is_open = || {
+        fs::read_dir("/proc/self/fd")
+            .unwrap()
+            .flatten()
+            .any(|it| fs::read_link(it.path()).is_ok_and(|path| path.starts_with(&files)))
     };
-    let key = |n: u32| format!("key {n:06}");
-    for n in 0..30_000 {
-        let mut batch = Batch::default();
-        batch.put(key(n), value(n));
-        engine.apply(batch).unwrap();
+    let started = std::time::Instant::now();
+    while files.exists() || is_open() {
+        assert!(started.elapsed() < Duration::from_secs(30), "the files are still there");
+        std::thread::sleep(WAIT_STEP);
     }
-    engine.compact(LIVE_BYTES, Trigger::Automatic).unwrap();
-    let full = table_bytes(dir.path());
-    assert!(full > 50_000_000, "{full}");
-    for n in (0..30_000).filter(|n| n % 10 != 0) {
-        let mut batch = Batch::default();
-        batch.delete(key(n));
-        engine.apply(batch).unwrap();
+}
+
+/// The second tree gets the id of the first one.
+#[test]
+fn an_earlier_deletion_does_not_remove_a_new_tree() {
+    let dir = tempfile::tempdir().unwrap();
+    let open = || Fjall::open(dir.path(), &OPTIONS).unwrap();
+    let engine = open();
+    engine.load(b"d1", &[record(1, 8)], true).unwrap();
+    let db = engine.handle.get().unwrap();
+    // As if the power had failed in `drop_space`, after flushes had used some sequence numbers.
+    let tree = Arc::make_mut(&mut db.trees.write()).0.remove(&b"d1"[..]).unwrap();
+    db.touch(&db.committing.lock(), []).unwrap();
+    db.database.supervisor.seqno.fetch_max(db.database.seqno() + 100);
+    db.database.delete_keyspace(tree.keyspace.clone()).unwrap();
+    drop((tree, db, engine));
+    let records = [record(2, 8), Write::Put("d2".into(), "".into()), Write::Put("d3".into(), "".into())];
+    let engine = open();
+    records.chunks(1).for_each(|one| engine.load(&one[0].key()[..2], one, true).unwrap());
+    drop(engine);
+    assert_eq!(records_in(&open(), b""), records);
+}
+
+#[test]
+fn a_lost_tree_is_not_taken_for_an_empty_one() {
+    let dir = tempfile::tempdir().unwrap();
+    Fjall::open(dir.path(), &OPTIONS).unwrap().load(b"d1", &[record(1, 8)], true).unwrap();
+    fs::remove_dir_all(dir.path().join("keyspaces/2")).unwrap();
+    assert!(matches!(Fjall::open(dir.path(), &OPTIONS), Err(Error::Corrupt { .. })));
+}
+
+#[test]
+fn the_engine_is_not_ready_while_merges_are_behind() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = Fjall::open(dir.path(), &OPTIONS).unwrap();
+    let db = engine.handle.get().unwrap();
+    let merging = db.merging.lock();
+    while db.measure_backlog() < BACKLOG_DELAYED {
+        engine.apply(batch(1)).unwrap();
+        db.flush().unwrap();
     }
-    engine.compact(LIVE_BYTES, Trigger::Automatic).unwrap();
-    let left = table_bytes(dir.path());
-    assert!(left < full / 8, "a tenth of the records still takes {left} of {full} bytes");
-    for n in 0..200 {
-        let expected = (n % 10 == 0).then(|| Bytes::from(value(n)));
-        assert_eq!(engine.get(key(n).as_bytes()).unwrap(), expected, "{n}");
-    }
-    assert_eq!(
-        engine.view().unwrap().scan((Bound::Unbounded, Bound::Unbounded), Order::Ascending).count(),
-        3000
-    );
+    assert!(!engine.is_ready());
+    drop(merging);
+    db.wait_while(|| !engine.is_ready()).unwrap();
 }
 
 #[test]
 fn compaction_returns_the_space_when_everything_was_deleted() {
     let dir = tempfile::tempdir().unwrap();
     let engine = Fjall::open(dir.path(), &OPTIONS).unwrap();
-    (1..=100).for_each(|n| engine.apply(batch(n)).unwrap());
-    engine.compact(LIVE_BYTES, Trigger::Automatic).unwrap();
+    engine.load(b"d1", &[], true).unwrap();
+    (1..=100).for_each(|n| engine.write(&[record(n, 20_000)]).unwrap());
+    engine.compact(LIVE_BYTES).unwrap();
     let full = table_bytes(dir.path());
     let mut delete = Batch::default();
     delete.delete("a key before all others");
-    (1..=100).flat_map(|n| batch(n).writes).for_each(|write| delete.delete(write.key().clone()));
+    (1..=100).map(|n| record(n, 0)).for_each(|write| delete.delete(write.key().clone()));
     engine.apply(delete).unwrap();
     // The size of the live data can exceed the free space, because it is measured before compression. The merge needs
     // no more space than the current tables take up.
-    engine.compact(u64::MAX, Trigger::Automatic).unwrap();
+    engine.compact(u64::MAX).unwrap();
     let left = table_bytes(dir.path());
     assert!(left < full / 10, "{left} of {full}");
 }
@@ -313,19 +372,32 @@ fn a_view_still_reads_deleted_records_after_compaction() {
     let dir = tempfile::tempdir().unwrap();
     let engine = Fjall::open(dir.path(), &OPTIONS).unwrap();
     engine.apply(batch(1)).unwrap();
-    engine.compact(LIVE_BYTES, Trigger::Automatic).unwrap();
+    engine.compact(LIVE_BYTES).unwrap();
     let views = [engine.view().unwrap(), engine.long_view_of(Bytes::new()).unwrap()];
     let mut delete = Batch::default();
     delete.delete("large 1");
     engine.apply(delete).unwrap();
-    engine.compact(LIVE_BYTES, Trigger::Automatic).unwrap();
-    engine.compact(LIVE_BYTES, Trigger::Automatic).unwrap();
+    engine.compact(LIVE_BYTES).unwrap();
+    engine.compact(LIVE_BYTES).unwrap();
     for view in &views {
         assert_eq!(view.get(b"large 1").unwrap().map(|value| value.len()), Some(9000));
     }
     assert_eq!(engine.get(b"large 1").unwrap(), None);
     drop(views);
-    engine.compact(LIVE_BYTES, Trigger::Automatic).unwrap();
+    engine.compact(LIVE_BYTES).unwrap();
     engine.close().unwrap();
-    assert!(matches!(engine.compact(LIVE_BYTES, Trigger::Automatic), Err(Error::Refused(_))));
+    assert!(matches!(engine.compact(LIVE_BYTES), Err(Error::Refused(_))));
+}
+
+#[test]
+fn a_space_that_has_started_in_the_root_stays_there() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = Fjall::open(dir.path(), &OPTIONS).unwrap();
+    (1..spaces::TREES_MAX as u8).for_each(|n| engine.load(&[b'd', b'1' + n], &[], true).unwrap());
+    let records = [record(1, 8), record(2, 8)];
+    engine.load(b"d1", &records[..1], false).unwrap();
+    assert!(engine.drop_space(b"d2").unwrap());
+    engine.load(b"d1", &records[1..], true).unwrap();
+    assert!(!engine.drop_space(b"d1").unwrap());
+    assert_eq!(records_in(&engine, b""), records);
 }

@@ -49,7 +49,7 @@ use sled::{Db, Error as SledError, IVec};
 
 use super::preimages::{Preimages, ViewId};
 use super::{
-    Engine, Error, KeyRange, Kind, Options, Result, Sizes, Trigger, View, Write, check_keys, closed_error,
+    Engine, Error, KeyRange, Kind, Options, Result, Sizes, View, Write, check_keys, closed_error,
     corruption_marker, delete_by_batches, engine_dir,
 };
 use view::SledView;
@@ -291,7 +291,7 @@ impl Engine for Sled {
         )
     }
 
-    fn compact(&self, _live_bytes: u64, _trigger: Trigger) -> Result<()> {
+    fn compact(&self, _live_bytes: u64) -> Result<()> {
         self.fill_segment()
     }
 
@@ -537,7 +537,7 @@ mod tests {
             batch.delete(key);
             sled.apply(batch).unwrap();
         }
-        sled.compact(0, Trigger::Automatic).unwrap();
+        sled.compact(0).unwrap();
         assert!(large() < 1024 * 1024, "{}", large());
         let all = (std::ops::Bound::Unbounded, std::ops::Bound::Unbounded);
         let view = sled.view().unwrap();

@@ -32,7 +32,9 @@ pub fn kinds(engine: &str) -> Vec<&'static str> {
     let ours = ["VERSION", "IDENTITY", "checkpoint", "write-ahead log"];
     let engines: &[&str] = match engine {
         "sled" => &["sled log", "sled snapshot", "sled configuration"],
-        _ => &["fjall journal", "fjall table", "fjall version", "fjall current", "fjall marker"],
+        _ => {
+            &["fjall journal", "fjall table", "fjall blob", "fjall version", "fjall current", "fjall marker"]
+        }
     };
     ours.iter().chain(engines).copied().collect()
 }
@@ -47,6 +49,7 @@ fn is_kind(kind: &str, path: &str) -> bool {
         "sled configuration" => path == "engine/conf",
         "fjall journal" => name.ends_with(".jnl"),
         "fjall table" => path.contains("/tables/"),
+        "fjall blob" => path.contains("/blobs/"),
         "fjall version" => path.starts_with("engine/keyspaces/") && numbered("v"),
         "fjall current" => name == "current",
         "fjall marker" => path == "engine/version",

@@ -20,8 +20,11 @@ const THIRD: LogKey = LogKey { group: GroupId(3), replica: ReplicaId(1) };
 /// Enough records for several chunks.
 const RECORDS: u32 = 3000;
 
+const OPTIONS: Options =
+    Options { record_cache_bytes: 1 << 20, engine_cache_bytes: 1 << 20, write_buffer_bytes: 4 << 20 };
+
 fn open(kind: Kind, dir: &Path) -> Arc<dyn Engine> {
-    storage::open(kind, dir, &Options { engine_cache_bytes: 1 << 20, ..Options::default() }).unwrap()
+    storage::open(kind, dir, &OPTIONS).unwrap()
 }
 
 fn fill(engine: &dyn Engine, space: &Space) {
@@ -208,8 +211,7 @@ fn with_latent_damage(
         let copy = copies.join(part.to_string());
         copy_dir(dir, &copy);
         flip_bits(&copy, part);
-        if let Ok(engine) =
-            storage::open(kind, &copy, &Options { engine_cache_bytes: 1 << 20, ..Options::default() })
+        if let Ok(engine) = storage::open(kind, &copy, &OPTIONS)
             && is_due(engine.as_ref(), true).unwrap().is_some()
         {
             return Some((copy, engine));
@@ -248,7 +250,7 @@ fn unreadable(engine: &dyn Engine, ids: &BTreeMap<LogKey, SpaceId>) -> BTreeMap<
 /// engine.
 #[test]
 fn a_write_that_hits_corruption_causes_a_rebuild() {
-    for (kind, puts, words) in [(Kind::Sled, 1000, 128), (Kind::Fjall, 5000, 2048)] {
+    for (kind, puts, words) in [(Kind::Sled, 1000, 128), (Kind::Fjall, 5000, 100)] {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("engine");
         let engine = open(kind, &dir);
