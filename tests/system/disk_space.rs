@@ -160,3 +160,26 @@ async fn deleting_half_of_compressible_data_makes_room_on_fjall() {
     println!("puts were accepted {:?} after the deletes", deleted.elapsed());
     assert_eq!(daemon.stop(), Some(0), "{}", daemon.log());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replicas_that_move_away_free_their_space_on_fjall() {
+    let prepare = |node: Daemon| node.env("RUSHKV__CLUSTER__REPLICAS", "1");
+    let mut cluster = rushkv_testkit::cluster::Cluster::start_with(Vec::new(), 1, "fjall", prepare).await;
+    let (mut client, value) = (KvClient::new(cluster.nodes[0].channel()), value(VALUE_BYTES));
+    // The 100 MiB are too little for a compaction.
+    for batch in 0..50 {
+        assert!(write(&mut client, batch, Some(&value)).await);
+    }
+    let trees = cluster.nodes[0].data_dir.join("engine/keyspaces");
+    let used_mib = || -> u64 {
+        let du = std::process::Command::new("du").arg("-sm").arg(&trees).output().unwrap().stdout;
+        String::from_utf8(du).unwrap().split_whitespace().next().unwrap().parse().unwrap()
+    };
+    assert!(used_mib() > 60);
+    cluster.grow().await;
+    let started = Instant::now();
+    while used_mib() > 60 {
+        assert!(started.elapsed() < 2 * ROOM_AFTER, "{}", cluster.logs());
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    }
+}

@@ -74,7 +74,8 @@ async fn fill(engine: &'static str) {
     daemon.start();
     daemon.wait_until_serving().await;
     let mut client = KvClient::new(daemon.channel());
-    let value = bytes::Bytes::from(vec![7u8; 256 * 1024]);
+    // fjall compresses large values.
+    let value: bytes::Bytes = (0..256).flat_map(crate::backup_long::value).copied().collect();
     let mut written = 0u64;
     let refusal = loop {
         let key = format!("k{written}").into();

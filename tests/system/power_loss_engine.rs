@@ -300,3 +300,52 @@ fn fsynced_data_survives_while_another_process_holds_the_mount() {
         );
     }
 }
+
+/// Each round loads a space, activates it, drops the previous one, and overwrites and compacts the records. The key `now` has
+/// the active space and the number of its values.
+#[test]
+fn fjall_survives_power_losses_while_spaces_are_replaced() {
+    let mut disk = FaultyDisk::new(1024);
+    let prefix = |n: u16| [&b"d\xF0"[..], &n.to_be_bytes()].concat();
+    let records = |space: u16, n: u16| -> Vec<storage::Write> {
+        let value = |key: u8| n.to_be_bytes().repeat(10 * usize::from(key));
+        (0..200)
+            .map(|key| storage::Write::Put([prefix(space), vec![key]].concat().into(), value(key).into()))
+            .collect()
+    };
+    let now = |space: u16, n: u16| storage::Write::Put("now".into(), format!("{space} {n}").into());
+    let mut durable = 0;
+    for cut in 0..30 {
+        let engine = storage::open(Kind::Fjall, &disk.path().join("engine"), &OPTIONS).unwrap();
+        let found = engine.get(b"now").unwrap().unwrap_or("0 0".into());
+        let (space, n) = str::from_utf8(&found).unwrap().split_once(' ').unwrap();
+        let (mut space, n): (u16, u16) = (space.parse().unwrap(), n.parse().unwrap());
+        let view = engine.view().unwrap();
+        let stored =
+            view.scan(storage::prefix_range(&prefix(space)), storage::Order::Ascending).map(Result::unwrap);
+        let stored: Vec<_> = stored.map(|(key, value)| storage::Write::Put(key, value)).collect();
+        assert!(space >= durable && (space == 0 || stored == records(space, n)), "cut {cut}: {found:?}");
+        drop(view);
+        let mut round = || -> storage::Result<()> {
+            space += 1;
+            engine.drop_space(&prefix(space))?;
+            for (at, piece) in records(space, 0).chunks(50).enumerate() {
+                engine.load(&prefix(space), piece, at == 3)?;
+            }
+            engine.write(&[now(space, 0)])?;
+            engine.checkpoint()?;
+            durable = space;
+            engine.drop_space(&prefix(space - 1))?;
+            (1..10).try_for_each(|n| engine.write(&[records(space, n), vec![now(space, n)]].concat()))?;
+            engine.compact(u64::MAX)
+        };
+        round().unwrap();
+        std::thread::scope(|scope| {
+            scope.spawn(|| while round().is_ok() {});
+            std::thread::sleep(Duration::from_millis(13 * cut));
+            disk.cut();
+        });
+        drop(engine);
+        disk.remount();
+    }
+}

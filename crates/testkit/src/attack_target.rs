@@ -174,8 +174,11 @@ fn resident(pid: u32) -> u64 {
     line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() * 1024
 }
 
+/// Leaves out fjall's bounded cache of open files, which reads fill.
 fn descriptors(pid: u32) -> usize {
-    std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap().count()
+    let paths =
+        std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap().flatten().flat_map(|it| it.path().read_link());
+    paths.filter(|path| !path.iter().any(|part| part == "keyspaces")).count()
 }
 
 /// A random number generator whose output depends only on the seed.

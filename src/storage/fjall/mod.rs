@@ -67,6 +67,9 @@ const LOAD_BYTES: u64 = 3 << 20;
 /// it reuses their ids. So an old deletion could override a new keyspace.
 const SEQUENCE_GAP: u64 = 1 << 16;
 
+/// Maximum number of tables and blob files that stay open.
+const CACHED_FILES_MAX: u64 = 900;
+
 /// Polling interval of threads that wait for flushes and merges.
 const WAIT_STEP: Duration = Duration::from_millis(5);
 
@@ -115,9 +118,12 @@ struct Db {
 
 impl Fjall {
     pub(super) fn open(dir: &Path, options: &Options) -> Result<Fjall> {
+        // Connections may use half of the open files, and merges need some, too.
+        let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX);
         let open_database = || {
             Database::builder(dir)
                 .cache_size(options.engine_cache_bytes)
+                .max_cached_files(Some((files / 4).clamp(10, CACHED_FILES_MAX) as usize))
                 .manual_journal_persist(true)
                 // Disable compression, so that the module `journal` can repair the journal without a decompressor. The
                 // larger size does not matter, because journals are short-lived.

@@ -19,7 +19,7 @@ impl Load {
         let program = rushkv_testkit::program("rushkv-cli");
         let dir = tempfile::tempdir().unwrap();
         let file = |name| std::fs::File::create(dir.path().join(name)).unwrap();
-        let child = Command::new(program)
+        let child = Command::new(&program)
             .args(["-s", servers, "--timeout", "3s", "-o", "json"])
             .args(["bench", "--check", "--http", "-c", "16", "--keys", "10", "-d", "1h"])
             .stdin(Stdio::null())
@@ -27,7 +27,19 @@ impl Load {
             .stderr(file("talk"))
             .spawn()
             .unwrap();
-        Load { child, dir }
+        let mut load = Load { child, dir };
+        // The tool gives up if a fault hits its first calls, so wait for a write.
+        let scan = || Command::new(&program).args(["-s", servers, "scan", "bench:"]).output().unwrap().stdout;
+        let started = Instant::now();
+        while scan().is_empty() {
+            assert!(
+                !load.has_exited() && started.elapsed() < EXIT_TIMEOUT,
+                "the load does not start: {}",
+                load.talk()
+            );
+            std::thread::sleep(Duration::from_millis(50));
+        }
+        load
     }
 
     pub fn has_exited(&mut self) -> bool {
