@@ -22,8 +22,8 @@ use super::metrics::Metrics;
 use super::shared::WriterProgress;
 use super::{Failed, io_failure};
 
-/// Number of zero bytes that are written and fsynced in one step while a segment is prepared. A step takes about 1 ms.
-const ZERO_STEP_BYTES: usize = 1024 * 1024;
+/// Number of zero bytes that are written and fsynced in one step while a segment is prepared. A step takes less than 1 ms.
+const ZERO_STEP_BYTES: usize = 512 * 1024;
 
 /// Maximum number of spare files that are kept for new segments; others are deleted.
 pub(super) const SPARES_MAX: usize = 2;
@@ -215,8 +215,18 @@ impl Segments {
         !self.spares.is_empty()
     }
 
+    /// Prepares the next segment during the second half of the active one, which has `left` bytes of room. A step after every
+    /// batch would slow down many small batches in a row.
+    pub(super) fn prepare(&mut self, left: u64) -> Result<(), Failed> {
+        let due = self.segment_bytes.saturating_sub(2 * left);
+        while !self.has_spare() && self.preparing.as_ref().map_or(0, |it| it.zeroed) < due {
+            self.prepare_step()?;
+        }
+        Ok(())
+    }
+
     /// Runs one step of preparing a file for the next segment. Does nothing if a spare file is available.
-    pub(super) fn prepare_step(&mut self) -> Result<(), Failed> {
+    fn prepare_step(&mut self) -> Result<(), Failed> {
         if self.has_spare() {
             return Ok(());
         }

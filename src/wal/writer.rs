@@ -296,8 +296,8 @@ impl Writer {
         self.cache.evict();
         self.shared.metrics.cached_bytes.set(self.cache.used() as i64);
         let is_disk_low = self.shared.is_disk_low();
-        if self.at > self.active.bytes / 2 && !is_disk_low {
-            self.segments.prepare_step()?;
+        if !is_disk_low {
+            self.segments.prepare(self.active.bytes - self.at)?;
         }
         self.maintain()?;
         if is_disk_low { self.segments.remove_spares() } else { Ok(()) }

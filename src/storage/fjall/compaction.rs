@@ -136,8 +136,10 @@ impl Db {
     pub(super) fn run_merges(&self) {
         while !self.is_closing.load(Relaxed) {
             let is_flushing = self.sealed_count() > 0;
-            self.is_flushing.store(is_flushing, Relaxed);
-            match self.merge_round() {
+            let has_flushed = self.is_flushing.swap(is_flushing, Relaxed) && !is_flushing;
+            // Otherwise the next seal would free the flushed memtables, while all writers wait.
+            let released = if has_flushed { self.release_old_files() } else { Ok(()) };
+            match released.and_then(|()| self.merge_round()) {
                 Ok(true) => {}
                 Ok(false) if is_flushing => std::thread::sleep(4 * WAIT_STEP),
                 Ok(false) => std::thread::park(),
@@ -216,7 +218,7 @@ impl Db {
             if let Some(free) = left {
                 tracing::warn!(
                     free_mib = free >> 20,
-                    "compaction incomplete: the next step is too large; more free disk space allows larger ones"
+                    "compaction incomplete: the next step is too large; if the disk is nearly full, add space and compact again"
                 );
             }
         }

@@ -26,7 +26,9 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufReader, ErrorKind, Read, Write as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::mpsc::{SyncSender, sync_channel};
 
+use rustix::fs::{Advice, fadvise};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::disk;
@@ -268,5 +270,29 @@ pub(super) fn sync_ahead(dir: &Path) -> io::Result<()> {
         Some(Ok(file)) => file.sync_data(),
         // fjall has just deleted the file.
         _ => Ok(()),
+    }
+}
+
+/// A thread that starts to write the active journal to disk, and drops the written part from the page cache. It makes nothing
+/// durable, and ends when this is dropped.
+pub(super) struct WriteBack(SyncSender<()>);
+
+impl WriteBack {
+    pub(super) fn start(dir: &Path) -> io::Result<WriteBack> {
+        let (dir, (sender, requests)) = (dir.to_path_buf(), sync_channel(1));
+        std::thread::Builder::new().name("fjall:journal".into()).spawn(move || {
+            for () in requests {
+                // fjall's next fsync reports a failed write.
+                if let Ok(Some(Ok(file))) = active_journal(&dir).map(|path| path.map(File::open)) {
+                    let _ = fadvise(file, 0, None, Advice::DontNeed);
+                }
+            }
+        })?;
+        Ok(WriteBack(sender))
+    }
+
+    /// Never waits. A pending request also covers later writes.
+    pub(super) fn request(&self) {
+        let _ = self.0.try_send(());
     }
 }

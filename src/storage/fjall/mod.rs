@@ -40,7 +40,7 @@ use super::{
     Engine, Error, KeyRange, Kind, Options, Result, Sizes, View, Write, check_keys, closed_error,
     corruption_marker, delete_by_batches, engine_dir,
 };
-use journal::{DurableMark, JournalTail};
+use journal::{DurableMark, JournalTail, WriteBack};
 use trees::{EDGE_KEYS, LIST_KEY, Tree, Trees, encode_key};
 use view::{LongView, ShortView};
 
@@ -51,14 +51,17 @@ const READY_BYTES: u64 = 2 << 20;
 /// Number of sealed memtables in a tree at which writers wait. At fjall's own limit, they would not notice a failed flush.
 const SEALED_MEMTABLES_MAX: usize = 2;
 
-/// From this many overlapping tables in level 0 on, writers are delayed by [`DELAY`] for each round of memtables, and twice as
+/// From this many overlapping tables in level 0 on, writers are limited to [`DELAYED_BYTES_PER_S`], and to half as
 /// much with each further table. They stop at the second number, before fjall's own limit of 20.
 const BACKLOG_DELAYED: usize = 11;
 const BACKLOG_MAX: usize = 18;
-const DELAY: Duration = Duration::from_millis(125);
+const DELAYED_BYTES_PER_S: u64 = 128 << 20;
 
 /// Approximate space that a write takes in a memtable, in addition to its key and value.
 const MEMTABLE_ENTRY_BYTES: usize = 64;
+
+/// The journal is written back in pieces of this size. Many megabytes at once would hold up the fsyncs of the log.
+const WRITE_BACK_BYTES: u64 = 1 << 20;
 
 /// A piece of a received replica fits into one blob file, and its fsync hardly delays those of the log.
 const LOAD_BYTES: u64 = 3 << 20;
@@ -89,13 +92,14 @@ impl Handle {
 
 type Committing<'a> = MutexGuard<'a, ()>;
 
-/// An open database. Lock order: `merging`, `committing`, and then any one of the others.
+/// An open database. Lock order: `merging` or `unlisted`, then `committing`, and then any one of the others.
 struct Db {
     dir: PathBuf,
     /// Total size at which the memtables of all trees are sealed.
     memtable_bytes: u64,
     unsealed_bytes: AtomicU64,
     mark: DurableMark,
+    write_back: WriteBack,
     /// Each operation that may keep a writer waiting for the disk has a clone: see `docs/internals/disk-waits.md`.
     busy: Arc<()>,
     /// The highest number of overlapping tables in a level 0.
@@ -112,6 +116,8 @@ struct Db {
     /// A snapshot taken after the last complete batch, which all reads use. If a flush or merge finishes while a batch is
     /// being committed, new snapshots show a part of it (`upgrade_version` in `lsm-tree`).
     snapshot: RwLock<Arc<Snapshot>>,
+    /// The keyspaces that were not in the list of trees at the start.
+    unlisted: Mutex<Vec<String>>,
     trees: RwLock<Arc<Trees>>,
     database: Database,
 }
@@ -170,6 +176,7 @@ impl Fjall {
             memtable_bytes: options.write_buffer_bytes / (SEALED_MEMTABLES_MAX as u64 + 2),
             unsealed_bytes: trees.keyspaces().map(|it| it.tree.active_memtable().size()).sum::<u64>().into(),
             mark,
+            write_back: WriteBack::start(dir).map_err(|error| io_error("starting a thread", error))?,
             busy,
             backlog,
             delaying,
@@ -180,10 +187,11 @@ impl Fjall {
             has_failed,
             is_closing,
             snapshot: RwLock::new(Arc::new(database.snapshot())),
+            unlisted: trees.unlisted(&database).into(),
             trees: RwLock::new(Arc::new(trees)),
             database,
         });
-        db.delete_unused_trees()?;
+
         let merged = db.clone();
         let merger =
             std::thread::Builder::new().name("fjall:merge".into()).spawn(move || merged.run_merges());
@@ -234,6 +242,9 @@ impl Db {
         self.wait_for_merges(bytes)?;
         self.commit(&self.committing.lock(), batch)?;
         let before = self.unsealed_bytes.fetch_add(bytes, Relaxed);
+        if before % WRITE_BACK_BYTES + bytes >= WRITE_BACK_BYTES {
+            self.write_back.request();
+        }
         // The others go on while the first writer at the limit waits for the disk, but only for a while.
         match before + bytes >= self.memtable_bytes
             && !(self.memtable_bytes..self.memtable_bytes / 4 * 5).contains(&before)
@@ -269,9 +280,7 @@ impl Db {
             return Ok(());
         };
         let _turn = self.delaying.lock();
-        std::thread::sleep(
-            DELAY.mul_f64((bytes << excess) as f64 / self.memtable_bytes.max(bytes + 1) as f64),
-        );
+        std::thread::sleep(Duration::from_secs_f64(bytes as f64 / (DELAYED_BYTES_PER_S >> excess) as f64));
         self.wait_while(|| self.measure_backlog() >= BACKLOG_MAX)
     }
 
@@ -287,6 +296,7 @@ impl Db {
 
     /// Seals the memtables of all trees, if they still have this size. A tree that was left out would keep the journal on disk.
     fn seal(&self, bytes_min: u64) -> Result<()> {
+        self.delete_unlisted_trees()?;
         journal::sync_ahead(&self.dir).map_err(|error| io_error("syncing the journal", error))?;
         let (_busy, _committing) = (self.busy.clone(), self.committing.lock());
         if self.unsealed_bytes.load(Relaxed) < bytes_min {
@@ -449,7 +459,7 @@ impl Engine for Fjall {
         let db = self.handle.get()?;
         let disk_bytes = engine_dir::disk_bytes(&db.dir)
             .map_err(|error| io_error("measuring the engine's files", error))?;
-        // This excludes flushed memtables, which fjall keeps until the next ones are sealed, and while an older view is open.
+        // This excludes flushed memtables, which stay in memory during a merge, and while an older view is open.
         Ok(Sizes { disk_bytes, memory_bytes: db.database.cache_size() + db.database.write_buffer_size() })
     }
 

@@ -401,3 +401,29 @@ fn a_space_that_has_started_in_the_root_stays_there() {
     assert!(!engine.drop_space(b"d1").unwrap());
     assert_eq!(records_in(&engine, b""), records);
 }
+
+#[test]
+fn a_flushed_memtable_is_freed_before_the_next_seal() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = Fjall::open(dir.path(), &OPTIONS).unwrap();
+    engine.apply(batch(1)).unwrap();
+    let db = engine.handle.get().unwrap();
+    let memtable = Arc::downgrade(&db.trees().root().tree.active_memtable());
+    db.flush().unwrap();
+    let started = std::time::Instant::now();
+    db.wait_while(|| memtable.strong_count() > 0 && started.elapsed().as_secs() < 30).unwrap();
+    assert_eq!(memtable.strong_count(), 0);
+}
+
+#[test]
+fn an_unlisted_tree_stays_until_the_engine_is_used() {
+    let dir = tempfile::tempdir().unwrap();
+    let open = || Fjall::open(dir.path(), &OPTIONS).unwrap();
+    open().load(b"d1", &[record(1, 8)], true).unwrap();
+    fs::write(journal(dir.path()), "").unwrap();
+    open().close().unwrap();
+    let engine = open();
+    assert!(engine.handle.get().unwrap().database.keyspace_exists(&trees::name(b"d1")));
+    engine.load(b"d1", &[record(2, 8)], true).unwrap();
+    assert_eq!(records_in(&engine, b""), [record(2, 8)]);
+}

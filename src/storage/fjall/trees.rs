@@ -99,6 +99,12 @@ impl Trees {
         Ok(Trees(trees))
     }
 
+    /// Returns the names of all other keyspaces.
+    pub fn unlisted(&self, database: &Database) -> Vec<String> {
+        let names = database.list_keyspace_names().into_iter().map(|it| it.to_string());
+        names.filter(|found| !self.0.keys().any(|prefix| name(prefix) == *found)).collect()
+    }
+
     /// Returns the value of [`LIST_KEY`].
     pub fn list(&self) -> Vec<u8> {
         self.0.keys().flatten().copied().collect()

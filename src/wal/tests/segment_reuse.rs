@@ -218,3 +218,15 @@ fn segments_do_not_accumulate_over_many_crashes() {
     assert_eq!(wal.log(key(1)).entries(1, 99, usize::MAX).unwrap().len(), 30);
     assert!(sim.segments().len() <= 4, "{:?}", sim.segments());
 }
+
+#[test]
+fn small_batches_do_not_each_wait_for_the_next_segment() {
+    let sim = Sim::new();
+    let wal = open_with(&sim, Options { segment_bytes: 2 << 20, ..options() }).unwrap();
+    let log = wal.log(key(1));
+    (1..=2).for_each(|index| append(&log, &[entry(1, index, &"c".repeat(512 << 10))]));
+    append(&log, &[entry(1, 3, "small")]);
+    let before = sim.syncs();
+    (4..=6).for_each(|index| append(&log, &[entry(1, index, "small")]));
+    assert_eq!((sim.syncs() - before, sim.paths().len()), (3, 2));
+}
