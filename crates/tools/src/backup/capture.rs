@@ -177,12 +177,16 @@ impl Capture {
                         recorder.set_cut(cut);
                     }
                     Err(error) => {
+                        let is_first = failing_since.is_none();
                         // Each attempt can delay writes, so they become rarer.
                         let failing = failing_since.get_or_insert(now).elapsed();
                         if !is_transient(&error) || (interval.is_none() && failing > PATIENCE) {
                             return Err(error.into());
                         }
-                        self.setup.note(format!("warning: no cut was possible; trying again: {error}"));
+                        // One slow write is enough to end an attempt.
+                        if !is_first {
+                            self.setup.note(format!("warning: no cut was possible; trying again: {error}"));
+                        }
                         cut_at = Instant::now() + failing.min(PATIENCE / 6);
                         recorder.abandon_cut();
                     }
