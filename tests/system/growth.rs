@@ -265,3 +265,36 @@ async fn power_lost_at_each_step_of_a_split() {
     lose_power_at_each_step("fjall").await;
     lose_power_at_each_step("sled").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_split_leaves_the_last_disk_space_to_clients() {
+    let (disk, logs) = (FaultyDisk::new(2048), tempfile::tempdir().unwrap());
+    let mut node = Daemon::new(&disk.path().join("data"), "fjall")
+        .log_to(&logs.path().join("log"))
+        .env("RUSHKV__CLUSTER__PARTITIONS", "1")
+        .env("RUSHKV_CRASH_AT", "split.created");
+    let client = Client::connect(&node.address()).unwrap().with_timeout(WAIT_MAX);
+    node.start();
+    fill(&client, 1).await;
+    let plan = client.plan_change("set partitions=2").await.unwrap();
+    // The node may crash before it responds.
+    let _ = client.with_timeout(5 * SECOND).apply_plan(&plan.id).await;
+    assert_eq!(node.wait_for_exit(WAIT_MAX), None);
+    let filler = std::fs::File::create(disk.path().join("filler")).unwrap();
+    let bytes = rushkv::storage::free_bytes(disk.path()).unwrap() - (800 << 20);
+    rustix::fs::fallocate(&filler, rustix::fs::FallocateFlags::empty(), 0, bytes).unwrap();
+    node.set("RUSHKV_CRASH_AT", None);
+    node.start();
+    let started = Instant::now();
+    while !format!("{:?}", client.moves().await).contains("more free disk space") {
+        assert!(started.elapsed() < WAIT_MAX, "{:?}", client.moves().await);
+        sleep(SECOND / 10).await;
+    }
+    client.put("c-end", "").await.unwrap();
+    sleep(2 * SECOND).await;
+    assert!(!node.log().contains("keys copied"));
+    filler.set_len(0).unwrap();
+    settle(&client, 2).await;
+    check_data(&client, 1).await;
+    node.kill();
+}

@@ -171,7 +171,9 @@ impl Job {
         loop {
             let ((state, split), started) = (self.current()?, Instant::now());
             has_switched |= split.phase != SplitPhase::Copying;
-            let is_due = has_switched || (!state.is_paused() && started >= page_at);
+            let shortage = self.lack_of_space().filter(|_| !has_switched && !self.progress.is_complete());
+            let is_paused = state.is_paused() || shortage.is_some();
+            let is_due = has_switched || (!is_paused && started >= page_at);
             let (page, cursor) = (is_due && !self.progress.is_complete(), self.progress.cursor.clone());
             let request = ReadFeedRequest {
                 partition: self.parent.0,
@@ -219,11 +221,24 @@ impl Job {
                 has_switched = true;
             } else if !more && (is_current || !has_switched) {
                 let next = started + if has_switched { PAUSE } else { 5 * PAUSE };
-                sleep_until(if is_current || state.is_paused() { next } else { next.min(page_at) }).await;
+                sleep_until(if is_current || is_paused { next } else { next.min(page_at) }).await;
             }
             *self.replica.split_problem.lock() =
-                silent.map(|name| name + " does not respond; start it").unwrap_or_default();
+                silent.map(|name| name + " does not respond; start it").or(shortage).unwrap_or_default();
         }
+    }
+
+    /// The space that was free when the split began may be gone. What is left is needed for puts and merges.
+    fn lack_of_space(&self) -> Option<String> {
+        let (disk, parent) = (&self.replicas.disk, self.replicas.replica(self.parent)?);
+        let left = (parent.totals.bytes() / 2).saturating_sub(self.replica.totals.bytes());
+        let missing =
+            disk.reserve_bytes().saturating_mul(2).saturating_add(left).checked_sub(disk.free_bytes())?;
+        let name = self.replicas.member_name(self.replica.group.key().replica.node());
+        Some(format!(
+            "{name} needs {} MiB more free disk space; delete keys or other files, or grow the disk",
+            (missing >> 20) + 1
+        ))
     }
 
     /// The keys are unavailable if either partition fails during the switch, so it waits until both have all their nodes.

@@ -133,7 +133,7 @@ pub enum Command {
     Join(Join),
     /// Remove a node; short for `cluster leave`
     Leave(Leave),
-    /// List moves and splits; pause, resume or cancel them
+    /// List, pause or resume moves and splits, or cancel moves
     Moves {
         /// Show the progress until all replicas have moved
         #[arg(long)]
