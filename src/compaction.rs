@@ -28,6 +28,11 @@ const GARBAGE_BYTES_MIN: u64 = 128 * 1024 * 1024;
 /// fjall removes it as more data is written (`docs/internals/write-amplification.md`).
 const GARBAGE_AGE_MIN: Duration = Duration::from_secs(60);
 
+/// If the live data has shrunk by 1/`SHRUNK_DIVISOR`, no later writes may come to remove the garbage. It is then compacted once it
+/// has lost less than a percent in [`SHRUNK_AGE_MIN`].
+const SHRUNK_DIVISOR: u64 = 8;
+const SHRUNK_AGE_MIN: Duration = Duration::from_secs(30);
+
 /// Minimum garbage growth that triggers an automatic compaction while disk space is low, regardless of the amount of
 /// live data.
 const GARBAGE_BYTES_MIN_LOW: u64 = 16 * 1024 * 1024;
@@ -63,6 +68,10 @@ struct Schedule {
     garbage: i64,
     /// When the garbage reached the compaction threshold, or `None` if it is below the threshold.
     enough_since: Option<Instant>,
+    /// The most live data since the last compaction started.
+    live_max: u64,
+    /// The most live data since it last fell by a percent, and when that was.
+    level: (u64, Instant),
     earliest: Instant,
     retry: Instant,
     backoff: Backoff,
@@ -71,7 +80,15 @@ struct Schedule {
 impl Schedule {
     fn new(now: Instant) -> Schedule {
         let backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
-        Schedule { garbage: 0, enough_since: None, earliest: now, retry: now, backoff }
+        Schedule {
+            garbage: 0,
+            enough_since: None,
+            live_max: 0,
+            level: (0, now),
+            earliest: now,
+            retry: now,
+            backoff,
+        }
     }
 
     fn is_due(&mut self, space: Space, now: Instant) -> bool {
@@ -86,13 +103,23 @@ impl Schedule {
         let enough_since = self.enough_since.unwrap_or(now);
         self.enough_since = (garbage >= least).then_some(enough_since);
         let is_old = self.enough_since.is_some_and(|since| now - since >= GARBAGE_AGE_MIN);
-        (space.is_low || is_old) && now >= self.earliest && (is_more || now >= self.retry)
+        self.has_shrunk(space, now)
+            || ((space.is_low || is_old) && now >= self.earliest && (is_more || now >= self.retry))
+    }
+
+    fn has_shrunk(&mut self, space: Space, now: Instant) -> bool {
+        let (live, (level, since)) = (space.live, self.level);
+        self.live_max = self.live_max.max(live);
+        self.level = if live + live / 100 < level { (live, now) } else { (level.max(live), since) };
+        let freed = (self.live_max - live).min(space.disk.saturating_sub(live));
+        freed >= GARBAGE_BYTES_MIN.max(live / SHRUNK_DIVISOR) && now - self.level.1 >= SHRUNK_AGE_MIN
     }
 
     fn record(&mut self, before: Space, after: Space, took: Duration, now: Instant) {
         self.backoff.record(before.disk.saturating_sub(after.disk) >= GARBAGE_BYTES_MIN_LOW);
         // The compaction may have missed records that were deleted while it ran, so they count as new garbage.
         self.garbage = Space { live: before.live, ..after }.garbage();
+        self.live_max = before.live;
         self.earliest = now + took * REST_FACTOR;
         self.retry = now + self.backoff.delay();
     }
@@ -234,6 +261,22 @@ mod tests {
             let now = start + Duration::from_secs(second);
             assert!(!schedule.is_due(space(100, 100 + garbage, false), now), "after {second} s");
         }
+    }
+
+    #[test]
+    fn compaction_runs_once_after_deletes_whose_garbage_merges_have_partly_removed() {
+        let start = Instant::now();
+        let (mut schedule, mut runs) = (Schedule::new(start), Vec::new());
+        schedule.record(space(20_000, 21_000, false), space(20_000, 21_000, false), PAUSE_MAX, start);
+        for second in 0..3600 {
+            let (live, now) = (20_000 - 1000 * (second / 10).min(10), start + Duration::from_secs(second));
+            let space = space(live, live * 14 / 10, false);
+            if schedule.is_due(space, now) {
+                runs.push(second);
+                schedule.record(space, space, PAUSE_MIN, now);
+            }
+        }
+        assert_eq!(runs, [130]);
     }
 
     #[test]
