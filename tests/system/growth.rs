@@ -272,10 +272,11 @@ async fn a_split_leaves_the_last_disk_space_to_clients() {
     let mut node = Daemon::new(&disk.path().join("data"), "fjall")
         .log_to(&logs.path().join("log"))
         .env("RUSHKV__CLUSTER__PARTITIONS", "1")
+        .env("RUSHKV__STORAGE__DISK_RESERVE", "512MiB")
         .env("RUSHKV_CRASH_AT", "split.created");
     let client = Client::connect(&node.address()).unwrap().with_timeout(WAIT_MAX);
     node.start();
-    fill(&client, 1).await;
+    fill(&client, 4).await;
     let plan = client.plan_change("set partitions=2").await.unwrap();
     // The node may crash before it responds.
     let _ = client.with_timeout(5 * SECOND).apply_plan(&plan.id).await;
@@ -295,6 +296,6 @@ async fn a_split_leaves_the_last_disk_space_to_clients() {
     assert!(!node.log().contains("keys copied"));
     filler.set_len(0).unwrap();
     settle(&client, 2).await;
-    check_data(&client, 1).await;
+    check_data(&client, 4).await;
     node.kill();
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use borsh::{BorshDeserialize, BorshSerialize};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
+use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use rushkv_client::txn::effect::Changed;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -34,6 +35,9 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The pause between reads that bring no page. It is short, because clients wait during the switch.
 const PAUSE: Duration = Duration::from_millis(10);
+
+/// How often the nodes are asked for their free disk space.
+const SPACE_INTERVAL: Duration = Duration::from_secs(1);
 
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 const IMPORT_BYTES: usize = 1 << 20;
@@ -168,10 +172,15 @@ impl Job {
     /// Copies pages and changes until the parent has given up the hashes. Returns the revision at which it did.
     async fn follow(&mut self, hashes: HashRange) -> Result<u64> {
         let (mut page_at, mut has_switched) = (Instant::now(), false);
+        let (mut ask_at, mut shortage) = (page_at, None);
         loop {
             let ((state, split), started) = (self.current()?, Instant::now());
             has_switched |= split.phase != SplitPhase::Copying;
-            let shortage = self.lack_of_space().filter(|_| !has_switched && !self.progress.is_complete());
+            if has_switched || self.progress.is_complete() {
+                shortage = None;
+            } else if started >= ask_at {
+                (shortage, ask_at) = (self.lack_of_space(&state).await, Instant::now() + SPACE_INTERVAL);
+            }
             let is_paused = state.is_paused() || shortage.is_some();
             let is_due = has_switched || (!is_paused && started >= page_at);
             let (page, cursor) = (is_due && !self.progress.is_complete(), self.progress.cursor.clone());
@@ -223,21 +232,32 @@ impl Job {
                 let next = started + if has_switched { PAUSE } else { 5 * PAUSE };
                 sleep_until(if is_current || is_paused { next } else { next.min(page_at) }).await;
             }
-            *self.replica.split_problem.lock() =
-                silent.map(|name| name + " does not respond; start it").or(shortage).unwrap_or_default();
+            *self.replica.split_problem.lock() = silent
+                .map(|name| name + " does not respond; start it")
+                .or(shortage.clone())
+                .unwrap_or_default();
         }
     }
 
     /// The space that was free when the split began may be gone. What is left is needed for puts and merges.
-    fn lack_of_space(&self) -> Option<String> {
-        let (disk, parent) = (&self.replicas.disk, self.replicas.replica(self.parent)?);
-        let left = (parent.totals.bytes() / 2).saturating_sub(self.replica.totals.bytes());
-        let missing =
-            disk.reserve_bytes().saturating_mul(2).saturating_add(left).checked_sub(disk.free_bytes())?;
-        let name = self.replicas.member_name(self.replica.group.key().replica.node());
+    async fn lack_of_space(&self, state: &State) -> Option<String> {
+        let half = self.replicas.replica(self.parent)?.totals.bytes() / 2;
+        let left = half.checked_sub(self.replica.totals.bytes()).filter(|it| *it > IMPORT_BYTES as u64)?;
+        let (disk, peers) = (&self.replicas.disk, &self.router.peers);
+        let asked = state.current_replicas(self.child).iter().map(|replica| async move {
+            let (free, reserve) = if *replica == self.replica.group.key().replica {
+                (disk.free_bytes(), disk.reserve_bytes())
+            } else {
+                let node = Some(replica.node()).filter(|node| peers.is_connected(*node))?;
+                let answer = peers.describe(node, Instant::now() + SPACE_INTERVAL / 2).await.ok()?;
+                (answer.node?.disk_free_bytes, answer.disk_reserve_bytes)
+            };
+            Some((reserve.saturating_mul(2).saturating_add(left).checked_sub(free)?, replica.node()))
+        });
+        let (missing, node) = join_all(asked).await.into_iter().flatten().max()?;
+        let (name, mib) = (self.replicas.member_name(node), (missing >> 20) + 1);
         Some(format!(
-            "{name} needs {} MiB more free disk space; delete keys or other files, or grow the disk",
-            (missing >> 20) + 1
+            "{name} needs {mib} MiB more free disk space; delete keys or other files, or grow the disk"
         ))
     }
 
