@@ -27,7 +27,11 @@ pub(crate) fn open_engine(data_dir: &DataDir, options: &Options, clean: bool) ->
         // not do it again and time out, too.
         storage::clear_corruption_marker(&dir).map_err(refused)?;
     }
-    let why = match raft::rebuild_reason(engine.as_ref(), suspicion.is_some()) {
+    let reason = match suspicion {
+        Some(why) if storage::is_from_merge(&why) => Ok(Some(why)),
+        _ => raft::rebuild_reason(engine.as_ref(), suspicion.is_some()),
+    };
+    let why = match reason {
         Ok(None) => return Ok(engine),
         Ok(Some(why)) => why,
         Err(error) => {

@@ -16,6 +16,14 @@ use crate::disk;
 
 const MARKER: &str = "corrupted.rushkv";
 
+/// The operation in the error of a merge.
+pub(super) const MERGING: &str = "merging tables";
+
+/// Returns whether a merge has written this [`suspicion`]. Merges also read deleted records, so a scan can't refute it.
+pub fn is_from_merge(suspicion: &str) -> bool {
+    suspicion.contains(MERGING)
+}
+
 pub(super) fn write(dir: &Path, error: &Error) {
     // Several threads may find corruption concurrently, but there is only one file.
     static LOCK: Mutex<()> = Mutex::new(());

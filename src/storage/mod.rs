@@ -28,7 +28,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-pub use corruption_marker::{clear_corruption_marker, suspicion};
+pub use corruption_marker::{clear_corruption_marker, is_from_merge, suspicion};
 pub use data_dir::{DataDir, FORMAT_VERSION, free_bytes, total_bytes};
 use record_cache::CachedEngine;
 pub use stall_detection::{InFlightCall, in_flight_calls};

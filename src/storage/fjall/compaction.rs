@@ -13,6 +13,7 @@ use parking_lot::MutexGuard;
 
 use super::trees::{BLOB_STEPS, Tree};
 use super::{Db, WAIT_STEP, io_error};
+use crate::storage::corruption_marker::MERGING;
 use crate::storage::{Result, free_bytes};
 
 const MIB: u64 = 1 << 20;
@@ -133,7 +134,11 @@ impl Shape {
 
 impl Db {
     /// The loop of the merge thread.
-    pub(super) fn run_merges(&self) {
+    pub(super) fn run_merges(&self, is_suspect: bool) {
+        // A merge could fail again before the engine is rebuilt, so wait until writes need one.
+        if is_suspect && self.measure_backlog() < super::BACKLOG_DELAYED {
+            std::thread::park();
+        }
         while !self.is_closing.load(Relaxed) {
             let is_flushing = self.sealed_count() > 0;
             let has_flushed = self.is_flushing.swap(is_flushing, Relaxed) && !is_flushing;
@@ -245,10 +250,7 @@ impl Db {
         let before = lsm.current_version().id();
         let has_merged = || lsm.current_version().id() != before;
         for step in choose(&tree, &shape).iter().take_while(|_| !has_merged()) {
-            self.check(
-                lsm.compact(shape.strategy(*step), self.watermark()).map_err(Into::into),
-                "merging tables",
-            )?;
+            self.check(lsm.compact(shape.strategy(*step), self.watermark()).map_err(Into::into), MERGING)?;
         }
         if has_merged() {
             // Blob files without any live value are only deleted by the next merge. One of two empty levels will do.

@@ -69,10 +69,6 @@ impl DurableMark {
         let checksum = crc32c::crc32c(&number).to_le_bytes();
         self.0.write_all_at(&[&number[..], &checksum].concat(), 0)
     }
-
-    pub(in crate::storage) fn sync(&self) -> io::Result<()> {
-        self.0.sync_all()
-    }
 }
 
 /// The result of [`cut_torn_batch`].

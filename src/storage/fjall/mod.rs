@@ -92,7 +92,7 @@ impl Handle {
 
 type Committing<'a> = MutexGuard<'a, ()>;
 
-/// An open database. Lock order: `merging` or `unlisted`, then `committing`, and then any one of the others.
+/// An open database. Lock order: `merging`, `committing`, and then any one of the others.
 struct Db {
     dir: PathBuf,
     /// Total size at which the memtables of all trees are sealed.
@@ -116,8 +116,6 @@ struct Db {
     /// A snapshot taken after the last complete batch, which all reads use. If a flush or merge finishes while a batch is
     /// being committed, new snapshots show a part of it (`upgrade_version` in `lsm-tree`).
     snapshot: RwLock<Arc<Snapshot>>,
-    /// The keyspaces that were not in the list of trees at the start.
-    unlisted: Mutex<Vec<String>>,
     trees: RwLock<Arc<Trees>>,
     database: Database,
 }
@@ -142,31 +140,32 @@ impl Fjall {
         let opening = || format!("opening {}", dir.display());
         std::fs::create_dir_all(dir).map_err(|error| io_error(opening(), error))?;
         let mark = DurableMark::open(dir).map_err(|error| io_error(opening(), error))?;
-        let corruption =
-            version::find_corruption(dir).map_err(|error| io_error("reading the version files", error))?;
+        let durable = mark.read().map_err(|error| io_error(opening(), error))?;
+        let corruption = version::find_corruption(dir, durable > 0)
+            .map_err(|error| io_error("reading the version files", error))?;
         if let Some(message) = corruption {
             return Err(Error::Corrupt { engine: Kind::Fjall, message });
         }
         // Do this before fjall reads the journal, because fjall treats everything that it recovers as durable.
-        let rewritten = mark.read().and_then(|durable| journal::rewrite_undurable(dir, durable));
+        let rewritten = journal::rewrite_undurable(dir, durable);
         let bytes = rewritten.map_err(|error| io_error("rewriting the end of the journal", error))?;
         if bytes > 0 {
             tracing::info!(bytes, "rewrote the end of the journal, which may not have been durable");
         }
         let database = match open_database() {
             Err(error @ FjallError::JournalRecovery(_)) => {
-                repair_journal(dir, &mark, &convert(error, opening))?;
+                repair_journal(dir, durable, &convert(error, opening))?;
                 open_database()
             }
             opened => opened,
         };
         let database = database.map_err(|error| convert(error, opening))?;
         let trees = Trees::open(&database)?;
-        // All recovered batches are durable now. The mark must be fsynced, too: if recovery has discarded batches, new ones
-        // may reuse their sequence numbers.
-        mark.write(database.visible_seqno())
-            .and_then(|()| mark.sync())
-            .map_err(|error| io_error("writing checkpoint.rushkv", error))?;
+        // fjall takes unreadable bytes for the end of the journal. Going on would delete the trees that an old list lacks.
+        if trees.list_end()? < durable {
+            let message = "the journal has lost durable data; the disk is probably faulty".into();
+            return Err(Error::Corrupt { engine: Kind::Fjall, message });
+        }
         database.supervisor.seqno.fetch_max(database.seqno() + SEQUENCE_GAP);
         let (busy, backlog, delaying, committing, merging, merger, is_flushing, has_failed, is_closing) =
             Default::default();
@@ -187,14 +186,15 @@ impl Fjall {
             has_failed,
             is_closing,
             snapshot: RwLock::new(Arc::new(database.snapshot())),
-            unlisted: trees.unlisted(&database).into(),
             trees: RwLock::new(Arc::new(trees)),
             database,
         });
 
-        let merged = db.clone();
-        let merger =
-            std::thread::Builder::new().name("fjall:merge".into()).spawn(move || merged.run_merges());
+        db.delete_unused_trees()?;
+        let (merged, is_suspect) = (db.clone(), matches!(corruption_marker::suspicion(dir), Ok(Some(_))));
+        let merger = std::thread::Builder::new()
+            .name("fjall:merge".into())
+            .spawn(move || merged.run_merges(is_suspect));
         *db.merger.lock() = Some(merger.map_err(|error| io_error("starting a thread", error))?);
         Ok(Fjall { handle: Handle(Arc::new(RwLock::new(Some(db)))) })
     }
@@ -296,7 +296,6 @@ impl Db {
 
     /// Seals the memtables of all trees, if they still have this size. A tree that was left out would keep the journal on disk.
     fn seal(&self, bytes_min: u64) -> Result<()> {
-        self.delete_unlisted_trees()?;
         journal::sync_ahead(&self.dir).map_err(|error| io_error("syncing the journal", error))?;
         let (_busy, _committing) = (self.busy.clone(), self.committing.lock());
         if self.unsealed_bytes.load(Relaxed) < bytes_min {
@@ -364,8 +363,8 @@ impl Db {
 
 /// Repairs the journal after a failed replay by truncating it before a torn batch. Returns an error if that batch was
 /// already durable, or if no torn batch was found.
-fn repair_journal(dir: &Path, mark: &DurableMark, replay_error: &Error) -> Result<()> {
-    let repaired = mark.read().and_then(|durable| journal::cut_torn_batch(dir, durable));
+fn repair_journal(dir: &Path, durable: u64, replay_error: &Error) -> Result<()> {
+    let repaired = journal::cut_torn_batch(dir, durable);
     match repaired.map_err(|error| io_error("repairing the journal", error))? {
         JournalTail::Cut { sequence_number, at } => {
             tracing::warn!(
@@ -446,9 +445,10 @@ impl Engine for Fjall {
         let db = self.handle.get()?;
         db.check_running()?;
         journal::sync_ahead(&db.dir).map_err(|error| io_error("syncing the journal", error))?;
-        let visible = db.database.visible_seqno();
+        db.touch(&db.committing.lock(), [])?;
+        let end = db.trees().list_end()?;
         db.sync_journal()?;
-        db.mark.write(visible).map_err(|error| io_error("writing checkpoint.rushkv", error))
+        db.mark.write(end).map_err(|error| io_error("writing checkpoint.rushkv", error))
     }
 
     fn compact(&self, live_bytes: u64) -> Result<()> {
@@ -484,7 +484,10 @@ fn convert(error: FjallError, operation: impl FnOnce() -> String) -> Error {
     match error {
         // These errors mean that a file is truncated or malformed, not that the disk failed.
         FjallError::Io(source) | FjallError::Storage(LsmError::Io(source))
-            if matches!(source.kind(), ErrorKind::UnexpectedEof | ErrorKind::InvalidData) =>
+            if matches!(
+                source.kind(),
+                ErrorKind::UnexpectedEof | ErrorKind::InvalidData | ErrorKind::InvalidInput
+            ) =>
         {
             corrupt(format!("{}: {source}", operation()))
         }

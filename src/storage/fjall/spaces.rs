@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use bytes::Bytes;
 use fjall::{AbstractTree as _, Keyspace, KeyspaceCreateOptions, compaction::Leveled};
 
-use super::trees::{EDGE_KEYS, Tree};
+use super::trees::{EDGE_KEYS, Tree, name};
 use super::{Committing, Db, io_error};
 use crate::storage::{Order, Result, Write, prefix_range};
 
@@ -16,7 +16,6 @@ pub(super) const TREES_MAX: usize = 128;
 impl Db {
     /// Returns the tree of a space, or creates it. Returns `None` if the space belongs in the root.
     fn own_tree(&self, prefix: &[u8], is_loading: bool) -> Result<Option<Arc<Tree>>> {
-        self.delete_unlisted_trees()?;
         let trees = self.trees();
         let first =
             || trees.scan(&self.snapshot(), prefix_range(prefix), Order::Ascending).next().transpose();
@@ -79,15 +78,18 @@ impl Db {
         self.delete(&tree.keyspace).map(|()| true)
     }
 
-    /// Deletes the trees that a crash has left behind. Opening must not do this: a corrupted journal looks the same, and a node
-    /// that refuses to start has to keep its files.
-    pub(super) fn delete_unlisted_trees(&self) -> Result<()> {
-        self.unlisted.lock().drain(..).try_for_each(|name| {
-            self.delete(
-                &self
-                    .check(self.database.keyspace(&name, KeyspaceCreateOptions::default), "opening a tree")?,
-            )
-        })
+    /// Deletes the trees that a crash has left behind.
+    pub(super) fn delete_unused_trees(&self) -> Result<()> {
+        let trees = self.trees();
+        for found in self.database.list_keyspace_names() {
+            if !trees.0.keys().any(|prefix| name(prefix) == *found) {
+                self.delete(&self.check(
+                    self.database.keyspace(&found, KeyspaceCreateOptions::default),
+                    "opening a tree",
+                )?)?;
+            }
+        }
+        Ok(())
     }
 
     fn delete(&self, keyspace: &Keyspace) -> Result<()> {

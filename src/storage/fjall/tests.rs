@@ -416,14 +416,41 @@ fn a_flushed_memtable_is_freed_before_the_next_seal() {
 }
 
 #[test]
-fn an_unlisted_tree_stays_until_the_engine_is_used() {
+fn a_lost_file_is_reported_and_costs_no_other_files() {
+    let lose = |path: PathBuf| fs::remove_file(&path).or_else(|_| fs::remove_dir_all(path));
+    let empty = |path: PathBuf| fs::write(path, "");
+    let cases: [(_, fn(_) -> _); 6] = [
+        ("0.jnl", empty),
+        ("keyspaces/3/blobs/0", empty),
+        ("keyspaces/3/blobs", lose),
+        ("keyspaces/0/current", lose),
+        ("keyspaces/1/current", lose),
+        ("version", lose),
+    ];
+    for (name, damage) in cases {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = Fjall::open(dir.path(), &OPTIONS).unwrap();
+        engine.load(b"d1", &[record(1, 2000)], true).unwrap();
+        engine.load(b"d2", &[Write::Put("d2".into(), vec![1; 2000].into())], true).unwrap();
+        engine.close().unwrap();
+        damage(dir.path().join(name)).unwrap();
+        for _ in 0..2 {
+            let opened = Fjall::open(dir.path(), &OPTIONS);
+            assert!(matches!(opened, Err(Error::Corrupt { .. })), "{name}: {opened:?}");
+        }
+        assert!(dir.path().join("keyspaces/2/blobs/0").exists(), "{name}");
+    }
+}
+
+/// The mark relies on this.
+#[test]
+fn merges_keep_the_sequence_number_of_the_list() {
     let dir = tempfile::tempdir().unwrap();
-    let open = || Fjall::open(dir.path(), &OPTIONS).unwrap();
-    open().load(b"d1", &[record(1, 8)], true).unwrap();
-    fs::write(journal(dir.path()), "").unwrap();
-    open().close().unwrap();
-    let engine = open();
-    assert!(engine.handle.get().unwrap().database.keyspace_exists(&trees::name(b"d1")));
-    engine.load(b"d1", &[record(2, 8)], true).unwrap();
-    assert_eq!(records_in(&engine, b""), [record(2, 8)]);
+    let engine = Fjall::open(dir.path(), &OPTIONS).unwrap();
+    engine.checkpoint().unwrap();
+    let db = engine.handle.get().unwrap();
+    db.flush().unwrap();
+    let root = db.trees().root().clone();
+    root.tree.major_compact(1 << 20, db.database.seqno()).unwrap();
+    assert!(root.tree.get_highest_persisted_seqno().unwrap() + 1 >= db.mark.read().unwrap().max(2));
 }

@@ -99,15 +99,17 @@ impl Trees {
         Ok(Trees(trees))
     }
 
-    /// Returns the names of all other keyspaces.
-    pub fn unlisted(&self, database: &Database) -> Vec<String> {
-        let names = database.list_keyspace_names().into_iter().map(|it| it.to_string());
-        names.filter(|found| !self.0.keys().any(|prefix| name(prefix) == *found)).collect()
-    }
-
     /// Returns the value of [`LIST_KEY`].
     pub fn list(&self) -> Vec<u8> {
         self.0.keys().flatten().copied().collect()
+    }
+
+    /// Returns the sequence number after that of the last batch that wrote the list, or 0.
+    pub fn list_end(&self) -> Result<u64> {
+        let entry = self.root().tree.get_internal_entry(LIST_KEY, u64::MAX);
+        Ok(entry
+            .map_err(|error| convert(error.into(), || "reading the list of trees".into()))?
+            .map_or(0, |it| it.key.seqno + 1))
     }
 
     pub fn root(&self) -> &Keyspace {

@@ -18,9 +18,17 @@ use xxhash_rust::xxh3::xxh3_128;
 
 const XXH3: u8 = 0;
 
+/// Without one of these files, fjall would start over and delete the trees.
+const ESSENTIAL: [&str; 3] = ["version", "keyspaces/0/current", "keyspaces/1/current"];
+
 /// Checks the version files of the database in `dir`, and returns a description of the first problem, if any. Call this
 /// before fjall opens the database.
-pub(in crate::storage) fn find_corruption(dir: &Path) -> io::Result<Option<String>> {
+pub(in crate::storage) fn find_corruption(dir: &Path, was_used: bool) -> io::Result<Option<String>> {
+    for path in ESSENTIAL.map(|name| dir.join(name)) {
+        if was_used && !path.try_exists()? {
+            return Ok(Some(format!("{} is missing", path.display())));
+        }
+    }
     let keyspaces = match fs::read_dir(dir.join("keyspaces")) {
         Ok(keyspaces) => keyspaces,
         // The database does not exist yet.
@@ -46,6 +54,8 @@ fn keyspace_corruption(keyspace: &Path) -> io::Result<Option<String>> {
     let Some((id, checksum)) = decode(&current) else {
         return Ok(Some(format!("{} has an unexpected format", path.display())));
     };
+    // fjall only notices that blob files are missing if their directory exists.
+    fs::create_dir_all(keyspace.join("blobs"))?;
     let version = keyspace.join(format!("v{id}"));
     match fs::read(&version) {
         Ok(bytes) if xxh3_128(&bytes) == checksum => Ok(None),
@@ -93,7 +103,7 @@ mod tests {
                 engine.apply(batch).unwrap();
             }
             engine.close().unwrap();
-            assert_eq!(find_corruption(dir.path()).unwrap(), None);
+            assert_eq!(find_corruption(dir.path(), true).unwrap(), None);
         }
         let files = files(dir.path());
         assert!(files.len() >= 4, "{files:?}");
@@ -103,7 +113,11 @@ mod tests {
                 let mut flipped = whole.clone();
                 flipped[byte] ^= 1 << (byte % 8);
                 fs::write(&path, flipped).unwrap();
-                assert!(find_corruption(dir.path()).unwrap().is_some(), "byte {byte} of {}", path.display());
+                assert!(
+                    find_corruption(dir.path(), true).unwrap().is_some(),
+                    "byte {byte} of {}",
+                    path.display()
+                );
                 let refused = open(Kind::Fjall, dir.path(), &options).unwrap_err();
                 assert!(matches!(refused, Error::Corrupt { .. }), "{refused}");
             }

@@ -449,3 +449,30 @@ async fn is_refused(cluster: &Cluster, client: &Client) {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
+
+/// Only a merge reads deleted values.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_flipped_bit_in_a_deleted_value_costs_one_restart() {
+    let one = |node: process::Daemon| node.env("RUSHKV__CLUSTER__PARTITIONS", "1");
+    let mut cluster = Cluster::start_with(Vec::new(), 1, "fjall", one).await;
+    let (client, node) = (client(&cluster).with_timeout(WAIT_MAX), &mut cluster.nodes[0]);
+    let value: Vec<u8> = (0..500).flat_map(large_value).collect();
+    for number in 100..200 {
+        client.put(number.to_string(), value.clone()).await.unwrap();
+    }
+    for number in (100..200).step_by(2) {
+        client.delete(number.to_string()).await.unwrap();
+    }
+    let path = node.data_dir.join("engine/keyspaces/3/blobs/0");
+    let mut content = std::fs::read(&path).unwrap();
+    content[10_000] ^= 1;
+    std::fs::write(path, content).unwrap();
+    client.compact(&node.name).await.unwrap();
+    assert_eq!(node.wait_for_exit(WAIT_MAX), Some(1), "{}", node.log());
+    node.start();
+    node.wait_until_serving().await;
+    assert!(node.log().contains("storage engine was rebuilt"), "{}", node.log());
+    for number in (101..200).step_by(2) {
+        assert!(client.get(number.to_string()).await.unwrap().unwrap().value == value);
+    }
+}
