@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use fjall::AbstractTree as _;
@@ -42,6 +43,9 @@ const GARBAGE_BYTES_MIN: u64 = 32 * MIB;
 
 /// Number of closed snapshots after which fjall checks which old data is still needed.
 const SNAPSHOTS_PER_GC: usize = 10_000;
+
+/// How long a compaction waits for older snapshots to be closed.
+const READERS_WAIT: Duration = Duration::from_secs(2);
 
 /// Tombstones only disappear in the last level.
 const LAST: usize = 6;
@@ -190,7 +194,7 @@ impl Db {
             self.touch(&self.committing.lock(), self.trees().0.values().skip(1))?;
         }
         self.flush()?;
-        self.release_old_files()?;
+        self.wait_for_readers()?;
         for prefix in self.prefixes() {
             // Clients may write faster than this merges, so the steps are counted.
             let (mut steps, mut tried, mut left) = (0, None, None);
@@ -227,7 +231,21 @@ impl Db {
                 );
             }
         }
-        Ok(())
+        self.wait_for_readers()
+    }
+
+    /// While an older snapshot is open, however briefly, merges keep deleted records, and replaced files stay on disk.
+    fn wait_for_readers(&self) -> Result<()> {
+        let (now, started) = (self.database.seqno(), Instant::now());
+        loop {
+            // The watermark may also pass later in the call, which would be too late for the files.
+            let has_passed = self.watermark() >= now;
+            self.release_old_files()?;
+            if has_passed || started.elapsed() > READERS_WAIT {
+                return Ok(());
+            }
+            std::thread::sleep(4 * WAIT_STEP);
+        }
     }
 
     /// Returns the prefixes of the trees, that with the fullest level 0 first.

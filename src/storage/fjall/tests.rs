@@ -238,6 +238,16 @@ fn table_bytes(dir: &Path) -> u64 {
     engine_dir::disk_bytes(&dir.join("keyspaces")).unwrap()
 }
 
+/// A file is deleted by the last thread that uses it, which may be a background thread.
+#[track_caller]
+fn assert_tables_shrink(dir: &Path, limit: u64) {
+    let started = std::time::Instant::now();
+    while table_bytes(dir) >= limit {
+        assert!(started.elapsed().as_secs() < 30, "{} bytes are left, not {limit}", table_bytes(dir));
+        std::thread::sleep(WAIT_STEP);
+    }
+}
+
 /// Returns a put with a value that can't be compressed, in the space with the prefix `d1`.
 fn record(n: u32, bytes: u32) -> Write {
     let value =
@@ -269,11 +279,8 @@ fn compaction_returns_the_space_of_deleted_records() {
             records = records.into_iter().step_by(2).collect();
             engine.write(&deletes).unwrap();
             engine.handle.get().unwrap().compact(u64::MAX, step_bytes).unwrap();
-            let left = table_bytes(dir.path());
-            assert!(
-                left < full / 4 * 3,
-                "{bytes}, {step_bytes}: half of the records take {left} of {full} bytes"
-            );
+            println!("values of {bytes} bytes, steps of {step_bytes}");
+            assert_tables_shrink(dir.path(), full / 4 * 3);
             assert!(records_in(&engine, b"") == records);
         }
     }
@@ -363,8 +370,23 @@ fn compaction_returns_the_space_when_everything_was_deleted() {
     // The size of the live data can exceed the free space, because it is measured before compression. The merge needs
     // no more space than the current tables take up.
     engine.compact(u64::MAX).unwrap();
-    let left = table_bytes(dir.path());
-    assert!(left < full / 10, "{left} of {full}");
+    assert_tables_shrink(dir.path(), full / 10);
+}
+
+#[test]
+fn a_slow_read_does_not_make_a_compaction_useless() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = Fjall::open(dir.path(), &OPTIONS).unwrap();
+    let records: Vec<Write> = (0..100).map(|n| record(n, 20_000)).collect();
+    engine.load(b"d1", &records, true).unwrap();
+    let (full, view) = (table_bytes(dir.path()), engine.view().unwrap());
+    records.iter().for_each(|it| engine.write(&[Write::Delete(it.key().clone())]).unwrap());
+    std::thread::scope(|scope| {
+        scope.spawn(|| engine.compact(u64::MAX).unwrap());
+        std::thread::sleep(Duration::from_millis(500));
+        drop(view);
+    });
+    assert_tables_shrink(dir.path(), full / 10);
 }
 
 #[test]
