@@ -302,7 +302,11 @@ fn scan(
 
 /// Returns the offset and number of the first valid batch header in this segment at or after `from`.
 fn find_batch(salt: format::Salt, content: &Bytes, from: u64) -> Option<(u64, u64)> {
-    (from as usize..content.len()).step_by(FRAME_ALIGN).find_map(|at| {
+    // The unused part of a new segment is all zeros, where no header can start.
+    const ZEROS: [u8; 256 * FRAME_ALIGN] = [0; _];
+    let blocks =
+        (from as usize..content.len()).step_by(ZEROS.len()).filter(|at| !content[*at..].starts_with(&ZEROS));
+    blocks.flat_map(|at| (at..content.len().min(at + ZEROS.len())).step_by(FRAME_ALIGN)).find_map(|at| {
         FrameHeader::decode(salt, at as u64, &content[at..]).map(|header| (at as u64, header.batch))
     })
 }

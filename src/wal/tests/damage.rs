@@ -121,6 +121,21 @@ fn a_last_batch_whose_pages_were_written_out_of_order_is_torn() {
     }
 }
 
+/// The search for a later batch skips blocks of zeros. That batch starts before, at and after the end of one.
+#[test]
+fn a_batch_that_has_turned_into_zeros_is_refused() {
+    for bytes in (8000..8300).step_by(16) {
+        let sim = Sim::new();
+        let wal = open(&sim);
+        append(&wal.log(key(1)), &[entry(1, 1, &"a".repeat(bytes))]);
+        append(&wal.log(key(1)), &[entry(1, 2, "b")]);
+        let (path, killed) = (last_segment(&sim), sim.kill());
+        let (start, used, _) = frames(&sim, &path)[0];
+        killed.edit(&path, |content| content[start..start + used].fill(0));
+        assert!(refused(&killed, "a lost batch").contains("only written after"), "{bytes}");
+    }
+}
+
 #[test]
 fn any_flipped_bit_before_the_last_batch_is_refused() {
     let sim = Sim::new();
