@@ -9,6 +9,8 @@
 //! - `RUSHKV_TOPOLOGY_SLOWDOWN`: maximum factor by which the 99th percentile of puts may rise while replicas move (not
 //!   checked by default, because an unoptimised program is too slow)
 //! - `RUSHKV_TOPOLOGY_AWAY_SECONDS`: how long one of three nodes is away (30)
+//! - `RUSHKV_TOPOLOGY_MEMORY_MIB`: the setting `memory` (256)
+//! - `RUSHKV_TOPOLOGY_LATENCY_ONLY`: 1 stops after the first change, which has no faults
 //! - `RUSHKV_SEED`: repeats the random choices of a run
 //!
 //! Needs root, `ip` and `nft`.
@@ -134,6 +136,7 @@ struct Scenario<'a> {
 
 fn prepare(node: Daemon) -> Daemon {
     node.env(REPLACE_AFTER, &format!("{}s", scaled(Duration::from_secs(10)).as_secs()))
+        .env("RUSHKV__MEMORY", &format!("{}MiB", number("RUSHKV_TOPOLOGY_MEMORY_MIB", 256)))
 }
 
 impl Scenario<'_> {
@@ -336,6 +339,9 @@ async fn make_every_change(network: &Network) {
     // The first moves take place without faults, so that all puts count for the percentile.
     scenario.change("set replicas=5").await;
     scenario.settle(&[1, 2, 3, 4, 5], 5).await;
+    if number("RUSHKV_TOPOLOGY_LATENCY_ONLY", 0) == 1 {
+        return data.verify().await;
+    }
 
     scenario.fault_interval = Some(Duration::from_secs(number("RUSHKV_TOPOLOGY_SECONDS", 10)));
     scenario.change("set replicas=3").await;
