@@ -48,7 +48,7 @@ impl Hold {
         let (limit, took) = (limit(*self.took.lock()), self.took.clone());
         let Ok(held) = timeout(limit, group.hold_proposals()).await else {
             *took.lock() = Some(limit);
-            return Err(refused(format!("no cut is possible while writes take longer than {limit:.0?}")));
+            return Err(refused(format!("no cut is possible now: writes took over {limit:.0?}")));
         };
         let (end, ended) = oneshot::channel();
         *self.end.lock() = Some(end);
