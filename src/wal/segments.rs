@@ -25,6 +25,9 @@ use super::{Failed, io_failure};
 /// Number of zero bytes that are written and fsynced in one step while a segment is prepared. A step takes less than 1 ms.
 const ZERO_STEP_BYTES: usize = 512 * 1024;
 
+/// The size of a step if the segment is needed now: at a start, or while the disk is low. Small steps would only add fsyncs.
+const URGENT_STEP_BYTES: usize = 16 * 1024 * 1024;
+
 /// Maximum number of spare files that are kept for new segments; others are deleted.
 pub(super) const SPARES_MAX: usize = 2;
 
@@ -184,7 +187,7 @@ impl Segments {
             Spare { path: self.dir.join(NEW_NAME), file, bytes: needed }
         } else {
             while self.spares.is_empty() {
-                self.prepare_step()?;
+                self.prepare_step(URGENT_STEP_BYTES)?;
             }
             self.spares.pop().expect("the loop has created a spare file")
         };
@@ -220,21 +223,18 @@ impl Segments {
     pub(super) fn prepare(&mut self, left: u64) -> Result<(), Failed> {
         let due = self.segment_bytes.saturating_sub(2 * left);
         while !self.has_spare() && self.preparing.as_ref().map_or(0, |it| it.zeroed) < due {
-            self.prepare_step()?;
+            self.prepare_step(ZERO_STEP_BYTES)?;
         }
         Ok(())
     }
 
-    /// Runs one step of preparing a file for the next segment. Does nothing if a spare file is available.
-    fn prepare_step(&mut self) -> Result<(), Failed> {
-        if self.has_spare() {
-            return Ok(());
-        }
+    /// Runs one step of preparing a file for the next segment. There must be no spare file.
+    fn prepare_step(&mut self, bytes: usize) -> Result<(), Failed> {
         let Preparing { file, zeroed } = match self.preparing.take() {
             Some(preparing) => preparing,
             None => Preparing { file: self.create()?, zeroed: 0 },
         };
-        let step = (self.segment_bytes - zeroed).min(ZERO_STEP_BYTES as u64);
+        let step = (self.segment_bytes - zeroed).min(bytes as u64);
         self.zero(&file, zeroed, step)?;
         let zeroed = zeroed + step;
         if zeroed < self.segment_bytes {

@@ -230,3 +230,13 @@ fn small_batches_do_not_each_wait_for_the_next_segment() {
     (4..=6).for_each(|index| append(&log, &[entry(1, index, "small")]));
     assert_eq!((sim.syncs() - before, sim.paths().len()), (3, 2));
 }
+
+#[test]
+fn a_start_does_not_wait_for_an_fsync_per_small_step() {
+    let syncs = |segment_bytes| {
+        let sim = Sim::new();
+        let _wal = open_with(&sim, Options { segment_bytes, ..options() }).unwrap();
+        sim.syncs()
+    };
+    assert_eq!(syncs(4 << 20), syncs(32 << 10));
+}
