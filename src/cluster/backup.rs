@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use crate::error::{Error, Reason, Result};
+use crate::error::{Error, Reason, Result, excerpt};
 use crate::meta::{Actor, BackupCommand, Command, Restore, SplitPhase, State};
 use crate::proto::v1::PartitionState;
 use crate::replicas::{RESTORING, Replicas, refused};
@@ -102,7 +102,7 @@ impl Backups {
         let mut clusters = self.replicas.cluster.subscribe();
         let applied = clusters
             .wait_for(|it| it.as_ref().is_some_and(|it| it.state.backups.restore.is_some() == closes));
-        let unknown = |why: &str| Error::new(Reason::OutcomeUnknown, format!("{action}: {why}"));
+        let unknown = |why: &str| Error::new(Reason::OutcomeUnknown, format!("{}: {why}", excerpt(action)));
         drop(tokio::time::timeout_at(deadline, applied).await.map_err(|_| unknown("this node lags behind"))?);
         self.describe(self.replicas.metadata()?, deadline).await.map_err(|error| unknown(&error.message))
     }
