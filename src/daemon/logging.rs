@@ -26,6 +26,15 @@ impl LevelHandle {
     }
 }
 
+/// Sets the log level for this thread until the guard is dropped, and discards the lines. [`init`] would print the lines
+/// of all tests in the process.
+#[cfg(test)]
+pub(super) fn init_for_thread(level: &str) -> (LevelHandle, tracing::subscriber::DefaultGuard) {
+    let (filter, handle) = reload::Layer::new(filter(level).unwrap());
+    let guard = tracing_subscriber::registry().with(filter).set_default();
+    (LevelHandle { handle }, guard)
+}
+
 /// Initializes logging with the values of `log.level` and `log.format`. Call it once per process.
 pub fn init(level: &str, format: &str) -> Result<LevelHandle, String> {
     let (filter, handle) = reload::Layer::new(filter(level)?);

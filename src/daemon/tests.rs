@@ -24,7 +24,7 @@ fn reload_applies_live_settings_and_rejects_invalid_files() {
     let file = dir.path().join("rushkv.toml");
     fs::write(&file, "").unwrap();
     let mut running = config::load(&sources).unwrap();
-    let level = logging::init(&running.config.log_level, "text").unwrap();
+    let (level, _guard) = logging::init_for_thread(&running.config.log_level);
     assert_eq!(reload(&sources, &mut running, &level), "reloaded: nothing changed");
 
     fs::write(&file, "weight = 2\nlog.level = 'debug'\n").unwrap();

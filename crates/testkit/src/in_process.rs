@@ -71,6 +71,7 @@ impl TestNode {
         peers: &[String],
         partitions: u32,
     ) -> TestNode {
+        crate::logs::capture();
         let metrics = Metrics::new();
         let grpc_metrics = metrics::Grpc::register(&metrics.registry).unwrap();
         let (grpc, http) = (grpc_listener.local_addr().unwrap(), http_listener.local_addr().unwrap());

@@ -210,6 +210,7 @@ impl Cluster {
     }
 
     pub fn empty(kind: Kind) -> Cluster {
+        rushkv_testkit::logs::capture();
         Cluster {
             dir: tempfile::tempdir().unwrap(),
             kind,
