@@ -46,8 +46,8 @@ DEBS := binutils cpio debootstrap dpkg-dev iproute2 lintian mandoc nftables open
 
 .DEFAULT_GOAL := build
 .SUFFIXES:
-.PHONY: help run build server cli proto generate test test-all test-deps test-system torture ledger bench-peers simulate fuzz
-.PHONY: lint deny fmt deb rpm stage clean
+.PHONY: help run build server cli proto generate test test-slow test-all test-release test-deps torture ledger
+.PHONY: bench-peers simulate fuzz lint deny fmt deb rpm stage clean
 
 help: ## list all commands
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1|\2/p' $(MAKEFILE_LIST) | awk -F'|' '{ printf "%-20s %s\n", $$1, $$2 }'
@@ -86,27 +86,23 @@ generate: ## update the generated gRPC code and reference pages
 
 # Many quick tests mostly wait, so one more than there are cores can run.
 test: THREADS := $(shell echo $$(($(THREADS) + 1)))
-test: FILTER := --skip slow::
 test: ## run the quick tests: all that are not in a module named slow
-	@$(run-tests)
+	@CARGO=$(CARGO) tests/run -- --quiet --test-threads=$(THREADS) --skip slow::
 
-test-all: FILTER :=
-test-all: ## run all tests that need only the toolchain
-	@$(run-tests)
+test-slow: ## run the slow tests, or those whose names contain ONLY
+	@CARGO=$(CARGO) tests/run --tests -- --test-threads=$(THREADS) $(or $(ONLY),slow::)
 
-# nextest does not run the examples in comments. NEXTEST=no uses `cargo test` even if nextest is installed.
-run-tests = status=0; say() { echo "$$*"; "$$@" || status=1; }; \
-	if [ "$(NEXTEST)" != no ] && $(CARGO) nextest --version >/dev/null 2>&1; then \
-		say $(CARGO) nextest run --workspace --locked --test-threads=$(THREADS) -- $(FILTER); \
-		say $(CARGO) test --workspace --locked --doc; \
-	else \
-		say $(CARGO) test --workspace --locked --no-fail-fast -- --test-threads=$(THREADS) $(FILTER); \
-	fi; exit $$status
+test-all: ## run the quick and the slow tests: all that need only the toolchain
+	@CARGO=$(CARGO) tests/run -- --quiet --test-threads=$(THREADS)
 
-lint: ## check formatting and run clippy, without tolerating warnings
+test-release: ## run all slow tests and all system tests, and continue where the last run stopped (needs root)
+	@CACHE=$(CACHE) CARGO=$(CARGO) tests/release
+
+lint: ## check the formatting, run clippy and build the API documentation, without tolerating warnings
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --locked --all-targets --all-features -- -D warnings
 	$(CARGO) clippy --workspace --locked --test system --all-features -- -D warnings
+	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --workspace --locked --lib --all-features --no-deps --document-private-items
 
 deny: $(CARGO_DENY) ## check licences, origins and known vulnerabilities of all dependencies
 	$(CARGO_DENY) --workspace --locked check bans licenses sources
@@ -124,9 +120,6 @@ test-deps: ## install the Debian packages for packaging and system tests (as roo
 		export DEBIAN_FRONTEND=noninteractive RUNLEVEL=1; \
 		echo "test-deps: installing$$missing"; apt-get -qq update; \
 		apt-get -qq install -y --no-install-recommends -o DPkg::Lock::Timeout=120 $$missing >/dev/null; fi
-
-test-system: deb rpm ## run the system tests (as root, after make test-deps)
-	CACHE=$(CACHE) CARGO=$(CARGO) tests/system/run
 
 LEDGER := $(CURDIR)/target/ledger.jsonl
 

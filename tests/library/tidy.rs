@@ -1,5 +1,5 @@
 //! Enforces the rules of the source tree: modules import only from lower layers, each large dependency is used in one
-//! place, files are short, and CI knows every system test.
+//! place, files are short, and the runner knows every system test.
 //!
 //! The checks read the sources as text, so they don't see paths that macros create.
 
@@ -449,14 +449,8 @@ fn files_are_short_and_start_with_a_description() {
 }
 
 #[test]
-fn ci_knows_every_system_test() {
+fn the_runner_knows_every_script() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let read = |path: &str| fs::read_to_string(root.join(path)).unwrap();
-    let list = |path: &str, start: &str, end: &str| {
-        let text = read(path);
-        let (_, rest) = text.split_once(start).unwrap();
-        rest.split_once(end).unwrap().0.to_string()
-    };
     let mut files = Vec::new();
     collect(&root.join("tests/system"), &mut files);
     // Python files without a `#!` line are helpers.
@@ -467,18 +461,11 @@ fn ci_knows_every_system_test() {
     let scripts = files.iter().filter(|file| is_script(file));
     let scripts: BTreeSet<String> =
         scripts.map(|file| file.file_stem().unwrap().to_str().unwrap().to_string()).collect();
-    let runnable = list("tests/system/run", "SCRIPTS = {", "}");
+    let runner = fs::read_to_string(root.join("tests/system/run")).unwrap();
+    let (_, rest) = runner.split_once("SCRIPTS = {").unwrap();
+    let (runnable, _) = rest.split_once('}').unwrap();
     let runnable: BTreeSet<String> = runnable.split('"').skip(1).step_by(2).map(str::to_string).collect();
     assert_eq!(runnable, scripts, "SCRIPTS in tests/system/run must list the scripts in tests/system");
-
-    let main = read("tests/system/main.rs");
-    let modules = main.lines().filter_map(|line| line.strip_prefix("mod ")?.strip_suffix(';'));
-    let modules = modules.map(|name| format!("rust/{name}"));
-    let expected: BTreeSet<String> = scripts.into_iter().chain(modules).collect();
-    let in_ci = list(".ci/run", "system_tests=(", ")");
-    let in_ci: BTreeSet<String> =
-        in_ci.split_whitespace().map(|entry| entry.split(':').next().unwrap().to_string()).collect();
-    assert_eq!(in_ci, expected, "system_tests in .ci/run must list these scripts and modules");
 }
 
 /// Each file directly in `tests/` is a program of its own, and linking it adds to every run of `make test`. An included

@@ -67,9 +67,10 @@ def unit_and_examples():
         run(["promtool", "check", "config", REPO / "etc/prometheus.yml"])
 
     with check("shellcheck accepts the shell scripts"):
-        scripts = [REPO / ".ci/run", REPO / "packaging/stage", *sorted((REPO / "examples").glob("*.sh"))]
+        scripts = [REPO / name for name in (".ci/run", "tests/run", "tests/release", "tests/steps.sh", "packaging/stage")]
+        scripts += sorted((REPO / "examples").glob("*.sh"))
         scripts += sorted((REPO / "packaging/deb").glob("p*"))
-        run(["shellcheck", *scripts])
+        run(["shellcheck", "--external-sources", *scripts], cwd=REPO)
         run(["shellcheck", "--shell=sh", *sorted((REPO / "packaging/rpm").glob("*.sh"))])
 
 

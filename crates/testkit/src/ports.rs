@@ -17,7 +17,7 @@ pub const HTTP_OFFSET: u16 = 1100;
 /// Returns a free port whose HTTP port is free as well. No other test gets either of them while this process runs, even
 /// while no server listens on them.
 pub fn free_port() -> u16 {
-    // Without nextest, one process holds the claims of all tests, and some tests open thousands of connections.
+    // One process holds the claims of all tests, and some tests open thousands of connections.
     let limit = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: limit, maximum: limit }).unwrap();
     for attempt in 0..100 {

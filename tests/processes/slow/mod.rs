@@ -1,4 +1,4 @@
-//! Tests that only `make test-all` runs, like those in any other module named `slow`.
+//! Tests that `make test` skips, like those in any other module named `slow`.
 
 /// Turns each function into two tests, `NAME::on_fjall` and `NAME::on_sled`, which pass the name of the engine to it.
 macro_rules! on_both_engines {
