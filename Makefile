@@ -102,6 +102,7 @@ lint: ## check the formatting, run clippy and build the API documentation, witho
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --locked --all-targets --all-features -- -D warnings
 	$(CARGO) clippy --workspace --locked --test system --all-features -- -D warnings
+	$(CARGO) clippy --package rushkv-client --locked -- -D warnings
 	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --workspace --locked --lib --all-features --no-deps --document-private-items
 
 deny: $(CARGO_DENY) ## check licences, origins and known vulnerabilities of all dependencies

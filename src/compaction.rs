@@ -4,7 +4,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use prometheus::{Histogram, HistogramOpts, Registry};
-use rushkv_client::backoff::Backoff;
+use rushkv_protocol::backoff::Backoff;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 

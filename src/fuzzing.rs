@@ -59,7 +59,7 @@ mod tests {
     use std::panic::{AssertUnwindSafe, catch_unwind};
     use std::time::{Duration, Instant};
 
-    use rushkv_client::random::Random;
+    use rushkv_protocol::random::Random;
 
     use super::*;
 

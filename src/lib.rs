@@ -9,8 +9,10 @@ pub mod crash_point;
 mod dev_build;
 pub mod disk;
 mod hint;
+pub mod limits;
 pub mod proto;
 pub mod runtime;
+pub mod types;
 
 pub mod access;
 pub mod version;
@@ -57,6 +59,6 @@ pub mod fuzzing;
 #[cfg(test)]
 mod reference;
 
-pub use rushkv_client::{self as client, Client, error, limits, types};
+pub use rushkv_protocol::error;
 #[cfg(test)]
 use rushkv_tools::history;

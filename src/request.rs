@@ -10,7 +10,7 @@ use crate::kv;
 use crate::transport::Leader;
 use crate::types::PartitionId;
 
-pub use rushkv_client::write::Attempt;
+pub use rushkv_protocol::write::Attempt;
 
 /// The consistency level of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use rushkv_client::random::Random;
 use rushkv_client::{Txn, Write};
+use rushkv_protocol::random::Random;
 use rushkv_tools::cli::bench::load::{Values, Zipf, spread};
 use serde_json::{Value, json};
 

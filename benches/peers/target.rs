@@ -3,15 +3,15 @@
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use rushkv_client::cluster_url::ClusterUrl;
-use rushkv_client::proto::original::rush_kv_client::RushKvClient;
-use rushkv_client::proto::v1::kv_client::KvClient;
-use rushkv_client::proto::v1::write_operation::Operation;
-use rushkv_client::proto::v1::write_outcome::Outcome;
-use rushkv_client::proto::{original, v1};
-use rushkv_client::tls::Tls;
-use rushkv_client::token::Token;
 use rushkv_client::{Client, Condition, ScanOptions, Write};
+use rushkv_protocol::cluster_url::ClusterUrl;
+use rushkv_protocol::proto::original::rush_kv_client::RushKvClient;
+use rushkv_protocol::proto::v1::kv_client::KvClient;
+use rushkv_protocol::proto::v1::write_operation::Operation;
+use rushkv_protocol::proto::v1::write_outcome::Outcome;
+use rushkv_protocol::proto::{original, v1};
+use rushkv_protocol::tls::Tls;
+use rushkv_protocol::token::Token;
 use tonic::Request;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;

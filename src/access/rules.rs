@@ -4,7 +4,7 @@ use std::io;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use bytes::Bytes;
-use rushkv_client::prefix_end;
+use rushkv_protocol::prefix_end;
 
 use crate::error::excerpt;
 use crate::limits::{KEY_BYTES_MAX, check_size};

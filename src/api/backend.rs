@@ -7,7 +7,7 @@ use std::future::Future;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use rushkv_client::WatchOptions;
+use rushkv_protocol::WatchOptions;
 use tokio::sync::{Semaphore, watch};
 
 use crate::cluster::status::ClusterInfo;

@@ -7,9 +7,9 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use rushkv_client::WatchOptions;
-use rushkv_client::token::Token;
-use rushkv_client::write::effect::{Effect, Moment};
+use rushkv_protocol::WatchOptions;
+use rushkv_protocol::token::Token;
+use rushkv_protocol::write::effect::{Effect, Moment};
 use tokio::sync::{Semaphore, watch};
 
 use super::Backend;

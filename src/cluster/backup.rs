@@ -10,7 +10,7 @@ use crate::replicas::{RESTORING, Replicas, refused};
 use crate::request::Deadline;
 use crate::router::Router;
 use crate::runtime::{self, unix_ms};
-use rushkv_client::write::effect::revision_after_loss;
+use rushkv_protocol::write::effect::revision_after_loss;
 
 /// Returns a revision that no earlier cluster has reached if the clock is right, because no partition logs a million entries
 /// per second.

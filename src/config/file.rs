@@ -73,7 +73,7 @@ fn unreadable(path: &Path, error: &std::io::Error) -> Problem {
 
 fn read_text(path: &Path) -> Result<String, Box<Problem>> {
     let open = |path: &Path| -> std::io::Result<Vec<u8>> {
-        let file = rushkv_client::input::open(path)?;
+        let file = rushkv_protocol::input::open(path)?;
         let mut content = Vec::new();
         file.take(FILE_BYTES_MAX + 1).read_to_end(&mut content)?;
         Ok(content)

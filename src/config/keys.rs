@@ -5,7 +5,7 @@
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
-use rushkv_client::address::HostPort;
+use rushkv_protocol::address::HostPort;
 
 use super::value::{FromValue, Value};
 use crate::limits::{REPLICAS_MAX, WEIGHT_MAX};

@@ -24,7 +24,7 @@ pub mod value;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use rushkv_client::address::{self, HostPort};
+use rushkv_protocol::address::{self, HostPort};
 
 use crate::tls;
 use keys::{KEYS, Key};

@@ -1,6 +1,6 @@
 //! Checks that the values of different keys are compatible, and builds the [`Config`].
 
-use rushkv_client::address::HostPort;
+use rushkv_protocol::address::HostPort;
 
 use super::keys::{self, Config, Kind};
 use super::layers::{Entry, Layers};

@@ -3,8 +3,8 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use rushkv_client::address::{self, HostPort, PORT_DEFAULT};
-use rushkv_client::units;
+use rushkv_protocol::address::{self, HostPort, PORT_DEFAULT};
+use rushkv_protocol::units;
 
 use super::keys::Kind;
 use super::problem::suggest;
@@ -12,7 +12,7 @@ use crate::limits::NAME_BYTES_MAX;
 use crate::replicas::memory::{Amount, TOTAL_BYTES_MIN};
 use crate::storage;
 use crate::tls::Transition;
-pub use rushkv_client::units::show_size as show_bytes;
+pub use rushkv_protocol::units::show_size as show_bytes;
 
 /// A value as written in its source, before validation.
 #[derive(Debug, Clone, PartialEq, Eq)]

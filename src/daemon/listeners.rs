@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use tokio::net::{TcpListener, TcpSocket};
 
 use crate::transport::resolve;
-use rushkv_client::address::HostPort;
+use rushkv_protocol::address::HostPort;
 
 /// A bound port. It refuses connections until [`Port::listen`] is called.
 #[derive(Debug)]

@@ -119,7 +119,7 @@ fn describe(plan: &Plan) -> String {
 }
 
 fn read<T: DeserializeOwned>(path: &Path) -> Result<T, String> {
-    let text = rushkv_client::input::open(path)
+    let text = rushkv_protocol::input::open(path)
         .and_then(io::read_to_string)
         .map_err(|error| format!("{}: {error}", path.display()))?;
     if text.trim().is_empty() {

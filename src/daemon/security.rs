@@ -229,7 +229,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
     use std::path::PathBuf;
 
-    use rushkv_client::secret;
+    use rushkv_protocol::secret;
 
     use super::*;
     use crate::config::{self, Sources};

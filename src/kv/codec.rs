@@ -200,7 +200,7 @@ mod tests {
 
     use super::*;
     use crate::kv::{Action, Assignment, Expired, Precondition, Verdict, Write};
-    use rushkv_client::Etag;
+    use rushkv_protocol::Etag;
 
     fn any_bytes() -> impl Strategy<Value = Bytes> {
         proptest::collection::vec(any::<u8>(), 0..40).prop_map(Bytes::from)

@@ -76,9 +76,14 @@ pub fn command_seeds() -> Vec<Vec<u8>> {
     let touch = Write::new(key.clone(), Action::Touch { ttl_ms: 1000 });
     let add = Write::new(key.clone(), Action::Add { delta: -1, ttl_ms: None })
         .only_if(Precondition::CreateRevision(3));
-    let tagged = put(Precondition::Etag(rushkv_client::Etag { create_revision: 3, version: 2 }));
+    let tagged = put(Precondition::Etag(rushkv_protocol::Etag { create_revision: 3, version: 2 }));
+    let mut added = Outcome::default();
+    added.revision = 1;
+    added.existed = true;
+    added.version = 2;
+    added.sum = Some(-3);
     let outcomes = [
-        Ok(Outcome { revision: 1, existed: true, version: 2, sum: Some(-3) }),
+        Ok(added),
         Err(Rejection { current_version: 4, problem: None }),
         Err(Rejection { current_version: 5, problem: Some("why".into()) }),
     ];

@@ -6,7 +6,7 @@
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use bytes::Bytes;
-use rushkv_client::txn::effect::Changed;
+use rushkv_protocol::txn::effect::Changed;
 
 use super::assignment::Assignment;
 use super::machine::IMPORT;

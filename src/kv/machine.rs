@@ -19,8 +19,8 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
-use rushkv_client::txn::effect::Changed;
-use rushkv_client::write::effect::{Effect, Moment};
+use rushkv_protocol::txn::effect::Changed;
+use rushkv_protocol::write::effect::{Effect, Moment};
 
 use super::assignment::{Assignment, Assignments};
 use super::checksums::Marks;
@@ -40,7 +40,7 @@ use crate::codec::{Malformed, encode};
 use crate::placement;
 use crate::raft::{ApplyBatch, ApplyError, Clock, Key, Space};
 use crate::runtime::injected;
-use rushkv_client::write::effect::revision_after_loss;
+use rushkv_protocol::write::effect::revision_after_loss;
 
 pub(super) const RECORD: u8 = b'r';
 pub(super) const TOTALS: &[u8] = b"t";

@@ -36,8 +36,8 @@ pub use read::{ReadError, get, get_in, hash_at, page, scan, state, stored_in, ti
 pub use removal_turns::RemovalTurns;
 pub use totals::Summary;
 
-pub use rushkv_client::write::effect::{Record, Rejection};
-pub use rushkv_client::{Action, Keys, Outcome, Precondition, Txn, Write};
+pub use rushkv_protocol::write::effect::{Record, Rejection};
+pub use rushkv_protocol::{Action, Keys, Outcome, Precondition, Txn, Write};
 
 use crate::dev_build;
 use crate::version::FIRST_VERSION;
@@ -78,7 +78,7 @@ pub struct Decided {
     /// The hash of the tag, which the partition must hold.
     pub hash: u64,
     /// The new stored record of each changed key.
-    pub records: rushkv_client::txn::effect::Changed,
+    pub records: rushkv_protocol::txn::effect::Changed,
     /// The response to a repeated request.
     pub reply: Bytes,
 }

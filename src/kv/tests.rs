@@ -34,16 +34,25 @@ pub(crate) fn mark_of(response: Bytes) -> Mark {
 type Applied = Result<Outcome, Rejection>;
 
 fn written(version: u64, revision: u64) -> Applied {
-    Ok(Outcome { revision, existed: version > 1, version, sum: None })
+    let mut outcome = Outcome::default();
+    outcome.revision = revision;
+    outcome.existed = version > 1;
+    outcome.version = version;
+    Ok(outcome)
 }
 
 fn added(sum: i64, version: u64, revision: u64) -> Applied {
-    written(version, revision).map(|outcome| Outcome { sum: Some(sum), ..outcome })
+    let mut outcome = written(version, revision)?;
+    outcome.sum = Some(sum);
+    Ok(outcome)
 }
 
 /// Returns the outcome of a delete or a touch.
 fn found(existed: bool, revision: u64) -> Applied {
-    Ok(Outcome { revision, existed, ..Outcome::default() })
+    let mut outcome = Outcome::default();
+    outcome.revision = revision;
+    outcome.existed = existed;
+    Ok(outcome)
 }
 
 fn refused(current_version: u64) -> Applied {

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use prost::Message as _;
-use rushkv_client::txn::effect::{Changed, Records, Visitor};
-use rushkv_client::write::effect::Moment;
+use rushkv_protocol::txn::effect::{Changed, Records, Visitor};
+use rushkv_protocol::write::effect::Moment;
 
 use super::codec::encode_stored;
 use super::machine::TIME;
@@ -102,7 +102,9 @@ pub fn decode_reply(reply: &[u8]) -> Result<TxnResponse> {
     match decode::<Reply>("reply", reply).map_err(|_| malformed())? {
         Ok(response) => TxnResponse::decode(&response[..]).map_err(|_| malformed()),
         Err((name, message, metadata)) => {
-            Err(Error { reason: Reason::from_name(&name).ok_or_else(malformed)?, message, metadata })
+            let mut error = Error::new(Reason::from_name(&name).ok_or_else(malformed)?, message);
+            error.metadata = metadata;
+            Err(error)
         }
     }
 }

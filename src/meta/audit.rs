@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use rushkv_client::token::{TokenHash, mask};
+use rushkv_protocol::token::{TokenHash, mask};
 
 use super::state::State;
 use super::users::ANONYMOUS;

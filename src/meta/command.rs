@@ -9,7 +9,7 @@ use std::io;
 
 use borsh::de::EnumExt as _;
 use borsh::{BorshDeserialize, BorshSerialize};
-use rushkv_client::address::canonical;
+use rushkv_protocol::address::canonical;
 
 use super::FIRST_VERSION;
 use super::audit::AuditEntry;

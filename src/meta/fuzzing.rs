@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use rushkv_client::token::TokenHash;
+use rushkv_protocol::token::TokenHash;
 
 use super::codec::{decode_command, decode_response, decode_state, encode_command, encode_state};
 use super::{

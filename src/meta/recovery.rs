@@ -9,7 +9,7 @@ use super::group0_replica;
 use super::partition::{CreationState, Holders};
 use super::state::{MemberState, State, Tombstone};
 use crate::types::{NodeId, PartitionId, ReplicaId};
-use rushkv_client::write::effect::revision_after_loss;
+use rushkv_protocol::write::effect::revision_after_loss;
 
 /// The surviving members and replicas. All others are lost and cannot return, because the cluster gets a new id.
 #[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use rushkv_client::units;
+use rushkv_protocol::units;
 
 use super::command::check_replicas;
 use super::state::State;

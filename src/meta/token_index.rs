@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use rushkv_client::token::TokenHash;
+use rushkv_protocol::token::TokenHash;
 
 use super::users::{ANONYMOUS, Token, User, Users};
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use rushkv_client::token::TokenHash;
+use rushkv_protocol::token::TokenHash;
 
 use super::limits::check_rules;
 use crate::access::Rules;

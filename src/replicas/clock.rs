@@ -56,7 +56,7 @@ pub(super) fn set_time(command: &mut Command, now: u64) {
 
 #[cfg(test)]
 mod tests {
-    use rushkv_client::token::TokenHash;
+    use rushkv_protocol::token::TokenHash;
 
     use super::*;
     use crate::access::Rules;

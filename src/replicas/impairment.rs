@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rushkv_client::backoff::Backoff;
+use rushkv_protocol::backoff::Backoff;
 use tokio::time::Instant;
 
 use super::Replicas;

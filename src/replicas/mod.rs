@@ -28,7 +28,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
-use rushkv_client::rpc::HAS_HINT;
+use rushkv_protocol::rpc::HAS_HINT;
 use tokio::sync::{Semaphore, watch};
 
 use crate::error::{Error, Reason, Result, excerpt};

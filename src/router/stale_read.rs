@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use rushkv_client::missing_partitions;
+use rushkv_protocol::error::missing_partitions;
 use tokio::time::{Instant, sleep_until};
 
 use super::scan::failed_partitions;
@@ -237,7 +237,7 @@ fn may_succeed_elsewhere(error: &Error) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use rushkv_client::MISSING_PARTITIONS;
+    use rushkv_protocol::error::MISSING_PARTITIONS;
     use tokio::time::sleep;
 
     use super::*;

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use rushkv_client::secret::{self, Authority, Secret};
+use rushkv_protocol::secret::{self, Authority, Secret};
 use rustls::client::danger::ServerCertVerifier as _;
 use rustls::client::{Resumption, WebPkiServerVerifier};
 use rustls::pki_types::pem::PemObject as _;
@@ -87,7 +87,7 @@ impl Configs {
     }
 
     fn build(names: &[String], inputs: Inputs) -> Result<Configs, Box<dyn Error + Send + Sync>> {
-        let provider = rushkv_client::tls::provider();
+        let provider = rushkv_protocol::tls::provider();
         let mut authorities: Vec<Authority> = inputs.secrets.iter().map(Authority::new).collect();
         if let [issuer, previous, ..] = &mut authorities[..] {
             issuer.replace(previous);
@@ -159,7 +159,7 @@ fn server_config(
 fn expiry(certificate: &CertificateDer<'_>, roots: Arc<RootCertStore>) -> Option<Duration> {
     // rustls only exposes the expiry time in the error for an expired certificate. It checks expiry before anything
     // else.
-    let verifier = WebPkiServerVerifier::builder_with_provider(roots, rushkv_client::tls::provider());
+    let verifier = WebPkiServerVerifier::builder_with_provider(roots, rushkv_protocol::tls::provider());
     let name = ServerName::try_from("localhost").ok()?;
     let end_of_time = UnixTime::since_unix_epoch(Duration::MAX);
     match verifier.build().ok()?.verify_server_cert(certificate, &[], &name, &[], end_of_time) {
@@ -190,7 +190,7 @@ pub(super) fn read_certificate(
         return Err(unusable("tls.cert_file", certificate, &"it contains no certificate"));
     }
     let key_der = PrivateKeyDer::from_pem_file(key).map_err(|error| unusable("tls.key_file", key, &error))?;
-    let certified = CertifiedKey::from_der(chain, key_der, &rushkv_client::tls::provider());
+    let certified = CertifiedKey::from_der(chain, key_der, &rushkv_protocol::tls::provider());
     certified.map(|certified| Some(Arc::new(certified))).map_err(|error| {
         format!(
             "tls.key_file = \"{}\": can't be used with {}: {error}; specify the key of this certificate",

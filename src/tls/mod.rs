@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
-use rushkv_client::secret::PEER_NAME;
+use rushkv_protocol::secret::PEER_NAME;
 use rustls::pki_types::ServerName;
 use rustls::server::Acceptor;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite};

@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 
 use futures_util::future::BoxFuture;
 use hyper_util::rt::TokioIo;
-use rushkv_client::secret::{self, Authority};
+use rushkv_protocol::secret::{self, Authority};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, RootCertStore};
 use tokio::net::TcpStream;
@@ -53,7 +53,7 @@ pub(crate) async fn connect_client(
     let secrets = secret::read(&node.settings.secret_file).unwrap().unwrap();
     let mut roots = RootCertStore::empty();
     roots.add(Authority::new(&secrets[0]).certificate().clone()).unwrap();
-    let mut config = ClientConfig::builder_with_provider(rushkv_client::tls::provider())
+    let mut config = ClientConfig::builder_with_provider(rushkv_protocol::tls::provider())
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_root_certificates(roots)

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use rushkv_client::secret::{self, Authority};
+use rushkv_protocol::secret::{self, Authority};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 

@@ -7,7 +7,7 @@ use super::handshake::{CLASSES, Local, check, check_answer, offer};
 use crate::proto::v1;
 use crate::raft::Class;
 use crate::types::NodeId;
-use rushkv_client::rpc::{CLUSTER, EPOCH, LEADER, Leader, PARTITION};
+use rushkv_protocol::rpc::{CLUSTER, EPOCH, LEADER, Leader, PARTITION};
 
 fn local() -> Local {
     Local { cluster_id: "c1".to_string(), number: NodeId(1) }

@@ -47,7 +47,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
-use rushkv_client::pipeline::{PendingCall, Pipeline};
+use rushkv_protocol::pipeline::{PendingCall, Pipeline};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tonic::metadata::{MetadataMap, MetadataValue};
@@ -70,7 +70,7 @@ pub use dial::{Dialer, check_address};
 pub use handshake::{PROTOCOL_MAX, PROTOCOL_MIN};
 pub use metrics::Metrics;
 pub use options::Options;
-pub use rushkv_client::rpc::{
+pub use rushkv_protocol::rpc::{
     CLUSTER, FORWARDED, Failed, Gate, GatedChannel, Kind, KnownRevision, Leader, Limit, NODE,
     REQUESTED_CLUSTER, attempt, judge, late, resolve,
 };

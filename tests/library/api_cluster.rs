@@ -12,7 +12,7 @@ use rushkv::proto::v1;
 use rushkv::proto::v1::cluster_client::ClusterClient;
 use rushkv::proto::v1::users_client::UsersClient;
 use rushkv::runtime::unix_ms;
-use rushkv_client::token::Token;
+use rushkv_protocol::token::Token;
 use rushkv_testkit::in_process::{ENGINES, TestNode};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;

@@ -9,7 +9,7 @@ use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{DescriptorProto, FieldDescriptorProto, FileDescriptorSet};
 use rushkv::error::{EXCERPT_BYTES_MAX, Happened, Reason, from_status};
 use rushkv::storage::Kind;
-use rushkv_client::testing::Encoded;
+use rushkv_fake::Encoded;
 use rushkv_testkit::in_process::TestNode;
 use tonic::{Request, Status};
 

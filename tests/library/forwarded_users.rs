@@ -11,7 +11,7 @@ use rushkv::request::{Consistency, ScanQuery};
 use rushkv::router::authorization::on_behalf_of;
 use rushkv::runtime::unix_ms;
 use rushkv::storage::Kind;
-use rushkv_client::token::TokenHash;
+use rushkv_protocol::token::TokenHash;
 use rushkv_testkit::in_process::TestNode;
 use tokio::time::Instant;
 

@@ -18,7 +18,7 @@ use rushkv::replicas::memory::Memory;
 use rushkv::request::{Consistency, ScanQuery};
 use rushkv::runtime::unix_ms;
 use rushkv::storage::{self, Batch, Kind, Order};
-use rushkv_client::token::TokenHash;
+use rushkv_protocol::token::TokenHash;
 use tokio::time::Instant;
 
 const ENGINES: [Kind; 2] = [Kind::Fjall, Kind::Sled];

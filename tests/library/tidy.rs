@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 /// The layers of `src/`, from the lowest to the highest. A module may import from lower layers only. `ARCHITECTURE.md`
 /// describes them.
 const LAYERS: &[&[&str]] = &[
-    &["codec", "crash_point", "dev_build", "disk", "proto", "runtime", "hint"],
+    &["limits", "types"],
+    &["codec", "crash_point", "dev_build", "disk", "hint", "proto", "runtime"],
     &["access", "version"],
     &["wal", "storage", "placement", "metrics", "tls"],
     &["raft"],
@@ -59,7 +60,7 @@ const HOMES: &[(&str, &[&str])] = &[
     ("base64", &["src/api/http/json.rs", "crates/tools/src/terminal/", "crates/tools/src/cli/"]),
     ("tonic_health", &["src/api/"]),
     ("tonic_reflection", &["src/api/"]),
-    ("tonic_types", &["crates/client/src/error/", "src/api/server/grpc.rs", "src/api/tests/"]),
+    ("tonic_types", &["crates/protocol/src/error/", "src/api/server/grpc.rs", "src/api/tests/"]),
     ("sd_notify", &["src/daemon/"]),
     ("tracing_subscriber", &["src/daemon/"]),
     // The hash in `partitioning.rs` decides where keys are stored, so it can never change. The others only compare
@@ -67,7 +68,7 @@ const HOMES: &[(&str, &[&str])] = &[
     (
         "xxhash_rust",
         &[
-            "crates/client/src/partitioning.rs",
+            "crates/protocol/src/partitioning.rs",
             "crates/tools/src/cli/",
             "src/placement/",
             "src/api/",
@@ -75,7 +76,7 @@ const HOMES: &[(&str, &[&str])] = &[
             "src/raft/network/client.rs",
             "src/raft/state/engine_rebuild/",
             "src/kv/totals.rs",
-            "crates/client/src/write/effect.rs",
+            "crates/protocol/src/write/effect.rs",
             "crates/tools/src/backup/",
             "src/router/watcher/position.rs",
             "src/cluster/recovery/",
@@ -115,17 +116,17 @@ const HOMES: &[(&str, &[&str])] = &[
         "rustls",
         &[
             "src/tls/",
-            "crates/client/src/tls.rs",
-            "crates/client/src/secret/authority.rs",
-            "crates/client/src/testing/",
+            "crates/protocol/src/tls.rs",
+            "crates/protocol/src/secret/authority.rs",
+            "crates/fake/src/",
         ],
     ),
-    ("tokio_rustls", &["src/tls/", "crates/client/src/tls.rs", "crates/client/src/testing/"]),
-    ("hkdf", &["crates/client/src/secret/"]),
-    ("p256", &["crates/client/src/secret/"]),
-    ("rcgen", &["crates/client/src/secret/"]),
-    ("sha2", &["crates/client/src/secret/", "crates/client/src/token/"]),
-    ("subtle", &["crates/client/src/token/"]),
+    ("tokio_rustls", &["src/tls/", "crates/protocol/src/tls.rs", "crates/fake/src/"]),
+    ("hkdf", &["crates/protocol/src/secret/"]),
+    ("p256", &["crates/protocol/src/secret/"]),
+    ("rcgen", &["crates/protocol/src/secret/"]),
+    ("sha2", &["crates/protocol/src/secret/", "crates/protocol/src/token/"]),
+    ("subtle", &["crates/protocol/src/token/"]),
 ];
 
 /// Sources of time, randomness, threads and I/O. Simulated code must not use them directly, because the simulation
@@ -183,6 +184,8 @@ const SIMULATED: &[(&str, &[(&str, &str)])] = &[
     ("meta", &[]),
     ("placement", &[]),
     ("codec", &[]),
+    ("limits", &[]),
+    ("types", &[]),
     ("runtime", &[("src/runtime.rs", "provides the tasks and random numbers that the simulation replaces")]),
 ];
 
@@ -221,15 +224,16 @@ struct Source {
     code: String,
 }
 
-/// Returns the sources of the server, the client and the tools, without generated code.
+/// Returns the sources of the server and of the packages that it works with, without generated code.
 fn sources() -> Vec<Source> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut sources = Vec::new();
-    for package in ["src", "crates/client/src", "crates/tools/src"] {
+    for package in ["src", "crates/client/src", "crates/fake/src", "crates/protocol/src", "crates/tools/src"]
+    {
         let mut files = Vec::new();
         collect(&root.join(package), &mut files);
         files.retain(|file| file.extension().is_some_and(|extension| extension == "rs"));
-        assert!(files.len() > 10, "the sources of {package} were not found");
+        assert!(files.len() > 5, "the sources of {package} were not found");
         sources.extend(files.iter().map(|file| source(root, package, file)));
     }
     sources.retain(|source| !source.text.starts_with("// This file is @generated"));

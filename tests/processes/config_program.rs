@@ -71,7 +71,7 @@ fn check_config_includes_the_secret_file() {
     };
     check(78, "create it on one node with: rushkvctl secret generate");
     let file = dir.path().join("cluster.secret");
-    rushkv_client::secret::create(&file).expect("create");
+    rushkv_protocol::secret::create(&file).expect("create");
     check(0, "The configuration is valid");
     fs::write(&file, "nonsense").expect("write");
     check(78, "line 1 is not a secret");

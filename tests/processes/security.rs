@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use rushkv::proto::v1;
-use rushkv_client::cluster_url::ClusterUrl;
+use rushkv_client::Client;
 use rushkv_client::error::{Happened, Reason};
-use rushkv_client::token::Token;
-use rushkv_client::{Client, secret};
+use rushkv_protocol::cluster_url::ClusterUrl;
+use rushkv_protocol::secret;
+use rushkv_protocol::token::Token;
 use rushkv_testkit::bootstrap::{PEERS, wait_for_log};
 use rushkv_testkit::cluster::{Cluster, WAIT_MAX, get, info, put};
 use rushkv_testkit::process::{Daemon, SECRET_FILE};

@@ -12,9 +12,9 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
-use rushkv_client::partitioning::{RoutingTable, hash};
-use rushkv_client::random::Random;
 use rushkv_client::{Client, Outcome, ScanOptions, Write};
+use rushkv_protocol::partitioning::{RoutingTable, hash};
+use rushkv_protocol::random::Random;
 use rushkv_testkit::cluster::{Cluster, WAIT_MAX};
 use rushkv_testkit::process::Daemon;
 use rushkv_testkit::tools::ok;

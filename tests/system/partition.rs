@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use rushkv::Client;
-use rushkv::client::Write;
 use rushkv::error::{Happened, from_status};
 use rushkv::proto::v1::PutRequest;
 use rushkv::proto::v1::kv_client::KvClient;
+use rushkv_client::Client;
+use rushkv_client::Write;
 use rushkv_testkit::cluster::{Cluster, WAIT_MAX, get, info, wait_for_writes};
 use rushkv_testkit::network::{Cut, Network};
 use rushkv_testkit::process;

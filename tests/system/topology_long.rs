@@ -20,11 +20,11 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use rushkv::Client;
-use rushkv::client::Write;
 use rushkv::error::Error;
 use rushkv::proto::v1;
-use rushkv_client::random::Random;
+use rushkv_client::Client;
+use rushkv_client::Write;
+use rushkv_protocol::random::Random;
 use rushkv_testkit::cluster::{Cluster, WAIT_MAX};
 use rushkv_testkit::network::{Cut, Network};
 use rushkv_testkit::process::Daemon;

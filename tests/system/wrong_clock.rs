@@ -6,10 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use rushkv::proto::v1;
-use rushkv_client::address::HostPort;
-use rushkv_client::cluster_url::ClusterUrl;
-use rushkv_client::token::Token;
-use rushkv_client::{Client, PutOptions, secret};
+use rushkv_client::{Client, PutOptions};
+use rushkv_protocol::address::HostPort;
+use rushkv_protocol::cluster_url::ClusterUrl;
+use rushkv_protocol::secret;
+use rushkv_protocol::token::Token;
 use rushkv_testkit::clock;
 use rushkv_testkit::cluster::{Cluster, WAIT_MAX};
 use rushkv_testkit::process::Daemon;

@@ -5,15 +5,14 @@
 
 use std::future::Future;
 
-use crate::error::Result;
-use crate::proto::v1;
-use crate::proto::v1::maintenance_client::MaintenanceClient;
-use crate::proto::v1::users_client::UsersClient;
-use crate::rpc::{GatedChannel, Kind};
-use crate::{Client, cluster_client, limits};
+use rushkv_protocol::error::Result;
+use rushkv_protocol::limits;
+use rushkv_protocol::proto::v1;
+use rushkv_protocol::proto::v1::maintenance_client::MaintenanceClient;
+use rushkv_protocol::proto::v1::users_client::UsersClient;
+use rushkv_protocol::rpc::{GatedChannel, Kind};
 
-/// The metadata key that is set on an error if the cluster has changed since a plan was made.
-pub const OUTDATED_PLAN: &str = "outdated_plan";
+use crate::{Client, cluster_client};
 
 impl Client {
     /// Compares the replicas of the given partitions, or of all partitions if the list is empty.

@@ -3,19 +3,19 @@
 
 use std::time::Duration;
 
+use rushkv_protocol::error::Result;
+use rushkv_protocol::limits;
+use rushkv_protocol::proto::v1;
+use rushkv_protocol::proto::v1::backup_client::BackupClient;
+use rushkv_protocol::rpc::{GatedChannel, Kind};
 use tokio::time::Instant;
 
+use crate::Client;
 use crate::call::BatchStatus;
-use crate::error::Result;
-use crate::proto::v1;
-use crate::proto::v1::backup_client::BackupClient;
-use crate::rpc::{GatedChannel, Kind};
-use crate::{Client, limits};
 
 /// The time that a read of changes needs at each endpoint, including its wait.
 const READ_TIME: Duration = Duration::from_secs(2);
 
-#[doc(hidden)]
 impl Client {
     pub async fn take_cut(&self, request: v1::TakeCutRequest) -> Result<v1::Cut> {
         self.query(request, |channel, it| async move { client(channel).take_cut(it).await }).await
@@ -63,25 +63,6 @@ impl Client {
         request: v1::FinishRestoreRequest,
     ) -> Result<v1::FinishRestoreResponse> {
         self.query(request, |channel, it| async move { client(channel).finish_restore(it).await }).await
-    }
-}
-
-impl v1::CopyPosition {
-    /// Returns the position from which to copy a partition.
-    pub fn start(cluster_id: &str, state: &v1::PartitionState) -> v1::CopyPosition {
-        let v1::PartitionState { partition, generation, first_hash, .. } = *state;
-        v1::CopyPosition {
-            cluster_id: cluster_id.into(),
-            partition,
-            generation,
-            first_hash,
-            ..Default::default()
-        }
-    }
-
-    /// Returns whether all pages have been read.
-    pub fn is_complete(&self) -> bool {
-        self.revision.is_some() && self.cursor.is_empty()
     }
 }
 

@@ -3,17 +3,16 @@
 use bytes::Bytes;
 use futures_util::future::join_all;
 use prost::Message as _;
+use rushkv_protocol::backoff::jittered;
+use rushkv_protocol::error::{Error, Happened, Reason, Result, from_operation};
+use rushkv_protocol::limits;
+use rushkv_protocol::partitioning;
+use rushkv_protocol::proto::v1;
 use tokio::time::{Instant, sleep};
 
 use super::call::{self, BatchStatus, Kind, may_retry};
 use super::safe_retries::{Next, Progress, pause};
-use super::values::Record;
-use super::{Client, Inner, Outcome, Write, consistency, kv_client};
-use crate::backoff::jittered;
-use crate::error::{Error, Happened, Reason, Result, from_operation};
-use crate::limits;
-use crate::partitioning;
-use crate::proto::v1;
+use super::{Client, Inner, Outcome, Record, Write, consistency, kv_client};
 
 /// One result per operation or key, in the order of the batch.
 type Results<T> = Vec<Result<T>>;

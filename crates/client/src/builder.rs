@@ -4,13 +4,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::cluster_url::{ClusterUrl, SCHEME};
+use rushkv_protocol::Trust;
+use rushkv_protocol::cluster_url::{ClusterUrl, SCHEME};
+use rushkv_protocol::error::{Error, Reason, Result};
+use rushkv_protocol::token::{self, Token};
+
 use crate::discovery::Discovery;
 use crate::endpoints::Pool;
-use crate::error::{Error, Reason, Result};
 use crate::routes::Routes;
 use crate::safe_retries::{RequestIds, Revisions};
-use crate::token::{self, Token};
 use crate::{CONNECT_TIMEOUT_DEFAULT, CONNECTIONS_DEFAULT, Client, Inner, TIMEOUT_DEFAULT};
 
 /// Settings for a new [`Client`].
@@ -42,18 +44,6 @@ pub struct Builder {
     pub(crate) token: Option<Token>,
     /// The first invalid setting, which [`build`](Builder::build) reports.
     pub(crate) invalid: Option<Error>,
-}
-
-/// The certificate authorities (CAs) that a client trusts.
-#[derive(Debug, Clone)]
-#[cfg_attr(not(feature = "tls"), allow(dead_code))]
-pub(crate) enum Trust {
-    /// The CA whose public key has this SHA-256 hash.
-    KeyHash([u8; 32]),
-    /// The CAs in this file.
-    File(PathBuf),
-    /// The CAs that the operating system trusts.
-    System,
 }
 
 impl Default for Builder {
@@ -88,7 +78,7 @@ impl Builder {
         // Report a misplaced token as an invalid URL, because that error does not reveal the token.
         if endpoint.contains(SCHEME) || endpoint.contains(token::PREFIX) {
             return match endpoint.parse::<ClusterUrl>() {
-                Ok(url) => self.url(url),
+                Ok(url) => self.add_url(url),
                 Err(invalid) => self.reject(&invalid),
             };
         }
@@ -98,9 +88,13 @@ impl Builder {
     }
 
     /// Adds the addresses in a URL, and uses its token and its certificate authority.
-    #[doc(hidden)]
+    #[cfg(feature = "admin")]
     #[must_use]
-    pub fn url(mut self, url: ClusterUrl) -> Builder {
+    pub fn url(self, url: ClusterUrl) -> Builder {
+        self.add_url(url)
+    }
+
+    fn add_url(mut self, url: ClusterUrl) -> Builder {
         self.endpoints.extend(url.addresses.iter().map(ToString::to_string));
         self.trust = url.ca_hash.map(Trust::KeyHash).or(self.trust).or(Some(Trust::System));
         self.token = url.token.or(self.token);

@@ -1,8 +1,8 @@
 //! Makes calls. Tries one endpoint after another until the deadline, and decides which failures are retried.
 //!
 //! Reads are always safe to retry. Here, writes are retried only if they definitely did not happen: either the server
-//! reported this, or the request was never sent (see [`crate::rpc::Gate`]). In all other cases, a failed write returns
-//! [`Reason::OutcomeUnknown`], and [`crate::writes`] decides whether to repeat it.
+//! reported this, or the request was never sent (see [`rpc::Gate`]). In all other cases, a failed write returns
+//! [`Reason::OutcomeUnknown`], and [`crate::safe_retries`] decides whether to repeat it.
 
 mod pipelined;
 
@@ -11,18 +11,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use pipelined::Codec;
+pub(super) use pipelined::{Pipelined, mismatched};
+use rushkv_protocol::backoff::{Backoff, jittered};
+use rushkv_protocol::error::{Error, Reason, Result, UNREACHED};
+use rushkv_protocol::rpc;
+pub(super) use rushkv_protocol::rpc::Kind;
+use rushkv_protocol::rpc::{Failed, GatedChannel, Leader, Limit, REQUESTED_CLUSTER};
+pub(super) use rushkv_protocol::safe_retries::may_retry;
 use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 
 use super::endpoints::{Endpoint, Pool};
 use super::{Inner, discovery, routes};
-use crate::backoff::{Backoff, jittered};
-use crate::error::{Error, Reason, Result};
-use crate::rpc;
-pub(super) use crate::rpc::Kind;
-use crate::rpc::{Failed, GatedChannel, Leader, Limit, REQUESTED_CLUSTER};
-use pipelined::Codec;
-pub(super) use pipelined::{Pipelined, mismatched};
 
 /// The first and the longest pause between rounds of attempts. Each pause is twice as long as the one before. The first
 /// pauses are much shorter than an election, which takes about a second, but a few of them together outlast it.
@@ -42,9 +43,6 @@ const ATTEMPT_MIN: Duration = Duration::from_millis(500);
 
 /// The maximum time for an attempt at a single key while other endpoints are left. A node that takes longer may hang.
 const ATTEMPT_MAX: Duration = Duration::from_secs(2);
-
-/// The metadata key that is set on an error if no node responded to any attempt.
-pub const UNREACHED: &str = "unreachable";
 
 /// A response of any type.
 type AnyResponse = Box<dyn Any + Send>;
@@ -447,17 +445,6 @@ pub(super) fn limit_attempt(until: Instant, deadline: Instant) -> Instant {
     if until < deadline { until.min(Instant::now() + ATTEMPT_MAX) } else { until }
 }
 
-/// Returns whether a failed call can safely be retried, and may then succeed.
-pub(super) fn may_retry(kind: Kind, error: &Error) -> bool {
-    match error.reason {
-        Reason::Unavailable | Reason::Moved | Reason::Overloaded | Reason::ShuttingDown => true,
-        // The expired deadline may be the attempt's rather than the call's. The caller checks whether there is time for
-        // another attempt.
-        Reason::DeadlineExceeded => kind == Kind::Read,
-        _ => false,
-    }
-}
-
 /// Adds the name of the endpoint to an error.
 pub(super) fn with_endpoint(endpoint: &Endpoint, mut error: Error) -> Error {
     error.message = format!("{}: {}", endpoint.name, error.message);
@@ -471,9 +458,10 @@ pub(super) fn backoff() -> Backoff {
 
 #[cfg(test)]
 mod tests {
+    use rushkv_protocol::error;
+    use rushkv_protocol::error::Happened;
+
     use super::*;
-    use crate::error;
-    use crate::error::Happened;
 
     #[test]
     fn only_writes_that_did_not_happen_are_retried() {

@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use rushkv_protocol::error::{Error, Reason, Result};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::Inner;
 use crate::endpoints::Endpoint;
-use crate::error::{Error, Reason, Result};
 
 /// How long a new client waits for its other endpoints after the first one has responded.
 const GRACE: Duration = Duration::from_millis(250);
@@ -94,7 +94,7 @@ pub(super) async fn discover(inner: &Arc<Inner>, deadline: Instant) -> Result<()
     };
     timeout_at(deadline, discovered).await.unwrap_or_else(|_| {
         let message = format!("{}: no response before the deadline", inner.pool.names.join(", "));
-        Err(Error::new(Reason::DeadlineExceeded, message).with(crate::UNREACHED, true))
+        Err(Error::new(Reason::DeadlineExceeded, message).with(rushkv_protocol::error::UNREACHED, true))
     })
 }
 

@@ -12,19 +12,19 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::RwLock;
+use rushkv_protocol::address::{HostPort, PORT_DEFAULT};
+use rushkv_protocol::backoff::jittered;
+use rushkv_protocol::error::{Error, Reason, Result};
+use rushkv_protocol::limits;
+use rushkv_protocol::pipeline::{PendingCall, Pipeline};
+use rushkv_protocol::proto::v1;
+use rushkv_protocol::proto::v1::pipeline_request::Call;
+use rushkv_protocol::rpc::{self, CLUSTER, GatedChannel, Kind, Limit, dns};
+use rushkv_protocol::tls::Tls;
 use tokio::time::Instant;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 use tonic::transport::{Channel, Endpoint as ConnectOptions};
 
-use super::pipeline::{PendingCall, Pipeline};
-use crate::address::{HostPort, PORT_DEFAULT};
-use crate::backoff::jittered;
-use crate::error::{Error, Reason, Result};
-use crate::limits;
-use crate::proto::v1;
-use crate::proto::v1::pipeline_request::Call;
-use crate::rpc::{self, CLUSTER, GatedChannel, Kind, Limit, dns};
-use crate::tls::Tls;
 use crate::{Builder, cluster_client};
 
 /// The host to use for an endpoint that consists only of a port, such as `:8080`.

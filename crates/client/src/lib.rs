@@ -52,105 +52,60 @@
 //! If the endpoints of a new client serve different clusters, its calls fail with
 //! [`InvalidArgument`](error::Reason::InvalidArgument).
 
-pub mod address;
+#[cfg(any(test, feature = "admin"))]
 mod admin;
-#[doc(hidden)]
-pub mod assessment;
-pub mod backoff;
+#[cfg(any(test, feature = "admin"))]
 mod backup;
 mod batch;
 mod builder;
 mod call;
-#[doc(hidden)]
-pub mod cluster_url;
+#[cfg(any(test, feature = "admin"))]
+mod cluster;
 mod discovery;
 mod endpoints;
 pub mod error;
-mod hex;
-#[doc(hidden)]
-pub mod input;
-mod keys;
 pub mod limits;
 mod live_map;
 mod lock;
-pub mod partitioning;
-#[doc(hidden)]
-pub mod pipeline;
-#[cfg(feature = "secret")]
-#[doc(hidden)]
-pub mod private_file;
-pub mod proto;
-#[doc(hidden)]
-pub mod random;
 mod routes;
-pub mod rpc;
-#[doc(hidden)]
-pub mod safe_retries;
+mod safe_retries;
 mod scan;
-#[cfg(feature = "secret")]
-#[doc(hidden)]
-pub mod secret;
-#[cfg(any(test, feature = "testing"))]
-#[doc(hidden)]
-#[allow(clippy::unwrap_used)] // only tests use it
-pub mod testing;
 #[cfg(test)]
 mod tests;
-#[cfg(feature = "tls")]
-#[doc(hidden)]
-pub mod tls;
-#[cfg(not(feature = "tls"))]
-mod tls_disabled;
-#[cfg(not(feature = "tls"))]
-use tls_disabled as tls;
-#[doc(hidden)]
-pub mod token;
-#[doc(hidden)]
-pub mod txn;
-pub mod types;
-#[doc(hidden)]
-pub mod units;
+mod transact;
+mod txn;
 mod values;
 mod watch;
-#[doc(hidden)]
-pub mod write;
 
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures_util::Stream;
-use tokio::time::Instant;
-
-pub use address::PORT_DEFAULT;
-pub use admin::OUTDATED_PLAN;
 pub use builder::Builder;
-pub use call::UNREACHED;
+use bytes::Bytes;
 use call::{Caller, Kind};
 use endpoints::Pool;
-pub use keys::Keys;
+use futures_util::Stream;
 pub use live_map::LiveMap;
 pub use lock::{Lock, LockOptions};
 use routes::Routes;
-use safe_retries::{RequestIds, Revisions};
-pub use scan::{MISSING_PARTITIONS, missing_partitions};
-pub use txn::{Condition, Op, OpResult, Transaction, Txn, TxnOutcome};
-pub use values::{
-    Added, Deleted, Etag, Precondition, PutOptions, Record, ScanOptions, Touched, Written, prefix_end,
-    removed,
+pub use rushkv_protocol::address::PORT_DEFAULT;
+use rushkv_protocol::error::Result;
+use rushkv_protocol::limits::{DECODE_BYTES_MAX, check_key};
+use rushkv_protocol::partitioning;
+pub use rushkv_protocol::partitioning::hash_tag;
+use rushkv_protocol::proto::v1;
+use rushkv_protocol::rpc::{GatedChannel, kv_client};
+pub use rushkv_protocol::{
+    Condition, Etag, Keys, Op, OpResult, Outcome, Precondition, PutOptions, Record, Txn, TxnOutcome,
+    WatchOptions, Write,
 };
-pub use watch::{Event, EventKind, Update, Watch, WatchOptions};
-pub use write::{Action, Outcome, Write};
-
-use crate::error::Result;
-use crate::proto::v1;
-use crate::rpc::GatedChannel;
+use safe_retries::{RequestIds, Revisions};
+use tokio::time::Instant;
+pub use transact::Transaction;
 use v1::cluster_client::ClusterClient;
-use v1::kv_client::KvClient;
-
-/// Timeout for requesting cluster information from another node if the first one is no longer a member.
-const MEMBER_INFO_TIMEOUT: Duration = Duration::from_secs(1);
+pub use values::{Added, Deleted, ScanOptions, Touched, Written};
+pub use watch::{Event, EventKind, Update, Watch};
 
 /// Default timeout of a call, including all of its attempts.
 pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
@@ -439,7 +394,7 @@ impl Client {
     }
 
     async fn get_as(&self, key: Bytes, stale: bool) -> Result<Option<Record>> {
-        limits::check_key(&key)?;
+        check_key(&key)?;
         let request = v1::GetRequest { key, consistency: consistency(stale).into() };
         let send = |channel, request| async move { kv_client(channel).get(request).await };
         let deadline = self.deadline();
@@ -563,99 +518,6 @@ impl Client {
         batch::get(self, keys, false).await
     }
 
-    /// Returns a summary of the cluster, as seen by the responding node.
-    ///
-    /// If that node was removed or is fenced, the client returns the response from a current member instead,
-    /// if it can reach one.
-    pub async fn cluster_info(&self) -> Result<v1::InfoResponse> {
-        let send = |channel, request| async move { cluster_client(channel).info(request).await };
-        let (request, deadline) = (v1::InfoRequest {}, self.deadline());
-        let (info, asked) = self.caller().call(Kind::Read, &request, deadline, send).await?;
-        if removed(&info).is_none() {
-            return Ok(info);
-        }
-        // A removed node only knows the state of the cluster at the time of its removal. Use a member instead, for this
-        // call and for later ones.
-        for endpoint in self.inner.pool.all().iter() {
-            if endpoint.name == asked {
-                self.inner.pool.switch_from(endpoint);
-                continue;
-            }
-            let until = deadline.min(Instant::now() + MEMBER_INFO_TIMEOUT);
-            let left = until.saturating_duration_since(Instant::now());
-            let answer = self.caller().attempt(Kind::Read, endpoint, &request, left, until, &send).await;
-            if let Some(current) = answer.ok().map(tonic::Response::into_inner)
-                && removed(&current).is_none()
-            {
-                return Ok(current);
-            }
-        }
-        Ok(info)
-    }
-
-    /// Returns all nodes in the cluster.
-    pub async fn nodes(&self) -> Result<Vec<v1::Node>> {
-        let send = |channel, request| async move { cluster_client(channel).list_nodes(request).await };
-        Ok(self.query(v1::ListNodesRequest {}, send).await?.nodes)
-    }
-
-    /// Returns all partitions with their replicas.
-    pub async fn partitions(&self) -> Result<Vec<v1::Partition>> {
-        let send = |channel, request| async move { cluster_client(channel).list_partitions(request).await };
-        Ok(self.query(v1::ListPartitionsRequest {}, send).await?.partitions)
-    }
-
-    /// Returns a key's hash and partition. The key does not have to exist.
-    pub async fn locate(&self, key: impl Into<Bytes>) -> Result<v1::LocateKeyResponse> {
-        let key = key.into();
-        limits::check_key(&key)?;
-        let send = |channel, request| async move { cluster_client(channel).locate_key(request).await };
-        self.query(v1::LocateKeyRequest { key }, send).await
-    }
-
-    /// Adds the node at `address` (`host:port`) to the cluster.
-    ///
-    /// The node must be the only member of its own cluster, which must never have accepted a write. The method returns
-    /// once the cluster has durably recorded the request, and the node joins in the background.
-    /// [`v1::JoinResponse::is_member`] shows whether it has already joined. Repeating the call has no effect.
-    ///
-    /// # Errors
-    ///
-    /// - [`ClusterRefused`](error::Reason::ClusterRefused): the node can't join this cluster.
-    /// - [`Unavailable`](error::Reason::Unavailable): the node does not respond.
-    pub async fn join(&self, address: &str) -> Result<v1::JoinResponse> {
-        let request = v1::JoinRequest { address: address.to_string() };
-        let send = |channel, request| async move { cluster_client(channel).join(request).await };
-        Ok(self.caller().call(Kind::Write, &request, self.deadline(), send).await?.0)
-    }
-
-    /// Removes the node named `node` from the cluster, even if fewer failures will be tolerated. To check this first, use
-    /// [`plan_change`](Client::plan_change).
-    ///
-    /// The method returns once the cluster has durably recorded the request. The node's replicas then move to other
-    /// nodes in the background, and the node is removed after the last replica has moved. Repeating the call has no
-    /// effect.
-    ///
-    /// # Errors
-    ///
-    /// - [`NotFound`](error::Reason::NotFound): the cluster has no node with this name.
-    /// - [`ClusterRefused`](error::Reason::ClusterRefused): the node can't be removed.
-    pub async fn leave(&self, node: &str) -> Result<()> {
-        let request = v1::LeaveRequest { node: node.to_string() };
-        let send = |channel, request| async move { cluster_client(channel).leave(request).await };
-        self.caller().call(Kind::Write, &request, self.deadline(), send).await.map(drop)
-    }
-
-    async fn query<M, R, S, F>(&self, message: M, send: S) -> Result<R>
-    where
-        M: Clone + Sync,
-        R: Send + 'static,
-        S: Fn(GatedChannel, tonic::Request<M>) -> F + Sync,
-        F: Future<Output = Result<tonic::Response<R>, tonic::Status>> + Send + 'static,
-    {
-        Ok(self.caller().call(Kind::Read, &message, self.deadline(), send).await?.0)
-    }
-
     fn caller(&self) -> Caller<'_> {
         Caller { inner: &self.inner }
     }
@@ -671,16 +533,10 @@ impl fmt::Debug for Client {
     }
 }
 
-fn kv_client(channel: GatedChannel) -> KvClient<GatedChannel> {
-    KvClient::new(channel)
-        .max_decoding_message_size(limits::DECODE_BYTES_MAX)
-        .max_encoding_message_size(limits::DECODE_BYTES_MAX)
-}
-
 fn cluster_client(channel: GatedChannel) -> ClusterClient<GatedChannel> {
     ClusterClient::new(channel)
-        .max_decoding_message_size(limits::DECODE_BYTES_MAX)
-        .max_encoding_message_size(limits::DECODE_BYTES_MAX)
+        .max_decoding_message_size(DECODE_BYTES_MAX)
+        .max_encoding_message_size(DECODE_BYTES_MAX)
 }
 
 fn consistency(stale: bool) -> v1::Consistency {

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
+use rushkv_protocol::error::{Error, Reason, Result};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::error::{Error, Reason, Result};
 use crate::{Client, Event, EventKind, Keys, Record, Update, Watch};
 
 type Records = BTreeMap<Bytes, Record>;
@@ -113,12 +113,13 @@ async fn follow(mut watch: Watch, state: watch::Sender<State>) {
 }
 
 fn apply(events: Vec<Event>, records: &mut Records) {
-    for Event { kind, record } in events {
+    for Event { kind, mut record } in events {
         match kind {
             EventKind::Put => {
                 // Slices would keep whole messages allocated.
-                let [key, value] = [&record.key, &record.value].map(|it| Bytes::copy_from_slice(it));
-                records.insert(key.clone(), Record { key, value, ..record });
+                record.key = Bytes::copy_from_slice(&record.key);
+                record.value = Bytes::copy_from_slice(&record.value);
+                records.insert(record.key.clone(), record);
             }
             EventKind::Delete | EventKind::Expire => drop(records.remove(&record.key)),
             EventKind::Touch => {}

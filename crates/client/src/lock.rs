@@ -11,14 +11,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{Either, select};
+use rushkv_protocol::error::{Error, Reason, Result};
+use rushkv_protocol::hex;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 
 use super::{Client, Precondition, PutOptions};
-
-use crate::error::{Error, Reason, Result};
-use crate::hex;
 
 /// Minimum pause between two renewals. It only matters after a failed renewal.
 const RENEWAL_PAUSE_MIN: Duration = Duration::from_millis(100);
@@ -119,7 +118,6 @@ impl Client {
 
     /// Acquires a lock like [`lock_with`](Client::lock_with), and passes the reason for each wait to `on_wait`.
     /// Stops waiting when `cancelled` resolves.
-    #[doc(hidden)]
     pub async fn lock_reporting(
         &self,
         name: Bytes,

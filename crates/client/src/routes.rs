@@ -10,17 +10,17 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use parking_lot::{Mutex, RwLock};
+use rushkv_protocol::backoff::{Backoff, jittered};
+use rushkv_protocol::error::{Error, Happened, Reason, Result};
+use rushkv_protocol::partitioning::{Route, RoutingTable};
+use rushkv_protocol::proto::v1;
+use rushkv_protocol::rpc::{Leader, judge};
+use rushkv_protocol::types::{Epoch, PartitionId};
 use tokio::time::{Instant, timeout_at};
 
 use super::call::{Caller, Kind, with_endpoint};
 use super::endpoints::{Endpoint, Pool};
 use super::{Inner, cluster_client};
-use crate::backoff::{Backoff, jittered};
-use crate::error::{Error, Happened, Reason, Result};
-use crate::partitioning::{Route, RoutingTable};
-use crate::proto::v1;
-use crate::rpc::{Leader, judge};
-use crate::types::{Epoch, PartitionId};
 
 /// The timeout for fetching the table.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);

@@ -14,28 +14,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
+use rushkv_protocol::error::{Error, Happened, MISSING_PARTITIONS, Reason, Result, missing_partitions};
+use rushkv_protocol::limits;
+use rushkv_protocol::proto::v1;
+use rushkv_protocol::rpc::{Failed, judge};
 use tokio::time::{Instant, timeout_at};
 use tonic::Streaming;
 
 use super::call::{Kind, Rounds, may_retry, with_endpoint};
 use super::endpoints::Endpoint;
-use super::values::{Record, ScanOptions};
-use super::{Client, kv_client};
-use crate::error::{Error, Happened, Reason, Result};
-use crate::limits;
-use crate::proto::v1;
-use crate::rpc::{Failed, judge};
-
-/// The metadata key that lists the partitions that a stale scan could not read, as comma-separated numbers.
-pub const MISSING_PARTITIONS: &str = "missing_partitions";
-
-/// Returns the error for a stale scan that could not read these partitions.
-#[doc(hidden)]
-pub fn missing_partitions(partitions: &[u32]) -> Error {
-    let numbers: Vec<String> = partitions.iter().map(u32::to_string).collect();
-    let message = format!("the scan is incomplete: no replica of p{} can be read", numbers.join(", p"));
-    Error::new(Reason::Unavailable, message).with(MISSING_PARTITIONS, numbers.join(","))
-}
+use super::{Client, Record, ScanOptions, kv_client};
 
 /// An open stream from a server.
 struct ServerStream {

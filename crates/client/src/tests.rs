@@ -3,19 +3,19 @@
 mod batches;
 mod endpoints;
 mod locks;
+mod pipeline;
 mod repetition;
-#[cfg(feature = "secret")]
 mod tls;
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, TryStreamExt as _};
+use rushkv_fake::{Act, Fake, closing_after, forward_from_unix, refusing, unconnectable};
+use rushkv_protocol::error::{Error, MISSING_PARTITIONS, Reason, missing_partitions, to_status};
 use tonic::Status;
 
-use super::testing::{Act, Fake, closing_after, forward_from_unix, refusing, unconnectable};
 use super::*;
-use crate::error::{Error, Reason, to_status};
 
 fn client(endpoints: &str) -> Client {
     Client::builder()
@@ -109,7 +109,7 @@ async fn an_ambiguous_write_is_not_repeated_if_nodes_do_not_recognize_it() {
         let other = Fake::start().await;
         let client = client(&format!("{},{}", fake.address, other.address));
         let error = client.put("k", "v").await.unwrap_err();
-        assert_eq!(error.happened(), crate::error::Happened::Unknown, "{error:?}");
+        assert_eq!(error.happened(), rushkv_protocol::error::Happened::Unknown, "{error:?}");
         assert_eq!(fake.calls(), ["put"]);
         assert!(other.calls().is_empty());
     }
@@ -138,7 +138,7 @@ async fn a_refused_connection_sends_a_write_to_the_next_endpoint() {
 async fn a_connection_that_never_opens_leaves_a_write_undone() {
     let (address, _fillers) = unconnectable().await;
     let error = client(&address).put("k", "v").await.unwrap_err();
-    assert_eq!(error.happened(), crate::error::Happened::No, "{error:?}");
+    assert_eq!(error.happened(), rushkv_protocol::error::Happened::No, "{error:?}");
 
     let fake = Fake::start().await;
     let client = client(&format!("{address},{}", fake.address));
@@ -444,7 +444,7 @@ async fn cluster_info_comes_from_a_member_if_possible() {
     let (removed, member) = (Fake::start().await, Fake::start().await);
     removed.state.is_removed.store(true, Ordering::SeqCst);
     let both = client(&format!("{},{}", removed.address, member.address));
-    assert!(super::removed(&both.cluster_info().await.unwrap()).is_none());
+    assert!(rushkv_protocol::removed(&both.cluster_info().await.unwrap()).is_none());
     both.nodes().await.unwrap();
     assert_eq!(
         (removed.count("list_nodes"), member.count("list_nodes")),
@@ -455,7 +455,7 @@ async fn cluster_info_comes_from_a_member_if_possible() {
     for others in [String::new(), format!(",{}", refusing())] {
         let client = client(&format!("{}{others}", removed.address));
         let since = Instant::now();
-        assert!(super::removed(&client.cluster_info().await.unwrap()).is_some());
+        assert!(rushkv_protocol::removed(&client.cluster_info().await.unwrap()).is_some());
         assert!(since.elapsed() < Duration::from_secs(10));
     }
 }
@@ -463,7 +463,7 @@ async fn cluster_info_comes_from_a_member_if_possible() {
 #[tokio::test]
 async fn failed_fetches_of_the_routing_table_are_limited() {
     let first = hinting_at("127.0.0.1:1").await;
-    *first.state.topology.lock() = Some(crate::proto::v1::Topology::default());
+    *first.state.topology.lock() = Some(rushkv_protocol::proto::v1::Topology::default());
     let client = client(&first.address);
     let since = Instant::now();
     for _ in 0..200 {

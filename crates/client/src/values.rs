@@ -1,124 +1,21 @@
-//! The parameters and results of the client's methods, and their conversion to and from gRPC messages.
-
-use std::fmt;
-use std::str::FromStr;
-use std::time::Duration;
+//! The options of scans, and the results of single writes.
 
 use bytes::Bytes;
-
-use crate::error::{Error, Reason, Result};
-use crate::proto::v1;
-
-/// A condition for a write. If it does not hold, the write fails with
-/// [`PreconditionFailed`](crate::error::Reason::PreconditionFailed) and has no effect.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-#[cfg_attr(feature = "server", derive(borsh::BorshSerialize, borsh::BorshDeserialize))]
-pub enum Precondition {
-    /// Always write.
-    #[default]
-    None,
-    /// The key exists and has this [version](Record::version). Versions start at 1, so 0 is invalid. They start
-    /// again after a delete or an expiry, so use [`Precondition::Etag`] to protect a value that you have read.
-    Version(u64),
-    /// The key does not exist. Not valid for deletes.
-    Absent,
-    /// The key exists and has this [create revision](Record::create_revision). If the key is deleted and created again,
-    /// it can have the same version as before, but never the same create revision.
-    CreateRevision(u64),
-    /// The key exists and has this [ETag](Record::etag), so its value has not changed since it was read.
-    Etag(Etag),
-}
-
-/// Identifies one value of a key. It changes with every put and addition, but not with a touch, and a key never has the
-/// same one twice. Its text form is `CREATE_REVISION-VERSION`, such as `42-3`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[cfg_attr(feature = "server", derive(borsh::BorshSerialize, borsh::BorshDeserialize))]
-pub struct Etag {
-    /// See [`Record::create_revision`].
-    pub create_revision: u64,
-    /// See [`Record::version`].
-    pub version: u64,
-}
-
-impl fmt::Display for Etag {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}", self.create_revision, self.version)
-    }
-}
-
-impl FromStr for Etag {
-    type Err = Error;
-
-    fn from_str(text: &str) -> Result<Etag> {
-        let parsed = text.split_once('-').and_then(|(create_revision, version)| {
-            Some(Etag { create_revision: create_revision.parse().ok()?, version: version.parse().ok()? })
-        });
-        let hint = "expected an ETag such as 42-3; rushkv-cli -o json get KEY prints it";
-        parsed.ok_or_else(|| Error::new(Reason::InvalidArgument, hint))
-    }
-}
-
-/// The options of [`put_with`](crate::Client::put_with).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct PutOptions {
-    /// Write only if this condition holds.
-    pub precondition: Precondition,
-    /// The time until the key expires, rounded down to milliseconds. If `None`, the key never expires, even if it
-    /// previously had a time to live.
-    pub ttl: Option<Duration>,
-}
-
-/// A key with its value and version.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Record {
-    /// The key.
-    pub key: Bytes,
-    /// The value. Empty if a scan returns [only keys](ScanOptions::keys_only).
-    pub value: Bytes,
-    /// The number of puts since the key was created: 1 after the first one. It starts again at 1 if the key is deleted
-    /// and created again.
-    pub version: u64,
-    /// The revision of the put that created the key.
-    ///
-    /// Revisions order the writes of a partition. They are not comparable across partitions.
-    pub create_revision: u64,
-    /// The revision of the last put or touch.
-    pub mod_revision: u64,
-    /// The time until the key expires. `None` if it does not expire.
-    pub ttl: Option<Duration>,
-}
-
-impl Record {
-    /// Returns the token for [`Precondition::Etag`].
-    pub fn etag(&self) -> Etag {
-        Etag { create_revision: self.create_revision, version: self.version }
-    }
-}
-
-impl From<v1::Record> for Record {
-    fn from(record: v1::Record) -> Record {
-        Record {
-            key: record.key,
-            value: record.value,
-            version: record.version,
-            create_revision: record.create_revision,
-            mod_revision: record.mod_revision,
-            ttl: (record.ttl_ms > 0).then(|| Duration::from_millis(record.ttl_ms)),
-        }
-    }
-}
+use rushkv_protocol::prefix_end;
 
 /// The result of a successful put.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Written {
     /// The version of the key after the put.
     pub version: u64,
-    /// The revision of the put, which becomes the key's [`mod_revision`](Record::mod_revision).
+    /// The revision of the put, which becomes the key's [`mod_revision`](crate::Record::mod_revision).
     pub revision: u64,
 }
 
 /// The result of a successful delete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Deleted {
     /// Whether the key existed.
     pub existed: bool,
@@ -128,21 +25,23 @@ pub struct Deleted {
 
 /// The result of a successful touch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Touched {
     /// Whether the key existed.
     pub existed: bool,
-    /// The revision of the touch. If the key existed, this is its [`mod_revision`](Record::mod_revision) now.
+    /// The revision of the touch. If the key existed, this is its [`mod_revision`](crate::Record::mod_revision) now.
     pub revision: u64,
 }
 
 /// The result of a successful addition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Added {
     /// The sum, which is the new value.
     pub value: i64,
     /// The version of the key after the addition.
     pub version: u64,
-    /// The revision of the addition, which becomes the key's [`mod_revision`](Record::mod_revision).
+    /// The revision of the addition, which becomes the key's [`mod_revision`](crate::Record::mod_revision).
     pub revision: u64,
 }
 
@@ -169,7 +68,7 @@ pub struct ScanOptions {
     /// Read from any replica. This works without a majority, but the result may be outdated.
     ///
     /// If some partitions have no readable replica, the scan returns all other records, and then an error whose
-    /// metadata contains [`MISSING_PARTITIONS`](crate::MISSING_PARTITIONS).
+    /// metadata contains [`MISSING_PARTITIONS`](crate::error::MISSING_PARTITIONS).
     pub stale: bool,
 }
 
@@ -191,46 +90,5 @@ impl ScanOptions {
     pub fn limit(mut self, limit: u64) -> ScanOptions {
         self.limit = Some(limit);
         self
-    }
-}
-
-/// Returns the end (exclusive) of the range of keys that start with `prefix`, or `None` if no key is greater than all
-/// of them.
-///
-/// ```
-/// assert_eq!(rushkv_client::prefix_end(b"user:").as_deref(), Some(&b"user;"[..]));
-/// assert_eq!(rushkv_client::prefix_end(b"\xff"), None);
-/// ```
-pub fn prefix_end(prefix: &[u8]) -> Option<Bytes> {
-    let keep = prefix.iter().rposition(|byte| *byte != u8::MAX)?;
-    let mut end = prefix[..=keep].to_vec();
-    end[keep] += 1;
-    Some(end.into())
-}
-
-/// Returns the problem `NODE_REMOVED` or `NODE_FENCED` if the responding node serves no clients.
-pub fn removed(info: &v1::InfoResponse) -> Option<&v1::Problem> {
-    let name = &info.answered_by.as_ref()?.name;
-    info.problems.iter().find(|problem| {
-        ["NODE_REMOVED", "NODE_FENCED"].contains(&&*problem.reason) && problem.nodes.contains(name)
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_end_of_a_prefix_excludes_all_other_keys() {
-        for (prefix, end) in [
-            (&b"a"[..], Some(&b"b"[..])),
-            (b"user:", Some(b"user;")),
-            (b"a\xff", Some(b"b")),
-            (b"a\xff\xff", Some(b"b")),
-            (b"\xff", None),
-            (b"", None),
-        ] {
-            assert_eq!(prefix_end(prefix).as_deref(), end, "{prefix:?}");
-        }
     }
 }

@@ -7,19 +7,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::Stream;
+use rushkv_protocol::backoff::jittered;
+use rushkv_protocol::error::{Error, Happened, Reason, Result};
+use rushkv_protocol::limits::{WATCH_DEADLINE_MAX, WATCH_SILENCE_MAX};
+use rushkv_protocol::proto::v1;
+use rushkv_protocol::rpc::judge;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Streaming;
 
-use crate::backoff::jittered;
 use crate::call::{Kind, Rounds, backoff, may_retry, mismatched, with_endpoint};
 use crate::endpoints::Endpoint;
-use crate::error::{Error, Happened, Reason, Result};
-use crate::limits::{WATCH_DEADLINE_MAX, WATCH_SILENCE_MAX};
-use crate::proto::v1;
-use crate::rpc::judge;
-use crate::{Client, Keys, Record, kv_client};
+use crate::{Client, Keys, Record, WatchOptions, kv_client};
 
 /// Number of updates that are read ahead.
 const UPDATES_AHEAD: usize = 16;
@@ -31,21 +31,9 @@ const UNREAD_MAX: Duration = Duration::from_millis(200);
 /// A node accepts a watch without asking another, so one that takes longer may hang.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The options of [`watch_with`](Client::watch_with).
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct WatchOptions {
-    /// Resume an earlier watch of the same keys from its [position](Watch::position).
-    pub position: Bytes,
-    /// Omit the present records, also after a reset.
-    pub changes_only: bool,
-    /// Omit the values.
-    pub keys_only: bool,
-    /// Include [`EventKind::Touch`].
-    pub touches: bool,
-}
-
 /// What a [`Watch`] reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Update {
     /// Present records or changes. After the first `Synced`, a transaction is never divided between updates.
     Events(Vec<Event>),
@@ -59,6 +47,7 @@ pub enum Update {
 
 /// A present record, or a change.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Event {
     /// What has happened.
     pub kind: EventKind,
@@ -68,6 +57,7 @@ pub struct Event {
 
 /// The kind of an [`Event`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum EventKind {
     /// A present record, a put or an addition.
     Put,

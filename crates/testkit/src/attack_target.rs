@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use rushkv::proto::v1::kv_client::KvClient;
 use rushkv::proto::v1::{GetRequest, InfoRequest, PutRequest, cluster_client::ClusterClient};
-use rushkv_client::random::Random;
+use rushkv_protocol::random::Random;
 
 use crate::process::Daemon;
 use crate::time_limits::scaled;

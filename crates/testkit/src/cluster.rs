@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use rushkv::Client;
 use rushkv::proto::v1::cluster_client::ClusterClient;
 use rushkv::proto::v1::kv_client::KvClient;
 use rushkv::proto::v1::peer_client::PeerClient;
@@ -11,6 +10,7 @@ use rushkv::proto::v1::{
     Agreement, GetRequest, InfoRequest, ListNodesRequest, ListPartitionsRequest, LocateKeyRequest,
     PutRequest, ReadKeysRequest,
 };
+use rushkv_client::Client;
 use tonic::transport::Channel;
 
 use crate::process::Daemon;

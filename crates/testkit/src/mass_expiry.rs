@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
-use rushkv::Client;
-use rushkv::client::{Precondition, Write};
+use rushkv_client::Client;
+use rushkv_client::{Precondition, Write};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, sleep_until};
 
@@ -88,7 +88,7 @@ async fn write(client: &Client, keys: usize, expires: Instant) {
                 Write::put_with(
                     format!("session:{number}"),
                     vec![b'x'; VALUE_BYTES],
-                    rushkv::client::PutOptions { precondition: Precondition::None, ttl },
+                    rushkv_client::PutOptions { precondition: Precondition::None, ttl },
                 )
             };
             let ops: Vec<Write> = (first..keys.min(first + BATCH_KEYS)).map(put).collect();

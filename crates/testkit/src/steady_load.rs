@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use rushkv::Client;
-use rushkv::client::Precondition;
 use rushkv::error::{Error, Happened, Reason};
+use rushkv_client::Client;
+use rushkv_client::Precondition;
 use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
 use tonic::transport::Channel;

@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use rushkv_client::private_file::PrivateFile;
+use rushkv_protocol::private_file::PrivateFile;
 
 /// How many links to follow in a row. A loop of links would never end.
 const LINKS_MAX: usize = 8;

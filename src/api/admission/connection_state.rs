@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, MutexGuard};
-use rushkv_client::token::TokenHash;
+use rushkv_protocol::token::TokenHash;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::Instant;
 

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::Either;
-use rushkv_client::token::bind_request_id;
+use rushkv_protocol::token::bind_request_id;
 
 use super::Backend;
 use super::admission::caller::{Caller, Origin};

@@ -105,7 +105,7 @@ fn successor(key: &[u8]) -> Bytes {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use rushkv_client::prefix_end;
+    use rushkv_protocol::prefix_end;
 
     use super::*;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
-use rushkv_client::prefix_end;
+use rushkv_protocol::prefix_end;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 

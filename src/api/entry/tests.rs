@@ -287,14 +287,14 @@ fn an_unknown_consistency_is_refused() {
 
 #[test]
 fn a_transaction_needs_rights_for_its_conditions_and_both_branches() {
-    use rushkv_client::{Condition, Keys, Op, Txn};
+    use rushkv_protocol::{Condition, Keys, Op, Txn};
     let user = &Caller::user(&["write {t}in/*", "read {t}out/*"]);
     let check = |txn: Txn| reason((txn, None).check(user));
     let denied = Some(Reason::PermissionDenied);
     for (key, read, write) in [("{t}in/1", denied, None), ("{t}out/1", None, denied), ("{t}", denied, denied)]
     {
         let keys = Keys::prefix(key);
-        assert_eq!(reason((keys.clone(), rushkv_client::WatchOptions::default()).check(user)), read);
+        assert_eq!(reason((keys.clone(), rushkv_protocol::WatchOptions::default()).check(user)), read);
         for condition in [
             Condition::Value(key.into(), "guess".into()),
             Condition::Unchanged { keys: keys.clone(), count: 0, revision: 0 },

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use rushkv_client::txn::Access;
+use rushkv_protocol::txn::Access;
 
 use super::{Request, bind, check_rights};
 use crate::access::{Action, Effect};

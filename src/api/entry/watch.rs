@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use rushkv_client::WatchOptions;
+use rushkv_protocol::WatchOptions;
 use tokio::sync::mpsc;
 
 use super::Request;

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use rushkv_client::address::HostPort;
+use rushkv_protocol::address::HostPort;
 use tonic::{Request, Response, Status};
 
 use crate::api::Backend;

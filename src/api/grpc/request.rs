@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::mem::take;
 
 use bytes::Bytes;
-use rushkv_client::WatchOptions;
+use rushkv_protocol::WatchOptions;
 
 use crate::error::{Error, Reason, Result};
 use crate::kv::{Keys, Write};

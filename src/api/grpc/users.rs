@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use rushkv_client::token::TokenHash;
+use rushkv_protocol::token::TokenHash;
 use tonic::{Request, Response, Status};
 
 use super::request::invalid;

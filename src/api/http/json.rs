@@ -12,7 +12,7 @@ use prost_reflect::{
     DescriptorPool, DynamicMessage, EnumValueDescriptor, FieldDescriptor, Kind, MessageDescriptor,
     MethodDescriptor, ReflectMessage as _, Value as Field,
 };
-use rushkv_client::{Etag, units};
+use rushkv_protocol::{Etag, units};
 use serde::ser::{Serialize, SerializeMap as _, Serializer};
 use serde_json::{Map, Value};
 

@@ -6,7 +6,7 @@ use axum::http::{HeaderValue, Method as Verb, StatusCode, header};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, TryStreamExt as _};
-use rushkv_client::{Etag, Precondition};
+use rushkv_protocol::{Etag, Precondition};
 
 use super::request::Call;
 use super::retries::Retries;

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use percent_encoding::percent_decode_str;
 use prost_reflect::MethodDescriptor;
-use rushkv_client::Precondition;
+use rushkv_protocol::Precondition;
 use serde_json::{Map, Value};
 
 use super::{Port, Reply, json, reply};

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use rushkv_client::safe_retries::{Next, Progress, RequestIds, Revisions};
+use rushkv_protocol::safe_retries::{Next, Progress, RequestIds, Revisions};
 use tokio::time::{Instant, sleep};
 
 use super::request::Call;

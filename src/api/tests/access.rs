@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
-use rushkv_client::testing::Encoded;
-use rushkv_client::token::Token;
+use rushkv_fake::Encoded;
+use rushkv_protocol::token::Token;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpStream, UnixListener};
 use tokio::sync::{mpsc, watch};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rushkv_client::token::Token;
+use rushkv_protocol::token::Token;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
 use tonic::Request;

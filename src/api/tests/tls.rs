@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message as _;
-use rushkv_client::secret::{self, Secret};
-use rushkv_client::token::Token;
+use rushkv_protocol::secret::{self, Secret};
+use rushkv_protocol::token::Token;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use rushkv_client::address::HostPort;
+use rushkv_protocol::address::HostPort;
 
 use crate::error::excerpt;
 use crate::limits::{NAME_BYTES_MAX, WEIGHT_MAX};

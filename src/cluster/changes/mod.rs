@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use rushkv_client::OUTDATED_PLAN;
+use rushkv_protocol::error::OUTDATED_PLAN;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::healing::Healer;

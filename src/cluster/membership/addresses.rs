@@ -17,8 +17,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
-use rushkv_client::address::canonical;
-use rushkv_client::backoff::Backoff;
+use rushkv_protocol::address::canonical;
+use rushkv_protocol::backoff::Backoff;
 use tokio::time::sleep;
 
 use super::Membership;
@@ -85,7 +85,7 @@ impl Membership {
     /// Sends `Hello` to all known addresses. Returns whether this node learned a new address.
     async fn exchange_addresses(&self, state: &meta::State, channels: &mut Channels) -> bool {
         let members = self.members(state);
-        let peers = join_all(self.options.peers.iter().map(|name| rushkv_client::rpc::addresses(name)))
+        let peers = join_all(self.options.peers.iter().map(|name| rushkv_protocol::rpc::addresses(name)))
             .await
             .concat();
         let known = members.iter().map(|member| &member.address).chain(&peers);

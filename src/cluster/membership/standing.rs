@@ -10,8 +10,8 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use rushkv_client::address::canonical;
-use rushkv_client::rpc::addresses;
+use rushkv_protocol::address::canonical;
+use rushkv_protocol::rpc::addresses;
 use tokio::time::sleep;
 
 use super::Membership;

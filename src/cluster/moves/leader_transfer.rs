@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use rushkv_client::backoff::Backoff;
+use rushkv_protocol::backoff::Backoff;
 use tokio::time::Instant;
 
 use crate::dev_build;

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use rushkv_client::txn::effect::Changed;
+use rushkv_protocol::txn::effect::Changed;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::Reconciler;

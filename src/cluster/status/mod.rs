@@ -14,8 +14,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use rushkv_client::address::HostPort;
-use rushkv_client::cluster_url::ClusterUrl;
+use rushkv_protocol::address::HostPort;
+use rushkv_protocol::cluster_url::ClusterUrl;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -55,10 +55,10 @@ impl ClusterInfo {
     /// # Errors
     /// Returns [`Reason::Unavailable`], so that clients ask another node.
     pub fn of_member(self) -> Result<ClusterInfo> {
-        match rushkv_client::removed(&self.summary) {
+        match rushkv_protocol::removed(&self.summary) {
             Some(problem) => {
                 Err(Error::new(Reason::Unavailable, &problem.message)
-                    .with(rushkv_client::rpc::HAS_HINT, true))
+                    .with(rushkv_protocol::rpc::HAS_HINT, true))
             }
             None => Ok(self),
         }

@@ -8,7 +8,7 @@ mod tests;
 
 use std::sync::Arc;
 
-use rushkv_client::write::effect::Moment;
+use rushkv_protocol::write::effect::Moment;
 
 use chunk::{Change, ChunkWriter, INLINE_BYTES_MAX};
 pub use ring::{Backfill, Detail, FeedMemory, Ring};

@@ -1,6 +1,6 @@
 //! Tests of users and the audit log.
 
-use rushkv_client::token::TokenHash;
+use rushkv_protocol::token::TokenHash;
 
 use super::*;
 use crate::access::{Action, Rule, Rules};

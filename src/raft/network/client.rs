@@ -21,7 +21,7 @@ use openraft::raft::{
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use parking_lot::{Mutex, MutexGuard};
-use rushkv_client::random::Random;
+use rushkv_protocol::random::Random;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::carrier::{Carrier, CarrierError, Class, Route};

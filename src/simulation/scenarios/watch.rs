@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{join, join_all, join4};
-use rushkv_client::{Condition, Event, EventKind, Record, Update, WatchOptions};
+use rushkv_client::{Event, EventKind, Update};
+use rushkv_protocol::WatchOptions;
+use rushkv_protocol::{Condition, Record};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -141,7 +143,7 @@ impl Follower {
     }
 
     /// Versions count the puts of a key, so they show each lost or doubled event.
-    fn apply(&self, event @ Event { kind, record }: &Event) {
+    fn apply(&self, event @ Event { kind, record, .. }: &Event) {
         let mut copy = self.copy.borrow_mut();
         let old = copy.remove(&record.key);
         let follows = match (&old, kind) {
@@ -153,7 +155,7 @@ impl Follower {
             (Some(old), EventKind::Expire) => old.ttl.is_some(),
             (None, EventKind::Put) => record.version == 1 || !self.is_complete.get(),
             (Some(_), EventKind::Delete) | (None, EventKind::Expire) => true,
-            (None, EventKind::Delete | EventKind::Touch) => false,
+            _ => false,
         };
         assert!(
             follows && self.keys.contains(&record.key),

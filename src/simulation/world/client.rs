@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rushkv_client::{Op, OpResult, TxnOutcome};
+use rushkv_protocol::{Op, OpResult, TxnOutcome};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::rng::Rng;
@@ -441,7 +441,7 @@ fn answer(key: u64, call: Call, reply: Reply) -> Answer {
             other => panic!("{other:?}"),
         },
     };
-    let Outcome { revision, existed, version, sum } = outcome;
+    let Outcome { revision, existed, version, sum, .. } = outcome;
     match (call, sum) {
         (Call::Delete { .. }, _) => Answer::Deleted { existed, revision },
         (Call::Touch { .. }, _) => Answer::Touched { existed, revision },

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use rushkv_client::token::TokenHash;
+use rushkv_protocol::token::TokenHash;
 use tokio::time::{Instant, sleep};
 
 use super::host::Host;

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use rushkv_client::random::Random;
+use rushkv_protocol::random::Random;
 
 /// A stream of random numbers. Each part of the simulation has its own stream, so that an additional draw in one part
 /// does not affect the others.

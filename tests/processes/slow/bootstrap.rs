@@ -3,9 +3,9 @@
 
 use std::time::{Duration, Instant};
 
-use rushkv::Client;
 use rushkv::proto::v1::DeleteRequest;
 use rushkv::proto::v1::kv_client::KvClient;
+use rushkv_client::Client;
 use rushkv_testkit::bootstrap::{
     COMMON_STEPS, CRASH_AT, CRASH_TIMEOUT, Engine, OTHER_NODE_STEPS, PEERS, crash_after_proposal,
     crash_during_bootstrap, crash_while_joining, ctl, daemon, join, kill_all_during_prepare, logs, new_nodes,

@@ -6,8 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use rushkv::Client;
-use rushkv::client::{CONNECTIONS_DEFAULT, Write};
 use rushkv::error::{Happened, Reason, from_status};
 use rushkv::kv::encode_command;
 use rushkv::proto::v1::cluster_client::ClusterClient;
@@ -15,6 +13,8 @@ use rushkv::proto::v1::peer_client::PeerClient;
 use rushkv::proto::v1::{
     ListPartitionsRequest, LocateKeyRequest, Partition, ProposeRequest, ReadKeysRequest,
 };
+use rushkv_client::Client;
+use rushkv_client::{CONNECTIONS_DEFAULT, Write};
 use rushkv_testkit::cluster::{Cluster, WAIT_MAX, get, info};
 use rushkv_testkit::metrics;
 use rushkv_testkit::process;

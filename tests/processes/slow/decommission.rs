@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use rushkv::Client;
 use rushkv::error::{Happened, Reason, from_status};
 use rushkv::proto::v1::cluster_client::ClusterClient;
 use rushkv::proto::v1::maintenance_client::MaintenanceClient;
@@ -11,6 +10,7 @@ use rushkv::proto::v1::{
     NodeState, Plan, PlanChangeRequest, WatchTopologyRequest,
 };
 use rushkv::types::{NodeId, ReplicaId};
+use rushkv_client::Client;
 use rushkv_testkit::cluster::{Cluster, WAIT_MAX, info, put};
 use rushkv_testkit::process;
 use tonic::Code;

@@ -3,9 +3,9 @@
 
 use std::time::{Duration, Instant};
 
-use rushkv::Client;
 use rushkv::error::Reason;
 use rushkv::proto::v1::{self, Agreement, Comparison, Partition};
+use rushkv_client::Client;
 use rushkv_testkit::cluster::{Cluster, WAIT_MAX, get, info, put};
 use rushkv_testkit::corruption;
 use rushkv_testkit::corruption::{Corruption, replace_value};
@@ -247,7 +247,7 @@ async fn rebuilds_engine() -> bool {
     let mut cluster = Cluster::start(3, "sled").await;
     let client = client(&cluster);
     let puts: Vec<_> =
-        (0..LARGE_VALUES).map(|n| rushkv::client::Write::put(format!("large-{n}"), large_value(n))).collect();
+        (0..LARGE_VALUES).map(|n| rushkv_client::Write::put(format!("large-{n}"), large_value(n))).collect();
     for written in client.batch_write(&puts).await.unwrap() {
         written.unwrap();
     }

@@ -8,12 +8,13 @@ use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
-use rushkv::Client;
-use rushkv::client::{MISSING_PARTITIONS, ScanOptions};
 use rushkv::error::Error;
 use rushkv::proto::v1::cluster_client::ClusterClient;
 use rushkv::proto::v1::kv_client::KvClient;
 use rushkv::proto::v1::{Consistency, GetRequest, JoinRequest};
+use rushkv_client::Client;
+use rushkv_client::ScanOptions;
+use rushkv_protocol::error::MISSING_PARTITIONS;
 use rushkv_testkit::bootstrap::{
     Engine, PEERS, ctl, ctl_until, ctl_until_status, daemon, logs, new_nodes, wait_for_log,
     wait_until_one_cluster,

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
-use rushkv::Client;
+use rushkv_client::Client;
 use rushkv_testkit::bootstrap::{
     Engine, PEERS, ctl, ctl_until, ctl_until_status, daemon, new_nodes, wait_for_log, wait_until_one_cluster,
 };

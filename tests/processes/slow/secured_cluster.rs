@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use rushkv::proto::v1::cluster_client::ClusterClient;
 use rushkv::proto::v1::{ListNodesRequest, ListPartitionsRequest};
-use rushkv_client::secret::{self, Authority, Secret};
+use rushkv_protocol::secret::{self, Authority, Secret};
 use rushkv_testkit::cluster::{Cluster, WAIT_MAX, put};
 use rushkv_testkit::process;
 use tokio::net::TcpStream;

@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use rushkv::Client;
-use rushkv::client::Write;
 use rushkv::proto::v1::Agreement;
+use rushkv_client::Client;
+use rushkv_client::Write;
 
 use super::fault_scenarios::{replace_node, wait_for_all_voters};
 use super::faults::Rng;

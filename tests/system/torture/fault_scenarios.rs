@@ -221,7 +221,8 @@ pub async fn start_on_empty_disk(testbed: &mut Testbed<'_>, node: usize) {
 /// Applies two plans that were made for the same state, through different nodes. Exactly one may take effect.
 pub async fn two_changes(testbed: &mut Testbed<'_>, node: usize) {
     let nodes = &testbed.cluster.nodes;
-    let client = |at: usize| rushkv::Client::connect(&nodes[at].address()).unwrap().with_timeout(WAIT_MAX);
+    let client =
+        |at: usize| rushkv_client::Client::connect(&nodes[at].address()).unwrap().with_timeout(WAIT_MAX);
     let plan = async |at: usize| client(at).plan_change(&format!("leave {}", nodes[at].name)).await.unwrap();
     let (next, third) = ((node + 1) % NODES, (node + 2) % NODES);
     let started = Instant::now();

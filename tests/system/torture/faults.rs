@@ -4,7 +4,7 @@
 use std::fmt;
 use std::time::{Duration, Instant};
 
-use rushkv_client::random::Random;
+use rushkv_protocol::random::Random;
 
 use super::bit_flips;
 use super::fault_scenarios::{self, LostData};

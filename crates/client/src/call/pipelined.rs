@@ -1,22 +1,22 @@
-//! Sends calls through a [pipeline](crate::pipeline). Defines which calls support this, and converts their responses.
+//! Sends calls through a [pipeline](rushkv_protocol::pipeline). Defines which calls support this, and converts their responses.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use rushkv_protocol::error::{Error, Reason, Result, from_operation};
+use rushkv_protocol::pipeline::PendingCall;
+use rushkv_protocol::proto::v1;
+use rushkv_protocol::proto::v1::pipeline_request::Call;
+use rushkv_protocol::proto::v1::pipeline_response::Outcome;
+use rushkv_protocol::rpc::{Failed, Leader};
+use rushkv_protocol::types::{Epoch, PartitionId};
+use rushkv_protocol::write::{Attempt, Write};
 use tokio::time::Instant;
 use tonic::Response;
 use tonic::metadata::MetadataMap;
 
 use super::{Caller, Kind, update_health, with_endpoint};
 use crate::endpoints::Endpoint;
-use crate::error::{Error, Reason, Result, from_operation};
-use crate::pipeline::PendingCall;
-use crate::proto::v1;
-use crate::proto::v1::pipeline_request::Call;
-use crate::proto::v1::pipeline_response::Outcome;
-use crate::rpc::{Failed, Leader};
-use crate::types::{Epoch, PartitionId};
-use crate::write::{Attempt, Write};
 
 impl Caller<'_> {
     /// Waits for the response to a call that was sent through a pipeline. Returns the same result as

@@ -10,14 +10,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::future::{Either, pending, select};
+use rushkv_protocol::backoff::jittered;
+use rushkv_protocol::error::{Error, Reason, Result};
+use rushkv_protocol::limits::{KEY_BYTES_MAX, TXN_READS_MAX};
+use rushkv_protocol::partitioning::hash_tag;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Contender, Lock, holder_id};
-use crate::backoff::jittered;
 use crate::call::{Kind, may_retry, mismatched};
-use crate::error::{Error, Reason, Result};
-use crate::limits::{KEY_BYTES_MAX, TXN_READS_MAX};
-use crate::partitioning::hash_tag;
 use crate::{EventKind, Keys, Op, OpResult, Record, Txn, Update};
 
 /// Maximum pause after a failed attempt, and between reads of the watched key. The reads are needed because the event
@@ -97,7 +97,7 @@ struct Waiter<'a> {
 
 impl Waiter<'_> {
     async fn arrive(&self) -> Result<Lock> {
-        crate::limits::check_key(&self.contender.name)?;
+        rushkv_protocol::limits::check_key(&self.contender.name)?;
         self.contender.attempt(self.tickets(ARRIVAL_KEYS_MAX).await?.is_empty()).await
     }
 

@@ -90,8 +90,8 @@ async fn a_batch_is_sent_to_all_leaders_concurrently() {
     assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
     let (of_first, of_second) = (keys_of(&first), keys_of(&second));
     assert_eq!(of_first.len() + of_second.len(), 40, "every key is written once");
-    assert!(of_first.iter().all(|key| crate::partitioning::hash(key) <= u64::MAX / 2));
-    assert!(of_second.iter().all(|key| crate::partitioning::hash(key) > u64::MAX / 2));
+    assert!(of_first.iter().all(|key| rushkv_protocol::partitioning::hash(key) <= u64::MAX / 2));
+    assert!(of_second.iter().all(|key| rushkv_protocol::partitioning::hash(key) > u64::MAX / 2));
     assert_eq!((server.count("batch_write"), first.count("batch_write")), (0, 1));
 
     // Request two keys from each leader, because a response only has room for two.
@@ -188,7 +188,7 @@ async fn an_invalid_batch_is_rejected_before_sending() {
     assert_eq!(client.batch_write(&ops).await.unwrap_err().reason, Reason::InvalidArgument);
     ops.pop();
     // The keys and values alone would fit into a message, but the encoded batch does not.
-    let large = crate::limits::MESSAGE_BYTES_MAX / 3 - 8;
+    let large = rushkv_protocol::limits::MESSAGE_BYTES_MAX / 3 - 8;
     let ops: Vec<Write> = ops.iter().take(3).map(|op| Write::put(op.key.clone(), vec![0; large])).collect();
     let error = client.batch_write(&ops).await.unwrap_err();
     assert_eq!(error.reason, Reason::TooLarge);
@@ -206,7 +206,7 @@ async fn a_failed_part_does_not_affect_the_others() {
     let (client, first, ops) = client_of_two_leaders(&failing.address).await;
     let keys: Vec<Bytes> = ops.iter().map(|op| op.key.clone()).collect();
     for (key, found) in keys.iter().zip(client.batch_get(&keys).await.unwrap()) {
-        assert_eq!(found.is_ok(), crate::partitioning::hash(key) <= u64::MAX / 2, "{found:?}");
+        assert_eq!(found.is_ok(), rushkv_protocol::partitioning::hash(key) <= u64::MAX / 2, "{found:?}");
     }
     let outcomes = client.batch_write(&ops).await.unwrap();
     let (done, of_failing) = (keys_of(&first), keys_of(&failing));
@@ -216,7 +216,7 @@ async fn a_failed_part_does_not_affect_the_others() {
             Ok(_) => assert!(done.contains(&op.key)),
             Err(error) => {
                 assert!(of_failing.contains(&op.key));
-                assert_eq!(error.happened(), crate::error::Happened::Unknown);
+                assert_eq!(error.happened(), rushkv_protocol::error::Happened::Unknown);
             }
         }
     }

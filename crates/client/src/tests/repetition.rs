@@ -29,7 +29,7 @@ async fn a_write_takes_effect_once_although_responses_are_lost() {
 #[tokio::test]
 async fn a_batch_takes_effect_once_although_its_response_is_lost() {
     let fake = losing_responses(&[1]).await;
-    let add = |key: &'static str| Write::new(key, Action::Add { delta: 1, ttl_ms: None });
+    let add = |key: &'static str| Write::new(key, rushkv_protocol::Action::Add { delta: 1, ttl_ms: None });
     let outcomes = client(&fake.address).batch_write(&[add("a"), add("b")]).await.unwrap();
     for outcome in outcomes {
         assert!(matches!(outcome, Ok(Outcome { sum: Some(1), .. })), "{outcome:?}");

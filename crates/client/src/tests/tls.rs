@@ -1,12 +1,13 @@
 //! Tests connections with TLS, and that tokens are never sent over other connections.
 
+use rushkv_fake::{authority, forward_from_tls, forward_with_certificate};
+use rushkv_protocol::address::HostPort;
+use rushkv_protocol::cluster_url::ClusterUrl;
+use rushkv_protocol::error::Happened;
+use rushkv_protocol::rpc::HAS_HINT;
+use rushkv_protocol::secret::Authority;
+
 use super::*;
-use crate::address::HostPort;
-use crate::cluster_url::ClusterUrl;
-use crate::error::Happened;
-use crate::rpc::HAS_HINT;
-use crate::secret::Authority;
-use crate::testing::{authority, forward_from_tls, forward_with_certificate};
 
 const TOKEN: &str = "rushkv-token-00112233445566778899aabbccddeeff00112233445566778899aabbccddeeff";
 

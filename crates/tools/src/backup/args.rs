@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::time::Duration;
 
-use rushkv_client::units;
+use rushkv_protocol::units;
 
 use crate::terminal::text;
 

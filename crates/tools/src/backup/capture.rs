@@ -11,7 +11,7 @@ use indicatif::ProgressBar;
 use parking_lot::Mutex;
 use prost::Message as _;
 use rushkv_client::Client;
-use rushkv_client::proto::v1::{Cut, ReadChangesRequest, TakeCutRequest};
+use rushkv_protocol::proto::v1::{Cut, ReadChangesRequest, TakeCutRequest};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 

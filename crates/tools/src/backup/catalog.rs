@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rushkv_client::proto::v1::Cut;
+use rushkv_protocol::proto::v1::Cut;
 
 use super::target::{File, Target};
 use super::{Result, random_id, refused};

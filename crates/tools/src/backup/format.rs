@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use prost::Message;
-use rushkv_client::proto::v1::{Change, Cut};
+use rushkv_protocol::proto::v1::{Change, Cut};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::target::Target;

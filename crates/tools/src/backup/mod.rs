@@ -24,7 +24,7 @@ use std::time::Duration;
 use indicatif::ProgressBar;
 use rushkv_client::Client;
 use rushkv_client::error::{Error, Reason};
-use rushkv_client::proto::v1;
+use rushkv_protocol::proto::v1;
 use tokio::time::{Instant, sleep};
 
 use crate::terminal::{Common, Fault, Outcome, Printer};

@@ -6,8 +6,9 @@ use std::os::unix::ffi::OsStringExt as _;
 
 use futures_util::TryStreamExt as _;
 use rushkv_client::error::Reason;
-use rushkv_client::limits::BATCH_OPERATIONS_MAX;
-use rushkv_client::{Action, Client, Precondition, Write};
+use rushkv_client::{Client, Precondition, Write};
+use rushkv_protocol::Action;
+use rushkv_protocol::limits::BATCH_OPERATIONS_MAX;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::args::Restore;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use indicatif::ProgressBar;
 use rushkv_client::Client;
-use rushkv_client::proto::v1::Cut;
+use rushkv_protocol::proto::v1::Cut;
 
 use super::catalog::{self, Backup, Catalog};
 use super::target::Target;

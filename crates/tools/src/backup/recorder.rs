@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::mem::take;
 
-use rushkv_client::proto::v1::{CopyPosition, Cut, PartitionState, ReadChangesResponse};
+use rushkv_protocol::proto::v1::{CopyPosition, Cut, PartitionState, ReadChangesResponse};
 
 use super::format::{Frame, Point, Segment};
 

@@ -7,9 +7,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use futures_util::{Stream, TryStreamExt as _};
-use rushkv_client::limits::{ANCESTORS_MAX, BATCH_OPERATIONS_MAX};
-use rushkv_client::proto::v1::{self, Change, Cut, ImportRecordsRequest, PartitionState};
-use rushkv_client::{Client, partitioning};
+use rushkv_client::Client;
+use rushkv_protocol::limits::{ANCESTORS_MAX, BATCH_OPERATIONS_MAX};
+use rushkv_protocol::partitioning;
+use rushkv_protocol::proto::v1::{self, Change, Cut, ImportRecordsRequest, PartitionState};
 
 use super::args::Restore;
 use super::catalog::{Catalog, PointName};

@@ -5,8 +5,8 @@ use std::time::Duration;
 use indicatif::ProgressBar;
 use proptest::prelude::*;
 use prost::Message as _;
-use rushkv_client::proto::v1::{Change, CopyPosition, Cut, PartitionState, ReadChangesResponse};
-use rushkv_client::write::effect::Record;
+use rushkv_protocol::proto::v1::{Change, CopyPosition, Cut, PartitionState, ReadChangesResponse};
+use rushkv_protocol::write::effect::Record;
 
 use super::catalog::{self, Catalog, PointName};
 use super::format::{self, Frame, Point, Segment};

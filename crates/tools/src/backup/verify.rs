@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use indicatif::ProgressBar;
-use rushkv_client::write::effect::Record;
+use rushkv_protocol::write::effect::Record;
 
 use super::Result;
 use super::catalog::{self, Backup, PointName};

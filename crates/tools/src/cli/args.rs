@@ -9,7 +9,8 @@ use clap::{Args as ClapArgs, Parser, Subcommand, ValueEnum};
 
 use crate::terminal;
 use crate::terminal::{Common, text};
-use rushkv_client::{Etag, Precondition, input, units};
+use rushkv_client::{Etag, Precondition};
+use rushkv_protocol::{input, units};
 
 /// See [`terminal::Synonyms`].
 pub const SYNONYMS: &terminal::Synonyms = &[
@@ -481,7 +482,7 @@ pub struct Bench {
 
 fn value_size(text: &str) -> Result<u64, String> {
     let bytes = units::size(text).map_err(|invalid| invalid.to_string())?;
-    let limit = rushkv_client::limits::VALUE_BYTES_MAX as u64;
+    let limit = rushkv_protocol::limits::VALUE_BYTES_MAX as u64;
     if bytes > limit {
         return Err(format!("value size is {bytes} bytes; the limit is {limit}"));
     }

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use crate::terminal::Printer;
 use crate::terminal::testing::{Sink, ToolOutput, run_program};
-use rushkv_client::error::{Error, Reason, to_status};
-use rushkv_client::testing::{Act, Fake, authority, forward_from_tls, refusing};
+use rushkv_client::error::{Error, Reason};
+use rushkv_fake::{Act, Fake, authority, forward_from_tls, refusing};
+use rushkv_protocol::error::to_status;
 
 pub(crate) async fn cli(fake: &Fake, words: &[&str]) -> ToolOutput {
     run_program(super::run, &fake.address, words).await
@@ -102,7 +103,7 @@ async fn values_from_files_are_not_changed() {
     let output = cli(&fake, &["get", "k", "-o=table"]).await;
     assert_eq!(output.text(), "\\u{0}\\xff\\r\\nraw\\n\n");
 
-    std::fs::write(file, vec![0; rushkv_client::limits::VALUE_BYTES_MAX + 1]).unwrap();
+    std::fs::write(file, vec![0; rushkv_protocol::limits::VALUE_BYTES_MAX + 1]).unwrap();
     let output = cli(&fake, &["put", "k", "--value-file", file]).await;
     assert_eq!(output.exit, 2);
     assert!(output.err.contains("1048576"), "{output:?}");
@@ -331,7 +332,7 @@ async fn an_incomplete_stale_scan_prints_all_other_records_and_fails() {
     for format in ["table", "plain", "json"] {
         // The first stream fails after its first message.
         let fake = Fake::with(Box::new(|_, number| match number {
-            0 => Act::Fail(to_status(&rushkv_client::missing_partitions(&[2]))),
+            0 => Act::Fail(to_status(&rushkv_protocol::error::missing_partitions(&[2]))),
             _ => Act::Work,
         }))
         .await;

@@ -10,10 +10,12 @@ use super::moves;
 use crate::terminal::table::{self, Column, column};
 use crate::terminal::text::rounded;
 use crate::terminal::{Cell, Fault, Format, Outcome, Printer};
+use rushkv_client::Client;
 use rushkv_client::error::{Error, Reason};
-use rushkv_client::proto::v1;
-use rushkv_client::rpc::HAS_HINT;
-use rushkv_client::{Client, OUTDATED_PLAN, removed};
+use rushkv_protocol::error::OUTDATED_PLAN;
+use rushkv_protocol::proto::v1;
+use rushkv_protocol::removed;
+use rushkv_protocol::rpc::HAS_HINT;
 
 /// How often a change is planned again because another one came first.
 const ATTEMPTS_MAX: usize = 10;

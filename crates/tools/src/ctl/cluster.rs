@@ -4,9 +4,9 @@ use crate::terminal::table;
 use crate::terminal::table::{Column, column};
 use crate::terminal::{Cell, Format, Outcome, Printer};
 use rushkv_client::Client;
-use rushkv_client::assessment;
-use rushkv_client::assessment::Health;
-use rushkv_client::proto::v1;
+use rushkv_protocol::assessment;
+use rushkv_protocol::assessment::Health;
+use rushkv_protocol::proto::v1;
 
 /// Prints the properties of the cluster, followed by its nodes. In plain output, each node is a line that starts with
 /// `node`. In JSON, the nodes are in the field `nodes`.

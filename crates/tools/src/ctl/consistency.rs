@@ -3,7 +3,7 @@
 use crate::terminal::table::column;
 use crate::terminal::{Cell, Outcome, Printer};
 use rushkv_client::Client;
-use rushkv_client::proto::v1;
+use rushkv_protocol::proto::v1;
 
 /// Exit code if replicas differ, or if a node or replica did not respond.
 const EXIT_INCONSISTENT: u8 = 5;

@@ -7,8 +7,8 @@ use serde_json::json;
 use super::health;
 use crate::terminal::{Fault, Format, Outcome, Printer};
 use rushkv_client::Client;
-use rushkv_client::assessment;
-use rushkv_client::proto::v1;
+use rushkv_protocol::assessment;
+use rushkv_protocol::proto::v1;
 
 /// How long to wait for other nodes to take over leadership. After an election, a group waits for ten seconds before
 /// its next transfer.

@@ -9,9 +9,9 @@ use crate::terminal::table::column;
 use crate::terminal::text::rounded;
 use crate::terminal::{Cell, Format, Outcome, Printer};
 use rushkv_client::Client;
-use rushkv_client::assessment::{self, blockers, combined, is_available};
 use rushkv_client::error::{Error, Reason};
-use rushkv_client::proto::v1;
+use rushkv_protocol::assessment::{self, blockers, combined, is_available};
+use rushkv_protocol::proto::v1;
 
 /// Returns 0 for a positive result, and the exit code for an unhealthy cluster otherwise.
 pub(super) fn exit(is_positive: bool) -> u8 {

@@ -10,7 +10,7 @@ use crate::terminal::text::rounded;
 use crate::terminal::{Cell, Fault, Format, Outcome, Printer};
 use rushkv_client::Client;
 use rushkv_client::error::{Error, Reason};
-use rushkv_client::proto::v1;
+use rushkv_protocol::proto::v1;
 
 /// The pause between two requests for the progress.
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);

@@ -6,7 +6,7 @@ use super::drain;
 use crate::terminal::table::column;
 use crate::terminal::{Cell, Format, Outcome, Printer};
 use rushkv_client::Client;
-use rushkv_client::assessment;
+use rushkv_protocol::assessment;
 
 pub(super) async fn list(client: &Client, printer: &mut Printer) -> Outcome {
     let mut nodes = client.nodes().await?;

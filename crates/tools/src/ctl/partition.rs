@@ -10,7 +10,7 @@ use crate::terminal::text::{escape, insert_bytes};
 use crate::terminal::{Cell, Fault, Format, Outcome, Printer};
 use rushkv_client::Client;
 use rushkv_client::error::{Error, Reason};
-use rushkv_client::proto::v1;
+use rushkv_protocol::proto::v1;
 
 pub(super) async fn list(client: &Client, printer: &mut Printer) -> Outcome {
     let mut partitions = client.partitions().await?;

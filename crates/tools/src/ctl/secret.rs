@@ -8,9 +8,9 @@ use serde_json::{Value, json};
 use crate::terminal::{Fault, Format, Outcome, Printer};
 use rushkv_client::Client;
 use rushkv_client::error::{Error, Reason};
-use rushkv_client::proto::v1;
-use rushkv_client::secret;
-use rushkv_client::secret::{Authority, Invalid, Secret};
+use rushkv_protocol::proto::v1;
+use rushkv_protocol::secret;
+use rushkv_protocol::secret::{Authority, Invalid, Secret};
 
 pub(super) fn generate(file: &Path, printer: &mut Printer) -> Outcome {
     require_file(file)?;
@@ -28,7 +28,7 @@ pub(super) fn generate(file: &Path, printer: &mut Printer) -> Outcome {
 }
 
 fn require_file(file: &Path) -> Result<(), Fault> {
-    match rushkv_client::input::is_stdin(file) {
+    match rushkv_protocol::input::is_stdin(file) {
         true => Err(Fault::Usage(
             "this command writes the secret file, so it needs a path instead of stdin".into(),
         )),

@@ -7,7 +7,7 @@ use super::secret::hex;
 use crate::terminal::table::column;
 use crate::terminal::{Cell, Outcome, Printer};
 use rushkv_client::Client;
-use rushkv_client::proto::v1;
+use rushkv_protocol::proto::v1;
 
 /// Reason codes for problems with connection security.
 const PROBLEMS: [&str; 2] = ["NOT_SECURED", "TLS_NOT_UPDATED"];
@@ -62,10 +62,10 @@ mod tests {
 
     use crate::ctl;
     use crate::terminal::testing::{ToolOutput, run_program};
-    use rushkv_client::proto::v1;
-    use rushkv_client::secret;
-    use rushkv_client::secret::Authority;
-    use rushkv_client::testing::Fake;
+    use rushkv_fake::Fake;
+    use rushkv_protocol::proto::v1;
+    use rushkv_protocol::secret;
+    use rushkv_protocol::secret::Authority;
 
     async fn run(fake: &Fake, words: &[&str]) -> ToolOutput {
         run_program(ctl::run, &fake.address, words).await

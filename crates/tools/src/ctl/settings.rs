@@ -2,8 +2,9 @@
 
 use crate::terminal::table::column;
 use crate::terminal::{Cell, Outcome, Printer};
+use rushkv_client::Client;
 use rushkv_client::error::{Error, Reason};
-use rushkv_client::{Client, removed};
+use rushkv_protocol::removed;
 
 pub(super) async fn list(client: &Client, printer: &mut Printer) -> Outcome {
     let info = client.cluster_info().await?;

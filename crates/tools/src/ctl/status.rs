@@ -5,9 +5,10 @@ use serde_json::json;
 use crate::terminal::table::{self, Column, column};
 use crate::terminal::text::{self, size};
 use crate::terminal::{Cell, Format, Outcome, Printer};
-use rushkv_client::assessment;
-use rushkv_client::proto::v1;
-use rushkv_client::{Client, removed};
+use rushkv_client::Client;
+use rushkv_protocol::assessment;
+use rushkv_protocol::proto::v1;
+use rushkv_protocol::removed;
 
 /// The width of the screen, and how many lines each list may take.
 const COLUMNS_MAX: usize = 100;

@@ -7,11 +7,12 @@ use clap::CommandFactory as _;
 
 use super::args::Args;
 use crate::terminal::testing::{ToolOutput, run_program};
-use rushkv_client::cluster_url::ClusterUrl;
-use rushkv_client::error::{Error, Reason, to_status};
-use rushkv_client::secret;
-use rushkv_client::secret::Authority;
-use rushkv_client::testing::{Act, Fake, refusing};
+use rushkv_client::error::{Error, Reason};
+use rushkv_fake::{Act, Fake, refusing};
+use rushkv_protocol::cluster_url::ClusterUrl;
+use rushkv_protocol::error::to_status;
+use rushkv_protocol::secret;
+use rushkv_protocol::secret::Authority;
 
 async fn ctl(fake: &Fake, words: &[&str]) -> ToolOutput {
     run_program(super::run, &fake.address, words).await

@@ -12,9 +12,9 @@ use crate::terminal::table::column;
 use crate::terminal::text::time;
 use crate::terminal::{Cell, Fault, Format, Outcome, Printer};
 use rushkv_client::Client;
-use rushkv_client::cluster_url::ClusterUrl;
-use rushkv_client::proto::v1;
-use rushkv_client::token::Token;
+use rushkv_protocol::cluster_url::ClusterUrl;
+use rushkv_protocol::proto::v1;
+use rushkv_protocol::token::Token;
 
 pub(super) async fn run(command: User, client: &Client, printer: &mut Printer) -> Outcome {
     match command {
@@ -178,8 +178,8 @@ mod tests {
     use serde_json::Value;
 
     use crate::terminal::testing::{ToolOutput, run_program};
-    use rushkv_client::testing::Fake;
-    use rushkv_client::token::Token;
+    use rushkv_fake::Fake;
+    use rushkv_protocol::token::Token;
 
     async fn ctl(fake: &Fake, words: &[&str]) -> ToolOutput {
         run_program(crate::ctl::run, &fake.address, words).await
@@ -281,7 +281,7 @@ mod tests {
     #[tokio::test]
     async fn errors_do_not_show_a_misplaced_token() {
         let fake = Fake::start().await;
-        let token = rushkv_client::token::Token::generate().unwrap();
+        let token = rushkv_protocol::token::Token::generate().unwrap();
         let text = token.expose();
         for words in [&[text][..], &["user", "remove", text], &["-o", "json", "secret", "ca", text]] {
             let output = ctl(&fake, words).await;

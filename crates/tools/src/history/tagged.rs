@@ -89,7 +89,7 @@ impl TagHistory {
     /// Records a response, or `None` if the transaction certainly had no effect.
     pub fn end(&mut self, number: usize, outcome: Option<TxnOutcome>, ns: u64) {
         self.calls[number].may_have_written = outcome.as_ref().is_some_and(|outcome| outcome.succeeded);
-        let Some(TxnOutcome { succeeded, revision, results }) = outcome else { return };
+        let Some(TxnOutcome { succeeded, revision, results, .. }) = outcome else { return };
         let read = results.map(|results| {
             let mut state = State::default();
             if let Some(OpResult::Scan(records)) = results.first() {
@@ -115,7 +115,7 @@ impl TagHistory {
             }
             Update::Synced => Seen::Synced,
             Update::Reset => Seen::Reset,
-            Update::Stale(_) => return,
+            _ => return,
         };
         if !matches!(&seen, Seen::Events(events) if events.is_empty()) {
             self.watchers.entry(watcher).or_default().push((ns, seen));

@@ -3,9 +3,10 @@
 use std::fmt;
 use std::io;
 
-use rushkv_client::UNREACHED;
-use rushkv_client::error::{Error, Happened, Reason, TABLE};
-use rushkv_client::rpc::HAS_HINT;
+use rushkv_client::error::{Error, Happened, Reason};
+use rushkv_protocol::error::TABLE;
+use rushkv_protocol::error::UNREACHED;
+use rushkv_protocol::rpc::HAS_HINT;
 
 /// Exit code for an invalid command line.
 pub const EXIT_USAGE: u8 = 2;

@@ -9,10 +9,10 @@ use super::fault::Fault;
 use super::generate::Generate;
 use super::printer::Format;
 use super::text;
-use rushkv_client::address::HostPort;
-use rushkv_client::cluster_url::ClusterUrl;
-use rushkv_client::token::{self, Token};
 use rushkv_client::{Builder, Client};
+use rushkv_protocol::address::HostPort;
+use rushkv_protocol::cluster_url::ClusterUrl;
+use rushkv_protocol::token::{self, Token};
 
 /// The server to use if neither a flag nor the environment specifies one.
 pub const SERVER_DEFAULT: &str = "localhost:8080";
@@ -151,7 +151,7 @@ fn may_open(socket: &Path) -> bool {
 
 fn read_token(path: &Path) -> Result<String, Fault> {
     let action = || format!("reading the token file {}", path.display());
-    let text = rushkv_client::input::open(path)
+    let text = rushkv_protocol::input::open(path)
         .and_then(std::io::read_to_string)
         .map_err(|error| Fault::local(action(), error))?;
     match text.trim().parse::<Token>() {

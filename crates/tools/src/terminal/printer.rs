@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::fault::{Fault, Outcome};
 use super::table::{self, Cell, Column};
 use rushkv_client::error::Happened;
-use rushkv_client::token::mask;
+use rushkv_protocol::token::mask;
 
 /// The format of data on stdout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]

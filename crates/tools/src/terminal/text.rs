@@ -5,7 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use chrono::{DateTime, SecondsFormat, Utc};
-use rushkv_client::units;
+use rushkv_protocol::units;
 use serde_json::{Map, Value};
 
 /// Escapes control characters and invalid UTF-8, so that a key can't move the cursor or break a line.

@@ -5,8 +5,9 @@
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::process::{Child, Command, Stdio};
 
-use rushkv_client::error::{Error, Reason, to_status};
-use rushkv_client::testing::{Act, Fake};
+use rushkv_client::error::{Error, Reason};
+use rushkv_fake::{Act, Fake};
+use rushkv_protocol::error::to_status;
 use rustix::process::{Pid, Signal, kill_process};
 
 fn start(fake: &Fake, words: &[&str]) -> Child {

@@ -168,7 +168,7 @@ impl Membership {
         let peer_state = self.peer_state();
         let addresses =
             self.join_intent.as_ref().map_or(&self.options.peers, |join_intent| &join_intent.addresses);
-        let behind = join_all(addresses.iter().map(|name| rushkv_client::rpc::addresses(name))).await;
+        let behind = join_all(addresses.iter().map(|name| rushkv_protocol::rpc::addresses(name))).await;
         let mut ask = |address: String| {
             let channel = self.channel(channels, &address);
             let request = v1::HelloRequest { from: Some(peer_state.clone()) };

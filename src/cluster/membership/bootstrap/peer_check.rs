@@ -4,7 +4,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use rushkv_client::address::canonical;
+use rushkv_protocol::address::canonical;
 use tokio::time::{Instant, sleep};
 
 use super::join::{Channels, HELLO_INTERVAL};

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use rushkv_client::address::{HostPort, canonical, is_localhost};
+use rushkv_protocol::address::{HostPort, canonical, is_localhost};
 
 use crate::proto::v1;
 

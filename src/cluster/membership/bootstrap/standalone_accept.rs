@@ -2,8 +2,8 @@
 //! RushKV's `Join` call use this module. The other node does most of the work (see [`super::standalone`]). This module
 //! decides whether the node may join, and waits until it has.
 
-use rushkv_client::address::canonical;
-use rushkv_client::rpc::HAS_HINT;
+use rushkv_protocol::address::canonical;
+use rushkv_protocol::rpc::HAS_HINT;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::join::HELLO_INTERVAL;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use rushkv_client::private_file::PrivateFile;
+use rushkv_protocol::private_file::PrivateFile;
 
 use super::{File, Store, found};
 use crate::backup::catalog::cluster_of;

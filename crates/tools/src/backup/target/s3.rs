@@ -19,7 +19,7 @@ impl Bucket {
     /// `location` is `BUCKET/PREFIX`.
     pub fn new(location: &str) -> io::Result<Bucket> {
         // This fails only if it was done before.
-        let _ = (*rushkv_client::tls::provider()).clone().install_default();
+        let _ = (*rushkv_protocol::tls::provider()).clone().install_default();
         let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
         if bucket.is_empty() || !bucket.bytes().all(|it| it.is_ascii_alphanumeric() || b".-_".contains(&it)) {
             return Err(io::Error::other("the name of the bucket is invalid; use s3://BUCKET/PREFIX"));

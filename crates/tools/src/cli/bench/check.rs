@@ -25,8 +25,9 @@ use super::tags::Tags;
 use crate::history::{self, Answer, Call, Condition, InFlight, Recorder, Report};
 use crate::terminal::Printer;
 use rushkv_client::error::{Error, Happened, Reason, Result};
-use rushkv_client::random::Random;
-use rushkv_client::{Action, Outcome, Precondition, PutOptions, Record, ScanOptions, Write};
+use rushkv_client::{Outcome, Precondition, PutOptions, Record, ScanOptions, Write};
+use rushkv_protocol::Action;
+use rushkv_protocol::random::Random;
 
 /// Maximum number of calls in a history. The history is kept in memory, and needs about 100 bytes per call and key.
 pub(super) const CALLS_MAX: u64 = 10_000_000;
@@ -339,7 +340,7 @@ fn per_key<T>(
 
 /// A failed precondition is a valid response.
 fn answer_to_write(call: Call, outcome: Result<Outcome>) -> Result<Answer> {
-    let Outcome { revision, existed, version, sum } = match outcome {
+    let Outcome { revision, existed, version, sum, .. } = match outcome {
         Ok(outcome) => outcome,
         Err(error) => return failed_precondition(&error).ok_or(error),
     };

@@ -15,7 +15,9 @@ use hyper_util::rt::TokioExecutor;
 use serde_json::{Value, json};
 
 use rushkv_client::error::{Error, Reason, Result};
-use rushkv_client::{Action, Etag, Outcome, Precondition, Record, Write};
+use rushkv_client::{Etag, Outcome, Precondition, Record, Write};
+use rushkv_protocol::Action;
+use rushkv_protocol::proto::v1;
 
 /// Enough for an election. The node gets a second less, so that its own verdict arrives.
 const TIMEOUT: Duration = Duration::from_secs(4);
@@ -71,14 +73,8 @@ impl HttpClient {
         let header = |name| response.headers().get(name).and_then(|it| it.to_str().ok()).unwrap_or_default();
         let Etag { create_revision, version } = header("etag").trim_matches('"').parse()?;
         let mod_revision = header("rushkv-revision").parse().map_err(unknown)?;
-        Ok(Some(Record {
-            key,
-            value: response.into_body(),
-            version,
-            create_revision,
-            mod_revision,
-            ttl: None,
-        }))
+        let value = response.into_body();
+        Ok(Some(v1::Record { key, value, version, create_revision, mod_revision, ttl_ms: 0 }.into()))
     }
 
     pub async fn write(&self, write: Write) -> Result<Outcome> {
@@ -135,21 +131,20 @@ fn operation(write: &Write) -> Value {
 }
 
 fn outcome(fields: &Value) -> Result<Outcome> {
-    Ok(Outcome {
-        revision: fields["revision"].as_u64().ok_or_else(|| unknown("the response has no revision"))?,
-        existed: fields["existed"] == true,
-        version: fields["version"].as_u64().unwrap_or(0),
-        sum: fields["value"].as_i64(),
-    })
+    let mut outcome = Outcome::default();
+    outcome.revision = fields["revision"].as_u64().ok_or_else(|| unknown("the response has no revision"))?;
+    outcome.existed = fields["existed"] == true;
+    outcome.version = fields["version"].as_u64().unwrap_or(0);
+    outcome.sum = fields["value"].as_i64();
+    Ok(outcome)
 }
 
 fn problem(fields: &Value) -> Error {
     let reason = fields["reason"].as_str().and_then(Reason::from_name).unwrap_or(Reason::Internal);
-    let metadata = serde_json::from_value(fields["metadata"].clone()).unwrap_or_default();
-    Error {
-        metadata,
-        ..failed(reason, fields["detail"].as_str().or(fields["message"].as_str()).unwrap_or_default())
-    }
+    let mut error =
+        failed(reason, fields["detail"].as_str().or(fields["message"].as_str()).unwrap_or_default());
+    error.metadata = serde_json::from_value(fields["metadata"].clone()).unwrap_or_default();
+    error
 }
 
 fn parse(body: &[u8]) -> Result<Value> {

@@ -1,7 +1,7 @@
 //! Generates keys and values for `rushkv-cli bench`, and for the comparison with other servers (`benches/peers`).
 
 use bytes::Bytes;
-use rushkv_client::random::Random;
+use rushkv_protocol::random::Random;
 
 /// Returns the key with this number. For numbers below 10^9, all keys have the same length, so that scans return them
 /// in the order of their numbers.

@@ -30,9 +30,9 @@ use crate::terminal::{Fault, Outcome, Printer};
 use load::{Values, Zipf, key, spread};
 use report::{Kind, Measurements};
 use rushkv_client::error::{Error, Happened, Reason};
-use rushkv_client::limits::{BATCH_OPERATIONS_MAX, MESSAGE_BYTES_MAX};
-use rushkv_client::random::Random;
 use rushkv_client::{Client, ScanOptions, Write};
+use rushkv_protocol::limits::{BATCH_OPERATIONS_MAX, MESSAGE_BYTES_MAX};
+use rushkv_protocol::random::Random;
 
 /// How long a client pauses after a failed call. Without this pause, clients would run in a busy loop while a server is
 /// down.

@@ -7,8 +7,8 @@ use parking_lot::Mutex;
 
 use crate::history::{Report, TagHistory};
 use rushkv_client::error::{Error, Happened, Reason, Result};
-use rushkv_client::random::Random;
 use rushkv_client::{Client, Keys, Update, Watch, WatchOptions, Write};
+use rushkv_protocol::random::Random;
 
 const TAGS: usize = 3;
 

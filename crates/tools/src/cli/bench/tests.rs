@@ -1,8 +1,9 @@
 //! Tests the command `bench` against an in-memory server.
 
 use crate::cli::tests::{cli, records};
-use rushkv_client::error::{Error, Reason, to_status};
-use rushkv_client::testing::{Act, Bug, Fake};
+use rushkv_client::error::{Error, Reason};
+use rushkv_fake::{Act, Bug, Fake};
+use rushkv_protocol::error::to_status;
 
 #[tokio::test]
 async fn bench_prints_results_and_deletes_its_keys() {

@@ -15,8 +15,8 @@ use crate::cli::args::{Delete, Exists, Get, Incr, Put, Scan, Ttl};
 use crate::terminal::text::{escape, format_ttl, insert_bytes};
 use crate::terminal::{Fault, Format, Outcome, Printer};
 use rushkv_client::error::{Error, Reason};
-use rushkv_client::limits;
 use rushkv_client::{Keys, Precondition, PutOptions, Record, ScanOptions, Write};
+use rushkv_protocol::limits;
 
 /// Number of records that are used to calculate the column widths of a table. Later records with longer keys are not
 /// aligned.
@@ -71,7 +71,7 @@ pub(in crate::cli) async fn put(session: &mut Session, put: Put) -> Outcome {
 fn read_value(file: &Path) -> Result<Bytes, Fault> {
     let mut value = Vec::new();
     let limit = limits::VALUE_BYTES_MAX as u64 + 1;
-    let read = rushkv_client::input::open(file).and_then(|file| file.take(limit).read_to_end(&mut value));
+    let read = rushkv_protocol::input::open(file).and_then(|file| file.take(limit).read_to_end(&mut value));
     read.map_err(|error| Fault::local(format!("reading the value from {}", file.display()), error))?;
     if value.len() as u64 == limit {
         let limit = limits::VALUE_BYTES_MAX;

@@ -134,7 +134,7 @@ mod tests {
             export.add(line.as_bytes());
             text.extend(line.bytes());
         }
-        let (dir, fake) = (tempfile::tempdir().unwrap(), rushkv_client::testing::Fake::start().await);
+        let (dir, fake) = (tempfile::tempdir().unwrap(), rushkv_fake::Fake::start().await);
         let file = dir.path().join("export").display().to_string();
         let ttls = || fake.state.records.lock().values().map(|it| it.ttl_ms).collect::<Vec<_>>();
         std::fs::write(&file, &text).unwrap();

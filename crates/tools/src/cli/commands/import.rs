@@ -27,9 +27,10 @@ use crate::cli::args::Import;
 use crate::terminal::signals::Listener;
 use crate::terminal::text::{rounded, unix_ms};
 use crate::terminal::{Fault, Format, Outcome};
-use rushkv_client::backoff::Backoff;
 use rushkv_client::error::{Error, Happened, Reason};
-use rushkv_client::{Client, PutOptions, Write, input};
+use rushkv_client::{Client, PutOptions, Write};
+use rushkv_protocol::backoff::Backoff;
+use rushkv_protocol::input;
 
 /// A batch is sent when it reaches this size in bytes, even if it could contain more keys.
 const BATCH_BYTES: usize = 1024 * 1024;

@@ -23,8 +23,8 @@ pub(in crate::cli) async fn stats(session: &mut Session) -> Outcome {
     let partitions = session.client.partitions().await?;
     let nodes = session.client.nodes().await?;
     let partition_sum =
-        |field: fn(&rushkv_client::proto::v1::Partition) -> u64| partitions.iter().map(field).sum();
-    let node_sum = |field: fn(&rushkv_client::proto::v1::Node) -> u64| nodes.iter().map(field).sum();
+        |field: fn(&rushkv_protocol::proto::v1::Partition) -> u64| partitions.iter().map(field).sum();
+    let node_sum = |field: fn(&rushkv_protocol::proto::v1::Node) -> u64| nodes.iter().map(field).sum();
     // A sum is unknown if one of its parts is.
     let (has_leaders, has_nodes) =
         (partitions.iter().all(|it| !it.leader.is_empty()), nodes.iter().all(|it| it.is_reachable));

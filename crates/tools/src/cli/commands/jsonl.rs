@@ -11,7 +11,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::data::ttl_ms;
-use rushkv_client::limits;
+use rushkv_protocol::limits;
 
 /// Maximum length of a line in bytes. A line can contain a key and a value of maximum size, with every byte as a
 /// six-character escape, and some other fields.

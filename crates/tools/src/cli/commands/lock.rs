@@ -20,8 +20,8 @@ use crate::terminal::signals::{Listener, STOPS};
 use crate::terminal::text::escape;
 use crate::terminal::{Fault, Outcome, Printer};
 use rushkv_client::error::{Error, Reason};
-use rushkv_client::rpc::HAS_HINT;
 use rushkv_client::{Lock, LockOptions};
+use rushkv_protocol::rpc::HAS_HINT;
 
 /// How often to check whether a command has ended after it has received SIGTERM.
 const END_CHECK_INTERVAL: Duration = Duration::from_millis(20);

@@ -135,7 +135,7 @@ async fn delete(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use rushkv_client::testing::Fake;
+    use rushkv_fake::Fake;
 
     #[tokio::test]
     async fn keys_written_after_the_count_are_kept() {

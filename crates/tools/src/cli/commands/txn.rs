@@ -9,16 +9,17 @@ use crate::cli::args::{self, Command, Delete, Get};
 use crate::cli::batch::line::{Line, next_word, parse, split};
 use crate::terminal::text::escape;
 use crate::terminal::{Fault, Format, Outcome};
-use rushkv_client::error::{Error, Reason, excerpt};
-use rushkv_client::rpc::HAS_HINT;
+use rushkv_client::error::{Error, Reason};
 use rushkv_client::{Condition, Etag, Keys, Op, OpResult, Precondition, Txn, TxnOutcome, Write};
+use rushkv_protocol::error::excerpt;
+use rushkv_protocol::rpc::HAS_HINT;
 
 pub(in crate::cli) async fn run(session: &mut Session, args: args::Txn) -> Outcome {
     let ops = |texts: &[String]| texts.iter().map(|text| operation(text)).collect::<Result<_, _>>();
     let conditions: Vec<_> = args.conditions.iter().map(|text| conditions(text)).collect::<Result<_, _>>()?;
     let txn =
         Txn { conditions: conditions.concat(), then: ops(&args.then)?, otherwise: ops(&args.otherwise)? };
-    let TxnOutcome { succeeded, revision, results } =
+    let TxnOutcome { succeeded, revision, results, .. } =
         session.client.txn(txn.clone()).await.map_err(|error| match error.reason {
             // Scripts repeat a transaction after the exit code for a failed condition, which would not help here.
             Reason::PreconditionFailed => Fault::Local(error.message),
@@ -139,9 +140,10 @@ fn to_lines((op, result): (&Op, &OpResult)) -> Vec<String> {
         OpResult::Write(it) if it.existed || it.version > 0 => {
             vec![it.sum.map_or("OK".into(), |sum| sum.to_string())]
         }
-        OpResult::Write(_) | OpResult::Get(None) => vec![String::new()],
         OpResult::Get(Some(record)) => vec![escape(&record.value)],
         OpResult::Scan(records) => records.iter().map(|record| record_line(record, keys_only)).collect(),
+        // The key does not exist.
+        _ => vec![String::new()],
     }
 }
 

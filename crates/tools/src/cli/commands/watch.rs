@@ -10,8 +10,8 @@ use tokio::net::unix::pipe;
 use super::data::{bytes, key_object, keys, record_json, record_line};
 use crate::cli::{Session, args};
 use crate::terminal::{Fault, Format, Outcome, Printer};
-use rushkv_client::limits::check_key;
 use rushkv_client::{Event, EventKind, Keys, Update, WatchOptions};
+use rushkv_protocol::limits::check_key;
 
 pub(in crate::cli) async fn run(session: &mut Session, args: args::Watch) -> Outcome {
     let args::Watch { changes_only, keys_only, touches, .. } = args;
@@ -49,6 +49,7 @@ pub(in crate::cli) async fn run(session: &mut Session, args: args::Watch) -> Out
                 printer.message(&format!("resuming the watch: {error}"));
                 print_state("stale", printer)?;
             }
+            _ => {}
         }
         has_started = true;
         printer.flush()?;
@@ -64,7 +65,7 @@ fn print_state(state: &str, printer: &mut Printer) -> Result<(), Fault> {
 }
 
 fn print_event(
-    Event { kind, record }: &Event,
+    Event { kind, record, .. }: &Event,
     keys_only: bool,
     more: bool,
     printer: &mut Printer,
@@ -74,6 +75,7 @@ fn print_event(
         EventKind::Touch => ("touch", true),
         EventKind::Delete => ("delete", false),
         EventKind::Expire => ("expire", false),
+        _ => ("unknown", false),
     };
     let keys_only = keys_only || *kind != EventKind::Put;
     if printer.format() != Format::Json {
