@@ -1,12 +1,14 @@
 //! The requests and results that pass between the API, the router and the replicas. They know no protocol.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::error::Result;
 use crate::kv;
+use crate::kv::feed::{Detail, Query, Read};
 use crate::transport::Leader;
 use crate::types::PartitionId;
 
@@ -88,6 +90,75 @@ pub struct ScanPage {
     pub records: Vec<(Bytes, kv::Record)>,
     /// Whether the range has more records. The next page starts after the last key (before it, in reverse order).
     pub more: bool,
+}
+
+/// A read of the [feed](kv::feed) of a partition's leader.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FeedRequest {
+    pub partition: PartitionId,
+    pub span: Span,
+    pub detail: Detail,
+    pub query: Query,
+}
+
+/// The part of a partition's history that a reader follows. Its changes stop where that part ends.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Span {
+    /// The generation that the partition has when the read starts.
+    Current,
+    /// One [generation](kv::Assignment::generation) of the partition's range.
+    Generation(u64),
+    /// The keys with these hashes, until the partition hands them over. Their pages can be read even after that. The
+    /// partition must have reached the generation.
+    Hashes { generation: u64, hashes: RangeInclusive<u64> },
+}
+
+impl Span {
+    /// Returns the generation that the partition must have reached.
+    pub fn generation(&self) -> Option<u64> {
+        match self {
+            Span::Current => None,
+            Span::Generation(generation) | Span::Hashes { generation, .. } => Some(*generation),
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FeedResponse {
+    pub read: Read,
+    /// The generation of the partition after the read.
+    pub generation: u64,
+    /// The partition time after the read.
+    pub time: u64,
+}
+
+/// A request for the changes after one revision and up to another, from a replica whose ring lacks them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BackfillRequest {
+    pub partition: PartitionId,
+    pub after: u64,
+    pub until: u64,
+}
+
+/// One round of a cut in one partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CutRequest {
+    pub partition: PartitionId,
+    pub generation: u64,
+    pub round: CutRound,
+}
+
+/// What a leader does before it returns the state of its partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CutRound {
+    /// Confirms the leadership.
+    Probe,
+    /// Confirms the leadership, and that a hold is allowed now.
+    Prepare,
+    /// Holds back new writes, and waits for those in flight.
+    Hold,
+    /// Confirms the leadership, and then lets the writes continue.
+    Release,
 }
 
 /// The time at which the caller stops waiting.

@@ -1,20 +1,19 @@
 //! Reads the feed of a local replica: changes, and the pages of a first copy.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::requests::{suspect_error, wait_to_read};
-use super::{Replica, Replicas, refused};
+use super::{LocalReplica, Replica, Replicas, refused};
 use crate::error::{Error, Reason, Result};
-use crate::kv::feed::Detail;
-use crate::kv::{self, Keys};
+use crate::kv::feed::{Batch, Change, Child, Copied, Detail, Page, Query, Read, Stop, Value};
+use crate::kv::{self, Assignment, Keys};
 use crate::placement;
-use crate::proto::v1::read_feed_request::Mode;
-use crate::proto::v1::{Child, CutRound, Event, EventKind, HashRange, ReadFeedRequest, ReadFeedResponse};
 use crate::raft::SpaceView;
-use crate::request::{Consistency, Deadline};
+use crate::request::{BackfillRequest, Consistency, Deadline, FeedRequest, FeedResponse, Span};
 use crate::runtime::{self, injected};
 use crate::types::PartitionId;
 
@@ -22,163 +21,201 @@ use crate::types::PartitionId;
 pub const WAIT_MAX: Duration = Duration::from_secs(1);
 
 impl Replicas {
-    /// Answers `Peer.ReadFeed`.
-    pub(crate) async fn feed_local(
-        &self,
-        request: ReadFeedRequest,
-        deadline: Deadline,
-    ) -> Result<ReadFeedResponse> {
-        let partition = PartitionId(request.partition);
+    /// Reads the feed of a partition that this node leads.
+    pub(crate) async fn feed_local(&self, request: FeedRequest, deadline: Deadline) -> Result<FeedResponse> {
+        let FeedRequest { partition, span, detail, query } = request;
         let replica = self.replica(partition).ok_or_else(|| self.no_replica(partition))?;
-        let ranges = request.ranges.into_iter().map(Keys::from).collect();
         // Read this first, because a backfill can end during the read.
         let is_backfilling = replica.feed.lacks_until().is_some();
-        let moved = || self.moved_error(partition, [].iter());
-        // An assignment is published a moment before its revision.
-        let current = || {
-            let newest = replica.feed.newest();
-            replica
-                .totals
-                .assignments()
-                .iter()
-                .rfind(|(since, _)| *since <= newest)
-                .map_or(0, |(_, it)| it.generation)
+        let reader = Reader { replicas: self, partition, replica: &replica, detail, deadline };
+        let current = reader.require_generation(span.generation()).await?;
+        let bounds = match span {
+            Span::Current => Bounds::Generation(current),
+            Span::Generation(generation) => Bounds::Generation(generation),
+            Span::Hashes { hashes, .. } => Bounds::Hashes(hashes),
         };
-        let generation = if request.generation == 0 { current() } else { request.generation };
-        let reader = Reader {
-            generation,
-            hashes: request.hashes,
-            replicas: self,
-            partition,
-            replica: replica.clone(),
-            ranges,
-            after: request.after,
-            detail: match (request.raw, request.keys_only) {
-                (true, _) => Detail::Raw,
-                (false, true) => Detail::Keys,
-                (false, false) => Detail::Events,
-            },
-            deadline,
-        };
-        let response = match request.mode {
-            Some(Mode::BackfillUntil(until)) => return reader.backfill(until),
-            _ if generation == 0 || current() < generation => {
-                return reader.confirm().await.and(Err(moved()));
+        let read = match query {
+            Query::Revision => reader.confirm_and_read(&bounds, None).await?,
+            Query::Changes { ranges, after, wait: false } => {
+                reader.confirm_and_read(&bounds, Some((&ranges, after))).await?
             }
-            Some(Mode::Wait(_)) => reader.wait().await?,
-            Some(Mode::Page(keys)) => reader.page(keys.into()).await?,
-            Some(Mode::Cut(round)) => reader.cut(round.try_into().unwrap_or_default()).await?,
-            None => reader.confirm_and_read(reader.after).await?,
+            Query::Changes { ranges, after, wait: true } => {
+                reader.wait(&bounds, ranges.into(), after).await?
+            }
+            Query::Page { copied, rest } => reader.page(&bounds, copied, rest).await?,
         };
-        let response = reader.add_omitted_values(response).await?;
+        let read = reader.add_omitted_values(read).await?;
         // A replica that has been deposed in the meantime may have applied changes that its leader has not.
         if !reader.leads() {
             return Err(self.no_leader(partition.group()));
         }
-        match response.gap && is_backfilling {
-            true => Err(refused(format!("the leader of partition {partition} is fetching earlier changes"))),
-            false => Ok(ReadFeedResponse { generation: current(), time: replica.totals.time(), ..response }),
+        if is_backfilling && matches!(read, Read::Gap { .. }) {
+            return Err(refused(format!("the leader of partition {partition} is fetching earlier changes")));
+        }
+        let generation = replica.generation().unwrap_or(current);
+        Ok(FeedResponse { read, generation, time: replica.totals.time() })
+    }
+
+    /// Reads the ring of a local replica for one that lacks these changes. They are committed, so it need not lead.
+    pub(crate) fn backfill_local(&self, request: BackfillRequest) -> Result<Read> {
+        let BackfillRequest { partition, after, until } = request;
+        let replica = self.replica(partition).ok_or_else(|| self.no_replica(partition))?;
+        if !replica.is_intact() {
+            return Err(suspect_error(partition));
+        }
+        if replica.feed.newest() < until {
+            return Err(refused(format!("this replica has not applied revision {until} yet")));
+        }
+        Ok(replica.feed.read(&[Keys::default()], after, until, Detail::Stored))
+    }
+
+    /// Reads from the engine on a thread that may block.
+    pub(crate) async fn read_view<T: Send + 'static>(
+        &self,
+        partition: PartitionId,
+        view: SpaceView,
+        read: impl FnOnce(&SpaceView) -> Result<T, kv::ReadError> + Send + 'static,
+    ) -> Result<T> {
+        let read = runtime::spawn_blocking(move || read(&view)).await;
+        let read = read.map_err(|error| Error::new(Reason::Internal, error.to_string()))?;
+        read.map_err(|error| self.read_error(partition, &error))
+    }
+}
+
+impl LocalReplica {
+    /// Returns the generation at the newest revision of the feed. An assignment is published a moment before its revision.
+    pub(super) fn generation(&self) -> Option<u64> {
+        let newest = self.feed.newest();
+        let assignments = self.totals.assignments();
+        let (_, assignment) = assignments.iter().rfind(|(since, _)| *since <= newest)?;
+        Some(assignment.generation)
+    }
+
+    pub(super) fn is_intact(&self) -> bool {
+        self.group.damage().is_none() && !self.group.is_suspect() && !self.totals.is_halted()
+    }
+}
+
+/// A [`Span`] whose generation is known.
+enum Bounds {
+    Generation(u64),
+    Hashes(RangeInclusive<u64>),
+}
+
+impl Bounds {
+    /// Returns the revision at which the span begins, and the assignment that has ended it, with its revision.
+    fn locate(&self, assignments: &[(u64, Assignment)]) -> (u64, Option<(u64, Assignment)>) {
+        let last = assignments.iter().rposition(|(_, assignment)| match self {
+            Bounds::Generation(generation) => assignment.generation == *generation,
+            Bounds::Hashes(hashes) => assignment.contains(*hashes.start()),
+        });
+        let start = match (self, last) {
+            (Bounds::Generation(_), Some(last)) => assignments[last].0,
+            _ => 0,
+        };
+        (start, assignments.get(last.map_or(0, |last| last + 1)).copied())
+    }
+
+    /// Returns how a reader continues after the assignment that has ended the span. After a restore or a recovery, it can't.
+    fn stop_at(&self, next: &Assignment) -> Option<Stop> {
+        match self {
+            Bounds::Hashes(_) => Some(Stop::HandedOver),
+            Bounds::Generation(generation) => {
+                let child = next.child.filter(|_| next.generation == generation + 1)?;
+                Some(Stop::Split(Child { partition: PartitionId(child), first_hash: next.last + 1 }))
+            }
         }
     }
 }
 
+/// One call for the feed of a local leader.
 struct Reader<'a> {
     replicas: &'a Replicas,
     partition: PartitionId,
-    replica: Replica,
-    ranges: Arc<[Keys]>,
+    replica: &'a Replica,
     detail: Detail,
-    generation: u64,
-    hashes: Option<HashRange>,
-    after: Option<u64>,
     deadline: Deadline,
 }
 
 impl Reader<'_> {
-    fn is_intact(&self) -> bool {
-        let group = &self.replica.group;
-        group.damage().is_none() && !group.is_suspect() && !self.replica.totals.is_halted()
-    }
-
     fn leads(&self) -> bool {
-        (self.replica.group.leads() || injected!(FollowerFeeds)) && self.is_intact()
+        (self.replica.group.leads() || injected!(FollowerFeeds)) && self.replica.is_intact()
     }
 
-    /// Returns the revision at which the requested generation began, and the assignment that has ended it.
-    fn span(&self) -> (u64, Option<(u64, kv::Assignment)>) {
-        let all = self.replica.totals.assignments();
-        let last = all.iter().rposition(|(_, assignment)| match self.hashes {
-            Some(hashes) => assignment.contains(hashes.first),
-            None => assignment.generation == self.generation,
-        });
-        let start = last.filter(|_| self.hashes.is_none()).map_or(0, |at| all[at].0);
-        (start, all.get(last.map_or(0, |at| at + 1)).copied())
+    /// Returns the current generation. Fails if that is below `least`.
+    async fn require_generation(&self, least: Option<u64>) -> Result<u64> {
+        match self.replica.generation() {
+            Some(current) if least.is_none_or(|least| least <= current) => Ok(current),
+            _ => {
+                // If this replica does not lead, the caller needs that error to find the one that does.
+                self.confirm().await?;
+                Err(self.replicas.moved_error(self.partition, [].iter()))
+            }
+        }
     }
 
-    /// `until` must have been applied before this call, so that an assignment up to it is known.
-    fn read(&self, after: Option<u64>, until: u64) -> ReadFeedResponse {
-        let (start, next) = self.span();
+    /// Reads the changes of some ranges after a revision, if any are `wanted`. `until` must have been applied before this
+    /// call, so that an assignment up to it is known.
+    fn read(&self, bounds: &Bounds, wanted: Option<(&[Keys], u64)>, until: u64) -> Read {
+        let (start, next) = bounds.locate(&self.replica.totals.assignments());
         let next = next.filter(|(end, _)| *end <= until);
         let until = next.map_or(until, |(end, _)| end);
-
-        let after = after.map(|after| after.max(start)).filter(|after| next.is_none() || *after < until);
-        let mut response = match after {
-            Some(after) => self.replica.feed.read(&self.ranges, after, until, self.detail),
-            None => ReadFeedResponse { revision: until, ..ReadFeedResponse::default() },
+        let read = match wanted {
+            // A reader that has reached the end of its span needs nothing from the ring, which may have moved on.
+            Some((ranges, after)) if next.is_none() || after.max(start) < until => {
+                self.replica.feed.read(ranges, after.max(start), until, self.detail)
+            }
+            _ => Read::Batch(Batch::empty(until)),
         };
-        response.ended = next.is_some() && !response.gap && !response.more;
-        if let Some(HashRange { first, last }) = self.hashes {
-            response.changes.retain(|change| (first..=last).contains(&placement::hash(&change.key)));
-        } else if let Some((_, next)) = next.filter(|_| response.ended) {
-            let child = next.child.filter(|_| next.generation == self.generation + 1);
-            response.child = child.map(|partition| Child { partition, first_hash: next.last + 1 });
-            // After a restore or a recovery, the copy has to start again.
-            (response.gap, response.more) = (child.is_none(), true);
+        let Read::Batch(mut batch) = read else { return read };
+        if let Bounds::Hashes(hashes) = bounds {
+            batch.changes.retain(|change| hashes.contains(&placement::hash(&change.key)));
         }
-        if response.gap {
-            response.events.clear();
+        if let Some((_, next)) = next
+            && batch.stop == Stop::Current
+        {
+            let Some(stop) = bounds.stop_at(&next) else { return Read::Gap { revision: batch.revision } };
+            batch.stop = stop;
         }
-        response
+        Read::Batch(batch)
     }
 
     async fn confirm(&self) -> Result<()> {
-        self.replicas
-            .readable_replica(self.partition, Consistency::Linearizable, self.deadline)
-            .await
-            .map(drop)
+        self.replicas.readable_replica(self.partition, Consistency::Linearizable, self.deadline).await?;
+        Ok(())
     }
 
-    async fn confirm_and_read(&self, after: Option<u64>) -> Result<ReadFeedResponse> {
+    async fn confirm_and_read(&self, bounds: &Bounds, wanted: Option<(&[Keys], u64)>) -> Result<Read> {
         if !injected!(UnconfirmedProgress) {
             self.confirm().await?;
         }
-        Ok(self.read(after, self.replica.feed.newest()))
+        Ok(self.read(bounds, wanted, self.replica.feed.newest()))
     }
 
     /// Changes are committed, so they need no confirmation. The absence of changes does.
-    async fn wait(&self) -> Result<ReadFeedResponse> {
-        let (until, mut after) = (Instant::now() + WAIT_MAX, self.after);
+    async fn wait(&self, bounds: &Bounds, ranges: Arc<[Keys]>, mut after: u64) -> Result<Read> {
+        let until = Instant::now() + WAIT_MAX;
         while self.leads() && Instant::now() < until {
-            let response = self.read(after, self.replica.feed.newest());
-            if response.gap || response.ended {
-                break;
+            let read = self.read(bounds, Some((&ranges, after)), self.replica.feed.newest());
+            let Read::Batch(batch) = &read else { break };
+            match batch.stop {
+                Stop::Current if batch.changes.is_empty() => {
+                    after = self.replica.feed.wait(ranges.clone(), batch.revision, until).await;
+                }
+                Stop::Current | Stop::Full => return Ok(read),
+                Stop::Split(_) | Stop::HandedOver => break,
             }
-            if response.more || !response.events.is_empty() || !response.changes.is_empty() {
-                return Ok(response);
-            }
-            after = Some(self.replica.feed.wait(self.ranges.clone(), response.revision, until).await);
         }
-        self.confirm_and_read(after).await
+        self.confirm_and_read(bounds, Some((&ranges, after))).await
     }
 
-    /// Brings the keys that the caller has up to the revision of a new view, and adds the next ones from that view. No
-    /// view stays open, and the ring only has to reach back to the previous page.
-    async fn page(&self, keys: Keys) -> Result<ReadFeedResponse> {
-        keys.check()?;
+    /// Brings the keys that the caller has up to the revision of a new view, and adds the next ones from that view.
+    async fn page(&self, bounds: &Bounds, copied: Option<Copied>, rest: Keys) -> Result<Read> {
+        rest.check()?;
         self.confirm().await?;
         let permit = wait_to_read(&self.replicas.page_readers, self.deadline).await?;
         let (view, mut index) =
-            self.replicas.leader_view(self.partition, &self.replica, self.deadline).await?;
+            self.replicas.leader_view(self.partition, self.replica, self.deadline).await?;
         if injected!(LateViewRevision) {
             self.confirm().await?;
             index = self.replica.feed.newest();
@@ -187,89 +224,77 @@ impl Reader<'_> {
         let in_view =
             assignments.iter().rfind(|(since, assignment)| *since <= assignment.revision_base + index);
         let (_, assignment) = in_view.ok_or_else(|| self.replicas.moved_error(self.partition, [].iter()))?;
-        let hashes = self.hashes.map_or(assignment.first..=assignment.last, |it| it.first..=it.last);
-        let bytes_max = self.replicas.feed_memory.response_bytes();
-        let mut response = self.read(self.after, assignment.revision_base + index);
-        if response.gap || response.more {
-            return Ok(response);
-        }
-        let is_raw = self.detail == Detail::Raw;
-        let read = move |view: &SpaceView| {
-            let (_permit, now) = (permit, kv::time_in(view)?);
-            let cursor = kv::page(view, &keys, bytes_max, |key, record| {
-                if !hashes.contains(&placement::hash(&key)) {
-                    return;
-                }
-                if is_raw {
-                    response.page.push(record.to_change(key));
-                } else if let Some(record) = record.at(now) {
-                    response
-                        .events
-                        .push(Event { kind: EventKind::Put.into(), record: Some(record.to_wire(key)) });
-                }
-            });
-            Ok(ReadFeedResponse { cursor: cursor?.unwrap_or_default(), ..response })
+        let wanted = copied.as_ref().map(|copied| (std::slice::from_ref(&copied.keys), copied.revision));
+        let batch = match self.read(bounds, wanted, assignment.revision_base + index) {
+            Read::Batch(batch) if matches!(batch.stop, Stop::Current | Stop::HandedOver) => batch,
+            // The caller's keys have not reached the view.
+            read => return Ok(read),
         };
-        self.read_view(view, read).await
+        let hashes = match bounds {
+            Bounds::Generation(_) => assignment.first..=assignment.last,
+            Bounds::Hashes(hashes) => hashes.clone(),
+        };
+        let detail = self.detail;
+        let bytes_max = self.replicas.feed_memory.response_bytes();
+        let read = move |view: &SpaceView| {
+            let _permit = permit;
+            read_page(view, &rest, &hashes, detail, bytes_max)
+        };
+        let page = self.replicas.read_view(self.partition, view, read).await?;
+        Ok(Read::Batch(Batch { page: Some(page), ..batch }))
     }
 
     /// Reads the large values that the ring lacks from the engine. It is a gap only if one was overwritten since.
-    async fn add_omitted_values(&self, mut response: ReadFeedResponse) -> Result<ReadFeedResponse> {
-        if response.changes.iter().all(|change| change.omitted_bytes == 0) {
-            return Ok(response);
-        }
+    async fn add_omitted_values(&self, read: Read) -> Result<Read> {
+        let mut batch = match read {
+            Read::Batch(batch) if self.detail == Detail::Stored && batch.changes.iter().any(lacks_value) => {
+                batch
+            }
+            read => return Ok(read),
+        };
         let permit = wait_to_read(&self.replicas.page_readers, self.deadline).await?;
-        let (view, _) = self.replicas.leader_view(self.partition, &self.replica, self.deadline).await?;
+        let (view, _) = self.replicas.leader_view(self.partition, self.replica, self.deadline).await?;
         let read = move |view: &SpaceView| {
             let _permit = permit;
-            for change in response.changes.iter_mut().filter(|change| change.omitted_bytes > 0) {
-                match kv::stored_in(view, &change.key)? {
-                    Some(it)
-                        if (it.create_revision, it.version) == (change.create_revision, change.version) =>
+            for change in batch.changes.iter_mut().filter(|change| lacks_value(change)) {
+                match (change.effect.written_mut(), kv::stored_in(view, &change.key)?) {
+                    (Some(written), Some(stored))
+                        if stored.create_revision == written.create_revision
+                            && stored.version == written.version =>
                     {
-                        (change.value, change.omitted_bytes) = (it.value, 0);
+                        written.value = Value::Present(stored.value);
                     }
-                    _ => return Ok(ReadFeedResponse { gap: true, ..ReadFeedResponse::default() }),
+                    _ => return Ok(Read::Gap { revision: batch.revision }),
                 }
             }
-            Ok(response)
+            Ok(Read::Batch(batch))
         };
-        self.read_view(view, read).await
+        self.replicas.read_view(self.partition, view, read).await
     }
+}
 
-    async fn cut(&self, round: CutRound) -> Result<ReadFeedResponse> {
-        let Reader { replicas, partition, ref replica, deadline, .. } = *self;
-        let hold = (round == CutRound::Release).then(|| replica.hold.take());
-        if round == CutRound::Prepare {
-            replica.hold.check()?;
-        }
-        match round {
-            CutRound::Hold => replica.hold.start(&replica.group).await?,
-            _ => drop(replicas.intact_replica(partition, Consistency::Linearizable, deadline).await?),
-        }
-        let (view, index) = replicas.leader_view(partition, replica, deadline).await?;
-        drop(hold);
-        let state = self.read_view(view, move |view| kv::state(view, partition.0, index)).await?;
-        Ok(ReadFeedResponse { state, ..ReadFeedResponse::default() })
-    }
+fn lacks_value(change: &Change) -> bool {
+    change.effect.written().is_some_and(|written| matches!(written.value, Value::Omitted { .. }))
+}
 
-    async fn read_view<T: Send + 'static>(
-        &self,
-        view: SpaceView,
-        read: impl FnOnce(&SpaceView) -> Result<T, kv::ReadError> + Send + 'static,
-    ) -> Result<T> {
-        let read = runtime::spawn_blocking(move || read(&view)).await;
-        let read = read.map_err(|error| Error::new(Reason::Internal, error.to_string()))?;
-        read.map_err(|error| self.replicas.read_error(self.partition, &error))
-    }
-
-    fn backfill(&self, until: u64) -> Result<ReadFeedResponse> {
-        if !self.is_intact() {
-            return Err(suspect_error(self.partition));
+/// Reads the first records of `keys`. After a split, the view also has records with other hashes for a while.
+fn read_page(
+    view: &SpaceView,
+    keys: &Keys,
+    hashes: &RangeInclusive<u64>,
+    detail: Detail,
+    bytes_max: usize,
+) -> Result<Page, kv::ReadError> {
+    let now = kv::time_in(view)?;
+    let mut records = Vec::new();
+    let next_key = kv::page(view, keys, bytes_max, |key, record| {
+        if !hashes.contains(&placement::hash(&key)) {
+            return;
         }
-        match self.replica.feed.newest() >= until {
-            true => Ok(self.replica.feed.read(&self.ranges, self.after.unwrap_or(until), until, self.detail)),
-            false => Err(refused(format!("this replica has not applied revision {until} yet"))),
+        match detail {
+            Detail::Stored => records.push(Change::stored(key, record)),
+            Detail::Keys | Detail::Events => records.extend(Change::visible(key, record, now)),
         }
-    }
+    })?;
+    Ok(Page { records, next_key })
 }

@@ -5,6 +5,7 @@ mod call_rate;
 pub mod checkpoints;
 pub mod clock;
 mod copy_rate;
+mod cut;
 pub mod disk_space;
 pub mod feed;
 mod hold;

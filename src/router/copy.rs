@@ -1,97 +1,56 @@
-//! Copies stored records out of partitions and into them, and takes cuts. `docs/decisions/0047-backups.md` explains the
-//! design.
+//! Copies stored records out of partitions and into them. `docs/decisions/0047-backups.md` explains the design.
 
-use bytes::Bytes;
-use futures_util::future::{join_all, try_join_all};
 use tokio::time::{Instant, sleep};
 
+use super::feed::wire::{cursor_of, with_cursor};
 use super::{PAUSE, Router, Target, is_worth_repeating};
 use crate::error::{Reason, Result};
-use crate::kv;
-use crate::meta::{CHILD_GENERATION, Generations};
-use crate::proto::v1::read_feed_request::Mode;
-use crate::proto::v1::{
-    Child, CopyPosition, CutRound, KeyRange, PartitionState, ReadChangesRequest, ReadChangesResponse,
-    ReadFeedRequest,
-};
-use crate::replicas::refused;
-use crate::request::{Deadline, Routed};
-use crate::runtime::{injected, unix_ms};
+use crate::kv::feed::{Change, Child, Cursor, Detail, Read, Stop};
+use crate::kv::{self, Keys};
+use crate::meta::CHILD_GENERATION;
+use crate::proto::v1::{self, CopyPosition, ReadChangesRequest, ReadChangesResponse};
+use crate::request::{Deadline, FeedRequest, Routed, Span};
 use crate::types::PartitionId;
 
 impl Router {
-    /// Returns the states of partitions, each from another moment, once they have reached their generations.
-    pub(crate) async fn states(&self, of: &Generations, deadline: Deadline) -> Result<Vec<PartitionState>> {
-        try_join_all(of.iter().map(|(id, generation)| {
-            until_led(deadline, || self.cut_round(id.0, *generation, CutRound::Probe))
-        }))
-        .await
-    }
-
-    /// Returns the states that the partitions had at one instant, and the Unix time of that instant in milliseconds.
-    ///
-    /// The second round starts after the first one has ended. A partition that has the same revision in both also had
-    /// it in between, and no other leader can have had a newer one, because the second round confirms the leadership.
-    pub(crate) async fn cut(&self, of: &Generations) -> Result<(Vec<PartitionState>, u64)> {
-        let all = |round| of.iter().map(move |(id, generation)| self.cut_round(id.0, *generation, round));
-        // Don't delay any write for a cut that can't succeed.
-        try_join_all(all(CutRound::Prepare)).await?;
-        let (held, at) = (join_all(all(CutRound::Hold)).await, unix_ms());
-        let release = |held: Result<PartitionState>| async move {
-            let held = held?;
-            let now = self.cut_round(held.partition, held.generation, CutRound::Release).await?;
-            match now.revision == held.revision || injected!(CutNotCompared) {
-                true => Ok(held),
-                false => Err(refused(format!(
-                    "partition {} has changed during the cut",
-                    PartitionId(now.partition)
-                ))),
-            }
-        };
-        Ok((join_all(held.into_iter().map(release)).await.into_iter().collect::<Result<_>>()?, at))
-    }
-
-    async fn cut_round(&self, partition: u32, generation: u64, round: CutRound) -> Result<PartitionState> {
-        let mode = Some(Mode::Cut(round.into()));
-        let response =
-            self.read_feed(ReadFeedRequest { partition, generation, mode, ..Default::default() }).await?;
-        let state = response.state.filter(|state| state.generation == generation && !state.is_splitting);
-        state.ok_or_else(|| self.replicas.moved_error(PartitionId(partition), [].iter()))
-    }
-
-    /// Answers `Backup.ReadChanges`.
+    /// Answers `Backup.ReadChanges`. A response without a next position makes the backup start again.
     pub(crate) async fn read_changes(
         &self,
         request: ReadChangesRequest,
         deadline: Deadline,
     ) -> Result<ReadChangesResponse> {
         let position = request.position.unwrap_or_default();
-        let CopyPosition { partition, generation, revision: after, ref cursor, .. } = position;
         if self.replicas.served_cluster()? != position.cluster_id {
             return Ok(ReadChangesResponse::default());
         }
-        let has_page = after.is_none() || (request.page && !position.is_complete());
-        let mode = match has_page {
-            true => Some(Mode::Page(KeyRange { start: cursor.clone(), end: Bytes::new() })),
-            false => request.wait.then_some(Mode::Wait(true)),
+        let mut cursor = cursor_of(&position);
+        let keys = Keys::default();
+        let page = cursor.next_page(&keys).filter(|_| request.page || cursor == Cursor::Start);
+        let request = FeedRequest {
+            partition: PartitionId(position.partition),
+            span: Span::Generation(position.generation),
+            detail: Detail::Stored,
+            query: page.unwrap_or_else(|| cursor.changes(&keys, request.wait)),
         };
-        let ranges = vec![KeyRange { start: Bytes::new(), end: cursor.clone() }];
-        let request =
-            ReadFeedRequest { partition, generation, ranges, after, mode, raw: true, ..Default::default() };
-        let read = until_led(deadline, || self.read_feed(request.clone())).await?;
+        let response = until_led(deadline, || self.read_feed(request.clone())).await?;
         self.authorize_again()?;
-        let cursor = if has_page && !read.more { read.cursor } else { position.cursor };
-        let revision = Some(read.revision).filter(|_| after.is_some() || !read.ended);
-        let position = CopyPosition { revision, cursor, ..position };
-        let next = match read.child {
-            _ if read.gap => Vec::new(),
-            None => vec![position],
-            Some(Child { partition, first_hash }) => vec![
-                CopyPosition { generation: generation + 1, ..position.clone() },
-                CopyPosition { partition, generation: CHILD_GENERATION, first_hash, ..position },
+        let Read::Batch(batch) = response.read else { return Ok(ReadChangesResponse::default()) };
+        cursor.advance(&batch);
+        let position = with_cursor(position, cursor);
+        let next = match batch.stop {
+            Stop::Split(Child { partition, first_hash }) => vec![
+                CopyPosition { generation: position.generation + 1, ..position.clone() },
+                CopyPosition { partition: partition.0, generation: CHILD_GENERATION, first_hash, ..position },
             ],
+            Stop::Current | Stop::Full | Stop::HandedOver => vec![position],
         };
-        Ok(ReadChangesResponse { changes: read.changes, page: read.page, next, more: read.more })
+        let encode = |changes: Vec<Change>| changes.into_iter().map(v1::Change::from).collect();
+        Ok(ReadChangesResponse {
+            changes: encode(batch.changes),
+            page: batch.page.map(|page| encode(page.records)).unwrap_or_default(),
+            next,
+            more: batch.stop != Stop::Current,
+        })
     }
 
     /// Stores records in a closed partition.
@@ -121,7 +80,10 @@ impl Router {
 }
 
 /// Repeats a read while its partition has no leader, or lacks its range.
-async fn until_led<T, F: Future<Output = Result<T>>>(deadline: Deadline, read: impl Fn() -> F) -> Result<T> {
+pub(super) async fn until_led<T, F: Future<Output = Result<T>>>(
+    deadline: Deadline,
+    read: impl Fn() -> F,
+) -> Result<T> {
     loop {
         match read().await {
             Err(error) if error.reason == Reason::ShuttingDown || Instant::now() + PAUSE >= deadline => {

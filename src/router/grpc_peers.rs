@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use super::peers::{Hop, Peers, kind_of};
 use crate::error::{Error, Reason, Result, from_operation};
+use crate::kv::feed::Read;
 use crate::kv::{Outcome, Record, Txn, Write};
 use crate::limits::{DECODE_BYTES_MAX, FEED_RESPONSE_BYTES_MAX};
 use crate::meta::Generations;
@@ -17,7 +18,10 @@ use crate::proto::v1::peer_client::PeerClient;
 use crate::proto::v1::pipeline_request::Call;
 use crate::proto::v1::pipeline_response::Outcome as Response;
 use crate::replicas::{Confirmed, Replicas};
-use crate::request::{Attempt, Consistency, Deadline, ScanPage, ScanQuery};
+use crate::request::{
+    Attempt, BackfillRequest, Consistency, CutRequest, Deadline, FeedRequest, FeedResponse, ScanPage,
+    ScanQuery,
+};
 use crate::transport::{self, GatedChannel, Kind, Limit, REQUESTED_CLUSTER, Transport};
 use crate::types::{GroupId, NodeId, PartitionId, ReplicaId};
 
@@ -167,16 +171,43 @@ impl Peers for GrpcPeers {
         })
     }
 
-    fn feed(
-        &self,
-        node: NodeId,
-        request: v1::ReadFeedRequest,
-        deadline: Deadline,
-    ) -> BoxFuture<'_, Result<v1::ReadFeedResponse>> {
+    fn feed(&self, hop: Hop, request: FeedRequest) -> BoxFuture<'_, Result<FeedResponse>> {
         Box::pin(async move {
+            let Hop { node, users_revision, deadline } = hop;
+            let cluster_id = self.replicas.cluster_id()?;
+            let request = v1::ReadFeedRequest { cluster_id, users_revision, ..request.into() };
             let send = |channel, request| async move {
                 peer(channel).max_decoding_message_size(FEED_RESPONSE_BYTES_MAX).read_feed(request).await
             };
+            let answer: v1::ReadFeedResponse =
+                self.ask_node(node, Kind::Read, request, deadline, &send).await?;
+            answer.try_into()
+        })
+    }
+
+    fn backfill(
+        &self,
+        node: NodeId,
+        request: BackfillRequest,
+        deadline: Deadline,
+    ) -> BoxFuture<'_, Result<Read>> {
+        Box::pin(async move {
+            let request =
+                v1::ReadBackfillRequest { cluster_id: self.replicas.cluster_id()?, ..request.into() };
+            let send = |channel, request| async move {
+                peer(channel).max_decoding_message_size(FEED_RESPONSE_BYTES_MAX).read_backfill(request).await
+            };
+            let answer: v1::FeedRead = self.ask_node(node, Kind::Read, request, deadline, &send).await?;
+            answer.try_into()
+        })
+    }
+
+    fn cut(&self, hop: Hop, request: CutRequest) -> BoxFuture<'_, Result<v1::PartitionState>> {
+        Box::pin(async move {
+            let Hop { node, users_revision, deadline } = hop;
+            let cluster_id = self.replicas.cluster_id()?;
+            let request = v1::CutPartitionRequest { cluster_id, users_revision, ..request.into() };
+            let send = |channel, request| async move { peer(channel).cut_partition(request).await };
             self.ask_node(node, Kind::Read, request, deadline, &send).await
         })
     }

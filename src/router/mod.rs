@@ -5,6 +5,7 @@
 pub mod authorization;
 pub mod cluster_version;
 mod copy;
+mod cut;
 mod deposed_leader;
 pub mod feed;
 mod forward_limit;

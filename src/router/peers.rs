@@ -4,11 +4,15 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
 use crate::error::Result;
+use crate::kv::feed::Read;
 use crate::kv::{Outcome, Record, Txn, Write};
 use crate::meta::Generations;
 use crate::proto::v1;
 use crate::replicas::Confirmed;
-use crate::request::{Attempt, Consistency, Deadline, ScanPage, ScanQuery};
+use crate::request::{
+    Attempt, BackfillRequest, Consistency, CutRequest, Deadline, FeedRequest, FeedResponse, ScanPage,
+    ScanQuery,
+};
 use crate::transport::Kind;
 use crate::types::{GroupId, NodeId};
 
@@ -75,13 +79,19 @@ pub trait Peers: std::fmt::Debug + Send + Sync {
         attempt: Option<Attempt>,
     ) -> BoxFuture<'a, Result<v1::TxnResponse>>;
 
-    /// Reads the recent changes of a partition.
-    fn feed(
+    /// Reads the feed of a partition that the node leads.
+    fn feed(&self, hop: Hop, request: FeedRequest) -> BoxFuture<'_, Result<FeedResponse>>;
+
+    /// Reads the ring of any replica on the node.
+    fn backfill(
         &self,
         node: NodeId,
-        request: v1::ReadFeedRequest,
+        request: BackfillRequest,
         deadline: Deadline,
-    ) -> BoxFuture<'_, Result<v1::ReadFeedResponse>>;
+    ) -> BoxFuture<'_, Result<Read>>;
+
+    /// Runs one round of a cut in a partition that the node leads.
+    fn cut(&self, hop: Hop, request: CutRequest) -> BoxFuture<'_, Result<v1::PartitionState>>;
 
     /// Requests a node's description of itself and of the partitions that it leads.
     fn describe(&self, node: NodeId, deadline: Deadline) -> BoxFuture<'_, Result<v1::DescribeResponse>>;

@@ -12,10 +12,9 @@ use crate::api::admission::caller::{Caller, Origin};
 use crate::api::admission::fair_share::{Grant, Resource, Share};
 use crate::error::{Error, Reason, Result};
 use crate::kv::Keys;
-use crate::kv::feed::event_bytes;
 use crate::proto::v1::WatchResponse;
 use crate::request::{Deadline, Routed};
-use crate::router::watcher::Watcher;
+use crate::router::watcher::{Watcher, event_bytes};
 
 /// The responses of a watch, each with its memory, up to the first error. They are boxed, because even an empty channel
 /// has room for 32 items.

@@ -135,12 +135,37 @@ impl Peer for Service {
     }
 
     async fn read_feed(&self, request: Request<v1::ReadFeedRequest>) -> RpcResult<v1::ReadFeedResponse> {
-        let (limit, users_revision) = (Clock::of(&request).unary(), request.get_ref().users_revision);
-        let read = limit.read(self.node.router.peer_feed(request.into_inner(), limit.node)).await;
-        // Check this last, because a token may have been revoked while the call was waiting.
-        respond(
-            read.and_then(|read| self.node.grpc_peers.check_users_revision(users_revision).map(|()| read)),
-        )
+        let limit = Clock::of(&request).unary();
+        let mut request = request.into_inner();
+        let read = async {
+            let cluster_id = std::mem::take(&mut request.cluster_id);
+            let users_revision = request.users_revision;
+            let response = self.node.router.peer_feed(&cluster_id, request.try_into()?, limit.node).await?;
+            // Check this last, because a token may have been revoked while the call was waiting.
+            self.node.grpc_peers.check_users_revision(users_revision)?;
+            Ok(response.into())
+        };
+        respond(limit.read(read).await)
+    }
+
+    async fn read_backfill(&self, request: Request<v1::ReadBackfillRequest>) -> RpcResult<v1::FeedRead> {
+        let request = request.get_ref();
+        respond(self.node.router.peer_backfill(&request.cluster_id, request.into()).map(v1::FeedRead::from))
+    }
+
+    async fn cut_partition(
+        &self,
+        request: Request<v1::CutPartitionRequest>,
+    ) -> RpcResult<v1::PartitionState> {
+        let limit = Clock::of(&request).unary();
+        let request = request.get_ref();
+        let round = async {
+            let state =
+                self.node.router.peer_cut(&request.cluster_id, request.try_into()?, limit.node).await?;
+            self.node.grpc_peers.check_users_revision(request.users_revision)?;
+            Ok(state)
+        };
+        respond(limit.read(round).await)
     }
 
     async fn membership(&self, request: Request<v1::MembershipRequest>) -> RpcResult<v1::MembershipResponse> {

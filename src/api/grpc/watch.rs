@@ -13,9 +13,9 @@ use tonic::codegen::http::{HeaderMap, Response};
 
 use crate::api::entry::watch::Responses;
 use crate::error::to_status;
-use crate::kv::feed::event_bytes;
 use crate::limits::SCAN_MESSAGE_BYTES;
 use crate::proto::v1::WatchResponse;
+use crate::router::watcher::event_bytes;
 
 /// The body of a watch. The service puts it into the extensions of its response.
 #[derive(Debug)]

@@ -2,6 +2,7 @@
 //! Then the leader of the parent removes them. Both log their progress with each import, so any later leader continues.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -16,14 +17,14 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::Reconciler;
 use crate::codec::{decode, encode};
 use crate::error::{Reason, Result};
+use crate::kv::feed::{Batch, Change, Cursor, Detail, Read, Stop};
 use crate::kv::{self, Assignment, Import, Imported, Keys, Record};
 use crate::limits::BATCH_OPERATIONS_MAX;
 use crate::meta::{Command, CreationState, Setting, Split, SplitCommand, SplitPhase, State};
 use crate::placement::{self, Tally};
-use crate::proto::v1::read_feed_request::Mode;
-use crate::proto::v1::{HashRange, ReadFeedRequest, ReadFeedResponse};
 use crate::raft::SpaceView;
 use crate::replicas::{Replica, Replicas, refused};
+use crate::request::{FeedRequest, Span};
 use crate::router::Router;
 use crate::runtime::{self, injected};
 use crate::types::PartitionId;
@@ -47,17 +48,9 @@ const IMPORT_BYTES: usize = 1 << 20;
 struct Progress {
     /// The term, and the numbers of the attempt and of the import. No two imports have the same position.
     id: [u64; 3],
-    /// The keys below the cursor equal those of the parent at this revision. `None` before the first page.
-    revision: Option<u64>,
-    cursor: Bytes,
+    cursor: Cursor,
     /// What the child had when it opened.
     inherited: Tally,
-}
-
-impl Progress {
-    fn is_complete(&self) -> bool {
-        self.revision.is_some() && self.cursor.is_empty()
-    }
 }
 
 fn is_cleaning(split: &Split) -> bool {
@@ -151,7 +144,7 @@ impl Job {
             self.assign(closed).await?;
             crash_point::reached("split.created");
             self.resume(Some(closed.generation)).await?;
-            let end = self.follow(HashRange { first: closed.first, last: closed.last }).await?;
+            let end = self.follow(closed.first..=closed.last).await?;
             crash_point::reached("split.ended");
             let own = self.read(|view| kv::state(view, 0, 0)).await?.unwrap_or_default();
             self.progress.inherited = Tally { keys: own.keys, bytes: own.bytes, hash: own.set_hash };
@@ -170,29 +163,28 @@ impl Job {
     }
 
     /// Copies pages and changes until the parent has given up the hashes. Returns the revision at which it did.
-    async fn follow(&mut self, hashes: HashRange) -> Result<u64> {
+    async fn follow(&mut self, hashes: RangeInclusive<u64>) -> Result<u64> {
         let (mut page_at, mut has_switched) = (Instant::now(), false);
         let (mut ask_at, mut shortage) = (page_at, None);
         loop {
             let ((state, split), started) = (self.current()?, Instant::now());
             has_switched |= split.phase != SplitPhase::Copying;
-            if has_switched || self.progress.is_complete() {
+            if has_switched || self.progress.cursor.is_following() {
                 shortage = None;
             } else if started >= ask_at {
                 (shortage, ask_at) = (self.lack_of_space(&state).await, Instant::now() + SPACE_INTERVAL);
             }
             let is_paused = state.is_paused() || shortage.is_some();
             let is_due = has_switched || (!is_paused && started >= page_at);
-            let (page, cursor) = (is_due && !self.progress.is_complete(), self.progress.cursor.clone());
-            let request = ReadFeedRequest {
-                partition: self.parent.0,
-                generation: state.partitions[&self.parent].generation,
-                ranges: vec![Keys { end: cursor.clone(), ..Keys::default() }.into()],
-                after: self.progress.revision,
-                mode: page.then(|| Mode::Page(Keys { start: cursor, ..Keys::default() }.into())),
-                raw: true,
-                hashes: Some(hashes),
-                ..ReadFeedRequest::default()
+            let cursor = &self.progress.cursor;
+            let next_page = cursor.next_page(&Keys::default()).filter(|_| is_due);
+            let page = next_page.is_some();
+            let generation = state.partitions[&self.parent].generation;
+            let request = FeedRequest {
+                partition: self.parent,
+                span: Span::Hashes { generation, hashes: hashes.clone() },
+                detail: Detail::Stored,
+                query: next_page.unwrap_or_else(|| cursor.changes(&Keys::default(), false)),
             };
             let response = match self.router.read_feed(request).await {
                 // The parent is about to log its range.
@@ -204,23 +196,22 @@ impl Job {
                 }
                 response => response?,
             };
-            let ReadFeedResponse { gap, more, ended, revision, .. } = response;
-            if gap {
+            let Read::Batch(batch) = response.read else {
                 tracing::warn!(partition = %self.parent, "the split has missed changes, and compares all keys again");
-                (self.progress.revision, self.progress.cursor) = (None, Bytes::new());
+                self.progress.cursor = Cursor::Start;
                 continue;
-            }
+            };
+            let Batch { revision, stop, .. } = batch;
+            let more = stop == Stop::Full;
             if page {
-                page_at = self.pace(
-                    &state,
-                    response.page.iter().map(|it| it.key.len() + it.value.len()).sum(),
-                    started,
-                );
+                let records = batch.page.iter().flat_map(|page| &page.records);
+                page_at = self.pace(&state, records.map(Change::data_bytes).sum(), started);
             }
-            self.apply(response, page && !more).await?;
+            self.apply(batch, response.time).await?;
             crash_point::reached("split.copying");
-            let (is_current, silent) = (self.progress.is_complete() && !more, self.silent_node(&state));
-            if is_current && ended {
+            let (is_current, silent) =
+                (self.progress.cursor.is_following() && !more, self.silent_node(&state));
+            if is_current && stop == Stop::HandedOver {
                 return Ok(revision);
             }
             let is_created = state.partitions[&self.id].creation == CreationState::Created;
@@ -273,17 +264,20 @@ impl Job {
             .map(|node| self.replicas.member_name(node))
     }
 
-    async fn apply(&mut self, response: ReadFeedResponse, has_page: bool) -> Result<()> {
-        let mut records = Changed::new();
-        records.extend(
-            response.changes.iter().chain(&response.page).map(|it| (it.key.clone(), Record::after(it))),
-        );
+    async fn apply(&mut self, batch: Batch, time: u64) -> Result<()> {
+        let mut cursor = self.progress.cursor.clone();
+        cursor.advance(&batch);
+        let is_needed = batch.page.is_some() || batch.stop == Stop::HandedOver;
         // A page replaces what an earlier pass has left between the two cursors.
-        let mut start = has_page.then(|| self.progress.cursor.clone());
+        let rest = self.progress.cursor.rest(&Keys::default());
+        let mut start = rest.filter(|_| batch.page.is_some()).map(|rest| rest.start);
+        let end = cursor.rest(&Keys::default()).unwrap_or_default().start;
+        let mut records = Changed::new();
+        records.extend(batch.into_changes().into_iter().map(Change::into_record));
         while let Some(from) = start {
             let (own, mut deleted);
             ((own, start), deleted) =
-                (self.page(Keys { start: from, end: response.cursor.clone() }).await?, Changed::new());
+                (self.page(Keys { start: from, end: end.clone() }).await?, Changed::new());
             for (key, record) in own {
                 match records.get(&key) {
                     Some(new) if new.as_ref() == Some(&record) => drop(records.remove(&key)),
@@ -305,14 +299,11 @@ impl Job {
             bytes += key.len() + record.as_ref().map_or(0, |it| it.value.len());
             piece.insert(key, record);
         }
-        self.progress.revision =
-            Some(response.revision).filter(|_| has_page || self.progress.revision.is_some());
-        if has_page {
-            self.progress.cursor = response.cursor;
-        } else if piece.is_empty() && !response.ended {
+        self.progress.cursor = cursor;
+        if piece.is_empty() && !is_needed {
             return Ok(());
         }
-        self.import(piece, if injected!(TimeNotCarried) { 0 } else { response.time }).await
+        self.import(piece, if injected!(TimeNotCarried) { 0 } else { time }).await
     }
 
     async fn clean_up(&mut self) -> Result<()> {
@@ -330,13 +321,13 @@ impl Job {
             self.last.moved = moved.unwrap_or_default();
             self.import(Changed::new(), 0).await?;
         }
-        while !self.progress.is_complete() {
+        while !self.progress.cursor.is_following() {
             let ((state, _), started) = (self.current()?, Instant::now());
             if state.is_paused() {
                 return Ok(());
             }
             let (mut records, next) =
-                self.page(Keys { start: self.progress.cursor.clone(), ..Keys::default() }).await?;
+                self.page(self.progress.cursor.rest(&Keys::default()).unwrap_or_default()).await?;
             records.retain(|(key, _)| !range.contains(placement::hash(key)));
             let (left, bytes) = (
                 &mut self.last.moved,
@@ -352,7 +343,10 @@ impl Job {
                 #[cfg(test)]
                 panic!("the removed records differ");
             }
-            (self.progress.revision, self.progress.cursor) = (Some(0), next.unwrap_or_default());
+            self.progress.cursor = match next {
+                Some(next_key) => Cursor::Copying { revision: 0, next_key },
+                None => Cursor::Following { revision: 0 },
+            };
             self.import(records.into_iter().map(|(key, _)| (key, None)).collect(), 0).await?;
             crash_point::reached("split.cleaning");
             self.replica.split_problem.lock().clear();

@@ -1,4 +1,6 @@
 //! Packs the changes of some consecutive revisions into one allocation. The layout never leaves the process.
+//!
+//! Each change is a sequence of varints, followed by its key and, unless that is large, its value.
 
 use std::sync::{Arc, Weak};
 
@@ -6,7 +8,7 @@ use bytes::{BufMut as _, Bytes};
 use prost::encoding::{decode_varint, encode_varint};
 use tokio::time::Instant;
 
-use crate::proto::v1::{self, Event, EventKind};
+use super::{Change, Detail, Effect, Replaced, Value, Written};
 
 /// Larger values are kept separately, and are evicted first. Otherwise, a few of them would displace the changes that
 /// all other watchers need.
@@ -15,72 +17,39 @@ pub(super) const INLINE_BYTES_MAX: usize = 16 * 1024;
 /// The size up to which a writer keeps its buffer between chunks.
 const BUFFER_BYTES: usize = 4096;
 
-/// A [`v1::Change`] that borrows its key and its value.
-#[derive(Debug, Default)]
-pub(super) struct Change<'a> {
-    pub kind: EventKind,
-    pub revision: u64,
-    pub key: &'a [u8],
-    /// Empty if the value is large and not at hand.
-    pub value: &'a [u8],
-    pub value_bytes: usize,
-    pub version: u64,
-    pub create_revision: u64,
-    pub ttl_ms: u64,
-    pub expiry: u64,
-    pub replaced_hash: u64,
-    pub replaced_expiry: u64,
+const PUT: u64 = 0;
+const TOUCH: u64 = 1;
+const DELETE: u64 = 2;
+const EXPIRE: u64 = 3;
+
+/// A change that is borrowed from a chunk.
+#[derive(Debug)]
+pub(super) struct Packed<'a> {
+    /// Its value is omitted if it is large.
+    pub change: Change<&'a [u8]>,
+    large: Option<&'a Weak<Bytes>>,
 }
 
-impl Change<'_> {
-    pub fn of(raw: &v1::Change) -> Change<'_> {
-        let omitted = Some(raw.omitted_bytes as usize).filter(|bytes| *bytes > INLINE_BYTES_MAX);
-        Change {
-            kind: raw.kind(),
-            revision: raw.mod_revision,
-            key: &raw.key,
-            value: &raw.value,
-            value_bytes: omitted.unwrap_or(raw.value.len()),
-            version: raw.version,
-            create_revision: raw.create_revision,
-            ttl_ms: raw.ttl_ms,
-            expiry: raw.expiry,
-            replaced_hash: raw.replaced_hash,
-            replaced_expiry: raw.replaced_expiry,
-        }
-    }
-
-    /// Copies the change. Omits its large value if that was evicted.
-    pub fn to_raw(&self, large: Option<&Weak<Bytes>>) -> v1::Change {
-        let value = large
-            .and_then(Weak::upgrade)
-            .map_or_else(|| Bytes::copy_from_slice(self.value), |it| Bytes::clone(&it));
-        v1::Change {
-            kind: self.kind.into(),
-            key: Bytes::copy_from_slice(self.key),
-            omitted_bytes: (self.value_bytes - value.len()) as u32,
-            value,
-            version: self.version,
-            create_revision: self.create_revision,
-            mod_revision: self.revision,
-            ttl_ms: self.ttl_ms,
-            expiry: self.expiry,
-            replaced_hash: self.replaced_hash,
-            replaced_expiry: self.replaced_expiry,
-        }
-    }
-
-    /// Copies the change. Returns `None` if its large value was evicted.
-    pub fn to_event(&self, large: Option<&Weak<Bytes>>) -> Option<Event> {
-        let Change { kind, revision: mod_revision, version, create_revision, ttl_ms, .. } = *self;
-        let value = match large {
-            _ if kind == EventKind::Touch => Bytes::new(),
-            Some(large) => Bytes::clone(&*large.upgrade()?),
-            None => Bytes::copy_from_slice(self.value),
+impl Packed<'_> {
+    /// Copies the change. Returns `None` if the reader can't do without a value that was evicted.
+    pub fn unpack(&self, detail: Detail) -> Option<Change> {
+        let Change { key, revision, ref effect, replaced } = self.change;
+        let needs_value = match detail {
+            Detail::Keys => false,
+            Detail::Events => matches!(effect, Effect::Put(_)),
+            Detail::Stored => true,
         };
-        let key = Bytes::copy_from_slice(self.key);
-        let record = v1::Record { key, value, version, create_revision, mod_revision, ttl_ms };
-        Some(Event { kind: kind.into(), record: Some(record) })
+        let large = self.large.filter(|_| needs_value).and_then(Weak::upgrade);
+        if detail == Detail::Events && needs_value && self.large.is_some() && large.is_none() {
+            return None;
+        }
+        let effect = effect.map_value(|value| match (value, large) {
+            (_, Some(large)) => Value::Present(Bytes::clone(&large)),
+            (Value::Present(value), None) if needs_value => Value::Present(Bytes::copy_from_slice(value)),
+            (value, None) => Value::Omitted { bytes: value.size() },
+        });
+        let replaced = replaced.filter(|_| detail == Detail::Stored);
+        Some(Change { key: Bytes::copy_from_slice(key), revision, effect, replaced })
     }
 }
 
@@ -92,25 +61,48 @@ pub(super) struct ChunkWriter {
 }
 
 impl ChunkWriter {
-    pub fn push(&mut self, change: &Change<'_>) {
-        let Change { kind, revision, key, value, value_bytes, version, create_revision, .. } = *change;
-        let numbers = [kind as u64, revision, version, create_revision, key.len() as u64, value_bytes as u64];
-        for number in numbers.into_iter().chain([
-            change.ttl_ms,
-            change.expiry,
-            change.replaced_hash,
-            change.replaced_expiry,
-        ]) {
-            encode_varint(number, &mut self.data);
-        }
+    /// Only a large value may be omitted.
+    pub fn push(&mut self, change: &Change<impl AsRef<[u8]>>) {
+        let kind = match change.effect {
+            Effect::Put(_) => PUT,
+            Effect::Touch(_) => TOUCH,
+            Effect::Delete => DELETE,
+            Effect::Expire => EXPIRE,
+        };
+        let key = change.key.as_ref();
+        let replaced = change.replaced.unwrap_or_default();
+        self.put_numbers([kind, change.revision, replaced.hash, replaced.expiry, key.len() as u64]);
         self.data.put_slice(key);
-        match value_bytes {
-            0..=INLINE_BYTES_MAX => self.data.put_slice(value),
-            _ => {
-                self.large.push((value.len() == value_bytes).then(|| Arc::new(Bytes::copy_from_slice(value))))
+        if let Some(written) = change.effect.written() {
+            self.put_numbers([written.version, written.create_revision, written.expiry, written.ttl_ms]);
+            self.put_value(&written.value);
+        }
+        self.last = change.revision;
+    }
+
+    fn put_value(&mut self, value: &Value<impl AsRef<[u8]>>) {
+        let size = value.size();
+        match value {
+            Value::Present(value) if size <= INLINE_BYTES_MAX => {
+                self.put_numbers([size as u64]);
+                self.data.put_slice(value.as_ref());
+            }
+            Value::Present(value) => {
+                self.put_numbers([size as u64]);
+                self.large.push(Some(Arc::new(Bytes::copy_from_slice(value.as_ref()))));
+            }
+            Value::Omitted { .. } => {
+                // The size tells the reader where the value is, so it must be large even if another node sent nonsense.
+                self.put_numbers([size.max(INLINE_BYTES_MAX + 1) as u64]);
+                self.large.push(None);
             }
         }
-        self.last = revision;
+    }
+
+    fn put_numbers<const N: usize>(&mut self, numbers: [u64; N]) {
+        for number in numbers {
+            encode_varint(number, &mut self.data);
+        }
     }
 
     /// Returns the changes so far, if there are any, and the only strong references to their large values.
@@ -118,7 +110,8 @@ impl ChunkWriter {
         if self.data.is_empty() {
             return None;
         }
-        let large = self.large.iter().map(|it| it.as_ref().map(Arc::downgrade).unwrap_or_default()).collect();
+        let downgrade = |value: &Option<Arc<Bytes>>| value.as_ref().map(Arc::downgrade).unwrap_or_default();
+        let large = self.large.iter().map(downgrade).collect();
         let chunk = Chunk { last: self.last, created: Instant::now(), data: self.data[..].into(), large };
         self.data.clear();
         self.data.shrink_to(BUFFER_BYTES);
@@ -141,32 +134,49 @@ impl Chunk {
         2 * size_of::<Chunk>() + self.data.len() + self.large.len() * 2 * size_of::<Bytes>()
     }
 
-    /// Returns the changes, each with its value if that is large.
-    pub fn changes(&self) -> impl Iterator<Item = (Change<'_>, Option<&Weak<Bytes>>)> {
-        let (mut rest, mut large) = (&self.data[..], self.large.iter());
-        std::iter::from_fn(move || {
-            rest.first()?;
-            let mut number = |()| decode_varint(&mut rest).expect("`push` has written ten numbers");
-            let [kind, revision, version, create_revision, key_bytes, value_bytes] = [(); 6].map(&mut number);
-            let [ttl_ms, expiry, replaced_hash, replaced_expiry] = [(); 4].map(number);
-            let kind = EventKind::try_from(kind as i32).unwrap_or_default();
-            let key = rest.split_off(..key_bytes as usize)?;
-            let large = if value_bytes as usize > INLINE_BYTES_MAX { large.next() } else { None };
-            let value = if large.is_some() { &[] } else { rest.split_off(..value_bytes as usize)? };
-            let change = Change {
-                kind,
-                revision,
-                key,
-                value,
-                value_bytes: value_bytes as usize,
-                version,
-                create_revision,
-                ttl_ms,
-                expiry,
-                replaced_hash,
-                replaced_expiry,
-            };
-            Some((change, large))
-        })
+    pub fn changes(&self) -> impl Iterator<Item = Packed<'_>> {
+        ChunkReader { data: &self.data, large: self.large.iter() }
+    }
+}
+
+struct ChunkReader<'a> {
+    data: &'a [u8],
+    large: std::slice::Iter<'a, Weak<Bytes>>,
+}
+
+impl ChunkReader<'_> {
+    fn numbers<const N: usize>(&mut self) -> [u64; N] {
+        std::array::from_fn(|_| decode_varint(&mut self.data).expect("`push` has written these numbers"))
+    }
+}
+
+impl<'a> Iterator for ChunkReader<'a> {
+    type Item = Packed<'a>;
+
+    fn next(&mut self) -> Option<Packed<'a>> {
+        if self.data.is_empty() {
+            return None;
+        }
+        let [kind, revision, hash, expiry, key_bytes] = self.numbers();
+        let replaced = Replaced { hash, expiry }.if_any();
+        let key = self.data.split_off(..key_bytes as usize)?;
+        let mut large = None;
+        let effect = match kind {
+            DELETE => Effect::Delete,
+            EXPIRE => Effect::Expire,
+            _ => {
+                let [version, create_revision, expiry, ttl_ms, value_bytes] = self.numbers();
+                let bytes = value_bytes as usize;
+                let value = if bytes > INLINE_BYTES_MAX {
+                    large = self.large.next();
+                    Value::Omitted { bytes }
+                } else {
+                    Value::Present(self.data.split_off(..bytes)?)
+                };
+                let written = Written { value, version, create_revision, expiry, ttl_ms };
+                if kind == TOUCH { Effect::Touch(written) } else { Effect::Put(written) }
+            }
+        };
+        Some(Packed { change: Change { key, revision, effect, replaced }, large })
     }
 }

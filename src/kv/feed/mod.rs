@@ -1,7 +1,13 @@
 //! The feed: the recent changes of a partition, which each replica keeps in memory. The log can't serve this purpose,
 //! because it holds commands and not their effects. `docs/decisions/0045-watch.md` explains the design.
+//!
+//! The state machine records each [`Change`] in the [`Ring`] of its replica. A reader keeps a [`Cursor`], which gives it
+//! the next [`Query`], and advances past the [`Read`] that it gets.
 
+mod change;
 mod chunk;
+mod cursor;
+mod read;
 mod ring;
 #[cfg(test)]
 mod tests;
@@ -10,22 +16,15 @@ use std::sync::Arc;
 
 use rushkv_protocol::write::effect::Moment;
 
-use chunk::{Change, ChunkWriter, INLINE_BYTES_MAX};
-pub use ring::{Backfill, Detail, FeedMemory, Ring};
+use change::time_to_live;
+pub use change::{Change, Effect, Replaced, Value, Written};
+use chunk::{ChunkWriter, INLINE_BYTES_MAX};
+pub use cursor::Cursor;
+pub use read::{Batch, Child, Copied, Detail, Page, Query, Read, Stop};
+pub use ring::{Backfill, FeedMemory, Ring};
 
 use super::Record;
-use crate::proto::v1::{Event, EventKind};
 use crate::runtime::injected;
-
-/// Returns the key and the revision of an event.
-pub fn subject(event: &Event) -> (&[u8], u64) {
-    event.record.as_ref().map_or((&[], 0), |record| (&record.key, record.mod_revision))
-}
-
-/// Returns the memory that an event needs, which is more than its encoded size.
-pub fn event_bytes(event: &Event) -> usize {
-    size_of::<Event>() + event.record.as_ref().map_or(0, |record| record.key.len() + record.value.len())
-}
 
 /// Collects the changes of the batch that a state machine is applying.
 #[derive(Debug, Default)]
@@ -60,30 +59,29 @@ impl Recorder {
     /// Records that a stored record is replaced. `old` includes its hash.
     pub fn record(&mut self, key: &[u8], old: Option<(&Record, u64)>, new: Option<&Record>, at: Moment) {
         let Some(pending) = &mut self.pending else { return };
-        let of = |kind, replaced: Option<(&Record, u64)>| {
-            let (replaced_hash, replaced_expiry) = replaced.map_or((0, 0), |(old, hash)| (hash, old.expiry));
-            Change { kind, revision: at.revision, key, replaced_hash, replaced_expiry, ..Change::default() }
+        let mut push = |effect, replaced: Option<(&Record, u64)>| {
+            let replaced = replaced.map(|(old, hash)| Replaced { hash, expiry: old.expiry });
+            pending.push(&Change { key, revision: at.revision, effect, replaced });
         };
         let current = old.filter(|(old, _)| !old.has_expired(at.now));
         if old.is_some() && current.is_none() && !injected!(ExpiryNotRecorded) {
-            pending.push(&of(EventKind::Expire, old));
+            push(Effect::Expire, old);
         }
         if let Some(new) = new {
             let is_touch = current.is_some_and(|(old, _)| {
-                (old.create_revision, old.version) == (new.create_revision, new.version)
+                old.create_revision == new.create_revision && old.version == new.version
             });
-            pending.push(&Change {
-                // Watchers don't need the value of a touch, so a large one must not displace those that they do need.
-                value: if is_touch && new.value.len() > INLINE_BYTES_MAX { &[] } else { &new.value },
-                value_bytes: new.value.len(),
-                version: new.version,
-                create_revision: new.create_revision,
-                expiry: new.expiry,
-                ttl_ms: if new.expiry == 0 { 0 } else { new.expiry.saturating_sub(at.now).max(1) },
-                ..of(if is_touch { EventKind::Touch } else { EventKind::Put }, current)
-            });
+            // Watchers don't need the value of a touch, so a large one must not displace those that they do need.
+            let value = match new.value.len() {
+                bytes if is_touch && bytes > INLINE_BYTES_MAX => Value::Omitted { bytes },
+                _ => Value::Present(&new.value[..]),
+            };
+            let Record { version, create_revision, expiry, .. } = *new;
+            let written =
+                Written { value, version, create_revision, expiry, ttl_ms: time_to_live(new, at.now) };
+            push(if is_touch { Effect::Touch(written) } else { Effect::Put(written) }, current);
         } else if current.is_some() {
-            pending.push(&of(EventKind::Delete, current));
+            push(Effect::Delete, current);
         }
     }
 

@@ -11,10 +11,9 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-use super::chunk::{Change, Chunk, ChunkWriter};
-use super::event_bytes;
+use super::chunk::{Chunk, ChunkWriter};
+use super::{Batch, Change, Detail, Read, Stop};
 use crate::kv::Keys;
-use crate::proto::v1::{self, ReadFeedResponse};
 use crate::runtime::injected;
 
 /// Younger changes are evicted last, even from the largest ring, so that current watchers can read a burst.
@@ -95,16 +94,6 @@ impl FeedMemory {
             state.shrink_to(kept, self);
         }
     }
-}
-
-/// What a reader needs of each change.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Detail {
-    /// An event, whose value may be omitted.
-    Keys,
-    Events,
-    /// The stored record, whose value is omitted if it was evicted.
-    Raw,
 }
 
 /// All changes of a partition after some revision, the floor.
@@ -202,7 +191,7 @@ impl Ring {
         state.waiters.retain(|waiter| {
             let Some(waiter) = waiter.upgrade() else { return false };
             let mut changes = chunk.iter().flat_map(Chunk::changes);
-            let is_changed = changes.any(|(change, _)| contains(&waiter.ranges, change.key));
+            let is_changed = changes.any(|packed| contains(&waiter.ranges, packed.change.key));
             match is_changed {
                 true => waiter.changed.notify_one(),
                 false => waiter.unchanged_until.store(revision, Relaxed),
@@ -217,41 +206,41 @@ impl Ring {
         self.memory.make_room(large.unwrap_or_default());
     }
 
-    /// Returns the changes in `ranges`, which are sorted and disjoint, after one revision and up to another. A response
+    /// Returns the changes in `ranges`, which are sorted and disjoint, after one revision and up to another. A batch
     /// contains only whole revisions.
-    pub fn read(&self, ranges: &[Keys], after: u64, until: u64, detail: Detail) -> ReadFeedResponse {
+    pub fn read(&self, ranges: &[Keys], after: u64, until: u64, detail: Detail) -> Read {
         let state = self.state.lock();
-        let gap = |revision| ReadFeedResponse { gap: true, revision, ..ReadFeedResponse::default() };
         let until = until.min(state.newest);
         if !(state.floor..=until).contains(&after) {
-            return gap(state.floor);
+            return Read::Gap { revision: state.floor };
         }
         let chunks = state.chunks.range(state.chunks.partition_point(|chunk| chunk.last <= after)..);
-        let changes = chunks.flat_map(Chunk::changes).skip_while(|(change, _)| change.revision <= after);
-        let (mut response, mut revision, mut bytes) = (ReadFeedResponse::default(), after, 0);
-        for (change, large) in changes.take_while(|(change, _)| change.revision <= until) {
-            if change.revision > revision && bytes >= self.memory.response_bytes() {
+        let changes = chunks.flat_map(Chunk::changes).skip_while(|packed| packed.change.revision <= after);
+        let mut batch = Batch::empty(after);
+        let mut bytes = 0;
+        for packed in changes.take_while(|packed| packed.change.revision <= until) {
+            if packed.change.revision > batch.revision && bytes >= self.memory.response_bytes() {
                 if injected!(ProgressPassesChange) {
                     break;
                 }
-                return ReadFeedResponse { revision, more: true, ..response };
+                return Read::Batch(Batch { stop: Stop::Full, ..batch });
             }
-            (revision, bytes) = (change.revision, bytes + SKIP_BYTES);
-            if !contains(ranges, change.key) {
+            batch.revision = packed.change.revision;
+            bytes += SKIP_BYTES;
+            if !contains(ranges, packed.change.key) {
                 continue;
             }
-            if detail == Detail::Raw {
-                bytes += size_of::<v1::Change>() + change.key.len() + change.value_bytes;
-                response.changes.push(change.to_raw(large));
-            } else {
-                let Some(event) = change.to_event(large.filter(|_| detail == Detail::Events)) else {
-                    return gap(revision);
-                };
-                bytes += event_bytes(&event);
-                response.events.push(event);
-            }
+            let Some(change) = packed.unpack(detail) else { return Read::Gap { revision: batch.revision } };
+            bytes += match (detail, change.effect.written()) {
+                // An omitted value counts, because the leader adds it.
+                (Detail::Stored, Some(written)) => {
+                    size_of::<Change>() + change.key.len() + written.value.size()
+                }
+                _ => change.bytes(),
+            };
+            batch.changes.push(change);
         }
-        ReadFeedResponse { revision: until, ..response }
+        Read::Batch(Batch { revision: until, ..batch })
     }
 
     /// Returns the floor if the ring has just started, so that other replicas may have the changes up to it.
@@ -302,9 +291,9 @@ impl Backfill {
     }
 
     /// Adds whole revisions. The other node may have more memory, so this can evict earlier ones.
-    pub fn push(&mut self, changes: &[v1::Change], memory: &FeedMemory) {
+    pub fn push(&mut self, changes: &[Change], memory: &FeedMemory) {
         let mut writer = ChunkWriter::default();
-        changes.iter().map(Change::of).for_each(|change| writer.push(&change));
+        changes.iter().for_each(|change| writer.push(change));
         self.chunks.extend(writer.take());
         let size = |(chunk, large): &(Chunk, Vec<Arc<Bytes>>)| {
             chunk.bytes() + large.iter().map(|it| it.len()).sum::<usize>()

@@ -32,34 +32,58 @@ fn put(recorder: &mut Recorder, index: u64, key: &str, bytes: usize) {
     recorder.publish(index);
 }
 
+/// Reads the changes of some keys after a revision. Returns the revision of a gap as an error.
+fn read(ring: &Ring, keys: Keys, after: u64, detail: Detail) -> Result<Batch, u64> {
+    match ring.read(&[keys], after, u64::MAX, detail) {
+        Read::Batch(batch) => Ok(batch),
+        Read::Gap { revision } => Err(revision),
+    }
+}
+
 #[test]
 fn a_write_to_an_expired_record_reports_the_expiry() {
-    use EventKind::*;
+    let kind = |change: &Change| match change.effect {
+        Effect::Put(_) => "put",
+        Effect::Touch(_) => "touch",
+        Effect::Delete => "delete",
+        Effect::Expire => "expire",
+    };
     let (live, expired, new) = (record(1, 1, 20), record(1, 1, 5), record(2, 1, 0));
     for (old, new, kinds) in [
-        (Some(&expired), Some(&new), &[Expire, Put][..]),
-        (Some(&expired), None, &[Expire]),
-        (Some(&live), None, &[Delete]),
-        (Some(&live), Some(&live), &[Touch]),
-        (Some(&live), Some(&new), &[Put]),
+        (Some(&expired), Some(&new), &["expire", "put"][..]),
+        (Some(&expired), None, &["expire"]),
+        (Some(&live), None, &["delete"]),
+        (Some(&live), Some(&live), &["touch"]),
+        (Some(&live), Some(&new), &["put"]),
         (None, None, &[]),
     ] {
         let (ring, mut recorder) = started(&FeedMemory::new(KIB));
+        let changes = || read(&ring, Keys::default(), 0, Detail::Events).unwrap().changes;
         recorder.record(b"k", old.map(|old| (old, 1)), new, Moment { revision: 2, now: 10 });
-        assert_eq!(
-            ring.read(&[Keys::default()], 0, 2, Detail::Events).events,
-            [],
-            "the engine does not have it yet"
-        );
+        assert_eq!(changes(), [], "the engine does not have it yet");
         recorder.publish(2);
-        assert_eq!(
-            ring.read(&[Keys::default()], 0, 2, Detail::Events)
-                .events
-                .iter()
-                .map(Event::kind)
-                .collect::<Vec<_>>(),
-            kinds
-        );
+        assert_eq!(changes().iter().map(kind).collect::<Vec<_>>(), kinds);
+    }
+}
+
+#[test]
+fn each_reader_gets_only_the_detail_that_it_needs() {
+    let (ring, mut recorder) = started(&FeedMemory::new(64 * KIB));
+    let old = record(1, 3, 20);
+    let new = Record { expiry: 30, mod_revision: 2, ..old.clone() };
+    recorder.record(b"k", Some((&old, 77)), Some(&new), Moment { revision: 2, now: 10 });
+    recorder.publish(2);
+    let touch = |value, replaced| {
+        let written = Written { value, version: 1, create_revision: 1, expiry: 30, ttl_ms: 20 };
+        Change { key: "k".into(), revision: 2, effect: Effect::Touch(written), replaced }
+    };
+    let stored = touch(Value::Present(new.value.clone()), Some(Replaced { hash: 77, expiry: 20 }));
+    assert_eq!(stored.clone().into_record(), ("k".into(), Some(new)));
+    let event = touch(Value::Omitted { bytes: 3 }, None);
+    for (detail, expected) in
+        [(Detail::Stored, stored), (Detail::Events, event.clone()), (Detail::Keys, event)]
+    {
+        assert_eq!(read(&ring, Keys::default(), 0, detail).unwrap().changes, [expected]);
     }
 }
 
@@ -73,12 +97,13 @@ async fn a_busy_partition_evicts_only_its_own_changes() {
         assert!(memory.bytes() <= 64 * KIB);
         tokio::time::advance(std::time::Duration::from_millis(10)).await;
     }
-    let read = |ring: &Ring, after| ring.read(&[Keys::default()], after, u64::MAX, Detail::Events);
-    let floor = read(&busy.0, 0).revision;
-    assert!(read(&busy.0, floor - 1).gap && read(&busy.0, 1000).gap);
-    assert_eq!((subject(&read(&busy.0, floor).events[0]).1, read(&quiet.0, 0).events.len()), (floor + 1, 1));
+    let read = |ring: &Ring, after| read(ring, Keys::default(), after, Detail::Events);
+    let floor = read(&busy.0, 0).unwrap_err();
+    assert!(read(&busy.0, floor - 1).is_err() && read(&busy.0, 1000).is_err());
+    assert_eq!(read(&busy.0, floor).unwrap().changes[0].revision, floor + 1);
+    assert_eq!(read(&quiet.0, 0).unwrap().changes.len(), 1);
     (2..5).for_each(|index| put(&mut quiet.1, index, "burst", 12 * KIB));
-    assert!(!read(&quiet.0, 1).gap, "a burst stays readable, although its ring is now the largest");
+    assert!(read(&quiet.0, 1).is_ok(), "a burst stays readable, although its ring is now the largest");
     drop((quiet, busy));
     assert_eq!(memory.bytes(), 0);
 }
@@ -90,13 +115,15 @@ fn large_values_reset_only_their_own_watchers() {
     put(&mut recorder, 1, "small", chunk::INLINE_BYTES_MAX);
     (2..=20).for_each(|index| put(&mut recorder, index, "large", 50 * KIB));
     assert!(memory.bytes() <= 256 * KIB);
-    let read = |key: &'static str, after| ring.read(&[Keys::one(key)], after, u64::MAX, Detail::Events);
-    assert_eq!(
-        (read("small", 0).events.len(), read("small", 1).revision, read("large", 0).gap),
-        (1, 20, true)
-    );
-    assert!(event_bytes(&read("large", 19).events[0]) > 50 * KIB);
-    assert_eq!(ring.read(&[Keys::one("large")], 0, u64::MAX, Detail::Keys).events.len(), 19);
+    let events = |key: &'static str, after| read(&ring, Keys::one(key), after, Detail::Events);
+    assert_eq!(events("small", 0).unwrap().changes.len(), 1);
+    assert_eq!(events("small", 1).unwrap().revision, 20);
+    assert!(events("large", 0).is_err());
+    assert!(events("large", 19).unwrap().changes[0].bytes() > 50 * KIB);
+    assert_eq!(read(&ring, Keys::one("large"), 0, Detail::Keys).unwrap().changes.len(), 19);
+    let stored = read(&ring, Keys::one("large"), 0, Detail::Stored).unwrap();
+    assert_eq!(stored.changes[0].effect.written().unwrap().value, Value::Omitted { bytes: 50 * KIB });
+    assert_eq!(stored.stop, Stop::Full, "the omitted value counts");
 }
 
 #[tokio::test(start_paused = true)]

@@ -11,19 +11,18 @@ use tokio::sync::Notify;
 use super::cover::{BOUND_BYTES_MAX, Cover};
 use crate::access::range_prefix;
 use crate::kv::Keys;
-use crate::kv::feed::{event_bytes, subject};
-use crate::proto::v1::{Event, ReadFeedResponse};
+use crate::kv::feed::{Change, Read};
 use crate::runtime::injected;
 
 #[derive(Debug, Default)]
 pub(super) struct Fanout {
     /// The revision up to which the changes in `cover` have arrived, or `None` before the first response.
     pub head: Option<u64>,
-    /// The generation of the partition at `head`, or 0.
-    pub generation: u64,
+    /// The generation of the partition at `head`.
+    pub generation: Option<u64>,
     pub cover: Cover,
     /// The changes after `floor`.
-    recent: VecDeque<Event>,
+    recent: VecDeque<Change>,
     recent_bytes: usize,
     floor: u64,
     subscribers: BTreeMap<u64, Subscriber>,
@@ -109,23 +108,27 @@ impl Fanout {
     }
 
     /// Adds the response to a request for the changes after `head`. Keeps up to `kept_bytes` of earlier ones.
-    pub fn add(&mut self, response: ReadFeedResponse, kept_bytes: usize) {
-        self.generation = response.generation;
-        let before = self.head.replace(response.revision).unwrap_or(response.revision);
-        let kept_bytes = if response.events.is_empty() { 0 } else { kept_bytes };
+    pub fn add(&mut self, generation: u64, read: Read, kept_bytes: usize) {
+        let (revision, changes) = match read {
+            Read::Batch(batch) => (batch.revision, Some(batch.changes)),
+            Read::Gap { revision } => (revision, None),
+        };
+        self.generation = Some(generation);
+        let before = self.head.replace(revision).unwrap_or(revision);
+        let kept_bytes = if changes.as_ref().is_none_or(Vec::is_empty) { 0 } else { kept_bytes };
         while self.recent_bytes > kept_bytes
             && let Some(event) = self.recent.pop_front()
         {
-            (self.floor, self.recent_bytes) = (subject(&event).1, self.recent_bytes - event_bytes(&event));
+            (self.floor, self.recent_bytes) = (event.revision, self.recent_bytes - event.bytes());
         }
         self.recent.shrink_to(4 * self.recent.len());
-        if response.gap {
+        if changes.is_none() {
             // The lost changes may only concern some subscribers, so each has to ask for itself.
-            self.floor = response.revision;
+            self.floor = revision;
             self.subscribers.values_mut().for_each(|subscriber| subscriber.wake(before));
         }
-        for event in response.events {
-            let (key, _) = subject(&event);
+        for event in changes.into_iter().flatten() {
+            let key = &event.key;
             for length in self.prefix_lengths.range(..=key.len()) {
                 let Some(ids) = self.parked.get_mut(&key[..*length]) else { continue };
                 ids.retain(|id| {
@@ -133,13 +136,13 @@ impl Fanout {
                     concerned.map(|it| it.wake(before)).is_none()
                 });
             }
-            self.recent_bytes += event_bytes(&event);
+            self.recent_bytes += event.bytes();
             self.recent.push_back(event);
         }
     }
 
     /// Returns the changes of a subscriber after `revision`, and advances it. Returns `None` if only the leader has them.
-    pub fn read(&mut self, id: u64, revision: &mut u64) -> Option<Vec<Event>> {
+    pub fn read(&mut self, id: u64, revision: &mut u64) -> Option<Vec<Change>> {
         let subscriber = self.subscribers.get_mut(&id)?;
         let (Some(since), Some(head)) = (subscriber.since, self.head) else { return Some(Vec::new()) };
         if *revision < since {
@@ -152,8 +155,8 @@ impl Fanout {
                 return None;
             }
             let unread =
-                self.recent.range(self.recent.partition_point(|event| subject(event).1 <= *revision)..);
-            events.extend(unread.filter(|event| subscriber.keys.contains(subject(event).0)).cloned());
+                self.recent.range(self.recent.partition_point(|event| event.revision <= *revision)..);
+            events.extend(unread.filter(|event| subscriber.keys.contains(&event.key)).cloned());
             subscriber.unread_after = None;
             let prefix = subscriber.prefix();
             self.prefix_lengths.insert(prefix.len());

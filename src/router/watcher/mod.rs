@@ -21,9 +21,9 @@ use tail::{Subscription, TAILS_MAX};
 use super::{PAUSE, Router};
 use crate::error::{Error, Reason, Result};
 use crate::kv::Keys;
+use crate::kv::feed::{Change, Detail, Effect, Read};
 use crate::limits::check_size;
-
-use crate::proto::v1::{Event, EventKind, ReadFeedResponse, WatchResponse};
+use crate::proto::v1::{Event, WatchResponse};
 use crate::runtime::injected;
 use crate::types::PartitionId;
 
@@ -43,6 +43,11 @@ const PARTITION_BYTES: usize = 512;
 fn no_contact(partition: PartitionId, cause: Option<&Error>) -> Error {
     let cause = cause.map_or("its leader does not respond", |error| &error.message);
     Error::new(Reason::Unavailable, format!("the watch has lost contact with partition {partition}: {cause}"))
+}
+
+/// Returns the memory that an event needs, which is more than its encoded size.
+pub fn event_bytes(event: &Event) -> usize {
+    size_of::<Event>() + event.record.as_ref().map_or(0, |record| record.key.len() + record.value.len())
 }
 
 /// One watch.
@@ -150,7 +155,7 @@ impl Watcher {
                     Box::pin(self.read_leader(self.last)).await?
                 }
             };
-            events.retain(|event| self.options.touches || event.kind() != EventKind::Touch);
+            events.retain(|event| self.options.touches || !matches!(event.effect, Effect::Touch(_)));
             // Report progress only after a whole round, so that it includes all partitions.
             let is_idle = idle_partitions == self.partitions.len();
             let is_due = (is_idle || idle_partitions == 0) && Instant::now() >= progress_at;
@@ -185,25 +190,25 @@ impl Watcher {
     }
 
     /// Returns `None` if the partition has to be read from its leader.
-    fn read_tail(&mut self, at: usize) -> Option<Vec<Event>> {
+    fn read_tail(&mut self, at: usize) -> Option<Vec<Change>> {
         match &self.partitions[at] {
             (true, subscription) => subscription.read(&mut self.position.parts[at]),
             (false, _) => self.position.must_wait(at).then(Vec::new),
         }
     }
 
-    async fn read_leader(&mut self, at: usize) -> Result<Vec<Event>> {
+    async fn read_leader(&mut self, at: usize) -> Result<Vec<Change>> {
         self.check_contact()?;
-        let response = self.ask_leader(at).await?;
-        self.must_reset = response.gap;
-        if !response.gap {
-            self.partitions[at].0 |= self.position.advance(at, &response, &self.scope);
-            self.subscribe()?;
-        }
-        Ok(response.events)
+        let Read::Batch(batch) = self.ask_leader(at).await? else {
+            self.must_reset = true;
+            return Ok(Vec::new());
+        };
+        self.partitions[at].0 |= self.position.advance(at, &batch, &self.scope);
+        self.subscribe()?;
+        Ok(batch.into_changes())
     }
 
-    async fn ask_leader(&self, at: usize) -> Result<ReadFeedResponse> {
+    async fn ask_leader(&self, at: usize) -> Result<Read> {
         let (deadline, mut cause) = (Instant::now() + CONTACT_TIMEOUT, None);
         while Instant::now() < deadline {
             let attempt = async {
@@ -212,12 +217,11 @@ impl Watcher {
                 cause = Some(Error::new(Reason::Overloaded, "too many watches are catching up"));
                 let _turn = self.turns.acquire().await;
                 cause = None;
-                let mut request = self.position.request(at, &self.scope);
-                request.keys_only = self.options.keys_only;
-                self.router.read_feed(request).await
+                let detail = if self.options.keys_only { Detail::Keys } else { Detail::Events };
+                self.router.read_feed(self.position.request(at, &self.scope, detail)).await
             };
             match timeout_at(deadline, attempt).await {
-                Ok(Ok(response)) => return Ok(response),
+                Ok(Ok(response)) => return Ok(response.read),
                 Ok(Err(error)) => cause = Some(error),
                 Err(_) => break,
             }
@@ -239,8 +243,9 @@ impl Watcher {
             .try_for_each(|(_, it)| it.check_contact())
     }
 
-    fn respond(&mut self, mut events: Vec<Event>) -> Result<WatchResponse> {
+    fn respond(&mut self, events: Vec<Change>) -> Result<WatchResponse> {
         self.check_contact()?;
+        let mut events: Vec<Event> = events.into_iter().map(Event::from).collect();
         #[cfg(test)]
         if self.is_synced && injected!(PositionBeforeEvents) {
             std::mem::swap(&mut events, &mut self.late_events);

@@ -1,7 +1,4 @@
 //! How far a watcher has read, and what it has to request next. This is all the state that a watch needs to resume.
-//!
-//! Invariant: the watcher's copy of each started partition is exactly that partition at its revision, for the keys below its
-//! cursor.
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -10,12 +7,12 @@ use super::tail::TAILS_MAX;
 use crate::codec::{decode, encode};
 use crate::error::{Error, Reason, Result};
 use crate::kv::Keys;
+use crate::kv::feed::{Batch, Cursor, Detail, Query, Stop};
 use crate::limits::KEY_BYTES_MAX;
 use crate::meta::CHILD_GENERATION;
 use crate::placement;
-use crate::proto::v1::read_feed_request::Mode;
-use crate::proto::v1::{ReadFeedRequest, ReadFeedResponse};
 use crate::replicas::Cluster;
+use crate::request::{FeedRequest, Span};
 use crate::runtime::injected;
 use crate::types::PartitionId;
 
@@ -43,16 +40,7 @@ impl Scope {
 pub(super) struct Part {
     pub partition: PartitionId,
     pub generation: u64,
-    /// `None` before the first page.
-    pub revision: Option<u64>,
-    /// Empty before the first page, and after the last one.
-    cursor: Bytes,
-}
-
-impl Part {
-    fn is_complete(&self) -> bool {
-        self.revision.is_some() && self.cursor.is_empty()
-    }
+    pub cursor: Cursor,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, borsh::BorshSerialize, borsh::BorshDeserialize)]
@@ -67,12 +55,7 @@ impl Position {
             cluster.state.generations().into_iter().filter(|(id, _)| only.is_none_or(|only| only == *id));
         Position {
             parts: all
-                .map(|(partition, generation)| Part {
-                    partition,
-                    generation,
-                    revision: None,
-                    cursor: Bytes::new(),
-                })
+                .map(|(partition, generation)| Part { partition, generation, cursor: Cursor::Start })
                 .collect(),
         }
     }
@@ -91,10 +74,12 @@ impl Position {
         let (checksum, it): (u64, Position) =
             decode("position", bytes).map_err(|_| Error::new(Reason::InvalidArgument, message))?;
         // Anyone can compute the checksum, and a cursor must not widen the keys that the user may read.
-        let is_valid = |Part { generation, revision, cursor, .. }: &Part| {
-            let is_inside =
-                revision.is_some() && scope.keys.contains(cursor) && cursor.len() <= KEY_BYTES_MAX;
-            *generation > 0 && (cursor.is_empty() || is_inside)
+        let is_valid = |part: &Part| match &part.cursor {
+            _ if part.generation == 0 => false,
+            Cursor::Copying { next_key, .. } => {
+                scope.keys.contains(next_key) && (1..=KEY_BYTES_MAX).contains(&next_key.len())
+            }
+            Cursor::Start | Cursor::Following { .. } => true,
         };
         let fits = checksum == it.checksum(scope) && (1..=TAILS_MAX).contains(&it.parts.len());
         Ok((fits && it.parts.iter().all(is_valid)).then_some(it))
@@ -102,41 +87,30 @@ impl Position {
 
     /// Partitions are copied one after the other, so that a position rarely has more than one cursor.
     pub fn must_wait(&self, at: usize) -> bool {
-        self.parts[at].revision.is_none() && !self.parts[..at].iter().rev().all(Part::is_complete)
+        self.parts[at].cursor == Cursor::Start
+            && !self.parts[..at].iter().rev().all(|part| part.cursor.is_following())
     }
 
     /// Returns the next request for a partition.
-    pub fn request(&self, at: usize, scope: &Scope) -> ReadFeedRequest {
-        let (keys, part) = (scope.keys.clone(), &self.parts[at]);
-        let (copied, rest) = match &part.cursor {
-            _ if part.is_complete() || scope.changes_only => (Some(keys), None),
-            cursor if cursor.is_empty() => (None, Some(keys)),
-            cursor => (
-                Some(Keys { end: cursor.clone(), ..keys.clone() }),
-                Some(Keys { start: cursor.clone(), ..keys }),
-            ),
-        };
-        ReadFeedRequest {
-            partition: part.partition.0,
-            generation: part.generation,
-            ranges: Vec::from_iter(copied.map(Keys::into)),
-            after: part.revision,
-            mode: rest.map(|rest| Mode::Page(rest.into())),
-            ..ReadFeedRequest::default()
-        }
+    pub fn request(&self, at: usize, scope: &Scope, detail: Detail) -> FeedRequest {
+        let Part { partition, generation, ref cursor } = self.parts[at];
+        let page: Option<Query> = cursor.next_page(&scope.keys).filter(|_| !scope.changes_only);
+        let query = page.unwrap_or_else(|| cursor.changes(&scope.keys, false));
+        FeedRequest { partition, span: Span::Generation(generation), detail, query }
     }
 
-    /// Moves past the response to [`Position::request`]. Returns whether the copy of the partition is now current.
-    pub fn advance(&mut self, at: usize, response: &ReadFeedResponse, scope: &Scope) -> bool {
+    /// Moves past the result of [`Position::request`]. Returns whether the copy of the partition is now current.
+    pub fn advance(&mut self, at: usize, batch: &Batch, scope: &Scope) -> bool {
         let part = &mut self.parts[at];
-        if !response.more {
-            part.cursor = Bytes::copy_from_slice(&response.cursor);
+        part.cursor.advance(batch);
+        if scope.changes_only && batch.stop == Stop::Current {
+            part.cursor = Cursor::Following { revision: batch.revision };
         }
-        part.revision = Some(response.revision).filter(|_| part.revision.is_some() || !response.ended);
-        let Some(child) = response.child else { return part.is_complete() && !response.more };
+        let Stop::Split(child) = batch.stop else {
+            return part.cursor.is_following() && batch.stop == Stop::Current;
+        };
         // The revisions of both partitions continue from here.
-        let new =
-            Part { partition: PartitionId(child.partition), generation: CHILD_GENERATION, ..part.clone() };
+        let new = Part { partition: child.partition, generation: CHILD_GENERATION, ..part.clone() };
         part.generation += 1;
         match scope.only_hash() {
             _ if injected!(ChildNotWatched) => {}
@@ -156,15 +130,14 @@ mod tests {
         Scope::new(cluster_id, Keys::prefix(prefix), false)
     }
 
-    fn position(revision: Option<u64>, cursor: &'static str) -> Position {
-        Position {
-            parts: vec![Part { partition: PartitionId(0), generation: 1, revision, cursor: cursor.into() }],
-        }
+    fn copying(next_key: &'static str) -> Position {
+        let cursor = Cursor::Copying { revision: 7, next_key: next_key.into() };
+        Position { parts: vec![Part { partition: PartitionId(0), generation: 1, cursor }] }
     }
 
     #[test]
     fn a_position_of_another_cluster_or_range_causes_a_reset() {
-        let position = position(Some(7), "a/5");
+        let position = copying("a/5");
         let bytes = position.encode(&scope("c1", "a/"));
         assert_eq!(Position::decode(&bytes, &scope("c1", "a/")), Ok(Some(position)));
         for other in [scope("c2", "a/"), scope("c1", "a")] {
@@ -176,10 +149,11 @@ mod tests {
     #[test]
     fn a_forged_position_reaches_no_other_keys() {
         let scope = scope("c1", "b/");
-        for forged in
-            [position(Some(7), "a"), position(Some(7), "z"), position(None, "b/1"), Position::default()]
-        {
+        for forged in [copying("a"), copying("z"), copying(""), Position::default()] {
             assert_eq!(Position::decode(&forged.encode(&scope), &scope), Ok(None));
         }
+        // As the end of the copied keys, an empty key would mean that they have no end.
+        let scope = Scope::new("c1", Keys { start: Bytes::new(), end: "m".into() }, false);
+        assert_eq!(Position::decode(&copying("").encode(&scope), &scope), Ok(None));
     }
 }

@@ -14,9 +14,9 @@ use super::position::Part;
 use super::{CONTACT_TIMEOUT, no_contact};
 use crate::error::{Error, Reason, Result};
 use crate::kv::Keys;
+use crate::kv::feed::{Batch, Change, Cursor, Detail, Query, Read, Stop};
 use crate::limits::STREAMS_PER_CONNECTION_MAX;
-use crate::proto::v1::read_feed_request::Mode;
-use crate::proto::v1::{Event, ReadFeedRequest};
+use crate::request::{FeedRequest, FeedResponse, Span};
 use crate::router::{PAUSE, Router};
 use crate::types::PartitionId;
 
@@ -100,11 +100,12 @@ impl Subscription {
     }
 
     /// See [`Fanout::read`]. Only the leader knows how an older generation has ended.
-    pub fn read(&self, part: &mut Part) -> Option<Vec<Event>> {
+    pub fn read(&self, part: &mut Part) -> Option<Vec<Change>> {
         let mut fanout = self.tail.fanout.lock();
-        match part.generation.cmp(&fanout.generation) {
+        let Cursor::Following { revision } = &mut part.cursor else { return None };
+        match Some(part.generation).cmp(&fanout.generation) {
             Ordering::Less => None,
-            Ordering::Equal => fanout.read(self.id, part.revision.as_mut()?),
+            Ordering::Equal => fanout.read(self.id, revision),
             Ordering::Greater => Some(Vec::new()),
         }
     }
@@ -149,9 +150,10 @@ impl Tail {
                 is_reassigned || behind_since.is_some_and(|since| since.elapsed() >= BACKLOG_TIME_MAX);
             let mut request = self.next_request(is_due, may_wait && !skips);
             if skips {
-                (request.after, request.generation) = (None, 0);
+                request.span = Span::Current;
+                request.query = Query::Revision;
             }
-            let generation = request.generation;
+            let span = request.span.clone();
             let is_outdated = async {
                 while !self.fanout.lock().has_uncovered() {
                     self.subscribed.notified().await;
@@ -170,15 +172,16 @@ impl Tail {
             drop(cancellation.take());
             may_wait = result.is_ok();
             match result {
-                Ok(response) if response.ended || ![0, response.generation].contains(&generation) => {
-                    is_reassigned = true
-                }
-                Ok(mut response) => {
+                Ok(response) if has_ended(&span, &response) => is_reassigned = true,
+                Ok(FeedResponse { mut read, generation, .. }) => {
                     is_reassigned = false;
-                    response.gap |= skips;
-                    behind_since = response.more.then(|| behind_since.unwrap_or_else(Instant::now));
+                    if skips && let Read::Batch(Batch { revision, .. }) = read {
+                        read = Read::Gap { revision };
+                    }
+                    let is_full = matches!(read, Read::Batch(Batch { stop: Stop::Full, .. }));
+                    behind_since = is_full.then(|| behind_since.unwrap_or_else(Instant::now));
                     *self.contact.lock() = (Instant::now(), None);
-                    self.fanout.lock().add(response, router.replicas.feed_memory.response_bytes());
+                    self.fanout.lock().add(generation, read, router.replicas.feed_memory.response_bytes());
                     // Let the watchers read these changes before the next ones displace them.
                     if behind_since.is_some() {
                         tokio::task::yield_now().await;
@@ -192,16 +195,23 @@ impl Tail {
         }
     }
 
-    fn next_request(&self, tighten: bool, may_wait: bool) -> ReadFeedRequest {
+    fn next_request(&self, tighten: bool, wait: bool) -> FeedRequest {
         let mut fanout = self.fanout.lock();
         fanout.update_cover(tighten);
-        ReadFeedRequest {
-            partition: self.partition.0,
-            generation: fanout.generation,
-            ranges: fanout.cover.0.iter().cloned().map(Keys::into).collect(),
-            after: fanout.head,
-            mode: may_wait.then_some(Mode::Wait(true)),
-            ..ReadFeedRequest::default()
+        let changes = |after| Query::Changes { ranges: fanout.cover.0.clone(), after, wait };
+        FeedRequest {
+            partition: self.partition,
+            span: fanout.generation.map_or(Span::Current, Span::Generation),
+            detail: Detail::Events,
+            query: fanout.head.map_or(Query::Revision, changes),
         }
+    }
+}
+
+/// Returns whether the partition has left the generation that was read.
+fn has_ended(span: &Span, response: &FeedResponse) -> bool {
+    match span.generation() {
+        Some(generation) => generation != response.generation,
+        None => !matches!(response.read, Read::Batch(Batch { stop: Stop::Current, .. })),
     }
 }

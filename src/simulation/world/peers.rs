@@ -13,11 +13,15 @@ use super::host::Process;
 use super::network::wait_while_cut;
 use super::trace::Event;
 use crate::error::{Error, Reason, Result};
+use crate::kv::feed::Read;
 use crate::kv::{Outcome, Record, Txn, Write};
 use crate::meta::Generations;
 use crate::proto::v1;
 use crate::replicas::Confirmed;
-use crate::request::{Attempt, Consistency, Deadline, ScanPage, ScanQuery};
+use crate::request::{
+    Attempt, BackfillRequest, Consistency, CutRequest, CutRound, Deadline, FeedRequest, FeedResponse,
+    ScanPage, ScanQuery,
+};
 use crate::router::peers::{Hop, Peers, kind_of};
 use crate::simulation::{CLUSTER_ID, sim};
 use crate::transport::Kind;
@@ -145,19 +149,34 @@ impl Peers for SimulatedPeers {
         })
     }
 
-    fn feed(
+    /// The request and the response pass through their messages, so that the simulation also tests the conversions.
+    fn feed(&self, hop: Hop, request: FeedRequest) -> BoxFuture<'_, Result<FeedResponse>> {
+        self.call(hop.node, Kind::Read, hop.deadline, async |process, deadline| {
+            let request = v1::ReadFeedRequest::from(request).try_into()?;
+            let response = process.router.peer_feed(CLUSTER_ID, request, deadline).await?;
+            v1::ReadFeedResponse::from(response).try_into()
+        })
+    }
+
+    fn backfill(
         &self,
         node: NodeId,
-        request: v1::ReadFeedRequest,
+        request: BackfillRequest,
         deadline: Deadline,
-    ) -> BoxFuture<'_, Result<v1::ReadFeedResponse>> {
-        self.call(node, Kind::Read, deadline, async |process, deadline| {
+    ) -> BoxFuture<'_, Result<Read>> {
+        self.call(node, Kind::Read, deadline, async move |process, _| {
+            let request = BackfillRequest::from(&v1::ReadBackfillRequest::from(request));
+            v1::FeedRead::from(process.router.peer_backfill(CLUSTER_ID, request)?).try_into()
+        })
+    }
+
+    fn cut(&self, hop: Hop, request: CutRequest) -> BoxFuture<'_, Result<v1::PartitionState>> {
+        self.call(hop.node, Kind::Read, hop.deadline, async move |process, deadline| {
             // The holds of the other partitions end before this one starts.
-            let hold = v1::read_feed_request::Mode::Cut(v1::CutRound::Hold.into());
-            if request.mode == Some(hold) && sim().network.rng.chance(30) {
+            if request.round == CutRound::Hold && sim().network.rng.chance(30) {
                 tokio::time::sleep(sim().network.rng.ms(500, 900)).await;
             }
-            process.router.peer_feed(request, deadline).await
+            process.router.peer_cut(CLUSTER_ID, request, deadline).await
         })
     }
 

@@ -47,7 +47,7 @@ pub(super) fn check<M: 'static>(message: &[u8]) -> Result<()> {
         txn(TypeId::of::<v1::PipelineRequest>(), &[9, field])?;
         txn(TypeId::of::<v1::RunTxnRequest>(), &[2, field])?;
     }
-    list(TypeId::of::<v1::ReadFeedRequest>(), &[4], Records, "the feed has", FEED_RANGES_MAX, "ranges")?;
+    list(TypeId::of::<v1::ReadFeedRequest>(), &[7, 1], Records, "the feed has", FEED_RANGES_MAX, "ranges")?;
     let check = TypeId::of::<v1::CheckConsistencyRequest>();
     list(check, &[1], Numbers, "the check has", partitions_max, "partitions")?;
     list(TypeId::of::<v1::AddUserRequest>(), &[2], Records, "the user has", RULES_PER_USER_MAX, "rules")?;

@@ -6792,58 +6792,111 @@ pub struct ReadFeedRequest {
     pub cluster_id: ::prost::alloc::string::String,
     #[prost(uint32, tag = "2")]
     pub partition: u32,
-    /// The changes stop where this generation of the partition's assignment ends. 0 stands for the current one.
-    #[prost(uint64, tag = "3")]
-    pub generation: u64,
-    /// Return only changes in these ranges, which are sorted and disjoint. Up to 64.
-    #[prost(message, repeated, tag = "4")]
-    pub ranges: ::prost::alloc::vec::Vec<KeyRange>,
-    /// Return the changes after this revision. If it is not set, return none.
-    #[prost(uint64, optional, tag = "5")]
-    pub after: ::core::option::Option<u64>,
     /// As in ProposeRequest.
-    #[prost(uint64, tag = "9")]
+    #[prost(uint64, tag = "3")]
     pub users_revision: u64,
-    /// The values of changes may be omitted, so it is no gap if one of them is lost.
-    #[prost(bool, tag = "10")]
-    pub keys_only: bool,
-    /// Return stored records instead of events, including those that have expired.
-    #[prost(bool, tag = "11")]
-    pub raw: bool,
-    /// Return only keys with these hashes, even if the partition has given them up. The changes stop there, and any
-    /// generation from the given one on will do.
-    #[prost(message, optional, tag = "13")]
-    pub hashes: ::core::option::Option<HashRange>,
-    /// If this is not set, the leader responds immediately.
-    #[prost(oneof = "read_feed_request::Mode", tags = "6, 7, 8, 12")]
-    pub mode: ::core::option::Option<read_feed_request::Mode>,
+    #[prost(enumeration = "FeedDetail", tag = "4")]
+    pub detail: i32,
+    /// Where the changes stop. If this is not set, it is the end of the current generation.
+    #[prost(oneof = "read_feed_request::Span", tags = "5, 6")]
+    pub span: ::core::option::Option<read_feed_request::Span>,
+    /// If this is not set, the leader returns only its revision.
+    #[prost(oneof = "read_feed_request::Query", tags = "7, 8")]
+    pub query: ::core::option::Option<read_feed_request::Query>,
 }
 /// Nested message and enum types in `ReadFeedRequest`.
 pub mod read_feed_request {
-    /// If this is not set, the leader responds immediately.
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum Mode {
-        /// The leader waits for a change, for up to a second.
-        #[prost(bool, tag = "6")]
-        Wait(bool),
-        /// After the changes, the leader returns the first records of this range as puts.
+    /// Where the changes stop. If this is not set, it is the end of the current generation.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Span {
+        /// At the end of this generation of the partition's assignment.
+        #[prost(uint64, tag = "5")]
+        Generation(u64),
+        #[prost(message, tag = "6")]
+        Hashes(super::HashSpan),
+    }
+    /// If this is not set, the leader returns only its revision.
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Query {
         #[prost(message, tag = "7")]
-        Page(super::KeyRange),
-        /// Any replica returns the changes up to this revision, for a replica that lacks them.
-        #[prost(uint64, tag = "8")]
-        BackfillUntil(u64),
-        /// The leader returns only the state of the partition.
-        #[prost(enumeration = "super::CutRound", tag = "12")]
-        Cut(i32),
+        Changes(super::ChangesQuery),
+        #[prost(message, tag = "8")]
+        Page(super::PageQuery),
     }
 }
-/// Both ends are inclusive.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct HashRange {
-    #[prost(uint64, tag = "1")]
-    pub first: u64,
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReadFeedResponse {
+    #[prost(message, optional, tag = "1")]
+    pub read: ::core::option::Option<FeedRead>,
+    /// The current generation and time of the partition.
     #[prost(uint64, tag = "2")]
+    pub generation: u64,
+    #[prost(uint64, tag = "3")]
+    pub time: u64,
+}
+/// Only keys with these hashes, even if the partition has handed them over. The changes stop there.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HashSpan {
+    /// The partition must have reached this generation.
+    #[prost(uint64, tag = "1")]
+    pub generation: u64,
+    /// Both ends are inclusive.
+    #[prost(uint64, tag = "2")]
+    pub first: u64,
+    #[prost(uint64, tag = "3")]
     pub last: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ChangesQuery {
+    /// Sorted and disjoint. Up to 64.
+    #[prost(message, repeated, tag = "1")]
+    pub ranges: ::prost::alloc::vec::Vec<KeyRange>,
+    /// Return the changes after this revision.
+    #[prost(uint64, tag = "2")]
+    pub after: u64,
+    /// If there are none, wait for up to a second.
+    #[prost(bool, tag = "3")]
+    pub wait: bool,
+}
+/// The changes of the copied keys, and then the first records of the rest.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PageQuery {
+    /// Not set for the first page.
+    #[prost(message, optional, tag = "1")]
+    pub copied: ::core::option::Option<CopiedKeys>,
+    #[prost(message, optional, tag = "2")]
+    pub rest: ::core::option::Option<KeyRange>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CopiedKeys {
+    #[prost(message, optional, tag = "1")]
+    pub keys: ::core::option::Option<KeyRange>,
+    #[prost(uint64, tag = "2")]
+    pub revision: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FeedRead {
+    #[prost(enumeration = "FeedStatus", tag = "1")]
+    pub status: i32,
+    /// The changes are complete up to this revision.
+    #[prost(uint64, tag = "2")]
+    pub revision: u64,
+    #[prost(message, repeated, tag = "3")]
+    pub changes: ::prost::alloc::vec::Vec<Change>,
+    /// Not set if the changes stop before the revision of the page.
+    #[prost(message, optional, tag = "4")]
+    pub page: ::core::option::Option<FeedPage>,
+    /// Set with FEED_STATUS_SPLIT.
+    #[prost(message, optional, tag = "5")]
+    pub child: ::core::option::Option<Child>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FeedPage {
+    #[prost(message, repeated, tag = "1")]
+    pub records: ::prost::alloc::vec::Vec<Change>,
+    /// The start of the next page. Not set after the last one.
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    pub next_key: ::core::option::Option<::prost::bytes::Bytes>,
 }
 /// The partition that has taken over the hashes from `first_hash` on.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6853,40 +6906,32 @@ pub struct Child {
     #[prost(uint64, tag = "2")]
     pub first_hash: u64,
 }
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ReadFeedResponse {
-    #[prost(message, repeated, tag = "1")]
-    pub events: ::prost::alloc::vec::Vec<Event>,
-    /// The events are complete up to this revision.
-    #[prost(uint64, tag = "2")]
-    pub revision: u64,
-    /// There are no events, because some up to the revision are lost.
-    #[prost(bool, tag = "3")]
-    pub gap: bool,
-    /// The response is full, so there are newer changes, and no page was read.
-    #[prost(bool, tag = "4")]
-    pub more: bool,
-    /// The start of the next page. Empty after the last one.
-    #[prost(bytes = "bytes", tag = "5")]
-    pub cursor: ::prost::bytes::Bytes,
-    /// In a raw response, these two replace the events.
-    #[prost(message, repeated, tag = "6")]
-    pub changes: ::prost::alloc::vec::Vec<Change>,
-    #[prost(message, repeated, tag = "7")]
-    pub page: ::prost::alloc::vec::Vec<Change>,
-    #[prost(message, optional, tag = "8")]
-    pub state: ::core::option::Option<PartitionState>,
-    /// The generation or the hashes of the request have no changes after the revision.
-    #[prost(bool, tag = "9")]
-    pub ended: bool,
-    /// Set if the generation has ended with a split. Both partitions continue it.
-    #[prost(message, optional, tag = "10")]
-    pub child: ::core::option::Option<Child>,
-    /// The current generation and time of the partition.
-    #[prost(uint64, tag = "11")]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadBackfillRequest {
+    #[prost(string, tag = "1")]
+    pub cluster_id: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "2")]
+    pub partition: u32,
+    /// Return the changes after the first revision, and up to the second.
+    #[prost(uint64, tag = "3")]
+    pub after: u64,
+    #[prost(uint64, tag = "4")]
+    pub until: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CutPartitionRequest {
+    #[prost(string, tag = "1")]
+    pub cluster_id: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "2")]
+    pub partition: u32,
+    /// As in ProposeRequest.
+    #[prost(uint64, tag = "3")]
+    pub users_revision: u64,
+    /// The call fails if the partition has another generation.
+    #[prost(uint64, tag = "4")]
     pub generation: u64,
-    #[prost(uint64, tag = "12")]
-    pub time: u64,
+    #[prost(enumeration = "CutRound", tag = "5")]
+    pub round: i32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MembershipRequest {
@@ -6992,15 +7037,94 @@ pub struct CompactHereRequest {
 pub struct CompactHereResponse {}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
+pub enum FeedDetail {
+    Unspecified = 0,
+    /// What a watcher sees, but values may be omitted.
+    Keys = 1,
+    /// What a watcher sees.
+    Events = 2,
+    /// The stored records, including those that have expired.
+    Stored = 3,
+}
+impl FeedDetail {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "FEED_DETAIL_UNSPECIFIED",
+            Self::Keys => "FEED_DETAIL_KEYS",
+            Self::Events => "FEED_DETAIL_EVENTS",
+            Self::Stored => "FEED_DETAIL_STORED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "FEED_DETAIL_UNSPECIFIED" => Some(Self::Unspecified),
+            "FEED_DETAIL_KEYS" => Some(Self::Keys),
+            "FEED_DETAIL_EVENTS" => Some(Self::Events),
+            "FEED_DETAIL_STORED" => Some(Self::Stored),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum FeedStatus {
+    Unspecified = 0,
+    /// There are no newer changes yet.
+    Current = 1,
+    /// The response has reached its size limit.
+    Full = 2,
+    /// The generation has ended with a split. Both partitions continue from the revision.
+    Split = 3,
+    /// The partition has handed the hashes over.
+    HandedOver = 4,
+    /// There are no changes, because some up to the revision are lost.
+    Gap = 5,
+}
+impl FeedStatus {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "FEED_STATUS_UNSPECIFIED",
+            Self::Current => "FEED_STATUS_CURRENT",
+            Self::Full => "FEED_STATUS_FULL",
+            Self::Split => "FEED_STATUS_SPLIT",
+            Self::HandedOver => "FEED_STATUS_HANDED_OVER",
+            Self::Gap => "FEED_STATUS_GAP",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "FEED_STATUS_UNSPECIFIED" => Some(Self::Unspecified),
+            "FEED_STATUS_CURRENT" => Some(Self::Current),
+            "FEED_STATUS_FULL" => Some(Self::Full),
+            "FEED_STATUS_SPLIT" => Some(Self::Split),
+            "FEED_STATUS_HANDED_OVER" => Some(Self::HandedOver),
+            "FEED_STATUS_GAP" => Some(Self::Gap),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
 pub enum CutRound {
+    Unspecified = 0,
     /// Confirm the leadership.
-    Probe = 0,
-    /// Hold back new writes, and wait for those in flight.
-    Hold = 1,
-    /// Confirm the leadership, and then let the writes continue.
-    Release = 2,
+    Probe = 1,
     /// Confirm the leadership, and that a hold is allowed now.
-    Prepare = 3,
+    Prepare = 2,
+    /// Hold back new writes, and wait for those in flight.
+    Hold = 3,
+    /// Confirm the leadership, and then let the writes continue.
+    Release = 4,
 }
 impl CutRound {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -7009,19 +7133,21 @@ impl CutRound {
     /// (if the ProtoBuf definition does not change) and safe for programmatic use.
     pub fn as_str_name(&self) -> &'static str {
         match self {
+            Self::Unspecified => "CUT_ROUND_UNSPECIFIED",
             Self::Probe => "CUT_ROUND_PROBE",
+            Self::Prepare => "CUT_ROUND_PREPARE",
             Self::Hold => "CUT_ROUND_HOLD",
             Self::Release => "CUT_ROUND_RELEASE",
-            Self::Prepare => "CUT_ROUND_PREPARE",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
     pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
         match value {
+            "CUT_ROUND_UNSPECIFIED" => Some(Self::Unspecified),
             "CUT_ROUND_PROBE" => Some(Self::Probe),
+            "CUT_ROUND_PREPARE" => Some(Self::Prepare),
             "CUT_ROUND_HOLD" => Some(Self::Hold),
             "CUT_ROUND_RELEASE" => Some(Self::Release),
-            "CUT_ROUND_PREPARE" => Some(Self::Prepare),
             _ => None,
         }
     }
@@ -7285,7 +7411,7 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Peer", "RunTxn"));
             self.inner.unary(req, path, codec).await
         }
-        /// Reads the recent changes of a partition.
+        /// Reads the recent changes, and pages of the records, of a partition that the called node leads.
         pub async fn read_feed(
             &mut self,
             request: impl tonic::IntoRequest<super::ReadFeedRequest>,
@@ -7305,6 +7431,50 @@ pub mod peer_client {
             let path = http::uri::PathAndQuery::from_static("/rushkv.v1.Peer/ReadFeed");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Peer", "ReadFeed"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Reads the recent changes of any replica on the called node, for a replica that lacks them.
+        pub async fn read_backfill(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadBackfillRequest>,
+        ) -> std::result::Result<tonic::Response<super::FeedRead>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::codec::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/rushkv.v1.Peer/ReadBackfill",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("rushkv.v1.Peer", "ReadBackfill"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Runs one round of a cut in a partition that the called node leads. It can hold back writes for a moment.
+        pub async fn cut_partition(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CutPartitionRequest>,
+        ) -> std::result::Result<tonic::Response<super::PartitionState>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::codec::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/rushkv.v1.Peer/CutPartition",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("rushkv.v1.Peer", "CutPartition"));
             self.inner.unary(req, path, codec).await
         }
         /// Returns the members of a group that the called node leads, after a majority has confirmed its leadership.
@@ -7507,7 +7677,7 @@ pub mod peer_server {
             &self,
             request: tonic::Request<super::RunTxnRequest>,
         ) -> std::result::Result<tonic::Response<super::TxnResponse>, tonic::Status>;
-        /// Reads the recent changes of a partition.
+        /// Reads the recent changes, and pages of the records, of a partition that the called node leads.
         async fn read_feed(
             &self,
             request: tonic::Request<super::ReadFeedRequest>,
@@ -7515,6 +7685,16 @@ pub mod peer_server {
             tonic::Response<super::ReadFeedResponse>,
             tonic::Status,
         >;
+        /// Reads the recent changes of any replica on the called node, for a replica that lacks them.
+        async fn read_backfill(
+            &self,
+            request: tonic::Request<super::ReadBackfillRequest>,
+        ) -> std::result::Result<tonic::Response<super::FeedRead>, tonic::Status>;
+        /// Runs one round of a cut in a partition that the called node leads. It can hold back writes for a moment.
+        async fn cut_partition(
+            &self,
+            request: tonic::Request<super::CutPartitionRequest>,
+        ) -> std::result::Result<tonic::Response<super::PartitionState>, tonic::Status>;
         /// Returns the members of a group that the called node leads, after a majority has confirmed its leadership.
         async fn membership(
             &self,
@@ -8006,6 +8186,92 @@ pub mod peer_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReadFeedSvc(inner);
+                        let codec = crate::proto::codec::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/rushkv.v1.Peer/ReadBackfill" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReadBackfillSvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::UnaryService<super::ReadBackfillRequest>
+                    for ReadBackfillSvc<T> {
+                        type Response = super::FeedRead;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReadBackfillRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::read_backfill(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReadBackfillSvc(inner);
+                        let codec = crate::proto::codec::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/rushkv.v1.Peer/CutPartition" => {
+                    #[allow(non_camel_case_types)]
+                    struct CutPartitionSvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::UnaryService<super::CutPartitionRequest>
+                    for CutPartitionSvc<T> {
+                        type Response = super::PartitionState;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CutPartitionRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::cut_partition(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CutPartitionSvc(inner);
                         let codec = crate::proto::codec::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
