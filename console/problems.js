@@ -29,6 +29,7 @@ const KNOWN = {
   REPLICA_SUSPECT: ["bad", "A replica on NODE may be corrupted", CORRUPTED],
   PARTITION_HALTED: ["bad", "A partition is halted", CORRUPTED],
   EXPIRY_INDEX_CORRUPTED: ["warn", "Expired keys stay on the disk of NODE", CORRUPTED],
+  SPLIT_MISMATCH: ["bad", "A split may have copied wrong records", CORRUPTED],
   REPLICAS_MOVING: ["info", "Replicas are moving", "Wait. The page Cluster shows the progress, and why a move is waiting."],
   MOVES_PAUSED: ["warn", "Moves are paused"],
   NOT_SECURED: ["warn", "Anyone can connect to NODE", "Follow docs/security.md, or set security.insecure = true."],

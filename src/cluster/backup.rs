@@ -45,7 +45,7 @@ impl Backups {
         } else if dry_run {
             return self.describe(metadata, deadline).await;
         }
-        if metadata.splits.values().any(|split| split.phase == SplitPhase::Cleaning(None)) {
+        if metadata.splits.values().any(|split| split.phase == SplitPhase::Recovering) {
             return Err(refused("the partitions are still removing moved records after the recovery"));
         }
         // The task releases the writes even if the caller disconnects.

@@ -14,7 +14,7 @@ use super::state::{MemberState, State};
 use crate::placement::Placement;
 use crate::types::{Epoch, NodeId, PartitionId, ReplicaId};
 
-/// An operator's command that affects all moves.
+/// An operator's command for the moves in progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum MoveControl {
     /// Prevents all further moves until they are resumed, including those that replace lost replicas.
@@ -25,6 +25,8 @@ pub enum MoveControl {
     Cancel(Epoch),
     /// Redistributes the replicas according to the members' weights.
     Rebalance,
+    /// Lets the split of this parent continue after a [mismatch](super::SplitPhase::Mismatch).
+    FinishSplit(PartitionId),
 }
 
 /// The state that [`MoveControl::Cancel`] restores. It is saved just before each change that moves replicas.
@@ -177,6 +179,7 @@ impl State {
                 self.cancel();
                 Ok(())
             }
+            MoveControl::FinishSplit(parent) => self.finish_split(parent),
             MoveControl::Rebalance => self.cancellable(|state| {
                 state.rebalance();
                 Ok(())

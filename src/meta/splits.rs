@@ -26,8 +26,41 @@ pub enum SplitPhase {
     Copying,
     /// Calls go to the child, which opens once the parent has logged its smaller range.
     Switching,
-    /// The parent removes these records. After a recovery, they are unknown.
-    Cleaning(Option<Tally>),
+    /// The child has opened with these totals. The parent counts the records that it has handed over.
+    Comparing { copied: Tally },
+    /// The parent has found other records than the child has copied, and keeps them until an operator finishes the split.
+    Mismatch { copied: Tally, found: Tally },
+    /// The parent removes the moved records.
+    Cleaning,
+    /// After a recovery, a partition removes any records outside of its range. It counts as its own child.
+    Recovering,
+}
+
+impl Split {
+    /// Returns the partition whose leader has to act in this phase.
+    pub fn driver(&self, parent: PartitionId) -> PartitionId {
+        match self.phase {
+            SplitPhase::Copying | SplitPhase::Switching => self.child,
+            SplitPhase::Comparing { .. }
+            | SplitPhase::Mismatch { .. }
+            | SplitPhase::Cleaning
+            | SplitPhase::Recovering => parent,
+        }
+    }
+
+    /// Describes a mismatch for the operator.
+    pub fn mismatch(&self, parent: PartitionId) -> Option<String> {
+        let SplitPhase::Mismatch { copied, found } = self.phase else { return None };
+        let describe = |Tally { keys, bytes, hash }| format!("{keys} keys, {bytes} bytes, hash {hash:016x}");
+        Some(format!(
+            "the split of partition {parent} has stopped: partition {} has copied other records ({}) than were handed \
+             over ({}), and the originals are kept; follow docs/operations/corrupted-node.md, which ends with \
+             rushkvctl moves finish-split {parent}",
+            self.child,
+            describe(copied),
+            describe(found)
+        ))
+    }
 }
 
 /// Each step names the child, so that a late one can't affect the next split of the same parent.
@@ -41,7 +74,10 @@ pub enum SplitCommand {
         bytes: u64,
     },
     Switch(PartitionId),
+    /// With the totals of the records that the child has copied.
     Opened(PartitionId, Tally),
+    /// With the totals of the moved records that the parent has.
+    Compared(PartitionId, Tally),
     Done(PartitionId),
 }
 
@@ -86,7 +122,7 @@ impl State {
     }
 
     pub(super) fn apply_split(&mut self, command: SplitCommand) -> Result<(), String> {
-        use SplitPhase::{Cleaning, Copying, Switching};
+        use SplitPhase::{Cleaning, Comparing, Copying, Mismatch, Recovering, Switching};
         let child = match command {
             SplitCommand::Grow(count)
                 if self.setting(Setting::Partitions) == Some(0) && count > self.partitions_wanted =>
@@ -97,7 +133,10 @@ impl State {
             SplitCommand::Begin { parent, generation, bytes } => {
                 return self.begin_split(parent, generation, bytes);
             }
-            SplitCommand::Switch(child) | SplitCommand::Opened(child, _) | SplitCommand::Done(child) => child,
+            SplitCommand::Switch(child)
+            | SplitCommand::Opened(child, _)
+            | SplitCommand::Compared(child, _)
+            | SplitCommand::Done(child) => child,
         };
         let Some((parent, split)) = self.split_into(child) else { return Ok(()) };
         match (command, split.phase) {
@@ -110,11 +149,15 @@ impl State {
                 }
                 self.splits.insert(parent, Split { phase: Switching, ..split });
             }
-            (SplitCommand::Opened(_, moved), Switching) => {
+            (SplitCommand::Opened(_, copied), Switching) => {
                 self.splits
-                    .insert(parent, Split { phase: Cleaning(Some(moved)), bytes: moved.bytes, ..split });
+                    .insert(parent, Split { phase: Comparing { copied }, bytes: copied.bytes, ..split });
             }
-            (SplitCommand::Done(_), Cleaning(_)) => {
+            (SplitCommand::Compared(_, found), Comparing { copied }) => {
+                let phase = if found == copied { Cleaning } else { Mismatch { copied, found } };
+                self.splits.insert(parent, Split { phase, ..split });
+            }
+            (SplitCommand::Done(_), Cleaning | Recovering) => {
                 self.splits.remove(&parent);
                 if !self.is_splitting() {
                     self.place_partitions();
@@ -124,6 +167,22 @@ impl State {
         }
         self.epoch.0 += 1;
         Ok(())
+    }
+
+    /// Lets a parent remove the moved records in spite of a mismatch.
+    pub(super) fn finish_split(&mut self, parent: PartitionId) -> Result<(), String> {
+        match self.splits.get_mut(&parent).map(|split| &mut split.phase) {
+            Some(phase @ SplitPhase::Mismatch { .. }) => {
+                *phase = SplitPhase::Cleaning;
+                self.epoch.0 += 1;
+                Ok(())
+            }
+            // The command was repeated.
+            Some(SplitPhase::Cleaning) => Ok(()),
+            _ => {
+                Err(format!("partition {parent} has no split that has stopped; see rushkvctl cluster health"))
+            }
+        }
     }
 
     fn begin_split(&mut self, parent: PartitionId, generation: u64, bytes: u64) -> Result<(), String> {
@@ -154,14 +213,23 @@ impl State {
 
     /// A replica that has survived may be from before any split, so each partition looks for records of others.
     pub(super) fn recover_splits(&mut self) {
-        self.splits.retain(|_, split| !matches!(split.phase, SplitPhase::Cleaning(_)));
+        self.splits.retain(|_, split| match split.phase {
+            SplitPhase::Copying | SplitPhase::Switching => true,
+            // The records still wait for the operator. The surviving replica has to count them for its totals.
+            SplitPhase::Mismatch { copied, .. } => {
+                split.phase = SplitPhase::Comparing { copied };
+                true
+            }
+            // The survivors may be from different times, so their totals can't be compared.
+            SplitPhase::Comparing { .. } | SplitPhase::Cleaning | SplitPhase::Recovering => false,
+        });
         for id in self.partitions.keys().filter(|_| self.was_split) {
             if self.split_into(*id).is_none() {
                 self.splits.entry(*id).or_insert(Split {
                     child: *id,
                     last: 0,
                     bytes: 0,
-                    phase: SplitPhase::Cleaning(None),
+                    phase: SplitPhase::Recovering,
                 });
             }
         }

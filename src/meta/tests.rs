@@ -3,6 +3,7 @@
 mod moves;
 mod presence;
 mod settings;
+mod splits;
 mod users;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -18,6 +18,26 @@ pub struct Tally {
     pub hash: u64,
 }
 
+impl Tally {
+    #[must_use]
+    pub fn plus(self, other: Tally) -> Tally {
+        Tally {
+            keys: self.keys + other.keys,
+            bytes: self.bytes + other.bytes,
+            hash: self.hash.wrapping_add(other.hash),
+        }
+    }
+
+    #[must_use]
+    pub fn minus(self, other: Tally) -> Tally {
+        Tally {
+            keys: self.keys.saturating_sub(other.keys),
+            bytes: self.bytes.saturating_sub(other.bytes),
+            hash: self.hash.wrapping_sub(other.hash),
+        }
+    }
+}
+
 /// Returns the smallest power of two, from `least` on, with which each member leads a partition and holds at most 1.25 times
 /// its share, and with which `bytes` of data fit.
 pub fn partitions_needed(members: &[Candidate], replicas: u32, bytes: u64, least: u32) -> u32 {

@@ -83,6 +83,8 @@ struct Simulation {
     snapshots: Cell<u64>,
     /// The number of partitions at the end.
     partitions: Cell<u32>,
+    /// Whether the scenario has falsified the copy of a split. Otherwise, a mismatch is a violation.
+    expects_mismatch: Cell<bool>,
     started: Instant,
     /// The latest time in the history.
     last_ns: Cell<u64>,
@@ -196,6 +198,7 @@ fn simulate<T: 'static>(
         is_healing: watch::Sender::new(true),
         snapshots: Cell::new(0),
         partitions: Cell::new(PARTITIONS),
+        expects_mismatch: Cell::new(false),
         started,
         last_ns: Cell::new(0),
     });

@@ -86,6 +86,15 @@ fn settings_change_while_the_node_is_running() {
 }
 
 #[test]
+fn only_a_stopped_split_can_be_finished() {
+    let node = Node::start();
+    let (exit, _, err) = parts(ctl(&node, &["moves", "finish-split", "p0"]));
+    assert!(exit == 2 && err.contains("--yes"), "{exit}: {err}");
+    let (exit, _, err) = parts(ctl(&node, &["moves", "finish-split", "p0", "--yes"]));
+    assert!(exit == 4 && err.contains("p0 has no split that has stopped"), "{exit}: {err}");
+}
+
+#[test]
 fn a_drained_node_is_healthy() {
     let node = Node::start();
     let started = Instant::now();

@@ -120,7 +120,7 @@ impl Client {
 
     /// Pauses or resumes all moves.
     pub async fn control_moves(&self, control: v1::MoveControl) -> Result<()> {
-        self.send_control(v1::ControlMovesRequest { control: control.into(), change: 0 }).await
+        self.send_control(v1::ControlMovesRequest { control: control.into(), ..Default::default() }).await
     }
 
     /// Cancels a cluster change while its replicas are still moving. [`v1::ListMovesResponse::change`] identifies the
@@ -131,7 +131,17 @@ impl Client {
     /// [`ClusterRefused`](crate::error::Reason::ClusterRefused): there has been another change since then.
     pub async fn cancel_change(&self, change: u64) -> Result<()> {
         let control = v1::MoveControl::Cancel.into();
-        self.send_control(v1::ControlMovesRequest { control, change }).await
+        self.send_control(v1::ControlMovesRequest { control, change, partition: None }).await
+    }
+
+    /// Ends a split that has the problem `SPLIT_MISMATCH`. The old partition removes its originals of the moved records.
+    ///
+    /// # Errors
+    ///
+    /// [`ClusterRefused`](crate::error::Reason::ClusterRefused): the partition has no such split.
+    pub async fn finish_split(&self, partition: u32) -> Result<()> {
+        let control = v1::MoveControl::FinishSplit.into();
+        self.send_control(v1::ControlMovesRequest { control, change: 0, partition: Some(partition) }).await
     }
 
     async fn send_control(&self, request: v1::ControlMovesRequest) -> Result<()> {

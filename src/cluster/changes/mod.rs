@@ -330,11 +330,11 @@ impl Changes {
             })
     }
 
-    /// Pauses, resumes or cancels moves on behalf of `by`. Repeated calls have no effect.
+    /// Pauses, resumes or cancels moves, or finishes a split, on behalf of `by`. Repeated calls have no effect.
     ///
     /// # Errors
     /// Returns [`Reason::InvalidArgument`] if a field is missing, and [`Reason::ClusterRefused`] if the change to
-    /// cancel is no longer the latest one.
+    /// cancel is no longer the latest one, or if the split has not stopped.
     pub async fn control_moves(
         &self,
         request: &v1::ControlMovesRequest,
@@ -344,10 +344,14 @@ impl Changes {
         let missing =
             |field: &str| Err(Error::new(Reason::InvalidArgument, format!("missing field: {field}")));
         let (control, action) = match (request.control(), request.change) {
-            (v1::MoveControl::Pause, _) => (MoveControl::Pause, "pause"),
-            (v1::MoveControl::Resume, _) => (MoveControl::Resume, "resume"),
+            (v1::MoveControl::Pause, _) => (MoveControl::Pause, "pause".into()),
+            (v1::MoveControl::Resume, _) => (MoveControl::Resume, "resume".into()),
             (v1::MoveControl::Cancel, 0) => return missing("change"),
-            (v1::MoveControl::Cancel, change) => (MoveControl::Cancel(Epoch(change)), "cancel"),
+            (v1::MoveControl::Cancel, change) => (MoveControl::Cancel(Epoch(change)), "cancel".into()),
+            (v1::MoveControl::FinishSplit, _) => {
+                let Some(parent) = request.partition.map(PartitionId) else { return missing("partition") };
+                (MoveControl::FinishSplit(parent), format!("finish-split {parent}"))
+            }
             (v1::MoveControl::Unspecified, _) => return missing("control"),
         };
         let (_call, command) = (self.router.enter()?, Command::ControlMoves(control));

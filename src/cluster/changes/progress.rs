@@ -1,7 +1,7 @@
 //! Describes the moves of partitions, as seen by their leaders.
 
 use crate::cluster::status::replicas::missing_entries;
-use crate::meta::{MemberState, Presence, Split, SplitPhase, State};
+use crate::meta::{MemberState, Presence, Split, State};
 use crate::proto::v1;
 use crate::raft::{Status, Transfer};
 use crate::types::{NodeId, PartitionId, ReplicaId};
@@ -129,10 +129,8 @@ pub fn describe_waiting_split(state: &State, parent: PartitionId) -> v1::Move {
 
 /// Returns a split in progress, and the partition whose leader knows more about it.
 pub fn describe_split(state: &State, parent: PartitionId, split: &Split) -> (v1::Move, PartitionId) {
-    let (step, driver) = match split.phase {
-        SplitPhase::Cleaning(_) => (v1::MoveState::Finishing, parent),
-        _ => (v1::MoveState::Copying, split.child),
-    };
+    let driver = split.driver(parent);
+    let step = if driver == parent { v1::MoveState::Finishing } else { v1::MoveState::Copying };
     (
         v1::Move { state: step.into(), total_bytes: split.bytes, ..describe_waiting_split(state, parent) },
         driver,

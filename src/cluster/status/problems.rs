@@ -339,7 +339,18 @@ impl ClusterStatus {
         let of_port = self.port_problems.get().map(|port| port.problems()).unwrap_or_default();
         let is_restoring = self.replicas.cluster().is_some_and(|it| it.state.backups.restore.is_some());
         let restore = is_restoring.then(|| Problem::new("CLUSTER_RESTORING", RESTORING));
-        self.security.problem().into_iter().chain(restore).chain(indexes).chain(of_port).collect()
+        let of_cluster = restore.into_iter().chain(self.split_mismatches());
+        self.security.problem().into_iter().chain(of_cluster).chain(indexes).chain(of_port).collect()
+    }
+
+    /// Returns the splits that wait for an operator.
+    fn split_mismatches(&self) -> Vec<Problem> {
+        let Some(cluster) = self.replicas.cluster() else { return Vec::new() };
+        let problem = |(&parent, split): (&PartitionId, &meta::Split)| {
+            let message = split.mismatch(parent)?;
+            Some(Problem { reason: "SPLIT_MISMATCH", message, partitions: vec![parent, split.child] })
+        };
+        cluster.state.splits.iter().filter_map(problem).collect()
     }
 
     /// Adds the problems of the gRPC port to those that this node reports. Only the first call has an effect.

@@ -10,10 +10,9 @@ use super::{Batch, Copied, Query};
 use crate::kv::Keys;
 
 /// The state of a copy. Positions of watches and the progress of splits contain its encoding.
-#[derive(Debug, Clone, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum Cursor {
     /// The reader has nothing.
-    #[default]
     Start,
     /// The reader's keys below `next_key`, which is never empty, equal those of the partition at the revision.
     Copying { revision: u64, next_key: Bytes },

@@ -7,12 +7,15 @@ use tokio::time::sleep;
 
 use super::backup::call;
 use super::{healing, settings, watch};
-use crate::kv::Write;
+use crate::cluster::backup::Backups;
+use crate::error::Reason;
+use crate::kv::{self, Import, Imported, Keys, Record, Write};
 use crate::meta::{Command, MoveControl, Setting, SplitPhase};
+use crate::raft::SpaceView;
 use crate::request::{Attempt, Consistency, ScanQuery};
 use crate::simulation::world::host::Process;
 use crate::simulation::world::rng::Rng;
-use crate::simulation::{Summary, run_scenario, sim};
+use crate::simulation::{CLUSTER_ID, Summary, run_scenario, sim};
 use crate::types::PartitionId;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -131,6 +134,103 @@ pub async fn with_lost_changes(seed: u64) {
     }
 }
 
+/// Returns a view of each replica of a partition.
+fn views(partition: PartitionId) -> Vec<SpaceView> {
+    let replicas =
+        sim().members().into_iter().filter_map(|node| sim().process(node)?.replicas.replica(partition));
+    replicas.map(|replica| replica.group.stale().unwrap().view().unwrap()).collect()
+}
+
+/// Returns the number of records in each replica of a partition, including those that have moved.
+fn stored_keys(partition: PartitionId) -> Vec<u64> {
+    views(partition).iter().map(|view| kv::verify(view, |_| true).unwrap().unwrap().keys).collect()
+}
+
+/// Returns an import that removes the first record of a closed partition, or replaces its value with one of the same size.
+fn falsification(partition: PartitionId, removes: bool) -> Import {
+    let view = views(partition).remove(0);
+    let mut records = Vec::new();
+    kv::page(&view, &Keys::default(), 1, |key, record| records.push((key, record))).unwrap();
+    let (key, record) = records.remove(0);
+    let wrong = Record { value: vec![1; record.value.len()].into(), ..record };
+    let Imported { generation, position: after, moved } = Imported::read(&view).unwrap();
+    // The position starts with a term. With another one, it is new, but has the same progress.
+    let mut position = after.to_vec();
+    position[7] ^= 1;
+    let records = [(key, (!removes).then_some(wrong))].into();
+    Import { index: 0, generation, after, position: position.into(), time: 0, records, moved }
+}
+
+/// A record of a new partition is lost or changed during the copy. The old partition keeps all its records, even through a
+/// loss of power, until an operator finishes the split.
+pub async fn with_wrong_copy(seed: u64) {
+    const KEYS: u64 = 200;
+    let rng = &Rng::new(seed, "splits");
+    let child = PartitionId(2);
+    let removes = seed > 2;
+    healing::start_nodes(3, seed.is_multiple_of(2), Duration::ZERO).await;
+    let control = async |control| {
+        call(rng, async move |process, deadline| {
+            match process.router.change(&Command::ControlMoves(control), deadline).await {
+                Err(error) if error.reason == Reason::ClusterRefused => Ok(false),
+                result => result.map(|_| true),
+            }
+        })
+        .await
+    };
+    let problems = async || {
+        let described = call(rng, async |process, _| process.status.peer_describe(CLUSTER_ID)).await;
+        Vec::from_iter(described.problems.into_iter().filter(|problem| problem.reason == "SPLIT_MISMATCH"))
+    };
+    for number in 0..KEYS {
+        let write = Write::put(number.to_string(), vec![0; 300]);
+        call(rng, async move |process, deadline| process.router.write(write, deadline).await).await;
+    }
+    sleep(SECOND).await;
+    let before = [0, 1].map(|id| stored_keys(PartitionId(id)));
+
+    settings::set(rng, Setting::Partitions, 4).await;
+    let has_copied = |node| Some(sim().process(node)?.replicas.replica(child)?.totals.keys() > 2);
+    until(&|_| sim().members().into_iter().any(|node| has_copied(node) == Some(true))).await;
+    assert!(control(MoveControl::Pause).await);
+    sleep(2 * SECOND).await;
+    let (parent, _) = healing::leader().unwrap().1.split_into(child).unwrap();
+    let before = &before[parent.0 as usize];
+    sim().expects_mismatch.set(true);
+    let import = falsification(child, removes);
+    call(rng, async move |process, deadline| process.router.import(child, import, deadline).await).await;
+    assert!(!control(MoveControl::FinishSplit(parent)).await, "the comparison can be skipped");
+    assert!(control(MoveControl::Resume).await);
+
+    until(&|state| state.splits.get(&parent).is_some_and(|split| split.mismatch(parent).is_some())).await;
+    sleep(10 * SECOND).await;
+    sim().members().into_iter().for_each(|node| sim().crash(node, true));
+    sim().members().into_iter().for_each(|node| sim().start(node));
+    sleep(20 * SECOND).await;
+    assert_eq!(stored_keys(parent), *before, "records were removed in spite of the mismatch");
+    let reported = problems().await;
+    assert_eq!(reported.len(), 1);
+    assert_eq!(reported[0].partitions, [parent.0, child.0]);
+    assert!(reported[0].message.contains(&format!("rushkvctl moves finish-split {parent}")));
+    // Backups need the totals of the parent's own keys, which must not depend on the wrong copy.
+    let totals = async || {
+        let cut = async |process: Process, deadline| {
+            Backups::new(process.replicas, process.router).cut(false, deadline).await
+        };
+        let states = call(rng, cut).await.partitions;
+        Vec::from_iter(states.iter().map(|state| (state.partition, state.keys, state.bytes, state.set_hash)))
+    };
+    let during_mismatch = totals().await;
+
+    assert!(control(MoveControl::FinishSplit(parent)).await);
+    until(&|state| state.partitions.len() == 4 && !state.is_splitting()).await;
+    sleep(5 * SECOND).await;
+    assert_eq!(problems().await, []);
+    assert_eq!(totals().await, during_mismatch);
+    let stored: u64 = (0..4).flat_map(|id| stored_keys(PartitionId(id))).sum();
+    assert_eq!(stored, 3 * (KEYS - u64::from(removes)));
+}
+
 /// The preferred leader of a new partition fails when another node has voted for it, but has none of its entries yet.
 pub async fn without_first_leader(seed: u64) {
     healing::start_nodes(3, true, Duration::ZERO).await;
@@ -155,7 +255,7 @@ pub async fn with_retries(seed: u64) {
         call(rng, async move |it, deadline| {
             let written =
                 it.router.write_routed(Write::add(number.to_string(), 1), attempt, deadline).await.result;
-            written.inspect_err(|error| assert_ne!(error.reason, crate::error::Reason::RequestForgotten))
+            written.inspect_err(|error| assert_ne!(error.reason, Reason::RequestForgotten))
         })
         .await
     };

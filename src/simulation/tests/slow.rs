@@ -360,6 +360,13 @@ fn splits_survive_lost_changes() {
 }
 
 #[test]
+fn a_split_with_a_wrong_copy_removes_nothing_until_an_operator_finishes_it() {
+    for seed in 1..=4 {
+        simulate(seed, None, false, splits::with_wrong_copy(seed));
+    }
+}
+
+#[test]
 fn a_split_elects_a_leader_without_its_first_node() {
     for seed in 1..=4 {
         simulate(seed, None, false, splits::without_first_leader(seed));
@@ -380,7 +387,7 @@ fn detects_wrong_copies_in_splits() {
         assert_detected_in(
             splits::with_lost_changes,
             bug,
-            &["lost, doubled or stale", "removed records differ"],
+            &["lost, doubled or stale", "moved records differ"],
         );
     }
 }

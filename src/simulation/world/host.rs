@@ -239,7 +239,7 @@ async fn run(number: NodeId, Process { replicas, router, status }: Process, heal
         bootstrap: None,
     })));
     let hooks = Hooks {
-        on_state: Box::new(|_| {}),
+        on_state: Box::new(check_splits),
         open: |replicas, key, machine| Box::pin(open_observed(replicas, key, machine)),
     };
     runtime::spawn(crate::router::feed::run_backfills(Arc::downgrade(&router)));
@@ -294,4 +294,10 @@ async fn run_checks(replicas: Arc<Replicas>, status: Arc<ClusterStatus>) {
         replicas.disk.refresh();
         status.update_problems();
     }
+}
+
+/// A split that finds a mismatch loses nothing, but shows that its copy was wrong.
+fn check_splits(state: &crate::meta::State) {
+    let mismatch = state.splits.iter().find_map(|(parent, split)| split.mismatch(*parent));
+    assert!(mismatch.is_none() || sim().expects_mismatch.get(), "the moved records differ: {mismatch:?}");
 }

@@ -3604,6 +3604,9 @@ pub struct ControlMovesRequest {
     /// The change to cancel, as in ListMovesResponse. The call fails if there has been another one since then.
     #[prost(uint64, tag = "2")]
     pub change: u64,
+    /// The old partition of the split to finish.
+    #[prost(uint32, optional, tag = "3")]
+    pub partition: ::core::option::Option<u32>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ControlMovesResponse {}
@@ -3699,6 +3702,8 @@ pub enum MoveControl {
     Resume = 2,
     /// Restores the placement, the members, the weights and the number of replicas from before a change.
     Cancel = 3,
+    /// Ends a split that has the problem SPLIT_MISMATCH. The old partition removes its originals of the moved records.
+    FinishSplit = 4,
 }
 impl MoveControl {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -3711,6 +3716,7 @@ impl MoveControl {
             Self::Pause => "MOVE_CONTROL_PAUSE",
             Self::Resume => "MOVE_CONTROL_RESUME",
             Self::Cancel => "MOVE_CONTROL_CANCEL",
+            Self::FinishSplit => "MOVE_CONTROL_FINISH_SPLIT",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -3720,6 +3726,7 @@ impl MoveControl {
             "MOVE_CONTROL_PAUSE" => Some(Self::Pause),
             "MOVE_CONTROL_RESUME" => Some(Self::Resume),
             "MOVE_CONTROL_CANCEL" => Some(Self::Cancel),
+            "MOVE_CONTROL_FINISH_SPLIT" => Some(Self::FinishSplit),
             _ => None,
         }
     }

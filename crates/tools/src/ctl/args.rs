@@ -176,6 +176,18 @@ pub enum Moves {
     /// This restores the members, the weights, the number of replicas and the placement. A node that has joined leaves
     /// again. A change can't be cancelled once all replicas have moved, or a node has failed or left.
     Cancel,
+    /// End a split that has the problem SPLIT_MISMATCH
+    ///
+    /// The new partition keeps its records, and the old one removes the originals, which can't be undone. Follow
+    /// docs/operations/corrupted-node.md first.
+    FinishSplit {
+        /// The old partition, as in `rushkvctl cluster health`
+        #[arg(value_parser = partition)]
+        partition: u32,
+        /// Confirm that the originals are removed
+        #[arg(long, short = 'y', required = true)]
+        yes: bool,
+    },
 }
 
 /// The flags of all commands that print a plan and carry it out.

@@ -110,6 +110,9 @@ async fn run_command(command: Command, client: &Client, printer: &mut Printer) -
         Command::Moves { control: Some(Moves::Pause), .. } => moves::pause(client, printer).await,
         Command::Moves { control: Some(Moves::Resume), .. } => moves::resume(client, printer).await,
         Command::Moves { control: Some(Moves::Cancel), .. } => moves::cancel(client, printer).await,
+        Command::Moves { control: Some(Moves::FinishSplit { partition, .. }), .. } => {
+            moves::finish_split(partition, client, printer).await
+        }
         Command::Moves { watch: true, .. } => moves::watch(client, printer).await,
         Command::Moves { watch: false, .. } => moves::list(client, printer).await,
         Command::Cluster(Cluster::Scrub) => consistency::scrub(client, printer).await,

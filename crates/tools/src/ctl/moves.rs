@@ -1,4 +1,4 @@
-//! Implements `rushkvctl moves` and its commands `pause`, `resume` and `cancel`.
+//! Implements `rushkvctl moves` and its commands `pause`, `resume`, `cancel` and `finish-split`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -159,6 +159,12 @@ pub(super) async fn cancel(client: &Client, printer: &mut Printer) -> Outcome {
     client.cancel_change(change).await?;
     let text = "the last change is cancelled; rushkvctl moves shows the replicas that move back";
     report(text, "cancelled", true, printer)
+}
+
+pub(super) async fn finish_split(partition: u32, client: &Client, printer: &mut Printer) -> Outcome {
+    client.finish_split(partition).await?;
+    let text = "the split continues; rushkvctl moves --watch shows the progress";
+    report(text, "continued", true, printer)
 }
 
 fn report(text: &str, name: &str, value: bool, printer: &mut Printer) -> Outcome {

@@ -1,0 +1,71 @@
+//! Tests when group 0 lets the parent of a split remove the moved records.
+
+use super::*;
+use crate::placement::Tally;
+
+const PARENT: PartitionId = PartitionId(0);
+const CHILD: PartitionId = PartitionId(16);
+const COPIED: Tally = Tally { keys: 2, bytes: 20, hash: 7 };
+const OTHER: Tally = Tally { hash: 8, ..COPIED };
+const FINISH: Command = Command::ControlMoves(MoveControl::FinishSplit(PARENT));
+
+/// Applies a step, and returns the phase after it.
+fn step(state: &mut State, command: SplitCommand) -> Option<SplitPhase> {
+    apply(state, Command::Split(command)).unwrap();
+    state.splits.get(&PARENT).map(|split| split.phase)
+}
+
+/// Returns a cluster with a split whose child has just opened.
+fn comparing() -> State {
+    let mut state = new_cluster(&["a"]);
+    state.want_partitions(32).unwrap();
+    let generation = state.partitions[&PARENT].generation;
+    step(&mut state, SplitCommand::Begin { parent: PARENT, generation, bytes: 0 });
+    step(&mut state, SplitCommand::Switch(CHILD));
+    step(&mut state, SplitCommand::Opened(CHILD, COPIED));
+    state
+}
+
+#[test]
+fn cleaning_starts_only_after_equal_totals() {
+    let mut state = comparing();
+    assert_eq!(step(&mut state, SplitCommand::Done(CHILD)), Some(SplitPhase::Comparing { copied: COPIED }));
+    assert_rejected(&mut state, FINISH, "no split that has stopped");
+    assert_eq!(step(&mut state, SplitCommand::Compared(CHILD, COPIED)), Some(SplitPhase::Cleaning));
+    assert_eq!(step(&mut state, SplitCommand::Compared(CHILD, OTHER)), Some(SplitPhase::Cleaning), "late");
+    assert_eq!(step(&mut state, SplitCommand::Done(CHILD)), None);
+    assert_rejected(&mut state, FINISH, "no split that has stopped");
+}
+
+#[test]
+fn only_an_operator_ends_a_mismatch() {
+    let mut state = comparing();
+    let mismatch = Some(SplitPhase::Mismatch { copied: COPIED, found: OTHER });
+    for command in [
+        SplitCommand::Compared(CHILD, OTHER),
+        SplitCommand::Compared(CHILD, COPIED),
+        SplitCommand::Opened(CHILD, OTHER),
+        SplitCommand::Done(CHILD),
+    ] {
+        assert_eq!(step(&mut state, command), mismatch);
+    }
+    apply(&mut state, FINISH).unwrap();
+    assert_eq!(state.splits[&PARENT].phase, SplitPhase::Cleaning);
+    assert_eq!(step(&mut state, SplitCommand::Done(CHILD)), None);
+}
+
+#[test]
+fn a_recovery_skips_the_comparison_unless_it_has_failed() {
+    for (found, phase) in [
+        (None, SplitPhase::Recovering),
+        (Some(COPIED), SplitPhase::Recovering),
+        (Some(OTHER), SplitPhase::Comparing { copied: COPIED }),
+    ] {
+        let mut state = comparing();
+        if let Some(found) = found {
+            step(&mut state, SplitCommand::Compared(CHILD, found));
+        }
+        state.recover_splits();
+        assert_eq!(state.splits[&PARENT].phase, phase);
+    }
+}
