@@ -22,31 +22,40 @@ impl Cover {
         if self.contains(keys) {
             return;
         }
-        let cut = |bound: &Bytes| bound.slice(..bound.len().min(BOUND_BYTES_MAX));
-        let end = if keys.end.len() > BOUND_BYTES_MAX {
-            Keys::prefix(cut(&keys.end)).end
-        } else {
-            keys.end.clone()
-        };
-        let (start, ranges) = (cut(&keys.start), &mut self.0);
-        ranges.insert(ranges.partition_point(|range| range.start < start), Keys { start, end });
-        ranges.dedup_by(|next, range| {
+        let keys = shorten(keys);
+        let index = self.0.partition_point(|range| range.start < keys.start);
+        self.0.insert(index, keys);
+        self.0.dedup_by(|next, range| {
             let overlaps = range.ends_after(&next.start);
             if overlaps && ends_later(next, range) {
                 range.end = next.end.clone();
             }
             overlaps
         });
-        // A gap between similar bounds probably contains the fewest other keys.
-        let similarity = |at: &usize| {
-            ranges[at - 1].end.iter().zip(&ranges[*at].start).take_while(|(a, b)| a == b).count()
-        };
-        if ranges.len() > FEED_RANGES_MAX
-            && let Some(at) = (1..ranges.len()).max_by_key(similarity)
-        {
-            ranges[at - 1].end = ranges.remove(at).end;
+        if self.0.len() > FEED_RANGES_MAX {
+            self.close_narrowest_gap();
         }
     }
+
+    /// Merges two neighbors. A gap between similar bounds probably contains the fewest other keys.
+    fn close_narrowest_gap(&mut self) {
+        let ranges = &mut self.0;
+        let common_bytes = |index: &usize| {
+            let pairs = ranges[index - 1].end.iter().zip(&ranges[*index].start);
+            pairs.take_while(|(one, other)| one == other).count()
+        };
+        if let Some(index) = (1..ranges.len()).max_by_key(common_bytes) {
+            ranges[index - 1].end = ranges.remove(index).end;
+        }
+    }
+}
+
+/// Returns a range with short bounds that contains `keys`.
+fn shorten(keys: &Keys) -> Keys {
+    let cut = |bound: &Bytes| bound.slice(..bound.len().min(BOUND_BYTES_MAX));
+    let end =
+        if keys.end.len() > BOUND_BYTES_MAX { Keys::prefix(cut(&keys.end)).end } else { keys.end.clone() };
+    Keys { start: cut(&keys.start), end }
 }
 
 fn ends_later(one: &Keys, other: &Keys) -> bool {
@@ -72,7 +81,8 @@ mod tests {
                 1 => Keys::one([key, vec![255; padding]].concat()),
                 _ => Keys::one(key),
             };
-            let (added, mut cover) = (added.into_iter().map(of).collect::<Vec<_>>(), Cover::default());
+            let added: Vec<Keys> = added.into_iter().map(of).collect();
+            let mut cover = Cover::default();
             added.iter().for_each(|keys| cover.add(keys));
             assert!(added.iter().all(|keys| cover.contains(keys)) && cover.0.len() <= FEED_RANGES_MAX);
             assert!(cover.0.is_sorted_by(|one, next| !one.ends_after(&next.start)));

@@ -1,6 +1,9 @@
 //! Passes the changes of one partition to the watchers on this node. There is no queue for each watcher: all of them read
 //! from one short buffer, and one that falls behind it asks the leader.
 
+#[cfg(test)]
+mod tests;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::take;
 use std::sync::Arc;
@@ -11,49 +14,70 @@ use tokio::sync::Notify;
 use super::cover::{BOUND_BYTES_MAX, Cover};
 use crate::access::range_prefix;
 use crate::kv::Keys;
-use crate::kv::feed::{Change, Read};
+use crate::kv::feed::Change;
 use crate::runtime::injected;
 
+/// A point in the history of a partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Head {
+    pub generation: u64,
+    pub revision: u64,
+}
+
+/// The recent changes of a partition, and the watchers that read them.
+///
+/// Invariant: `recent` has all changes of a subscriber's keys after both `floor` and the subscriber's `since`, up to `head`.
 #[derive(Debug, Default)]
 pub(super) struct Fanout {
-    /// The revision up to which the changes in `cover` have arrived, or `None` before the first response.
-    pub head: Option<u64>,
-    /// The generation of the partition at `head`.
-    pub generation: Option<u64>,
-    pub cover: Cover,
-    /// The changes after `floor`.
+    /// How far the changes in `cover` have arrived. `None` before the first response.
+    head: Option<Head>,
+    /// The ranges that the tail requests.
+    cover: Cover,
+    /// Whether a subscriber has left since the cover was built.
+    is_cover_loose: bool,
     recent: VecDeque<Change>,
     recent_bytes: usize,
     floor: u64,
     subscribers: BTreeMap<u64, Subscriber>,
     next_id: u64,
-    /// The subscribers that wait for a request that covers their keys.
+    /// The subscribers in the state [`State::Uncovered`].
     uncovered: BTreeSet<u64>,
-    /// The subscribers that have read everything, by the common prefix of their keys. Only they cost time for each change.
+    /// The subscribers to wake, by the common prefix of their keys. So a change costs time only for those that it may concern.
     parked: BTreeMap<Bytes, BTreeSet<u64>>,
+    /// The lengths of the prefixes in `parked`.
     prefix_lengths: BTreeSet<usize>,
-    /// Whether a subscriber has left since the cover was built.
-    is_cover_loose: bool,
 }
 
 #[derive(Debug)]
 struct Subscriber {
     keys: Keys,
     wake: Arc<Notify>,
-    /// All its changes after this revision are requested. `None` while it is uncovered.
-    since: Option<u64>,
-    /// It has no unread changes up to this revision. `None` if it has none at all.
-    unread_after: Option<u64>,
+    state: State,
+}
+
+/// `since` is the revision after which all changes of the subscriber were requested.
+#[derive(Debug, Clone, Copy)]
+enum State {
+    /// It waits for a request that includes its keys.
+    Uncovered,
+    /// It may have unread changes, but none up to `after`.
+    Unread { since: u64, after: u64 },
+    /// It has read everything.
+    Parked { since: u64 },
 }
 
 impl Subscriber {
     fn prefix(&self) -> Bytes {
-        let Keys { start, .. } = &self.keys;
-        start.slice(..range_prefix(Some(start), self.keys.upper()).len().min(BOUND_BYTES_MAX))
+        let start = &self.keys.start;
+        let length = range_prefix(Some(start), self.keys.upper()).len();
+        start.slice(..length.min(BOUND_BYTES_MAX))
     }
 
-    fn wake(&mut self, unread_after: u64) {
-        self.unread_after.get_or_insert(unread_after);
+    /// Makes the watcher read. If it was parked, it has no unread changes up to `after`.
+    fn wake(&mut self, after: u64) {
+        if let State::Parked { since } = self.state {
+            self.state = State::Unread { since, after };
+        }
         if !injected!(LostWakeUp) {
             self.wake.notify_one();
         }
@@ -61,6 +85,14 @@ impl Subscriber {
 }
 
 impl Fanout {
+    pub fn head(&self) -> Option<Head> {
+        self.head
+    }
+
+    pub fn ranges(&self) -> &[Keys] {
+        &self.cover.0
+    }
+
     pub fn is_empty(&self) -> bool {
         self.subscribers.is_empty()
     }
@@ -69,20 +101,28 @@ impl Fanout {
         !self.uncovered.is_empty()
     }
 
+    /// Adds a subscriber, and returns its id.
     pub fn subscribe(&mut self, keys: Keys, wake: Arc<Notify>) -> u64 {
         self.next_id += 1;
-        let since = self.head.filter(|_| self.cover.contains(&keys));
-        if since.is_none() {
-            self.uncovered.insert(self.next_id);
-        }
-        self.subscribers.insert(self.next_id, Subscriber { keys, wake, since, unread_after: since });
-        self.next_id
+        let id = self.next_id;
+        let state = match self.head {
+            Some(Head { revision, .. }) if self.cover.contains(&keys) => {
+                State::Unread { since: revision, after: revision }
+            }
+            _ => {
+                self.uncovered.insert(id);
+                State::Uncovered
+            }
+        };
+        self.subscribers.insert(id, Subscriber { keys, wake, state });
+        id
     }
 
     pub fn unsubscribe(&mut self, id: u64) {
         self.is_cover_loose = true;
         self.uncovered.remove(&id);
-        let Some(prefix) = self.subscribers.remove(&id).map(|it| it.prefix()) else { return };
+        let Some(subscriber) = self.subscribers.remove(&id) else { return };
+        let prefix = subscriber.prefix();
         if let Some(ids) = self.parked.get_mut(&prefix) {
             ids.remove(&id);
             if ids.is_empty() {
@@ -91,78 +131,111 @@ impl Fanout {
         }
     }
 
-    /// Adds new subscribers to the cover, and removes former ones if `tighten` is set. Call this only between requests.
-    pub fn update_cover(&mut self, tighten: bool) {
-        let Some(head) = self.head else { return };
-        if tighten && take(&mut self.is_cover_loose) {
+    /// Removes the keys of former subscribers from the cover. This takes time for each remaining one, so it is rare. Call it
+    /// only between requests.
+    pub fn tighten_cover(&mut self) {
+        if self.head.is_some() && take(&mut self.is_cover_loose) {
             self.cover = Cover::default();
-            self.subscribers.values().for_each(|subscriber| self.cover.add(&subscriber.keys));
+            for subscriber in self.subscribers.values() {
+                self.cover.add(&subscriber.keys);
+            }
             self.prefix_lengths = self.parked.keys().map(Bytes::len).collect();
-        }
-        for id in take(&mut self.uncovered) {
-            let subscriber = self.subscribers.get_mut(&id).expect("`unsubscribe` removes the id");
-            self.cover.add(&subscriber.keys);
-            subscriber.since = Some(head);
-            subscriber.wake(head);
         }
     }
 
-    /// Adds the response to a request for the changes after `head`. Keeps up to `kept_bytes` of earlier ones.
-    pub fn add(&mut self, generation: u64, read: Read, kept_bytes: usize) {
-        let (revision, changes) = match read {
-            Read::Batch(batch) => (batch.revision, Some(batch.changes)),
-            Read::Gap { revision } => (revision, None),
-        };
-        self.generation = Some(generation);
-        let before = self.head.replace(revision).unwrap_or(revision);
-        let kept_bytes = if changes.as_ref().is_none_or(Vec::is_empty) { 0 } else { kept_bytes };
+    /// Adds new subscribers to the cover. Call this only between requests, because one in flight lacks their changes.
+    pub fn extend_cover(&mut self) {
+        let Some(Head { revision, .. }) = self.head else { return };
+        for id in take(&mut self.uncovered) {
+            let subscriber = self.subscribers.get_mut(&id).expect("`unsubscribe` removes the id");
+            self.cover.add(&subscriber.keys);
+            subscriber.state = State::Unread { since: revision, after: revision };
+            subscriber.wake(revision);
+        }
+    }
+
+    /// Adds the changes from the old head up to a new one. Keeps up to `kept_bytes` of earlier ones.
+    pub fn add(&mut self, head: Head, changes: Vec<Change>, kept_bytes: usize) {
+        let before = self.move_head(head);
+        // An idle tail frees its buffer. The watchers have had the time of a whole call to read it.
+        self.evict(if changes.is_empty() { 0 } else { kept_bytes });
+        for change in changes {
+            self.wake_readers_of(&change.key, before);
+            self.recent_bytes += change.bytes();
+            self.recent.push_back(change);
+        }
+    }
+
+    /// Moves to a new head without the changes up to it. They may concern only some subscribers, so each has to ask the
+    /// leader for itself.
+    pub fn skip_to(&mut self, head: Head) {
+        let before = self.move_head(head);
+        self.evict(0);
+        self.floor = head.revision;
+        for subscriber in self.subscribers.values_mut() {
+            subscriber.wake(before);
+        }
+    }
+
+    /// Returns the revision of the old head.
+    fn move_head(&mut self, head: Head) -> u64 {
+        self.head.replace(head).unwrap_or(head).revision
+    }
+
+    fn evict(&mut self, kept_bytes: usize) {
         while self.recent_bytes > kept_bytes
-            && let Some(event) = self.recent.pop_front()
+            && let Some(change) = self.recent.pop_front()
         {
-            (self.floor, self.recent_bytes) = (event.revision, self.recent_bytes - event.bytes());
+            self.floor = change.revision;
+            self.recent_bytes -= change.bytes();
         }
         self.recent.shrink_to(4 * self.recent.len());
-        if changes.is_none() {
-            // The lost changes may only concern some subscribers, so each has to ask for itself.
-            self.floor = revision;
-            self.subscribers.values_mut().for_each(|subscriber| subscriber.wake(before));
-        }
-        for event in changes.into_iter().flatten() {
-            let key = &event.key;
-            for length in self.prefix_lengths.range(..=key.len()) {
-                let Some(ids) = self.parked.get_mut(&key[..*length]) else { continue };
-                ids.retain(|id| {
-                    let concerned = self.subscribers.get_mut(id).filter(|it| it.keys.contains(key));
-                    concerned.map(|it| it.wake(before)).is_none()
-                });
-            }
-            self.recent_bytes += event.bytes();
-            self.recent.push_back(event);
+    }
+
+    /// Wakes the parked subscribers of a key that has changed after a revision. Further changes cost nothing for them.
+    fn wake_readers_of(&mut self, key: &[u8], after: u64) {
+        for &length in self.prefix_lengths.range(..=key.len()) {
+            let Some(ids) = self.parked.get_mut(&key[..length]) else { continue };
+            ids.retain(|id| match self.subscribers.get_mut(id) {
+                Some(subscriber) if subscriber.keys.contains(key) => {
+                    subscriber.wake(after);
+                    false
+                }
+                _ => true,
+            });
         }
     }
 
     /// Returns the changes of a subscriber after `revision`, and advances it. Returns `None` if only the leader has them.
-    pub fn read(&mut self, id: u64, revision: &mut u64) -> Option<Vec<Change>> {
+    pub fn read(&mut self, id: u64, generation: u64, revision: &mut u64) -> Option<Vec<Change>> {
         let subscriber = self.subscribers.get_mut(&id)?;
-        let (Some(since), Some(head)) = (subscriber.since, self.head) else { return Some(Vec::new()) };
-        if *revision < since {
-            return None;
-        }
-        let mut events = Vec::new();
-        if let Some(unread_after) = subscriber.unread_after {
-            *revision = unread_after.max(*revision);
-            if *revision < self.floor {
-                return None;
+        let head = match self.head {
+            // Only the leader knows how an older generation has ended.
+            Some(head) if generation < head.generation => return None,
+            Some(head) if generation == head.generation => head,
+            // The tail is behind the watcher, and wakes it when it has caught up.
+            _ => return Some(Vec::new()),
+        };
+        let changes = match subscriber.state {
+            State::Uncovered => return Some(Vec::new()),
+            State::Unread { since, .. } | State::Parked { since } if *revision < since => return None,
+            State::Parked { .. } => Vec::new(),
+            State::Unread { since, after } => {
+                // So the changes of other keys can't push a quiet watcher below the floor.
+                *revision = after.max(*revision);
+                if *revision < self.floor {
+                    return None;
+                }
+                subscriber.state = State::Parked { since };
+                let prefix = subscriber.prefix();
+                self.prefix_lengths.insert(prefix.len());
+                self.parked.entry(prefix).or_default().insert(id);
+                let first = self.recent.partition_point(|change| change.revision <= *revision);
+                let unread = self.recent.range(first..);
+                unread.filter(|change| subscriber.keys.contains(&change.key)).cloned().collect()
             }
-            let unread =
-                self.recent.range(self.recent.partition_point(|event| event.revision <= *revision)..);
-            events.extend(unread.filter(|event| subscriber.keys.contains(&event.key)).cloned());
-            subscriber.unread_after = None;
-            let prefix = subscriber.prefix();
-            self.prefix_lengths.insert(prefix.len());
-            self.parked.entry(prefix).or_default().insert(id);
-        }
-        *revision = head.max(*revision);
-        Some(events)
+        };
+        *revision = head.revision.max(*revision);
+        Some(changes)
     }
 }

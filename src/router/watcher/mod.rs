@@ -1,5 +1,23 @@
-//! Follows some keys in all their partitions. A watcher that is behind reads from the leaders, and one that is current
-//! reads from the tails that it shares with the others. It only reads when its client is ready for the result.
+//! Serves watches. A [`Watcher`] follows some keys in all their partitions: first the present records, then each change.
+//!
+//! ```text
+//!  leader of a partition ── one waiting call ──▶ tail ──▶ watchers that are current
+//!                        ── pages, missed changes ──────▶ watchers that are behind
+//! ```
+//!
+//! A watcher has a cursor for each partition, and reads the partitions in turn. It reads from the leader until that confirms
+//! its copy as current, and from then on from the partition's *tail*, which all watchers on the node share. If the tail no
+//! longer has the changes after the cursor, the watcher asks the leader again. If the leader has lost them, too, the watcher
+//! tells its client to forget everything, and starts again.
+//!
+//! A split changes the keys that a partition owns, and increases its *generation*. A cursor is valid for one generation.
+//! The feed stops where the split took effect, and the watcher continues there with a cursor each for parent and child.
+//!
+//! Nothing is queued for a watcher. It reads only when its client is ready for the result, so a slow client needs no memory
+//! and delays nobody. Each response includes the cursors as a *position*, with which any node can resume the watch.
+//!
+//! This file has the loop of one watcher, [`position`] its cursors, and [`tail`] the shared calls. [`fanout`] is the buffer
+//! of a tail, and [`cover`] the ranges that it requests. `docs/decisions/0045-watch.md` explains the design.
 
 mod cover;
 mod fanout;
@@ -55,21 +73,40 @@ pub fn event_bytes(event: &Event) -> usize {
 pub struct Watcher {
     router: Arc<Router>,
     scope: Scope,
-    position: Position,
-    position_bytes: usize,
     options: WatchOptions,
-    /// For each partition of the position, whether its leader has confirmed the copy as current since the start or the last
-    /// reset, and the subscription.
-    partitions: Vec<(bool, Subscription)>,
-    wake: Arc<Notify>,
-    turns: Arc<Semaphore>,
-    /// The partition that was read last. They take turns, so that a busy one can't starve the others.
+    phase: Phase,
+    position: Position,
+    /// The size of the position with which the watch has resumed.
+    position_bytes: usize,
+    /// One for each part of the position, in the same order.
+    sources: Vec<Source>,
+    /// The index of the part that was read last. They take turns, so that a busy one can't starve the others.
     last: usize,
-    must_reset: bool,
-    is_synced: bool,
+    /// Notified when a tail has something to read.
+    wake: Arc<Notify>,
+    /// Limits the concurrent reads from leaders for all watchers of a user.
+    turns: Arc<Semaphore>,
     contact_checked_at: Instant,
-    #[cfg(test)]
-    late_events: Vec<Event>,
+}
+
+/// What the client knows about its copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// The copy can't be continued, so the next response has to reset it.
+    Lost,
+    /// The copy may lack writes from before the start of the watch, or before its last reset.
+    CatchingUp,
+    /// The client has received `synced`.
+    Synced,
+}
+
+/// Where the changes of one partition come from.
+#[derive(Debug)]
+struct Source {
+    subscription: Subscription,
+    /// Whether the leader has confirmed the copy as current, since the start or the last reset. A tail can't do that, because
+    /// it may itself be behind.
+    is_confirmed: bool,
 }
 
 impl Router {
@@ -84,15 +121,14 @@ impl Router {
         // Slices of the request would keep its buffer allocated.
         let keys =
             Keys { start: Bytes::copy_from_slice(&keys.start), end: Bytes::copy_from_slice(&keys.end) };
+        let given = std::mem::take(&mut options.position);
         let cluster = self.replicas.require_cluster()?;
-        let (scope, given) = (
-            Scope::new(&cluster.state.cluster_id, keys, options.changes_only),
-            std::mem::take(&mut options.position),
-        );
+        let scope = Scope::new(&cluster.state.cluster_id, keys, options.changes_only);
         let resumed = if given.is_empty() { None } else { Position::decode(&given, &scope)? };
-        let must_reset = resumed.is_none() && !given.is_empty();
+        let phase = if resumed.is_some() || given.is_empty() { Phase::CatchingUp } else { Phase::Lost };
         let position = resumed.unwrap_or_else(|| Position::start(&cluster, &scope));
         check_size("the keys have no common tag, and are in", position.parts.len(), TAILS_MAX, "partitions")?;
+        // The position can come from a node that already knows of a split.
         if let Some(unknown) =
             position.parts.iter().find(|part| !cluster.state.partitions.contains_key(&part.partition))
         {
@@ -101,28 +137,26 @@ impl Router {
         self.routing_metrics.watchers.inc();
         let mut watcher = Watcher {
             router: self.clone(),
-            must_reset,
-            position_bytes: given.len(),
-            position,
             scope,
             options,
-            partitions: Vec::new(),
+            phase,
+            position,
+            position_bytes: given.len(),
+            sources: Vec::new(),
+            last: 0,
             wake: Arc::default(),
             turns,
-            last: 0,
-            is_synced: false,
             contact_checked_at: Instant::now(),
-            #[cfg(test)]
-            late_events: Vec::new(),
         };
-        watcher.subscribe().map(|()| watcher)
+        watcher.subscribe()?;
+        Ok(watcher)
     }
 }
 
 impl Watcher {
     /// Returns the memory that depends on the keys, in bytes.
     pub fn bytes(&self) -> usize {
-        self.partitions.len() * PARTITION_BYTES
+        self.sources.len() * PARTITION_BYTES
             + self.position_bytes
             + self.scope.keys.start.len()
             + self.scope.keys.end.len()
@@ -130,141 +164,166 @@ impl Watcher {
 
     /// Waits for the next response. It contains whole revisions, and can exceed the size of a message.
     pub async fn next(&mut self) -> Result<WatchResponse> {
-        let origin = self.router.tails.created_at;
-        let steps = origin.elapsed().div_duration_f64(PROGRESS_STEP) as u32;
-        let progress_at = origin + PROGRESS_STEP * steps + PROGRESS_INTERVAL;
-        let mut idle_partitions = 0;
+        let progress_at = self.next_progress_time();
+        // The number of consecutive partitions whose tails had nothing to report.
+        let mut idle_count = 0;
         loop {
-            if std::mem::take(&mut self.must_reset) {
-                (self.position, self.is_synced) =
-                    (Position::start(&*self.router.replicas.require_cluster()?, &self.scope), false);
-                self.subscribe()?;
-                self.partitions.iter_mut().for_each(|(is_current, _)| *is_current = false);
-                self.router.routing_metrics.resets.inc();
-                return Ok(WatchResponse { reset: true, ..self.respond(Vec::new())? });
+            if self.phase == Phase::Lost {
+                return self.reset();
             }
-            self.last = (self.last + 1) % self.partitions.len();
-            let mut events = match self.read_tail(self.last) {
-                Some(events) => {
-                    idle_partitions += 1;
-                    events
+            self.last = (self.last + 1) % self.sources.len();
+            let mut changes = match self.read_tail(self.last) {
+                Some(changes) => {
+                    idle_count += 1;
+                    changes
                 }
-                // The future is boxed, because each idle watcher would otherwise need memory for it.
                 None => {
-                    idle_partitions = 0;
-                    Box::pin(self.read_leader(self.last)).await?
+                    idle_count = 0;
+                    // The future is boxed, because each idle watcher would otherwise need memory for it.
+                    match Box::pin(self.read_leader(self.last)).await? {
+                        Some(changes) => changes,
+                        None => {
+                            self.phase = Phase::Lost;
+                            continue;
+                        }
+                    }
                 }
             };
-            events.retain(|event| self.options.touches || !matches!(event.effect, Effect::Touch(_)));
-            // Report progress only after a whole round, so that it includes all partitions.
-            let is_idle = idle_partitions == self.partitions.len();
-            let is_due = (is_idle || idle_partitions == 0) && Instant::now() >= progress_at;
-            if !events.is_empty() || is_due || (!self.is_synced && self.is_current()) {
-                return self.respond(events);
+            if !self.options.touches {
+                changes.retain(|change| !matches!(change.effect, Effect::Touch(_)));
+            }
+            let is_idle = idle_count == self.sources.len();
+            // Progress waits for a whole round of the tails, so that it includes all partitions. It does not wait for reads
+            // from leaders (after which the count is 0), which can go on for a long time without an event.
+            let is_progress_due = (is_idle || idle_count == 0) && Instant::now() >= progress_at;
+            if !changes.is_empty() || is_progress_due || self.has_caught_up() {
+                return self.respond(changes);
             }
             if is_idle {
+                // After a timeout, the next round reports the progress.
                 let _ = timeout_at(progress_at, self.wake.notified()).await;
-                idle_partitions = 0;
+                idle_count = 0;
             }
         }
     }
 
-    /// Makes the subscriptions match the partitions of the position.
+    fn next_progress_time(&self) -> Instant {
+        let origin = self.router.tails.created_at;
+        let steps = origin.elapsed().div_duration_f64(PROGRESS_STEP) as u32;
+        origin + PROGRESS_STEP * steps + PROGRESS_INTERVAL
+    }
+
+    /// Starts again with the current partitions, and returns the response that says so.
+    fn reset(&mut self) -> Result<WatchResponse> {
+        let cluster = self.router.replicas.require_cluster()?;
+        self.position = Position::start(&cluster, &self.scope);
+        self.phase = Phase::CatchingUp;
+        self.subscribe()?;
+        for source in &mut self.sources {
+            source.is_confirmed = false;
+        }
+        self.router.routing_metrics.resets.inc();
+        Ok(WatchResponse { reset: true, ..self.respond(Vec::new())? })
+    }
+
+    /// Makes the sources match the parts of the position, which change with a split or a reset.
     fn subscribe(&mut self) -> Result<()> {
-        let pairs = self.partitions.iter().zip(&self.position.parts);
+        let pairs = self.sources.iter().zip(&self.position.parts);
         let kept =
-            pairs.take_while(|((_, subscription), part)| subscription.partition() == part.partition).count();
-        self.partitions.truncate(kept);
+            pairs.take_while(|(source, part)| source.subscription.partition() == part.partition).count();
+        self.sources.truncate(kept);
         for part in &self.position.parts[kept..] {
-            self.partitions.push((
-                false,
-                Subscription::new(&self.router, part.partition, self.scope.keys.clone(), self.wake.clone())?,
-            ));
+            let keys = self.scope.keys.clone();
+            let subscription = Subscription::new(&self.router, part.partition, keys, self.wake.clone())?;
+            self.sources.push(Source { subscription, is_confirmed: false });
         }
         Ok(())
     }
 
-    fn is_current(&self) -> bool {
-        let needed = if injected!(SyncedEarly) { 1 } else { self.partitions.len() };
-        self.partitions[..needed].iter().all(|(is_current, _)| *is_current)
+    /// Returns whether the next response has to say `synced`.
+    fn has_caught_up(&self) -> bool {
+        let needed = if injected!(SyncedEarly) { &self.sources[..1] } else { &self.sources[..] };
+        self.phase == Phase::CatchingUp && needed.iter().all(|source| source.is_confirmed)
     }
 
-    /// Returns `None` if the partition has to be read from its leader.
-    fn read_tail(&mut self, at: usize) -> Option<Vec<Change>> {
-        match &self.partitions[at] {
-            (true, subscription) => subscription.read(&mut self.position.parts[at]),
-            (false, _) => self.position.must_wait(at).then(Vec::new),
+    /// Returns the next changes of a part, or `None` if it has to be read from its leader. There are no changes if the tail
+    /// has nothing new, or if it is not yet the part's turn to be copied.
+    fn read_tail(&mut self, index: usize) -> Option<Vec<Change>> {
+        let source = &self.sources[index];
+        if source.is_confirmed {
+            source.subscription.read(&mut self.position.parts[index])
+        } else if self.position.must_wait(index) {
+            Some(Vec::new())
+        } else {
+            None
         }
     }
 
-    async fn read_leader(&mut self, at: usize) -> Result<Vec<Change>> {
+    /// Returns the next changes and records of a part, or `None` if the leader has lost some.
+    async fn read_leader(&mut self, index: usize) -> Result<Option<Vec<Change>>> {
         self.check_contact()?;
-        let Read::Batch(batch) = self.ask_leader(at).await? else {
-            self.must_reset = true;
-            return Ok(Vec::new());
-        };
-        self.partitions[at].0 |= self.position.advance(at, &batch, &self.scope);
+        let Read::Batch(batch) = self.ask_leader(index).await? else { return Ok(None) };
+        if self.position.advance(index, &batch, &self.scope) {
+            self.sources[index].is_confirmed = true;
+        }
         self.subscribe()?;
-        Ok(batch.into_changes())
+        Ok(Some(batch.into_changes()))
     }
 
-    async fn ask_leader(&self, at: usize) -> Result<Read> {
-        let (deadline, mut cause) = (Instant::now() + CONTACT_TIMEOUT, None);
+    /// Repeats the next request of a part until its leader responds, for up to [`CONTACT_TIMEOUT`].
+    async fn ask_leader(&self, index: usize) -> Result<Read> {
+        let deadline = Instant::now() + CONTACT_TIMEOUT;
+        let detail = if self.options.keys_only { Detail::Keys } else { Detail::Events };
+        let partition = self.position.parts[index].partition;
+        let mut cause = None;
         while Instant::now() < deadline {
-            let attempt = async {
-                // Calls to an unreachable leader would occupy the turns that watchers of other partitions need.
-                self.partitions[at].1.failure().map_or(Ok(()), Err)?;
-                cause = Some(Error::new(Reason::Overloaded, "too many watches are catching up"));
-                let _turn = self.turns.acquire().await;
-                cause = None;
-                let detail = if self.options.keys_only { Detail::Keys } else { Detail::Events };
-                self.router.read_feed(self.position.request(at, &self.scope, detail)).await
-            };
-            match timeout_at(deadline, attempt).await {
-                Ok(Ok(response)) => return Ok(response.read),
-                Ok(Err(error)) => cause = Some(error),
-                Err(_) => break,
+            // Calls to an unreachable leader would occupy the turns that watchers of other partitions need.
+            cause = self.sources[index].subscription.failure();
+            if cause.is_none() {
+                let Ok(_turn) = timeout_at(deadline, self.turns.acquire()).await else {
+                    cause = Some(Error::new(Reason::Overloaded, "too many watches are catching up"));
+                    break;
+                };
+                let request = self.position.request(index, &self.scope, detail);
+                match timeout_at(deadline, self.router.read_feed(request)).await {
+                    Ok(Ok(response)) => return Ok(response.read),
+                    Ok(Err(error)) => cause = Some(error),
+                    Err(_) => break,
+                }
             }
             sleep(PAUSE).await;
         }
-        Err(no_contact(self.position.parts[at].partition, cause.as_ref()))
+        Err(no_contact(partition, cause.as_ref()))
     }
 
-    /// Fails if a partition may have changes that don't arrive.
+    /// Fails if a partition may have changes that don't arrive, or if the node is stopping.
     fn check_contact(&mut self) -> Result<()> {
+        // The check locks each tail, which is too much for each response of a busy watch.
         if self.contact_checked_at.elapsed() < PAUSE {
             return Ok(());
         }
         self.contact_checked_at = Instant::now();
         drop(self.router.enter()?);
-        self.partitions
-            .iter()
-            .filter(|(is_current, _)| *is_current)
-            .try_for_each(|(_, it)| it.check_contact())
+        let mut confirmed = self.sources.iter().filter(|source| source.is_confirmed);
+        confirmed.try_for_each(|source| source.subscription.check_contact())
     }
 
-    fn respond(&mut self, events: Vec<Change>) -> Result<WatchResponse> {
+    fn respond(&mut self, changes: Vec<Change>) -> Result<WatchResponse> {
         self.check_contact()?;
-        let mut events: Vec<Event> = events.into_iter().map(Event::from).collect();
-        #[cfg(test)]
-        if self.is_synced && injected!(PositionBeforeEvents) {
-            std::mem::swap(&mut events, &mut self.late_events);
-        }
+        let mut events: Vec<Event> = changes.into_iter().map(Event::from).collect();
+        // Tails and pages have values for everyone.
         if self.options.keys_only {
-            events
-                .iter_mut()
-                .flat_map(|event| &mut event.record)
-                .for_each(|record| record.value = Bytes::new());
+            for record in events.iter_mut().flat_map(|event| &mut event.record) {
+                record.value = Bytes::new();
+            }
         }
         self.router.routing_metrics.events.inc_by(events.len() as u64);
-        let synced = !self.is_synced && self.is_current();
-        self.is_synced |= synced;
-        Ok(WatchResponse {
-            events,
-            synced,
-            position: self.position.encode(&self.scope),
-            ..WatchResponse::default()
-        })
+        let synced = self.has_caught_up();
+        if synced {
+            self.phase = Phase::Synced;
+        }
+        let position = self.position.encode(&self.scope);
+        Ok(WatchResponse { events, synced, position, ..WatchResponse::default() })
     }
 }
 

@@ -7,7 +7,7 @@ use super::tail::TAILS_MAX;
 use crate::codec::{decode, encode};
 use crate::error::{Error, Reason, Result};
 use crate::kv::Keys;
-use crate::kv::feed::{Batch, Cursor, Detail, Query, Stop};
+use crate::kv::feed::{Batch, Child, Cursor, Detail, Stop};
 use crate::limits::KEY_BYTES_MAX;
 use crate::meta::CHILD_GENERATION;
 use crate::placement;
@@ -21,6 +21,7 @@ use crate::types::PartitionId;
 pub(super) struct Scope {
     pub keys: Keys,
     changes_only: bool,
+    /// Seeds the checksum of positions.
     hash: u64,
 }
 
@@ -39,10 +40,12 @@ impl Scope {
 #[derive(Debug, Clone, PartialEq, Eq, borsh::BorshSerialize, borsh::BorshDeserialize)]
 pub(super) struct Part {
     pub partition: PartitionId,
+    /// The cursor is valid only for this generation of the partition's range.
     pub generation: u64,
     pub cursor: Cursor,
 }
 
+/// The positions in all partitions that can have keys of the scope.
 #[derive(Debug, Clone, Default, PartialEq, Eq, borsh::BorshSerialize, borsh::BorshDeserialize)]
 pub(super) struct Position {
     pub parts: Vec<Part>,
@@ -51,13 +54,13 @@ pub(super) struct Position {
 impl Position {
     pub fn start(cluster: &Cluster, scope: &Scope) -> Position {
         let only = scope.only_hash().map(|hash| cluster.routing.partition_of(hash));
-        let all =
-            cluster.state.generations().into_iter().filter(|(id, _)| only.is_none_or(|only| only == *id));
-        Position {
-            parts: all
-                .map(|(partition, generation)| Part { partition, generation, cursor: Cursor::Start })
-                .collect(),
+        let mut parts = Vec::new();
+        for (partition, generation) in cluster.state.generations() {
+            if only.is_none_or(|only| only == partition) {
+                parts.push(Part { partition, generation, cursor: Cursor::Start });
+            }
         }
+        Position { parts }
     }
 
     pub fn encode(&self, scope: &Scope) -> Bytes {
@@ -71,7 +74,7 @@ impl Position {
     /// Returns `None` for a position of another scope.
     pub fn decode(bytes: &[u8], scope: &Scope) -> Result<Option<Position>> {
         let message = "the position is malformed; use one from a response, or none to start again";
-        let (checksum, it): (u64, Position) =
+        let (checksum, position): (u64, Position) =
             decode("position", bytes).map_err(|_| Error::new(Reason::InvalidArgument, message))?;
         // Anyone can compute the checksum, and a cursor must not widen the keys that the user may read.
         let is_valid = |part: &Part| match &part.cursor {
@@ -81,50 +84,69 @@ impl Position {
             }
             Cursor::Start | Cursor::Following { .. } => true,
         };
-        let fits = checksum == it.checksum(scope) && (1..=TAILS_MAX).contains(&it.parts.len());
-        Ok((fits && it.parts.iter().all(is_valid)).then_some(it))
+        let fits = checksum == position.checksum(scope)
+            && (1..=TAILS_MAX).contains(&position.parts.len())
+            && position.parts.iter().all(is_valid);
+        Ok(fits.then_some(position))
     }
 
-    /// Partitions are copied one after the other, so that a position rarely has more than one cursor.
-    pub fn must_wait(&self, at: usize) -> bool {
-        self.parts[at].cursor == Cursor::Start
-            && !self.parts[..at].iter().rev().all(|part| part.cursor.is_following())
+    /// Returns whether a part must not start yet. Partitions are copied one after the other, so that a position rarely
+    /// contains more than one key.
+    pub fn must_wait(&self, index: usize) -> bool {
+        // Going backwards usually ends at the first part.
+        let mut earlier = self.parts[..index].iter().rev();
+        self.parts[index].cursor == Cursor::Start && !earlier.all(|part| part.cursor.is_following())
     }
 
-    /// Returns the next request for a partition.
-    pub fn request(&self, at: usize, scope: &Scope, detail: Detail) -> FeedRequest {
-        let Part { partition, generation, ref cursor } = self.parts[at];
-        let page: Option<Query> = cursor.next_page(&scope.keys).filter(|_| !scope.changes_only);
-        let query = page.unwrap_or_else(|| cursor.changes(&scope.keys, false));
+    /// Returns the next request for a part.
+    pub fn request(&self, index: usize, scope: &Scope, detail: Detail) -> FeedRequest {
+        let Part { partition, generation, ref cursor } = self.parts[index];
+        let query = match cursor.next_page(&scope.keys) {
+            Some(page) if !scope.changes_only => page,
+            _ => cursor.changes(&scope.keys, false),
+        };
         FeedRequest { partition, span: Span::Generation(generation), detail, query }
     }
 
     /// Moves past the result of [`Position::request`]. Returns whether the copy of the partition is now current.
-    pub fn advance(&mut self, at: usize, batch: &Batch, scope: &Scope) -> bool {
-        let part = &mut self.parts[at];
-        part.cursor.advance(batch);
-        if scope.changes_only && batch.stop == Stop::Current {
-            part.cursor = Cursor::Following { revision: batch.revision };
+    pub fn advance(&mut self, index: usize, batch: &Batch, scope: &Scope) -> bool {
+        let cursor = &mut self.parts[index].cursor;
+        cursor.advance(batch);
+        match batch.stop {
+            // Such a watch has no pages, and begins at the first revision that it sees.
+            Stop::Current if scope.changes_only => {
+                *cursor = Cursor::Following { revision: batch.revision };
+                true
+            }
+            Stop::Current => cursor.is_following(),
+            Stop::Full | Stop::HandedOver => false,
+            Stop::Split(child) => {
+                self.follow_split(index, child, scope);
+                false
+            }
         }
-        let Stop::Split(child) = batch.stop else {
-            return part.cursor.is_following() && batch.stop == Stop::Current;
-        };
-        // The revisions of both partitions continue from here.
-        let new = Part { partition: child.partition, generation: CHILD_GENERATION, ..part.clone() };
-        part.generation += 1;
+    }
+
+    /// Continues a part in those halves of its partition that can have keys of the scope. Both start with the same cursor,
+    /// because the revisions of both continue from the split.
+    fn follow_split(&mut self, index: usize, child: Child, scope: &Scope) {
+        let parent = &mut self.parts[index];
+        parent.generation += 1;
+        let cursor = parent.cursor.clone();
+        let new = Part { partition: child.partition, generation: CHILD_GENERATION, cursor };
         match scope.only_hash() {
             _ if injected!(ChildNotWatched) => {}
             Some(hash) if hash < child.first_hash => {}
-            Some(_) => *part = new,
+            Some(_) => *parent = new,
             None => self.parts.push(new),
         }
-        false
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::kv::feed::Query;
 
     fn scope(cluster_id: &str, prefix: &'static str) -> Scope {
         Scope::new(cluster_id, Keys::prefix(prefix), false)
@@ -143,6 +165,40 @@ mod tests {
         for other in [scope("c2", "a/"), scope("c1", "a")] {
             assert_eq!(Position::decode(&bytes, &other), Ok(None));
             assert_eq!(Position::decode(&bytes[1..], &other).unwrap_err().reason, Reason::InvalidArgument);
+        }
+    }
+
+    fn part(partition: u32, generation: u64, cursor: Cursor) -> Part {
+        Part { partition: PartitionId(partition), generation, cursor }
+    }
+
+    #[test]
+    fn a_split_is_followed_into_the_halves_that_have_the_keys() {
+        let hash = placement::hash(b"{a}");
+        let cursor = Cursor::Copying { revision: 9, next_key: "{a}5".into() };
+        let parent = part(0, 2, cursor.clone());
+        let child = part(4, CHILD_GENERATION, cursor);
+        for (prefix, first_hash, expected) in [
+            ("{", hash, vec![parent.clone(), child.clone()]),
+            ("{a}", hash, vec![child]),
+            ("{a}", hash + 1, vec![parent]),
+        ] {
+            let mut position = copying("{a}5");
+            let stop = Stop::Split(Child { partition: PartitionId(4), first_hash });
+            assert!(!position.advance(0, &Batch { stop, ..Batch::empty(9) }, &scope("c1", prefix)));
+            assert_eq!(position.parts, expected);
+        }
+    }
+
+    #[test]
+    fn a_watch_of_changes_only_needs_no_page() {
+        for changes_only in [false, true] {
+            let scope = Scope::new("c1", Keys::default(), changes_only);
+            let mut position = Position { parts: vec![part(0, 1, Cursor::Start), part(1, 1, Cursor::Start)] };
+            assert!(!position.must_wait(0) && position.must_wait(1));
+            assert_eq!(position.request(0, &scope, Detail::Events).query == Query::Revision, changes_only);
+            assert_eq!(position.advance(0, &Batch::empty(9), &scope), changes_only);
+            assert_eq!(position.must_wait(1), !changes_only);
         }
     }
 

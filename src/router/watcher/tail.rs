@@ -1,20 +1,23 @@
-//! A tail follows the feed of one partition for all watchers on this node, with one waiting call to the leader.
+//! A tail follows the feed of one partition for all watchers on this node, with one waiting call to the leader. It puts the
+//! changes into a [`Fanout`].
+//!
+//! A tail never has to be complete. If it loses changes, falls behind, or its partition gets a new range, it skips to the
+//! leader's newest revision, and each watcher reads the skipped changes for itself.
 
-use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep};
 
-use super::fanout::Fanout;
+use super::fanout::{Fanout, Head};
 use super::position::Part;
 use super::{CONTACT_TIMEOUT, no_contact};
 use crate::error::{Error, Reason, Result};
 use crate::kv::Keys;
-use crate::kv::feed::{Batch, Change, Cursor, Detail, Query, Read, Stop};
+use crate::kv::feed::{Change, Cursor, Detail, Query, Read, Stop};
 use crate::limits::STREAMS_PER_CONNECTION_MAX;
 use crate::request::{FeedRequest, FeedResponse, Span};
 use crate::router::{PAUSE, Router};
@@ -55,9 +58,40 @@ impl Default for Tails {
 struct Tail {
     partition: PartitionId,
     fanout: Mutex<Fanout>,
-    /// When the leader last responded, and the last error since.
-    contact: Mutex<(Instant, Option<Error>)>,
+    contact: Mutex<Contact>,
+    /// Notified for each new subscriber.
     subscribed: Notify,
+}
+
+#[derive(Debug)]
+struct Contact {
+    /// When the leader last responded.
+    responded_at: Instant,
+    /// The last error since then.
+    failure: Option<Error>,
+}
+
+/// How a tail relates to its leader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Lag {
+    /// The tail has no revision to continue from: it is new, or the partition has left its generation.
+    Unknown,
+    /// The last response had all changes.
+    Current,
+    /// All responses since this time were full.
+    Behind(Instant),
+}
+
+/// How a tail makes its next call.
+#[derive(Debug)]
+enum Call<'a> {
+    /// The leader waits for a change. A new watcher cancels the call, because the request lacks its keys.
+    Waiting,
+    /// The leader responds immediately, which soon shows whether there is contact.
+    Immediate,
+    /// Like `Immediate`, after a cancellation. New watchers can't cancel this call, so they can't starve the others. The
+    /// permit is kept until the response shows that the leader has seen the cancellation.
+    Replacement { _permit: Option<SemaphorePermit<'a>> },
 }
 
 /// A watcher's place in a tail.
@@ -84,7 +118,7 @@ impl Subscription {
             return Err(Error::new(Reason::Overloaded, message));
         }
         let tail = tails.entry(partition).or_insert_with(|| {
-            let contact = Mutex::new((Instant::now(), None));
+            let contact = Mutex::new(Contact { responded_at: Instant::now(), failure: None });
             let tail =
                 Arc::new(Tail { partition, fanout: Mutex::default(), contact, subscribed: Notify::new() });
             router.replicas.spawn(tail.clone().run(router.clone()));
@@ -99,29 +133,24 @@ impl Subscription {
         self.tail.partition
     }
 
-    /// See [`Fanout::read`]. Only the leader knows how an older generation has ended.
+    /// Returns the changes after the position, and advances it. Returns `None` if only the leader has them.
     pub fn read(&self, part: &mut Part) -> Option<Vec<Change>> {
-        let mut fanout = self.tail.fanout.lock();
         let Cursor::Following { revision } = &mut part.cursor else { return None };
-        match Some(part.generation).cmp(&fanout.generation) {
-            Ordering::Less => None,
-            Ordering::Equal => fanout.read(self.id, revision),
-            Ordering::Greater => Some(Vec::new()),
-        }
+        self.tail.fanout.lock().read(self.id, part.generation, revision)
     }
 
     /// Returns the error of the last call to the leader, if it failed.
     pub fn failure(&self) -> Option<Error> {
-        self.tail.contact.lock().1.clone()
+        self.tail.contact.lock().failure.clone()
     }
 
     /// Fails if the tail may be missing changes.
     pub fn check_contact(&self) -> Result<()> {
-        let (responded_at, error) = &*self.tail.contact.lock();
-        match responded_at.elapsed() < CONTACT_TIMEOUT {
-            true => Ok(()),
-            false => Err(no_contact(self.tail.partition, error.as_ref())),
+        let contact = self.tail.contact.lock();
+        if contact.responded_at.elapsed() >= CONTACT_TIMEOUT {
+            return Err(no_contact(self.tail.partition, contact.failure.as_ref()));
         }
+        Ok(())
     }
 }
 
@@ -134,84 +163,155 @@ impl Drop for Subscription {
 impl Tail {
     async fn run(self: Arc<Self>, router: Arc<Router>) {
         let mut tidied_at = Instant::now();
-        let mut behind_since: Option<Instant> = None;
-        let (mut may_wait, mut cancellation, mut is_reassigned) = (false, None, false);
+        let mut lag = Lag::Unknown;
+        let mut call = Call::Immediate;
         loop {
-            let is_due = tidied_at.elapsed() >= TIDY_INTERVAL;
-            if is_due {
+            if tidied_at.elapsed() >= TIDY_INTERVAL {
                 tidied_at = Instant::now();
-                let mut tails = router.tails.by_partition.lock();
-                if self.fanout.lock().is_empty() {
-                    tails.remove(&self.partition);
+                if self.end_if_unused(&router.tails) {
                     return;
                 }
+                self.fanout.lock().tighten_cover();
             }
-            let skips =
-                is_reassigned || behind_since.is_some_and(|since| since.elapsed() >= BACKLOG_TIME_MAX);
-            let mut request = self.next_request(is_due, may_wait && !skips);
-            if skips {
-                request.span = Span::Current;
-                request.query = Query::Revision;
-            }
+            let is_waiting = matches!(call, Call::Waiting);
+            let request = self.next_request(lag, is_waiting);
             let span = request.span.clone();
-            let is_outdated = async {
-                while !self.fanout.lock().has_uncovered() {
-                    self.subscribed.notified().await;
-                }
-                router.tails.cancellations.acquire().await.ok()
-            };
-            // A new watcher can cancel a waiting call, but not the one after it. So new watchers can't starve the others.
             let result = tokio::select! {
                 biased;
                 result = router.read_feed(request) => result,
-                permit = is_outdated, if may_wait => {
-                    (may_wait, cancellation) = (false, permit);
+                permit = self.wait_to_cancel(&router.tails), if is_waiting => {
+                    call = Call::Replacement { _permit: permit };
                     continue;
                 }
             };
-            drop(cancellation.take());
-            may_wait = result.is_ok();
             match result {
-                Ok(response) if has_ended(&span, &response) => is_reassigned = true,
-                Ok(FeedResponse { mut read, generation, .. }) => {
-                    is_reassigned = false;
-                    if skips && let Read::Batch(Batch { revision, .. }) = read {
-                        read = Read::Gap { revision };
+                Ok(response) => {
+                    call = Call::Waiting;
+                    lag = lag.after(&span, &response, Instant::now());
+                    if lag != Lag::Unknown {
+                        self.receive(&span, response, router.replicas.feed_memory.response_bytes());
                     }
-                    let is_full = matches!(read, Read::Batch(Batch { stop: Stop::Full, .. }));
-                    behind_since = is_full.then(|| behind_since.unwrap_or_else(Instant::now));
-                    *self.contact.lock() = (Instant::now(), None);
-                    self.fanout.lock().add(generation, read, router.replicas.feed_memory.response_bytes());
                     // Let the watchers read these changes before the next ones displace them.
-                    if behind_since.is_some() {
+                    if matches!(lag, Lag::Behind(_)) {
                         tokio::task::yield_now().await;
                     }
                 }
                 Err(error) => {
-                    self.contact.lock().1 = Some(error);
+                    call = Call::Immediate;
+                    self.contact.lock().failure = Some(error);
                     sleep(PAUSE).await;
                 }
             }
         }
     }
 
-    fn next_request(&self, tighten: bool, wait: bool) -> FeedRequest {
+    /// Removes this tail if it has no subscribers. The lock of the tails keeps new ones out meanwhile.
+    fn end_if_unused(&self, tails: &Tails) -> bool {
+        let mut by_partition = tails.by_partition.lock();
+        let is_unused = self.fanout.lock().is_empty();
+        if is_unused {
+            by_partition.remove(&self.partition);
+        }
+        is_unused
+    }
+
+    fn next_request(&self, lag: Lag, wait: bool) -> FeedRequest {
         let mut fanout = self.fanout.lock();
-        fanout.update_cover(tighten);
-        let changes = |after| Query::Changes { ranges: fanout.cover.0.clone(), after, wait };
-        FeedRequest {
-            partition: self.partition,
-            span: fanout.generation.map_or(Span::Current, Span::Generation),
-            detail: Detail::Events,
-            query: fanout.head.map_or(Query::Revision, changes),
+        fanout.extend_cover();
+        let partition = self.partition;
+        let detail = Detail::Events;
+        match fanout.head() {
+            Some(head) if !lag.must_skip(Instant::now()) => {
+                let query = Query::Changes { ranges: fanout.ranges().to_vec(), after: head.revision, wait };
+                FeedRequest { partition, span: Span::Generation(head.generation), detail, query }
+            }
+            _ => FeedRequest { partition, span: Span::Current, detail, query: Query::Revision },
+        }
+    }
+
+    /// Waits until the request in flight lacks the keys of a subscriber, and this node may cancel another call.
+    async fn wait_to_cancel<'a>(&self, tails: &'a Tails) -> Option<SemaphorePermit<'a>> {
+        while !self.fanout.lock().has_uncovered() {
+            self.subscribed.notified().await;
+        }
+        tails.cancellations.acquire().await.ok()
+    }
+
+    /// Passes the response to a request for `span` on to the watchers.
+    fn receive(&self, span: &Span, response: FeedResponse, kept_bytes: usize) {
+        *self.contact.lock() = Contact { responded_at: Instant::now(), failure: None };
+        let head = |revision| Head { generation: response.generation, revision };
+        let mut fanout = self.fanout.lock();
+        match response.read {
+            Read::Batch(batch) if *span == Span::Current => fanout.skip_to(head(batch.revision)),
+            Read::Batch(batch) => fanout.add(head(batch.revision), batch.changes, kept_bytes),
+            Read::Gap { revision } => fanout.skip_to(head(revision)),
         }
     }
 }
 
-/// Returns whether the partition has left the generation that was read.
-fn has_ended(span: &Span, response: &FeedResponse) -> bool {
-    match span.generation() {
-        Some(generation) => generation != response.generation,
-        None => !matches!(response.read, Read::Batch(Batch { stop: Stop::Current, .. })),
+impl Lag {
+    fn must_skip(self, now: Instant) -> bool {
+        match self {
+            Lag::Unknown => true,
+            Lag::Current => false,
+            Lag::Behind(since) => now - since >= BACKLOG_TIME_MAX,
+        }
+    }
+
+    /// Returns the lag after the response to a request for `span`.
+    fn after(self, span: &Span, response: &FeedResponse, now: Instant) -> Lag {
+        if span.generation().is_some_and(|generation| generation != response.generation) {
+            return Lag::Unknown;
+        }
+        match &response.read {
+            Read::Batch(batch) => match (batch.stop, self) {
+                (Stop::Current, _) => Lag::Current,
+                (Stop::Full, Lag::Behind(since)) => Lag::Behind(since),
+                (Stop::Full, _) => Lag::Behind(now),
+                (Stop::Split(_) | Stop::HandedOver, _) => Lag::Unknown,
+            },
+            // A request for only the revision has no changes to lose, so its generation has ended during the call.
+            Read::Gap { .. } if *span == Span::Current => Lag::Unknown,
+            Read::Gap { .. } => Lag::Current,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kv::feed::{Batch, Child};
+
+    #[test]
+    fn a_tail_starts_again_when_its_generation_ends() {
+        let earlier = Instant::now();
+        let now = earlier + PAUSE;
+        let batch = |stop| Read::Batch(Batch { stop, ..Batch::empty(9) });
+        let gap = || Read::Gap { revision: 9 };
+        let split = Stop::Split(Child { partition: PartitionId(1), first_hash: 1 << 63 });
+        // The partition has the generation 2.
+        for (lag, span, read, expected) in [
+            (Lag::Unknown, Span::Current, batch(Stop::Current), Lag::Current),
+            (Lag::Unknown, Span::Current, batch(split), Lag::Unknown),
+            (Lag::Unknown, Span::Current, gap(), Lag::Unknown),
+            (Lag::Current, Span::Generation(1), batch(Stop::Current), Lag::Unknown),
+            (Lag::Current, Span::Generation(1), gap(), Lag::Unknown),
+            (Lag::Current, Span::Generation(2), gap(), Lag::Current),
+            (Lag::Current, Span::Generation(2), batch(Stop::Full), Lag::Behind(now)),
+            (Lag::Behind(earlier), Span::Generation(2), batch(Stop::Full), Lag::Behind(earlier)),
+            (Lag::Behind(earlier), Span::Generation(2), batch(Stop::Current), Lag::Current),
+        ] {
+            let response = FeedResponse { read, generation: 2, time: 0 };
+            assert_eq!(lag.after(&span, &response, now), expected, "{lag:?} {span:?} {response:?}");
+        }
+    }
+
+    #[test]
+    fn a_tail_skips_only_a_lasting_backlog() {
+        let since = Instant::now();
+        assert!(!Lag::Behind(since).must_skip(since + BACKLOG_TIME_MAX / 2));
+        assert!(Lag::Behind(since).must_skip(since + BACKLOG_TIME_MAX));
+        assert!(!Lag::Current.must_skip(since + BACKLOG_TIME_MAX));
     }
 }

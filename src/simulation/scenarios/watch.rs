@@ -19,6 +19,7 @@ use crate::error::Result;
 use crate::history::{Report, TagHistory};
 use crate::kv::{Keys, Txn, Write};
 use crate::proto::v1::WatchResponse;
+use crate::runtime::injected;
 use crate::simulation::world::client::{Client, REMOVED_WITHIN, Reply, Request};
 use crate::simulation::world::rng::Rng;
 use crate::simulation::world::{faults, operator};
@@ -100,10 +101,18 @@ impl Follower {
                 ..WatchOptions::default()
             };
             let mut watcher = process.router.watch(&this.keys, options, Arc::new(Semaphore::new(1)))?;
+            let mut late_events = Vec::new();
+            let mut was_synced = false;
             while let Ok(response) =
                 timeout_at(end.unwrap_or(Instant::now() + 60 * SECOND), watcher.next()).await
             {
-                let is_synced = this.receive(response?);
+                let mut response = response?;
+                was_synced &= !response.reset;
+                if was_synced && injected!(PositionBeforeEvents) {
+                    std::mem::swap(&mut response.events, &mut late_events);
+                }
+                let is_synced = this.receive(response);
+                was_synced |= is_synced;
                 if end.map_or(is_synced, |end| Instant::now() >= end) {
                     break;
                 }
