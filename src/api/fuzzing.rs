@@ -5,10 +5,10 @@ use prost::Message;
 use tonic::codegen::http::{HeaderMap, HeaderName, HeaderValue};
 
 use super::admission::caller::Caller;
+use super::deadline::Clock;
 use super::entry::page_token::Range;
 use super::entry::{self, Request as _};
-use super::grpc::request;
-use super::server::deadline::Clock;
+use super::wire;
 use crate::error::{Error, Happened, Result, from_status, to_status};
 use crate::kv::Write;
 use crate::limits::{BATCH_OPERATIONS_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
@@ -48,14 +48,14 @@ pub fn run(input: &[u8]) -> bool {
         2 => {
             let batch = v1::BatchWriteRequest::decode(bytes)
                 .ok()
-                .and_then(|all| accepted(request::batch(all).and_then(|batch| batch.check(caller))));
+                .and_then(|all| accepted(wire::batch(all).and_then(|batch| batch.check(caller))));
             assert!(batch.as_ref().is_none_or(|batch| batch.ops.len() <= BATCH_OPERATIONS_MAX));
             batch.iter().flat_map(|batch| &batch.ops).for_each(within_limits);
             batch.is_some()
         }
         3 => {
             let Ok(request_message) = v1::BatchGetRequest::decode(bytes) else { return false };
-            accepted(request::consistency(request_message.consistency));
+            accepted(wire::consistency(request_message.consistency));
             let keys =
                 accepted(entry::check_keys(&request_message.keys, caller).map(|()| request_message.keys));
             assert!(keys.iter().flatten().all(|key| (1..=KEY_BYTES_MAX).contains(&key.len())));

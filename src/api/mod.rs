@@ -4,12 +4,16 @@
 
 mod admission;
 mod backend;
+mod deadline;
 mod entry;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
 mod grpc;
 pub(crate) mod http;
+mod listen;
+mod options;
 pub mod server;
+mod wire;
 
 pub use backend::Backend;
 

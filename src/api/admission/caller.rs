@@ -20,13 +20,12 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tonic::codegen::http::{HeaderMap, HeaderValue, header};
 
-use super::connection_state::Connection;
+use super::connection_state::{Connection, Remote};
 use super::fair_share::{Resource, Share};
 use super::refusal_log;
 use super::request_body::CallGrants;
 use crate::access::{Action, Method, Right, Rule, Rules, range_prefix};
 use crate::api::Backend;
-use crate::api::server::connection::Remote;
 use crate::error::{EXCERPT_BYTES_MAX, Error, Reason, Result};
 use crate::meta::{ANONYMOUS, Actor, Login, TokenError, TokenIndex};
 use crate::metrics;

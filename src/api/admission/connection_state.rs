@@ -16,8 +16,7 @@ use tokio::time::Instant;
 use super::caller::LastSession;
 use super::fair_share::{Grant, Pools, Resource, Share};
 use super::response::Lingering;
-use crate::api::server::connection::Remote;
-use crate::api::server::listen::Replaceable;
+use crate::api::listen::Replaceable;
 use crate::error::Result;
 use crate::limits::{
     CALL_BYTES, HEADER_BYTES_MAX, PIPELINES_PER_CONNECTION_MAX, PROBES_PER_CONNECTION_MAX,
@@ -25,6 +24,22 @@ use crate::limits::{
 };
 
 const READ_STEP_BYTES: usize = 256 * 1024;
+
+/// Who opened a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::api) enum Remote {
+    /// Another node, which has proved that it has the cluster secret.
+    Node,
+    /// A client that uses TLS.
+    Client,
+    /// A client that can't use TLS, on the port that is reserved for such clients.
+    Anonymous,
+    /// A program on the same machine that uses the Unix socket, with the ID of its user.
+    Local(u32),
+    /// A client or a node that does not use TLS. Since it may be a node, all calls are allowed. A secured node does not
+    /// accept such connections.
+    Unknown,
+}
 
 /// Who opened a connection, and the resources that it holds.
 #[derive(Debug)]

@@ -23,7 +23,7 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::refusal_log;
-use crate::api::server::grpc::Options;
+use crate::api::options::Options;
 use crate::error::{Error, Reason, Result};
 use crate::meta::ANONYMOUS;
 use crate::replicas::problem::{Problem, ProblemSource};

@@ -40,7 +40,7 @@ use super::connection_state::Connection;
 use super::fair_share::{Grant, Resource, Share};
 use super::request_body::CallGrants;
 use crate::access::{Effect, Lifetime, Method, Right, Size};
-use crate::api::server::listen::stopped;
+use crate::api::listen::stopped;
 use crate::error::{EXCERPT_BYTES_MAX, Error, Happened, Reason, Result, from_status, to_status};
 use crate::limits::MESSAGE_BYTES_MAX;
 use crate::metrics;

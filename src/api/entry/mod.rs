@@ -21,7 +21,7 @@ use rushkv_protocol::token::bind_request_id;
 use super::Backend;
 use super::admission::caller::{Caller, Origin};
 use super::admission::fair_share::Resource;
-use super::server::deadline::Limit;
+use super::deadline::Limit;
 use crate::access::{Action, Effect};
 use crate::error::{Error, Reason, Result};
 use crate::kv::{Outcome, Record, Write};

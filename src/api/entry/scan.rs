@@ -18,7 +18,7 @@ use crate::access::{Action, Effect};
 use crate::api::Backend;
 use crate::api::admission::caller::{Caller, Origin};
 use crate::api::admission::fair_share::{Grant, Resource, Share};
-use crate::api::grpc::request::{consistency, invalid};
+use crate::api::wire::{consistency, invalid};
 use crate::error::{Error, Reason, Result};
 use crate::limits::{
     CALL_DEADLINE_DEFAULT, KEY_BYTES_MAX, MESSAGE_BYTES_MAX, PARTITIONS_MAX, SCAN_MESSAGE_RECORDS, check_size,

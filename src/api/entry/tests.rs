@@ -7,7 +7,7 @@ use v1::precondition::Condition;
 use super::page_token::Range;
 use super::scan::{range, skipped_partitions};
 use super::*;
-use crate::api::grpc::request::{self, consistency, partial_scan};
+use crate::api::wire::{self, consistency, partial_scan};
 use crate::kv::Precondition;
 use crate::limits::{KEY_BYTES_MAX, PARTITIONS_MAX, VALUE_BYTES_MAX};
 use crate::proto::v1;
@@ -19,7 +19,7 @@ fn write(operation: Operation, caller: &Caller) -> Result<Write> {
 }
 
 fn batch(request: v1::BatchWriteRequest, caller: &Caller) -> Result<WriteBatch> {
-    request::batch(request)?.check(caller)
+    wire::batch(request)?.check(caller)
 }
 
 fn put(request: v1::PutRequest, caller: &Caller) -> Result<Write> {

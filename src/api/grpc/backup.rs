@@ -6,11 +6,11 @@ use bytes::Bytes;
 use tonic::{Request, Response, Status};
 
 use super::kv::respond as respond_routed;
-use super::request::invalid;
 use super::users::{respond, rules, token_hash};
 use crate::access::Action;
 use crate::api::admission::caller::Origin;
-use crate::api::server::deadline::Clock;
+use crate::api::deadline::Clock;
+use crate::api::wire::invalid;
 use crate::cluster::backup::Cut;
 use crate::error::{Result, excerpt, to_status};
 use crate::limits::{KEY_BYTES_MAX, check_size};

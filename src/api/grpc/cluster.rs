@@ -9,11 +9,11 @@ use tokio::time::Instant;
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status};
 
-use super::request;
 use crate::access::Action;
 use crate::api::Backend;
 use crate::api::admission::caller::{Caller, Origin};
-use crate::api::server::deadline::Clock;
+use crate::api::deadline::Clock;
+use crate::api::wire;
 use crate::cluster::status::ClusterInfo;
 use crate::error::{Error, Reason, Result, to_status};
 use crate::proto::v1;
@@ -85,7 +85,7 @@ impl<N: Backend> Cluster for Service<N> {
         let is_monitor = Caller::of(&request).may(Action::Monitor);
         respond(
             async {
-                let key = request::key_to_locate(request.into_inner().key)?;
+                let key = wire::key_to_locate(request.into_inner().key)?;
                 let (hash, id) = self.node.locate(&key)?;
                 let info = limit.read(self.node.cluster_info()).await?.of_member()?;
                 let found = info.partitions.into_iter().find(|partition| partition.id == id.0);

@@ -9,13 +9,13 @@ use prost::Message as _;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::pipeline::Pipeline;
-use super::request;
 use super::watch::WatchBody;
 use crate::api::Backend;
 use crate::api::admission::caller::Origin;
+use crate::api::deadline::Clock;
 use crate::api::entry::scan::ScanStream;
 use crate::api::entry::{self, Api, Get, GetBatch};
-use crate::api::server::deadline::Clock;
+use crate::api::wire;
 use crate::error::{Error, Happened, Reason, Result, excerpt, to_status};
 use crate::limits::{CALL_DEADLINE_MAX, MESSAGE_BYTES_MAX, WATCH_DEADLINE_MAX};
 use crate::proto::v1;
@@ -105,8 +105,7 @@ impl<N: Backend> Kv for Service<N> {
 
     async fn get(&self, request: Request<v1::GetRequest>) -> RpcResult<v1::GetResponse> {
         let key = request.get_ref().key.clone();
-        let found =
-            self.execute(request, |get| Ok(Get(get.key, request::consistency(get.consistency)?))).await;
+        let found = self.execute(request, |get| Ok(Get(get.key, wire::consistency(get.consistency)?))).await;
         respond(found.map(|found| v1::GetResponse { record: found.map(|found| found.to_wire(key)) }))
     }
 
@@ -130,7 +129,7 @@ impl<N: Backend> Kv for Service<N> {
     async fn watch(&self, request: Request<v1::WatchRequest>) -> RpcResult<Self::WatchStream> {
         let limit = Clock::of(&request).limit(WATCH_DEADLINE_MAX, WATCH_DEADLINE_MAX);
         let origin = Origin::of(&request).clone();
-        let request = request::watch(request.into_inner()).map_err(|error| to_status(&error))?;
+        let request = wire::watch(request.into_inner()).map_err(|error| to_status(&error))?;
         let body = respond(self.api.execute(&origin, request, limit).await.map(WatchBody))?.into_inner();
         let mut response = Response::new(stream::empty());
         response.extensions_mut().insert(Arc::new(body));
@@ -148,7 +147,7 @@ impl<N: Backend> Kv for Service<N> {
         request: Request<v1::BatchWriteRequest>,
     ) -> RpcResult<v1::BatchWriteResponse> {
         let mut writes = Vec::new();
-        let convert = |message| request::batch(message).inspect(|batch| writes.clone_from(&batch.ops));
+        let convert = |message| wire::batch(message).inspect(|batch| writes.clone_from(&batch.ops));
         let results = self.execute(request, convert).await;
         respond(results.map(|results| {
             let outcomes = writes.iter().zip(results).map(|(write, outcome)| write_outcome(write, outcome));
@@ -159,7 +158,7 @@ impl<N: Backend> Kv for Service<N> {
     async fn batch_get(&self, request: Request<v1::BatchGetRequest>) -> RpcResult<v1::BatchGetResponse> {
         let keys = request.get_ref().keys.clone();
         let found =
-            self.execute(request, |get| Ok(GetBatch(get.keys, request::consistency(get.consistency)?))).await;
+            self.execute(request, |get| Ok(GetBatch(get.keys, wire::consistency(get.consistency)?))).await;
         respond(found.map(|found| v1::BatchGetResponse { results: fill(keys, found) }))
     }
 }

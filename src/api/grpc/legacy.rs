@@ -9,8 +9,8 @@ use tonic::{Request, Response, Status};
 
 use crate::api::Backend;
 use crate::api::admission::caller::Origin;
+use crate::api::deadline::{Clock, Limit};
 use crate::api::entry::{self, Api, Get};
-use crate::api::server::deadline::{Clock, Limit};
 use crate::cluster::status::ClusterInfo;
 use crate::error::{Error, Reason, Result, excerpt};
 use crate::kv::Write;

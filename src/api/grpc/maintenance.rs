@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
 use crate::api::admission::caller::Origin;
-use crate::api::server::deadline::Clock;
+use crate::api::deadline::Clock;
 use crate::error::{Result, to_status};
 use crate::node::Node;
 use crate::proto::v1;

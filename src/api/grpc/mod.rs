@@ -1,4 +1,4 @@
-//! The gRPC services, one file each, and the validation of their requests.
+//! The gRPC services, one file each.
 
 pub(super) mod backup;
 pub(super) mod cluster;
@@ -8,6 +8,5 @@ pub(super) mod legacy;
 pub(super) mod maintenance;
 pub(super) mod peer;
 pub(super) mod pipeline;
-pub(super) mod request;
 pub(super) mod users;
 pub(super) mod watch;

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use tonic::{Request, Response, Status};
 
-use super::request as validate;
 use crate::api::admission::caller::{Caller, Origin};
+use crate::api::deadline::Clock;
 use crate::api::entry;
-use crate::api::server::deadline::Clock;
+use crate::api::wire as validate;
 use crate::error::{Error, Reason, Result, to_status};
 use crate::node::Node;
 use crate::proto::v1;

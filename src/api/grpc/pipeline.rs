@@ -23,14 +23,15 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tonic::{Code, Request, Status, Streaming};
 
-use super::{kv, request};
+use super::kv;
 use crate::api::Backend;
 use crate::api::admission::caller::Origin;
 use crate::api::admission::fair_share::{Grant, Resource, Share};
 use crate::api::admission::request_body::PartialMessage;
+use crate::api::deadline::{Clock, Limit};
 use crate::api::entry::{Api, Get, check_write};
-use crate::api::server::deadline::{Clock, Limit};
-use crate::api::server::listen::stopped;
+use crate::api::listen::stopped;
+use crate::api::wire;
 use crate::error::{Error, Happened, Reason, Result, to_status};
 use crate::kv::txn::response_bytes;
 use crate::kv::{Txn, Write};
@@ -431,10 +432,10 @@ impl Op {
             // Copy the key. A slice of the request would keep the whole buffer allocated until the response is read.
             Some(Err(Call::Get(get))) => {
                 crate::limits::check_key(&get.key)?;
-                Ok(Op::Get(bytes::Bytes::copy_from_slice(&get.key), request::consistency(get.consistency)?))
+                Ok(Op::Get(bytes::Bytes::copy_from_slice(&get.key), wire::consistency(get.consistency)?))
             }
             Some(Err(Call::Txn(txn))) => Txn::from_wire(txn).map(Op::Txn),
-            _ => Err(request::invalid(format!("request {id} is not a put, delete, touch, add, get or txn"))),
+            _ => Err(wire::invalid(format!("request {id} is not a put, delete, touch, add, get or txn"))),
         }
     }
 

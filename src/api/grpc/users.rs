@@ -6,10 +6,10 @@ use bytes::Bytes;
 use rushkv_protocol::token::TokenHash;
 use tonic::{Request, Response, Status};
 
-use super::request::invalid;
 use crate::access::{Rule, Rules};
 use crate::api::admission::caller::Origin;
-use crate::api::server::deadline::Clock;
+use crate::api::deadline::Clock;
+use crate::api::wire::invalid;
 use crate::error::{Error, Reason, Result, excerpt, to_status};
 use crate::limits::{RULES_BYTES_MAX, RULES_PER_USER_MAX, check_size};
 use crate::meta::{AuditEntry, Token, User, UserChange};

@@ -16,7 +16,7 @@ use rushkv_protocol::{Etag, units};
 use serde::ser::{Serialize, SerializeMap as _, Serializer};
 use serde_json::{Map, Value};
 
-use crate::api::grpc::request::invalid;
+use crate::api::wire::invalid;
 use crate::error::{Result, excerpt};
 use crate::limits::{JSON_ITEMS_MAX, check_size};
 use crate::proto::{DESCRIPTORS, v1};

@@ -14,7 +14,7 @@ use super::{Reply, problem, reply, watch};
 use crate::api::Backend;
 use crate::api::entry::{Api, Get, GetBatch};
 use crate::api::grpc::kv::{fill, write_outcome};
-use crate::api::grpc::request::{self, consistency, invalid};
+use crate::api::wire::{self, consistency, invalid};
 use crate::error::{Error, Reason, Result, excerpt, from_operation};
 use crate::kv::{Txn, Write};
 use crate::limits::SCAN_MESSAGE_RECORDS;
@@ -141,7 +141,7 @@ impl<N: Backend> Service<N> {
     }
 
     async fn batch_write(self: Arc<Self>, mut call: Call) -> Result<Reply> {
-        let writes = request::batch(call.message(Default::default())?)?.ops;
+        let writes = wire::batch(call.message(Default::default())?)?.ops;
         let results = self.retries.batch(&call, &writes).await?;
         let outcomes =
             writes.iter().zip(results).map(|(write, result)| write_outcome(write, result)).collect();

@@ -15,8 +15,8 @@ use super::{Port, Reply, json, reply};
 use crate::access::{Method, Right};
 use crate::api::admission::caller::Origin;
 use crate::api::admission::fair_share::Grant;
-use crate::api::grpc::request::invalid;
-use crate::api::server::deadline::Clock;
+use crate::api::deadline::Clock;
+use crate::api::wire::invalid;
 use crate::error::{Error, Reason, Result, excerpt};
 use crate::limits::{ADMIN_JSON_BYTES_MAX, DECODE_BYTES_MAX, VALUE_BYTES_MAX, check_size};
 

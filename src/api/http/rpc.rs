@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 use super::request::Call;
 use super::{Reply, json, reply};
 use crate::access::{Lifetime, METHODS, Method, Right};
-use crate::api::grpc::request::invalid;
+use crate::api::wire::invalid;
 use crate::error::{Error, Happened, Reason, Result, excerpt, from_status};
 
 /// Returns the administrative methods, with names such as `Cluster/Info`.

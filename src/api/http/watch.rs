@@ -13,7 +13,7 @@ use super::{Reply, json, problem, reply};
 use crate::api::Backend;
 use crate::api::admission::response::Content;
 use crate::api::entry::Api;
-use crate::api::grpc::request;
+use crate::api::wire;
 use crate::error::{Error, Result, to_status};
 use crate::limits::WATCH_DEADLINE_MAX;
 use crate::proto::v1::WatchResponse;
@@ -24,9 +24,9 @@ pub(super) async fn start(api: Api<impl Backend>, mut call: Call) -> Result<Repl
         call.query.insert("position".into(), String::from_utf8_lossy(id.as_bytes()).into());
     }
     if call.query.get("key").is_some_and(|key| key == "") {
-        return Err(request::invalid("key is empty; to watch all keys, omit it"));
+        return Err(wire::invalid("key is empty; to watch all keys, omit it"));
     }
-    let watch = request::watch(call.message(Default::default())?)?;
+    let watch = wire::watch(call.message(Default::default())?)?;
     let limit = call.clock.limit(WATCH_DEADLINE_MAX, WATCH_DEADLINE_MAX);
     let (mut responses, of) = (api.execute(&call.origin, watch, limit).await.result?, call.messages.output());
     let frames = stream::poll_fn(move |cx| responses.poll_recv(cx)).map(move |response| match *response {

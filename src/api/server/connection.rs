@@ -17,11 +17,11 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use super::graceful_close::{AnyStream, LentStream, lend};
 use super::grpc::Dispatch;
 use super::input_pacing::Pacing;
-use super::listen::{self, Replaceable};
 use super::streams::Streams;
-use crate::api::admission::connection_state::Connection;
+use crate::api::admission::connection_state::{Connection, Remote};
 use crate::api::admission::response::abort_if_unread;
 use crate::api::http;
+use crate::api::listen::{self, Replaceable};
 use crate::limits;
 use crate::tls::{Accepted, Tls};
 
@@ -47,22 +47,6 @@ const LINGER_MAX: Duration = Duration::from_secs(1);
 /// How long a client has to finish its calls and read their errors, once its connection must end because of its token.
 /// A removed user must hold nothing after a second.
 const REJECTED_GRACE: Duration = Duration::from_millis(750);
-
-/// Who opened a connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::api) enum Remote {
-    /// Another node, which has proved that it has the cluster secret.
-    Node,
-    /// A client that uses TLS.
-    Client,
-    /// A client that can't use TLS, on the port that is reserved for such clients.
-    Anonymous,
-    /// A program on the same machine that uses the Unix socket, with the ID of its user.
-    Local(u32),
-    /// A client or a node that does not use TLS. Since it may be a node, all calls are allowed. A secured node does not
-    /// accept such connections.
-    Unknown,
-}
 
 /// A connection that has not yet completed the TLS handshake and sent the HTTP/2 preface.
 struct Opening {

@@ -10,7 +10,6 @@ use std::future::{Future, ready};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::Either;
@@ -23,20 +22,20 @@ use tonic::codegen::http::{HeaderMap, Request, Response, Version, header};
 use tonic::codegen::{BoxFuture, Service as _};
 use tonic::{Code, Status};
 
-use super::connection::{self, Remote};
-use super::deadline::Clock;
-use super::{listen, local_socket};
+use super::{connection, local_socket};
 use crate::access::{self, Lifetime, Method, Pool, Right};
 use crate::api::admission::caller::{Authenticator, Origin, connection_closing};
-use crate::api::admission::connection_state::Connection;
+use crate::api::admission::connection_state::{Connection, Remote};
 use crate::api::admission::fair_share::Pools;
 use crate::api::admission::refusal_log;
 use crate::api::admission::request_body::{CallGrants, DrainedBody, PartialMessage, RequestBody};
 use crate::api::admission::response::{self, CallState, ResponseBody};
+use crate::api::deadline::Clock;
 use crate::api::grpc::pipeline::ShutdownSignal;
 use crate::api::grpc::watch::use_own_body;
 use crate::api::grpc::{backup, cluster, health, kv, legacy, maintenance, peer, users};
-use crate::api::{Backend, http};
+pub use crate::api::options::Options;
+use crate::api::{Backend, http, listen};
 use crate::error::{Error, Happened, Reason, excerpt, from_status, to_status};
 use crate::proto::original::rush_kv_server::RushKvServer;
 use crate::proto::v1::backup_server::BackupServer;
@@ -63,52 +62,6 @@ pub struct Listeners {
 impl From<TcpListener> for Listeners {
     fn from(port: TcpListener) -> Listeners {
         Listeners { port, plaintext: None, local: None }
-    }
-}
-
-/// Limits and timeouts of the gRPC server.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Options {
-    /// Maximum number of connections from clients after the HTTP/2 preface. Connections from other nodes don't count.
-    pub connections_max: usize,
-    /// Maximum number of connections per listener that have yet to complete the TLS handshake, send the HTTP/2 preface
-    /// or (on a secured node) present a valid token. Beyond this limit, the oldest one is closed.
-    pub handshakes_max: usize,
-    pub calls_max: usize,
-    pub scans_max: usize,
-    /// Maximum total memory of the endless streams, in bytes.
-    pub stream_bytes_max: usize,
-    /// Maximum total size of the requests in flight, in bytes.
-    pub request_bytes_max: usize,
-    /// Maximum total size of the responses that clients have not read yet, in bytes.
-    pub response_bytes_max: usize,
-    /// A response is aborted if the client reads nothing for this long.
-    pub response_idle: Duration,
-    /// How long in-flight calls may take after shutdown begins. After that, their connections are closed.
-    pub drain: Duration,
-    /// A connection that has not completed the TLS handshake and sent the HTTP/2 preface within this time is closed.
-    pub handshake: Duration,
-    /// The names at which HTTP clients without a token may address this node.
-    pub host_names: Vec<String>,
-    pub has_console: bool,
-}
-
-impl Default for Options {
-    fn default() -> Options {
-        Options {
-            connections_max: limits::CONNECTIONS_MAX,
-            handshakes_max: limits::HANDSHAKES_MAX,
-            calls_max: limits::CALLS_MAX,
-            scans_max: limits::SCANS_MAX,
-            stream_bytes_max: limits::STREAM_BYTES_MAX,
-            request_bytes_max: limits::REQUEST_BYTES_MAX,
-            response_bytes_max: limits::RESPONSE_BYTES_MAX,
-            response_idle: limits::RESPONSE_IDLE_MAX,
-            drain: Duration::from_secs(10),
-            handshake: limits::HANDSHAKE_TIMEOUT,
-            host_names: Vec::new(),
-            has_console: true,
-        }
     }
 }
 

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 
 use super::connection;
 use super::grpc::Dispatch;
-use super::listen::{ACCEPT_PAUSE, stopped};
+use crate::api::listen::{ACCEPT_PAUSE, stopped};
 
 /// Maximum number of open connections. Further clients wait until one of them is closed.
 const CONNECTIONS_MAX: usize = 64;

@@ -26,10 +26,10 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tonic::codegen::http::request::Parts;
 
-use super::listen::{self, Replaceable};
 use crate::access::Action;
 use crate::api::Backend;
 use crate::api::admission::caller::Authenticator;
+use crate::api::listen::{self, Replaceable};
 use crate::limits::HANDSHAKE_TIMEOUT;
 use crate::meta::{TokenError, TokenIndex};
 use crate::metrics;

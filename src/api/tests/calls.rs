@@ -13,12 +13,11 @@ use tonic_types::StatusExt as _;
 
 use super::{Fake, Options, Server, assert_status, put};
 use crate::api::admission::caller::{Caller, Origin};
-use crate::api::admission::connection_state::Connection;
+use crate::api::admission::connection_state::{Connection, Remote};
 use crate::api::admission::fair_share::Pools;
 use crate::api::admission::request_body::CallGrants;
+use crate::api::deadline::Clock;
 use crate::api::grpc::{kv, legacy};
-use crate::api::server::connection::Remote;
-use crate::api::server::deadline::Clock;
 use crate::error::{Error, Happened, from_status};
 use crate::proto::original::rush_kv_client::RushKvClient;
 use crate::proto::original::rush_kv_server::RushKv as _;

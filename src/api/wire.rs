@@ -1,4 +1,4 @@
-//! Converts gRPC messages to requests. The [entry point](crate::api::entry) then checks limits and rights.
+//! Converts protobuf messages to requests, for gRPC and HTTP. The entry point then checks limits and rights.
 
 use std::collections::BTreeSet;
 use std::mem::take;
@@ -74,7 +74,7 @@ pub(in crate::api) fn watch(request: v1::WatchRequest) -> Result<(Keys, WatchOpt
 }
 
 /// Validates and converts another node's request for a part of a scan. The result contains each partition once, in
-/// order. A bound may be the successor of a key , and thus one byte longer than the longest key.
+/// order. A bound may be the successor of a key, and thus one byte longer than the longest key.
 pub(in crate::api) fn partial_scan(
     request: v1::ReadRangeRequest,
     consistency: Consistency,
