@@ -60,7 +60,7 @@ const HOMES: &[(&str, &[&str])] = &[
     ("base64", &["src/api/http/json.rs", "crates/tools/src/terminal/", "crates/tools/src/cli/"]),
     ("tonic_health", &["src/api/"]),
     ("tonic_reflection", &["src/api/"]),
-    ("tonic_types", &["crates/protocol/src/error/", "src/api/server/grpc.rs", "src/api/tests/"]),
+    ("tonic_types", &["crates/protocol/src/error/", "src/api/grpc/services.rs", "src/api/tests/"]),
     ("sd_notify", &["src/daemon/"]),
     ("tracing_subscriber", &["src/daemon/"]),
     // The hash in `partitioning.rs` decides where keys are stored, so it can never change. The others only compare

@@ -16,26 +16,18 @@ use crate::api::deadline::Clock;
 use crate::api::entry::scan::ScanStream;
 use crate::api::entry::{self, Api, Get, GetBatch};
 use crate::api::wire;
-use crate::error::{Error, Happened, Reason, Result, excerpt, to_status};
+use crate::error::{Error, Happened, Result, to_status};
 use crate::limits::{CALL_DEADLINE_MAX, MESSAGE_BYTES_MAX, WATCH_DEADLINE_MAX};
 use crate::proto::v1;
 use crate::proto::v1::kv_server::Kv;
 use crate::proto::v1::write_operation::Operation;
 use crate::request::Routed;
-use crate::transport::REQUESTED_CLUSTER;
 use crate::{kv, metrics};
 
 #[derive(Debug)]
 pub(in crate::api) struct Service<N> {
     api: Api<N>,
     metrics: Arc<metrics::Grpc>,
-}
-
-/// Returns an error if the call is addressed to another cluster.
-pub(in crate::api) fn check_cluster(node: &impl Backend, cluster: Option<&str>) -> Result<()> {
-    let Some(cluster) = cluster.filter(|id| !node.belongs_to_cluster(id)) else { return Ok(()) };
-    let message = "the call is addressed to a cluster that this node does not belong to";
-    Err(Error::new(Reason::Unavailable, message).with(REQUESTED_CLUSTER, excerpt(cluster)))
 }
 
 impl<N> Service<N> {
@@ -223,6 +215,7 @@ pub(in crate::api) fn fill(
 #[cfg(test)]
 mod unit {
     use super::*;
+    use crate::error::Reason;
 
     fn found(bytes: usize) -> Result<Option<kv::Record>> {
         let value = vec![0; bytes].into();

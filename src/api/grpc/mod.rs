@@ -1,12 +1,13 @@
 //! The gRPC services, one file each.
 
-pub(super) mod backup;
-pub(super) mod cluster;
+mod backup;
+mod cluster;
 pub(super) mod health;
 pub(super) mod kv;
 pub(super) mod legacy;
-pub(super) mod maintenance;
-pub(super) mod peer;
+mod maintenance;
+mod peer;
 pub(super) mod pipeline;
-pub(super) mod users;
+pub(super) mod services;
+mod users;
 pub(super) mod watch;

@@ -27,6 +27,7 @@ use super::kv;
 use crate::api::Backend;
 use crate::api::admission::caller::Origin;
 use crate::api::admission::fair_share::{Grant, Resource, Share};
+use crate::api::admission::gate::check_cluster;
 use crate::api::admission::request_body::PartialMessage;
 use crate::api::deadline::{Clock, Limit};
 use crate::api::entry::{Api, Get, check_write};
@@ -357,7 +358,7 @@ impl<N: Backend> Worker<N> {
             if self.is_stopping {
                 return Err(Error::new(Reason::ShuttingDown, "the node is stopping"));
             }
-            kv::check_cluster(&*self.api.node, self.cluster_id.as_deref())?;
+            check_cluster(&*self.api.node, self.cluster_id.as_deref())?;
             if self.origin.is_forwarded {
                 self.api.node.check_users_revision(users_revision)?;
             }

@@ -38,8 +38,9 @@ use super::Backend;
 use super::admission::caller::Origin;
 use super::admission::connection_state::Connection;
 use super::admission::fair_share::Resource;
+use super::admission::gate::Gate;
 use super::admission::response::{CallState, Content, ResponseBody};
-use super::server::grpc::Dispatch;
+use super::grpc::services::Services;
 use crate::access::{self, Effect, Method};
 use crate::error::{Error, Reason, Result, excerpt};
 use crate::metrics;
@@ -47,10 +48,19 @@ use crate::metrics;
 /// What a file of the console costs of a stranger's budget, in addition to its request, in bytes.
 const FILE_COST: usize = 512;
 
+/// What HTTP shares with gRPC on its port.
+pub(super) struct Shared {
+    pub gate: Arc<Gate>,
+    pub services: Arc<Services>,
+    pub metrics: Arc<metrics::Grpc>,
+    /// The names at which clients without a token may address this node.
+    pub host_names: Vec<String>,
+}
+
 /// The connection that a request has arrived on.
 #[derive(Clone)]
 pub(super) struct Port {
-    pub dispatch: Arc<Dispatch>,
+    pub shared: Arc<Shared>,
     pub connection: Arc<Connection>,
     pub stopping: tokio::sync::watch::Receiver<bool>,
 }
@@ -71,10 +81,10 @@ fn reply(content_type: &'static str, content: impl Into<Content>) -> Reply {
 }
 
 /// All routes.
-pub(super) struct Routes(Router);
+pub(super) struct Routes(Router, Arc<Shared>);
 
 impl Routes {
-    pub fn new(node: Arc<impl Backend>, has_console: bool) -> io::Result<Routes> {
+    pub fn new(node: Arc<impl Backend>, shared: Shared, has_console: bool) -> io::Result<Routes> {
         let (kv, mut router) = (Arc::new(kv::Service::new(node).map_err(io::Error::other)?), Router::new());
         for (verb, path, name) in ROUTES {
             let method = access::method(&format!("/rushkv.v1.Kv/{name}")).expect("a test calls each route");
@@ -92,11 +102,18 @@ impl Routes {
         }
         let unknown = |status| move |request| ready(no_route(request, status));
         let router = router.method_not_allowed_fallback(unknown(StatusCode::METHOD_NOT_ALLOWED));
-        Ok(Routes(router.fallback(unknown(StatusCode::NOT_FOUND)).with_state(())))
+        Ok(Routes(router.fallback(unknown(StatusCode::NOT_FOUND)).with_state(()), Arc::new(shared)))
     }
 
     /// Like a gRPC call, the request is admitted or rejected before this function returns.
-    pub fn call(&self, mut request: Request<Incoming>, port: Port) -> BoxFuture<'static, Response> {
+    pub fn call(
+        &self,
+        mut request: Request<Incoming>,
+        connection: &Arc<Connection>,
+        stopping: &tokio::sync::watch::Receiver<bool>,
+    ) -> BoxFuture<'static, Response> {
+        let port =
+            Port { shared: self.1.clone(), connection: connection.clone(), stopping: stopping.clone() };
         request.extensions_mut().insert(port);
         let mut response = maybe_done(self.0.clone().call(request));
         let _ = (&mut response).now_or_never();
@@ -134,7 +151,7 @@ fn endpoint(verb: Verb, method: &'static Method, handler: Handler) -> MethodRout
 impl Endpoint {
     async fn serve(self: Arc<Self>, mut request: Request) -> Response {
         let (port, method, verb) = (Port::take(&mut request), self.method, request.method().clone());
-        let mut call = port.dispatch.metrics.call(method.path);
+        let mut call = port.shared.metrics.call(method.path);
         let origin = match port.admit(method, &request) {
             Ok(origin) => origin,
             Err(error) => return port.refuse(call, &error, &verb),
@@ -175,15 +192,15 @@ impl Port {
     }
 
     fn admit(&self, method: &Method, request: &Request) -> Result<Origin> {
-        let Port { dispatch, connection, stopping } = self;
+        let Port { shared, connection, stopping } = self;
         let record = |error: &Error| {
-            dispatch.authenticator.record_refusal("foreign_page", connection.address, &error.message);
+            shared.gate.authenticator.record_refusal("foreign_page", connection.address, &error.message);
         };
         same_origin::check_origin(request).inspect_err(record)?;
-        let origin = dispatch.admit(method, request.headers(), connection, stopping)?;
+        let origin = shared.gate.admit(method, request.headers(), connection, stopping)?;
         // Only a verified token counts. Any page can send the header to a node that ignores it.
         if origin.caller.login().is_none_or(|login| login.token.is_none()) {
-            same_origin::check_host(request, &dispatch.options.host_names).inspect_err(record)?;
+            same_origin::check_host(request, &shared.host_names).inspect_err(record)?;
         }
         Ok(origin)
     }
@@ -203,7 +220,7 @@ fn no_route(mut request: Request, status: StatusCode) -> Response {
         excerpt(verb.as_str()),
         excerpt(request.uri().path())
     );
-    let call = port.dispatch.metrics.call("");
+    let call = port.shared.metrics.call("");
     let mut response = port.refuse(call, &Error::new(Reason::InvalidArgument, message), verb);
     *response.status_mut() = status;
     response
@@ -211,9 +228,9 @@ fn no_route(mut request: Request, status: StatusCode) -> Response {
 
 /// The files contain no data, so anyone may load them.
 fn serve_file(mut request: Request, file: &console::File) -> Response {
-    let Port { dispatch, connection, .. } = Port::take(&mut request);
+    let Port { shared, connection, .. } = Port::take(&mut request);
     connection.count_input(FILE_COST);
-    let mut call = dispatch.metrics.call("");
+    let mut call = shared.metrics.call("");
     call.answered(Code::Ok);
     let state = CallState::without_method(call, connection.probes().clone(), connection);
     let mut reply = reply(file.content_type(), Bytes::from_static(file.content));

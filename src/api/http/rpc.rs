@@ -43,7 +43,7 @@ pub(super) async fn call(
     let body = tonic::body::Body::new(Full::new(Bytes::from(framed)));
     let request =
         Request::post(method.path).extension(clock).extension(origin.clone()).body(body).map_err(internal)?;
-    let (head, body) = port.dispatch.call_service(method, request, &origin).await.into_parts();
+    let (head, body) = port.shared.services.call(method, request, &origin).await.into_parts();
     let body = body.collect().await.map_err(internal)?;
     let status = Status::from_header_map(body.trailers().unwrap_or(&head.headers));
     if let Some(status) = status.filter(|status| status.code() != Code::Ok) {

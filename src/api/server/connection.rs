@@ -169,10 +169,10 @@ async fn serve_client(
     let Some(start) = read_start(&mut stream, opening.deadline, &dispatch, &stopping).await else { return };
     // If clients need a token, the connection stays replaceable until a token arrives. Otherwise, anyone could use up
     // all connections.
-    let is_stranger = dispatch.authenticator.needs_token(remote);
+    let is_stranger = dispatch.gate.authenticator.needs_token(remote);
     let replaceable = Some(opening.replaceable).filter(|_| is_stranger);
     let state = Connection::new(&dispatch.pools, (remote, opening.address), is_stranger, replaceable);
-    let has_share = remote != Remote::Anonymous || dispatch.authenticator.admit_anonymous(&state);
+    let has_share = remote != Remote::Anonymous || dispatch.gate.authenticator.admit_anonymous(&state);
     match dispatch.clients.clone().try_acquire_owned() {
         Ok(_permit) if has_share => serve_requests(stream, start, state, dispatch, stopping).await,
         _ => dispatch.closed("limit", opening.address, "too many connections are open; closed a new one"),
@@ -336,11 +336,11 @@ async fn reject(state: &Connection, dispatch: &Dispatch, is_rejected: &Notify) {
                 let problem = "closing a connection without a valid token: too many rejected calls or bytes";
                 dispatch.closed("no_token", state.address, problem);
             }
-            () = dispatch.authenticator.revoked(state) => {}
+            () = dispatch.gate.authenticator.revoked(state) => {}
         }
         is_rejected.notify_one();
         sleep(REJECTED_GRACE).await;
-        if state.is_stranger() || dispatch.authenticator.is_revoked(state) {
+        if state.is_stranger() || dispatch.gate.authenticator.is_revoked(state) {
             return;
         }
     }

@@ -4,7 +4,6 @@
 //! with `CANCELLED` and drops the call, so the client would not learn whether an in-flight write may have taken place.
 //! tonic's server also has no connection limit and no drain deadline.
 
-use std::collections::HashMap;
 use std::convert::Infallible;
 use std::future::{Future, ready};
 use std::io;
@@ -18,36 +17,27 @@ use hyper::body::Incoming;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::{Semaphore, watch};
 use tonic::body::Body;
-use tonic::codegen::http::{HeaderMap, Request, Response, Version, header};
-use tonic::codegen::{BoxFuture, Service as _};
-use tonic::{Code, Status};
+use tonic::codegen::http::{Request, Response, Version, header};
 
 use super::{connection, local_socket};
-use crate::access::{self, Lifetime, Method, Pool, Right};
-use crate::api::admission::caller::{Authenticator, Origin, connection_closing};
+use crate::access::{self, Lifetime, Method, Pool};
+use crate::api::admission::caller::Origin;
 use crate::api::admission::connection_state::{Connection, Remote};
 use crate::api::admission::fair_share::Pools;
+use crate::api::admission::gate::Gate;
 use crate::api::admission::refusal_log;
-use crate::api::admission::request_body::{CallGrants, DrainedBody, PartialMessage, RequestBody};
-use crate::api::admission::response::{self, CallState, ResponseBody};
+use crate::api::admission::request_body::{PartialMessage, RequestBody};
+use crate::api::admission::response::{CallState, ResponseBody};
 use crate::api::deadline::Clock;
+use crate::api::grpc::health;
 use crate::api::grpc::pipeline::ShutdownSignal;
+use crate::api::grpc::services::{Services, unknown_method};
 use crate::api::grpc::watch::use_own_body;
-use crate::api::grpc::{backup, cluster, health, kv, legacy, maintenance, peer, users};
 pub use crate::api::options::Options;
 use crate::api::{Backend, http, listen};
-use crate::error::{Error, Happened, Reason, excerpt, from_status, to_status};
-use crate::proto::original::rush_kv_server::RushKvServer;
-use crate::proto::v1::backup_server::BackupServer;
-use crate::proto::v1::cluster_server::ClusterServer;
-use crate::proto::v1::kv_server::KvServer;
-use crate::proto::v1::maintenance_server::MaintenanceServer;
-use crate::proto::v1::peer_server::PeerServer;
-use crate::proto::v1::users_server::UsersServer;
-use crate::router::authorization::on_behalf_of;
+use crate::error::to_status;
+use crate::metrics;
 use crate::tls::Tls;
-use crate::transport::CLUSTER;
-use crate::{limits, metrics};
 
 /// The sockets that the server accepts connections on.
 #[derive(Debug)]
@@ -64,14 +54,6 @@ impl From<TcpListener> for Listeners {
         Listeners { port, plaintext: None, local: None }
     }
 }
-
-/// The descriptors of all services.
-pub(in crate::api) const DESCRIPTOR_SETS: [&[u8]; 4] = [
-    crate::proto::DESCRIPTORS,
-    tonic_health::pb::FILE_DESCRIPTOR_SET,
-    tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
-    tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,
-];
 
 /// Serves until `shutdown` resolves, then lets in-flight calls finish for up to `options.drain`.
 ///
@@ -149,36 +131,19 @@ async fn accept(
     .await
 }
 
-type Handler = Box<dyn Fn(Request<Body>) -> BoxFuture<Response<Body>, Infallible> + Send + Sync>;
-
-/// Fails unless the node belongs to the cluster with this id.
-type ClusterCheck = Box<dyn Fn(&str) -> Result<(), Error> + Send + Sync>;
-
-/// Dispatches calls to services by name, and holds the state that all calls share.
-pub(in crate::api) struct Dispatch {
-    services: HashMap<&'static str, Handler>,
+/// Dispatches each request to gRPC or HTTP, and holds the state that all connections share.
+pub(super) struct Dispatch {
+    services: Arc<Services>,
     http: http::Routes,
-    pub(in crate::api) authenticator: Arc<Authenticator>,
+    pub gate: Arc<Gate>,
     /// `None` if the port only accepts plaintext.
-    pub(super) tls: Option<Arc<Tls>>,
-    pub(super) is_disk_fast: Arc<dyn Fn() -> bool + Send + Sync>,
-    check_cluster: ClusterCheck,
-    pub(in crate::api) metrics: Arc<metrics::Grpc>,
-    pub(super) pools: Arc<Pools>,
+    pub tls: Option<Arc<Tls>>,
+    pub is_disk_fast: Arc<dyn Fn() -> bool + Send + Sync>,
+    pub metrics: Arc<metrics::Grpc>,
+    pub pools: Arc<Pools>,
     /// One permit per connection from a client.
-    pub(super) clients: Arc<Semaphore>,
-    pub(in crate::api) options: Options,
-}
-
-/// Wraps a service in a [`Handler`].
-macro_rules! handler {
-    ($server:expr) => {
-        handler!($server, std::convert::identity)
-    };
-    ($server:expr, $convert_body:expr) => {{
-        let server = $server;
-        Box::new(move |request: Request<Body>| server.clone().call(request.map($convert_body))) as Handler
-    }};
+    pub clients: Arc<Semaphore>,
+    pub options: Options,
 }
 
 impl Dispatch {
@@ -188,88 +153,25 @@ impl Dispatch {
         metrics: Arc<metrics::Grpc>,
         options: Options,
     ) -> io::Result<Dispatch> {
-        let reflection = || {
-            // Each version of the reflection service adds its own descriptors.
-            let [own, health, ..] = DESCRIPTOR_SETS;
-            tonic_reflection::server::Builder::configure()
-                .register_encoded_file_descriptor_set(own)
-                .register_encoded_file_descriptor_set(health)
-                // With this, grpcurl shows the reason of an error.
-                .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
-        };
         let pools = Pools::new(&options, metrics.answer_bytes.clone());
         node.report_problems_of_port(pools.clone());
         let tls = node.tls();
-        let authenticator = Authenticator::new(node.clone(), metrics.clone());
         let reader = node.clone();
         let is_disk_fast = Arc::new(move || reader.is_disk_fast());
-        let member = node.clone();
-        let check_cluster = Box::new(move |id: &str| kv::check_cluster(&*member, Some(id)));
-        let kv = kv::Service::new(node.clone(), metrics.clone());
-        let (max, probe_max) = (limits::DECODE_BYTES_MAX, limits::PROBE_BYTES_MAX);
-        let mut services: Vec<(&'static str, Handler)> = vec![
-            (
-                "rushkv.RushKV",
-                handler!(
-                    RushKvServer::new(legacy::Service::new(node.clone())).max_decoding_message_size(max)
-                ),
-            ),
-            ("rushkv.v1.Kv", handler!(KvServer::new(kv).max_decoding_message_size(max))),
-            (
-                "rushkv.v1.Cluster",
-                handler!(
-                    ClusterServer::new(cluster::Service::new(node.clone())).max_decoding_message_size(max)
-                ),
-            ),
-            ("grpc.health.v1.Health", handler!(health.service().max_decoding_message_size(probe_max))),
-            (
-                "grpc.reflection.v1.ServerReflection",
-                handler!(
-                    reflection().build_v1().map_err(io::Error::other)?.max_decoding_message_size(probe_max),
-                    DrainedBody::new
-                ),
-            ),
-            (
-                "grpc.reflection.v1alpha.ServerReflection",
-                handler!(
-                    reflection()
-                        .build_v1alpha()
-                        .map_err(io::Error::other)?
-                        .max_decoding_message_size(probe_max),
-                    DrainedBody::new
-                ),
-            ),
-        ];
-        if let Some(node) = node.peer() {
-            node.status.port_metrics.get_or_init(|| metrics.clone());
-            let transport = node.transport.server(node.replicas.clone());
-            services.push(("rushkv.v1.Transport", handler!(transport)));
-            let maintenance = MaintenanceServer::new(maintenance::Service::new(node.clone()))
-                .max_decoding_message_size(max);
-            services.push(("rushkv.v1.Maintenance", handler!(maintenance)));
-            let users = UsersServer::new(users::Service::new(node.clone())).max_decoding_message_size(max);
-            services.push(("rushkv.v1.Users", handler!(users)));
-            let backup =
-                BackupServer::new(backup::Service { node: node.clone() }).max_decoding_message_size(max);
-            services.push(("rushkv.v1.Backup", handler!(backup)));
-            let peers = PeerServer::new(peer::Service::new(node.clone())).max_decoding_message_size(max);
-            let peers = handler!(peers);
-            let checked_peers = move |request: Request<Body>| {
-                let number = request.headers().get(crate::transport::NODE).map(|value| value.to_str());
-                match node.membership.check_recipient(number.map(|number| number.unwrap_or_default())) {
-                    Ok(()) => peers(request),
-                    Err(error) => Box::pin(ready(Ok(to_status(&error).into_http()))),
-                }
-            };
-            services.push(("rushkv.v1.Peer", Box::new(checked_peers)));
-        }
+        let gate = Arc::new(Gate::new(node.clone(), metrics.clone()));
+        let services = Arc::new(Services::new(node.clone(), health, &metrics)?);
+        let shared = http::Shared {
+            gate: gate.clone(),
+            services: services.clone(),
+            metrics: metrics.clone(),
+            host_names: options.host_names.clone(),
+        };
         Ok(Dispatch {
-            services: services.into_iter().collect(),
-            http: http::Routes::new(node, options.has_console)?,
-            authenticator,
+            services,
+            http: http::Routes::new(node, shared, options.has_console)?,
+            gate,
             tls,
             is_disk_fast,
-            check_cluster,
             metrics,
             pools,
             clients: Arc::new(Semaphore::new(options.connections_max)),
@@ -298,19 +200,17 @@ impl Dispatch {
         if request.version() != Version::HTTP_2
             || !request.headers().get(header::CONTENT_TYPE).is_some_and(is_grpc)
         {
-            let port = http::Port {
-                dispatch: self.clone(),
-                connection: connection.clone(),
-                stopping: stopping.clone(),
-            };
-            return Either::Right(Either::Left(
-                self.http.call(request, port).map(|it| Ok(it.map(EitherBody::Right))),
-            ));
+            let response = self.http.call(request, connection, stopping);
+            return Either::Right(Either::Left(response.map(|response| Ok(response.map(EitherBody::Right)))));
         }
         let path = request.uri().path();
         let call = self.metrics.call(path);
         let method = access::method(path).ok_or_else(|| unknown_method(path));
-        match method.and_then(|it| Ok((it, self.admit(it, request.headers(), connection, stopping)?))) {
+        let admitted = method.and_then(|method| {
+            let origin = self.gate.admit(method, request.headers(), connection, stopping)?;
+            Ok((method, origin))
+        });
+        match admitted {
             Ok((method, origin)) => {
                 Either::Left(self.clone().respond(request, method, origin, call, stopping.clone()))
             }
@@ -322,51 +222,6 @@ impl Dispatch {
         }
     }
 
-    /// Checks the rights of the caller, and reserves the resources for a call.
-    pub(in crate::api) fn admit(
-        &self,
-        method: &Method,
-        headers: &HeaderMap,
-        connection: &Arc<Connection>,
-        stopping: &watch::Receiver<bool>,
-    ) -> Result<Origin, Error> {
-        // When a cluster secret is removed, connections from other nodes are closed gracefully. Someone who has the old
-        // secret could keep such a connection open for a while, so reject new calls on it.
-        if connection.remote == Remote::Node && *stopping.borrow() {
-            return Err(connection_closing());
-        }
-        // Check this first, because another cluster would reject the token, and the client would not try the next node. A
-        // pipeline checks each of its calls instead.
-        if let Some(cluster) = headers.get(CLUSTER).filter(|_| method.lifetime != Lifetime::Pipelined) {
-            (self.check_cluster)(&String::from_utf8_lossy(cluster.as_bytes()))?;
-        }
-        let caller = self.authenticator.identify(method, headers, connection)?;
-        let share = caller.share(connection).clone();
-        response::check_room(method, &share)?;
-        let grants = Arc::new(CallGrants::new(method, &share, headers)?);
-        Ok(Origin { connection: connection.clone(), caller, share, grants, is_forwarded: false })
-    }
-
-    /// Passes an admitted call to its service.
-    pub(in crate::api) fn call_service(
-        &self,
-        method: &Method,
-        request: Request<Body>,
-        origin: &Origin,
-    ) -> impl Future<Output = Response<Body>> + use<> {
-        let (service, _) = method.path[1..].split_once('/').expect("METHODS holds /service/method");
-        let response = match self.services.get(service) {
-            Some(handler) => handler(request),
-            None => Box::pin(ready(Ok(to_status(&unknown_method(method.path)).into_http()))),
-        };
-        // For calls on keys, the entry point does this.
-        let login = origin.caller.login().filter(|_| method.right != Right::Keys).cloned();
-        let (has_details, client) =
-            (method.pool != Pool::Transport && !service.starts_with("grpc."), origin.connection.address);
-        on_behalf_of(login, response)
-            .map(move |Ok(it)| if has_details { with_detail(it, client) } else { it })
-    }
-
     async fn respond(
         self: Arc<Self>,
         request: Request<Incoming>,
@@ -376,7 +231,7 @@ impl Dispatch {
         stopping: watch::Receiver<bool>,
     ) -> Result<Response<EitherBody<ResponseBody, http::Body>>, Infallible> {
         let mut response =
-            self.call_service(method, prepare(request, method, origin.clone(), &stopping), &origin).await;
+            self.services.call(method, prepare(request, method, origin.clone(), &stopping), &origin).await;
         let Origin { connection, caller, share, grants, .. } = origin;
         if method.pool == Pool::Streams {
             // The first request is gone. From now on, the pool of streams covers the memory.
@@ -392,10 +247,6 @@ impl Dispatch {
             CallState { call, method: Some(method), connection, share, _grants: Some(grants), revoked };
         Ok(ResponseBody::wrap(response, state, stopping).map(EitherBody::Left))
     }
-}
-
-fn unknown_method(path: &str) -> Error {
-    Error::new(Reason::Unimplemented, format!("this server has no method {:?}", excerpt(path)))
 }
 
 /// Limits the body of a request, and adds the extensions that the services need.
@@ -421,29 +272,4 @@ fn prepare(
     request.extensions_mut().insert(clock);
     request.extensions_mut().insert(origin);
     request.map(Body::new)
-}
-
-/// Adds an error detail to failures that have none, so that the client knows that the call had no effect. RushKV's
-/// services attach a detail to every error. An error without a detail comes from tonic and occurred before the call
-/// reached a service: the request was too large, was compressed or could not be decoded.
-fn with_detail(response: Response<Body>, client: Option<SocketAddr>) -> Response<Body> {
-    let Some(status) = Status::from_header_map(response.headers()) else { return response };
-    let (reason, message) = match status.code() {
-        Code::Ok => return response,
-        code if !status.details().is_empty() => {
-            if code == Code::InvalidArgument && from_status(&status, Happened::No).reason == Reason::TooLarge
-            {
-                refusal_log::limit_reached("size", client, status.message());
-            }
-            return response;
-        }
-        Code::OutOfRange | Code::ResourceExhausted => {
-            let message = format!("the request is too large: {}", status.message());
-            refusal_log::limit_reached("size", client, &message);
-            (Reason::TooLarge, message)
-        }
-        Code::Unimplemented => (Reason::Unimplemented, "this server does not support compression".into()),
-        _ => (Reason::InvalidArgument, format!("the request can't be decoded: {}", status.message())),
-    };
-    to_status(&Error::new(reason, message)).into_http()
 }

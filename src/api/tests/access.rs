@@ -19,7 +19,7 @@ use tonic::{Code, Request, Response, Status};
 
 use super::{Fake, Options, Server, assert_status, put};
 use crate::access::{Lifetime, METHODS, Method, Right, Rule, Rules};
-use crate::api::server::grpc::DESCRIPTOR_SETS;
+use crate::api::grpc::services::DESCRIPTOR_SETS;
 use crate::kv::Record;
 use crate::meta::{self, TokenIndex, User, Users};
 use crate::proto::v1::kv_client::KvClient;

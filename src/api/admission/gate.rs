@@ -1,0 +1,64 @@
+//! Admits or rejects each call of gRPC and HTTP, before its message is read.
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+use tonic::codegen::http::HeaderMap;
+
+use super::caller::{Authenticator, Origin, connection_closing};
+use super::connection_state::{Connection, Remote};
+use super::request_body::CallGrants;
+use super::response;
+use crate::access::{Lifetime, Method};
+use crate::api::Backend;
+use crate::error::{Error, Reason, Result, excerpt};
+use crate::metrics;
+use crate::transport::{CLUSTER, REQUESTED_CLUSTER};
+
+/// The checks that all calls on a port have to pass.
+pub(in crate::api) struct Gate {
+    pub authenticator: Arc<Authenticator>,
+    check_cluster: ClusterCheck,
+}
+
+/// Fails unless the node belongs to the cluster with this id.
+type ClusterCheck = Box<dyn Fn(&str) -> Result<()> + Send + Sync>;
+
+impl Gate {
+    pub fn new<N: Backend>(node: Arc<N>, metrics: Arc<metrics::Grpc>) -> Gate {
+        let authenticator = Authenticator::new(node.clone(), metrics);
+        Gate { authenticator, check_cluster: Box::new(move |id: &str| check_cluster(&*node, Some(id))) }
+    }
+
+    /// Checks the rights of the caller, and reserves the resources for a call.
+    pub fn admit(
+        &self,
+        method: &Method,
+        headers: &HeaderMap,
+        connection: &Arc<Connection>,
+        stopping: &watch::Receiver<bool>,
+    ) -> Result<Origin> {
+        // When a cluster secret is removed, connections from other nodes are closed gracefully. Someone who has the old
+        // secret could keep such a connection open for a while, so reject new calls on it.
+        if connection.remote == Remote::Node && *stopping.borrow() {
+            return Err(connection_closing());
+        }
+        // Check this first, because another cluster would reject the token, and the client would not try the next node. A
+        // pipeline checks each of its calls instead.
+        if let Some(cluster) = headers.get(CLUSTER).filter(|_| method.lifetime != Lifetime::Pipelined) {
+            (self.check_cluster)(&String::from_utf8_lossy(cluster.as_bytes()))?;
+        }
+        let caller = self.authenticator.identify(method, headers, connection)?;
+        let share = caller.share(connection).clone();
+        response::check_room(method, &share)?;
+        let grants = Arc::new(CallGrants::new(method, &share, headers)?);
+        Ok(Origin { connection: connection.clone(), caller, share, grants, is_forwarded: false })
+    }
+}
+
+/// Returns an error if the call is addressed to another cluster.
+pub(in crate::api) fn check_cluster(node: &impl Backend, cluster: Option<&str>) -> Result<()> {
+    let Some(cluster) = cluster.filter(|id| !node.belongs_to_cluster(id)) else { return Ok(()) };
+    let message = "the call is addressed to a cluster that this node does not belong to";
+    Err(Error::new(Reason::Unavailable, message).with(REQUESTED_CLUSTER, excerpt(cluster)))
+}

@@ -1,0 +1,183 @@
+//! Builds the gRPC services of a port, and passes each admitted call to the one that its path names.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::future::{Future, ready};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use futures_util::FutureExt as _;
+use tonic::body::Body;
+use tonic::codegen::http::{Request, Response};
+use tonic::codegen::{BoxFuture, Service as _};
+use tonic::{Code, Status};
+
+use super::{backup, cluster, health, kv, legacy, maintenance, peer, users};
+use crate::access::{Method, Pool, Right};
+use crate::api::Backend;
+use crate::api::admission::caller::Origin;
+use crate::api::admission::refusal_log;
+use crate::api::admission::request_body::DrainedBody;
+use crate::error::{Error, Happened, Reason, excerpt, from_status, to_status};
+use crate::proto::original::rush_kv_server::RushKvServer;
+use crate::proto::v1::backup_server::BackupServer;
+use crate::proto::v1::cluster_server::ClusterServer;
+use crate::proto::v1::kv_server::KvServer;
+use crate::proto::v1::maintenance_server::MaintenanceServer;
+use crate::proto::v1::peer_server::PeerServer;
+use crate::proto::v1::users_server::UsersServer;
+use crate::router::authorization::on_behalf_of;
+use crate::{limits, metrics};
+
+/// The descriptors of all services.
+pub(in crate::api) const DESCRIPTOR_SETS: [&[u8]; 4] = [
+    crate::proto::DESCRIPTORS,
+    tonic_health::pb::FILE_DESCRIPTOR_SET,
+    tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
+    tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,
+];
+
+/// The services of a port, by name.
+pub(in crate::api) struct Services(HashMap<&'static str, Handler>);
+
+type Handler = Box<dyn Fn(Request<Body>) -> BoxFuture<Response<Body>, Infallible> + Send + Sync>;
+
+/// Wraps a service in a [`Handler`].
+macro_rules! handler {
+    ($server:expr) => {
+        handler!($server, std::convert::identity)
+    };
+    ($server:expr, $convert_body:expr) => {{
+        let server = $server;
+        Box::new(move |request: Request<Body>| server.clone().call(request.map($convert_body))) as Handler
+    }};
+}
+
+impl Services {
+    /// # Errors
+    /// Returns an error if the descriptors can't be decoded, which is a bug in the build.
+    pub fn new<N: Backend>(
+        node: Arc<N>,
+        health: &Arc<health::Health<N>>,
+        metrics: &Arc<metrics::Grpc>,
+    ) -> io::Result<Services> {
+        let reflection = || {
+            // Each version of the reflection service adds its own descriptors.
+            let [own, health, ..] = DESCRIPTOR_SETS;
+            tonic_reflection::server::Builder::configure()
+                .register_encoded_file_descriptor_set(own)
+                .register_encoded_file_descriptor_set(health)
+                // With this, grpcurl shows the reason of an error.
+                .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
+        };
+        let kv = kv::Service::new(node.clone(), metrics.clone());
+        let (max, probe_max) = (limits::DECODE_BYTES_MAX, limits::PROBE_BYTES_MAX);
+        let mut services: Vec<(&'static str, Handler)> = vec![
+            (
+                "rushkv.RushKV",
+                handler!(
+                    RushKvServer::new(legacy::Service::new(node.clone())).max_decoding_message_size(max)
+                ),
+            ),
+            ("rushkv.v1.Kv", handler!(KvServer::new(kv).max_decoding_message_size(max))),
+            (
+                "rushkv.v1.Cluster",
+                handler!(
+                    ClusterServer::new(cluster::Service::new(node.clone())).max_decoding_message_size(max)
+                ),
+            ),
+            ("grpc.health.v1.Health", handler!(health.service().max_decoding_message_size(probe_max))),
+            (
+                "grpc.reflection.v1.ServerReflection",
+                handler!(
+                    reflection().build_v1().map_err(io::Error::other)?.max_decoding_message_size(probe_max),
+                    DrainedBody::new
+                ),
+            ),
+            (
+                "grpc.reflection.v1alpha.ServerReflection",
+                handler!(
+                    reflection()
+                        .build_v1alpha()
+                        .map_err(io::Error::other)?
+                        .max_decoding_message_size(probe_max),
+                    DrainedBody::new
+                ),
+            ),
+        ];
+        if let Some(node) = node.peer() {
+            node.status.port_metrics.get_or_init(|| metrics.clone());
+            let transport = node.transport.server(node.replicas.clone());
+            services.push(("rushkv.v1.Transport", handler!(transport)));
+            let maintenance = MaintenanceServer::new(maintenance::Service::new(node.clone()))
+                .max_decoding_message_size(max);
+            services.push(("rushkv.v1.Maintenance", handler!(maintenance)));
+            let users = UsersServer::new(users::Service::new(node.clone())).max_decoding_message_size(max);
+            services.push(("rushkv.v1.Users", handler!(users)));
+            let backup =
+                BackupServer::new(backup::Service { node: node.clone() }).max_decoding_message_size(max);
+            services.push(("rushkv.v1.Backup", handler!(backup)));
+            let peers = PeerServer::new(peer::Service::new(node.clone())).max_decoding_message_size(max);
+            let peers = handler!(peers);
+            let checked_peers = move |request: Request<Body>| {
+                let number = request.headers().get(crate::transport::NODE).map(|value| value.to_str());
+                match node.membership.check_recipient(number.map(|number| number.unwrap_or_default())) {
+                    Ok(()) => peers(request),
+                    Err(error) => Box::pin(ready(Ok(to_status(&error).into_http()))),
+                }
+            };
+            services.push(("rushkv.v1.Peer", Box::new(checked_peers)));
+        }
+        Ok(Services(services.into_iter().collect()))
+    }
+
+    /// Passes an admitted call to its service.
+    pub fn call(
+        &self,
+        method: &Method,
+        request: Request<Body>,
+        origin: &Origin,
+    ) -> impl Future<Output = Response<Body>> + use<> {
+        let (service, _) = method.path[1..].split_once('/').expect("METHODS holds /service/method");
+        let response = match self.0.get(service) {
+            Some(handler) => handler(request),
+            None => Box::pin(ready(Ok(to_status(&unknown_method(method.path)).into_http()))),
+        };
+        // For calls on keys, the entry point does this.
+        let login = origin.caller.login().filter(|_| method.right != Right::Keys).cloned();
+        let (has_details, client) =
+            (method.pool != Pool::Transport && !service.starts_with("grpc."), origin.connection.address);
+        on_behalf_of(login, response)
+            .map(move |Ok(it)| if has_details { with_detail(it, client) } else { it })
+    }
+}
+
+pub(in crate::api) fn unknown_method(path: &str) -> Error {
+    Error::new(Reason::Unimplemented, format!("this server has no method {:?}", excerpt(path)))
+}
+
+/// Adds an error detail to failures that have none, so that the client knows that the call had no effect. RushKV's
+/// services attach a detail to every error. An error without a detail comes from tonic and occurred before the call
+/// reached a service: the request was too large, was compressed or could not be decoded.
+fn with_detail(response: Response<Body>, client: Option<SocketAddr>) -> Response<Body> {
+    let Some(status) = Status::from_header_map(response.headers()) else { return response };
+    let (reason, message) = match status.code() {
+        Code::Ok => return response,
+        code if !status.details().is_empty() => {
+            if code == Code::InvalidArgument && from_status(&status, Happened::No).reason == Reason::TooLarge
+            {
+                refusal_log::limit_reached("size", client, status.message());
+            }
+            return response;
+        }
+        Code::OutOfRange | Code::ResourceExhausted => {
+            let message = format!("the request is too large: {}", status.message());
+            refusal_log::limit_reached("size", client, &message);
+            (Reason::TooLarge, message)
+        }
+        Code::Unimplemented => (Reason::Unimplemented, "this server does not support compression".into()),
+        _ => (Reason::InvalidArgument, format!("the request can't be decoded: {}", status.message())),
+    };
+    to_status(&Error::new(reason, message)).into_http()
+}
