@@ -1,6 +1,18 @@
 //! The way into a node. A call is first admitted: its caller is identified, and gets a share of the node's memory. An
 //! adapter then converts its message for the one entry point, `Api::execute`, which knows no protocol. Nothing here decides
-//! where a request runs, or retries it.
+//! where a request runs.
+//!
+//! A part imports only from the rows below its own, which `tests/library/tidy.rs` enforces:
+//!
+//! | parts | purpose |
+//! |---|---|
+//! | `server` | ports and connections; passes each request to one of the two adapters |
+//! | `http` | the HTTP API and the console; passes administrative calls on to `grpc` |
+//! | `grpc` | the gRPC services |
+//! | `entry` | checks and runs the requests for keys |
+//! | `admission` | callers, their shares, and the memory of requests and responses |
+//! | `backend` | what the parts above need from the node; tests replace it with `fake` |
+//! | `deadline`, `listen`, `options`, `wire` | deadlines, the accept loop, settings, and the conversion of messages |
 
 mod admission;
 mod backend;

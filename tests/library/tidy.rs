@@ -39,6 +39,18 @@ const CLUSTER_LAYERS: &[&[&str]] = &[
     &["gauges"],
 ];
 
+/// The layers within `src/api/`, with the same rule. `src/api/mod.rs` describes them.
+const API_LAYERS: &[&[&str]] = &[
+    &["backend", "deadline", "listen", "options", "wire"],
+    &["fake"],
+    &["admission"],
+    &["entry"],
+    &["grpc"],
+    &["http"],
+    &["server"],
+    &["fuzzing", "tests"],
+];
+
 /// External crates and types that may be used only in certain places, with the path prefixes of these places.
 const HOMES: &[(&str, &[&str])] = &[
     ("openraft", &["src/raft/"]),
@@ -324,21 +336,36 @@ fn modules_import_from_lower_layers_only() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-#[test]
-fn parts_of_the_cluster_import_from_lower_layers_only() {
-    let layer = |name: &str| CLUSTER_LAYERS.iter().position(|names| names.contains(&name));
-    for Source { path, code, .. } in server_sources().filter(|source| source.path != "src/cluster/mod.rs") {
-        let Some(within) = path.strip_prefix("src/cluster/") else { continue };
+/// Checks that the files and folders in `src/{module}/` import each other only in the order of `layers`.
+fn check_parts(module: &str, layers: &[&[&str]]) {
+    let layer = |name: &str| layers.iter().position(|names| names.contains(&name));
+    let folder = format!("src/{module}/");
+    let absolute = format!("crate::{module}::");
+    for Source { path, code, .. } in server_sources() {
+        let Some(within) = path.strip_prefix(folder.as_str()) else { continue };
+        if within == "mod.rs" {
+            continue;
+        }
         let part = within.split(['/', '.']).next().unwrap();
-        assert!(layer(part).is_some(), "add {part} to CLUSTER_LAYERS");
-        let to_cluster = "super::".repeat(within.trim_end_matches("/mod.rs").split('/').count());
-        for import in imports(&code.replace("crate::cluster::", "crate::").replace(&to_cluster, "crate::")) {
+        assert!(layer(part).is_some(), "add {part} to the layers of {module}");
+        let relative = "super::".repeat(within.trim_end_matches("/mod.rs").split('/').count());
+        for import in imports(&code.replace(&absolute, "crate::").replace(&relative, "crate::")) {
             assert!(
                 import == part || layer(&import) < layer(part),
                 "{path}: {part} must not import {import}"
             );
         }
     }
+}
+
+#[test]
+fn parts_of_the_cluster_import_from_lower_layers_only() {
+    check_parts("cluster", CLUSTER_LAYERS);
+}
+
+#[test]
+fn parts_of_the_api_import_from_lower_layers_only() {
+    check_parts("api", API_LAYERS);
 }
 
 /// Code that has the node can reach every part. The layers alone would allow this for `config`.
