@@ -21,9 +21,19 @@ use crate::error::{Result, excerpt};
 use crate::limits::{JSON_ITEMS_MAX, check_size};
 use crate::proto::{DESCRIPTORS, v1};
 
-/// Fields that only make sense in gRPC.
-const HIDDEN: [&str; 6] =
-    ["request_id", "known_revision", "known_revisions", "message_timeout_ms", "more", "code"];
+/// The fields for safe retries, which every write has. Over HTTP, the node sets them.
+const RETRY_FIELDS: [&str; 3] = ["request_id", "known_revision", "known_revisions"];
+
+/// Other fields that only make sense in gRPC. These are full names, so that a field with the same name in another
+/// message stays visible.
+const GRPC_FIELDS: [&str; 3] = [
+    // A gRPC status code.
+    "rushkv.v1.OperationError.code",
+    // An HTTP scan returns a single page.
+    "rushkv.v1.ScanRequest.message_timeout_ms",
+    // One event carries a whole response.
+    "rushkv.v1.WatchResponse.more",
+];
 
 /// Bytes that clients only pass back. They are in URL-safe Base64.
 pub const OPAQUE: [&str; 2] = ["page_token", "position"];
@@ -42,8 +52,13 @@ pub fn messages(path: &str) -> MethodDescriptor {
     path[1..].split_once('/').and_then(find).expect("a test compares the methods with the descriptors")
 }
 
+/// Returns the fields of a message that exist in JSON.
 pub fn fields(message: &MessageDescriptor) -> impl Iterator<Item = FieldDescriptor> {
-    message.fields().filter(|field| !HIDDEN.contains(&field.name()))
+    message.fields().filter(|field| !is_hidden(field))
+}
+
+fn is_hidden(field: &FieldDescriptor) -> bool {
+    RETRY_FIELDS.contains(&field.name()) || GRPC_FIELDS.contains(&field.full_name())
 }
 
 /// Returns `stale` for `CONSISTENCY_STALE`.
@@ -294,4 +309,21 @@ fn serialize_message<S: Serializer>(message: &DynamicMessage, out: S) -> Result<
         object.serialize_entry("etag", &Etag { create_revision, version }.to_string())?;
     }
     object.end()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Otherwise, a field would appear in JSON after it has been renamed.
+    #[test]
+    fn each_hidden_field_exists() {
+        let method = messages("/rushkv.v1.Kv/Get");
+        for full_name in GRPC_FIELDS {
+            let (message, name) = full_name.rsplit_once('.').unwrap();
+            let message = method.parent_pool().get_message_by_name(message).unwrap();
+            assert!(message.get_field_by_name(name).is_some(), "{full_name}");
+            assert!(fields(&message).all(|field| field.name() != name), "{full_name}");
+        }
+    }
 }
