@@ -69,7 +69,7 @@ const HOMES: &[(&str, &[&str])] = &[
     ("indicatif", &["crates/tools/src/backup/", "crates/tools/src/terminal/", "crates/tools/src/cli/"]),
     ("axum", &["src/api/http/"]),
     ("prost_reflect", &["src/api/http/", "src/reference/"]),
-    ("base64", &["src/api/http/json.rs", "crates/tools/src/terminal/", "crates/tools/src/cli/"]),
+    ("base64", &["src/api/http/json/", "crates/tools/src/terminal/", "crates/tools/src/cli/"]),
     ("tonic_health", &["src/api/"]),
     ("tonic_reflection", &["src/api/"]),
     ("tonic_types", &["crates/protocol/src/error/", "src/api/grpc/services.rs", "src/api/tests/"]),
