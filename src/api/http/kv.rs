@@ -8,9 +8,10 @@ use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, TryStreamExt as _};
 use rushkv_protocol::{Etag, Precondition};
 
+use super::reply::{self, Reply};
 use super::request::Call;
 use super::retries::Retries;
-use super::{Reply, problem, reply, watch};
+use super::{problem, watch};
 use crate::api::Backend;
 use crate::api::entry::{Api, Get, GetBatch};
 use crate::api::grpc::kv::{fill, write_outcome};
@@ -84,7 +85,7 @@ impl<N: Backend> Service<N> {
             Some(true) => (StatusCode::NOT_MODIFIED, Bytes::new()),
             _ => (StatusCode::OK, record.value),
         };
-        let mut reply = with_etag(reply("application/octet-stream", value), etag);
+        let mut reply = with_etag(reply::new("application/octet-stream", value), etag);
         *reply.status_mut() = status;
         reply.headers_mut().insert("rushkv-revision", record.mod_revision.into());
         if record.expiry > 0 {

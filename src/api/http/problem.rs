@@ -4,7 +4,7 @@ use axum::http::{HeaderValue, StatusCode, header};
 use bytes::Bytes;
 use serde_json::json;
 
-use super::{Reply, reply};
+use super::reply::{self, Reply};
 use crate::error::{Error, Reason};
 
 const CONTENT_TYPE: &str = "application/problem+json";
@@ -22,7 +22,7 @@ pub(super) fn encode(error: &Error) -> String {
 }
 
 pub(super) fn respond(error: &Error) -> Reply {
-    let mut response = reply(CONTENT_TYPE, Bytes::from(encode(error)));
+    let mut response = reply::new(CONTENT_TYPE, Bytes::from(encode(error)));
     *response.status_mut() = error.reason.http_status();
     let (name, value) = match response.status() {
         StatusCode::UNAUTHORIZED => (header::WWW_AUTHENTICATE, "Bearer"),

@@ -11,7 +11,9 @@ use prost_reflect::MethodDescriptor;
 use rushkv_protocol::Precondition;
 use serde_json::{Map, Value};
 
-use super::{Port, Reply, json, reply};
+use super::json;
+use super::port::Port;
+use super::reply::{self, Reply};
 use crate::access::{Method, Right};
 use crate::api::admission::caller::Origin;
 use crate::api::admission::fair_share::Grant;
@@ -39,9 +41,10 @@ pub(super) struct Call {
 impl Call {
     pub async fn read(
         request: Request,
-        (method, messages): (&'static Method, MethodDescriptor),
+        method: &'static Method,
+        messages: MethodDescriptor,
         origin: Origin,
-        port: &Port,
+        port: Port,
     ) -> Result<Call> {
         let (head, body) = request.into_parts();
         // Once as it has arrived, and once decoded.
@@ -60,7 +63,7 @@ impl Call {
         let body = tokio::time::timeout_at(clock.unary().client, body).await.map_err(late)??;
         // Otherwise, a client could start a request, lose its rights, and still complete it.
         origin.caller.credential(&port.stopping).map_or(Ok(()), |mut it| it.check())?;
-        let call = Call { head, body, query, method, messages, origin, clock, port: port.clone() };
+        let call = Call { head, body, query, method, messages, origin, clock, port };
         call.check_headers().map(|()| call)
     }
 
@@ -103,7 +106,7 @@ impl Call {
 
     /// Returns the gRPC response as JSON.
     pub fn reply(&self, response: &impl prost::Message) -> Reply {
-        reply("application/json", Bytes::from(json::encode(&self.messages.output(), response)))
+        reply::new("application/json", Bytes::from(json::encode(&self.messages.output(), response)))
     }
 
     /// Returns the ETags in all headers with this name, without their quotes.

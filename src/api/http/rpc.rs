@@ -8,8 +8,9 @@ use prost_reflect::{DynamicMessage, SerializeOptions};
 use serde_json::Value;
 use tonic::{Code, Status};
 
+use super::json;
+use super::reply::{self, Reply};
 use super::request::Call;
-use super::{Reply, json, reply};
 use crate::access::{Lifetime, METHODS, Method, Right};
 use crate::api::wire::invalid;
 use crate::error::{Error, Happened, Reason, Result, excerpt, from_status};
@@ -54,7 +55,7 @@ pub(super) async fn call(
     let serializer = &mut serde_json::Serializer::new(&mut out);
     response.map_err(internal)?.serialize_with_options(serializer, &options).map_err(internal)?;
     out.push(b'\n');
-    Ok(reply("application/json", Bytes::from(out)))
+    Ok(reply::new("application/json", Bytes::from(out)))
 }
 
 fn internal(error: impl std::fmt::Display) -> Error {

@@ -8,8 +8,9 @@ use http_body::Frame;
 use http_body_util::StreamBody;
 use prost_reflect::MessageDescriptor;
 
+use super::reply::{self, Reply};
 use super::request::Call;
-use super::{Reply, json, problem, reply};
+use super::{json, problem};
 use crate::api::Backend;
 use crate::api::admission::response::Content;
 use crate::api::entry::Api;
@@ -35,7 +36,7 @@ pub(super) async fn start(api: Api<impl Backend>, mut call: Call) -> Result<Repl
     });
     let last_event = |error: &Error| format!("event: problem\ndata: {}\n", problem::encode(error)).into();
     let content = Content::Stream(tonic::body::Body::new(StreamBody::new(frames)), last_event);
-    let mut reply = reply("text/event-stream", content);
+    let mut reply = reply::new("text/event-stream", content);
     // nginx would hold the events back until its buffer is full.
     reply.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
     Ok(reply)
