@@ -1,11 +1,13 @@
-//! The administrative calls in protobuf's JSON mapping. Each request is converted to a gRPC call of the same service.
+//! The administrative calls in protobuf's JSON mapping. Each request is converted to a gRPC call of the same service, so
+//! a new call needs no code here.
 
-use axum::http::Request;
+use axum::http::{Request, Response};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use prost::Message as _;
-use prost_reflect::{DynamicMessage, SerializeOptions};
+use prost_reflect::{DynamicMessage, MessageDescriptor, SerializeOptions};
 use serde_json::Value;
+use tonic::body::Body;
 use tonic::{Code, Status};
 
 use super::json;
@@ -15,49 +17,110 @@ use crate::access::{Lifetime, METHODS, Method, Right};
 use crate::api::wire::invalid;
 use crate::error::{Error, Happened, Reason, Result, excerpt, from_status};
 
+/// Each gRPC message starts with a flag for compression, and its length.
+const PREFIX_BYTES: usize = 5;
+
 /// Returns the administrative methods, with names such as `Cluster/Info`.
-pub(super) fn methods() -> impl Iterator<Item = (&'static str, &'static Method)> {
-    let is_served =
-        |it: &&Method| it.lifetime == Lifetime::Unary && !matches!(it.right, Right::Keys | Right::Nodes);
-    // The messages of backups are too large for JSON.
-    METHODS
-        .iter()
-        .filter(is_served)
-        .filter(|it| !it.path.starts_with("/rushkv.v1.Backup/"))
-        .filter_map(|it| Some((it.path.strip_prefix("/rushkv.v1.")?, it)))
+pub(super) fn methods() -> Vec<(&'static str, &'static Method)> {
+    let mut served = Vec::new();
+    for method in METHODS.iter() {
+        let Some(name) = method.path.strip_prefix("/rushkv.v1.") else { continue };
+        // Keys have routes of their own, and nodes use gRPC.
+        let is_administrative = !matches!(method.right, Right::Keys | Right::Nodes);
+        // The messages of backups are too large for JSON.
+        if is_administrative && method.lifetime == Lifetime::Unary && !name.starts_with("Backup/") {
+            served.push((name, method));
+        }
+    }
+    served
 }
 
-pub(super) async fn call(
-    Call { body, query, method, messages, origin, clock, port, .. }: Call,
-) -> Result<Reply> {
+pub(super) async fn call(call: Call) -> Result<Reply> {
+    let Call { body, query, method, messages, origin, clock, port, .. } = call;
     if let Some(name) = query.keys().next() {
-        return Err(invalid(format!(
-            "{}: unknown parameter; send the fields as JSON in the body",
-            excerpt(name)
-        )));
+        let name = excerpt(name);
+        return Err(invalid(format!("{name}: unknown parameter; send the fields as JSON in the body")));
     }
-    let message = DynamicMessage::deserialize(messages.input(), Value::Object(json::parse(&body)?))
-        .map_err(|error| invalid(format!("invalid {}: {:.200}", messages.input().name(), error.to_string())))?
-        .encode_to_vec();
-    // Each gRPC message starts with a flag for compression, and its length.
-    let framed = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
-    let body = tonic::body::Body::new(Full::new(Bytes::from(framed)));
-    let request =
-        Request::post(method.path).extension(clock).extension(origin.clone()).body(body).map_err(internal)?;
-    let (head, body) = port.shared.services.call(method, request, &origin).await.into_parts();
+    let message = from_json(&messages.input(), &body)?;
+    // The services expect the extensions that the server adds to a gRPC call.
+    let request = Request::post(method.path)
+        .extension(clock)
+        .extension(origin.clone())
+        .body(Body::new(Full::new(with_prefix(&message))))
+        .map_err(internal)?;
+    let response = port.shared.services.call(method, request, &origin).await;
+    let framed = read_response(response).await?;
+    let line = to_json(messages.output(), framed.get(PREFIX_BYTES..).unwrap_or_default())?;
+    Ok(reply::new("application/json", Bytes::from(line)))
+}
+
+/// Converts JSON to an encoded message.
+fn from_json(descriptor: &MessageDescriptor, body: &[u8]) -> Result<Vec<u8>> {
+    let object = Value::Object(json::parse(body)?);
+    match DynamicMessage::deserialize(descriptor.clone(), object) {
+        Ok(message) => Ok(message.encode_to_vec()),
+        Err(error) => {
+            // The error may repeat any amount of input, so it is cut off (invariant 30).
+            let problem = error.to_string();
+            Err(invalid(format!("invalid {}: {problem:.200}", descriptor.name())))
+        }
+    }
+}
+
+/// Converts an encoded message to one line of JSON, with its line feed.
+fn to_json(descriptor: MessageDescriptor, encoded: &[u8]) -> Result<Vec<u8>> {
+    let message = DynamicMessage::decode(descriptor, encoded).map_err(internal)?;
+    // Scripts should find a field even if it is 0 or empty.
+    let options = SerializeOptions::new().skip_default_fields(false);
+    let mut serializer = serde_json::Serializer::new(Vec::<u8>::new());
+    message.serialize_with_options(&mut serializer, &options).map_err(internal)?;
+    let mut line = serializer.into_inner();
+    line.push(b'\n');
+    Ok(line)
+}
+
+fn with_prefix(message: &[u8]) -> Bytes {
+    let mut framed = Vec::with_capacity(PREFIX_BYTES + message.len());
+    framed.push(0);
+    framed.extend_from_slice(&(message.len() as u32).to_be_bytes());
+    framed.extend_from_slice(message);
+    Bytes::from(framed)
+}
+
+/// Returns the message of a gRPC response with its prefix, or the error in its status.
+async fn read_response(response: Response<Body>) -> Result<Bytes> {
+    let (head, body) = response.into_parts();
     let body = body.collect().await.map_err(internal)?;
+    // A response without a message has its status in the headers.
     let status = Status::from_header_map(body.trailers().unwrap_or(&head.headers));
-    if let Some(status) = status.filter(|status| status.code() != Code::Ok) {
-        return Err(from_status(&status, Happened::Unknown));
+    match status {
+        Some(status) if status.code() != Code::Ok => Err(from_status(&status, Happened::Unknown)),
+        _ => Ok(body.to_bytes()),
     }
-    let response = DynamicMessage::decode(messages.output(), body.to_bytes().get(5..).unwrap_or_default());
-    let (mut out, options) = (Vec::new(), SerializeOptions::new().skip_default_fields(false));
-    let serializer = &mut serde_json::Serializer::new(&mut out);
-    response.map_err(internal)?.serialize_with_options(serializer, &options).map_err(internal)?;
-    out.push(b'\n');
-    Ok(reply::new("application/json", Bytes::from(out)))
 }
 
 fn internal(error: impl std::fmt::Display) -> Error {
     Error::new(Reason::Internal, format!("the call can't be converted: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn json_survives_the_conversion_to_a_message() {
+        let descriptor = json::messages("/rushkv.v1.Cluster/Leave").input();
+        let encoded = from_json(&descriptor, br#"{"node": "kv1"}"#).unwrap();
+        assert_eq!(with_prefix(&encoded), Bytes::from_static(b"\0\0\0\0\x05\x0a\x03kv1"));
+        let line = to_json(descriptor, &encoded).unwrap();
+        assert_eq!(serde_json::from_slice::<Value>(&line).unwrap()["node"], "kv1");
+    }
+
+    #[test]
+    fn an_error_repeats_only_a_part_of_the_input() {
+        let descriptor = json::messages("/rushkv.v1.Cluster/Leave").input();
+        let body = format!(r#"{{"{}": 1}}"#, "x".repeat(1000));
+        let error = from_json(&descriptor, body.as_bytes()).unwrap_err();
+        assert!(error.message.starts_with("invalid LeaveRequest: ") && error.message.len() < 300, "{error}");
+    }
 }
