@@ -1,13 +1,14 @@
-//! The routes that read and write keys.
+//! The routes that read and write keys. Each one converts its request for the entry point, which checks limits and rights.
 
 use std::sync::Arc;
 
-use axum::http::{HeaderValue, Method as Verb, StatusCode, header};
+use axum::http::{HeaderValue, Method as Verb, StatusCode};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, TryStreamExt as _};
-use rushkv_protocol::{Etag, Precondition};
+use rushkv_protocol::Etag;
 
+use super::etags::{self, Verdict};
 use super::reply::{self, Reply};
 use super::request::Call;
 use super::retries::Retries;
@@ -17,7 +18,7 @@ use crate::api::entry::{Api, Get, GetBatch};
 use crate::api::grpc::kv::{fill, write_outcome};
 use crate::api::wire::{self, consistency, invalid};
 use crate::error::{Error, Reason, Result, excerpt, from_operation};
-use crate::kv::{Txn, Write};
+use crate::kv::{Record, Txn, Write};
 use crate::limits::SCAN_MESSAGE_RECORDS;
 use crate::proto::v1;
 use crate::proto::v1::write_operation::Operation;
@@ -40,6 +41,7 @@ pub const ROUTES: [(Verb, &str, &str); 10] = [
 /// Number of records in a page if the client sets no limit.
 const PAGE_RECORDS: u64 = 100;
 
+/// The handlers of [`ROUTES`].
 pub(super) struct Service<N> {
     api: Api<N>,
     retries: Retries<N>,
@@ -48,9 +50,11 @@ pub(super) struct Service<N> {
 impl<N: Backend> Service<N> {
     pub fn new(node: Arc<N>) -> Result<Service<N>> {
         let api = Api { node };
-        Ok(Service { retries: Retries::new(api.clone())?, api })
+        let retries = Retries::new(api.clone())?;
+        Ok(Service { api, retries })
     }
 
+    /// Executes a call of the method with this name.
     pub fn call(self: Arc<Self>, name: &'static str, call: Call) -> BoxFuture<'static, Result<Reply>> {
         match name {
             "Get" => self.get(call).boxed(),
@@ -64,67 +68,52 @@ impl<N: Backend> Service<N> {
     }
 
     async fn get(self: Arc<Self>, mut call: Call) -> Result<Reply> {
-        let get = Get(call.key(), consistency(call.message(v1::GetRequest::default())?.consistency)?);
-        let Some(record) = self.api.execute(&call.origin, get, call.clock.unary()).await.result? else {
-            // As in gRPC, the metrics count this as a success.
-            let message =
-                format!("the key {:?} does not exist", excerpt(&String::from_utf8_lossy(&call.key())));
+        let request = call.message(v1::GetRequest::default())?;
+        let key = call.key();
+        let get = Get(key.clone(), consistency(request.consistency)?);
+        let found = self.api.execute(&call.origin, get, call.clock.unary()).await.result?;
+        let Some(record) = found else {
+            // This is a reply and not an error, so that the metrics count it as a success, as they do in gRPC.
+            let message = format!("the key {:?} does not exist", excerpt(&String::from_utf8_lossy(&key)));
             return Ok(problem::respond(&Error::new(Reason::NotFound, message)));
         };
         let etag = Etag { create_revision: record.create_revision, version: record.version };
-        let matches = |name| {
-            call.etags(name)
-                .iter()
-                .map(|it| *it == "*" || it.parse() == Ok(etag))
-                .reduce(|one, other| one || other)
-        };
-        if matches(header::IF_MATCH) == Some(false) {
-            return Err(Error::new(Reason::PreconditionFailed, format!("the ETag of the key is now {etag}")));
+        match etags::check_read(&call.head.headers, etag) {
+            Verdict::Send => Ok(record_reply(record, etag)),
+            Verdict::NotModified => {
+                let mut reply = record_reply(Record { value: Bytes::new(), ..record }, etag);
+                *reply.status_mut() = StatusCode::NOT_MODIFIED;
+                Ok(reply)
+            }
+            Verdict::PreconditionFailed => {
+                Err(Error::new(Reason::PreconditionFailed, format!("the ETag of the key is now {etag}")))
+            }
         }
-        let (status, value) = match matches(header::IF_NONE_MATCH) {
-            Some(true) => (StatusCode::NOT_MODIFIED, Bytes::new()),
-            _ => (StatusCode::OK, record.value),
+    }
+
+    async fn write(self: Arc<Self>, name: &str, mut call: Call) -> Result<Reply> {
+        let operation = operation(name, &mut call)?;
+        let precondition = etags::precondition(&call.head.headers)?;
+        let (write, _) = Write::from_wire(operation)?;
+        let write = Write { key: call.key(), precondition, ..write };
+        let outcome = self.retries.one(&call, &write.key, &write, |outcome| outcome.revision).await?;
+        let mut reply = match outcome.to_wire(&write.action) {
+            Outcome::Put(response) => call.reply(&response),
+            Outcome::Delete(response) => call.reply(&response),
+            Outcome::Touch(response) => call.reply(&response),
+            Outcome::Add(response) => call.reply(&response),
+            Outcome::Error(error) => return Err(from_operation(error)),
         };
-        let mut reply = with_etag(reply::new("application/octet-stream", value), etag);
-        *reply.status_mut() = status;
-        reply.headers_mut().insert("rushkv-revision", record.mod_revision.into());
-        if record.expiry > 0 {
-            reply.headers_mut().insert("rushkv-ttl-ms", record.expiry.into());
+        if let Some(etag) = etags::after_write(&outcome, precondition) {
+            etags::set(&mut reply, etag);
         }
         Ok(reply)
     }
 
-    async fn write(self: Arc<Self>, name: &str, mut call: Call) -> Result<Reply> {
-        let operation = match name {
-            "Put" => {
-                let value = std::mem::take(&mut call.body);
-                Operation::Put(v1::PutRequest { value, ..call.message(Default::default())? })
-            }
-            "Delete" => Operation::Delete(call.message(Default::default())?),
-            "Touch" => Operation::Touch(call.message(Default::default())?),
-            "Add" => Operation::Add(call.message(v1::AddRequest { delta: 1, ..Default::default() })?),
-            _ => return Err(Error::new(Reason::Unimplemented, format!("HTTP has no route for {name}"))),
-        };
-        let write =
-            Write { key: call.key(), precondition: call.precondition()?, ..Write::from_wire(operation)?.0 };
-        let outcome = self.retries.one(&call, &write.key, &write, |it| it.revision).await?;
-        let reply = match outcome.to_wire(&write.action) {
-            Outcome::Put(it) => call.reply(&it),
-            Outcome::Delete(it) => call.reply(&it),
-            Outcome::Touch(it) => call.reply(&it),
-            Outcome::Add(it) => call.reply(&it),
-            Outcome::Error(error) => return Err(from_operation(error)),
-        };
-        // The outcome does not say when an overwritten key was created.
-        Ok(match (outcome.version, write.precondition) {
-            (1, _) => with_etag(reply, Etag { create_revision: outcome.revision, version: 1 }),
-            (version @ 2.., Precondition::Etag(old)) => with_etag(reply, Etag { version, ..old }),
-            _ => reply,
-        })
-    }
-
+    /// Returns one page. The client continues with its `page_token`.
     async fn scan(self: Arc<Self>, mut call: Call) -> Result<Reply> {
         let scan = call.message(v1::ScanRequest { limit: PAGE_RECORDS, ..Default::default() })?;
+        // With any other limit, the scan would read pages that are never sent.
         if !(1..=SCAN_MESSAGE_RECORDS as u64).contains(&scan.limit) {
             let hint = format!("use 1 to {SCAN_MESSAGE_RECORDS}, and page_token for more");
             return Err(invalid(format!("limit is {}; {hint}", scan.limit)));
@@ -135,14 +124,15 @@ impl<N: Backend> Service<N> {
     }
 
     async fn batch_get(self: Arc<Self>, mut call: Call) -> Result<Reply> {
-        let get = call.message(v1::BatchGetRequest::default())?;
-        let batch = GetBatch(get.keys.clone(), consistency(get.consistency)?);
+        let request = call.message(v1::BatchGetRequest::default())?;
+        let batch = GetBatch(request.keys.clone(), consistency(request.consistency)?);
         let found = self.api.execute(&call.origin, batch, call.clock.unary()).await.result?;
-        Ok(call.reply(&v1::BatchGetResponse { results: fill(get.keys, found) }))
+        Ok(call.reply(&v1::BatchGetResponse { results: fill(request.keys, found) }))
     }
 
     async fn batch_write(self: Arc<Self>, mut call: Call) -> Result<Reply> {
-        let writes = wire::batch(call.message(Default::default())?)?.ops;
+        let request = call.message(v1::BatchWriteRequest::default())?;
+        let writes = wire::batch(request)?.ops;
         let results = self.retries.batch(&call, &writes).await?;
         let outcomes =
             writes.iter().zip(results).map(|(write, result)| write_outcome(write, result)).collect();
@@ -150,15 +140,38 @@ impl<N: Backend> Service<N> {
     }
 
     async fn txn(self: Arc<Self>, mut call: Call) -> Result<Reply> {
-        let (txn, _) = Txn::from_wire(call.message(Default::default())?)?;
+        let request = call.message(v1::TxnRequest::default())?;
+        let (txn, _) = Txn::from_wire(request)?;
+        // Only a valid transaction has a key that stands for its partition.
         txn.check()?;
-        let response = self.retries.one(&call, &txn.key(), &txn, |it| it.revision).await?;
+        let response = self.retries.one(&call, &txn.key(), &txn, |response| response.revision).await?;
         Ok(call.reply(&response))
     }
 }
 
-fn with_etag(mut reply: Reply, etag: Etag) -> Reply {
-    let value = HeaderValue::try_from(format!("\"{etag}\"")).expect("an ETag is printable");
-    reply.headers_mut().insert(header::ETAG, value);
+/// Returns the message for the write with this name, without its key and its precondition.
+fn operation(name: &str, call: &mut Call) -> Result<Operation> {
+    match name {
+        "Put" => {
+            // The body is the value, so it must not be parsed as JSON.
+            let value = std::mem::take(&mut call.body);
+            let put = call.message(v1::PutRequest::default())?;
+            Ok(Operation::Put(v1::PutRequest { value, ..put }))
+        }
+        "Delete" => call.message(v1::DeleteRequest::default()).map(Operation::Delete),
+        "Touch" => call.message(v1::TouchRequest::default()).map(Operation::Touch),
+        "Add" => call.message(v1::AddRequest { delta: 1, ..Default::default() }).map(Operation::Add),
+        _ => Err(Error::new(Reason::Unimplemented, format!("HTTP has no route for {name}"))),
+    }
+}
+
+/// The body is the plain value, so the other fields of the record are headers.
+fn record_reply(record: Record, etag: Etag) -> Reply {
+    let mut reply = reply::new("application/octet-stream", record.value);
+    etags::set(&mut reply, etag);
+    reply.headers_mut().insert("rushkv-revision", HeaderValue::from(record.mod_revision));
+    if record.expiry > 0 {
+        reply.headers_mut().insert("rushkv-ttl-ms", HeaderValue::from(record.expiry));
+    }
     reply
 }

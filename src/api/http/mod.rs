@@ -14,8 +14,10 @@
 //!
 //! `docs/decisions/0046-http.md` explains the design.
 
+mod body;
 mod console;
 mod endpoint;
+mod etags;
 pub(crate) mod json;
 mod kv;
 mod port;

@@ -1,26 +1,22 @@
-//! Reads the parts of an admitted request: its key, parameters, precondition and body.
+//! Reads an admitted request to its end, and gives the handlers its key and its message.
 
-use axum::body::{Body, HttpBody as _};
 use axum::extract::Request;
 use axum::http::request::Parts;
-use axum::http::{HeaderName, Version, header};
+use axum::http::{HeaderMap, Uri};
 use bytes::Bytes;
-use http_body_util::BodyExt as _;
 use percent_encoding::percent_decode_str;
 use prost_reflect::MethodDescriptor;
-use rushkv_protocol::Precondition;
 use serde_json::{Map, Value};
 
-use super::json;
 use super::port::Port;
 use super::reply::{self, Reply};
+use super::{body, json};
 use crate::access::{Method, Right};
 use crate::api::admission::caller::Origin;
-use crate::api::admission::fair_share::Grant;
 use crate::api::deadline::Clock;
 use crate::api::wire::invalid;
 use crate::error::{Error, Reason, Result, excerpt};
-use crate::limits::{ADMIN_JSON_BYTES_MAX, DECODE_BYTES_MAX, VALUE_BYTES_MAX, check_size};
+use crate::limits::check_size;
 
 /// No route has more parameters.
 const PARAMETERS_MAX: usize = 16;
@@ -32,13 +28,24 @@ pub(super) struct Call {
     /// The parameters of the URL, without `timeout`.
     pub query: Map<String, Value>,
     pub method: &'static Method,
+    /// Describes the request and the response of `method`.
     pub messages: MethodDescriptor,
     pub origin: Origin,
     pub clock: Clock,
     pub port: Port,
 }
 
+/// What a route acts on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Subject {
+    /// The key in the path. The headers hold its precondition.
+    Key,
+    /// Whatever the parameters and the body name.
+    Message,
+}
+
 impl Call {
+    /// Waits for the body, at most until the client's deadline. Its memory counts towards the share of `origin`.
     pub async fn read(
         request: Request,
         method: &'static Method,
@@ -46,62 +53,45 @@ impl Call {
         origin: Origin,
         port: Port,
     ) -> Result<Call> {
-        let (head, body) = request.into_parts();
-        // Once as it has arrived, and once decoded.
-        origin.grants.bytes.try_add(2 * head.uri.path_and_query().map_or(0, |it| it.as_str().len()))?;
+        let (head, incoming) = request.into_parts();
+        // The URL is in memory twice: as it has arrived, and decoded.
+        let url_bytes = head.uri.path_and_query().map_or(0, |url| url.as_str().len());
+        origin.grants.bytes.try_add(2 * url_bytes)?;
         let mut query = parameters(head.uri.query().unwrap_or_default())?;
-        let timeout = query.remove("timeout").map_or(Ok(0), |it| json::milliseconds(&it));
-        let timeout = timeout.map_err(|problem| invalid(format!("timeout: {problem}")))?;
-        let clock = Clock::with_timeout_ms(timeout.try_into().unwrap_or(u32::MAX));
-        let limit = match method.right {
-            Right::Keys if head.method == "PUT" => ("the value is at least", VALUE_BYTES_MAX),
-            Right::Keys => ("the body is at least", DECODE_BYTES_MAX),
-            _ => ("the body is at least", ADMIN_JSON_BYTES_MAX),
-        };
-        let late = |_| Error::new(Reason::DeadlineExceeded, "the deadline passed before the request arrived");
-        let body = read_body(body, head.version, limit, &origin.grants.bytes);
-        let body = tokio::time::timeout_at(clock.unary().client, body).await.map_err(late)??;
-        // Otherwise, a client could start a request, lose its rights, and still complete it.
-        origin.caller.credential(&port.stopping).map_or(Ok(()), |mut it| it.check())?;
-        let call = Call { head, body, query, method, messages, origin, clock, port };
-        call.check_headers().map(|()| call)
-    }
+        let clock = start_clock(query.remove("timeout"))?;
 
-    /// Ignoring one of these headers would write something that the client did not intend, and so would just omitting it.
-    fn check_headers(&self) -> Result<()> {
-        let has_key = self.method.right == Right::Keys && self.encoded_key().is_some();
-        for (name, value) in &self.head.headers {
-            let hint = match name.as_str() {
-                "transfer-encoding" if value.as_bytes().eq_ignore_ascii_case(b"chunked") => continue,
-                "content-encoding" | "transfer-encoding" => "send the body uncompressed",
-                "content-range" => "send the whole body in one request",
-                "if-unmodified-since" => "use the ETag of the key as a precondition",
-                "if-match" | "if-none-match" if !has_key => {
-                    "only single keys have ETags; in JSON, give each write a precondition"
-                }
-                _ => continue,
-            };
-            return Err(invalid(format!("this route does not support this {name} header; {hint}")));
+        let limit = body::Limit::of(method, &head.method);
+        let reading = body::read(incoming, head.version, limit, &origin.grants.bytes);
+        let body = tokio::time::timeout_at(clock.unary().client, reading).await.map_err(|_| {
+            Error::new(Reason::DeadlineExceeded, "the deadline passed before the request arrived")
+        })??;
+        // Without this check, a client could start a request, lose its rights, and still complete it.
+        if let Some(mut credential) = origin.caller.credential(&port.stopping) {
+            credential.check()?;
         }
-        Ok(())
-    }
-
-    /// The routes of single keys have the form `/v1/OPERATION/KEY`, and the other routes of `Kv` are shorter.
-    fn encoded_key(&self) -> Option<&str> {
-        self.head.uri.path().splitn(4, '/').nth(3)
+        let call = Call { head, body, query, method, messages, origin, clock, port };
+        check_headers(&call.head.headers, call.subject())?;
+        Ok(call)
     }
 
     /// Returns the key in the path. axum's extractor would reject keys that are not UTF-8.
     pub fn key(&self) -> Bytes {
-        percent_decode_str(self.encoded_key().unwrap_or_default()).collect()
+        percent_decode_str(encoded_key(&self.head.uri).unwrap_or_default()).collect()
     }
 
-    /// Returns the gRPC request: `defaults`, with the fields from the parameters and from the JSON in the body.
+    /// Returns the gRPC request: `defaults`, with the fields from the parameters and from the JSON in the body. This
+    /// consumes both.
     pub fn message<M: prost::Message>(&mut self, defaults: M) -> Result<M> {
-        let (mut fields, body) = (std::mem::take(&mut self.query), std::mem::take(&mut self.body));
-        json::parse(&body)?.into_iter().try_for_each(|field| insert(&mut fields, field))?;
-        let elsewhere = if self.encoded_key().is_some() { &json::NOT_PARAMETERS[..] } else { &[] };
-        json::decode(&self.messages.input(), fields, elsewhere, defaults)
+        let mut fields = std::mem::take(&mut self.query);
+        let body = std::mem::take(&mut self.body);
+        for (name, value) in json::parse(&body)? {
+            insert_once(&mut fields, name, value)?;
+        }
+        let refused: &[&str] = match self.subject() {
+            Subject::Key => &json::NOT_PARAMETERS,
+            Subject::Message => &[],
+        };
+        json::decode(&self.messages.input(), fields, refused, defaults)
     }
 
     /// Returns the gRPC response as JSON.
@@ -109,26 +99,34 @@ impl Call {
         reply::new("application/json", Bytes::from(json::encode(&self.messages.output(), response)))
     }
 
-    /// Returns the ETags in all headers with this name, without their quotes.
-    pub fn etags(&self, name: HeaderName) -> Vec<&str> {
-        let values = self.head.headers.get_all(name).into_iter().map(|it| it.to_str().unwrap_or_default());
-        values.flat_map(|it| it.split(',')).map(|it| it.trim().trim_matches('"')).collect()
-    }
-
-    pub fn precondition(&self) -> Result<Precondition> {
-        let precondition = match (&self.etags(header::IF_MATCH)[..], &self.etags(header::IF_NONE_MATCH)[..]) {
-            ([], []) => Some(Precondition::None),
-            ([], ["*"]) => Some(Precondition::Absent),
-            ([etag], []) => etag.parse().ok().map(Precondition::Etag),
-            _ => None,
-        };
-        precondition.ok_or_else(|| {
-            invalid("a write takes either If-Match with one ETag of the key, such as \"42-3\", or If-None-Match: *")
-        })
+    fn subject(&self) -> Subject {
+        match (self.method.right, encoded_key(&self.head.uri)) {
+            (Right::Keys, Some(_)) => Subject::Key,
+            _ => Subject::Message,
+        }
     }
 }
 
-fn insert(fields: &mut Map<String, Value>, (name, value): (String, Value)) -> Result<()> {
+/// The routes of single keys have the form `/v1/OPERATION/KEY`, and the other routes of `Kv` are shorter.
+fn encoded_key(uri: &Uri) -> Option<&str> {
+    uri.path().splitn(4, '/').nth(3)
+}
+
+/// Converts the parameters of a URL to the fields that they would be in JSON.
+fn parameters(query: &str) -> Result<Map<String, Value>> {
+    let pairs = query.split('&').filter(|pair| !pair.is_empty());
+    check_size("the URL has", pairs.clone().count(), PARAMETERS_MAX, "parameters")?;
+    let mut fields = Map::new();
+    for pair in pairs {
+        let (name, encoded) = pair.split_once('=').unwrap_or((pair, ""));
+        let bytes: Vec<u8> = percent_decode_str(&encoded.replace('+', " ")).collect();
+        let (suffix, text) = json::text_or_base64(&bytes);
+        insert_once(&mut fields, format!("{name}{suffix}"), Value::String(text.into_owned()))?;
+    }
+    Ok(fields)
+}
+
+fn insert_once(fields: &mut Map<String, Value>, name: String, value: Value) -> Result<()> {
     if fields.contains_key(&name) {
         return Err(invalid(format!("{} is set twice; omit one", excerpt(&name))));
     }
@@ -136,42 +134,67 @@ fn insert(fields: &mut Map<String, Value>, (name, value): (String, Value)) -> Re
     Ok(())
 }
 
-fn parameters(query: &str) -> Result<Map<String, Value>> {
-    let (pairs, mut fields) = (query.split('&').filter(|pair| !pair.is_empty()), Map::new());
-    check_size("the URL has", pairs.clone().count(), PARAMETERS_MAX, "parameters")?;
-    for pair in pairs {
-        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        let value: Vec<u8> = percent_decode_str(&value.replace('+', " ")).collect();
-        let (suffix, value) = json::text_or_base64(&value);
-        insert(&mut fields, (format!("{name}{suffix}"), value.into()))?;
-    }
-    Ok(fields)
+/// Starts the clock of a call with the parameter `timeout`.
+fn start_clock(timeout: Option<Value>) -> Result<Clock> {
+    let Some(timeout) = timeout else { return Ok(Clock::with_timeout_ms(0)) };
+    let millis = json::milliseconds(&timeout).map_err(|problem| invalid(format!("timeout: {problem}")))?;
+    Ok(Clock::with_timeout_ms(u32::try_from(millis).unwrap_or(u32::MAX)))
 }
 
-/// Copies the body, because a slice would keep the buffer of the connection allocated.
-async fn read_body(
-    mut body: Body,
-    version: Version,
-    (subject, max): (&str, usize),
-    memory: &Grant,
-) -> Result<Bytes> {
-    let make_room = |all: &mut Vec<u8>, more: usize| {
-        let (needed, had) = (all.len().saturating_add(more), all.capacity());
-        check_size(subject, needed, max, "bytes")?;
-        if needed > had {
-            let capacity = needed.max(2 * had).min(max);
-            memory.try_add(capacity - had)?;
-            all.reserve_exact(capacity - all.len());
-        }
-        Ok::<_, Error>(())
-    };
-    let (mut all, cut) = (Vec::new(), || invalid("the body is incomplete; send the request again"));
-    make_room(&mut all, body.size_hint().lower().try_into().unwrap_or(usize::MAX))?;
-    while let Some(frame) = body.frame().await {
-        let data = frame.map_err(|_| cut())?.into_data().unwrap_or_default();
-        make_room(&mut all, data.len())?;
-        all.extend_from_slice(&data);
+/// Rejects the headers that change the meaning of a request, but are not implemented. Ignoring one would write something
+/// that the client did not intend. So would just omitting it, which is why each error says what to do instead.
+fn check_headers(headers: &HeaderMap, subject: Subject) -> Result<()> {
+    for (name, value) in headers {
+        let hint = match name.as_str() {
+            "transfer-encoding" if value.as_bytes().eq_ignore_ascii_case(b"chunked") => continue,
+            "content-encoding" | "transfer-encoding" => "send the body uncompressed",
+            "content-range" => "send the whole body in one request",
+            "if-unmodified-since" => "use the ETag of the key as a precondition",
+            "if-match" | "if-none-match" if subject != Subject::Key => {
+                "only single keys have ETags; in JSON, give each write a precondition"
+            }
+            _ => continue,
+        };
+        return Err(invalid(format!("this route does not support this {name} header; {hint}")));
     }
-    // hyper reports a stream that was reset without an error code like one that has ended.
-    if version == Version::HTTP_2 && !body.is_end_stream() { Err(cut()) } else { Ok(all.into()) }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::http::HeaderValue;
+
+    use super::*;
+
+    #[test]
+    fn the_key_is_the_rest_of_the_path() {
+        for (uri, key) in [("/v1/kv/a//b%2F?ttl=1s", Some("a//b%2F")), ("/v1/kv?prefix=a/b", None)] {
+            assert_eq!(encoded_key(&Uri::from_static(uri)), key, "{uri}");
+        }
+    }
+
+    #[test]
+    fn parameters_become_fields() {
+        let fields = parameters("prefix=a+b%2B&&start=%ff&reverse").unwrap();
+        let expected = serde_json::json!({"prefix": "a b+", "start_base64": "/w==", "reverse": ""});
+        assert_eq!(Value::Object(fields), expected);
+        assert_eq!(parameters("a=1&a=2").unwrap_err().reason, Reason::InvalidArgument);
+        assert_eq!(parameters(&"a&".repeat(PARAMETERS_MAX + 1)).unwrap_err().reason, Reason::TooLarge);
+    }
+
+    #[test]
+    fn headers_that_would_be_ignored_are_rejected() {
+        for (name, value, subject, is_accepted) in [
+            ("transfer-encoding", "Chunked", Subject::Key, true),
+            ("transfer-encoding", "gzip, chunked", Subject::Key, false),
+            ("content-range", "bytes 0-1/9", Subject::Key, false),
+            ("if-match", "\"1-1\"", Subject::Key, true),
+            ("if-match", "\"1-1\"", Subject::Message, false),
+            ("accept", "*/*", Subject::Message, true),
+        ] {
+            let mut headers = HeaderMap::new();
+            headers.insert(name, HeaderValue::from_static(value));
+            assert_eq!(check_headers(&headers, subject).is_ok(), is_accepted, "{name}: {value}");
+        }
+    }
 }

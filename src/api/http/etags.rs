@@ -1,0 +1,145 @@
+//! Conditional requests for single keys: the headers `If-Match`, `If-None-Match` and `ETag` (RFC 9110, section 13).
+
+use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
+use rushkv_protocol::Etag;
+
+use super::reply::Reply;
+use crate::api::wire::invalid;
+use crate::error::Result;
+use crate::kv::{Outcome, Precondition};
+
+/// What the headers of a get say about the record that was found.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// The client gets the value.
+    Send,
+    /// The client has this value already.
+    NotModified,
+    /// The client has asked for another value.
+    PreconditionFailed,
+}
+
+/// Evaluates the headers of a get for a record with this ETag.
+pub(super) fn check_read(headers: &HeaderMap, etag: Etag) -> Verdict {
+    let required = listed(headers, header::IF_MATCH);
+    if !required.is_empty() && !includes(&required, etag) {
+        return Verdict::PreconditionFailed;
+    }
+    match includes(&listed(headers, header::IF_NONE_MATCH), etag) {
+        true => Verdict::NotModified,
+        false => Verdict::Send,
+    }
+}
+
+/// Converts the headers of a write. Those that no [`Precondition`] can express are an error.
+pub(super) fn precondition(headers: &HeaderMap) -> Result<Precondition> {
+    let if_match = listed(headers, header::IF_MATCH);
+    let if_none_match = listed(headers, header::IF_NONE_MATCH);
+    let precondition = match (if_match.as_slice(), if_none_match.as_slice()) {
+        ([], []) => Some(Precondition::None),
+        ([], ["*"]) => Some(Precondition::Absent),
+        ([etag], []) => etag.parse::<Etag>().ok().map(Precondition::Etag),
+        _ => None,
+    };
+    precondition.ok_or_else(|| {
+        invalid(
+            "a write takes either If-Match with one ETag of the key, such as \"42-3\", or If-None-Match: *",
+        )
+    })
+}
+
+/// Returns the ETag of a key after a write, if it is known. The outcome does not say when an overwritten key was
+/// created, so that has to come from the precondition.
+pub(super) fn after_write(outcome: &Outcome, precondition: Precondition) -> Option<Etag> {
+    match (outcome.version, precondition) {
+        // The write has not set a value.
+        (0, _) => None,
+        (1, _) => Some(Etag { create_revision: outcome.revision, version: 1 }),
+        (version, Precondition::Etag(old)) => Some(Etag { version, ..old }),
+        _ => None,
+    }
+}
+
+/// Sets the header `ETag`.
+pub(super) fn set(reply: &mut Reply, etag: Etag) {
+    let value = HeaderValue::try_from(format!("\"{etag}\"")).expect("an ETag is printable");
+    reply.headers_mut().insert(header::ETAG, value);
+}
+
+/// Returns the ETags in all headers with this name, without their quotes. A header that is not text yields an empty
+/// ETag, which matches nothing, so that it is not ignored.
+fn listed(headers: &HeaderMap, name: HeaderName) -> Vec<&str> {
+    let mut etags = Vec::new();
+    for value in headers.get_all(name) {
+        let list = value.to_str().unwrap_or_default();
+        etags.extend(list.split(',').map(|etag| etag.trim().trim_matches('"')));
+    }
+    etags
+}
+
+fn includes(list: &[&str], etag: Etag) -> bool {
+    list.iter().any(|text| *text == "*" || text.parse::<Etag>().is_ok_and(|parsed| parsed == etag))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ETAG: Etag = Etag { create_revision: 42, version: 3 };
+
+    /// Each line has the form `name: value`.
+    fn headers(lines: &'static str) -> HeaderMap {
+        let mut headers = HeaderMap::new();
+        for line in lines.lines() {
+            let (name, value) = line.split_once(": ").unwrap();
+            headers.append(name, HeaderValue::from_static(value));
+        }
+        headers
+    }
+
+    #[test]
+    fn a_read_checks_if_match_first() {
+        for (lines, expected) in [
+            ("", Verdict::Send),
+            ("if-match: *", Verdict::Send),
+            ("if-match: \"1-1\", \"42-3\"", Verdict::Send),
+            ("if-match: \"42-2\"", Verdict::PreconditionFailed),
+            ("if-none-match: \"42-2\"", Verdict::Send),
+            ("if-none-match: \"42-2\"\nif-none-match: 42-3", Verdict::NotModified),
+            ("if-match: junk\nif-none-match: *", Verdict::PreconditionFailed),
+        ] {
+            assert_eq!(check_read(&headers(lines), ETAG), expected, "{lines}");
+        }
+    }
+
+    #[test]
+    fn a_write_takes_one_condition() {
+        for (lines, expected) in [
+            ("", Some(Precondition::None)),
+            ("if-none-match: *", Some(Precondition::Absent)),
+            ("if-match: \"42-3\"", Some(Precondition::Etag(ETAG))),
+            ("if-match: ", None),
+            ("if-match: *", None),
+            ("if-match: \"42-3\", \"42-4\"", None),
+            ("if-none-match: \"42-3\"", None),
+            ("if-match: \"42-3\"\nif-none-match: *", None),
+        ] {
+            assert_eq!(precondition(&headers(lines)).ok(), expected, "{lines}");
+        }
+    }
+
+    #[test]
+    fn the_etag_is_known_for_a_new_key_and_after_if_match() {
+        for (version, condition, expected) in [
+            (0, Precondition::Etag(ETAG), None),
+            (1, Precondition::None, Some(Etag { create_revision: 50, version: 1 })),
+            (4, Precondition::Etag(ETAG), Some(Etag { create_revision: 42, version: 4 })),
+            (4, Precondition::None, None),
+        ] {
+            let mut outcome = Outcome::default();
+            outcome.revision = 50;
+            outcome.version = version;
+            assert_eq!(after_write(&outcome, condition), expected, "{version} {condition:?}");
+        }
+    }
+}
