@@ -1,4 +1,4 @@
-//! An in-memory [`Backend`] for tests. It can stall, fail and report problems.
+//! An in-memory [`Backend`] and [`ControlPlane`] for tests. It can stall, fail and report problems.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -12,7 +12,7 @@ use rushkv_protocol::token::Token;
 use rushkv_protocol::write::effect::{Effect, Moment};
 use tokio::sync::{Semaphore, watch};
 
-use super::Backend;
+use super::{Backend, ControlPlane};
 use crate::access::{Rule, Rules};
 use crate::cluster::status::ClusterInfo;
 use crate::error::{Error, Reason, Result};
@@ -108,47 +108,6 @@ impl Fake {
 }
 
 impl Backend for Fake {
-    fn name(&self) -> &str {
-        "node1"
-    }
-
-    fn report_problems_of_port(&self, problems: Arc<dyn ProblemSource>) {
-        self.port_problems.set(problems).unwrap();
-    }
-
-    fn served_cluster(&self) -> Result<String> {
-        Ok("c1".into())
-    }
-
-    fn unready(&self) -> Vec<Problem> {
-        self.problems.lock().clone()
-    }
-
-    fn tls(&self) -> Option<Arc<Tls>> {
-        self.tls.clone()
-    }
-
-    fn tokens(&self) -> watch::Receiver<Arc<TokenIndex>> {
-        self.tokens.subscribe()
-    }
-
-    async fn probe(&self) -> Result<()> {
-        self.ready().await;
-        Ok(())
-    }
-
-    fn belongs_to_cluster(&self, id: &str) -> bool {
-        id == "c1"
-    }
-
-    fn check_users_revision(&self, _revision: u64) -> Result<()> {
-        Ok(())
-    }
-
-    fn knows_all_tokens(&self) -> bool {
-        !self.is_isolated.load(Ordering::Relaxed)
-    }
-
     async fn write(&self, write: Write, _attempt: Option<Attempt>, _deadline: Deadline) -> Routed<Outcome> {
         self.ready().await;
         Routed { result: self.apply(&write), leader: self.leader.lock().clone() }
@@ -238,6 +197,53 @@ impl Backend for Fake {
         Err(Error::new(Reason::Unavailable, "this node has no feed"))
     }
 
+    fn belongs_to_cluster(&self, id: &str) -> bool {
+        id == "c1"
+    }
+
+    fn check_users_revision(&self, _revision: u64) -> Result<()> {
+        Ok(())
+    }
+}
+
+impl ControlPlane for Fake {
+    fn name(&self) -> &str {
+        "node1"
+    }
+
+    fn unready(&self) -> Vec<Problem> {
+        self.problems.lock().clone()
+    }
+
+    async fn probe(&self) -> Result<()> {
+        self.ready().await;
+        Ok(())
+    }
+
+    fn report_problems_of_port(&self, problems: Arc<dyn ProblemSource>) {
+        self.port_problems.set(problems).unwrap();
+    }
+
+    fn tls(&self) -> Option<Arc<Tls>> {
+        self.tls.clone()
+    }
+
+    fn tokens(&self) -> watch::Receiver<Arc<TokenIndex>> {
+        self.tokens.subscribe()
+    }
+
+    fn knows_all_tokens(&self) -> bool {
+        !self.is_isolated.load(Ordering::Relaxed)
+    }
+
+    fn served_cluster(&self) -> Result<String> {
+        Ok("c1".into())
+    }
+
+    fn member_addresses(&self) -> Vec<(String, String)> {
+        Vec::new()
+    }
+
     async fn cluster_info(&self) -> Result<ClusterInfo> {
         self.ready().await;
         let mut info = cluster_info();
@@ -252,6 +258,11 @@ impl Backend for Fake {
             return Err(Error::new(Reason::Unavailable, "no routing table yet"));
         }
         Ok((7, PartitionId(0)))
+    }
+
+    async fn topology_changed(&self, seen: Epoch) {
+        let mut epoch = self.epoch.subscribe();
+        let _ = epoch.wait_for(|epoch| *epoch > seen.0).await;
     }
 
     async fn join(
@@ -274,11 +285,6 @@ impl Backend for Fake {
             "node1" => Err(Error::new(Reason::ClusterRefused, "the last member can't leave")),
             name => Err(Error::new(Reason::NotFound, format!("the cluster has no node {name:?}"))),
         }
-    }
-
-    async fn topology_changed(&self, seen: Epoch) {
-        let mut epoch = self.epoch.subscribe();
-        let _ = epoch.wait_for(|epoch| *epoch > seen.0).await;
     }
 }
 

@@ -11,11 +11,13 @@
 //! | `grpc` | the gRPC services |
 //! | `entry` | checks and runs the requests for keys |
 //! | `admission` | callers, their shares, and the memory of requests and responses |
-//! | `backend` | what the parts above need from the node; tests replace it with `fake` |
+//! | `control_plane` | health, tokens and topology of the node; tests replace it and `backend` with `fake` |
+//! | `backend` | the data calls of the node |
 //! | `deadline`, `listen`, `options`, `wire` | deadlines, the accept loop, settings, and the conversion of messages |
 
 mod admission;
 mod backend;
+mod control_plane;
 mod deadline;
 mod entry;
 #[cfg(any(test, feature = "fuzzing"))]
@@ -28,6 +30,7 @@ pub mod server;
 mod wire;
 
 pub use backend::Backend;
+pub use control_plane::ControlPlane;
 
 #[cfg(test)]
 mod fake;

@@ -39,9 +39,11 @@ const CLUSTER_LAYERS: &[&[&str]] = &[
     &["gauges"],
 ];
 
-/// The layers within `src/api/`, with the same rule. `src/api/mod.rs` describes them.
+/// The layers within `src/api/`, with the same rule. `src/api/mod.rs` describes them, and re-exports the
+/// two traits.
 const API_LAYERS: &[&[&str]] = &[
-    &["backend", "deadline", "listen", "options", "wire"],
+    &["backend", "Backend", "deadline", "listen", "options", "wire"],
+    &["control_plane", "ControlPlane"],
     &["fake"],
     &["admission"],
     &["entry"],

@@ -25,7 +25,7 @@ use super::fair_share::{Resource, Share};
 use super::refusal_log;
 use super::request_body::CallGrants;
 use crate::access::{Action, Method, Right, Rule, Rules, range_prefix};
-use crate::api::Backend;
+use crate::api::ControlPlane;
 use crate::error::{EXCERPT_BYTES_MAX, Error, Reason, Result};
 use crate::meta::{ANONYMOUS, Actor, Login, TokenError, TokenIndex};
 use crate::metrics;
@@ -415,7 +415,7 @@ pub(in crate::api) struct Authenticator {
 }
 
 impl Authenticator {
-    pub fn new<N: Backend>(node: Arc<N>, metrics: Arc<metrics::Grpc>) -> Arc<Authenticator> {
+    pub fn new<N: ControlPlane>(node: Arc<N>, metrics: Arc<metrics::Grpc>) -> Arc<Authenticator> {
         let mode = match node.tls().map(|tls| tls.transition()) {
             None => Mode::Open,
             Some(Some(_)) => Mode::Transition,

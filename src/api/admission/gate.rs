@@ -10,7 +10,7 @@ use super::connection_state::{Connection, Remote};
 use super::request_body::CallGrants;
 use super::response;
 use crate::access::{Lifetime, Method};
-use crate::api::Backend;
+use crate::api::{Backend, ControlPlane};
 use crate::error::{Error, Reason, Result, excerpt};
 use crate::metrics;
 use crate::transport::{CLUSTER, REQUESTED_CLUSTER};
@@ -25,7 +25,7 @@ pub(in crate::api) struct Gate {
 type ClusterCheck = Box<dyn Fn(&str) -> Result<()> + Send + Sync>;
 
 impl Gate {
-    pub fn new<N: Backend>(node: Arc<N>, metrics: Arc<metrics::Grpc>) -> Gate {
+    pub fn new<N: ControlPlane>(node: Arc<N>, metrics: Arc<metrics::Grpc>) -> Gate {
         let authenticator = Authenticator::new(node.clone(), metrics);
         Gate { authenticator, check_cluster: Box::new(move |id: &str| check_cluster(&*node, Some(id))) }
     }

@@ -10,7 +10,7 @@ use tokio_stream::Stream;
 use tonic::{Request, Response, Status};
 
 use crate::access::Action;
-use crate::api::Backend;
+use crate::api::ControlPlane;
 use crate::api::admission::caller::{Caller, Origin};
 use crate::api::deadline::Clock;
 use crate::api::wire;
@@ -25,7 +25,7 @@ pub(in crate::api) struct Service<N> {
     node: Arc<N>,
 }
 
-impl<N: Backend> Service<N> {
+impl<N: ControlPlane> Service<N> {
     pub fn new(node: Arc<N>) -> Service<N> {
         Service { node }
     }
@@ -42,18 +42,18 @@ fn respond<T>(result: Result<T>) -> RpcResult<T> {
 }
 
 #[tonic::async_trait]
-impl<N: Backend> Cluster for Service<N> {
+impl<N: ControlPlane> Cluster for Service<N> {
     async fn info(&self, request: Request<v1::InfoRequest>) -> RpcResult<v1::InfoResponse> {
         // A removed node responds, too, so that the operator sees its problem.
         respond(Clock::of(&request).unary().read(self.node.cluster_info()).await.map(|info| info.summary))
     }
 
     async fn identify(&self, request: Request<v1::IdentifyRequest>) -> RpcResult<v1::IdentifyResponse> {
-        let mut response = v1::IdentifyResponse { node: self.node.name().into(), ..Default::default() };
-        if let Some(state) = self.node.peer().and_then(|node| node.replicas.metadata().ok()) {
-            response.addresses =
-                state.members.values().map(|it| (it.name.clone(), it.address.clone())).collect();
-        }
+        let mut response = v1::IdentifyResponse {
+            node: self.node.name().into(),
+            addresses: self.node.member_addresses().into_iter().collect(),
+            ..Default::default()
+        };
         if let Some(login) = Caller::of(&request).login() {
             response.user.clone_from(&login.user.name);
             response.rules = login.user.rules.0.iter().map(|rule| rule.text().into()).collect();
@@ -143,7 +143,7 @@ struct Watch<N> {
     failed: bool,
 }
 
-impl<N: Backend> Watch<N> {
+impl<N: ControlPlane> Watch<N> {
     async fn next(mut self) -> Option<(std::result::Result<v1::Topology, Status>, Watch<N>)> {
         if self.failed {
             return None;

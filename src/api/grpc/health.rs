@@ -13,7 +13,7 @@ use tonic_health::ServingStatus;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse, health_server};
 use tonic_health::server::{HealthReporter, HealthService};
 
-use crate::api::Backend;
+use crate::api::ControlPlane;
 
 /// The services that have a health status. The empty name stands for the whole server.
 pub(in crate::api) const SERVICES: [&str; 4] = ["", "rushkv.RushKV", "rushkv.v1.Kv", "rushkv.v1.Cluster"];
@@ -37,7 +37,7 @@ enum Reported {
     Stopping,
 }
 
-impl<N: Backend> Health<N> {
+impl<N: ControlPlane> Health<N> {
     /// Creates a health service that reports NOT_SERVING until the first refresh.
     pub(in crate::api) async fn new(node: Arc<N>) -> Arc<Health<N>> {
         let reporter = HealthReporter::new();
@@ -99,7 +99,7 @@ pub(in crate::api) struct Service<N> {
 }
 
 #[async_trait]
-impl<N: Backend> health_server::Health for Service<N> {
+impl<N: ControlPlane> health_server::Health for Service<N> {
     async fn check(
         &self,
         request: Request<HealthCheckRequest>,

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use rushkv_protocol::address::HostPort;
 use tonic::{Request, Response, Status};
 
-use crate::api::Backend;
+use crate::api::ControlPlane;
 use crate::api::admission::caller::Origin;
 use crate::api::deadline::{Clock, Limit};
 use crate::api::entry::{self, Api, Get};
@@ -30,7 +30,7 @@ pub(in crate::api) struct Service<N> {
     api: Api<N>,
 }
 
-impl<N: Backend> Service<N> {
+impl<N: ControlPlane> Service<N> {
     pub fn new(node: Arc<N>) -> Service<N> {
         Service { api: Api { node } }
     }
@@ -66,7 +66,7 @@ fn not_found() -> Error {
 }
 
 #[tonic::async_trait]
-impl<N: Backend> RushKv for Service<N> {
+impl<N: ControlPlane> RushKv for Service<N> {
     async fn put(&self, request: Request<PutRequest>) -> RpcResult<PutResponse> {
         let put = |put: PutRequest| (Write::put(put.key, put.value), None);
         let (success, error) = body(self.execute(request, put).await);

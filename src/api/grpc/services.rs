@@ -15,11 +15,12 @@ use tonic::{Code, Status};
 
 use super::{backup, cluster, health, kv, legacy, maintenance, peer, users};
 use crate::access::{Method, Pool, Right};
-use crate::api::Backend;
+use crate::api::ControlPlane;
 use crate::api::admission::caller::Origin;
 use crate::api::admission::refusal_log;
 use crate::api::admission::request_body::DrainedBody;
 use crate::error::{Error, Happened, Reason, excerpt, from_status, to_status};
+use crate::node::Node;
 use crate::proto::original::rush_kv_server::RushKvServer;
 use crate::proto::v1::backup_server::BackupServer;
 use crate::proto::v1::cluster_server::ClusterServer;
@@ -39,6 +40,7 @@ pub(in crate::api) const DESCRIPTOR_SETS: [&[u8]; 4] = [
 ];
 
 /// The services of a port, by name.
+#[derive(Default)]
 pub(in crate::api) struct Services(HashMap<&'static str, Handler>);
 
 type Handler = Box<dyn Fn(Request<Body>) -> BoxFuture<Response<Body>, Infallible> + Send + Sync>;
@@ -55,13 +57,42 @@ macro_rules! handler {
 }
 
 impl Services {
+    /// Returns the services for administrators and other nodes. They use the parts of a real node.
+    pub fn of_node(node: Arc<Node>) -> Services {
+        let max = limits::DECODE_BYTES_MAX;
+        let mut services: Vec<(&'static str, Handler)> = Vec::new();
+        let transport = node.transport.server(node.replicas.clone());
+        services.push(("rushkv.v1.Transport", handler!(transport)));
+        let maintenance =
+            MaintenanceServer::new(maintenance::Service::new(node.clone())).max_decoding_message_size(max);
+        services.push(("rushkv.v1.Maintenance", handler!(maintenance)));
+        let users = UsersServer::new(users::Service::new(node.clone())).max_decoding_message_size(max);
+        services.push(("rushkv.v1.Users", handler!(users)));
+        let backup = BackupServer::new(backup::Service { node: node.clone() }).max_decoding_message_size(max);
+        services.push(("rushkv.v1.Backup", handler!(backup)));
+        let peers = PeerServer::new(peer::Service::new(node.clone())).max_decoding_message_size(max);
+        let peers = handler!(peers);
+        let checked_peers = move |request: Request<Body>| {
+            let number = request.headers().get(crate::transport::NODE).map(|value| value.to_str());
+            match node.membership.check_recipient(number.map(|number| number.unwrap_or_default())) {
+                Ok(()) => peers(request),
+                Err(error) => Box::pin(ready(Ok(to_status(&error).into_http()))),
+            }
+        };
+        services.push(("rushkv.v1.Peer", Box::new(checked_peers)));
+        Services(services.into_iter().collect())
+    }
+
+    /// Adds the services for applications, which also run on the fake node of the tests.
+    ///
     /// # Errors
     /// Returns an error if the descriptors can't be decoded, which is a bug in the build.
-    pub fn new<N: Backend>(
+    pub fn add_for_clients<N: ControlPlane>(
+        &mut self,
         node: Arc<N>,
         health: &Arc<health::Health<N>>,
         metrics: &Arc<metrics::Grpc>,
-    ) -> io::Result<Services> {
+    ) -> io::Result<()> {
         let reflection = || {
             // Each version of the reflection service adds its own descriptors.
             let [own, health, ..] = DESCRIPTOR_SETS;
@@ -72,8 +103,9 @@ impl Services {
                 .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
         };
         let kv = kv::Service::new(node.clone(), metrics.clone());
-        let (max, probe_max) = (limits::DECODE_BYTES_MAX, limits::PROBE_BYTES_MAX);
-        let mut services: Vec<(&'static str, Handler)> = vec![
+        let max = limits::DECODE_BYTES_MAX;
+        let probe_max = limits::PROBE_BYTES_MAX;
+        let services: Vec<(&'static str, Handler)> = vec![
             (
                 "rushkv.RushKV",
                 handler!(
@@ -106,30 +138,8 @@ impl Services {
                 ),
             ),
         ];
-        if let Some(node) = node.peer() {
-            node.status.port_metrics.get_or_init(|| metrics.clone());
-            let transport = node.transport.server(node.replicas.clone());
-            services.push(("rushkv.v1.Transport", handler!(transport)));
-            let maintenance = MaintenanceServer::new(maintenance::Service::new(node.clone()))
-                .max_decoding_message_size(max);
-            services.push(("rushkv.v1.Maintenance", handler!(maintenance)));
-            let users = UsersServer::new(users::Service::new(node.clone())).max_decoding_message_size(max);
-            services.push(("rushkv.v1.Users", handler!(users)));
-            let backup =
-                BackupServer::new(backup::Service { node: node.clone() }).max_decoding_message_size(max);
-            services.push(("rushkv.v1.Backup", handler!(backup)));
-            let peers = PeerServer::new(peer::Service::new(node.clone())).max_decoding_message_size(max);
-            let peers = handler!(peers);
-            let checked_peers = move |request: Request<Body>| {
-                let number = request.headers().get(crate::transport::NODE).map(|value| value.to_str());
-                match node.membership.check_recipient(number.map(|number| number.unwrap_or_default())) {
-                    Ok(()) => peers(request),
-                    Err(error) => Box::pin(ready(Ok(to_status(&error).into_http()))),
-                }
-            };
-            services.push(("rushkv.v1.Peer", Box::new(checked_peers)));
-        }
-        Ok(Services(services.into_iter().collect()))
+        self.0.extend(services);
+        Ok(())
     }
 
     /// Passes an admitted call to its service.

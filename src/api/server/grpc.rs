@@ -34,9 +34,10 @@ use crate::api::grpc::pipeline::ShutdownSignal;
 use crate::api::grpc::services::{Services, unknown_method};
 use crate::api::grpc::watch::use_own_body;
 pub use crate::api::options::Options;
-use crate::api::{Backend, http, listen};
+use crate::api::{ControlPlane, http, listen};
 use crate::error::to_status;
 use crate::metrics;
+use crate::node::Node;
 use crate::tls::Tls;
 
 /// The sockets that the server accepts connections on.
@@ -59,16 +60,31 @@ impl From<TcpListener> for Listeners {
 ///
 /// # Errors
 /// Returns an error if the service descriptors can't be decoded, which is a bug in the build.
-pub async fn serve<N: Backend>(
+pub async fn serve(
     listeners: impl Into<Listeners>,
-    node: Arc<N>,
+    node: Arc<Node>,
     metrics: Arc<metrics::Grpc>,
     options: Options,
     shutdown: impl Future<Output = ()> + Send,
 ) -> io::Result<()> {
-    let Listeners { port, plaintext, local } = listeners.into();
+    node.status.port_metrics.get_or_init(|| metrics.clone());
+    let services = Services::of_node(node.clone());
+    serve_with(listeners.into(), node, services, metrics, options, shutdown).await
+}
+
+/// Like [`serve`], but for any node. The port has `services`, and those for applications.
+pub(in crate::api) async fn serve_with<N: ControlPlane>(
+    listeners: Listeners,
+    node: Arc<N>,
+    mut services: Services,
+    metrics: Arc<metrics::Grpc>,
+    options: Options,
+    shutdown: impl Future<Output = ()> + Send,
+) -> io::Result<()> {
+    let Listeners { port, plaintext, local } = listeners;
     let health = health::Health::new(node.clone()).await;
-    let dispatch = Arc::new(Dispatch::new(node, &health, metrics, options)?);
+    services.add_for_clients(node.clone(), &health, &metrics)?;
+    let dispatch = Arc::new(Dispatch::new(node, services, metrics, options)?);
 
     let (stop, stopping) = watch::channel(false);
     let shutdown = async {
@@ -147,9 +163,9 @@ pub(super) struct Dispatch {
 }
 
 impl Dispatch {
-    fn new<N: Backend>(
+    fn new<N: ControlPlane>(
         node: Arc<N>,
-        health: &Arc<health::Health<N>>,
+        services: Services,
         metrics: Arc<metrics::Grpc>,
         options: Options,
     ) -> io::Result<Dispatch> {
@@ -159,7 +175,7 @@ impl Dispatch {
         let reader = node.clone();
         let is_disk_fast = Arc::new(move || reader.is_disk_fast());
         let gate = Arc::new(Gate::new(node.clone(), metrics.clone()));
-        let services = Arc::new(Services::new(node.clone(), health, &metrics)?);
+        let services = Arc::new(services);
         let shared = http::Shared {
             gate: gate.clone(),
             services: services.clone(),

@@ -27,7 +27,7 @@ use tokio::sync::watch;
 use tonic::codegen::http::request::Parts;
 
 use crate::access::Action;
-use crate::api::Backend;
+use crate::api::ControlPlane;
 use crate::api::admission::caller::Authenticator;
 use crate::api::listen::{self, Replaceable};
 use crate::limits::HANDSHAKE_TIMEOUT;
@@ -83,7 +83,7 @@ struct Refusal {
 /// # Errors
 /// Returns an error if the address of the listener is unknown. Errors from accepting connections are logged, and the
 /// server continues.
-pub async fn serve<N: Backend>(
+pub async fn serve<N: ControlPlane>(
     listener: TcpListener,
     node: Arc<N>,
     registry: Registry,
@@ -107,7 +107,7 @@ pub async fn serve<N: Backend>(
 }
 
 /// Serves a connection, with or without TLS.
-async fn connection<N: Backend>(
+async fn connection<N: ControlPlane>(
     stream: TcpStream,
     tls: Option<Arc<Tls>>,
     _replaceable: Replaceable,
@@ -131,7 +131,7 @@ async fn connection<N: Backend>(
     }
 }
 
-async fn serve_http1<N: Backend>(
+async fn serve_http1<N: ControlPlane>(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     client: Client,
     responder: Arc<Responder<N>>,
@@ -157,7 +157,7 @@ async fn serve_http1<N: Backend>(
     }
 }
 
-impl<N: Backend> Responder<N> {
+impl<N: ControlPlane> Responder<N> {
     async fn respond(&self, request: &Parts, client: Client) -> Response<String> {
         if !matches!(request.method, Method::GET | Method::HEAD) {
             return text(StatusCode::METHOD_NOT_ALLOWED, "use GET\n".into());
@@ -262,7 +262,7 @@ fn text(status: StatusCode, text: String) -> Response<String> {
 }
 
 /// Returns why the node is not live, as a line of text. The text is empty if the node is live.
-async fn liveness_problem<N: Backend>(node: &N, timeout: Duration) -> String {
+async fn liveness_problem<N: ControlPlane>(node: &N, timeout: Duration) -> String {
     match tokio::time::timeout(timeout, node.probe()).await {
         Ok(Ok(())) => String::new(),
         Ok(Err(error)) => format!("{error}\n"),

@@ -22,6 +22,7 @@ use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 
 use super::fake::Fake;
+use super::grpc::services::Services;
 use super::server::grpc::{self, Options};
 use crate::metrics::{self, Metrics};
 use crate::proto::v1;
@@ -60,7 +61,9 @@ impl Server {
         let shutdown = async {
             let _ = stopped.await;
         };
-        let done = tokio::spawn(grpc::serve(listeners, node.clone(), grpc_metrics, options, shutdown));
+        let served =
+            grpc::serve_with(listeners, node.clone(), Services::default(), grpc_metrics, options, shutdown);
+        let done = tokio::spawn(served);
         Server { address, plaintext, node, metrics, stop, done }
     }
 
