@@ -69,7 +69,7 @@ const HOMES: &[(&str, &[&str])] = &[
     ("lz4_flex", &["crates/tools/src/backup/format.rs"]),
     ("chrono", &["crates/tools/src/terminal/"]),
     ("indicatif", &["crates/tools/src/backup/", "crates/tools/src/terminal/", "crates/tools/src/cli/"]),
-    ("axum", &["src/api/http/"]),
+    ("axum", &["src/api/http/", "src/api/server/monitoring.rs"]),
     ("prost_reflect", &["src/api/http/", "src/reference/"]),
     ("base64", &["src/api/http/json/", "crates/tools/src/terminal/", "crates/tools/src/cli/"]),
     ("tonic_health", &["src/api/"]),

@@ -7,15 +7,18 @@
 //! TLS and the token of a user with the rule `monitor`. Neither is needed if the node is not secured, if only the local
 //! host can connect to this port, or if `metrics.open` is set.
 
-use std::convert::Infallible;
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::body::Body;
+use axum::extract::State;
+use axum::routing::get;
+use axum::{Extension, Router};
 use hyper::body::Incoming;
-use hyper::header::{self, HeaderValue};
+use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -24,7 +27,7 @@ use rushkv_protocol::token::TokenHash;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
-use tonic::codegen::http::request::Parts;
+use tonic::codegen::Service as _;
 
 use crate::access::Action;
 use crate::api::ControlPlane;
@@ -52,7 +55,7 @@ const REQUEST_BYTES_MAX: usize = 16 * 1024;
 /// How long in-flight requests may take after shutdown begins.
 const DRAIN: Duration = Duration::from_secs(1);
 
-/// Responds to all requests.
+/// What all routes share.
 struct Responder<N> {
     node: Arc<N>,
     registry: Registry,
@@ -62,7 +65,7 @@ struct Responder<N> {
     authenticator: Arc<Authenticator>,
 }
 
-/// Who has sent a request.
+/// Who has sent a request. Each request has this in its extensions.
 #[derive(Debug, Clone, Copy)]
 struct Client {
     address: Option<SocketAddr>,
@@ -97,50 +100,51 @@ pub async fn serve<N: ControlPlane>(
     let is_local = listener.local_addr()?.ip().to_canonical().is_loopback();
     let tokens = (is_secured && !is_local && !are_metrics_open).then(|| node.tokens());
     let authenticator = Authenticator::new(node.clone(), metrics);
-    let responder = Arc::new(Responder { node, registry, tokens, authenticator });
+    let router = routes(Responder { node, registry, tokens, authenticator });
     let refused = || tracing::debug!("closed the oldest HTTP connection: connection limit reached");
     let serve_one = |stream, replaceable, stopping| {
-        connection(stream, tls.clone(), replaceable, responder.clone(), stopping)
+        connection(stream, tls.clone(), replaceable, router.clone(), stopping)
     };
     listen::run(listener, tls.as_deref(), CONNECTIONS_MAX, DRAIN, shutdown, refused, serve_one).await;
     Ok(())
 }
 
 /// Serves a connection, with or without TLS.
-async fn connection<N: ControlPlane>(
+async fn connection(
     stream: TcpStream,
     tls: Option<Arc<Tls>>,
     _replaceable: Replaceable,
-    responder: Arc<Responder<N>>,
+    router: Router,
     stopping: watch::Receiver<bool>,
 ) {
     let client = Client { address: stream.peer_addr().ok(), is_encrypted: false };
-    let Some(tls) = tls else { return serve_http1(stream, client, responder, stopping).await };
+    let Some(tls) = tls else { return serve_http1(stream, client, router, stopping).await };
     let accepted = tokio::select! {
         accepted = tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept_http(stream)) => accepted,
         () = listen::stopped(stopping.clone()) => return,
     };
     match accepted {
-        Ok(Ok(Accepted::Plaintext(stream))) => serve_http1(stream, client, responder, stopping).await,
+        Ok(Ok(Accepted::Plaintext(stream))) => serve_http1(stream, client, router, stopping).await,
         Ok(Ok(Accepted::Client(stream) | Accepted::Peer(stream))) => {
             // Box the future, so that connections without TLS don't need memory for it.
-            Box::pin(serve_http1(stream, Client { is_encrypted: true, ..client }, responder, stopping)).await;
+            Box::pin(serve_http1(stream, Client { is_encrypted: true, ..client }, router, stopping)).await;
         }
         Ok(Err(error)) => tracing::debug!(%error, "TLS handshake on the HTTP port failed"),
         Err(_) => {}
     }
 }
 
-async fn serve_http1<N: ControlPlane>(
+async fn serve_http1(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     client: Client,
-    responder: Arc<Responder<N>>,
+    router: Router,
     stopping: watch::Receiver<bool>,
 ) {
     let service = service_fn(move |request: Request<Incoming>| {
-        let (head, _) = request.into_parts();
-        let responder = responder.clone();
-        async move { Ok::<_, Infallible>(responder.respond(&head, client).await) }
+        // No route has a body.
+        let mut request = request.map(|_| Body::empty());
+        request.extensions_mut().insert(client);
+        router.clone().call(request)
     });
     let mut builder = hyper::server::conn::http1::Builder::new();
     builder.timer(TokioTimer::new()).header_read_timeout(HEADERS_TIMEOUT).max_buf_size(REQUEST_BYTES_MAX);
@@ -157,53 +161,72 @@ async fn serve_http1<N: ControlPlane>(
     }
 }
 
+fn routes<N: ControlPlane>(responder: Responder<N>) -> Router {
+    Router::<Arc<Responder<N>>>::new()
+        .route("/metrics", get(export_metrics::<N>))
+        .route("/livez", get(check_liveness::<N>))
+        .route("/readyz", get(check_readiness::<N>))
+        .method_not_allowed_fallback(no_route)
+        .fallback(no_route)
+        .with_state(Arc::new(responder))
+}
+
+async fn export_metrics<N: ControlPlane>(
+    State(responder): State<Arc<Responder<N>>>,
+    Extension(client): Extension<Client>,
+    headers: HeaderMap,
+) -> Response<String> {
+    if let Err(Refusal { status, label, message }) = responder.check_access(&headers, client) {
+        responder.authenticator.record_refusal(label, client.address, &format!("/metrics: {message}"));
+        let mut response = text(status, message + "\n");
+        if status == StatusCode::UNAUTHORIZED {
+            let scheme = HeaderValue::from_static("Bearer");
+            response.headers_mut().insert(header::WWW_AUTHENTICATE, scheme);
+        }
+        return response;
+    }
+    // Formatting the metrics takes time. Let other tasks run between the requests of a client that sends many of them.
+    tokio::task::yield_now().await;
+    match metrics::text(&responder.registry) {
+        Ok(exported) => {
+            let mut response = text(StatusCode::OK, exported);
+            let content_type = HeaderValue::from_static(metrics::CONTENT_TYPE);
+            response.headers_mut().insert(header::CONTENT_TYPE, content_type);
+            response
+        }
+        Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
+    }
+}
+
+async fn check_liveness<N: ControlPlane>(
+    State(responder): State<Arc<Responder<N>>>,
+    Extension(client): Extension<Client>,
+    headers: HeaderMap,
+) -> Response<String> {
+    let problem = liveness_problem(&*responder.node, PROBE_TIMEOUT).await;
+    responder.respond_to_probe(&headers, client, &problem)
+}
+
+async fn check_readiness<N: ControlPlane>(
+    State(responder): State<Arc<Responder<N>>>,
+    Extension(client): Extension<Client>,
+    headers: HeaderMap,
+) -> Response<String> {
+    let problems = responder.node.unready();
+    let lines = problems.iter().map(|problem| format!("{}: {}\n", problem.reason, problem.message));
+    responder.respond_to_probe(&headers, client, &lines.collect::<String>())
+}
+
+async fn no_route(method: Method) -> Response<String> {
+    match method {
+        Method::GET | Method::HEAD => text(StatusCode::NOT_FOUND, "use /metrics, /livez or /readyz\n".into()),
+        _ => text(StatusCode::METHOD_NOT_ALLOWED, "use GET\n".into()),
+    }
+}
+
 impl<N: ControlPlane> Responder<N> {
-    async fn respond(&self, request: &Parts, client: Client) -> Response<String> {
-        if !matches!(request.method, Method::GET | Method::HEAD) {
-            return text(StatusCode::METHOD_NOT_ALLOWED, "use GET\n".into());
-        }
-        match request.uri.path() {
-            "/metrics" => self.export_metrics(request, client).await,
-            "/livez" => {
-                let problem = liveness_problem(&*self.node, PROBE_TIMEOUT).await;
-                self.respond_to_probe(request, client, &problem)
-            }
-            "/readyz" => {
-                let problems = self.node.unready();
-                let lines =
-                    problems.iter().map(|problem| format!("{}: {}\n", problem.reason, problem.message));
-                self.respond_to_probe(request, client, &lines.collect::<String>())
-            }
-            _ => text(StatusCode::NOT_FOUND, "use /metrics, /livez or /readyz\n".into()),
-        }
-    }
-
-    async fn export_metrics(&self, request: &Parts, client: Client) -> Response<String> {
-        if let Err(Refusal { status, label, message }) = self.check_access(request, client) {
-            self.authenticator.record_refusal(label, client.address, &format!("/metrics: {message}"));
-            let mut response = text(status, message + "\n");
-            if status == StatusCode::UNAUTHORIZED {
-                let scheme = HeaderValue::from_static("Bearer");
-                response.headers_mut().insert(header::WWW_AUTHENTICATE, scheme);
-            }
-            return response;
-        }
-        // Formatting the metrics takes time. Let other tasks run between the requests of a client that sends many of
-        // them.
-        tokio::task::yield_now().await;
-        match metrics::text(&self.registry) {
-            Ok(exported) => {
-                let mut response = text(StatusCode::OK, exported);
-                let content_type = HeaderValue::from_static(metrics::CONTENT_TYPE);
-                response.headers_mut().insert(header::CONTENT_TYPE, content_type);
-                response
-            }
-            Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
-        }
-    }
-
     /// Checks that a client may read the metrics.
-    fn check_access(&self, request: &Parts, client: Client) -> Result<(), Refusal> {
+    fn check_access(&self, headers: &HeaderMap, client: Client) -> Result<(), Refusal> {
         let refuse = |status, label, message: &str| Err(Refusal { status, label, message: message.into() });
         let Some(tokens) = &self.tokens else { return Ok(()) };
         if !client.is_encrypted {
@@ -211,7 +234,7 @@ impl<N: ControlPlane> Responder<N> {
                 "use https and a token, or set metrics.open = true in the configuration of the node";
             return refuse(StatusCode::FORBIDDEN, "no_token", message);
         }
-        let header = request.headers.get(header::AUTHORIZATION);
+        let header = headers.get(header::AUTHORIZATION);
         let Some(token) = header.and_then(|value| TokenHash::from_header(value.as_bytes())) else {
             let message = "send the token of a user: authorization: Bearer TOKEN";
             let label = if header.is_some() { "invalid_token" } else { "no_token" };
@@ -241,10 +264,10 @@ impl<N: ControlPlane> Responder<N> {
     /// Returns `ok` or the problems, followed by the node's name on the last line. The name shows whether the response
     /// came from the expected node or from another one at the same address. Clients without access only learn that
     /// there is a problem.
-    fn respond_to_probe(&self, request: &Parts, client: Client, problems: &str) -> Response<String> {
+    fn respond_to_probe(&self, headers: &HeaderMap, client: Client, problems: &str) -> Response<String> {
         let (status, message) = match problems {
             "" => (StatusCode::OK, "ok\n"),
-            problems if self.check_access(request, client).is_ok() => {
+            problems if self.check_access(headers, client).is_ok() => {
                 (StatusCode::SERVICE_UNAVAILABLE, problems)
             }
             _ => (StatusCode::SERVICE_UNAVAILABLE, "the node has a problem\n"),

@@ -300,6 +300,14 @@ async fn the_http_endpoint_serves_metrics_liveness_and_readiness() {
         assert!(text.ends_with("\r\n\r\nok\nnode: node1\n"), "{text}");
     }
     assert_eq!(http_get(address, "/nope").await.0, 404);
+    for (route, status, body) in [("HEAD /readyz", 200, ""), ("POST /readyz", 405, "use GET\n")] {
+        let mut stream = TcpStream::connect(address).await.unwrap();
+        let request = format!("{route} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let text = String::from_utf8(closed(stream).await).unwrap();
+        assert!(text.starts_with(&format!("HTTP/1.1 {status} ")), "{text}");
+        assert!(text.ends_with(&format!("\r\n\r\n{body}")), "{text}");
+    }
     let long = format!("/{}", "x".repeat(64 * 1024));
     assert!((400..500).contains(&http_get(address, &long).await.0));
 
