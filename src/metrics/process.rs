@@ -1,6 +1,8 @@
 //! Metrics of the process, with the names that Prometheus recommends.
 //!
-//! `/proc/self` is the only part of `/proc` that the systemd unit lets the process read.
+//! `/proc/self` is the only part of `/proc` that the systemd unit lets the process read (`ProcSubset=pid`). This rules
+//! out the collector of the crate `prometheus`. It takes the start time from `/proc/stat`, and would report 0, so the
+//! alert for restarts would never fire. It also counts CPU time in whole seconds.
 
 use std::fs;
 use std::sync::LazyLock;
