@@ -67,6 +67,7 @@ const HOMES: &[(&str, &[&str])] = &[
     ("rustyline", &["crates/tools/src/cli/"]),
     ("object_store", &["crates/tools/src/backup/target/s3.rs"]),
     ("lz4_flex", &["crates/tools/src/backup/format.rs"]),
+    ("hdrhistogram", &["crates/tools/src/cli/bench/histogram.rs"]),
     ("chrono", &["crates/tools/src/terminal/"]),
     ("indicatif", &["crates/tools/src/backup/", "crates/tools/src/terminal/", "crates/tools/src/cli/"]),
     ("axum", &["src/api/http/", "src/api/server/monitoring.rs"]),

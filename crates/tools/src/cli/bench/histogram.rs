@@ -1,45 +1,37 @@
-//! A histogram of latencies.
-//!
-//! The buckets become wider as the latency increases. The histogram therefore has a fixed size, and percentiles and the
-//! bounds of bars are still accurate to 1.6 %.
+//! The latencies of one kind of call: their percentiles, and the bars that a report draws.
 
 use std::time::Duration;
 
-/// Number of buckets per power of two.
-const STEPS: usize = 64;
-const STEP_BITS: u32 = STEPS.trailing_zeros();
-/// The buckets cover latencies up to 2^40 microseconds, which is longer than any deadline.
-const BUCKETS: usize = STEPS * (40 - STEP_BITS as usize + 1);
+/// The precision of a recorded latency in decimal digits. Percentiles and the bounds of bars are accurate to 1 %.
+const SIGNIFICANT_DIGITS: u8 = 2;
 
 #[derive(Debug, Clone)]
 pub(super) struct Histogram {
-    buckets: Vec<u64>,
-    count: u64,
+    micros: hdrhistogram::Histogram<u64>,
+    /// The exact maximum. The one in `micros` is rounded up.
     max: Duration,
 }
 
 impl Histogram {
     pub(in crate::cli) fn new() -> Histogram {
-        Histogram { buckets: vec![0; BUCKETS], count: 0, max: Duration::ZERO }
+        let micros =
+            hdrhistogram::Histogram::<u64>::new(SIGNIFICANT_DIGITS).expect("up to 5 digits are supported");
+        Histogram { micros, max: Duration::ZERO }
     }
 
     pub(in crate::cli) fn record(&mut self, latency: Duration) {
         let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
-        self.buckets[bucket(micros)] += 1;
-        self.count += 1;
+        self.micros.record(micros).expect("the histogram grows as needed");
         self.max = self.max.max(latency);
     }
 
     pub(super) fn merge(&mut self, other: &Histogram) {
-        for (mine, theirs) in self.buckets.iter_mut().zip(&other.buckets) {
-            *mine += theirs;
-        }
-        self.count += other.count;
+        self.micros.add(&other.micros).expect("the histogram grows as needed");
         self.max = self.max.max(other.max);
     }
 
     pub(in crate::cli) fn count(&self) -> u64 {
-        self.count
+        self.micros.len()
     }
 
     pub(in crate::cli) fn max(&self) -> Duration {
@@ -52,9 +44,10 @@ impl Histogram {
         let mut bounds = (0..).flat_map(|power| [1, 2, 5].map(|step| step * 10u64.pow(power)));
         let mut bars: Vec<Bar> = Vec::new();
         let mut bound = 0;
-        for (at, calls) in self.buckets.iter().enumerate().filter(|(_, calls)| **calls > 0) {
+        for bucket in self.micros.iter_recorded() {
+            let calls = bucket.count_at_value();
             // A bucket belongs to the bar that contains its middle.
-            let middle = upper(at) - width(at) / 2;
+            let middle = self.micros.median_equivalent(bucket.value_iterated_to());
             while bound < middle {
                 bound = bounds.next().unwrap_or(u64::MAX);
                 if !bars.is_empty() || bound >= middle {
@@ -64,7 +57,7 @@ impl Histogram {
             match bars.last_mut() {
                 Some(bar) => bar.calls += calls,
                 // The first bar is for a latency of zero.
-                None => bars.push(Bar { up_to: Duration::ZERO, calls: *calls }),
+                None => bars.push(Bar { up_to: Duration::ZERO, calls }),
             }
         }
         bars
@@ -72,15 +65,7 @@ impl Histogram {
 
     /// Returns the latency that the given share of calls (0 to 1) did not exceed.
     pub(super) fn percentile(&self, share: f64) -> Duration {
-        let rank = ((self.count as f64 * share).ceil() as u64).max(1);
-        let mut seen = 0;
-        for (at, count) in self.buckets.iter().enumerate() {
-            seen += count;
-            if seen >= rank {
-                return Duration::from_micros(upper(at)).min(self.max);
-            }
-        }
-        self.max
+        Duration::from_micros(self.micros.value_at_quantile(share)).min(self.max)
     }
 }
 
@@ -91,44 +76,9 @@ pub(super) struct Bar {
     pub(in crate::cli) calls: u64,
 }
 
-/// Returns the bucket for a latency. Below [`STEPS`], there is one bucket per microsecond. Above, there are [`STEPS`]
-/// buckets per power of two.
-fn bucket(micros: u64) -> usize {
-    if micros < STEPS as u64 {
-        return micros as usize;
-    }
-    let doubling = 63 - micros.leading_zeros() - STEP_BITS;
-    let step = (micros >> doubling) as usize - STEPS;
-    ((doubling as usize + 1) * STEPS + step).min(BUCKETS - 1)
-}
-
-/// Returns the highest latency in a bucket.
-fn upper(bucket: usize) -> u64 {
-    if bucket < STEPS {
-        return bucket as u64;
-    }
-    let doubling = bucket / STEPS - 1;
-    let step = bucket % STEPS + STEPS;
-    ((step as u64 + 1) << doubling) - 1
-}
-
-/// Returns the number of microseconds that a bucket covers.
-fn width(bucket: usize) -> u64 {
-    if bucket < STEPS { 1 } else { 1 << (bucket / STEPS - 1) }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn buckets_have_no_gaps() {
-        for at in 0..BUCKETS - 1 {
-            assert_eq!(bucket(upper(at)), at);
-            assert_eq!(bucket(upper(at) + 1), at + 1);
-        }
-        assert_eq!(bucket(u64::MAX), BUCKETS - 1);
-    }
 
     #[test]
     fn percentiles_are_accurate() {
@@ -138,7 +88,7 @@ mod tests {
         }
         for (share, want) in [(0.5, 50_000.0), (0.99, 99_000.0), (0.999, 99_900.0)] {
             let got = histogram.percentile(share).as_micros() as f64;
-            assert!((got / want - 1.0).abs() < 0.016, "{share}: {got}");
+            assert!((got / want - 1.0).abs() < 0.01, "{share}: {got}");
         }
         assert_eq!(histogram.percentile(1.0), Duration::from_micros(100_000));
         assert_eq!(Histogram::new().percentile(0.5), Duration::ZERO);
