@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use rushkv::proto::v1::cluster_client::ClusterClient;
 use rushkv::proto::v1::kv_client::KvClient;
-use rushkv::proto::v1::{GetRequest, ListPartitionsRequest, PutRequest};
+use rushkv::proto::v1::{GetRequest, OverviewRequest, PutRequest};
 use rushkv::storage::Kind;
 use rushkv_testkit::in_process::TestNode;
 use rushkv_testkit::metrics;
@@ -177,8 +177,7 @@ async fn forwarded_cost(nodes: &[TestNode], work: &str) -> Cost {
     // If the leadership moves to the entry node, the node runs some of the calls. In that case, measure again.
     for _ in 0..5 {
         let mut client = ClusterClient::new(nodes[0].channel().await);
-        let partitions =
-            client.list_partitions(ListPartitionsRequest {}).await.unwrap().into_inner().partitions;
+        let partitions = client.overview(OverviewRequest {}).await.unwrap().into_inner().partitions;
         let entry = nodes.iter().find(|node| node.node.replicas.name() != partitions[0].leader).unwrap();
         let run_by_entry =
             || metrics::sample(entry.http.port(), "rushkv_routing_calls_total{target=\"local\"}");

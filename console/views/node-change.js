@@ -10,7 +10,7 @@ const onclose = () => location.replace(link("cluster"));
 const equivalent = (words) => h("div", { key: "command" }, h("p.muted", "The same in a terminal:"), command(`rushkvctl ${words}`));
 
 function drain({ name, leaderCount }) {
-  const blocker = new Map(Object.entries(session.overview.mustKeepRunning)).get(name);
+  const blocker = new Map(Object.entries(session.overview.assessments)).get(name)?.mustKeepRunning.join("; ");
   const action = () => rpc("Maintenance/Drain", { node: name });
   return confirmation(
     { title: `Drain ${name}?`, verb: "Drain", tone: "info", action, onclose },

@@ -49,7 +49,7 @@ function draw({ info, nodes, partitions, toleratedFailures }) {
       "div.halves",
       h(
         "div.stack",
-        info.problems.length > 0 && h("div.stack", explainAll(info).map(problemCard)),
+        info.problems.length > 0 && h("div.stack", explainAll(session.overview).map(problemCard)),
         h("section.card", h("h2", "Nodes"), table("Nodes", ["Node", "State", "Replicas", "Free disk"], nodes.map(nodeRow))),
         tone !== "bad" && keys === 0 && h("section.card", emptyStore()),
       ),

@@ -115,8 +115,6 @@ pub const METHODS: &[Method] = {
         row("/rushkv.v1.Cluster/Info",                 Monitor,     Read,  Small, Calls,     Unary),
         row("/rushkv.v1.Cluster/Join",                 Admin,       Write, Small, Calls,     Unary),
         row("/rushkv.v1.Cluster/Leave",                Admin,       Write, Small, Calls,     Unary),
-        row("/rushkv.v1.Cluster/ListNodes",            Monitor,     Read,  Small, Calls,     Unary),
-        row("/rushkv.v1.Cluster/ListPartitions",       Monitor,     Read,  Small, Calls,     Unary),
         // Clients need LocateKey and WatchTopology to find the leader for a key. Only users with the monitor right receive
         // further details.
         row("/rushkv.v1.Cluster/LocateKey",            AnyUser,     Read,  Small, Calls,     Unary),

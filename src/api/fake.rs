@@ -249,7 +249,7 @@ impl ControlPlane for Fake {
         let mut info = cluster_info();
         info.summary.epoch = *self.epoch.borrow();
         info.summary.problems =
-            self.unready().into_iter().map(|problem| problem.on_node("node1", 1)).collect();
+            self.unready().into_iter().map(|problem| problem.report(&["node1"], 1)).collect();
         Ok(info)
     }
 

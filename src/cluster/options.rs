@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crate::meta::Settings;
 use crate::proto::v1;
 use crate::replicas::memory::Memory;
-use crate::replicas::problem::Problem;
+use crate::replicas::problem::{Problem, kinds};
 use crate::storage;
 use crate::tls::{Tls, Transition};
 
@@ -62,18 +62,18 @@ impl Security {
 
     /// Returns a problem if the connections of this node are not fully protected. The node still serves requests.
     pub fn problem(&self) -> Option<Problem> {
-        let unprotected = |message: &str| Some(Problem::new("NOT_SECURED", message));
+        let unprotected =
+            |message: &str, fix: &str| Some(Problem::new(kinds::NOT_SECURED, message).with_fix(fix));
         match self {
             Security::Open { is_intended: true } => None,
-            Security::Open { is_intended: false } => unprotected(
-                "everyone who can connect can read and change all data: protect the cluster (see \
-                 security.transition), or confirm this with security.insecure = true",
-            ),
+            Security::Open { is_intended: false } => {
+                unprotected("everyone who can connect can read and change all data", kinds::NOT_SECURED.fix)
+            }
             Security::Secured(tls) => match (tls.problem(), tls.transition()) {
-                (Some(message), _) => Some(Problem::new("TLS_NOT_UPDATED", message)),
+                (Some(message), _) => Some(Problem::new(kinds::TLS_NOT_UPDATED, message)),
                 (None, Some(_)) => unprotected(
-                    "connections without TLS are still accepted: continue with the next step of \
-                     security.transition",
+                    "connections without TLS are still accepted",
+                    "continue with the next step of security.transition",
                 ),
                 (None, None) => None,
             },

@@ -349,8 +349,8 @@ impl<R: Requests> Lifecycle<R> {
 fn summary(problems: &[Problem]) -> String {
     match problems {
         [] => "nothing".to_string(),
-        [only] => only.message.clone(),
-        [first, rest @ ..] => format!("{} (and {} more)", first.message, rest.len()),
+        [only] => only.to_string(),
+        [first, rest @ ..] => format!("{first} (and {} more)", rest.len()),
     }
 }
 

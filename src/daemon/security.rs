@@ -149,7 +149,8 @@ pub fn check(loaded: &LoadedConfig) -> Result<Vec<String>, String> {
              chmod g+r {file}"
         ));
     }
-    let mut warnings: Vec<String> = security.problem().map(|problem| problem.message).into_iter().collect();
+    let mut warnings: Vec<String> =
+        security.problem().map(|problem| problem.to_string()).into_iter().collect();
     // Only a running node knows whether its cluster has other members.
     if has_cluster(&loaded.config.data_dir)
         && let Err(why) = check_transition(&loaded.config, &security)

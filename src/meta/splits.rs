@@ -54,8 +54,7 @@ impl Split {
         let describe = |Tally { keys, bytes, hash }| format!("{keys} keys, {bytes} bytes, hash {hash:016x}");
         Some(format!(
             "the split of partition {parent} has stopped: partition {} has copied other records ({}) than were handed \
-             over ({}), and the originals are kept; follow docs/operations/corrupted-node.md, which ends with \
-             rushkvctl moves finish-split {parent}",
+             over ({}), and the originals are kept",
             self.child,
             describe(copied),
             describe(found)

@@ -1,6 +1,7 @@
 //! Detects wrong system clocks, and limits their effect: tokens expire according to the clock of the node that checks
 //! them.
 
+use super::problem::{Problem, kinds};
 use crate::meta::{BackupCommand, Command, UserChange};
 use crate::proto::v1;
 
@@ -13,15 +14,11 @@ pub(crate) fn difference(mut clocks: [(&str, u64); 2]) -> Option<v1::Problem> {
     clocks.sort_unstable_by_key(|(_, time)| *time);
     let [(behind, earlier), (ahead, later)] = clocks;
     let seconds = (later - earlier) / 1000;
-    (seconds > DIFFERENCE_MAX).then(|| v1::Problem {
-        reason: "CLOCKS_DIFFER".into(),
-        message: format!(
-            "the clock of {ahead} is {seconds} s ahead of the clock of {behind}, so tokens expire too early or too \
-             late: synchronize the clocks, for example with chrony"
-        ),
-        nodes: vec![behind.into(), ahead.into()],
-        since_unix_ms: 0,
-        partitions: Vec::new(),
+    (seconds > DIFFERENCE_MAX).then(|| {
+        let message = format!(
+            "the clock of {ahead} is {seconds} s ahead of the clock of {behind}, so tokens expire too early or too late"
+        );
+        Problem::new(kinds::CLOCKS_DIFFER, message).report(&[behind, ahead], 0)
     })
 }
 

@@ -16,6 +16,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use super::problem::{Problem, kinds};
 use crate::error::{Error, Reason, Result};
 use crate::kv::Write;
 use crate::limits::VALUE_BYTES_MAX;
@@ -191,19 +192,21 @@ impl Disk {
     /// Checks whether there is space for new data.
     pub(crate) fn check_added(&self, bytes: usize) -> Result<()> {
         self.count(bytes as u64);
-        self.problem().map_or(Ok(()), |message| Err(Error::new(Reason::DiskLow, message)))
+        self.problem()
+            .map(|problem| problem.to_string())
+            .map_or(Ok(()), |message| Err(Error::new(Reason::DiskLow, message)))
     }
 
     /// Returns why puts are rejected and what the operator can do about it, or `None` if they are accepted.
-    pub(crate) fn problem(&self) -> Option<String> {
+    pub(crate) fn problem(&self) -> Option<Problem> {
         self.is_low().then(|| {
-            format!(
-                "the disk of {} has {} MiB free; puts require {} MiB (storage.disk_reserve): {}",
+            let message = format!(
+                "the disk of {} has {} MiB free; puts require {} MiB (storage.disk_reserve)",
                 self.data_dir.path().display(),
                 self.free_bytes() >> 20,
                 self.reserve_bytes() >> 20,
-                self.hint(),
-            )
+            );
+            Problem::new(kinds::DISK_LOW, message).with_fix(self.hint())
         })
     }
 
@@ -303,7 +306,7 @@ mod tests {
         {
             disk.set_reserve_bytes(reserve);
             let problem = disk.problem().unwrap();
-            assert!(problem.contains(hint), "{problem}");
+            assert!(problem.to_string().contains(hint), "{problem}");
         }
     }
 

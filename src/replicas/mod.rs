@@ -43,7 +43,7 @@ use copy_rate::CopyRate;
 use disk_space::Disk;
 use local_member::LocalMember;
 use memory::Memory;
-use problem::{NODE_REMOVED, Problem};
+use problem::{Problem, kinds};
 use scrub_requests::ScrubRequests;
 
 /// An fsync that takes longer than this counts as a hang. The limit is high because disks that stall for half a minute
@@ -59,6 +59,10 @@ pub(crate) const APPLY_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(crate) const RESTORING: &str = "the cluster is being restored from a backup, and serves no keys; if rushkvctl restore \
     was interrupted, run it again";
+
+/// Keys in the metadata of errors, which tell the calling node why a member does not answer as one.
+pub(crate) const NO_CLUSTER_YET: &str = "no_cluster_yet";
+pub(crate) const IN_OTHER_CLUSTER: &str = "in_other_cluster";
 
 /// Returns the error for a node that can't start, or can't do something now.
 pub(crate) fn refused(message: impl std::fmt::Display) -> Error {
@@ -288,6 +292,7 @@ impl Replicas {
                     self.waiting_for.borrow().as_str()
                 ),
             )
+            .with(NO_CLUSTER_YET, true)
         })
     }
 
@@ -389,7 +394,7 @@ impl Replicas {
             return Ok(());
         }
         // This tells the other cluster why its member is missing.
-        self.require_member()?;
+        self.require_member().map_err(|error| error.with(IN_OTHER_CLUSTER, true))?;
         // The caller may pass this error on to a client, whose request is valid.
         Err(Error::new(
             Reason::Unavailable,
@@ -399,7 +404,8 @@ impl Replicas {
                 self.name,
                 local_member.identity.cluster_id
             ),
-        ))
+        )
+        .with(IN_OTHER_CLUSTER, true))
     }
 
     /// Returns the members of a group that this node leads, after a majority has confirmed its leadership.
@@ -431,7 +437,7 @@ impl Replicas {
     }
 
     pub(crate) fn is_removed(&self) -> bool {
-        self.exclusion().is_some_and(|problem| problem.reason == NODE_REMOVED)
+        self.exclusion().is_some_and(|problem| problem.kind == kinds::NODE_REMOVED)
     }
 
     /// Fails if this node was removed or is fenced, so that clients ask another node.

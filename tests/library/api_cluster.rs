@@ -73,13 +73,12 @@ async fn cluster_info_and_key_locations_are_consistent() {
     assert!(!info.cluster_id.is_empty());
     assert_eq!((info.node_count, info.partition_count, info.partitions_with_leader), (1, 4, 4));
     assert_eq!(info.problems, []);
-    let nodes = client.list_nodes(v1::ListNodesRequest {}).await.unwrap().into_inner().nodes;
+    let nodes = client.overview(v1::OverviewRequest {}).await.unwrap().into_inner().nodes;
     let named = |node: &v1::Node| (node.name.clone(), node.number, node.address.clone());
     assert_eq!(nodes.iter().map(named).collect::<Vec<_>>(), [named(info.answered_by.as_ref().unwrap())]);
     assert!(nodes[0].is_group0_leader && nodes[0].disk_total_bytes > 0 && nodes[0].engine == "fjall");
 
-    let mut partitions =
-        client.list_partitions(v1::ListPartitionsRequest {}).await.unwrap().into_inner().partitions;
+    let mut partitions = client.overview(v1::OverviewRequest {}).await.unwrap().into_inner().partitions;
     partitions.sort_by_key(|partition| partition.first_hash);
     assert_eq!((partitions[0].first_hash, partitions[3].last_hash), (0, u64::MAX));
     for pair in partitions.windows(2) {

@@ -218,7 +218,7 @@ fn corrupt_record(dir: &Path, engine: Kind, key: &str) {
 /// Waits until the node reports no problems other than quarantined replicas.
 async fn wait_until_others_serve(node: &Node) {
     let deadline = soon();
-    while node.status.problems().iter().any(|problem| problem.reason != "REPLICA_QUARANTINED") {
+    while node.status.problems().iter().any(|problem| problem.kind.reason != "REPLICA_QUARANTINED") {
         assert!(Instant::now() < deadline, "{:?}", node.status.problems());
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -250,7 +250,7 @@ async fn unreadable_record_stops_only_its_partition() {
         assert!(matches!(written.reason, Reason::OutcomeUnknown | Reason::ReplicaCorrupted), "{written:?}");
         let refused = node.router.write(put("spoilt", "new"), soon()).await.unwrap_err();
         assert_eq!(refused.reason, Reason::ReplicaCorrupted, "{refused:?}");
-        assert!(node.status.problems().iter().any(|problem| problem.reason == "REPLICA_QUARANTINED"));
+        assert!(node.status.problems().iter().any(|problem| problem.kind.reason == "REPLICA_QUARANTINED"));
         assert_eq!(get(&node, "good").await.unwrap(), "value");
         node.router.write(put("good", "better"), soon()).await.unwrap();
         node.replicas.probe().await.unwrap();

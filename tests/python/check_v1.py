@@ -306,7 +306,7 @@ def across(checks, nodes, prefix, cluster_stub, addresses):
         scanned = [record.key for message in messages for record in message.records]
         checks.equal("a scan over all nodes is in order", scanned, keys)
 
-    partitions = cluster_stub.ListPartitions(cluster_pb2.ListPartitionsRequest(), timeout=DEADLINE_S).partitions
+    partitions = cluster_stub.Overview(cluster_pb2.OverviewRequest(), timeout=DEADLINE_S).partitions
     checks.equal("every partition has all replicas", {len(one.replicas) for one in partitions}, {len(nodes)})
     for key in keys[:8]:
         # If a leader changes between the calls, repeat them.
@@ -339,12 +339,12 @@ def cluster(checks, stub, count):
     checks.equal(f"a cluster of {count}", info.node_count, count)
     checks.equal("every partition has a leader", info.partitions_with_leader, info.partition_count)
     checks.equal("no problems", list(info.problems), [])
-    nodes = stub.ListNodes(cluster_pb2.ListNodesRequest(), timeout=DEADLINE_S).nodes
+    nodes = stub.Overview(cluster_pb2.OverviewRequest(), timeout=DEADLINE_S).nodes
     names = [node.name for node in nodes]
     checks.true(
         "all nodes are listed", len(names) == count and {info.answered_by.name, info.leader} <= {*names}, repr(names)
     )
-    partitions = stub.ListPartitions(cluster_pb2.ListPartitionsRequest(), timeout=DEADLINE_S).partitions
+    partitions = stub.Overview(cluster_pb2.OverviewRequest(), timeout=DEADLINE_S).partitions
     checks.equal("every partition is listed", len(partitions), info.partition_count)
     ordered = sorted(partitions, key=lambda partition: partition.first_hash)
     edges = [-1] + [partition.last_hash for partition in ordered]

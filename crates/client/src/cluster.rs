@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use rushkv_protocol::error::Result;
+use rushkv_protocol::error::{Error, Reason, Result};
 use rushkv_protocol::proto::v1;
-use rushkv_protocol::rpc::{GatedChannel, Kind};
+use rushkv_protocol::rpc::{GatedChannel, HAS_HINT, Kind};
 use rushkv_protocol::{limits, removed};
 use tokio::time::Instant;
 
@@ -21,10 +21,57 @@ impl Client {
     /// if it can reach one.
     pub async fn cluster_info(&self) -> Result<v1::InfoResponse> {
         let send = |channel, request| async move { cluster_client(channel).info(request).await };
-        let (request, deadline) = (v1::InfoRequest {}, self.deadline());
-        let (info, asked) = self.caller().call(Kind::Read, &request, deadline, send).await?;
-        if removed(&info).is_none() {
-            return Ok(info);
+        self.ask_member(v1::InfoRequest {}, send, |info| Some(info)).await
+    }
+
+    /// Returns the summary, the nodes and the partitions of one moment, with the responding node's assessment. Like
+    /// [`cluster_info`](Client::cluster_info), it prefers a current member.
+    pub async fn overview(&self) -> Result<v1::OverviewResponse> {
+        let send = |channel, request| async move { cluster_client(channel).overview(request).await };
+        self.ask_member(v1::OverviewRequest {}, send, |overview| overview.info.as_ref()).await
+    }
+
+    /// Returns the [`overview`](Client::overview) of a current member.
+    ///
+    /// # Errors
+    ///
+    /// [`Unavailable`](Reason::Unavailable): only a removed or fenced node responds, which does not know the members.
+    pub async fn overview_of_member(&self) -> Result<v1::OverviewResponse> {
+        let overview = self.overview().await?;
+        match overview.info.as_ref().and_then(removed) {
+            Some(problem) => Err(Error::new(Reason::Unavailable, &problem.message).with(HAS_HINT, true)),
+            None => Ok(overview),
+        }
+    }
+
+    /// Returns all nodes in the cluster.
+    pub async fn nodes(&self) -> Result<Vec<v1::Node>> {
+        Ok(self.overview_of_member().await?.nodes)
+    }
+
+    /// Returns all partitions with their replicas.
+    pub async fn partitions(&self) -> Result<Vec<v1::Partition>> {
+        Ok(self.overview_of_member().await?.partitions)
+    }
+
+    /// Makes a call that removed and fenced nodes answer, too. `summary` finds the part of the response that shows this.
+    async fn ask_member<M, R, S, F>(
+        &self,
+        request: M,
+        send: S,
+        summary: fn(&R) -> Option<&v1::InfoResponse>,
+    ) -> Result<R>
+    where
+        M: Clone + Sync,
+        R: Send + 'static,
+        S: Fn(GatedChannel, tonic::Request<M>) -> F + Sync,
+        F: Future<Output = Result<tonic::Response<R>, tonic::Status>> + Send + 'static,
+    {
+        let is_from_member = |response: &R| summary(response).and_then(removed).is_none();
+        let deadline = self.deadline();
+        let (first, asked) = self.caller().call(Kind::Read, &request, deadline, &send).await?;
+        if is_from_member(&first) {
+            return Ok(first);
         }
         // A removed node only knows the state of the cluster at the time of its removal. Use a member instead, for this
         // call and for later ones.
@@ -37,24 +84,12 @@ impl Client {
             let left = until.saturating_duration_since(Instant::now());
             let answer = self.caller().attempt(Kind::Read, endpoint, &request, left, until, &send).await;
             if let Some(current) = answer.ok().map(tonic::Response::into_inner)
-                && removed(&current).is_none()
+                && is_from_member(&current)
             {
                 return Ok(current);
             }
         }
-        Ok(info)
-    }
-
-    /// Returns all nodes in the cluster.
-    pub async fn nodes(&self) -> Result<Vec<v1::Node>> {
-        let send = |channel, request| async move { cluster_client(channel).list_nodes(request).await };
-        Ok(self.query(v1::ListNodesRequest {}, send).await?.nodes)
-    }
-
-    /// Returns all partitions with their replicas.
-    pub async fn partitions(&self) -> Result<Vec<v1::Partition>> {
-        let send = |channel, request| async move { cluster_client(channel).list_partitions(request).await };
-        Ok(self.query(v1::ListPartitionsRequest {}, send).await?.partitions)
+        Ok(first)
     }
 
     /// Returns a key's hash and partition. The key does not have to exist.
@@ -73,8 +108,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// - [`ClusterRefused`](crate::error::Reason::ClusterRefused): the node can't join this cluster.
-    /// - [`Unavailable`](crate::error::Reason::Unavailable): the node does not respond.
+    /// - [`ClusterRefused`](Reason::ClusterRefused): the node can't join this cluster.
+    /// - [`Unavailable`](Reason::Unavailable): the node does not respond.
     pub async fn join(&self, address: &str) -> Result<v1::JoinResponse> {
         let request = v1::JoinRequest { address: address.to_string() };
         let send = |channel, request| async move { cluster_client(channel).join(request).await };
@@ -90,8 +125,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// - [`NotFound`](crate::error::Reason::NotFound): the cluster has no node with this name.
-    /// - [`ClusterRefused`](crate::error::Reason::ClusterRefused): the node can't be removed.
+    /// - [`NotFound`](Reason::NotFound): the cluster has no node with this name.
+    /// - [`ClusterRefused`](Reason::ClusterRefused): the node can't be removed.
     pub async fn leave(&self, node: &str) -> Result<()> {
         let request = v1::LeaveRequest { node: node.to_string() };
         let send = |channel, request| async move { cluster_client(channel).leave(request).await };

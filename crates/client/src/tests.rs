@@ -447,7 +447,7 @@ async fn cluster_info_comes_from_a_member_if_possible() {
     assert!(rushkv_protocol::removed(&both.cluster_info().await.unwrap()).is_none());
     both.nodes().await.unwrap();
     assert_eq!(
-        (removed.count("list_nodes"), member.count("list_nodes")),
+        (removed.count("overview"), member.count("overview")),
         (0, 1),
         "later calls should go to the member, too"
     );

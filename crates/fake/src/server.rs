@@ -276,47 +276,61 @@ impl v1::kv_server::Kv for State {
     }
 }
 
+impl State {
+    fn summary(&self) -> v1::InfoResponse {
+        let led = if self.leader_of_second().is_empty() { 1 } else { 2 };
+        let problem = |reason: &str, message: &str| v1::Problem {
+            reason: reason.into(),
+            message: message.into(),
+            nodes: vec!["node1".into()],
+            severity: v1::Severity::Critical.into(),
+            fix: "start the nodes that are down".into(),
+            ..v1::Problem::default()
+        };
+        let mut problems = Vec::new();
+        if led < 2 {
+            problems.push(problem("PARTITION_WITHOUT_LEADER", "partition 1 has no leader"));
+        }
+        if self.is_removed.load(Ordering::SeqCst) {
+            problems.push(problem("NODE_REMOVED", "node \"node1\" was removed from its cluster"));
+        }
+        let nodes = u32::try_from(self.nodes.lock().len()).unwrap();
+        let settings = self.settings.lock();
+        let setting =
+            |(name, value): (&String, &String)| v1::Setting { name: name.clone(), value: value.clone() };
+        v1::InfoResponse {
+            cluster_id: CLUSTER_ID.into(),
+            cluster_name: "rushkv".into(),
+            cluster_version: 2,
+            epoch: 4,
+            leader: "node1".into(),
+            node_count: nodes,
+            partition_count: 2,
+            partitions_with_leader: led,
+            replicas: nodes.min(settings["replicas"].parse().unwrap()),
+            answered_by: Some(State::node()),
+            is_healthy: problems.is_empty(),
+            problems,
+            settings: settings.iter().map(setting).collect(),
+            backup_at_unix_ms: 0,
+            cluster_url: self.cluster_url.lock().clone(),
+        }
+    }
+
+    /// node1 has the only replica of each partition, and leads everything.
+    fn assessment(node: &v1::Node) -> (String, v1::NodeAssessment) {
+        let mut assessment = v1::NodeAssessment::default();
+        if node.name == "node1" {
+            assessment.must_keep_running.push("no majority would remain in partition 0, 1".into());
+        }
+        (node.name.clone(), assessment)
+    }
+}
+
 #[tonic::async_trait]
 impl v1::cluster_server::Cluster for State {
     async fn info(&self, _: Request<v1::InfoRequest>) -> Result<Response<v1::InfoResponse>, Status> {
-        self.act("info", |state| {
-            let led = if state.leader_of_second().is_empty() { 1 } else { 2 };
-            let problem = |reason: &str, message: &str| v1::Problem {
-                reason: reason.into(),
-                message: message.into(),
-                nodes: vec!["node1".into()],
-                since_unix_ms: 0,
-                partitions: Vec::new(),
-            };
-            let mut problems = Vec::new();
-            if led < 2 {
-                problems.push(problem("PARTITION_WITHOUT_LEADER", "partition 1 has no leader"));
-            }
-            if state.is_removed.load(Ordering::SeqCst) {
-                problems.push(problem("NODE_REMOVED", "node \"node1\" was removed from its cluster"));
-            }
-            let nodes = u32::try_from(state.nodes.lock().len()).unwrap();
-            let settings = state.settings.lock();
-            let setting =
-                |(name, value): (&String, &String)| v1::Setting { name: name.clone(), value: value.clone() };
-            Ok(v1::InfoResponse {
-                cluster_id: CLUSTER_ID.into(),
-                cluster_name: "rushkv".into(),
-                cluster_version: 2,
-                epoch: 4,
-                leader: "node1".into(),
-                node_count: nodes,
-                partition_count: 2,
-                partitions_with_leader: led,
-                replicas: nodes.min(settings["replicas"].parse().unwrap()),
-                answered_by: Some(State::node()),
-                problems,
-                settings: settings.iter().map(setting).collect(),
-                backup_at_unix_ms: 0,
-                cluster_url: state.cluster_url.lock().clone(),
-            })
-        })
-        .await
+        self.act("info", |state| Ok(state.summary())).await
     }
 
     async fn identify(
@@ -331,22 +345,17 @@ impl v1::cluster_server::Cluster for State {
         &self,
         _: Request<v1::OverviewRequest>,
     ) -> Result<Response<v1::OverviewResponse>, Status> {
-        Err(Status::unimplemented("only the console calls this"))
-    }
-
-    async fn list_nodes(
-        &self,
-        _: Request<v1::ListNodesRequest>,
-    ) -> Result<Response<v1::ListNodesResponse>, Status> {
-        self.act("list_nodes", |state| Ok(v1::ListNodesResponse { nodes: state.nodes.lock().clone() })).await
-    }
-
-    async fn list_partitions(
-        &self,
-        _: Request<v1::ListPartitionsRequest>,
-    ) -> Result<Response<v1::ListPartitionsResponse>, Status> {
-        self.act("list_partitions", |state| {
-            Ok(v1::ListPartitionsResponse { partitions: vec![state.partition(0), state.partition(1)] })
+        self.act("overview", |state| {
+            let info = state.summary();
+            let nodes = state.nodes.lock().clone();
+            Ok(v1::OverviewResponse {
+                problems: info.problems.clone(),
+                info: Some(info),
+                assessments: nodes.iter().map(State::assessment).collect(),
+                nodes,
+                partitions: vec![state.partition(0), state.partition(1)],
+                tolerated_failures: 0,
+            })
         })
         .await
     }

@@ -5,7 +5,6 @@
 //! release. Code that only one side uses belongs to that side.
 
 // Messages and their meaning.
-pub mod assessment;
 pub mod error;
 pub mod keys;
 pub mod limits;

@@ -7,8 +7,7 @@ use rushkv::proto::v1::cluster_client::ClusterClient;
 use rushkv::proto::v1::kv_client::KvClient;
 use rushkv::proto::v1::peer_client::PeerClient;
 use rushkv::proto::v1::{
-    Agreement, GetRequest, InfoRequest, ListNodesRequest, ListPartitionsRequest, LocateKeyRequest,
-    PutRequest, ReadKeysRequest,
+    Agreement, GetRequest, InfoRequest, LocateKeyRequest, OverviewRequest, PutRequest, ReadKeysRequest,
 };
 use rushkv_client::Client;
 use tonic::transport::Channel;
@@ -95,7 +94,7 @@ impl Cluster {
         let started = Instant::now();
         loop {
             let mut client = ClusterClient::new(self.nodes[at].channel());
-            let answer = client.list_nodes(ListNodesRequest {}).await.map(tonic::Response::into_inner);
+            let answer = client.overview(OverviewRequest {}).await.map(tonic::Response::into_inner);
             if let Ok(answer) = &answer {
                 let mut found: Vec<&str> = answer.nodes.iter().map(|node| node.name.as_str()).collect();
                 found.sort_unstable();
@@ -120,10 +119,12 @@ impl Cluster {
         let mut wanted: BTreeMap<u32, u64> = BTreeMap::new();
         loop {
             let mut client = ClusterClient::new(self.nodes[at].channel());
-            let answer =
-                client.list_partitions(ListPartitionsRequest {}).await.map(tonic::Response::into_inner);
+            let answer = client.overview(OverviewRequest {}).await.map(tonic::Response::into_inner);
             let mut behind = vec!["no answer".to_string()];
-            if let Ok(answer) = &answer {
+            // A removed or fenced node lists no partitions.
+            if let Ok(answer) = &answer
+                && !answer.partitions.is_empty()
+            {
                 if wanted.is_empty() {
                     let all = answer.partitions.iter().filter(|one| of(one.id));
                     wanted = all.map(|one| (one.id, one.commit_index)).collect();

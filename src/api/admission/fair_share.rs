@@ -26,7 +26,7 @@ use super::refusal_log;
 use crate::api::options::Options;
 use crate::error::{Error, Reason, Result};
 use crate::meta::ANONYMOUS;
-use crate::replicas::problem::{Problem, ProblemSource};
+use crate::replicas::problem::{Problem, ProblemSource, kinds};
 
 /// The pause for each rejected call of a user, and the longest pause. Parsing and rejecting a call with many headers takes
 /// a tenth of the former.
@@ -165,7 +165,7 @@ impl ProblemSource for Pools {
     /// user that holds most of it.
     fn problems(&self) -> Vec<Problem> {
         let users = self.users.lock();
-        let mut messages = Vec::new();
+        let mut problems = Vec::new();
         for resource in RESOURCES {
             let (name, total) = (resource.name(), self.total[resource as usize].load(Relaxed));
             let held_by = |user: &User| user.held[resource as usize].load(Relaxed);
@@ -180,18 +180,20 @@ impl ProblemSource for Pools {
                 true => largest.is_some_and(|largest| largest.name == user.name),
                 false => is_exhausted(user),
             });
-            messages.extend(culprits.map(|user| {
-                format!(
-                    "the user {0} has used up its share of the {max} {name}, so its calls may be rejected; reduce \
-                     the load of its clients, or run: rushkvctl user remove {0}",
-                    user.name
-                )
+            problems.extend(culprits.map(|user| {
+                let user = &user.name;
+                let message = format!(
+                    "the user {user} has used up its share of the {max} {name}, so its calls may be rejected"
+                );
+                let fix = format!("reduce the load of its clients, or run: rushkvctl user remove {user}");
+                Problem::new(kinds::POOL_EXHAUSTED, message).with_fix(fix)
             }));
             if is_full && largest.is_none() {
-                messages.push(format!("clients have used up the {max} {name}; reduce their load"));
+                let message = format!("clients have used up the {max} {name}");
+                problems.push(Problem::new(kinds::POOL_EXHAUSTED, message));
             }
         }
-        messages.into_iter().map(|message| Problem::new("POOL_EXHAUSTED", message)).collect()
+        problems
     }
 }
 

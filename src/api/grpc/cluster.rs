@@ -4,7 +4,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use futures_util::stream;
-use rushkv_protocol::assessment;
 use tokio::time::Instant;
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status};
@@ -14,7 +13,7 @@ use crate::api::ControlPlane;
 use crate::api::admission::caller::{Caller, Origin};
 use crate::api::deadline::Clock;
 use crate::api::wire;
-use crate::cluster::status::ClusterInfo;
+use crate::cluster::status::{ClusterInfo, assessment};
 use crate::error::{Error, Reason, Result, to_status};
 use crate::proto::v1;
 use crate::proto::v1::cluster_server::Cluster;
@@ -28,10 +27,6 @@ pub(in crate::api) struct Service<N> {
 impl<N: ControlPlane> Service<N> {
     pub fn new(node: Arc<N>) -> Service<N> {
         Service { node }
-    }
-
-    async fn info_for<T>(&self, request: &Request<T>) -> Result<ClusterInfo> {
-        Clock::of(request).unary().read(self.node.cluster_info()).await?.of_member()
     }
 }
 
@@ -62,22 +57,7 @@ impl<N: ControlPlane> Cluster for Service<N> {
     }
 
     async fn overview(&self, request: Request<v1::OverviewRequest>) -> RpcResult<v1::OverviewResponse> {
-        respond(Clock::of(&request).unary().read(self.node.cluster_info()).await.map(overview))
-    }
-
-    async fn list_nodes(&self, request: Request<v1::ListNodesRequest>) -> RpcResult<v1::ListNodesResponse> {
-        respond(self.info_for(&request).await.map(|info| v1::ListNodesResponse { nodes: info.nodes }))
-    }
-
-    async fn list_partitions(
-        &self,
-        request: Request<v1::ListPartitionsRequest>,
-    ) -> RpcResult<v1::ListPartitionsResponse> {
-        respond(
-            self.info_for(&request)
-                .await
-                .map(|info| v1::ListPartitionsResponse { partitions: info.partitions }),
-        )
+        respond(Clock::of(&request).unary().read(self.node.cluster_info()).await.map(assessment::overview))
     }
 
     async fn locate_key(&self, request: Request<v1::LocateKeyRequest>) -> RpcResult<v1::LocateKeyResponse> {
@@ -172,19 +152,6 @@ impl<N: ControlPlane> Watch<N> {
             self.node.topology_changed(seen).await;
         }
         self.node.cluster_info().await?.of_member()
-    }
-}
-
-fn overview(ClusterInfo { mut summary, nodes, partitions }: ClusterInfo) -> v1::OverviewResponse {
-    summary.problems = assessment::combined(summary.problems);
-    let blockers =
-        |node: &v1::Node| (node.name.clone(), assessment::blockers(node, &nodes, &partitions).join("; "));
-    v1::OverviewResponse {
-        tolerated_failures: assessment::spare_nodes(&nodes, &partitions) as u32,
-        must_keep_running: nodes.iter().map(blockers).filter(|(_, why)| !why.is_empty()).collect(),
-        info: Some(summary),
-        nodes,
-        partitions,
     }
 }
 

@@ -213,7 +213,7 @@ async fn check_readiness<N: ControlPlane>(
     headers: HeaderMap,
 ) -> Response<String> {
     let problems = responder.node.unready();
-    let lines = problems.iter().map(|problem| format!("{}: {}\n", problem.reason, problem.message));
+    let lines = problems.iter().map(|problem| format!("{}: {problem}\n", problem.kind.reason));
     responder.respond_to_probe(&headers, client, &lines.collect::<String>())
 }
 

@@ -365,8 +365,8 @@ async fn the_cluster_is_described_and_watched_until_the_server_stops() {
     let info = client.info(v1::InfoRequest {}).await.unwrap().into_inner();
     assert_eq!((info.node_count, info.partition_count, info.partitions_with_leader), (1, 1, 1));
     assert_eq!(info.answered_by.unwrap().name, "node1");
-    assert_eq!(client.list_nodes(v1::ListNodesRequest {}).await.unwrap().into_inner().nodes.len(), 1);
-    let partitions = client.list_partitions(v1::ListPartitionsRequest {}).await.unwrap().into_inner();
+    assert_eq!(client.overview(v1::OverviewRequest {}).await.unwrap().into_inner().nodes.len(), 1);
+    let partitions = client.overview(v1::OverviewRequest {}).await.unwrap().into_inner();
     assert_eq!(partitions.partitions[0].last_hash, u64::MAX);
     assert_eq!(partitions.partitions[0].replicas[0].role(), v1::ReplicaRole::Leader);
     let located = client.locate_key(v1::LocateKeyRequest { key: "k".into() }).await.unwrap().into_inner();

@@ -16,7 +16,7 @@ use crate::api::server::monitoring;
 use crate::error::{Happened, Reason, from_status};
 use crate::limits::{PROBE_BYTES_MAX, PROBES_PER_CONNECTION_MAX};
 use crate::proto::v1;
-use crate::replicas::problem::Problem;
+use crate::replicas::problem::{Problem, kinds};
 
 /// The connection preface that an HTTP/2 client sends.
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -43,7 +43,7 @@ async fn health_follows_the_nodes_problems_and_the_shutdown() {
         let status = client.check(HealthCheckRequest { service: service.into() }).await.unwrap();
         assert_eq!(status.into_inner().status(), ServingStatus::Serving, "{service:?}");
     }
-    server.node.problems.lock().push(Problem::new("TEST", "a test"));
+    server.node.problems.lock().push(Problem::new(kinds::NO_CLUSTER, "a test"));
     // A check reports the current state, not the state at the last refresh.
     let status = client.check(HealthCheckRequest { service: String::new() }).await.unwrap();
     assert_eq!(status.into_inner().status(), ServingStatus::NotServing);
@@ -311,10 +311,11 @@ async fn the_http_endpoint_serves_metrics_liveness_and_readiness() {
     let long = format!("/{}", "x".repeat(64 * 1024));
     assert!((400..500).contains(&http_get(address, &long).await.0));
 
-    *node.problems.lock() = vec![Problem::new("DISK_LOW", "1 GiB left"), Problem::new("TEST", "a test")];
+    *node.problems.lock() =
+        vec![Problem::new(kinds::DISK_LOW, "1 GiB left"), Problem::new(kinds::NO_CLUSTER, "a test")];
     let (status, text) = http_get(address, "/readyz").await;
     assert_eq!(status, 503);
-    assert!(text.ends_with("\r\n\r\nDISK_LOW: 1 GiB left\nTEST: a test\nnode: node1\n"), "{text}");
+    assert!(text.ends_with("\r\n\r\nDISK_LOW: 1 GiB left\nNO_CLUSTER: a test\nnode: node1\n"), "{text}");
     assert_eq!(http_get(address, "/livez").await.0, 200);
 
     stop.send(()).unwrap();

@@ -24,7 +24,7 @@ use crate::meta::ANONYMOUS;
 use crate::proto::v1::HelloRequest;
 use crate::proto::v1::kv_client::KvClient;
 use crate::proto::v1::peer_client::PeerClient;
-use crate::replicas::problem::Problem;
+use crate::replicas::problem::{Problem, kinds};
 use crate::tls::testing::{client_channel, connect_client, node_tls, refresh};
 use crate::tls::{Tls, Transition};
 use crate::transport::{self, Dialer, FORWARDED, GatedChannel, Kind, Limit};
@@ -291,7 +291,7 @@ async fn metrics_need_tls_and_a_token_if_other_hosts_can_connect() {
     let node = Arc::new(Fake { tls: Some(tls.clone()), ..Fake::default() });
     let [monitor, other, unknown] = [(); 3].map(|()| Token::generate().unwrap());
     node.set_users(&[("prometheus", "monitor", Some(&monitor)), ("app", "read *", Some(&other))]);
-    node.problems.lock().push(Problem::new("DISK_LOW", "1 GiB left"));
+    node.problems.lock().push(Problem::new(kinds::DISK_LOW, "1 GiB left"));
     let plain = async |address: SocketAddr, path: &str| {
         http_get_with(TcpStream::connect(address).await.unwrap(), path, "").await
     };

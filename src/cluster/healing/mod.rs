@@ -14,11 +14,11 @@ use tokio::time::{Instant, sleep};
 
 use crate::cluster::settings::ClusterSettings;
 use crate::cluster::status::ClusterStatus;
-use crate::cluster::status::problems::HALTED;
 use crate::error::Reason;
 use crate::meta::{self, Command, Presence, Setting};
 use crate::proto::v1::{self, ReplicaRole};
 use crate::replicas::Replicas;
+use crate::replicas::problem::kinds;
 use crate::router::Router;
 use crate::types::{NodeId, PartitionId, ReplicaId};
 use crate::{dev_build, placement, raft};
@@ -219,7 +219,8 @@ impl Healer {
         let asked =
             others.filter(|number| self.router.peers.is_connected(**number)).map(|number| async move {
                 let answer = self.router.peers.describe(*number, deadline).await.ok()?;
-                let halted = answer.problems.iter().filter(|problem| problem.reason == HALTED);
+                let halted =
+                    answer.problems.iter().filter(|problem| problem.reason == kinds::PARTITION_HALTED.reason);
                 let halted =
                     halted.flat_map(|problem| &problem.partitions).map(|id| PartitionId(*id)).collect();
                 let silence = |(number, ms): (&u32, &u64)| (NodeId(*number), Duration::from_millis(*ms));

@@ -19,7 +19,7 @@ use super::bootstrap::intent::{FENCE, JOINING};
 use crate::error::{Error, Reason, Result, excerpt};
 use crate::proto::v1;
 use crate::replicas::local_member::LocalMember;
-use crate::replicas::problem::{NODE_FENCED, NODE_REMOVED, Problem};
+use crate::replicas::problem::{Problem, kinds};
 use crate::replicas::refused;
 use crate::types::NodeId;
 use crate::{dev_build, meta};
@@ -49,7 +49,7 @@ pub(crate) async fn run(membership: Weak<Membership>) {
                     // The node had already been removed when it started, so make the start fail.
                     membership.replicas.fail(&why);
                 }
-                membership.replicas.exclusion.send_replace(Some(Problem::new(NODE_REMOVED, why)));
+                membership.replicas.exclusion.send_replace(Some(Problem::new(kinds::NODE_REMOVED, why)));
                 return;
             }
         }
@@ -176,7 +176,8 @@ impl Membership {
         // The audit log may not have a leader, and belongs to a cluster that is about to be discarded.
         tracing::warn!(target: "audit", user = by.name, other_cluster_id = fence.other_cluster_id, "fence lifted");
         *fence = lifted;
-        self.replicas.exclusion.send_if_modified(|it| it.take_if(|it| it.reason == NODE_FENCED).is_some());
+        let is_fence = |problem: &mut Problem| problem.kind == kinds::NODE_FENCED;
+        self.replicas.exclusion.send_if_modified(|exclusion| exclusion.take_if(is_fence).is_some());
         Ok(true)
     }
 
@@ -196,7 +197,7 @@ impl Membership {
 
 /// Returns the problem of a node with this fence, or `None` if the node is not fenced.
 pub(crate) fn fence_problem(fence: &v1::Fence) -> Option<Problem> {
-    (!fence.other_cluster_id.is_empty()).then(|| Problem::new(NODE_FENCED, &fence.message))
+    (!fence.other_cluster_id.is_empty()).then(|| Problem::new(kinds::NODE_FENCED, &fence.message))
 }
 
 /// Returns the name of the responding node if it is the member that is recorded at `address`. A recovered copy of the

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use parking_lot::Mutex;
 
 use crate::meta::{Presence, State};
+use crate::replicas::problem::{Problem, kinds};
 use crate::types::{NodeId, PartitionId};
 
 /// The reasons why replicas can't move, from the last decision. Empty unless this node leads group 0.
@@ -36,22 +37,22 @@ impl Obstacles {
 }
 
 /// Describes what happens to a member that is not present. Returns `None` for other members.
-pub fn describe(state: &State, number: NodeId, obstacle: Option<&String>) -> Option<String> {
+pub fn describe(state: &State, number: NodeId, obstacle: Option<&String>) -> Option<Problem> {
     let name = &state.members.get(&number)?.name;
-    let is_moving = state.has_replicas(number);
+    let away = |message| Some(Problem::new(kinds::NODE_AWAY, message));
     match (state.presence(number), obstacle) {
         (Presence::Present, _) => None,
-        (Presence::Drained, _) => Some(format!(
-            "{name} is drained: it leads no partitions, and is not replaced if it fails; to end this, use rushkvctl \
-             node undrain {name}"
-        )),
-        (Presence::Away | Presence::Lost, Some(obstacle)) => Some(format!("{name} is away: {obstacle}")),
-        (Presence::Away | Presence::Lost, None) if is_moving => {
-            Some(format!("{name} is away: its replicas move to other nodes"))
+        (Presence::Drained, _) => {
+            let message =
+                format!("{name} is drained: it leads no partitions, and is not replaced if it fails");
+            Some(Problem::new(kinds::NODE_DRAINED, message))
         }
-        (Presence::Away | Presence::Lost, None) => Some(format!(
-            "{name} is away, and its replicas have moved to other nodes; start it again, or remove it with rushkvctl \
-             cluster leave {name}"
-        )),
+        (Presence::Away | Presence::Lost, Some(obstacle)) => away(format!("{name} is away: {obstacle}")),
+        (Presence::Away | Presence::Lost, None) if state.has_replicas(number) => {
+            away(format!("{name} is away: its replicas move to other nodes"))
+        }
+        (Presence::Away | Presence::Lost, None) => {
+            away(format!("{name} is away, and its replicas have moved to other nodes"))
+        }
     }
 }

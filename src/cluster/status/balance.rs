@@ -1,6 +1,8 @@
 //! Shows how evenly bytes and calls are spread over nodes and partitions.
 
-use crate::proto::v1::{Node, Partition, Problem};
+use crate::proto::v1::{self, Node, Partition};
+use crate::replicas::problem::{Problem, kinds};
+use crate::types::PartitionId;
 
 /// A partition stands out if it has this many times as much as the others, for its range.
 const FACTOR: f64 = 4.0;
@@ -22,20 +24,17 @@ pub(super) fn set_shares(nodes: &mut [Node], partitions: &[Partition]) {
 }
 
 /// Returns a problem if one partition is far larger or busier than the others.
-pub(super) fn outlier(partitions: &[Partition]) -> Option<Problem> {
+pub(super) fn outlier(partitions: &[Partition]) -> Option<v1::Problem> {
     let find = |what: &str, least: u64, amount: fn(&Partition) -> u64| {
         let most = partitions.iter().max_by_key(|it| amount(it)).filter(|it| amount(it) >= least)?;
         let share = amount(most) as f64 / partitions.iter().map(amount).sum::<u64>() as f64;
         let width = (most.last_hash - most.first_hash) as f64 / u64::MAX as f64;
-        (share * (1.0 - width) > FACTOR * (1.0 - share) * width).then(|| Problem {
-            reason: "PARTITION_UNBALANCED".into(),
-            message: format!(
-                "partition {} has {:.0} % of the {what}, probably because of one key or {{tag}}, which no split can divide; \
-                 spread it over more tags",
+        (share * (1.0 - width) > FACTOR * (1.0 - share) * width).then(|| {
+            let message = format!(
+                "partition {} has {:.0} % of the {what}, probably because of one key or {{tag}}, which no split can divide",
                 most.id, 100.0 * share
-            ),
-            partitions: vec![most.id],
-            ..Problem::default()
+            );
+            Problem::new(kinds::PARTITION_UNBALANCED, message).in_partitions([PartitionId(most.id)]).report(&[], 0)
         })
     };
     // Without a leader, the figures of a partition are unknown.

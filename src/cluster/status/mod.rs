@@ -2,6 +2,7 @@
 //! leads, and the node that is asked merges these descriptions. That also works while group 0 has no leader.
 
 pub mod absence;
+pub mod assessment;
 mod balance;
 pub mod problems;
 mod readiness;
@@ -24,8 +25,8 @@ use crate::cluster::settings::ClusterSettings;
 use crate::error::{Error, Reason, Result};
 use crate::meta::{self, MemberState, Presence, TokenIndex};
 use crate::proto::v1;
-use crate::replicas::problem::ProblemSource;
-use crate::replicas::{Replicas, clock};
+use crate::replicas::problem::{Problem, ProblemSource, kinds, name_nodes};
+use crate::replicas::{IN_OTHER_CLUSTER, NO_CLUSTER_YET, Replicas, clock};
 use crate::router::Router;
 use crate::runtime::unix_ms;
 use crate::types::{GroupId, NodeId, PartitionId, ReplicaId};
@@ -121,6 +122,7 @@ impl ClusterStatus {
         let mut responses: BTreeMap<NodeId, v1::Node> = BTreeMap::new();
         let mut led: BTreeMap<PartitionId, v1::Partition> = BTreeMap::new();
         let mut problems = self.reported_problems();
+        let mut unreachable = Vec::new();
         for (number, answer) in join_all(asked).await {
             match answer {
                 Ok(answer) => {
@@ -131,15 +133,7 @@ impl ClusterStatus {
                     responses.extend(answer.node.map(|node| (number, node)));
                     led.extend(answer.partitions.into_iter().map(|one| (PartitionId(one.id), one)));
                 }
-                Err(error) => {
-                    let name = name_of(state, number).unwrap_or_default();
-                    let message = unreachable_message(&name, &error);
-                    let since_unix_ms = self.problem_tracker.since(Subject::Unreachable(number));
-                    let reason = "NODE_UNREACHABLE".to_string();
-                    let (nodes, partitions) = (vec![name], Vec::new());
-                    let unreachable = v1::Problem { reason, message, nodes, since_unix_ms, partitions };
-                    merge(&mut problems, unreachable);
-                }
+                Err(error) => unreachable.push((number, error)),
             }
         }
         let (mine, mine_led) = self.describe()?;
@@ -174,7 +168,14 @@ impl ClusterStatus {
             .collect();
         let unknown = self.unknown_leaders(state, &partitions, &problems);
         problems.extend(unknown);
+        let has_majority = assessment::has_leaders(&problems);
+        for (number, error) in unreachable {
+            let name = name_of(state, number).unwrap_or_default();
+            let since = self.problem_tracker.since(Subject::Unreachable(number));
+            problems.push(unreachable_problem(&name, &error, has_majority).report(&[&name], since));
+        }
         problems.extend(balance::outlier(&partitions));
+        problems.iter_mut().for_each(name_nodes);
         balance::set_shares(&mut nodes, &partitions);
         let summary = v1::InfoResponse {
             cluster_id: state.cluster_id.clone(),
@@ -187,6 +188,7 @@ impl ClusterStatus {
             partitions_with_leader: count(partitions.iter().filter(|one| !one.leader.is_empty()).count()),
             replicas: state.replicas,
             answered_by: nodes.iter().find(|node| node.name == self.replicas.name()).cloned(),
+            is_healthy: assessment::is_healthy(&problems),
             problems,
             settings: self.settings.current_settings(),
             backup_at_unix_ms: state.backups.verified_at,
@@ -330,9 +332,20 @@ fn count(items: usize) -> u32 {
 }
 
 /// Describes a member that does not respond. The error of a remote call starts with the member's name.
-fn unreachable_message(name: &str, error: &Error) -> String {
+fn unreachable_problem(name: &str, error: &Error, has_majority: bool) -> Problem {
     let why = error.message.strip_prefix(&format!("{name}: ")).unwrap_or(&error.message);
-    format!("{name} does not respond: {why}")
+    let problem = Problem::new(kinds::NODE_UNREACHABLE, format!("{name} does not respond: {why}"));
+    if error.metadata.contains_key(IN_OTHER_CLUSTER) {
+        // Starting or replacing the node would not help.
+        problem.with_fix("it is running, but in another cluster; follow the message of the fenced node")
+    } else if !has_majority {
+        problem.with_fix("start it or, if its disk is lost, see rushkv recover --help")
+    } else if error.metadata.contains_key(NO_CLUSTER_YET) {
+        // A node that has just been admitted responds, but not as a member.
+        problem.with_fix("it is starting; if this lasts, read its log")
+    } else {
+        problem
+    }
 }
 
 /// Returns the information that group 0 has about a member. All other fields are empty.
@@ -415,7 +428,21 @@ mod tests {
     fn an_unreachable_node_is_identified_only_by_its_name() {
         for message in ["kv3: timed out", "timed out"] {
             let error = Error::new(Reason::Unavailable, message);
-            assert_eq!(unreachable_message("kv3", &error), "kv3 does not respond: timed out");
+            assert_eq!(unreachable_problem("kv3", &error, true).message, "kv3 does not respond: timed out");
+        }
+    }
+
+    #[test]
+    fn the_fix_for_an_unreachable_node_depends_on_the_cause() {
+        let down = Error::new(Reason::Unavailable, "timed out");
+        for (error, has_majority, expected) in [
+            (down.clone(), true, "rushkvctl node replace"),
+            (down.clone(), false, "rushkv recover"),
+            (down.clone().with(NO_CLUSTER_YET, true), true, "it is starting"),
+            (down.with(IN_OTHER_CLUSTER, true), false, "in another cluster"),
+        ] {
+            let fix = unreachable_problem("kv3", &error, has_majority).report(&[], 0).fix;
+            assert!(fix.contains(expected), "{fix}");
         }
     }
 

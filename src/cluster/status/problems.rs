@@ -10,20 +10,14 @@ use super::tracker::Subject;
 use crate::meta::{self, CreationState, Desired, MemberState, Presence};
 use crate::proto::v1;
 use crate::raft::{Role, Status};
+use crate::replicas::Replica;
 use crate::replicas::local_member::leads;
-use crate::replicas::problem::{Problem, ProblemSource};
-use crate::replicas::{RESTORING, Replica};
+use crate::replicas::problem::{Problem, ProblemSource, kinds};
 use crate::runtime::unix_ms;
 use crate::types::{GroupId, LogKey, NodeId, PartitionId};
 
 /// An fsync that takes longer than this is reported as a problem. On a healthy disk, an fsync takes milliseconds.
 const STALL_MIN: Duration = Duration::from_secs(5);
-
-/// The `reason` of problems that list partitions without a leader.
-const WITHOUT_LEADER: &str = "PARTITION_WITHOUT_LEADER";
-
-/// The `reason` reported for a partition whose replicas differ and have no agreeing majority.
-pub(crate) const HALTED: &str = "PARTITION_HALTED";
 
 /// Adds a problem to the list. If another node has already reported the same problem, the two are merged.
 pub(crate) fn merge(problems: &mut Vec<v1::Problem>, new: v1::Problem) {
@@ -43,7 +37,7 @@ pub(crate) fn merge(problems: &mut Vec<v1::Problem>, new: v1::Problem) {
 
 /// Removes the partitions that a node has already reported as having no leader.
 fn remove_reported(leaderless: &mut Vec<PartitionId>, problems: &[v1::Problem]) {
-    let reports = problems.iter().filter(|problem| problem.reason == WITHOUT_LEADER);
+    let reports = problems.iter().filter(|problem| problem.reason == kinds::PARTITION_WITHOUT_LEADER.reason);
     let reported: BTreeSet<u32> = reports.flat_map(|report| &report.partitions).copied().collect();
     leaderless.retain(|id| !reported.contains(&id.0));
 }
@@ -59,7 +53,7 @@ impl ClusterStatus {
     pub(crate) fn update_problems(&self) {
         let immediate = |subject: Subject| (subject, Duration::ZERO);
         let own = self.problems().into_iter().chain(self.minor_problems());
-        let own = own.map(|problem| Subject::Own(problem.reason));
+        let own = own.map(|problem| Subject::Own(problem.kind.reason));
         let mut present: Vec<(Subject, Duration)> = own.map(immediate).collect();
         if let (Some(cluster), Some(local_member)) = (self.replicas.cluster(), self.replicas.local_member()) {
             let others = cluster.state.members.keys().filter(|number| **number != local_member.number());
@@ -141,42 +135,28 @@ impl ClusterStatus {
     pub(super) fn reported_problems(&self) -> Vec<v1::Problem> {
         let own = self.problems().into_iter().chain(self.minor_problems());
         let own = own.map(|problem| {
-            let since = self.problem_tracker.since(Subject::Own(problem.reason));
-            problem.on_node(self.replicas.name(), since)
+            let since = self.problem_tracker.since(Subject::Own(problem.kind.reason));
+            problem.report(&[self.replicas.name()], since)
         });
         let mut problems: Vec<v1::Problem> = own.collect();
         let Some(cluster) = self.replicas.cluster().filter(|_| self.replicas.exclusion().is_none()) else {
             return problems;
         };
         for (number, name) in leaving_members(&cluster.state) {
-            problems.push(v1::Problem {
-                reason: "REPLICAS_MOVING".into(),
-                message: format!("{name} is leaving: its replicas move to other nodes"),
-                nodes: vec![name.into()],
-                since_unix_ms: self.problem_tracker.since(Subject::Leaving(number)),
-                partitions: Vec::new(),
-            });
+            let message = format!("{name} is leaving: its replicas move to other nodes");
+            let since = self.problem_tracker.since(Subject::Leaving(number));
+            problems.push(Problem::new(kinds::REPLICAS_MOVING, message).report(&[name], since));
         }
         problems.extend(self.absent_members(&cluster.state));
         if cluster.state.is_paused() {
-            problems.push(v1::Problem {
-                reason: "MOVES_PAUSED".into(),
-                message: "all moves are paused, and failed nodes are not replaced; to continue, use rushkvctl moves resume"
-                    .into(),
-                nodes: Vec::new(),
-                since_unix_ms: self.problem_tracker.since(Subject::Paused),
-                partitions: Vec::new(),
-            });
+            let message = "all moves are paused, and failed nodes are not replaced";
+            let since = self.problem_tracker.since(Subject::Paused);
+            problems.push(Problem::new(kinds::MOVES_PAUSED, message).report(&[], since));
         }
         let led = self.led_groups();
         if self.has_moving_replicas(&led) {
-            problems.push(v1::Problem {
-                reason: "REPLICAS_MOVING".into(),
-                message: "replicas are moving; rushkvctl moves --watch shows the progress".into(),
-                nodes: Vec::new(),
-                since_unix_ms: self.problem_tracker.since(Subject::Moving),
-                partitions: Vec::new(),
-            });
+            let since = self.problem_tracker.since(Subject::Moving);
+            problems.push(Problem::new(kinds::REPLICAS_MOVING, "replicas are moving").report(&[], since));
         }
         let mut groups: BTreeMap<(NodeId, &str), Vec<GroupId>> = BTreeMap::new();
         for (key, desired, status) in led {
@@ -189,14 +169,10 @@ impl ClusterStatus {
             let why = format!("{name} {description}");
             let since =
                 groups.iter().map(|group| self.problem_tracker.since(Subject::Missing(*group, node))).min();
-            let mut report = |reason: &str, message: String, partitions: Vec<u32>| {
-                let since_unix_ms = since.unwrap_or_else(unix_ms);
-                let (reason, nodes) = (reason.into(), vec![name.clone()]);
-                problems.push(v1::Problem { reason, message, nodes, since_unix_ms, partitions });
-            };
+            let since = since.unwrap_or_else(unix_ms);
             if groups.contains(&GroupId::META) {
                 let message = format!("the metadata group lacks a replica: {why}");
-                report("GROUP0_DEGRADED", message, Vec::new());
+                problems.push(Problem::new(kinds::GROUP0_DEGRADED, message).report(&[&name], since));
             }
             let partitions: Vec<u32> = groups.iter().filter_map(|group| group.0.checked_sub(1)).collect();
             let numbers: Vec<String> = partitions.iter().map(u32::to_string).collect();
@@ -205,7 +181,9 @@ impl ClusterStatus {
                 [one] => format!("partition {one} lacks a replica: {why}"),
                 many => format!("partitions {} lack a replica: {why}", many.join(", ")),
             };
-            report("PARTITION_DEGRADED", message, partitions);
+            let problem = Problem::new(kinds::PARTITION_DEGRADED, message);
+            problems
+                .push(problem.in_partitions(partitions.into_iter().map(PartitionId)).report(&[&name], since));
         }
         problems
     }
@@ -228,23 +206,22 @@ impl ClusterStatus {
         };
         let since_unix_ms = unknown.iter().filter_map(since).min()?;
         let ids: Vec<String> = unknown.iter().map(PartitionId::to_string).collect();
-        Some(v1::Problem {
-            reason: WITHOUT_LEADER.into(),
-            message: format!("no known leader for partition {}", ids.join(", ")),
-            nodes: Vec::new(),
-            since_unix_ms,
-            partitions: unknown.iter().map(|id| id.0).collect(),
-        })
+        let message = format!("no known leader for partition {}", ids.join(", "));
+        Some(
+            Problem::new(kinds::PARTITION_WITHOUT_LEADER, message)
+                .in_partitions(unknown)
+                .report(&[], since_unix_ms),
+        )
     }
 
     /// Returns the problems that keep this node from serving all its partitions.
     pub fn problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
         if let Some(failure) = self.replicas.failure() {
-            problems.push(Problem::new("NODE_FAILED", failure));
+            problems.push(Problem::new(kinds::NODE_FAILED, failure));
         }
         if self.router.is_closed() {
-            problems.push(Problem::new("SHUTTING_DOWN", "the node is stopping"));
+            problems.push(Problem::new(kinds::SHUTTING_DOWN, "the node is stopping"));
         }
         if let Some(exclusion) = self.replicas.exclusion() {
             // All other problems are consequences of this one.
@@ -254,7 +231,7 @@ impl ClusterStatus {
         let Some(local_member) = self.replicas.local_member() else {
             let message =
                 format!("no cluster yet: waiting for {}", self.replicas.waiting_for.borrow().as_str());
-            problems.push(Problem::new("NO_CLUSTER", message));
+            problems.push(Problem::new(kinds::NO_CLUSTER, message));
             return problems;
         };
         if self.replicas.cluster().is_none() {
@@ -262,66 +239,55 @@ impl ClusterStatus {
                 "the cluster is being created: waiting for {}",
                 self.replicas.waiting_for.borrow().as_str()
             );
-            problems.push(Problem::new("NO_CLUSTER", message));
+            problems.push(Problem::new(kinds::NO_CLUSTER, message));
             return problems;
         }
         if let Some(why) = &self.tokens.borrow().outdated {
-            problems.push(Problem::new("USERS_OUTDATED", why));
+            problems.push(Problem::new(kinds::USERS_OUTDATED, why));
         }
         if local_member.meta.status().live_leader().is_none() {
             let mut message = "the metadata group (group 0) has no leader".to_string();
             if self.security.tls().is_some() {
                 message += "; if it is cut off from the other nodes, this node may accept revoked tokens";
             }
-            problems.push(Problem::new("GROUP0_WITHOUT_LEADER", message));
+            problems.push(Problem::new(kinds::GROUP0_WITHOUT_LEADER, message));
         }
         for (id, replica) in self.replicas.all() {
             if let Some(why) = replica.group.damage() {
-                problems.push(Problem {
-                    reason: "REPLICA_QUARANTINED",
-                    message: format!("the replica of partition {id} is quarantined: {why}"),
-                    partitions: vec![id],
-                });
+                let message = format!("the replica of partition {id} is quarantined: {why}");
+                problems.push(Problem::new(kinds::REPLICA_QUARANTINED, message).in_partitions([id]));
             }
         }
         for (id, replica) in self.replicas.all() {
             if let Some(why) = replica.group.suspicion().filter(|_| replica.group.damage().is_none()) {
-                problems.push(Problem {
-                    reason: "REPLICA_SUSPECT",
-                    message: format!(
-                        "the replica of partition {id} failed verification, and no majority confirms the \
+                let message = format!(
+                    "the replica of partition {id} failed verification, and no majority confirms the \
                          correct data: while it leads, the partition serves only stale reads: {why}"
-                    ),
-                    partitions: vec![id],
-                });
+                );
+                problems.push(Problem::new(kinds::REPLICA_SUSPECT, message).in_partitions([id]));
             }
             if replica.totals.is_halted() && replica.group.damage().is_none() {
-                problems.push(Problem {
-                    reason: HALTED,
-                    message: format!(
-                        "the replicas of partition {id} differ, and no majority agrees: the partition serves \
-                         only stale reads; see rushkvctl partition check"
-                    ),
-                    partitions: vec![id],
-                });
+                let message = format!(
+                    "the replicas of partition {id} differ, and no majority agrees: the partition serves \
+                         only stale reads"
+                );
+                problems.push(Problem::new(kinds::PARTITION_HALTED, message).in_partitions([id]));
             }
         }
         let partitions = self.partitions_without_leader();
         if !partitions.is_empty() {
             let ids: Vec<String> = partitions.iter().map(PartitionId::to_string).collect();
             let message = format!("no leader for partition {}", ids.join(", "));
-            problems.push(Problem { reason: WITHOUT_LEADER, message, partitions });
+            problems.push(Problem::new(kinds::PARTITION_WITHOUT_LEADER, message).in_partitions(partitions));
         }
         if let Some(stuck) = self.replicas.wal.writer_blocked_for().filter(|stuck| *stuck > STALL_MIN) {
             let seconds = stuck.as_secs();
             problems.push(Problem::new(
-                "DISK_STALLED",
+                kinds::DISK_STALLED,
                 format!("the disk has not completed an fsync for {seconds} s: writes are waiting"),
             ));
         }
-        if let Some(message) = self.replicas.disk.problem() {
-            problems.push(Problem::new("DISK_LOW", message));
-        }
+        problems.extend(self.replicas.disk.problem());
         problems
     }
 
@@ -329,16 +295,20 @@ impl ClusterStatus {
     fn minor_problems(&self) -> Vec<Problem> {
         let is_affected = |replica: &Replica| replica.totals.is_expiry_index_corrupted();
         let replicas = self.replicas.all().into_iter().filter(|(_, replica)| is_affected(replica));
-        let indexes = replicas.map(|(id, _)| Problem {
-            reason: "EXPIRY_INDEX_CORRUPTED",
-            message: format!(
+        let indexes = replicas.map(|(id, _)| {
+            let message = format!(
                 "the expired keys of partition {id} are hidden, but use disk space: their index can't be read"
-            ),
-            partitions: vec![id],
+            );
+            Problem::new(kinds::EXPIRY_INDEX_CORRUPTED, message).in_partitions([id])
         });
         let of_port = self.port_problems.get().map(|port| port.problems()).unwrap_or_default();
         let is_restoring = self.replicas.cluster().is_some_and(|it| it.state.backups.restore.is_some());
-        let restore = is_restoring.then(|| Problem::new("CLUSTER_RESTORING", RESTORING));
+        let restore = is_restoring.then(|| {
+            Problem::new(
+                kinds::CLUSTER_RESTORING,
+                "the cluster is being restored from a backup, and serves no keys",
+            )
+        });
         let of_cluster = restore.into_iter().chain(self.split_mismatches());
         self.security.problem().into_iter().chain(of_cluster).chain(indexes).chain(of_port).collect()
     }
@@ -348,7 +318,14 @@ impl ClusterStatus {
         let Some(cluster) = self.replicas.cluster() else { return Vec::new() };
         let problem = |(&parent, split): (&PartitionId, &meta::Split)| {
             let message = split.mismatch(parent)?;
-            Some(Problem { reason: "SPLIT_MISMATCH", message, partitions: vec![parent, split.child] })
+            let fix = format!(
+                "follow docs/operations/corrupted-node.md, which ends with rushkvctl moves finish-split {parent}"
+            );
+            Some(
+                Problem::new(kinds::SPLIT_MISMATCH, message)
+                    .with_fix(fix)
+                    .in_partitions([parent, split.child]),
+            )
         };
         cluster.state.splits.iter().filter_map(problem).collect()
     }
@@ -391,17 +368,12 @@ impl ClusterStatus {
         }
         let obstacles = self.obstacles.of_members();
         let problem = |(number, presence): (&NodeId, &Presence)| {
-            let (reason, subject) = match presence {
-                Presence::Drained => ("NODE_DRAINED", Subject::Drained(*number)),
-                _ => ("NODE_AWAY", Subject::Unreachable(*number)),
+            let subject = match presence {
+                Presence::Drained => Subject::Drained(*number),
+                _ => Subject::Unreachable(*number),
             };
-            Some(v1::Problem {
-                reason: reason.into(),
-                message: super::absence::describe(state, *number, obstacles.get(number))?,
-                nodes: vec![self.replicas.member_name(*number)],
-                since_unix_ms: self.problem_tracker.since(subject),
-                partitions: Vec::new(),
-            })
+            let problem = super::absence::describe(state, *number, obstacles.get(number))?;
+            Some(problem.report(&[&self.replicas.member_name(*number)], self.problem_tracker.since(subject)))
         };
         state.absent.iter().filter_map(problem).collect()
     }
@@ -415,10 +387,8 @@ mod tests {
     fn partitions_that_a_node_has_reported_are_not_listed_again() {
         let problem = |reason: &str, partitions: &[u32]| v1::Problem {
             reason: reason.into(),
-            message: "any text".into(),
-            nodes: Vec::new(),
-            since_unix_ms: 0,
             partitions: partitions.to_vec(),
+            ..v1::Problem::default()
         };
         let problems = [
             problem("PARTITION_WITHOUT_LEADER", &[1, 12]),
@@ -432,12 +402,8 @@ mod tests {
 
     #[test]
     fn a_problem_of_two_nodes_is_listed_once_with_the_earlier_time() {
-        let problem = |node: &str, since_unix_ms| v1::Problem {
-            reason: "GROUP0_WITHOUT_LEADER".into(),
-            message: "no leader".into(),
-            nodes: vec![node.into()],
-            since_unix_ms,
-            partitions: Vec::new(),
+        let problem = |node: &str, since| {
+            Problem::new(kinds::GROUP0_WITHOUT_LEADER, "no leader").report(&[node], since)
         };
         let mut problems = Vec::new();
         merge(&mut problems, problem("a", 7));

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use super::ClusterStatus;
 use crate::meta::{MemberState, Presence};
-use crate::replicas::problem::Problem;
+use crate::replicas::problem::{Problem, kinds};
 use crate::runtime::unix_ms;
 
 /// For this long after its start, a node is not ready while one of its partitions has no leader. After that, the cause is
@@ -30,23 +30,20 @@ impl ClusterStatus {
         let is_reached = |node| node == me.number() || self.router.peers.is_connected(node);
         let is_cut_off =
             group0.voters.iter().filter(|it| is_reached(it.node())).count() * 2 <= group0.voters.len();
-        problems.retain(|problem| match problem.reason {
-            "NODE_FAILED" | "USERS_OUTDATED" => true,
-            "GROUP0_WITHOUT_LEADER" => is_starting || is_cut_off,
+        problems.retain(|problem| match problem.kind {
+            kinds::NODE_FAILED | kinds::USERS_OUTDATED => true,
+            kinds::GROUP0_WITHOUT_LEADER => is_starting || is_cut_off,
             _ => is_starting && problem.blocks_startup(),
         });
         if self.is_stopping.load(Ordering::Relaxed) || self.router.is_closed() {
-            problems.push(Problem::new("SHUTTING_DOWN", "the node is stopping"));
+            problems.push(Problem::new(kinds::SHUTTING_DOWN, "the node is stopping"));
         }
         if cluster.state.presence(me.number()) == Presence::Drained {
-            let hint = format!(
-                "the node is drained; to end this, use rushkvctl node undrain {}",
-                self.replicas.name()
-            );
-            problems.push(Problem::new("NODE_DRAINED", hint));
+            let fix = kinds::NODE_DRAINED.fix.replace(kinds::NODES, self.replicas.name());
+            problems.push(Problem::new(kinds::NODE_DRAINED, "the node is drained").with_fix(fix));
         }
         if cluster.state.members.get(&me.number()).is_some_and(|it| it.state == MemberState::Leaving) {
-            problems.push(Problem::new("NODE_LEAVING", "the node is leaving the cluster"));
+            problems.push(Problem::new(kinds::NODE_LEAVING, "the node is leaving the cluster"));
         }
         problems
     }

@@ -8,6 +8,7 @@ use tokio::sync::{Notify, mpsc};
 use super::*;
 use crate::daemon::systemd::tests::Manager;
 use crate::error::{Error, Reason};
+use crate::replicas::problem::kinds;
 
 #[derive(Default)]
 struct FakeNode {
@@ -148,7 +149,7 @@ impl Run {
 #[tokio::test]
 async fn reports_ready_once_the_node_can_serve() {
     let node = Arc::new(FakeNode::default());
-    let problem = |message: &str| Problem::new("no_leader", message);
+    let problem = |message: &str| Problem::new(kinds::PARTITION_WITHOUT_LEADER, message);
     *node.problems.lock() = vec![problem("p3 has no leader"), problem("p4 has no leader")];
     let run = start_with(Ok(()), node);
     run.manager.wait_for("EXTEND_TIMEOUT_USEC=60000").await;
@@ -179,7 +180,7 @@ async fn reports_ready_once_the_node_can_serve() {
 #[tokio::test]
 async fn problems_that_can_be_fixed_at_runtime_dont_block_readiness() {
     let node = Arc::new(FakeNode::default());
-    let low = Problem::new("DISK_LOW", "3 MiB are free");
+    let low = Problem::new(kinds::DISK_LOW, "3 MiB are free");
     *node.problems.lock() = vec![low];
     let run = start_with(Ok(()), node);
     run.opened.notify_one();

@@ -10,9 +10,7 @@ use rushkv::error::{Happened, Reason, from_status};
 use rushkv::kv::encode_command;
 use rushkv::proto::v1::cluster_client::ClusterClient;
 use rushkv::proto::v1::peer_client::PeerClient;
-use rushkv::proto::v1::{
-    ListPartitionsRequest, LocateKeyRequest, Partition, ProposeRequest, ReadKeysRequest,
-};
+use rushkv::proto::v1::{LocateKeyRequest, OverviewRequest, Partition, ProposeRequest, ReadKeysRequest};
 use rushkv_client::Client;
 use rushkv_client::{CONNECTIONS_DEFAULT, Write};
 use rushkv_testkit::cluster::{Cluster, WAIT_MAX, get, info};
@@ -119,7 +117,7 @@ impl ObservedCluster {
 
 async fn partitions(channel: &Channel) -> Vec<Partition> {
     let mut client = ClusterClient::new(channel.clone());
-    client.list_partitions(ListPartitionsRequest {}).await.unwrap().into_inner().partitions
+    client.overview(OverviewRequest {}).await.unwrap().into_inner().partitions
 }
 
 fn client(addresses: &[String]) -> Client {

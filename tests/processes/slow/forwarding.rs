@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use rushkv::error::{Happened, from_status};
 use rushkv::proto::v1::cluster_client::ClusterClient;
-use rushkv::proto::v1::{ListPartitionsRequest, Partition, Replica, ReplicaRole};
+use rushkv::proto::v1::{OverviewRequest, Partition, Replica, ReplicaRole};
 use rushkv_testkit::cluster::{Cluster, WAIT_MAX, get, put};
 use rushkv_testkit::http::Http;
 
@@ -125,7 +125,7 @@ async fn wait_for_voters(cluster: &Cluster) -> Vec<Partition> {
     let mut client = ClusterClient::new(cluster.nodes[0].channel());
     let started = Instant::now();
     loop {
-        let response = client.list_partitions(ListPartitionsRequest {}).await.unwrap();
+        let response = client.overview(OverviewRequest {}).await.unwrap();
         let partitions = response.into_inner().partitions;
         let is_voter =
             |replica: &Replica| matches!(replica.role(), ReplicaRole::Leader | ReplicaRole::Follower);

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use rushkv::proto::v1::OverviewRequest;
 use rushkv::proto::v1::cluster_client::ClusterClient;
-use rushkv::proto::v1::{ListNodesRequest, ListPartitionsRequest};
 use rushkv_protocol::secret::{self, Authority, Secret};
 use rushkv_testkit::cluster::{Cluster, WAIT_MAX, put};
 use rushkv_testkit::process;
@@ -36,7 +36,7 @@ async fn wait_until_trusted(cluster: &Cluster, at: usize, ca_hashes: &[Bytes]) {
     let node = &cluster.nodes[at];
     let started = Instant::now();
     loop {
-        let answer = ClusterClient::new(node.channel()).list_nodes(ListNodesRequest {}).await;
+        let answer = ClusterClient::new(node.channel()).overview(OverviewRequest {}).await;
         let nodes = answer.map(|answer| answer.into_inner().nodes).unwrap_or_default();
         let security = nodes.into_iter().find(|one| one.name == node.name).and_then(|one| one.security);
         if security.as_ref().is_some_and(|security| security.ca_hashes == ca_hashes) {
@@ -132,7 +132,7 @@ async fn flood(address: String, opened: Arc<AtomicUsize>) {
 /// Returns the term of each partition. An election increases it.
 async fn terms(cluster: &Cluster) -> BTreeMap<u32, u64> {
     let mut client = ClusterClient::new(cluster.nodes[1].channel());
-    let found = client.list_partitions(ListPartitionsRequest {}).await.unwrap().into_inner().partitions;
+    let found = client.overview(OverviewRequest {}).await.unwrap().into_inner().partitions;
     found.iter().map(|one| (one.id, one.term)).collect()
 }
 

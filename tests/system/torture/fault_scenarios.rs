@@ -5,7 +5,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rushkv::error::{Happened, Reason, from_status};
 use rushkv::proto::v1::cluster_client::ClusterClient;
-use rushkv::proto::v1::{ListNodesRequest, ListPartitionsRequest, ReplicaRole};
+use rushkv::proto::v1::{OverviewRequest, ReplicaRole};
 
 use super::faults::expect_exit;
 use super::testbed::{DISK_RESERVE, DISK_RESERVE_MIB, NODES, Testbed};
@@ -143,7 +143,7 @@ pub async fn clock_jump(testbed: &mut Testbed<'_>, node: usize, hours: i64) {
     testbed.cluster.nodes[node].start();
     testbed.cluster.wait_until_serving().await;
     let mut client = ClusterClient::new(testbed.cluster.nodes[node].channel());
-    let response = client.list_nodes(ListNodesRequest {}).await.unwrap().into_inner();
+    let response = client.overview(OverviewRequest {}).await.unwrap().into_inner();
     let itself = response.nodes.iter().find(|one| one.name == testbed.cluster.nodes[node].name).unwrap();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
     let off = now.abs_diff(Duration::from_millis(itself.started_at_unix_ms));
@@ -255,8 +255,8 @@ pub async fn wait_for_all_voters(testbed: &Testbed<'_>) {
     let votes = |role| matches!(role, ReplicaRole::Leader | ReplicaRole::Follower);
     loop {
         let mut client = ClusterClient::new(testbed.cluster.nodes[0].channel());
-        let nodes = client.list_nodes(ListNodesRequest {}).await.unwrap().into_inner().nodes;
-        let response = client.list_partitions(ListPartitionsRequest {}).await.unwrap().into_inner();
+        let nodes = client.overview(OverviewRequest {}).await.unwrap().into_inner().nodes;
+        let response = client.overview(OverviewRequest {}).await.unwrap().into_inner();
         let partitions =
             response.partitions.iter().map(|one| one.replicas.iter().filter(|it| votes(it.role())).count());
         let group0 = nodes.iter().filter(|node| votes(node.group0_role())).count();

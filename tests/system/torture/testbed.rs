@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use rushkv::proto::v1::cluster_client::ClusterClient;
 use rushkv::proto::v1::kv_client::KvClient;
-use rushkv::proto::v1::{GetRequest, ListPartitionsRequest, LocateKeyRequest, PutRequest};
+use rushkv::proto::v1::{GetRequest, LocateKeyRequest, OverviewRequest, PutRequest};
 use tonic::Request;
 use tonic::transport::Channel;
 
@@ -88,7 +88,7 @@ impl<'a> Testbed<'a> {
     /// Returns the number of committed log entries in all partitions, as far as the first node knows.
     async fn committed(&self) -> u64 {
         let mut client = ClusterClient::new(self.cluster.nodes[0].channel());
-        let response = client.list_partitions(ListPartitionsRequest {}).await;
+        let response = client.overview(OverviewRequest {}).await;
         response
             .map_or(0, |response| response.into_inner().partitions.iter().map(|one| one.commit_index).sum())
     }

@@ -1739,7 +1739,6 @@ pub struct IdentifyResponse {
 pub struct OverviewRequest {}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct OverviewResponse {
-    /// A node that does not respond has one problem, which includes its consequences.
     #[prost(message, optional, tag = "1")]
     pub info: ::core::option::Option<InfoResponse>,
     #[prost(message, repeated, tag = "2")]
@@ -1749,12 +1748,31 @@ pub struct OverviewResponse {
     /// How many more nodes can fail before a partition or the metadata group loses its majority.
     #[prost(uint32, tag = "4")]
     pub tolerated_failures: u32,
-    /// For the name of each node that must keep running, the reason.
-    #[prost(map = "string, string", tag = "5")]
-    pub must_keep_running: ::std::collections::HashMap<
+    /// The problems in info, but a node that does not respond has only one, which includes its consequences.
+    #[prost(message, repeated, tag = "5")]
+    pub problems: ::prost::alloc::vec::Vec<Problem>,
+    /// For the name of each node.
+    #[prost(map = "string, message", tag = "6")]
+    pub assessments: ::std::collections::HashMap<
         ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
+        NodeAssessment,
     >,
+}
+/// What the state of the whole cluster means for one node.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeAssessment {
+    /// Why the node must not be stopped now. Empty if every group keeps a majority without it.
+    #[prost(string, repeated, tag = "1")]
+    pub must_keep_running: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether the node responds neither to the responding node nor to the leaders of its replicas.
+    #[prost(bool, tag = "2")]
+    pub is_down: bool,
+    /// The number of log entries that the node's slowest replica lacks.
+    #[prost(uint64, tag = "3")]
+    pub lag: u64,
+    /// Whether the node leads a group that another node could take over now.
+    #[prost(bool, tag = "4")]
+    pub can_hand_over: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct InfoRequest {}
@@ -1799,6 +1817,9 @@ pub struct InfoResponse {
     /// The instant of the newest verified backup, in milliseconds since the Unix epoch. 0 if there is none.
     #[prost(uint64, tag = "14")]
     pub backup_at_unix_ms: u64,
+    /// Whether none of the problems affects availability.
+    #[prost(bool, tag = "15")]
+    pub is_healthy: bool,
 }
 /// A setting of the cluster.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1816,6 +1837,7 @@ pub struct Problem {
     /// A stable identifier for scripts: PARTITION_WITHOUT_LEADER, REPLICA_QUARANTINED, DISK_LOW, ...
     #[prost(string, tag = "1")]
     pub reason: ::prost::alloc::string::String,
+    /// What is wrong.
     #[prost(string, tag = "2")]
     pub message: ::prost::alloc::string::String,
     /// Names of the nodes that are affected by the problem or cause it.
@@ -1828,6 +1850,14 @@ pub struct Problem {
     /// The partitions that are affected. Empty if the problem does not concern specific partitions.
     #[prost(uint32, repeated, tag = "5")]
     pub partitions: ::prost::alloc::vec::Vec<u32>,
+    #[prost(enumeration = "Severity", tag = "6")]
+    pub severity: i32,
+    /// A short headline for people.
+    #[prost(string, tag = "7")]
+    pub title: ::prost::alloc::string::String,
+    /// What the operator should do.
+    #[prost(string, tag = "8")]
+    pub fix: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Node {
@@ -1913,13 +1943,6 @@ pub struct NodeSecurity {
     #[prost(uint64, tag = "3")]
     pub certificate_expires_at_unix_ms: u64,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListNodesRequest {}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ListNodesResponse {
-    #[prost(message, repeated, tag = "1")]
-    pub nodes: ::prost::alloc::vec::Vec<Node>,
-}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Replica {
     /// Unique within the group, and never reused.
@@ -1976,13 +1999,6 @@ pub struct Partition {
     #[prost(uint64, tag = "14")]
     pub calls_per_second: u64,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListPartitionsRequest {}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ListPartitionsResponse {
-    #[prost(message, repeated, tag = "1")]
-    pub partitions: ::prost::alloc::vec::Vec<Partition>,
-}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LocateKeyRequest {
     #[prost(bytes = "bytes", tag = "1")]
@@ -2033,6 +2049,41 @@ pub struct Topology {
     /// The cluster version, which determines the features that may be used.
     #[prost(uint32, tag = "5")]
     pub cluster_version: u32,
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Severity {
+    Unspecified = 0,
+    /// Nothing is at risk.
+    Notice = 1,
+    /// The cluster serves its clients, but is less safe than it should be.
+    Warning = 2,
+    /// Calls fail, or data is at risk.
+    Critical = 3,
+}
+impl Severity {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "SEVERITY_UNSPECIFIED",
+            Self::Notice => "SEVERITY_NOTICE",
+            Self::Warning => "SEVERITY_WARNING",
+            Self::Critical => "SEVERITY_CRITICAL",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SEVERITY_UNSPECIFIED" => Some(Self::Unspecified),
+            "SEVERITY_NOTICE" => Some(Self::Notice),
+            "SEVERITY_WARNING" => Some(Self::Warning),
+            "SEVERITY_CRITICAL" => Some(Self::Critical),
+            _ => None,
+        }
+    }
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -2279,8 +2330,8 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("rushkv.v1.Cluster", "Identify"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns the summary, the nodes and the partitions of one moment, with an assessment for people. The console calls
-        /// this once a second. Like Info, it also works on a removed or fenced node.
+        /// Returns the summary, the nodes and the partitions of one moment, with an assessment for people. Like Info, it
+        /// also works on a removed or fenced node. Such a node reports the members that it last knew, and no partitions.
         pub async fn overview(
             &mut self,
             request: impl tonic::IntoRequest<super::OverviewRequest>,
@@ -2303,54 +2354,6 @@ pub mod cluster_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("rushkv.v1.Cluster", "Overview"));
-            self.inner.unary(req, path, codec).await
-        }
-        pub async fn list_nodes(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListNodesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListNodesResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::proto::codec::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/rushkv.v1.Cluster/ListNodes",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("rushkv.v1.Cluster", "ListNodes"));
-            self.inner.unary(req, path, codec).await
-        }
-        pub async fn list_partitions(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListPartitionsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListPartitionsResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::proto::codec::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/rushkv.v1.Cluster/ListPartitions",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("rushkv.v1.Cluster", "ListPartitions"));
             self.inner.unary(req, path, codec).await
         }
         /// Returns the partition that a key belongs to, and its replicas. Without the rule monitor, users don't receive the
@@ -2476,27 +2479,13 @@ pub mod cluster_server {
             tonic::Response<super::IdentifyResponse>,
             tonic::Status,
         >;
-        /// Returns the summary, the nodes and the partitions of one moment, with an assessment for people. The console calls
-        /// this once a second. Like Info, it also works on a removed or fenced node.
+        /// Returns the summary, the nodes and the partitions of one moment, with an assessment for people. Like Info, it
+        /// also works on a removed or fenced node. Such a node reports the members that it last knew, and no partitions.
         async fn overview(
             &self,
             request: tonic::Request<super::OverviewRequest>,
         ) -> std::result::Result<
             tonic::Response<super::OverviewResponse>,
-            tonic::Status,
-        >;
-        async fn list_nodes(
-            &self,
-            request: tonic::Request<super::ListNodesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListNodesResponse>,
-            tonic::Status,
-        >;
-        async fn list_partitions(
-            &self,
-            request: tonic::Request<super::ListPartitionsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListPartitionsResponse>,
             tonic::Status,
         >;
         /// Returns the partition that a key belongs to, and its replicas. Without the rule monitor, users don't receive the
@@ -2727,94 +2716,6 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = OverviewSvc(inner);
-                        let codec = crate::proto::codec::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/rushkv.v1.Cluster/ListNodes" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListNodesSvc<T: Cluster>(pub Arc<T>);
-                    impl<T: Cluster> tonic::server::UnaryService<super::ListNodesRequest>
-                    for ListNodesSvc<T> {
-                        type Response = super::ListNodesResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListNodesRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Cluster>::list_nodes(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListNodesSvc(inner);
-                        let codec = crate::proto::codec::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/rushkv.v1.Cluster/ListPartitions" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListPartitionsSvc<T: Cluster>(pub Arc<T>);
-                    impl<
-                        T: Cluster,
-                    > tonic::server::UnaryService<super::ListPartitionsRequest>
-                    for ListPartitionsSvc<T> {
-                        type Response = super::ListPartitionsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListPartitionsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Cluster>::list_partitions(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListPartitionsSvc(inner);
                         let codec = crate::proto::codec::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

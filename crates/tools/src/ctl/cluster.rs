@@ -4,19 +4,15 @@ use crate::terminal::table;
 use crate::terminal::table::{Column, column};
 use crate::terminal::{Cell, Format, Outcome, Printer};
 use rushkv_client::Client;
-use rushkv_protocol::assessment;
-use rushkv_protocol::assessment::Health;
 use rushkv_protocol::proto::v1;
 
 /// Prints the properties of the cluster, followed by its nodes. In plain output, each node is a line that starts with
 /// `node`. In JSON, the nodes are in the field `nodes`.
 pub(super) async fn info(client: &Client, printer: &mut Printer) -> Outcome {
-    let info = client.cluster_info().await?;
-    let mut nodes = client.nodes().await?;
-    nodes.sort_by(|a, b| a.name.cmp(&b.name));
-    let partitions = client.partitions().await?;
-    let cluster = summary(&info, &nodes, &partitions);
-    let rows: Vec<Vec<Cell>> = nodes.iter().map(|node| member(node, &partitions)).collect();
+    let mut overview = client.overview_of_member().await?;
+    overview.nodes.sort_by(|a, b| a.name.cmp(&b.name));
+    let cluster = summary(&overview);
+    let rows: Vec<Vec<Cell>> = overview.nodes.iter().map(|node| member(node, &overview)).collect();
     match printer.format() {
         Format::Json => {
             let mut object = table::record_json(&cluster);
@@ -38,13 +34,14 @@ pub(super) async fn info(client: &Client, printer: &mut Printer) -> Outcome {
 }
 
 /// Returns the properties of the cluster.
-fn summary(info: &v1::InfoResponse, nodes: &[v1::Node], partitions: &[v1::Partition]) -> Vec<(Column, Cell)> {
+fn summary(overview: &v1::OverviewResponse) -> Vec<(Column, Cell)> {
+    let info = overview.info.clone().unwrap_or_default();
     let answered_by = info.answered_by.clone().unwrap_or_default();
-    let count = |wanted: Health| {
-        let is = |partition: &&v1::Partition| assessment::health(partition) == wanted;
-        Cell::Number(partitions.iter().filter(is).count() as u64)
-    };
-    let tolerated = assessment::spare_nodes(nodes, partitions);
+    let led = overview.partitions.iter().filter(|partition| !partition.leader.is_empty());
+    let degraded = led.clone().filter(|partition| partition.is_degraded).count() as u64;
+    let with_leader = led.count() as u64;
+    let without_leader = overview.partitions.len() as u64 - with_leader;
+    let lag = overview.assessments.values().map(|assessment| assessment.lag).max().unwrap_or(0);
     let mut fields = vec![
         (column("Cluster", "cluster"), Cell::name(&info.cluster_name)),
         (column("ID", "cluster_id"), Cell::name(&info.cluster_id)),
@@ -53,12 +50,15 @@ fn summary(info: &v1::InfoResponse, nodes: &[v1::Node], partitions: &[v1::Partit
         (column("Leader", "leader"), Cell::name(&info.leader)),
         (column("Nodes", "node_count"), Cell::Number(u64::from(info.node_count))),
         (column("Replicas", "replicas"), Cell::Number(u64::from(info.replicas))),
-        (column("Tolerated failures", "tolerated_failures"), Cell::Number(tolerated as u64)),
+        (
+            column("Tolerated failures", "tolerated_failures"),
+            Cell::Number(overview.tolerated_failures.into()),
+        ),
         (column("Partitions", "partition_count"), Cell::Number(u64::from(info.partition_count))),
-        (column("- healthy", "partitions_healthy"), count(Health::Healthy)),
-        (column("- degraded", "partitions_degraded"), count(Health::Degraded)),
-        (column("- without leader", "partitions_without_leader"), count(Health::WithoutLeader)),
-        (column("Replication lag", "replication_lag"), Cell::Number(assessment::lag(partitions, None))),
+        (column("- healthy", "partitions_healthy"), Cell::Number(with_leader - degraded)),
+        (column("- degraded", "partitions_degraded"), Cell::Number(degraded)),
+        (column("- without leader", "partitions_without_leader"), Cell::Number(without_leader)),
+        (column("Replication lag", "replication_lag"), Cell::Number(lag)),
         (column("Reported by", "answered_by"), Cell::name(&answered_by.name)),
         (column("Release", "program_version"), Cell::name(&answered_by.version)),
         (column("Engine", "engine"), Cell::name(&answered_by.engine)),
@@ -81,7 +81,9 @@ const NODE_COLUMNS: [Column; 7] = [
     column("LAG", "lag"),
 ];
 
-fn member(node: &v1::Node, partitions: &[v1::Partition]) -> Vec<Cell> {
+fn member(node: &v1::Node, overview: &v1::OverviewResponse) -> Vec<Cell> {
+    let partitions = &overview.partitions;
+    let lag = overview.assessments.get(&node.name).map_or(0, |assessment| assessment.lag);
     let is_on_node = |replica: &v1::Replica| replica.node == node.name;
     let held = partitions.iter().filter(|partition| partition.replicas.iter().any(is_on_node)).count();
     let led = partitions.iter().filter(|partition| partition.leader == node.name).count();
@@ -94,10 +96,10 @@ fn member(node: &v1::Node, partitions: &[v1::Partition]) -> Vec<Cell> {
     vec![
         Cell::name(&node.name),
         Cell::name(&node.address),
-        assessment::state(node).into(),
+        super::node::state(node).into(),
         Cell::name(role),
         Cell::Number(led as u64),
         Cell::Number(held as u64),
-        Cell::Number(assessment::lag(partitions, Some(&node.name))).known(node.is_reachable),
+        Cell::Number(lag).known(node.is_reachable),
     ]
 }

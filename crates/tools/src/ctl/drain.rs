@@ -7,7 +7,6 @@ use serde_json::json;
 use super::health;
 use crate::terminal::{Fault, Format, Outcome, Printer};
 use rushkv_client::Client;
-use rushkv_protocol::assessment;
 use rushkv_protocol::proto::v1;
 
 /// How long to wait for other nodes to take over leadership. After an election, a group waits for ten seconds before
@@ -20,21 +19,19 @@ const INTERVAL: Duration = Duration::from_millis(300);
 /// Drains a node, and waits until it leads no group that another node can lead. Warns if the node must not stop.
 pub(super) async fn drain(node: Option<String>, client: &Client, printer: &mut Printer) -> Outcome {
     let node = name(node, client).await?;
-    let nodes = client.nodes().await?;
-    let changed = !is_drained(&node, &nodes);
+    let before = client.overview_of_member().await?;
+    let changed = !is_drained(&node, &before.nodes);
     // Check this before the drain, because a new leader does not know yet which replicas respond.
-    let blockers = match nodes.iter().find(|one| one.name == node && one.is_reachable) {
-        Some(running) => assessment::blockers(running, &nodes, &client.partitions().await?),
-        None => Vec::new(),
+    let blockers = match before.nodes.iter().any(|one| one.name == node && one.is_reachable) {
+        true => &health::assessment(&before, &node)?.must_keep_running[..],
+        false => &[],
     };
     client.drain(&node).await?;
     let started = Instant::now();
     let leads = loop {
-        let leader = client.cluster_info().await?.leader;
-        let (nodes, partitions) = (client.nodes().await?, client.partitions().await?);
-        let (leads, can_decrease) = leaderships(&node, &leader, &nodes, &partitions);
-        if !can_decrease || started.elapsed() >= WAIT_MAX {
-            break leads;
+        let overview = client.overview_of_member().await?;
+        if !health::assessment(&overview, &node)?.can_hand_over || started.elapsed() >= WAIT_MAX {
+            break led_groups(&node, &overview);
         }
         tokio::time::sleep(INTERVAL).await;
     };
@@ -90,51 +87,9 @@ fn is_drained(name: &str, nodes: &[v1::Node]) -> bool {
     nodes.iter().any(|node| node.name == name && node.state() == v1::NodeState::Drained)
 }
 
-/// Returns how many groups a node leads, and whether another node can take over one of them. `leader` is the name of
-/// the metadata group's leader.
-fn leaderships(node: &str, leader: &str, nodes: &[v1::Node], partitions: &[v1::Partition]) -> (usize, bool) {
-    let may_lead = |name: &str| name != node && !is_drained(name, nodes);
-    let led: Vec<&v1::Partition> = partitions.iter().filter(|partition| partition.leader == node).collect();
-    let can_decrease = led.iter().any(|partition| assessment::has_successor(partition, may_lead));
-    if leader != node {
-        return (led.len(), can_decrease);
-    }
-    let is_successor =
-        |one: &v1::Node| one.is_reachable && assessment::votes_in_group0(one) && may_lead(&one.name);
-    (led.len() + 1, can_decrease || nodes.iter().any(is_successor))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_leaderships_that_another_node_can_take_over_are_awaited() {
-        let node = |name: &str, state: v1::NodeState| v1::Node {
-            name: name.into(),
-            state: state.into(),
-            is_reachable: true,
-            group0_role: v1::ReplicaRole::Follower.into(),
-            ..v1::Node::default()
-        };
-        let nodes = [node("a", v1::NodeState::Drained), node("b", v1::NodeState::Active)];
-        let replica = |node: &str, match_index: u64| v1::Replica {
-            node: node.into(),
-            role: v1::ReplicaRole::Follower.into(),
-            match_index,
-            silent_ms: Some(10),
-            ..v1::Replica::default()
-        };
-        let led_by_a = |match_index: u64| {
-            let replicas = vec![replica("a", 5000), replica("b", match_index)];
-            v1::Partition { leader: "a".into(), commit_index: 5000, replicas, ..v1::Partition::default() }
-        };
-        assert_eq!(leaderships("a", "b", &nodes, &[led_by_a(5000)]), (1, true));
-        assert_eq!(leaderships("a", "b", &nodes, &[led_by_a(10)]), (1, false), "b lags");
-        assert_eq!(leaderships("b", "a", &nodes, &[led_by_a(5000)]), (0, false));
-        assert_eq!(leaderships("a", "a", &nodes, &[]), (1, true), "the metadata group");
-        assert_eq!(leaderships("a", "a", &nodes[..1], &[]), (1, false), "the only node");
-        let drained = [node("a", v1::NodeState::Drained), node("b", v1::NodeState::Drained)];
-        assert_eq!(leaderships("a", "a", &drained, &[led_by_a(5000)]), (2, false));
-    }
+/// Returns how many groups a node leads, including the metadata group.
+fn led_groups(node: &str, overview: &v1::OverviewResponse) -> usize {
+    let leads_group0 = overview.info.as_ref().is_some_and(|info| info.leader == node);
+    let partitions = overview.partitions.iter().filter(|partition| partition.leader == node);
+    partitions.count() + usize::from(leads_group0)
 }

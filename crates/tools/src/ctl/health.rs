@@ -10,7 +10,6 @@ use crate::terminal::text::rounded;
 use crate::terminal::{Cell, Format, Outcome, Printer};
 use rushkv_client::Client;
 use rushkv_client::error::{Error, Reason};
-use rushkv_protocol::assessment::{self, blockers, combined, is_available};
 use rushkv_protocol::proto::v1;
 
 /// Returns 0 for a positive result, and the exit code for an unhealthy cluster otherwise.
@@ -20,17 +19,12 @@ pub(super) fn exit(is_positive: bool) -> u8 {
 
 /// Prints all problems of the cluster.
 pub(super) async fn health(client: &Client, printer: &mut Printer) -> Outcome {
-    let info = client.cluster_info().await?;
-    let is_healthy = is_available(&info.problems);
+    let overview = client.overview().await?;
+    let info = overview.info.unwrap_or_default();
+    let is_healthy = info.is_healthy;
     match printer.format() {
         Format::Json => {
-            let problem = |problem: &v1::Problem| {
-                json!({
-                    "reason": problem.reason, "message": problem.message, "nodes": problem.nodes,
-                    "since_unix_ms": problem.since_unix_ms,
-                })
-            };
-            let problems: Vec<_> = info.problems.iter().map(problem).collect();
+            let problems: Vec<_> = info.problems.iter().map(problem_json).collect();
             printer.json(&json!({ "healthy": is_healthy, "problems": problems }))?;
         }
         Format::Table if info.problems.is_empty() => printer.line(&format!(
@@ -44,9 +38,11 @@ pub(super) async fn health(client: &Client, printer: &mut Printer) -> Outcome {
         Format::Table | Format::Plain => {
             let columns = [
                 column("PROBLEM", "reason"),
+                column("SEVERITY", "severity"),
                 column("AGE", "age"),
                 column("NODES", "nodes"),
                 column("MESSAGE", "message"),
+                column("FIX", "fix"),
             ];
             let now = now();
             let row = |problem: &v1::Problem| {
@@ -56,14 +52,16 @@ pub(super) async fn health(client: &Client, printer: &mut Printer) -> Outcome {
                 };
                 vec![
                     problem.reason.as_str().into(),
+                    severity(problem).into(),
                     age,
                     Cell::List(problem.nodes.clone()),
                     problem.message.as_str().into(),
+                    problem.fix.as_str().into(),
                 ]
             };
             // Scripts search for reasons, so only the table combines problems.
             let problems = match printer.format() {
-                Format::Table => combined(info.problems),
+                Format::Table => overview.problems,
                 Format::Plain | Format::Json => info.problems,
             };
             let rows: Vec<_> = problems.iter().map(row).collect();
@@ -71,6 +69,31 @@ pub(super) async fn health(client: &Client, printer: &mut Printer) -> Outcome {
         }
     }
     Ok(exit(is_healthy))
+}
+
+pub(super) fn severity(problem: &v1::Problem) -> &'static str {
+    match problem.severity() {
+        v1::Severity::Notice => "notice",
+        // A severity that this version does not know is worth a look.
+        v1::Severity::Warning | v1::Severity::Unspecified => "warning",
+        v1::Severity::Critical => "critical",
+    }
+}
+
+pub(super) fn problem_json(problem: &v1::Problem) -> serde_json::Value {
+    json!({
+        "reason": problem.reason, "severity": severity(problem), "message": problem.message, "fix": problem.fix,
+        "nodes": problem.nodes, "since_unix_ms": problem.since_unix_ms,
+    })
+}
+
+/// Returns the cluster's assessment of one of its nodes.
+pub(super) fn assessment<'a>(
+    overview: &'a v1::OverviewResponse,
+    node: &str,
+) -> Result<&'a v1::NodeAssessment, Error> {
+    let not_found = || Error::new(Reason::NotFound, format!("the cluster has no node \"{node}\""));
+    overview.assessments.get(node).ok_or_else(not_found)
 }
 
 /// Returns the time since the Unix epoch.
@@ -81,9 +104,9 @@ pub(super) fn now() -> Duration {
 /// Prints whether every partition would still accept writes if a node were down. Without a name, this checks each of the
 /// running nodes.
 pub(super) async fn restart_check(name: Option<String>, client: &Client, printer: &mut Printer) -> Outcome {
-    let (nodes, partitions) = (client.nodes().await?, client.partitions().await?);
+    let overview = client.overview_of_member().await?;
     let is_asked = |node: &&v1::Node| name.as_ref().map_or(node.is_reachable, |name| node.name == *name);
-    let asked: Vec<&v1::Node> = nodes.iter().filter(is_asked).collect();
+    let asked: Vec<&v1::Node> = overview.nodes.iter().filter(is_asked).collect();
     let subject = name.as_deref().unwrap_or("any node");
     if asked.is_empty() {
         return Err(Error::new(Reason::NotFound, format!("the cluster has no node \"{subject}\"")).into());
@@ -92,14 +115,14 @@ pub(super) async fn restart_check(name: Option<String>, client: &Client, printer
     for node in &asked {
         let prefix =
             if node.is_reachable { format!("{} must keep running: ", node.name) } else { String::new() };
-        reasons
-            .extend(blockers(node, &nodes, &partitions).iter().map(|blocker| format!("{prefix}{blocker}")));
+        let blockers = &assessment(&overview, &node.name)?.must_keep_running;
+        reasons.extend(blockers.iter().map(|blocker| format!("{prefix}{blocker}")));
     }
     match printer.format() {
         Format::Json => {
             printer.json(&json!({ "node": name, "may_restart": reasons.is_empty(), "blockers": reasons }))?
         }
-        _ if assessment::is_down(asked[0], &nodes, &partitions) => {
+        _ if assessment(&overview, &asked[0].name)?.is_down => {
             printer.line(&format!("{subject} is not responding; start it"))?
         }
         _ if reasons.is_empty() => {

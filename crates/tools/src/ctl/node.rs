@@ -6,7 +6,18 @@ use super::drain;
 use crate::terminal::table::column;
 use crate::terminal::{Cell, Format, Outcome, Printer};
 use rushkv_client::Client;
-use rushkv_protocol::assessment;
+use rushkv_protocol::proto::v1;
+
+/// Describes the state of a node in one word.
+pub(super) fn state(node: &v1::Node) -> &'static str {
+    match (node.is_reachable, node.state()) {
+        (_, v1::NodeState::Away) => "away",
+        (false, _) => "unreachable",
+        (true, v1::NodeState::Leaving) => "leaving",
+        (true, v1::NodeState::Drained) => "drained",
+        (true, v1::NodeState::Active | v1::NodeState::Unspecified) => "active",
+    }
+}
 
 pub(super) async fn list(client: &Client, printer: &mut Printer) -> Outcome {
     let mut nodes = client.nodes().await?;
@@ -33,7 +44,7 @@ pub(super) async fn list(client: &Client, printer: &mut Printer) -> Outcome {
             vec![
                 Cell::name(&node.name),
                 Cell::name(&node.address),
-                assessment::state(&node).into(),
+                state(&node).into(),
                 Cell::name(&node.zone),
                 Cell::Number(u64::from(node.weight)),
                 Cell::Flag(node.is_group0_leader),

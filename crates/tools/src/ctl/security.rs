@@ -16,8 +16,7 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Prints how each node protects its connections.
 pub(super) async fn status(client: &Client, printer: &mut Printer) -> Outcome {
-    let problems = client.cluster_info().await?.problems;
-    let mut nodes = client.nodes().await?;
+    let v1::OverviewResponse { mut nodes, problems, .. } = client.overview_of_member().await?;
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
     let columns = [
         column("NODE", "node"),
@@ -52,7 +51,11 @@ fn row(node: &v1::Node, problems: &[v1::Problem]) -> Vec<Cell> {
     let concerns_node = |problem: &&v1::Problem| {
         PROBLEMS.contains(&problem.reason.as_str()) && problem.nodes.contains(&node.name)
     };
-    let problems = problems.iter().filter(concerns_node).map(|problem| problem.message.clone()).collect();
+    let problems = problems
+        .iter()
+        .filter(concerns_node)
+        .map(|problem| format!("{}: {}", problem.message, problem.fix))
+        .collect();
     vec![Cell::name(&node.name), state.into(), Cell::List(cas), days_left, Cell::List(problems)]
 }
 

@@ -2,11 +2,11 @@
 
 use serde_json::json;
 
+use super::health;
 use crate::terminal::table::{self, Column, column};
 use crate::terminal::text::{self, size};
 use crate::terminal::{Cell, Format, Outcome, Printer};
 use rushkv_client::Client;
-use rushkv_protocol::assessment;
 use rushkv_protocol::proto::v1;
 use rushkv_protocol::removed;
 
@@ -28,28 +28,29 @@ const NODE_COLUMNS: [Column; 9] = [
 ];
 
 pub(super) async fn show(client: &Client, printer: &mut Printer) -> Outcome {
-    let info = client.cluster_info().await?;
+    let overview = client.overview().await?;
+    let v1::OverviewResponse { info, mut nodes, problems, tolerated_failures: mut tolerated, .. } = overview;
+    let info = info.unwrap_or_default();
     // A node that was removed or is fenced only reports its problem.
-    let (mut nodes, partitions, moves) = match removed(&info) {
-        Some(_) => Default::default(),
-        None => tokio::try_join!(client.nodes(), client.partitions(), client.moves())?,
+    let moves = if removed(&info).is_some() {
+        nodes.clear();
+        tolerated = 0;
+        v1::ListMovesResponse::default()
+    } else {
+        client.moves().await?
     };
-    nodes.sort_by_key(|node| (assessment::state(node) == "active", node.name.clone()));
+    nodes.sort_by_key(|node| (super::node::state(node) == "active", node.name.clone()));
     let rows: Vec<Vec<Cell>> = nodes.iter().map(row).collect();
-    let (is_healthy, tolerated) =
-        (assessment::is_available(&info.problems), assessment::spare_nodes(&nodes, &partitions));
+    let is_healthy = info.is_healthy;
     let left: u64 = moves.moves.iter().map(|it| it.total_bytes.saturating_sub(it.copied_bytes)).sum();
     let backup_at = Some(info.backup_at_unix_ms).filter(|at| *at > 0);
-    let problems = assessment::combined(info.problems);
     if printer.format() == Format::Json {
-        let problem =
-            |it: &v1::Problem| json!({ "reason": it.reason, "message": it.message, "nodes": it.nodes });
         printer.json(&json!({
             "cluster": info.cluster_name, "healthy": is_healthy, "tolerated_failures": tolerated,
             "nodes": table::rows_json(&NODE_COLUMNS, &rows),
             "moves": { "partitions": moves.moves.len(), "bytes_left": left, "paused": moves.paused },
             "backup_at": backup_at.map(text::time),
-            "problems": problems.iter().map(problem).collect::<Vec<_>>(),
+            "problems": problems.iter().map(health::problem_json).collect::<Vec<_>>(),
         }))?;
         return Ok(0);
     }
@@ -81,8 +82,10 @@ pub(super) async fn show(client: &Client, printer: &mut Printer) -> Outcome {
         "Problems:  {}",
         if problems.is_empty() { "none".into() } else { problems.len().to_string() }
     ));
-    let wrapped: Vec<String> =
-        problems.iter().flat_map(|it| wrap(&format!("{}: {}", it.reason, it.message))).collect();
+    let describe = |problem: &v1::Problem| {
+        format!("{} ({}): {}; {}", problem.reason, health::severity(problem), problem.message, problem.fix)
+    };
+    let wrapped: Vec<String> = problems.iter().flat_map(|problem| wrap(&describe(problem))).collect();
     lines.extend(wrapped.iter().take(PROBLEM_LINES_MAX).cloned());
     lines.extend(
         (wrapped.len() > PROBLEM_LINES_MAX).then(|| "rushkvctl cluster health shows all problems".into()),
@@ -102,7 +105,7 @@ fn row(node: &v1::Node) -> Vec<Cell> {
         Cell::Size(node.engine_disk_bytes),
         Cell::Size(node.disk_free_bytes),
     ];
-    let start = [Cell::name(&node.name), assessment::state(node).into()].into_iter();
+    let start = [Cell::name(&node.name), super::node::state(node).into()].into_iter();
     start
         .chain(figures.map(|cell| cell.known(node.is_reachable)))
         .chain([Cell::name(&node.address)])

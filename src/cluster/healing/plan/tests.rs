@@ -322,7 +322,7 @@ fn a_drained_node_keeps_its_replicas_while_it_is_down() {
     model.state.apply(Command::SetPresence { number: n(2), from: None, to: Presence::Drained }).unwrap();
     model.fail(&[2]);
     assert!(model.step().commands.is_empty() && model.state.presence(n(2)) == Presence::Drained);
-    assert!(describe(&model.state, n(2), None).unwrap().ends_with("rushkvctl node undrain b"));
+    assert_eq!(describe(&model.state, n(2), None).unwrap().kind.reason, "NODE_DRAINED");
     // The drained node does not count as missing, so another node that fails is still replaced.
     model.fail(&[3]);
     model.step();
@@ -422,7 +422,7 @@ fn nothing_moves_if_every_other_node_has_a_replica() {
     model.heal();
     let Decision { commands, obstacles, .. } = model.decide();
     assert_eq!((commands.len(), model.state.placement()), (0, placement));
-    let problem = describe(&model.state, n(2), obstacles.get(&n(2))).unwrap();
+    let problem = describe(&model.state, n(2), obstacles.get(&n(2))).unwrap().message;
     assert!(
         problem.starts_with("b is away: every other node already has a replica")
             && problem.contains("add a node")
@@ -433,7 +433,7 @@ fn nothing_moves_if_every_other_node_has_a_replica() {
     model.settle();
     model.heal();
     assert!(model.is_whole());
-    let problem = describe(&model.state, n(2), None).unwrap();
+    let problem = describe(&model.state, n(2), None).unwrap().message;
     assert!(problem.contains("its replicas have moved to other nodes"), "{problem}");
     assert_eq!(describe(&model.state, n(1), None), None);
 }

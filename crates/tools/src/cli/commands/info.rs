@@ -19,9 +19,9 @@ pub(in crate::cli) async fn cluster(session: &mut Session) -> Outcome {
 }
 
 pub(in crate::cli) async fn stats(session: &mut Session) -> Outcome {
-    let info = session.client.cluster_info().await?;
-    let partitions = session.client.partitions().await?;
-    let nodes = session.client.nodes().await?;
+    let rushkv_protocol::proto::v1::OverviewResponse { info, nodes, partitions, .. } =
+        session.client.overview_of_member().await?;
+    let info = info.unwrap_or_default();
     let partition_sum =
         |field: fn(&rushkv_protocol::proto::v1::Partition) -> u64| partitions.iter().map(field).sum();
     let node_sum = |field: fn(&rushkv_protocol::proto::v1::Node) -> u64| nodes.iter().map(field).sum();

@@ -134,7 +134,7 @@ fn a_lost_member_whose_replicas_wait_has_a_reason() {
     let lost = lose_replaced_node(&mut model);
     model.free = (1..=6).map(|number| (n(number), 0)).collect();
     let Decision { obstacles, .. } = model.decide();
-    let problem = describe(&model.state, lost, obstacles.get(&lost)).unwrap();
+    let problem = describe(&model.state, lost, obstacles.get(&lost)).unwrap().message;
     assert!(problem.contains("f has too little disk space"), "{problem}");
 }
 
@@ -146,7 +146,7 @@ fn lost_replicas_do_not_move_while_all_moves_are_paused() {
     model.fail(&[1]);
     let Decision { commands, obstacles, .. } = model.decide();
     assert_eq!(commands, []);
-    let problem = describe(&model.state, n(1), obstacles.get(&n(1))).unwrap();
+    let problem = describe(&model.state, n(1), obstacles.get(&n(1))).unwrap().message;
     assert!(problem.starts_with("a is away: all moves are paused"), "{problem}");
 }
 

@@ -1,10 +1,11 @@
-//! Assesses partitions and nodes, based on the status that the leaders report. `rushkvctl` and the console share these
-//! rules, so that they agree.
+//! Assesses partitions and nodes, based on the status that the leaders report. `rushkvctl` and the console only show
+//! the result, so that they agree.
 
 mod problems;
 
-pub use problems::{blockers, combined, is_available};
+pub use problems::{has_leaders, is_healthy};
 
+use super::ClusterInfo;
 use crate::proto::v1;
 
 /// A replica counts as missing if it has not responded for more than this time, which is about ten heartbeats.
@@ -13,26 +14,36 @@ const SILENT_MAX_MS: u64 = 2000;
 /// A replica that lacks at most this many log entries can take over without a noticeable pause.
 const READY_BEHIND_MAX: u64 = 100;
 
-/// The health of a partition.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Health {
-    /// The partition has all its replicas, and all of them follow the leader.
-    Healthy,
-    /// The partition has a leader, but a replica is missing, silent or far behind.
-    Degraded,
-    /// No leader is known.
-    WithoutLeader,
+/// Returns the state of the cluster together with its assessment.
+pub fn overview(ClusterInfo { summary, nodes, partitions }: ClusterInfo) -> v1::OverviewResponse {
+    let assess = |node: &v1::Node| {
+        let assessment = v1::NodeAssessment {
+            must_keep_running: problems::blockers(node, &nodes, &partitions),
+            is_down: is_down(node, &nodes, &partitions),
+            lag: lag(&partitions, &node.name),
+            can_hand_over: can_hand_over(node, &nodes, &partitions),
+        };
+        (node.name.clone(), assessment)
+    };
+    v1::OverviewResponse {
+        problems: problems::combined(summary.problems.clone()),
+        tolerated_failures: spare_nodes(&nodes, &partitions) as u32,
+        assessments: nodes.iter().map(assess).collect(),
+        info: Some(summary),
+        nodes,
+        partitions,
+    }
 }
 
-/// Describes the state of a node in one word.
-pub fn state(node: &v1::Node) -> &'static str {
-    match (node.is_reachable, node.state()) {
-        (_, v1::NodeState::Away) => "away",
-        (false, _) => "unreachable",
-        (true, v1::NodeState::Leaving) => "leaving",
-        (true, v1::NodeState::Drained) => "drained",
-        (true, v1::NodeState::Active | v1::NodeState::Unspecified) => "active",
-    }
+/// Returns whether a node leads a group that another node could take over now. Drained nodes take over nothing.
+fn can_hand_over(node: &v1::Node, nodes: &[v1::Node], partitions: &[v1::Partition]) -> bool {
+    let is_drained =
+        |name: &str| nodes.iter().any(|one| one.name == name && one.state() == v1::NodeState::Drained);
+    let may_lead = |name: &str| name != node.name && !is_drained(name);
+    let may_lead_group0 = |one: &v1::Node| one.is_reachable && votes_in_group0(one) && may_lead(&one.name);
+    let mut led = partitions.iter().filter(|partition| partition.leader == node.name);
+    led.any(|partition| has_successor(partition, may_lead))
+        || node.is_group0_leader && nodes.iter().any(may_lead_group0)
 }
 
 /// Returns the number of committed entries that a replica lacks.
@@ -51,7 +62,7 @@ fn is_ready(partition: &v1::Partition, replica: &v1::Replica) -> bool {
 }
 
 /// Returns whether a replica on another node could take over a partition now. `may_lead` selects the eligible nodes.
-pub fn has_successor(partition: &v1::Partition, may_lead: impl Fn(&str) -> bool) -> bool {
+fn has_successor(partition: &v1::Partition, may_lead: impl Fn(&str) -> bool) -> bool {
     let is_successor = |replica: &v1::Replica| {
         replica.role() != v1::ReplicaRole::Learner && may_lead(&replica.node) && is_ready(partition, replica)
     };
@@ -59,14 +70,14 @@ pub fn has_successor(partition: &v1::Partition, may_lead: impl Fn(&str) -> bool)
 }
 
 /// Returns whether a node is a voter of the metadata group.
-pub fn votes_in_group0(node: &v1::Node) -> bool {
+fn votes_in_group0(node: &v1::Node) -> bool {
     !matches!(node.group0_role(), v1::ReplicaRole::Learner | v1::ReplicaRole::Unspecified)
 }
 
 /// Returns whether a node is certainly down: it did not respond to the node that collected this information, and its
 /// replicas do not respond to their leaders either. A node that is only slow, or disconnected from a single node, is
 /// not down.
-pub fn is_down(node: &v1::Node, nodes: &[v1::Node], partitions: &[v1::Partition]) -> bool {
+fn is_down(node: &v1::Node, nodes: &[v1::Node], partitions: &[v1::Partition]) -> bool {
     let is_leader = node.is_group0_leader || partitions.iter().any(|partition| partition.leader == node.name);
     // Only leaders know when a replica last responded.
     let is_reported =
@@ -78,16 +89,8 @@ pub fn is_down(node: &v1::Node, nodes: &[v1::Node], partitions: &[v1::Partition]
     !node.is_reachable && !is_leader && !replicas.is_empty() && !replicas.into_iter().any(is_responding)
 }
 
-pub fn health(partition: &v1::Partition) -> Health {
-    match (partition.leader.is_empty(), partition.is_degraded) {
-        (true, _) => Health::WithoutLeader,
-        (false, true) => Health::Degraded,
-        (false, false) => Health::Healthy,
-    }
-}
-
 /// Returns whether a partition accepts writes while these nodes are down, without waiting for a replica to catch up.
-pub fn serves_without(partition: &v1::Partition, nodes: &[&str]) -> bool {
+fn serves_without(partition: &v1::Partition, nodes: &[&str]) -> bool {
     // A majority of all voters may not be a majority of the old ones, or of the new ones.
     if partition.leader.is_empty() || partition.is_joint {
         return false;
@@ -100,7 +103,7 @@ pub fn serves_without(partition: &v1::Partition, nodes: &[&str]) -> bool {
 
 /// Returns how many more nodes can fail now before a partition or the metadata group loses its majority. As in a plan,
 /// a node that is down counts only in the groups in which it votes.
-pub fn spare_nodes(nodes: &[v1::Node], partitions: &[v1::Partition]) -> usize {
+fn spare_nodes(nodes: &[v1::Node], partitions: &[v1::Partition]) -> usize {
     let voters = nodes.iter().filter(|node| votes_in_group0(node));
     let running = voters.clone().filter(|node| node.is_reachable).count();
     let of_group0 = running.saturating_sub(voters.count() / 2 + 1);
@@ -127,10 +130,9 @@ fn spare_replicas(partition: &v1::Partition, down: &[&str]) -> usize {
     following.saturating_sub(voters / 2 + 1)
 }
 
-/// Returns the number of log entries that the slowest replica lacks. If `node` is set, only replicas on that node
-/// count.
-pub fn lag(partitions: &[v1::Partition], node: Option<&str>) -> u64 {
-    let of_node = |replica: &&v1::Replica| node.is_none_or(|node| replica.node == node);
+/// Returns the number of log entries that the slowest replica on a node lacks.
+fn lag(partitions: &[v1::Partition], node: &str) -> u64 {
+    let of_node = |replica: &&v1::Replica| replica.node == node;
     let lags = partitions
         .iter()
         .filter(|partition| !partition.leader.is_empty())
@@ -152,6 +154,29 @@ mod tests {
 
     fn partition(replicas: Vec<v1::Replica>) -> v1::Partition {
         v1::Partition { leader: "a".into(), commit_index: 50_000, replicas, ..v1::Partition::default() }
+    }
+
+    #[test]
+    fn a_node_can_hand_over_only_to_a_current_replica_on_a_node_that_is_not_drained() {
+        let node = |name: &str, state: v1::NodeState| v1::Node {
+            name: name.into(),
+            state: state.into(),
+            is_reachable: true,
+            group0_role: v1::ReplicaRole::Follower.into(),
+            ..v1::Node::default()
+        };
+        let nodes = [node("a", v1::NodeState::Drained), node("b", v1::NodeState::Active)];
+        let led_by_a =
+            |index_of_b| [partition(vec![replica("a", 50_000, None), replica("b", index_of_b, Some(10))])];
+        assert!(can_hand_over(&nodes[0], &nodes, &led_by_a(50_000)));
+        assert!(!can_hand_over(&nodes[0], &nodes, &led_by_a(10)), "b lags");
+        assert!(!can_hand_over(&nodes[1], &nodes, &led_by_a(50_000)), "b leads nothing");
+
+        let leader = v1::Node { is_group0_leader: true, ..nodes[0].clone() };
+        assert!(can_hand_over(&leader, &nodes, &[]), "the metadata group");
+        assert!(!can_hand_over(&leader, &nodes[..1], &[]), "the only node");
+        let drained = [leader.clone(), node("b", v1::NodeState::Drained)];
+        assert!(!can_hand_over(&leader, &drained, &led_by_a(50_000)));
     }
 
     #[test]
@@ -266,8 +291,7 @@ mod tests {
         let without_leader =
             v1::Partition { leader: String::new(), ..partition(vec![replica("c", 0, Some(1))]) };
         let all = [one, two, without_leader];
-        assert_eq!(lag(&all, None), 1000);
-        assert_eq!((lag(&all, Some("a")), lag(&all, Some("b"))), (0, 10));
-        assert_eq!(lag(&[], None), 0);
+        assert_eq!(["a", "b", "c"].map(|node| lag(&all, node)), [0, 10, 1000]);
+        assert_eq!(lag(&[], "a"), 0);
     }
 }

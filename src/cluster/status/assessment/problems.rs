@@ -2,47 +2,61 @@
 
 use std::collections::BTreeSet;
 
-use crate::assessment;
+use crate::cluster::status::assessment;
 use crate::proto::v1;
+use crate::replicas::problem::kinds::{self, Kind};
 
-/// Reason codes for problems that do not affect availability. Scripts must not wait for an operator to solve them.
-const HARMLESS: [&str; 5] =
-    ["CLOCKS_DIFFER", "PARTITION_UNBALANCED", "NODE_DRAINED", "NOT_SECURED", "TLS_NOT_UPDATED"];
+/// Problems that do not affect availability. Scripts must not wait for an operator to solve them.
+const HARMLESS: [Kind; 5] = [
+    kinds::CLOCKS_DIFFER,
+    kinds::PARTITION_UNBALANCED,
+    kinds::NODE_DRAINED,
+    kinds::NOT_SECURED,
+    kinds::TLS_NOT_UPDATED,
+];
 
-/// Returns whether the cluster is fully available.
-pub fn is_available(problems: &[v1::Problem]) -> bool {
-    problems.iter().all(|problem| HARMLESS.contains(&problem.reason.as_str()))
+/// Problems that explain what happens to a node that does not respond, starting with the most important one.
+const NODE_STATES: [Kind; 3] = [kinds::NODE_AWAY, kinds::REPLICAS_MOVING, kinds::NODE_DRAINED];
+
+/// Problems that follow from a node that does not respond.
+const CONSEQUENCES: [Kind; 2] = [kinds::GROUP0_DEGRADED, kinds::PARTITION_DEGRADED];
+
+fn is_one_of(problem: &v1::Problem, kinds: &[Kind]) -> bool {
+    kinds.iter().any(|kind| problem.reason == kind.reason)
 }
 
-/// Reason codes that explain what happens to a node that does not respond, starting with the most important one.
-const NODE_STATES: [&str; 3] = ["NODE_AWAY", "REPLICAS_MOVING", "NODE_DRAINED"];
+/// Returns whether the cluster is fully available.
+pub fn is_healthy(problems: &[v1::Problem]) -> bool {
+    problems.iter().all(|problem| is_one_of(problem, &HARMLESS))
+}
 
-/// Reason codes that follow from a node that does not respond.
-const CONSEQUENCES: [&str; 2] = ["GROUP0_DEGRADED", "PARTITION_DEGRADED"];
+/// Returns whether every group has a leader, and therefore a majority.
+pub fn has_leaders(problems: &[v1::Problem]) -> bool {
+    let without_leader = [kinds::GROUP0_WITHOUT_LEADER, kinds::PARTITION_WITHOUT_LEADER];
+    !problems.iter().any(|problem| is_one_of(problem, &without_leader))
+}
 
 /// Returns one problem for each node that does not respond, followed by the problems that have other causes.
-pub fn combined(problems: Vec<v1::Problem>) -> Vec<v1::Problem> {
+pub(super) fn combined(problems: Vec<v1::Problem>) -> Vec<v1::Problem> {
     let (mut rows, mut others): (Vec<v1::Problem>, Vec<v1::Problem>) =
-        problems.into_iter().partition(|problem| problem.reason == "NODE_UNREACHABLE");
-    let has_majority = !others.iter().any(|problem| problem.reason.ends_with("_WITHOUT_LEADER"));
+        problems.into_iter().partition(|problem| problem.reason == kinds::NODE_UNREACHABLE.reason);
     for row in &mut rows {
-        let is_related = |problem: &v1::Problem| {
-            let reason = problem.reason.as_str();
-            problem.nodes == row.nodes && (NODE_STATES.contains(&reason) || CONSEQUENCES.contains(&reason))
+        let is_related = |problem: &mut v1::Problem| {
+            problem.nodes == row.nodes
+                && (is_one_of(problem, &NODE_STATES) || is_one_of(problem, &CONSEQUENCES))
         };
-        let related: Vec<v1::Problem>;
-        (related, others) = others.into_iter().partition(is_related);
-        absorb(row, &related, has_majority);
+        let related: Vec<v1::Problem> = others.extract_if(.., is_related).collect();
+        absorb(row, &related);
     }
     rows.extend(others);
     rows
 }
 
-/// Extends the problem of a node that does not respond with the impact, and with what happens next or what to do.
-fn absorb(row: &mut v1::Problem, related: &[v1::Problem], has_majority: bool) {
-    let find = |reason: &str| related.iter().find(|problem| problem.reason == reason);
+/// Extends the problem of a node that does not respond with the impact, and with what happens next.
+fn absorb(row: &mut v1::Problem, related: &[v1::Problem]) {
+    let find = |kind: Kind| related.iter().find(|problem| problem.reason == kind.reason);
     let partitions: BTreeSet<&u32> = related.iter().flat_map(|problem| &problem.partitions).collect();
-    let impact = match (partitions.len(), find("GROUP0_DEGRADED").is_some()) {
+    let impact = match (partitions.len(), find(kinds::GROUP0_DEGRADED).is_some()) {
         (0, false) => String::new(),
         (0, true) => "; the metadata group lacks a replica".to_string(),
         (1, false) => "; 1 partition lacks a replica".to_string(),
@@ -50,25 +64,14 @@ fn absorb(row: &mut v1::Problem, related: &[v1::Problem], has_majority: bool) {
         (count, false) => format!("; {count} partitions lack a replica"),
         (count, true) => format!("; {count} partitions and the metadata group lack a replica"),
     };
-    let hint = match NODE_STATES.into_iter().find_map(find) {
-        Some(state) => state.message.clone(),
-        // Starting or replacing the node would not help.
-        None if ["serves no clients", "belongs to cluster"].iter().any(|text| row.message.contains(text)) => {
-            "it is running, but in another cluster; follow the message of the fenced node".into()
-        }
-        None if !has_majority => "start it or, if its disk is lost, see rushkv recover --help".into(),
-        // A node that has just been admitted responds, but not as a member.
-        None if row.message.contains("no cluster yet") => {
-            "it is starting; if this lasts, read its log".into()
-        }
-        None => format!(
-            "start it, or use rushkvctl node replace {} if it is lost, with the address of a new node if you have one",
-            row.nodes.concat()
-        ),
-    };
-    row.message = format!("{}{impact}; {hint}", row.message);
-    if let Some(away) = find("NODE_AWAY") {
+    row.message += &impact;
+    if let Some(state) = NODE_STATES.into_iter().find_map(find) {
+        row.message += &format!("; {}", state.message);
+        row.fix.clone_from(&state.fix);
+    }
+    if let Some(away) = find(kinds::NODE_AWAY) {
         row.reason.clone_from(&away.reason);
+        row.title.clone_from(&away.title);
     }
     let starts = related.iter().map(|problem| problem.since_unix_ms).chain([row.since_unix_ms]);
     row.since_unix_ms = starts.filter(|since| *since > 0).min().unwrap_or(0);
@@ -77,7 +80,7 @@ fn absorb(row: &mut v1::Problem, related: &[v1::Problem], has_majority: bool) {
 /// Returns the reasons why the node must keep running. A node that is known to be down has none, because restarting it
 /// does not affect the cluster. For a node that is merely unreachable, any reasons are replaced by a single one: the
 /// node may still be running.
-pub fn blockers(node: &v1::Node, nodes: &[v1::Node], partitions: &[v1::Partition]) -> Vec<String> {
+pub(super) fn blockers(node: &v1::Node, nodes: &[v1::Node], partitions: &[v1::Partition]) -> Vec<String> {
     let mut blockers = Vec::new();
     if assessment::is_down(node, nodes, partitions) {
         return blockers;
@@ -123,6 +126,8 @@ pub fn blockers(node: &v1::Node, nodes: &[v1::Node], partitions: &[v1::Partition
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::replicas::problem::Problem;
+    use crate::types::PartitionId;
 
     fn partition(voters: usize) -> v1::Partition {
         let replica = |number: usize| v1::Replica {
@@ -145,44 +150,33 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_with_harmless_problems_is_available() {
-        let problem = |reason: &str| v1::Problem { reason: reason.into(), ..v1::Problem::default() };
-        assert!(is_available(&[]) && is_available(&HARMLESS.map(problem)));
-        assert!(!is_available(&[problem("NOT_SECURED"), problem("DISK_LOW")]));
+    fn a_cluster_with_harmless_problems_is_healthy() {
+        let problem = |kind| Problem::new(kind, "").report(&[], 0);
+        assert!(is_healthy(&[]) && is_healthy(&HARMLESS.map(problem)));
+        assert!(!is_healthy(&[problem(kinds::NOT_SECURED), problem(kinds::DISK_LOW)]));
     }
 
     #[test]
     fn a_node_that_does_not_respond_has_one_row() {
-        let problem = |reason: &str, node: &str, message: &str, partitions: &[u32]| v1::Problem {
-            reason: reason.into(),
-            message: message.into(),
-            nodes: vec![node.into()],
-            since_unix_ms: 0,
-            partitions: partitions.to_vec(),
+        let problem = |kind, node: &str, message: &str, partitions: &[u32]| {
+            let partitions = partitions.iter().copied().map(PartitionId);
+            Problem::new(kind, message).in_partitions(partitions).report(&[node], 0)
         };
-        let lagging = problem("PARTITION_DEGRADED", "kv2", "kv2 is catching up", &[9]);
+        let lagging = problem(kinds::PARTITION_DEGRADED, "kv2", "kv2 is catching up", &[9]);
         let mut problems = vec![
-            problem("GROUP0_DEGRADED", "kv3", "", &[]),
-            problem("PARTITION_DEGRADED", "kv3", "", &[1, 2]),
+            problem(kinds::GROUP0_DEGRADED, "kv3", "", &[]),
+            problem(kinds::PARTITION_DEGRADED, "kv3", "", &[1, 2]),
             lagging.clone(),
-            problem("NODE_UNREACHABLE", "kv3", "kv3 does not respond", &[]),
-            problem("PARTITION_DEGRADED", "kv3", "", &[7]),
+            problem(kinds::NODE_UNREACHABLE, "kv3", "kv3 does not respond", &[]),
+            problem(kinds::PARTITION_DEGRADED, "kv3", "", &[7]),
         ];
-        let row = |reason: &str, hint: &str| {
-            let impact = "3 partitions and the metadata group lack a replica";
-            problem(reason, "kv3", &format!("kv3 does not respond; {impact}; {hint}"), &[])
-        };
-        let unreachable = row(
-            "NODE_UNREACHABLE",
-            "start it, or use rushkvctl node replace kv3 if it is lost, with the address of a new node if you have one",
-        );
+        let message = "kv3 does not respond; 3 partitions and the metadata group lack a replica";
+        let unreachable = problem(kinds::NODE_UNREACHABLE, "kv3", message, &[]);
         assert_eq!(combined(problems.clone()), [unreachable, lagging.clone()]);
-        let fenced =
-            combined(vec![problem("NODE_UNREACHABLE", "kv3", "node \"kv3\" serves no clients", &[])]);
-        assert!(!fenced[0].message.contains("node replace"), "{fenced:?}");
-        let hint = "kv3 is away: add a node";
-        problems.push(v1::Problem { since_unix_ms: 5, ..problem("NODE_AWAY", "kv3", hint, &[]) });
-        assert_eq!(combined(problems), [v1::Problem { since_unix_ms: 5, ..row("NODE_AWAY", hint) }, lagging]);
+
+        problems.push(Problem::new(kinds::NODE_AWAY, "kv3 is away").report(&["kv3"], 5));
+        let away = Problem::new(kinds::NODE_AWAY, format!("{message}; kv3 is away")).report(&["kv3"], 5);
+        assert_eq!(combined(problems), [away, lagging]);
     }
 
     #[test]

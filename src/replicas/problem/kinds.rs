@@ -1,0 +1,233 @@
+//! All kinds of problems. `docs/operations/monitoring.md` links the runbook of each.
+
+use crate::proto::v1::Severity;
+
+/// What all problems with the same reason have in common.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Kind {
+    /// A stable identifier for scripts.
+    pub reason: &'static str,
+    pub severity: Severity,
+    /// A headline for people. Here and in `fix`, [`NODES`] stands for the names of the problem's nodes.
+    pub title: &'static str,
+    /// What the operator should do, unless the problem has a more specific fix.
+    pub fix: &'static str,
+}
+
+/// The placeholder for the names of nodes. It is filled in last, because the problems of several nodes may be merged.
+pub const NODES: &str = "{nodes}";
+
+const START_MAJORITY: &str = "start the nodes that are down, or repair the network between them";
+const CHECK_NODE: &str = "if this lasts, check the process, the disk and the network of {nodes}";
+const CHECK_PARTITIONS: &str = "run rushkvctl partition check, and follow docs/operations/corrupted-node.md";
+
+// Nodes.
+
+pub const NODE_UNREACHABLE: Kind = Kind {
+    reason: "NODE_UNREACHABLE",
+    severity: Severity::Warning,
+    title: "{nodes} is down",
+    fix: "start it, or use rushkvctl node replace {nodes} if it is lost, with the address of a new node if you have one",
+};
+
+pub const NODE_AWAY: Kind = Kind {
+    reason: "NODE_AWAY",
+    severity: Severity::Warning,
+    title: "{nodes} has been down for a while",
+    fix: "start it again or, if it is lost, remove it with rushkvctl cluster leave {nodes}",
+};
+
+pub const NODE_FAILED: Kind = Kind {
+    reason: "NODE_FAILED",
+    severity: Severity::Critical,
+    title: "{nodes} has failed",
+    fix: "fix the cause, and start the node again",
+};
+
+pub const NODE_FENCED: Kind = Kind {
+    reason: "NODE_FENCED",
+    severity: Severity::Critical,
+    title: "{nodes} is fenced",
+    fix: "follow docs/operations/fenced-node.md",
+};
+
+pub const NODE_REMOVED: Kind = Kind {
+    reason: "NODE_REMOVED",
+    severity: Severity::Critical,
+    title: "{nodes} was removed",
+    fix: "stop it, and use another node",
+};
+
+pub const NODE_DRAINED: Kind = Kind {
+    reason: "NODE_DRAINED",
+    severity: Severity::Notice,
+    title: "{nodes} is drained",
+    fix: "to end this, use rushkvctl node undrain {nodes}",
+};
+
+pub const NODE_LEAVING: Kind = Kind {
+    reason: "NODE_LEAVING",
+    severity: Severity::Notice,
+    title: "{nodes} is leaving",
+    fix: "use another node",
+};
+
+pub const NO_CLUSTER: Kind = Kind {
+    reason: "NO_CLUSTER",
+    severity: Severity::Warning,
+    title: "{nodes} has no cluster yet",
+    fix: "start the nodes that it waits for, or correct its setting peers",
+};
+
+pub const SHUTTING_DOWN: Kind = Kind {
+    reason: "SHUTTING_DOWN",
+    severity: Severity::Warning,
+    title: "{nodes} is stopping",
+    fix: "start it again when it has stopped",
+};
+
+pub const CLOCKS_DIFFER: Kind = Kind {
+    reason: "CLOCKS_DIFFER",
+    severity: Severity::Warning,
+    title: "The clocks differ",
+    fix: "synchronize the clocks, for example with chrony",
+};
+
+// Groups.
+
+pub const PARTITION_WITHOUT_LEADER: Kind = Kind {
+    reason: "PARTITION_WITHOUT_LEADER",
+    severity: Severity::Critical,
+    title: "Some keys can't be read or written",
+    fix: START_MAJORITY,
+};
+
+pub const GROUP0_WITHOUT_LEADER: Kind = Kind {
+    reason: "GROUP0_WITHOUT_LEADER",
+    severity: Severity::Critical,
+    title: "Nodes and users can't be changed",
+    fix: START_MAJORITY,
+};
+
+pub const PARTITION_DEGRADED: Kind = Kind {
+    reason: "PARTITION_DEGRADED",
+    severity: Severity::Warning,
+    title: "Replicas on {nodes} are not current",
+    fix: CHECK_NODE,
+};
+
+pub const GROUP0_DEGRADED: Kind = Kind {
+    reason: "GROUP0_DEGRADED",
+    severity: Severity::Warning,
+    title: "The metadata on {nodes} is not current",
+    fix: CHECK_NODE,
+};
+
+pub const PARTITION_UNBALANCED: Kind = Kind {
+    reason: "PARTITION_UNBALANCED",
+    severity: Severity::Notice,
+    title: "One partition has far more than its share",
+    fix: "spread the keys or calls over more tags",
+};
+
+pub const REPLICAS_MOVING: Kind = Kind {
+    reason: "REPLICAS_MOVING",
+    severity: Severity::Notice,
+    title: "Replicas are moving",
+    fix: "wait; rushkvctl moves --watch shows the progress",
+};
+
+pub const MOVES_PAUSED: Kind = Kind {
+    reason: "MOVES_PAUSED",
+    severity: Severity::Warning,
+    title: "Moves are paused",
+    fix: "to continue, use rushkvctl moves resume",
+};
+
+pub const CLUSTER_RESTORING: Kind = Kind {
+    reason: "CLUSTER_RESTORING",
+    severity: Severity::Critical,
+    title: "The cluster is being restored",
+    fix: "wait for the restore; if it was interrupted, run its command again",
+};
+
+// Disks and data.
+
+pub const DISK_LOW: Kind = Kind {
+    reason: "DISK_LOW",
+    severity: Severity::Critical,
+    title: "Puts can fail: low disk space on {nodes}",
+    fix: "free space on this disk, enlarge it, or lower storage.disk_reserve",
+};
+
+pub const DISK_STALLED: Kind = Kind {
+    reason: "DISK_STALLED",
+    severity: Severity::Critical,
+    title: "The disk of {nodes} hangs",
+    fix: "look for disk errors in the log of its kernel",
+};
+
+pub const REPLICA_QUARANTINED: Kind = Kind {
+    reason: "REPLICA_QUARANTINED",
+    severity: Severity::Warning,
+    title: "A replica on {nodes} is corrupted",
+    fix: "check the disk of {nodes}; docs/operations/corrupted-node.md says when the replica is replaced",
+};
+
+pub const REPLICA_SUSPECT: Kind = Kind {
+    reason: "REPLICA_SUSPECT",
+    severity: Severity::Critical,
+    title: "A replica on {nodes} may be corrupted",
+    fix: CHECK_PARTITIONS,
+};
+
+pub const PARTITION_HALTED: Kind = Kind {
+    reason: "PARTITION_HALTED",
+    severity: Severity::Critical,
+    title: "A partition is halted",
+    fix: CHECK_PARTITIONS,
+};
+
+pub const EXPIRY_INDEX_CORRUPTED: Kind = Kind {
+    reason: "EXPIRY_INDEX_CORRUPTED",
+    severity: Severity::Warning,
+    title: "Expired keys stay on the disk of {nodes}",
+    fix: CHECK_PARTITIONS,
+};
+
+pub const SPLIT_MISMATCH: Kind = Kind {
+    reason: "SPLIT_MISMATCH",
+    severity: Severity::Critical,
+    title: "A split may have copied wrong records",
+    fix: CHECK_PARTITIONS,
+};
+
+// Security and users.
+
+pub const NOT_SECURED: Kind = Kind {
+    reason: "NOT_SECURED",
+    severity: Severity::Warning,
+    title: "Anyone can connect to {nodes}",
+    fix: "protect the cluster (see security.transition), or confirm this with security.insecure = true",
+};
+
+pub const TLS_NOT_UPDATED: Kind = Kind {
+    reason: "TLS_NOT_UPDATED",
+    severity: Severity::Warning,
+    title: "{nodes} can't update its certificates",
+    fix: "fix or replace this file",
+};
+
+pub const USERS_OUTDATED: Kind = Kind {
+    reason: "USERS_OUTDATED",
+    severity: Severity::Warning,
+    title: "{nodes} has outdated users",
+    fix: CHECK_NODE,
+};
+
+pub const POOL_EXHAUSTED: Kind = Kind {
+    reason: "POOL_EXHAUSTED",
+    severity: Severity::Warning,
+    title: "{nodes} rejects calls",
+    fix: "reduce the load of its clients, or raise the setting memory",
+};
