@@ -2,16 +2,13 @@
 //! node or all nodes are killed, or when nodes join and leave under load. `RUSHKV_KILLS` sets the number of kills per
 //! engine.
 
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use rushkv::proto::v1::cluster_client::ClusterClient;
 use rushkv::proto::v1::{InfoResponse, LeaveRequest};
-use rushkv_testkit::checked_writer::{verify_all, wait_for_progress};
 use rushkv_testkit::cluster::{Cluster, WAIT_MAX, get, info, put};
-use rushkv_testkit::failover::{
-    Load, PauseLimits, kill_all_nodes, kill_one_at_a_time, rolling_restart, writers,
-};
+use rushkv_testkit::failover::{PauseLimits, kill_all_nodes, kill_one_at_a_time, rolling_restart};
+use rushkv_testkit::load::Load;
 use rushkv_testkit::process::Daemon;
 use tonic::transport::Channel;
 use tonic_health::pb::health_check_response::ServingStatus;
@@ -70,30 +67,28 @@ async fn all_nodes_are_killed_simultaneously_on_sled() {
 /// Grows the cluster from 1 to 3 and 4 nodes under load, then removes the first member.
 async fn change_members_under_load(engine: &'static str) {
     let mut cluster = Cluster::start(1, engine).await;
-    let (mut writers, acknowledged) = writers();
+    let mut load = Load::new("members", 8);
     for _ in 0..3 {
-        let before = acknowledged.load(Ordering::Relaxed);
-        let load = Load::start(writers, &cluster.channels());
-        wait_for_progress(&acknowledged, before + 20).await;
+        load.run_on(&cluster.channels());
+        load.advance(3).await;
         cluster.grow().await;
-        writers = load.stop().await;
-        verify_all(&mut writers, &cluster.nodes.last().expect("the cluster has a node").channel()).await;
+        load.stop().await;
+        load.verify(&[cluster.nodes.last().expect("the cluster has a node").channel()]).await;
     }
     cluster.wait_for_members(3, &["node1", "node2", "node3", "node4"], |replicas| replicas == 6).await;
 
-    let before = acknowledged.load(Ordering::Relaxed);
     let channels: Vec<Channel> = (1..4).map(|at| cluster.nodes[at].channel()).collect();
-    let load = Load::start(writers, &channels);
-    wait_for_progress(&acknowledged, before + 20).await;
+    load.run_on(&channels);
+    load.advance(3).await;
     for _ in 0..2 {
         // Repeating the request has no effect.
         let mut client = ClusterClient::new(cluster.nodes[1].channel());
         client.leave(LeaveRequest { node: "node1".into() }).await.unwrap();
     }
     cluster.wait_for_members(2, &["node2", "node3", "node4"], |replicas| replicas == 8).await;
-    writers = load.stop().await;
+    load.stop().await;
     assert_eq!(cluster.nodes[0].stop(), Some(0), "{}", cluster.nodes[0].log());
-    verify_all(&mut writers, &cluster.nodes[3].channel()).await;
+    load.verify(&[cluster.nodes[3].channel()]).await;
 }
 
 /// How two of the three nodes fail.

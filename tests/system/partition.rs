@@ -14,11 +14,10 @@ use rushkv::proto::v1::kv_client::KvClient;
 use rushkv_client::Client;
 use rushkv_client::Write;
 use rushkv_testkit::cluster::{Cluster, WAIT_MAX, get, info, wait_for_writes};
+use rushkv_testkit::load::{Key, Load, Target};
 use rushkv_testkit::network::{Cut, Network};
 use rushkv_testkit::process;
-use rushkv_testkit::register::{Register, RegisterLoad};
 use rushkv_testkit::time_limits;
-use tokio::sync::watch;
 use tonic::transport::Channel;
 
 /// How long a node stays disconnected.
@@ -44,15 +43,15 @@ const WRITE_EVERY: Duration = Duration::from_millis(500);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Reads through a disconnected node. The node must never return stale data, and must soon reject all reads.
-async fn check_reads(channel: &Channel, registers: &[Arc<Register>]) {
+async fn check_reads(channel: &Channel, keys: Vec<Arc<Key>>) {
     let cut = Instant::now();
-    let readers = registers.iter().cloned().map(|register| {
-        let channel = channel.clone();
+    let readers = keys.into_iter().map(|key| {
+        let node = Target::Node(channel.clone());
         tokio::spawn(async move {
             let (mut answered, mut refused) = (0, 0);
             while cut.elapsed() < CUT_FOR {
                 let began = cut.elapsed();
-                match register.read(&channel).await {
+                match key.read(&node).await {
                     Ok(_) => {
                         assert!(began < DETECTION_MAX, "served a read {began:?} after the cut");
                         answered += 1;
@@ -167,11 +166,12 @@ async fn disconnect_each_node(network: &Network, engine: &'static str) {
         let channels = cluster.channels();
         let others: Vec<Channel> =
             (0..3).filter(|at| *at != victim).map(|at| cluster.nodes[at].channel()).collect();
-        // The registers are in different partitions with different leaders. One set is written through all nodes, the
+        // The keys are in different partitions with different leaders. One set is written through all nodes, the
         // other only through the nodes that stay connected.
-        let (all, rest) = (watch::Sender::new(channels.clone()), watch::Sender::new(others.clone()));
-        let load = RegisterLoad::start(&format!("all-{victim}"), 8, &all.subscribe());
-        let majority = RegisterLoad::start(&format!("majority-{victim}"), 8, &rest.subscribe());
+        let mut load = Load::new(&format!("all-{victim}"), 8);
+        load.run_on(&channels);
+        let mut majority = Load::new(&format!("majority-{victim}"), 8);
+        majority.run_on(&others);
         load.advance(5).await;
         majority.advance(5).await;
 
@@ -181,7 +181,7 @@ async fn disconnect_each_node(network: &Network, engine: &'static str) {
         let (resumed, batches, (), written) = tokio::join!(
             wait_for_writes(&others),
             wait_for_batches(&client),
-            check_reads(&channels[victim], &majority.registers),
+            check_reads(&channels[victim], majority.keys()),
             check_writes(&channels[victim], &name)
         );
         println!("{engine}, {cut:?}: writes through the majority resumed after {resumed:?}");
@@ -200,12 +200,9 @@ async fn disconnect_each_node(network: &Network, engine: &'static str) {
         cluster.nodes[victim].wait_until_serving().await;
         println!("{engine}, {cut:?}: the node serves {:?} after the network was restored", healed.elapsed());
         load.advance(5).await;
-        for register in load.stop().await.iter().chain(&majority.stop().await) {
-            for channel in &channels {
-                while let Err(status) = register.read(channel).await {
-                    assert!(healed.elapsed() < WAIT_MAX, "the node does not serve again: {status}");
-                }
-            }
+        for mut load in [load, majority] {
+            load.stop().await;
+            load.verify(&channels).await;
         }
         verify_outcomes(&channels, &written).await;
     }

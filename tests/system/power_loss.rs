@@ -3,15 +3,13 @@
 //!
 //! Needs root, loop devices and ext4. `RUSHKV_POWER_CUTS` sets the number of power losses per engine (default 20).
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use rushkv::error::{Happened, Reason, from_status};
 use rushkv::proto::v1::kv_client::KvClient;
 use rushkv::proto::v1::{DeleteRequest, GetRequest, PutRequest};
-use rushkv_testkit::checked_writer::{Writer, run_all, verify_all, wait_for_progress};
 use rushkv_testkit::faulty_disk::FaultyDisk;
+use rushkv_testkit::load::Load;
 use rushkv_testkit::process::Daemon;
 
 fn cuts() -> u64 {
@@ -22,35 +20,27 @@ async fn lose_power_repeatedly(engine: &'static str) {
     let mut disk = FaultyDisk::new(1024);
     let logs = tempfile::tempdir().unwrap();
     let mut daemon = Daemon::new(&disk.path().join("data"), engine).log_to(&logs.path().join("log"));
-    let acknowledged = Arc::new(AtomicU64::new(0));
-    let mut writers: Vec<Writer> = (0..16).map(|id| Writer::new(id, 4, acknowledged.clone())).collect();
+    let mut load = Load::new("power", 16);
     let mut random: u64 = 0x9e37_79b9_7f4a_7c15;
     daemon.start();
     daemon.wait_until_serving().await;
     for round in 0..cuts() {
-        let before = acknowledged.load(Ordering::Relaxed);
-        let stop = Arc::new(AtomicBool::new(false));
-        let load = tokio::spawn(run_all(writers, daemon.channel(), stop.clone()));
+        load.run_on(&[daemon.channel()]);
         random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(round);
-        wait_for_progress(&acknowledged, before).await;
+        load.advance(1).await;
         tokio::time::sleep(Duration::from_millis((random >> 33) % 500)).await;
         disk.cut();
         // After a failed write, the daemon can't know what is on the disk, so it must exit.
         let code = daemon.wait_for_exit(Duration::from_secs(30));
         assert_ne!(code, Some(0), "the exit code must report the failed disk:\n{}", daemon.log());
-        stop.store(true, Ordering::Relaxed);
-        writers = load.await.unwrap();
+        load.stop().await;
         disk.remount();
         daemon.start();
         daemon.wait_until_serving().await;
-        verify_all(&mut writers, &daemon.channel()).await;
+        load.verify(&[daemon.channel()]).await;
     }
     assert_eq!(daemon.stop(), Some(0), "{}", daemon.log());
-    println!(
-        "{engine}: {} power losses, {} writes acknowledged and found",
-        cuts(),
-        acknowledged.load(Ordering::Relaxed)
-    );
+    println!("{engine}: {} power losses, {} writes acknowledged and found", cuts(), load.acknowledged());
 }
 
 #[tokio::test(flavor = "multi_thread")]

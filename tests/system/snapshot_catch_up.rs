@@ -6,10 +6,9 @@ use std::time::Instant;
 use rushkv::proto::v1::cluster_client::ClusterClient;
 use rushkv::proto::v1::{LocateKeyRequest, Partition};
 use rushkv_testkit::cluster::{Cluster, WAIT_MAX, get, put};
+use rushkv_testkit::load::Load;
 use rushkv_testkit::metrics::sample;
 use rushkv_testkit::process;
-use rushkv_testkit::register::RegisterLoad;
-use tokio::sync::watch;
 
 /// Returns a key. All keys have the same tag (the part in braces), so they belong to the same partition.
 fn key(number: usize) -> String {
@@ -44,8 +43,8 @@ async fn catch_up_by_snapshot(engine: &'static str) {
     });
     let mut cluster = cluster.await;
     let offline = cluster.nodes[OFFLINE].name.clone();
-    let channels = watch::Sender::new(cluster.channels()[..OFFLINE].to_vec());
-    let load = RegisterLoad::start("catching-up", 8, &channels.subscribe());
+    let mut load = Load::new("catching-up", 8);
+    load.run_on(&cluster.channels()[..OFFLINE]);
     load.advance(5).await;
     cluster.nodes[OFFLINE].kill();
 
@@ -93,9 +92,8 @@ async fn catch_up_by_snapshot(engine: &'static str) {
         "the first snapshot was interrupted, so more must be sent than received: {sent}, {received}"
     );
     load.advance(5).await;
-    for register in load.stop().await {
-        register.read_with_retries(&cluster.nodes[OFFLINE].channel(), WAIT_MAX).await.unwrap();
-    }
+    load.stop().await;
+    load.verify(&[cluster.nodes[OFFLINE].channel()]).await;
 
     // Kill another node, so that reads need the data that the offline node has received.
     cluster.nodes[0].kill();

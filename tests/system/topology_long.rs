@@ -26,9 +26,9 @@ use rushkv_client::Client;
 use rushkv_client::Write;
 use rushkv_protocol::random::Random;
 use rushkv_testkit::cluster::{Cluster, WAIT_MAX};
+use rushkv_testkit::load::Load;
 use rushkv_testkit::network::{Cut, Network};
 use rushkv_testkit::process::Daemon;
-use rushkv_testkit::steady_load::SteadyLoad;
 use rushkv_testkit::time_limits::scaled;
 
 /// Environment variable that sets when a node is replaced.
@@ -129,7 +129,7 @@ struct Scenario<'a> {
     fault_interval: Option<Duration>,
     /// When each fault started.
     faults: Vec<Instant>,
-    load: SteadyLoad,
+    load: Load,
     /// When each change started and ended.
     changes: Vec<(Instant, Instant)>,
 }
@@ -230,7 +230,7 @@ impl Scenario<'_> {
 
     /// Returns the 99th percentile latency of puts during these periods, except for the outages after faults.
     fn percentile_99(&self, periods: &[(Instant, Instant)]) -> Option<Duration> {
-        self.load.percentile_99(periods, &self.faults, ELECTION_MAX)
+        self.load.calls().percentile_99(periods, &self.faults, ELECTION_MAX)
     }
 
     /// Returns how the cluster still differs from the state that [`Scenario::settle`] waits for.
@@ -324,7 +324,7 @@ async fn make_every_change(network: &Network) {
     let client = connect(&cluster);
     let data = Dataset::write(&client, mib).await;
     let writes = u32::try_from(number("RUSHKV_TOPOLOGY_WRITES", 200)).unwrap();
-    let load = SteadyLoad::start(&client, writes);
+    let load = Load::start_steady(&client, writes);
     let (random, faults, changes) = (Random::new(seed), Vec::new(), Vec::new());
     let mut scenario =
         Scenario { network, cluster, client, random, mib, fault_interval: None, faults, load, changes };
@@ -372,16 +372,17 @@ async fn make_every_change(network: &Network) {
 
     let whole_run = (quiet.0, Instant::now());
     let moving = scenario.percentile_99(&scenario.changes);
-    let results = scenario.load.stop().await;
-    let rates = [quiet, scenario.changes[0], whole_run].map(|period| results.puts_per_second(period));
+    scenario.load.stop().await;
+    let rates =
+        [quiet, scenario.changes[0], whole_run].map(|period| scenario.load.calls().writes_per_second(period));
     println!(
         "puts per second, of {writes} requested: {:.0} in quiet times, {:.0} during the first moves, {:.0} overall",
         rates[0], rates[1], rates[2]
     );
     let (faults, outage) = (&scenario.faults, scaled(OUTAGE_MAX));
-    let (puts, errors) = results.check_errors(faults, outage);
+    let (puts, errors) = scenario.load.calls().check_errors(faults, outage);
     println!("{puts} puts and {errors} errors, {} faults", faults.len());
-    results.verify(&scenario.cluster.channels()).await;
+    scenario.load.verify(&scenario.cluster.channels()).await;
     data.verify().await;
     let is_checked = std::env::var_os("RUSHKV_TOPOLOGY_SLOWDOWN").is_some();
     let Some(moving) = moving else {
@@ -411,7 +412,7 @@ async fn three_nodes_wait_for_one_that_is_away() {
     let mut cluster = Cluster::start_with(Vec::new(), 3, "sled", prepare).await;
     let client = connect(&cluster);
     let data = Dataset::write(&client, 4).await;
-    let load = SteadyLoad::start(&client, 50);
+    let mut load = Load::start_steady(&client, 50);
     let before = voters(&client).await.unwrap();
     assert!(before.values().all(|nodes| nodes.len() == 3), "{before:?}");
     let failed = Instant::now();
@@ -438,8 +439,8 @@ async fn three_nodes_wait_for_one_that_is_away() {
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     assert_eq!(voters(&client).await.unwrap(), before);
-    let results = load.stop().await;
-    results.check_errors(&[failed, returned], scaled(OUTAGE_MAX));
-    results.verify(&cluster.channels()).await;
+    load.stop().await;
+    load.calls().check_errors(&[failed, returned], scaled(OUTAGE_MAX));
+    load.verify(&cluster.channels()).await;
     data.verify().await;
 }

@@ -6,11 +6,9 @@ use std::time::{Duration, Instant};
 
 use rushkv::proto::v1::LeaveRequest;
 use rushkv::proto::v1::cluster_client::ClusterClient;
-use tokio::sync::watch;
-use tonic::transport::Channel;
 
-use crate::cluster::{Cluster, WAIT_MAX};
-use crate::register::RegisterLoad;
+use crate::cluster::Cluster;
+use crate::load::Load;
 
 /// An xorshift random number generator.
 struct Random(u64);
@@ -26,7 +24,7 @@ impl Random {
 
 struct Churn {
     cluster: Cluster,
-    channels: watch::Sender<Vec<Channel>>,
+    load: Load,
     random: Random,
     kills: Vec<Instant>,
 }
@@ -44,7 +42,7 @@ impl Churn {
     }
 
     /// Adds a node, and kills a random node while the new one joins.
-    async fn grow(&mut self, load: &RegisterLoad) {
+    async fn grow(&mut self) {
         let number = self.cluster.nodes.len() + 1;
         let peer = self.cluster.nodes.last().unwrap().address();
         let mut node = self.cluster.daemon(number).env("RUSHKV__PEERS", &peer);
@@ -52,17 +50,17 @@ impl Churn {
         self.cluster.nodes.push(node);
         self.kill_one().await;
         self.cluster.wait_until_serving().await;
-        self.channels.send_replace(self.cluster.channels());
-        load.advance(20).await;
+        self.load.run_on(&self.cluster.channels());
+        self.load.advance(20).await;
     }
 
     /// Removes the first node, and kills a random node at the same time.
-    async fn shrink(&mut self, load: &RegisterLoad) {
-        self.channels.send_replace(self.cluster.channels().split_off(1));
+    async fn shrink(&mut self) {
+        self.load.run_on(&self.cluster.channels()[1..]);
         let mut client = ClusterClient::new(self.cluster.nodes[1].channel());
         client.leave(LeaveRequest { node: "node1".into() }).await.unwrap();
         self.kill_one().await;
-        load.advance(20).await;
+        self.load.advance(20).await;
     }
 }
 
@@ -74,31 +72,27 @@ pub async fn churn(engine: &'static str, tolerated: Duration) {
     let seed = std::env::var("RUSHKV_SEED").map_or_else(|_| drawn(), |seed| seed.parse().unwrap());
     println!("{engine}: RUSHKV_SEED={seed}");
     let cluster = Cluster::start(1, engine).await;
-    let channels = watch::Sender::new(cluster.channels());
-    let load = RegisterLoad::start("churn", 16, &channels.subscribe());
-    let mut churn = Churn { cluster, channels, random: Random(seed | 1), kills: Vec::new() };
+    let mut load = Load::new("churn", 16);
+    load.run_on(&cluster.channels());
     load.advance(20).await;
+    let mut churn = Churn { cluster, load, random: Random(seed | 1), kills: Vec::new() };
     for _ in 0..3 {
-        churn.grow(&load).await;
+        churn.grow().await;
     }
     churn.cluster.wait_for_members(3, &["node1", "node2", "node3", "node4"], |replicas| replicas == 6).await;
-    churn.shrink(&load).await;
+    churn.shrink().await;
     churn.cluster.wait_for_members(2, &["node2", "node3", "node4"], |replicas| replicas == 8).await;
-    load.advance(20).await;
-    let registers = load.stop().await;
+    churn.load.advance(20).await;
+    churn.load.stop().await;
+    churn.load.verify(&churn.cluster.channels()[1..]).await;
 
-    for channel in churn.channels.borrow().iter() {
-        for register in &registers {
-            let read = register.read_with_retries(channel, WAIT_MAX).await;
-            read.unwrap_or_else(|status| panic!("{status}\n{}", churn.cluster.logs()));
-        }
-    }
     let excused = |at: Instant| churn.kills.iter().any(|kill| at > *kill && at - *kill < tolerated);
-    let errors: Vec<(Instant, String)> = registers.iter().flat_map(|register| register.errors()).collect();
+    let errors: Vec<(Instant, String)> =
+        churn.load.calls().errors.iter().map(|(timing, error)| (timing.ended, error.to_string())).collect();
     let late: Vec<&(Instant, String)> = errors.iter().filter(|(at, _)| !excused(*at)).collect();
     let since_kill = |at: Instant| churn.kills.iter().filter(|kill| at > **kill).map(|kill| at - *kill).min();
     let latest = errors.iter().filter_map(|(at, _)| since_kill(*at)).max();
-    let writes: u64 = registers.iter().map(|register| register.acknowledged()).sum();
+    let writes = churn.load.acknowledged();
     println!("{engine}: {writes} writes, {} errors, the last one {latest:?} after a kill", errors.len());
     let shown: Vec<_> = late.iter().map(|(at, error)| (since_kill(*at), error)).collect();
     let logs = churn.cluster.logs();

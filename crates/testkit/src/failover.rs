@@ -2,53 +2,15 @@
 //! catch up.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use tokio::sync::watch;
 use tonic::transport::Channel;
 
-use crate::checked_writer::{Writer, verify_all, wait_for_progress};
-use crate::cluster::{Cluster, WAIT_MAX, put, wait_for_writes};
-use crate::register::{Register, RegisterLoad};
+use crate::cluster::{Cluster, put, wait_for_writes};
+use crate::load::Load;
 
-const WRITERS: usize = 8;
-const REGISTERS: usize = 8;
-
-pub fn writers() -> (Vec<Writer>, Arc<AtomicU64>) {
-    let acknowledged = Arc::new(AtomicU64::new(0));
-    ((0..WRITERS).map(|id| Writer::new(id, 5, acknowledged.clone())).collect(), acknowledged)
-}
-
-/// Writers that use all `channels` concurrently, until they are stopped or the outcome of a write is unknown.
-pub struct Load {
-    stop: Arc<AtomicBool>,
-    tasks: Vec<tokio::task::JoinHandle<Writer>>,
-}
-
-impl Load {
-    pub fn start(writers: Vec<Writer>, channels: &[Channel]) -> Load {
-        let stop = Arc::new(AtomicBool::new(false));
-        let stop_flag = stop.clone();
-        let tasks = writers.into_iter().enumerate().map(move |(at, mut writer)| {
-            let (channel, stop) = (channels[at % channels.len()].clone(), stop_flag.clone());
-            tokio::spawn(async move {
-                writer.run(channel, stop).await;
-                writer
-            })
-        });
-        Load { stop, tasks: tasks.collect() }
-    }
-
-    pub async fn stop(self) -> Vec<Writer> {
-        self.stop.store(true, Ordering::Relaxed);
-        let mut writers = Vec::new();
-        for task in self.tasks {
-            writers.push(task.await.expect("no writer panics"));
-        }
-        writers
-    }
-}
+const WRITERS: u32 = 8;
 
 /// Longest acceptable pauses until writes succeed in every partition: the median and the maximum.
 #[derive(Debug, Clone, Copy)]
@@ -61,33 +23,28 @@ pub struct PauseLimits {
 /// Each killed node must catch up.
 pub async fn kill_one_at_a_time(engine: &'static str, times: usize, limits: PauseLimits) {
     let mut cluster = Cluster::start(3, engine).await;
-    let all = watch::Sender::new(cluster.channels());
-    let register_load = RegisterLoad::start("killed", REGISTERS, &all.subscribe());
-    let (mut writers, acknowledged) = writers();
+    let mut load = Load::new("failover", WRITERS);
+    load.run_on(&cluster.channels());
     let mut pauses = Vec::new();
     for round in 0..times {
         let victim = round % 3;
         cluster.wait_until_leading(victim).await;
-        register_load.advance(3).await;
-        let before = acknowledged.load(Ordering::Relaxed);
-        let load = Load::start(writers, &cluster.channels());
-        wait_for_progress(&acknowledged, before + 100).await;
+        load.advance(8).await;
         cluster.nodes[victim].kill();
         pauses.push(wait_for_writes(&cluster.channels()).await);
-        writers = load.stop().await;
-        verify_all(&mut writers, &cluster.channels()[0]).await;
+        load.verify(&cluster.channels()[..1]).await;
         cluster.nodes[victim].start();
         cluster.wait_until_serving().await;
         cluster.wait_until_caught_up(victim).await;
         // Connect to the restarted node again.
-        all.send_replace(cluster.channels());
-        verify_all(&mut writers, &cluster.nodes[victim].channel()).await;
+        load.run_on(&cluster.channels());
+        load.verify(&[cluster.nodes[victim].channel()]).await;
     }
-    let registers = register_load.stop().await;
-    read_everywhere(&cluster, &registers).await;
+    load.stop().await;
+    load.verify(&cluster.channels()).await;
     pauses.sort();
     let (median, worst) = (pauses[times / 2], pauses[times - 1]);
-    let writes = acknowledged.load(Ordering::Relaxed) + versions(&registers);
+    let writes = load.acknowledged();
     println!(
         "{engine}: {times} kills, {writes} writes acknowledged and found, writes resumed after {median:?} (median), \
          {worst:?} (maximum)"
@@ -98,28 +55,23 @@ pub async fn kill_one_at_a_time(engine: &'static str, times: usize, limits: Paus
 /// Kills all nodes simultaneously under load.
 pub async fn kill_all_nodes(engine: &'static str, times: usize) {
     let mut cluster = Cluster::start(3, engine).await;
-    let all = watch::Sender::new(cluster.channels());
-    let register_load = RegisterLoad::start("all-killed", REGISTERS, &all.subscribe());
-    let (mut writers, acknowledged) = writers();
+    let mut load = Load::new("failover", WRITERS);
+    load.run_on(&cluster.channels());
     for _ in 0..times {
-        register_load.advance(3).await;
-        let before = acknowledged.load(Ordering::Relaxed);
-        let load = Load::start(writers, &cluster.channels());
-        wait_for_progress(&acknowledged, before + 100).await;
+        load.advance(8).await;
         for node in &mut cluster.nodes {
             node.kill();
         }
-        writers = load.stop().await;
         for node in &mut cluster.nodes {
             node.start();
         }
         cluster.wait_until_serving().await;
-        all.send_replace(cluster.channels());
-        verify_all(&mut writers, &cluster.channels()[1]).await;
+        load.run_on(&cluster.channels());
+        load.verify(&cluster.channels()[1..2]).await;
     }
-    let registers = register_load.stop().await;
-    read_everywhere(&cluster, &registers).await;
-    let writes = acknowledged.load(Ordering::Relaxed) + versions(&registers);
+    load.stop().await;
+    load.verify(&cluster.channels()).await;
+    let writes = load.acknowledged();
     println!("{engine}: all nodes killed {times} times, {writes} writes acknowledged and found");
 }
 
@@ -178,18 +130,4 @@ pub async fn rolling_restart(engine: &'static str, times: usize, limits: PauseLi
          (maximum)"
     );
     assert!(median <= limits.median && worst <= limits.worst, "{pauses:?} exceeds {limits:?}");
-}
-
-fn versions(registers: &[Arc<Register>]) -> u64 {
-    registers.iter().map(|register| register.acknowledged()).sum()
-}
-
-/// Reads every register through every node.
-async fn read_everywhere(cluster: &Cluster, registers: &[Arc<Register>]) {
-    for channel in cluster.channels() {
-        for register in registers {
-            let read = register.read_with_retries(&channel, WAIT_MAX).await;
-            read.unwrap_or_else(|status| panic!("{status}\n{}", cluster.logs()));
-        }
-    }
 }

@@ -16,10 +16,8 @@ pub mod process;
 pub mod time_limits;
 pub mod tools;
 
-// Loads that check every response.
-pub mod checked_writer;
-pub mod register;
-pub mod steady_load;
+// A load that checks every response.
+pub mod load;
 
 // Faults and attacks. `clock`, `faulty_disk` and `network` need root or Debian packages.
 pub mod attack_target;
