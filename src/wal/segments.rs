@@ -6,8 +6,8 @@
 //! New files are filled with zeros, and the files of released segments are reused. This makes fsyncs faster: if a block
 //! is written for the first time, the fsync also has to commit the file system's journal. On ext4, writing 300 bytes
 //! with fdatasync took 283 us when the file had to grow, 265 us after fallocate, and 179 us over existing zeros (median
-//! of 1500 writes, each in its own page). To repeat the measurement, run `cargo bench --bench wal -- prepare`. Writing
-//! 64 MiB of zeros takes 30 to 60 ms, so it is done in steps while the previous segment fills up.
+//! of 1500 writes, each in its own page). Writing 64 MiB of zeros takes 30 to 60 ms, so it is done in steps while the
+//! previous segment fills up.
 
 use std::collections::BTreeMap;
 use std::fmt;

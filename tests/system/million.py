@@ -217,7 +217,7 @@ def bench(engine, keys):
 
 
 def through(engine, source, keys):
-    """Run all checks with one engine. Return the measurements."""
+    """Run all checks with one engine, and print the measurements."""
     with bench(engine, keys) as one:
         with check(f"{engine}: import writes {keys} keys and stats counts them", needed=True):
             one.start()
@@ -236,18 +236,18 @@ def through(engine, source, keys):
             one.start("restart_after_stop_s")
             one.same(first)
         note("  ".join(f"{name} {value}" for name, value in one.figures.items()))
-        return one.figures
 
 
-def measure(keys=KEYS, engines=ENGINES):
-    """Return the measurements for each engine. All engines import the same file."""
+def main(keys):
+    """All engines import the same file."""
     with tempfile.TemporaryDirectory(prefix="rushkv-million-", dir="/var/tmp") as scratch:
         source = pathlib.Path(scratch) / "records.jsonl"
         write_file(source, keys)
         size = source.stat().st_size
         note(f"{keys} records, {size >> 20} MiB of JSON lines")
-        return {engine: through(engine, source, keys) for engine in engines} | {"file_mb": size >> 20}
+        for engine in ENGINES:
+            through(engine, source, keys)
 
 
 if __name__ == "__main__":
-    finish(lambda: measure(int(sys.argv[1]) if len(sys.argv) > 1 else KEYS))
+    finish(lambda: main(int(sys.argv[1]) if len(sys.argv) > 1 else KEYS))
