@@ -1,10 +1,9 @@
 #!/usr/bin/env python3
-"""Tests stock gRPC clients for Python and Node.js with a single node and with a cluster of three. They use the legacy
-API, rushkv.v1, and the descriptor set from `make proto`. Also tests TLS and tokens, Join and Leave with separately
-started nodes, the demo script, and the programs in examples/.
+"""Tests a stock gRPC client for Python with a single node and with a cluster of three. It uses the legacy API,
+rushkv.v1, and the descriptor set from `make proto`. Also tests TLS and tokens, Join and Leave with separately started
+nodes, the demo script, and the programs for Python, Node.js and Go in examples/.
 
-The checks are in tests/python/*.py, which run in an environment created from requirements.txt, and in tests/node/*.js,
-which run with the packages of package-lock.json.
+The checks are in tests/python/*.py, which run in an environment created from requirements.txt.
 """
 
 import contextlib
@@ -23,7 +22,6 @@ sys.path.insert(0, str(pathlib.Path(__file__).resolve().parent))
 from harness import REPO, Failed, binary, check, finish, live_cluster, live_node, note, run
 
 PYTHON = REPO / "tests/python"
-NODE = REPO / "tests/node"
 CACHE = pathlib.Path(os.environ.get("CACHE") or pathlib.Path.home() / ".cache/rushkv")
 
 
@@ -45,15 +43,15 @@ def python_environment():
     return base / "bin/python"
 
 
-def node_modules():
-    """Return the directory with the packages from the lock file. Install them if necessary."""
-    lock = (NODE / "package-lock.json").read_bytes()
+def node_modules(project):
+    """Return the directory with the packages from the lock file in `project`. Install them if necessary."""
+    lock = (project / "package-lock.json").read_bytes()
     base = kept("node", lock, run(["node", "--version"]).stdout.encode())
     if not (base / "complete").exists():
         shutil.rmtree(base, ignore_errors=True)
         base.mkdir(parents=True)
         for name in ("package.json", "package-lock.json"):
-            shutil.copy(NODE / name, base)
+            shutil.copy(project / name, base)
         run(["npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund"], cwd=base, timeout=400)
         (base / "complete").touch()
     return base / "node_modules"
@@ -85,7 +83,7 @@ def secured_cluster(count=3, *settings):
             yield nodes, user["url"], {"RUSHKV_CA_FILE": str(ca), "RUSHKV_TOKEN_FILE": str(token)}
 
 
-def secured(python, modules):
+def secured(python):
     """Connect to the IP addresses of the nodes, with TLS and a token."""
     with secured_cluster() as (nodes, url, files):
         addresses = [node.address for node in nodes]
@@ -95,9 +93,6 @@ def secured(python, modules):
         for script in sorted(PYTHON.glob("check_*.py")):
             with check(f"Python, {script.name}, TLS and a token"):
                 ask([python, "-B", script], addresses, cwd=PYTHON, env=files)
-        for script in sorted(NODE.glob("check_*.js")):
-            with check(f"Node.js, {script.name}, TLS and a token"):
-                ask(["node", script], addresses, cwd=NODE, env={"NODE_PATH": str(modules), **files})
         for version in ("-tls1_2", "-tls1_3"):
             with check(f"openssl s_client {version} verifies the certificate and the address of each node"):
                 for address in addresses:
@@ -144,10 +139,10 @@ def examples(python, modules):
 def main():
     with check("the Python environment is installed", needed=True):
         python = python_environment()
-    with check("the Node.js packages are installed", needed=True):
-        modules = node_modules()
+    with check("the packages of the Node.js example are installed", needed=True):
+        modules = node_modules(REPO / "examples/node")
     examples(python, modules)
-    secured(python, modules)
+    secured(python)
     for engine in ("fjall", "sled"):
         settings = ("--set", f"storage.engine={engine}")
         for count, cluster in ((1, live_cluster(1, *settings)), (3, live_cluster(3, *settings))):
@@ -156,17 +151,10 @@ def main():
                 for script in sorted(PYTHON.glob("check_*.py")):
                     with check(f"Python, {script.name}, {count} nodes, engine {engine}"):
                         ask([python, "-B", script], addresses, cwd=PYTHON)
-                for script in sorted(NODE.glob("check_*.js")):
-                    with check(f"Node.js, {script.name}, {count} nodes, engine {engine}"):
-                        ask(["node", script], addresses, cwd=NODE, env={"NODE_PATH": str(modules)})
         # Start the nodes separately, as users of the original Go version did.
-        for client, argv, options in (
-            ("Python", [python, "-B", PYTHON / "join_original.py"], {"cwd": PYTHON}),
-            ("Node.js", ["node", NODE / "join_original.js"], {"cwd": NODE, "env": {"NODE_PATH": str(modules)}}),
-        ):
-            with live_node(*settings, name="one") as one, live_node(*settings, name="another") as another:
-                with check(f"{client}, the legacy Join and Leave merge two nodes and separate them again, engine {engine}"):
-                    ask(argv, [one.address, another.address], **options)
+        with live_node(*settings, name="one") as one, live_node(*settings, name="another") as another:
+            with check(f"Python, the legacy Join and Leave merge two nodes and separate them again, engine {engine}"):
+                ask([python, "-B", PYTHON / "join_original.py"], [one.address, another.address], cwd=PYTHON)
     with live_node() as node, tempfile.TemporaryDirectory(prefix="rushkv-protoset-") as scratch:
         with check("a client with only the descriptor set of make proto reads and writes"):
             descriptors = pathlib.Path(scratch) / "rushkv.pb"

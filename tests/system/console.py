@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
-"""Uses the console in Chromium, on an open and on a secured cluster of four nodes. The steps are in tests/node/console.js."""
+"""Uses the console in Chromium, on an open and on a secured cluster of four nodes. The steps are in
+tests/console/console.js."""
 
 import json
 import pathlib
@@ -7,9 +8,10 @@ import shutil
 import sys
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parent))
-from clients import NODE, node_modules, secured_cluster
-from harness import binary, check, finish, live_cluster, note, run
+from clients import node_modules, secured_cluster
+from harness import REPO, binary, check, finish, live_cluster, note, run
 
+STEPS = REPO / "tests/console"
 SETTINGS = ["--set", "cluster.replace_after=20s"]
 
 
@@ -19,7 +21,8 @@ def browse(nodes, scheme, tokens):
         "tokens": tokens,
         "nodes": [{"url": f"{scheme}://{node.address}", "pid": node.process.pid} for node in nodes],
     }
-    done = run(["node", NODE / "console.js"], stdin=json.dumps(setup), env={"NODE_PATH": str(node_modules())}, timeout=600)
+    env = {"NODE_PATH": str(node_modules(STEPS))}
+    done = run(["node", STEPS / "console.js"], stdin=json.dumps(setup), env=env, timeout=600)
     for line in done.stdout.splitlines():
         note(line)
 
