@@ -89,7 +89,7 @@ struct RecoveredState {
 
 impl Node {
     /// Opens the data directory, recovers it, and starts the node. When this returns, the node may not be ready for
-    /// requests yet: see [`Node::problems`].
+    /// requests yet: see [`ClusterStatus::problems`].
     pub async fn open(options: Options, metrics: &prometheus::Registry) -> Result<Arc<Node>> {
         let register = |error: prometheus::Error| Error::new(Reason::Internal, error.to_string());
         let raft_metrics = raft::Metrics::register(metrics).map_err(register)?;
