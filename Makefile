@@ -137,8 +137,7 @@ ledger: ## print the results of all runs of make torture
 	@tests/ledger_summary.py
 
 bench-peers: build ## run benchmarks against ETCD and REDIS (paths of their binaries) and a gRPC echo server
-	ETCD=$(ETCD) REDIS=$(REDIS) benches/compare
-	ETCD=$(ETCD) benches/scale
+	ETCD=$(ETCD) REDIS=$(REDIS) benches/compare machine one three scale
 
 simulate: ## run SEEDS (500) simulated clusters per scenario, starting with seed FROM (1)
 	RUSHKV_SIM_SEEDS=$(or $(SEEDS),500) RUSHKV_SIM_FROM=$(or $(FROM),1) \

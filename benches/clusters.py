@@ -1,71 +1,218 @@
-"""Starts clusters of RushKV and of etcd for the benchmark scripts."""
+"""Starts the servers that `benches/compare` measures. Each function for a server is a context manager that yields a
+`Cluster` without data, and stops it at the end."""
 
 import contextlib
 import dataclasses
+import functools
+import http.client
 import os
+import pathlib
+import re
+import shutil
+import socket
+import subprocess
+import tempfile
 
-from figures import peers_binary, run, server
+from figures import data_options, peers_binary, progress
 
-from harness import binary, free_port
+from clients import secured_cluster
+from harness import Failed, binary, free_port, live_node, poll, run
 
 HOST = "127.0.0.1"
-# The number of keys for each size of values.
-KEYS = {128: 100_000, 4096: 20_000}
+START_SECONDS_MAX = 60
+# A server with limited CPU time may run this long in each period. Short periods keep its pauses short.
+CPU_QUOTA_US = 4000
 
 
 @dataclasses.dataclass
-class Running:
-    target: str
-    addresses: list
-    pids: list
+class Cluster:
+    # The client of `benches/peers` that writes the initial data.
+    fill_client: str
+    # HOST:PORT of each server, separated by commas, or the URL of a cluster with TLS.
+    address: str
+    pids: list[int]
+    # The size of the values that `fill` has written last.
+    value_bytes: int | None = None
 
-    def peers(self, *words, value_bytes=128, client=None):
-        keys = ["--keys", KEYS[value_bytes], "--value-bytes", value_bytes]
-        return [peers_binary.path, words[0], client or self.target, ",".join(self.addresses), *words[1:], *keys]
+    def peers(self, client, command, value_bytes=128):
+        """Returns the arguments that run a command of `benches/peers`, such as "run put --clients 64"."""
+        subcommand, *options = command.split()
+        return [peers_binary(), subcommand, client, self.address, *options, *data_options(value_bytes)]
+
+    def fill(self, value_bytes=128):
+        """Writes each key once, unless the keys already have values of this size."""
+        if value_bytes != self.value_bytes:
+            run(self.peers(self.fill_client, "fill", value_bytes), timeout=300)
+            self.value_bytes = value_bytes
+
+    def memory_kib(self, field):
+        """Returns a field of /proc/PID/status for each server."""
+        statuses = [pathlib.Path(f"/proc/{pid}/status").read_text() for pid in self.pids]
+        return [int(re.search(rf"^{field}:\s+(\d+) kB", status, re.MULTILINE)[1]) for status in statuses]
 
 
 @contextlib.contextmanager
-def rushkv(nodes, engine="fjall", build=None, launcher=()):
+def rushkv(nodes, variables=(), build=None):
+    """`variables` are NAME=VALUE for the nodes. `build` is the directory of the programs, if not of `make build`."""
     program = build / "rushkv" if build else binary("rushkv")
-    addresses = [f"{HOST}:{free_port()}" for _ in range(nodes)]
-    peers = ",".join(addresses)
+    ctl = build / "rushkvctl" if build else binary("rushkvctl")
+    ports = [free_port() for _ in range(nodes)]
+    address = ",".join(f"{HOST}:{port}" for port in ports)
+    settings = ["--set", "metrics.addr=off"]
+    if nodes > 1:
+        settings += ["--set", f"peers={address}"]
+    commands = [
+        ["env", *variables, program, f"-id=node{number}", f"-addr={HOST}", f"-port={port}", "-data=data", *settings]
+        for number, port in enumerate(ports, 1)
+    ]
 
-    def argv(number, address):
-        settings = [f"storage.engine={engine}", "metrics.addr=off", *([f"peers={peers}"] if nodes > 1 else [])]
-        return [*launcher, program, f"-id=node{number}", f"-addr={HOST}", f"-port={address.split(':')[1]}",
-                "-data=DIR/data", *(word for setting in settings for word in ("--set", setting))]
+    def is_healthy():
+        return run([ctl, "-s", address, "cluster", "health"], ok=None).returncode == 0
 
-    def healthy():
-        return run([binary("rushkvctl"), "-s", peers, "cluster", "health"], ok=None).returncode == 0
+    with processes(commands, is_healthy) as pids:
+        yield Cluster("rushkv", address, pids)
 
-    with contextlib.ExitStack() as stack:
-        # The cluster serves requests only once all of its nodes have started, so wait only after starting the last one.
-        started = [
-            stack.enter_context(server(argv(number + 1, address), healthy if number == nodes - 1 else lambda: True))
-            for number, address in enumerate(addresses)
-        ]
-        yield Running("rushkv", addresses, [process.pid for process in started])
+
+@contextlib.contextmanager
+def open_node():
+    """Starts a node that differs from `secured_node` only in having no secret file."""
+    with live_node() as node:
+        yield Cluster("rushkv", node.address, [node.process.pid])
+
+
+@contextlib.contextmanager
+def secured_node():
+    with secured_cluster(1) as ([node], url, _):
+        yield Cluster("rushkv", url, [node.process.pid])
 
 
 @contextlib.contextmanager
 def etcd(nodes):
-    clients = [f"{HOST}:{free_port()}" for _ in range(nodes)]
-    others = [f"http://{HOST}:{free_port()}" for _ in range(nodes)]
-    together = ",".join(f"n{number}={url}" for number, url in enumerate(others))
+    addresses = [f"{HOST}:{free_port()}" for _ in range(nodes)]
+    peer_urls = {f"node{number}": f"http://{HOST}:{free_port()}" for number in range(1, nodes + 1)}
+    members = ",".join(f"{name}={url}" for name, url in peer_urls.items())
+    commands = []
+    for address, (name, peer_url) in zip(addresses, peer_urls.items()):
+        command = [program_from("ETCD"), "--name", name, "--data-dir", "data", "--log-level", "error"]
+        command += ["--listen-client-urls", f"http://{address}", "--advertise-client-urls", f"http://{address}"]
+        command += ["--listen-peer-urls", peer_url, "--initial-advertise-peer-urls", peer_url]
+        commands.append([*command, "--initial-cluster", members])
+    with processes(commands, lambda: all(map(is_etcd_healthy, addresses))) as pids:
+        yield Cluster("etcd", ",".join(addresses), pids)
 
-    def argv(number):
-        return [os.environ["ETCD"], "--name", f"n{number}", "--data-dir", "DIR/data", "--log-level", "error",
-                "--listen-client-urls", f"http://{clients[number]}", "--advertise-client-urls", f"http://{clients[number]}",
-                "--listen-peer-urls", others[number], "--initial-advertise-peer-urls", others[number],
-                "--initial-cluster", together]
 
-    running = Running("etcd", clients, [])
+def is_etcd_healthy(address):
+    with contextlib.suppress(OSError), contextlib.closing(http.client.HTTPConnection(address, timeout=2)) as connection:
+        connection.request("GET", "/health")
+        return connection.getresponse().status == 200
+    return False
 
-    def answers():
-        return run(running.peers("fill"), ok=None, timeout=120).returncode == 0
 
+def etcd_name():
+    """Returns the name of etcd in the tables, with its version."""
+    if not (program := program_from("ETCD")):
+        return "etcd"
+    return "etcd " + re.search(r"etcd Version: (\S+)", run([program, "--version"]).stdout)[1]
+
+
+@contextlib.contextmanager
+def redis():
+    port = free_port()
+    durability = ["--appendonly", "yes", "--appendfsync", "always", "--save", ""]
+    command = [program_from("REDIS"), "--port", port, "--bind", HOST, *durability]
+    with processes([command], lambda: listens(port)) as pids:
+        yield Cluster("redis", f"{HOST}:{port}", pids)
+
+
+@contextlib.contextmanager
+def echo():
+    port = free_port()
+    with processes([[peers_binary(), "serve-echo", f"{HOST}:{port}"]], lambda: listens(port)) as pids:
+        yield Cluster("echo", f"{HOST}:{port}", pids)
+
+
+@functools.cache
+def program_from(variable):
+    """Returns the program that an environment variable names, or None if the variable is not set."""
+    name = os.environ.get(variable)
+    if not name:
+        progress(f"skipping {variable}: the variable is not set")
+        return None
+    if not (path := shutil.which(name)):
+        raise Failed(f"can't run {variable}={name}: check that the file exists and is executable")
+    # Each server runs in its own directory.
+    return os.path.abspath(path)
+
+
+@contextlib.contextmanager
+def with_limited_cpu(server, core_percent):
+    """Starts and fills a cluster, and then limits each of its processes to a share of a core."""
+    parent, limits = cpu_cgroup(period_us=CPU_QUOTA_US * 100 // core_percent)
+    if not os.access(parent, os.W_OK):
+        raise Failed("creating cgroups needs root")
+    # Only an empty cgroup can be removed, so the servers stop first.
+    with contextlib.ExitStack() as removals, server() as cluster:
+        cluster.fill()
+        for pid in cluster.pids:
+            cgroup = parent / f"rushkv-bench-{pid}"
+            cgroup.mkdir()
+            removals.callback(cgroup.rmdir)
+            for file, value in limits.items():
+                (cgroup / file).write_text(str(value))
+            (cgroup / "cgroup.procs").write_text(str(pid))
+        yield cluster
+
+
+def cpu_cgroup(period_us):
+    """Returns the directory for new cgroups, and the contents of the files that limit one."""
+    own_cgroups = pathlib.Path("/proc/self/cgroup").read_text()
+    if version_1 := re.search(r":cpu(?:,cpuacct)?:(.*)", own_cgroups):
+        limits = {"cpu.cfs_period_us": period_us, "cpu.cfs_quota_us": CPU_QUOTA_US}
+        return pathlib.Path("/sys/fs/cgroup/cpu" + version_1[1]), limits
+    return pathlib.Path("/sys/fs/cgroup"), {"cpu.max": f"{CPU_QUOTA_US} {period_us}"}
+
+
+@contextlib.contextmanager
+def processes(commands, is_ready):
+    """Runs each command in a temporary directory of its own. Yields the process IDs once `is_ready()` is true."""
     with contextlib.ExitStack() as stack:
-        for number in range(nodes):
-            process = stack.enter_context(server(argv(number), answers if number == nodes - 1 else lambda: True))
-            running.pids.append(process.pid)
-        yield running
+        logs = {}
+        for command in commands:
+            directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="rushkv-peer-", dir="/var/tmp"))
+            log = pathlib.Path(directory, "log")
+            process = start([str(word) for word in command], log)
+            stack.callback(stop, process)
+            logs[process] = log
+
+        def are_serving():
+            for process, log in logs.items():
+                if process.poll() is not None:
+                    tail = log.read_text(errors="replace")[-2000:]
+                    raise Failed(f"{' '.join(process.args)}: exit code {process.returncode}\n{tail}")
+            return is_ready()
+
+        poll("the servers are ready", are_serving, START_SECONDS_MAX)
+        yield [process.pid for process in logs]
+
+
+def start(argv, log):
+    progress("$ " + " ".join(argv))
+    with open(log, "wb") as output:
+        return subprocess.Popen(
+            argv, stdin=subprocess.DEVNULL, stdout=output, stderr=output, cwd=log.parent, start_new_session=True
+        )
+
+
+def stop(process):
+    process.terminate()
+    try:
+        process.wait(30)
+    except subprocess.TimeoutExpired:
+        process.kill()
+        process.wait(10)
+
+
+def listens(port):
+    with contextlib.suppress(OSError), socket.create_connection((HOST, port), timeout=1):
+        return True
+    return False

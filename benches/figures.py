@@ -1,25 +1,26 @@
-"""Functions shared by the benchmark scripts: tables, information about the machine, and running servers."""
+"""Functions shared by the benchmark scripts: tables, information about the machine, and the load generator."""
 
-import contextlib
+import functools
 import json
 import os
 import pathlib
-import re
 import platform
-import socket
-import subprocess
 import sys
 import tempfile
 import time
 
 REPO = pathlib.Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(REPO / "tests/system"))
-from harness import Failed, poll, run
+from harness import run
 
 CARGO = os.environ.get("CARGO", "cargo")
-# The options of `benches/peers` for its records. As in `benches/compare`, there are fewer if the values are large.
 VALUE_BYTES = int(os.environ.get("VALUE_BYTES", "128"))
-DATA = ["--keys", "100000" if VALUE_BYTES <= 128 else "20000", "--value-bytes", str(VALUE_BYTES)]
+
+
+def data_options(value_bytes):
+    """Returns the options of `benches/peers` for its records. There are fewer of them if the values are large."""
+    keys = 100_000 if value_bytes <= 128 else 20_000
+    return ["--keys", str(keys), "--value-bytes", str(value_bytes)]
 
 
 def progress(text):
@@ -90,6 +91,7 @@ def machine():
     )
 
 
+@functools.cache
 def peers_binary():
     """Returns the path of the load generator `peers`: $PEERS, or a new build."""
     if given := os.environ.get("PEERS"):
@@ -102,38 +104,3 @@ def peers_binary():
 
 def last_json(text):
     return json.loads(text.strip().splitlines()[-1])
-
-
-@contextlib.contextmanager
-def server(argv, ready):
-    """Runs a server with its own temporary directory, which replaces `DIR` in its arguments."""
-    with tempfile.TemporaryDirectory(prefix="rushkv-peer-", dir="/var/tmp") as scratch:
-        argv = [re.sub(r"(^|=)DIR(?=/|$)", rf"\g<1>{scratch}", str(word)) for word in argv]
-        progress("$ " + " ".join(argv))
-        with open(pathlib.Path(scratch) / "log", "wb") as log:
-            process = subprocess.Popen(
-                argv, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=scratch, start_new_session=True
-            )
-
-        def running():
-            if process.poll() is not None:
-                tail = (pathlib.Path(scratch) / "log").read_text(errors="replace")[-2000:]
-                raise Failed(f"{argv[0]} exited with code {process.returncode}:\n{tail}")
-            return True
-
-        try:
-            poll(f"{argv[0]} answers", lambda: running() and ready(), 20)
-            yield process
-        finally:
-            process.terminate()
-            try:
-                process.wait(30)
-            except subprocess.TimeoutExpired:
-                process.kill()
-                process.wait(10)
-
-
-def listens(port):
-    with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port), timeout=1):
-        return True
-    return False

@@ -1,0 +1,266 @@
+"""The comparisons of `benches/compare`, as data: which workloads run on which servers, and which tables show them.
+
+To add one, write a function that returns a `Comparison`, and name it in `PARTS` in `benches/compare`.
+"""
+
+import dataclasses
+import os
+import pathlib
+import typing
+from functools import partial
+
+import clusters
+import tables
+import watchers
+from figures import VALUE_BYTES
+from runner import Case, Comparison, Workload
+
+from harness import Failed
+
+
+@dataclasses.dataclass(frozen=True)
+class Variant:
+    """A column of the tables: a server, and the client that it is measured with. See `Case` for the fields."""
+
+    name: str
+    server: typing.Callable
+    client: str
+
+
+def each_on_each(workloads, variants):
+    """Returns the cases that run each workload on each variant. `workloads` maps the names of rows to workloads."""
+    return [
+        Case(row, variant.name, variant.server, variant.client, workload)
+        for row, workload in workloads.items()
+        for variant in variants
+    ]
+
+
+def calls(kind, clients, value_bytes=128):
+    return Workload(f"run {kind} --clients {clients}", value_bytes)
+
+
+def etcd_if_given(nodes):
+    if not clusters.program_from("ETCD"):
+        return []
+    return [Variant(clusters.etcd_name(), partial(clusters.etcd, nodes), "etcd")]
+
+
+PUTS_AND_GETS = {"puts, 64 clients": calls("put", 64), "gets, 64 clients": calls("get", 64)}
+
+
+# RushKV beside other servers
+
+# The stock client is generated from the .proto files and sends separate calls, as clients in any other language do. It
+# distributes its connections over the nodes.
+CLIENT_NAMES = {"stock": "stock client", "original": "original API", "rushkv": "Rust client"}
+ALL_CLIENTS = {*CLIENT_NAMES, "etcd", "redis", "echo"}
+
+# Each row has its workload, and the clients that support it. Large values come last, because they replace the data.
+ALL_WORKLOADS = {
+    "puts, 1 client": (calls("put", 1), ALL_CLIENTS),
+    "puts, 64 clients": (calls("put", 64), ALL_CLIENTS),
+    "puts, 256 clients": (calls("put", 256), ALL_CLIENTS),
+    "gets, 1 client": (calls("get", 1), ALL_CLIENTS),
+    "gets, 64 clients": (calls("get", 64), ALL_CLIENTS),
+    "gets, 256 clients": (calls("get", 256), ALL_CLIENTS),
+    "80 % gets, zipfian, 64 clients": (calls("mixed", 64), ALL_CLIENTS - {"original", "echo"}),
+    "batches of 128 puts, 64 clients": (calls("batch", 64), ALL_CLIENTS - {"original"}),
+    "SETs, 16 in flight, 64 clients": (calls("pipeline", 64), {"redis"}),
+    "scans of 100 records, 16 clients": (calls("scan", 16), {"rushkv", "etcd"}),
+    "puts, 4 KiB, 64 clients": (calls("put", 64, value_bytes=4096), ALL_CLIENTS),
+    "gets, 4 KiB, 64 clients": (calls("get", 64, value_bytes=4096), ALL_CLIENTS),
+}
+
+# The rows of the summary in docs/benchmarks.md for each number of nodes, and their clients.
+SUMMARY = {
+    1: {"puts, 64 clients": {"stock", "etcd"}},
+    3: {
+        "puts, 1 client": {"stock", "etcd"},
+        "puts, 256 clients": {"stock", "rushkv", "etcd"},
+        "gets, 256 clients": {"stock", "rushkv", "etcd"},
+        "batches of 128 puts, 64 clients": {"rushkv", "etcd"},
+        "puts, 4 KiB, 64 clients": {"stock", "rushkv", "etcd"},
+    },
+}
+
+
+def all_variants(nodes):
+    engines = os.environ.get("ENGINES", "fjall").split(",")
+    servers = {engine: partial(clusters.rushkv, nodes, [f"RUSHKV__STORAGE__ENGINE={engine}"]) for engine in engines}
+    if guided := os.environ.get("PGO"):
+        servers["fjall with PGO"] = partial(clusters.rushkv, nodes, build=build_directory(guided))
+    variants = [
+        Variant(f"{name}, {client_name}", server, client)
+        for name, server in servers.items()
+        for client, client_name in CLIENT_NAMES.items()
+    ]
+    variants += etcd_if_given(nodes)
+    if nodes == 1:
+        if clusters.program_from("REDIS"):
+            variants.append(Variant("Redis", clusters.redis, "redis"))
+        variants.append(Variant("tonic echo", clusters.echo, "echo"))
+    return variants
+
+
+def beside_other_servers(nodes, clients_by_row, shown):
+    variants = all_variants(nodes)
+    cases = [
+        Case(row, variant.name, variant.server, variant.client, workload)
+        for row, (workload, _) in ALL_WORKLOADS.items()
+        for variant in variants
+        if variant.client in clients_by_row.get(row, ())
+    ]
+    return Comparison(f"{nodes} node(s)", cases, shown, baseline=clusters.etcd_name())
+
+
+def all_workloads(nodes):
+    clients_by_row = {row: clients for row, (_, clients) in ALL_WORKLOADS.items()}
+    shown = [tables.RATE, tables.RELATIVE_RATE, tables.TAIL_LATENCY, tables.COST, tables.MEMORY]
+    return beside_other_servers(nodes, clients_by_row, shown)
+
+
+def summary(nodes):
+    shown = [tables.RATE, tables.RELATIVE_RATE, tables.LATENCY, tables.RELATIVE_LATENCY]
+    return beside_other_servers(nodes, SUMMARY[nodes], shown)
+
+
+# Scaling out
+
+PUBLISHED_SIZES = "3,6"
+SIZES = os.environ.get("NODES", PUBLISHED_SIZES)
+CORE_PERCENT = int(os.environ.get("CORE_PERCENT", "20"))
+CLIENTS_PER_NODE = 256
+
+
+def scale():
+    """Each server gets only a share of a core, so that it is the bottleneck, as on a machine of its own."""
+    sizes = [int(nodes) for nodes in SIZES.split(",")]
+    products = [("RushKV", clusters.rushkv, "stock")]
+    if clusters.program_from("ETCD"):
+        products.append((clusters.etcd_name(), clusters.etcd, "etcd"))
+    cases = []
+    for name, start, client in products:
+        for nodes in sizes:
+            server = partial(clusters.with_limited_cpu, partial(start, nodes), CORE_PERCENT)
+            options = f"--clients {CLIENTS_PER_NODE * nodes} --connections {nodes}"
+            workloads = {"puts": Workload(f"run put {options}"), "linearizable gets": Workload(f"run get {options}")}
+            cases += each_on_each(workloads, [Variant(f"{name}, {nodes} nodes", server, client)])
+    title = f"Scaling out, with {CORE_PERCENT} % of a core for each server"
+    return Comparison(title, cases, [tables.RATE, tables.RELATIVE_RATE], baseline=cases[0].column)
+
+
+def is_published_scale():
+    return SIZES == PUBLISHED_SIZES and clusters.program_from("ETCD") is not None
+
+
+# Builds and settings
+
+
+def builds(nodes, workloads, descriptions):
+    """`workloads` is WORK:CLIENTS[,WORK:CLIENTS ...], and each description is NAME=DIR[,VARIABLE=VALUE ...]."""
+    rows = {}
+    for workload in workloads.split(","):
+        kind, _, clients = workload.partition(":")
+        if not clients.isdigit():
+            raise Failed(f"{workload} does not match WORK:CLIENTS")
+        rows[f"{kind}, {clients} clients"] = calls(kind, clients, VALUE_BYTES)
+    variants = [build_variant(nodes, description) for description in descriptions]
+    if len({variant.name for variant in variants}) < len(variants):
+        raise Failed("two builds have the same name")
+    shown = [tables.RATE, tables.RELATIVE_RATE, tables.LATENCY, tables.CPU_TIME, tables.RELATIVE_CPU_TIME]
+    return Comparison(f"Builds, {nodes} node(s)", each_on_each(rows, variants), shown, baseline=variants[0].name)
+
+
+def build_variant(nodes, description):
+    name, _, rest = description.partition("=")
+    directory, *variables = rest.split(",")
+    if not directory or not all("=" in variable for variable in variables):
+        raise Failed(f"{description} does not match NAME=DIR[,VARIABLE=VALUE ...]")
+    server = partial(clusters.rushkv, nodes, variables, build_directory(directory))
+    return Variant(name, server, os.environ.get("CLIENT", "rushkv"))
+
+
+def build_directory(path):
+    directory = pathlib.Path(path).resolve()
+    for program in ("rushkv", "rushkvctl"):
+        if not (directory / program).is_file():
+            raise Failed(f"{directory} does not contain {program}")
+    return directory
+
+
+# Features
+
+
+def tls():
+    cases = []
+    for kind, client in {"pipelined": "rushkv", "unary": "stock"}.items():
+        workloads = {f"{kind} {row}": workload for row, workload in PUTS_AND_GETS.items()}
+        variants = [
+            Variant("without TLS", clusters.open_node, client),
+            Variant("with TLS and a token", clusters.secured_node, client),
+        ]
+        cases += each_on_each(workloads, variants)
+    shown = [tables.CPU_TIME, tables.RELATIVE_CPU_TIME]
+    return Comparison("TLS and tokens, 1 node", cases, shown, baseline="without TLS")
+
+
+def http():
+    """HTTP/1.1 needs a connection for each client, so gRPC is measured both with as many and with its usual two."""
+    server = partial(clusters.rushkv, 1)
+    cases = []
+    for kind in ("put", "get"):
+        for connections in (64, 2):
+            row = f"{kind}s, 64 clients, gRPC on {connections} connections"
+            workload = Workload(f"run {kind} --clients 64 --connections {connections}")
+            cases.append(Case(row, "gRPC", server, "stock", workload))
+            cases.append(Case(row, "HTTP/1.1", server, "http", calls(kind, 64)))
+    return Comparison("HTTP, 1 node", cases, [tables.RATE, tables.RELATIVE_RATE], baseline="gRPC")
+
+
+def beside_etcd(title, workloads, shown):
+    variants = [Variant("RushKV", partial(clusters.rushkv, 3), "stock"), *etcd_if_given(3)]
+    return Comparison(f"{title}, 3 nodes", each_on_each(workloads, variants), shown, baseline=clusters.etcd_name())
+
+
+def beside_puts(title, name, workload, clients, shown):
+    server = partial(clusters.rushkv, 3)
+    row = f"{clients} client(s)"
+    cases = [Case(row, "puts", server, "stock", calls("put", clients)), Case(row, name, server, "stock", workload)]
+    return Comparison(f"{title}, 3 nodes", cases, shown, baseline="puts")
+
+
+def transactions():
+    workloads = {"one condition and two puts, 256 clients": calls("txn", 256)}
+    return beside_etcd("Transactions", workloads, [tables.RATE, tables.RELATIVE_RATE])
+
+
+def counter():
+    shown = [tables.RATE, tables.RELATIVE_RATE]
+    return beside_puts("Transactions that add to one key", "transactions", calls("txn-add", 64), 64, shown)
+
+
+def event_latency():
+    """An event often arrives before the response, which counts as 0 ms. Ratios of such latencies mean nothing."""
+    workloads = {"from the response to a put until its event, at 1,000 puts/s": Workload("watch latency")}
+    return beside_etcd("Latency of events", workloads, [tables.LATENCY])
+
+
+def fan_out():
+    workload = Workload("watch fan-out --watchers 1000 --connections 12")
+    workloads = {"from a put until 1,000 watchers have its event": workload}
+    return beside_etcd("Many watchers of one key range", workloads, [tables.LATENCY, tables.RELATIVE_LATENCY])
+
+
+def handover():
+    shown = [tables.LATENCY, tables.RELATIVE_LATENCY]
+    return beside_puts("Handover of a lock", "handovers", Workload("watch handover"), 1, shown)
+
+
+def idle_watchers():
+    variants = [
+        Variant("no watchers", partial(clusters.rushkv, 3), "stock"),
+        Variant(f"{watchers.IDLE_COUNT:,} idle watchers", watchers.cluster_with_idle_watchers, "stock"),
+    ]
+    cases = each_on_each({"puts to other keys, 64 clients": calls("put", 64)}, variants)
+    return Comparison("Idle watchers, 3 nodes", cases, [tables.RATE, tables.RELATIVE_RATE], baseline="no watchers")
