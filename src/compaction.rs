@@ -11,12 +11,13 @@ use tokio::time::{Instant, timeout};
 use crate::cluster::audit::Audit;
 use crate::error::Result;
 use crate::meta::Actor;
-use crate::replicas::Replicas;
 use crate::replicas::disk_space::Space;
+use crate::replicas::{ClusterView, Local, Replicas};
 use crate::request::Deadline;
 use crate::router::Router;
 use crate::router::grpc_peers::GrpcPeers;
 use crate::storage::{self, Sizes};
+use crate::supervisor::Supervisor;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -128,6 +129,8 @@ impl Schedule {
 /// Compacts this node's engine, and starts compactions on other nodes.
 #[derive(Debug)]
 pub struct Compaction {
+    view: Arc<ClusterView>,
+    supervisor: Arc<Supervisor>,
     replicas: Arc<Replicas>,
     router: Arc<Router>,
     grpc_peers: Arc<GrpcPeers>,
@@ -137,12 +140,20 @@ pub struct Compaction {
 
 impl Compaction {
     pub(crate) fn new(
-        replicas: Arc<Replicas>,
+        local: &Local,
         router: Arc<Router>,
         grpc_peers: Arc<GrpcPeers>,
         audit: Arc<Audit>,
     ) -> Arc<Compaction> {
-        Arc::new(Compaction { replicas, router, grpc_peers, audit, compaction_requested: Notify::new() })
+        Arc::new(Compaction {
+            view: local.view.clone(),
+            supervisor: local.supervisor.clone(),
+            replicas: local.replicas.clone(),
+            router,
+            grpc_peers,
+            audit,
+            compaction_requested: Notify::new(),
+        })
     }
 }
 
@@ -158,7 +169,7 @@ pub(crate) async fn run(compaction: Weak<Compaction>, seconds: Histogram) {
         let started = Instant::now();
         // Run a checkpoint first. It frees old log segments, and data that the engine keeps for a replay.
         if let Err(error) = compaction.replicas.checkpoint().await {
-            return compaction.replicas.fail(format!("checkpoint failed: {error}"));
+            return compaction.supervisor.fail(format!("checkpoint failed: {error}"));
         }
         let store = compaction.replicas.store.clone();
         // A join error means that the runtime is shutting down.
@@ -170,7 +181,7 @@ pub(crate) async fn run(compaction: Weak<Compaction>, seconds: Histogram) {
             Ok(()) => {}
             // The engine is closed, because the node is shutting down.
             Err(storage::Error::Refused(_)) => return,
-            Err(error) => return compaction.replicas.fail(format!("compaction failed: {error}")),
+            Err(error) => return compaction.supervisor.fail(format!("compaction failed: {error}")),
         }
         let took = started.elapsed();
         seconds.observe(took.as_secs_f64());
@@ -192,10 +203,10 @@ impl Compaction {
     /// Returns [`crate::error::Reason::NotFound`] if there is no such member.
     pub async fn compact(&self, name: &str, by: Actor, deadline: Deadline) -> Result<()> {
         let _call = self.router.enter()?;
-        let number = self.replicas.member_number(name)?;
+        let number = self.view.member_number(name)?;
         // Don't wait for the entry: a full disk may keep group 0 from accepting it until the compaction has freed space.
         self.audit.record(by, format!("node compact {name}"));
-        match self.replicas.local_member().is_some_and(|local_member| local_member.number() == number) {
+        match self.view.local_member().is_some_and(|local_member| local_member.number() == number) {
             true => self.compaction_requested.notify_one(),
             false => self.grpc_peers.compact_remote(number, deadline).await?,
         }
@@ -204,7 +215,7 @@ impl Compaction {
 
     pub fn peer_compact(&self, cluster_id: &str) -> Result<()> {
         let _call = self.router.enter()?;
-        self.replicas.check_cluster_id(cluster_id)?;
+        self.view.check_cluster_id(cluster_id)?;
         self.compaction_requested.notify_one();
         Ok(())
     }

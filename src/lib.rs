@@ -15,6 +15,7 @@ pub mod runtime;
 pub mod types;
 
 pub mod access;
+pub mod supervisor;
 pub mod version;
 
 // Independent building blocks.

@@ -35,11 +35,12 @@ use crate::integrity::{Integrity, consistency_check, rebuild_engine, replace_rep
 use crate::proto::v1::{Bootstrap, Fence, JoinIntent};
 use crate::replicas::disk_space::Disk;
 use crate::replicas::identity::Identity;
-use crate::replicas::{Foundation, Replicas, checkpoints, reconnection, refused};
+use crate::replicas::{ClusterView, Foundation, Local, Replicas, checkpoints, reconnection, refused};
 use crate::request::Deadline;
 use crate::router::grpc_peers::GrpcPeers;
 use crate::router::{Router, cluster_version, feed};
 use crate::storage::DataDir;
+use crate::supervisor::Supervisor;
 use crate::tls::{self, Tls};
 use crate::transport::{self, Transport};
 use crate::types::{GroupId, LogKey};
@@ -56,6 +57,8 @@ pub fn has_cluster(data_dir: &Path) -> bool {
 /// A running node: its parts, which hold only the parts that they need.
 #[derive(Debug)]
 pub struct Node {
+    pub view: Arc<ClusterView>,
+    pub supervisor: Arc<Supervisor>,
     pub replicas: Arc<Replicas>,
     pub router: Arc<Router>,
     pub grpc_peers: Arc<GrpcPeers>,
@@ -111,30 +114,28 @@ impl Node {
         let fence = FENCE.read(data_dir.path()).map_err(refused)?.filter(is_current).unwrap_or_default();
         let disk = Disk::new(data_dir.clone(), options.disk_reserve_bytes);
         let foundation = Foundation { wal, store, metrics: raft_metrics, carrier: transport.clone() };
-        let replicas = Replicas::new(options.name.clone(), options.memory, disk, foundation);
-        replicas.exclusion.send_replace(standing::fence_problem(&fence));
-        let (grpc_peers, tokens) =
-            (GrpcPeers::new(replicas.clone(), transport.clone()), watch::Sender::default());
-        let router = Router::new(replicas.clone(), grpc_peers.clone(), tokens.subscribe(), metrics)
-            .map_err(register)?;
+        let local = Local::new(options.name.clone(), options.memory, disk, foundation);
+        local.view.exclusion.send_replace(standing::fence_problem(&fence));
+        let (grpc_peers, tokens) = (GrpcPeers::new(&local, transport.clone()), watch::Sender::default());
+        let router =
+            Router::new(&local, grpc_peers.clone(), tokens.subscribe(), metrics).map_err(register)?;
         let settings =
-            ClusterSettings::new(replicas.clone(), router.clone(), options.bootstrap.clone(), options.weight);
+            ClusterSettings::new(&local, router.clone(), options.bootstrap.clone(), options.weight);
         let (tls, is_newly_secured) = (options.security.tls().cloned(), options.is_newly_secured);
         let status = ClusterStatus::new(
-            replicas.clone(),
+            &local,
             router.clone(),
             settings.clone(),
             options.security.clone(),
             tokens.subscribe(),
         );
-        let users =
-            UserDirectory::new(replicas.clone(), router.clone(), transport.clone(), tokens, tls.is_some());
-        let audit = Audit::new(replicas.clone(), router.clone(), audit_events);
-        let healer = Healer::new(replicas.clone(), router.clone(), settings.clone(), status.clone());
-        let throttle = Throttle::new(replicas.clone(), settings.clone(), transport.clone());
-        let compaction = Compaction::new(replicas.clone(), router.clone(), grpc_peers.clone(), audit.clone());
+        let users = UserDirectory::new(&local, router.clone(), transport.clone(), tokens, tls.is_some());
+        let audit = Audit::new(&local, router.clone(), audit_events);
+        let healer = Healer::new(&local, router.clone(), settings.clone(), status.clone());
+        let throttle = Throttle::new(&local, settings.clone(), transport.clone());
+        let compaction = Compaction::new(&local, router.clone(), grpc_peers.clone(), audit.clone());
         let integrity = Integrity::new(
-            replicas.clone(),
+            &local,
             router.clone(),
             grpc_peers.clone(),
             settings.clone(),
@@ -143,7 +144,7 @@ impl Node {
         );
         let join_intent = join_intent.filter(|_| identity.is_none());
         let membership = Membership::new(
-            replicas.clone(),
+            &local,
             router.clone(),
             transport.clone(),
             options,
@@ -153,7 +154,7 @@ impl Node {
             fence.into(),
         );
         let changes = Changes::new(
-            replicas.clone(),
+            &local,
             router.clone(),
             membership.clone(),
             settings.clone(),
@@ -162,10 +163,12 @@ impl Node {
             throttle.clone(),
         );
         let on_state = {
-            let (replicas, membership, settings) = (replicas.clone(), membership.clone(), settings.clone());
+            let view = local.view.clone();
+            let membership = membership.clone();
+            let settings = settings.clone();
             move |state: &meta::State| {
                 membership.connect_members(state);
-                if replicas.cluster().is_none() {
+                if view.cluster().is_none() {
                     settings.warn_of_ignored_settings(state);
                 }
             }
@@ -174,10 +177,12 @@ impl Node {
             on_state: Box::new(on_state),
             open: |replicas, key, machine| Box::pin(replicas.open_group(key, machine)),
         };
-        let reconciler = Reconciler::new(replicas.clone(), router.clone(), hooks);
+        let reconciler = Reconciler::new(&local, router.clone(), hooks);
         let node = Arc::new(Node {
-            backups: Backups::new(replicas.clone(), router.clone()),
-            replicas,
+            backups: Backups::new(&local, router.clone()),
+            view: local.view,
+            supervisor: local.supervisor,
+            replicas: local.replicas,
             router,
             grpc_peers,
             reconciler,
@@ -201,7 +206,7 @@ impl Node {
         let mut lag = Lag::new(Instant::now());
         node.users.publish_users(&mut lag);
         // The tasks hold weak references, so that they end when the node is dropped.
-        let tasks = &node.replicas;
+        let tasks = &node.supervisor;
         tasks.spawn(users::run(Arc::downgrade(&node.users), lag, is_newly_secured));
         tasks.spawn(audit::run(Arc::downgrade(&node.audit), events));
         node.reconciler.start();
@@ -237,7 +242,7 @@ impl Node {
     /// take over. After that, this node can stop without making clients wait for an election.
     pub async fn transfer_leaderships(&self, deadline: Deadline) {
         self.status.is_stopping.store(true, Ordering::Relaxed);
-        let local_member = self.replicas.local_member();
+        let local_member = self.view.local_member();
         let replicas = self.replicas.all();
         let meta = async {
             if let Some(local_member) = &local_member {
@@ -259,11 +264,11 @@ impl Node {
                 "calls were still in flight at the deadline; their callers will not receive a response"
             );
         }
-        self.replicas.stop_tasks().await;
+        self.supervisor.stop_tasks().await;
         // During a replay, the engine contains data from different points in time until every replica has been opened
         // again. If the node stops before that, don't mark the stop as clean: the next start has to repeat the replay,
         // and must not trust the engine's own records of what was applied.
-        let local_member = self.replicas.local_member();
+        let local_member = self.view.local_member();
         let replicas = self.replicas.all();
         // Ignore unopened replicas of group 0. They belong to bootstraps that never completed, and are no longer used.
         let recovered = self.replicas.store.unopened().iter().all(|key| key.group == GroupId::META);
@@ -327,8 +332,8 @@ fn check(node: &Node, engine: Option<crate::storage::Sizes>, gauges: &mut Gauges
     node.membership.impairment.update(&node.replicas);
     node.throttle.update_copy_rate();
     node.status.update_problems();
-    let Node { replicas, status, changes, throttle, .. } = node;
-    gauges.set(Sources { replicas, status, changes, throttle }, engine);
+    let Node { view, replicas, status, changes, throttle, .. } = node;
+    gauges.set(Sources { view, replicas, status, changes, throttle }, engine);
 }
 
 /// How long to wait for the new leader to commit the old leader's entries and to report this.

@@ -178,7 +178,7 @@ async fn forwarded_cost(nodes: &[TestNode], work: &str) -> Cost {
     for _ in 0..5 {
         let mut client = ClusterClient::new(nodes[0].channel().await);
         let partitions = client.overview(OverviewRequest {}).await.unwrap().into_inner().partitions;
-        let entry = nodes.iter().find(|node| node.node.replicas.name() != partitions[0].leader).unwrap();
+        let entry = nodes.iter().find(|node| node.node.view.name() != partitions[0].leader).unwrap();
         let run_by_entry =
             || metrics::sample(entry.http.port(), "rushkv_routing_calls_total{target=\"local\"}");
         let before = run_by_entry().await;

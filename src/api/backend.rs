@@ -168,7 +168,7 @@ impl Backend for Node {
     }
 
     fn belongs_to_cluster(&self, id: &str) -> bool {
-        self.replicas.belongs_to_cluster(id)
+        self.view.belongs_to_cluster(id)
     }
 
     fn check_users_revision(&self, revision: u64) -> Result<()> {

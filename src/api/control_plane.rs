@@ -68,7 +68,7 @@ pub trait ControlPlane: Backend {
 
 impl ControlPlane for Node {
     fn name(&self) -> &str {
-        self.replicas.name()
+        self.view.name()
     }
 
     fn unready(&self) -> Vec<Problem> {
@@ -96,11 +96,11 @@ impl ControlPlane for Node {
     }
 
     fn served_cluster(&self) -> Result<String> {
-        self.replicas.served_cluster()
+        self.view.served_cluster()
     }
 
     fn member_addresses(&self) -> Vec<(String, String)> {
-        let Ok(state) = self.replicas.metadata() else { return Vec::new() };
+        let Ok(state) = self.view.metadata() else { return Vec::new() };
         state.members.values().map(|member| (member.name.clone(), member.address.clone())).collect()
     }
 
@@ -109,14 +109,14 @@ impl ControlPlane for Node {
     }
 
     fn locate(&self, key: &[u8]) -> Result<(u64, PartitionId)> {
-        self.replicas.locate(key)
+        self.view.locate(key)
     }
 
     async fn topology_changed(&self, seen: Epoch) {
         // The watches of a removed or fenced node have to end, although its epoch does not rise.
         tokio::select! {
-            () = self.replicas.topology_changed(seen) => {}
-            () = self.replicas.excluded() => {}
+            () = self.view.topology_changed(seen) => {}
+            () = self.view.excluded() => {}
         }
     }
 

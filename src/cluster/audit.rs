@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::error::Reason;
 use crate::meta::{Actor, Command};
-use crate::replicas::Replicas;
+use crate::replicas::{ClusterView, Local};
 use crate::router::Router;
 use crate::router::cluster_version::COMMIT_TIMEOUT;
 use crate::tls::Tls;
@@ -25,18 +25,14 @@ pub(crate) type Event = (Actor, String);
 /// Queues the events for the audit log.
 #[derive(Debug)]
 pub struct Audit {
-    replicas: Arc<Replicas>,
+    view: Arc<ClusterView>,
     router: Arc<Router>,
     audit_events: mpsc::Sender<Event>,
 }
 
 impl Audit {
-    pub(crate) fn new(
-        replicas: Arc<Replicas>,
-        router: Arc<Router>,
-        audit_events: mpsc::Sender<Event>,
-    ) -> Arc<Audit> {
-        Arc::new(Audit { replicas, router, audit_events })
+    pub(crate) fn new(local: &Local, router: Arc<Router>, audit_events: mpsc::Sender<Event>) -> Arc<Audit> {
+        Arc::new(Audit { view: local.view.clone(), router, audit_events })
     }
 }
 
@@ -68,7 +64,7 @@ pub(crate) async fn watch_secrets(audit: Weak<Audit>, tls: Arc<Tls>) {
         let id = |hash: &[u8; 32]| hash[..8].iter().map(|byte| format!("{byte:02x}")).collect::<String>();
         let ids: Vec<String> = tls.ca_hashes().iter().map(id).collect();
         audit.record(
-            Actor::node(audit.replicas.name()),
+            Actor::node(audit.view.name()),
             format!("secret rotate: the CAs are now {}", ids.join(",")),
         );
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::error::{Error, Reason, Result, excerpt};
 use crate::meta::{Actor, BackupCommand, Command, Restore, SplitPhase, State};
 use crate::proto::v1::PartitionState;
-use crate::replicas::{RESTORING, Replicas, refused};
+use crate::replicas::{ClusterView, Local, RESTORING, refused};
 use crate::request::Deadline;
 use crate::router::Router;
 use crate::runtime::{self, unix_ms};
@@ -28,18 +28,18 @@ pub struct Cut {
 
 #[derive(Debug)]
 pub struct Backups {
-    replicas: Arc<Replicas>,
+    view: Arc<ClusterView>,
     router: Arc<Router>,
 }
 
 impl Backups {
-    pub(crate) fn new(replicas: Arc<Replicas>, router: Arc<Router>) -> Backups {
-        Backups { replicas, router }
+    pub(crate) fn new(local: &Local, router: Arc<Router>) -> Backups {
+        Backups { view: local.view.clone(), router }
     }
 
     /// Answers `Backup.TakeCut`.
     pub async fn cut(&self, dry_run: bool, deadline: Deadline) -> Result<Cut> {
-        let metadata = self.replicas.metadata()?;
+        let metadata = self.view.metadata()?;
         if metadata.backups.restore.is_some() {
             return Err(Error::new(Reason::ClusterRefused, RESTORING));
         } else if dry_run {
@@ -62,7 +62,7 @@ impl Backups {
 
     /// Fails unless the cluster has no keys, or is being restored.
     pub async fn check_restore(&self, deadline: Deadline) -> Result<Cut> {
-        let cut = self.describe(self.replicas.metadata()?, deadline).await?;
+        let cut = self.describe(self.view.metadata()?, deadline).await?;
         if cut.metadata.backups.restore.is_none() {
             check_empty(&cut)?;
         }
@@ -99,12 +99,12 @@ impl Backups {
     ) -> Result<Cut> {
         let closes = matches!(command, BackupCommand::BeginRestore { .. });
         self.router.change_audited(by, action, Command::Backup(command), deadline).await?;
-        let mut clusters = self.replicas.cluster.subscribe();
+        let mut clusters = self.view.cluster.subscribe();
         let applied = clusters
             .wait_for(|it| it.as_ref().is_some_and(|it| it.state.backups.restore.is_some() == closes));
         let unknown = |why: &str| Error::new(Reason::OutcomeUnknown, format!("{}: {why}", excerpt(action)));
         drop(tokio::time::timeout_at(deadline, applied).await.map_err(|_| unknown("this node lags behind"))?);
-        self.describe(self.replicas.metadata()?, deadline).await.map_err(|error| unknown(&error.message))
+        self.describe(self.view.metadata()?, deadline).await.map_err(|error| unknown(&error.message))
     }
 }
 

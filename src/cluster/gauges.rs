@@ -17,8 +17,8 @@ use crate::cluster::status::replicas::missing_entries;
 use crate::meta;
 use crate::proto::v1;
 use crate::raft::{Role, Status};
-use crate::replicas::Replicas;
 use crate::replicas::identity::Identity;
+use crate::replicas::{ClusterView, Replicas};
 use crate::storage::Sizes;
 use crate::types::{LogKey, ReplicaId};
 
@@ -62,6 +62,7 @@ pub(crate) struct Gauges {
 /// The parts whose state the gauges show.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Sources<'a> {
+    pub view: &'a ClusterView,
     pub replicas: &'a Replicas,
     pub status: &'a ClusterStatus,
     pub changes: &'a Changes,
@@ -214,10 +215,10 @@ impl Gauges {
             replica.totals.is_halted() && replica.group.damage().is_none()
         };
         set(&self.halted, replicas.iter().filter(|(_, replica)| halted(replica)).count() as u64);
-        let (cluster, local_member) = (node.replicas.cluster(), node.replicas.local_member());
+        let (cluster, local_member) = (node.view.cluster(), node.view.local_member());
         let state = cluster.as_ref().map(|cluster| &*cluster.state);
         let identity = local_member.as_ref().map(|local_member| &local_member.identity);
-        export_identity(&self.info, identity, state, node.replicas.is_removed());
+        export_identity(&self.info, identity, state, node.view.is_removed());
         let (members, epoch) = state.map_or((0, 0), |state| (state.members.len() as u64, state.epoch.0));
         set(&self.members, members);
         set(&self.epoch, epoch);

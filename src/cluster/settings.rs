@@ -11,14 +11,14 @@ use tokio::time::Instant;
 use crate::cluster::options::BootstrapOptions;
 use crate::meta::{Command, Setting, State};
 use crate::proto::v1;
-use crate::replicas::Replicas;
+use crate::replicas::{ClusterView, Local};
 use crate::router::Router;
 use crate::router::cluster_version::COMMIT_TIMEOUT;
 
 /// The settings of the cluster, and this node's configured values.
 #[derive(Debug)]
 pub struct ClusterSettings {
-    replicas: Arc<Replicas>,
+    view: Arc<ClusterView>,
     router: Arc<Router>,
     bootstrap: BootstrapOptions,
     weight: u32,
@@ -26,17 +26,17 @@ pub struct ClusterSettings {
 
 impl ClusterSettings {
     pub(crate) fn new(
-        replicas: Arc<Replicas>,
+        local: &Local,
         router: Arc<Router>,
         bootstrap: BootstrapOptions,
         weight: u32,
     ) -> Arc<ClusterSettings> {
-        Arc::new(ClusterSettings { replicas, router, bootstrap, weight })
+        Arc::new(ClusterSettings { view: local.view.clone(), router, bootstrap, weight })
     }
 
     /// Returns the current value of a setting.
     pub(crate) fn setting(&self, setting: Setting) -> u64 {
-        let value = self.replicas.cluster().and_then(|cluster| cluster.state.setting(setting));
+        let value = self.view.cluster().and_then(|cluster| cluster.state.setting(setting));
         value.unwrap_or_else(|| self.configured(setting))
     }
 
@@ -80,7 +80,7 @@ impl ClusterSettings {
                 "cluster.name has no effect: the cluster exists already"
             );
         }
-        let number = self.replicas.local_member().map(|local_member| local_member.number());
+        let number = self.view.local_member().map(|local_member| local_member.number());
         let weight = number.and_then(|number| state.weights.get(&number).copied());
         if let Some(actual) = weight.filter(|actual| *actual != self.weight) {
             tracing::warn!(

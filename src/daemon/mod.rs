@@ -265,7 +265,7 @@ async fn serve(
         async move {
             let opened = Node::open(options, &registry).await;
             let node = opened.map_err(|error| open_error(&config.data_dir, &error))?;
-            if node.replicas.metadata().is_ok_and(|state| state.members.len() > 1) {
+            if node.view.metadata().is_ok_and(|state| state.members.len() > 1) {
                 security::check_transition(&config, &security)?;
             }
             security::record(&config, &security).map(|()| node)

@@ -28,7 +28,7 @@ impl ManagedNode for Node {
     }
 
     fn failed(&self) -> impl Future<Output = String> + Send {
-        self.replicas.failed()
+        self.supervisor.failed()
     }
 
     fn probe(&self) -> impl Future<Output = Result<()>> + Send {
@@ -52,7 +52,7 @@ impl ManagedNode for Node {
             Ok(info) => info,
             Err(error) => return format!("serving; cluster status unavailable: {error}"),
         };
-        let own = self.replicas.name();
+        let own = self.view.name();
         let held = info.partitions.iter().filter(|p| p.replicas.iter().any(|r| r.node == own)).count();
         let led = info.partitions.iter().filter(|p| p.leader == own).count();
         format!("serving {held} partitions, leading {led}")

@@ -146,7 +146,7 @@ impl Integrity {
         deadline: Deadline,
     ) -> Result<Vec<v1::Comparison>> {
         let _call = self.router.enter()?;
-        let state = self.replicas.require_cluster()?;
+        let state = self.view.require_cluster()?;
         let known = &state.state.partitions;
         if let Some(unknown) = partitions.iter().find(|partition| !known.contains_key(partition)) {
             return Err(Error::new(Reason::NotFound, format!("there is no partition {unknown}")));
@@ -197,7 +197,7 @@ impl Integrity {
         deadline: Deadline,
     ) -> Result<v1::Comparison> {
         let replica =
-            self.replicas.replica(partition).ok_or_else(|| self.replicas.no_leader(partition.group()))?;
+            self.replicas.replica(partition).ok_or_else(|| self.view.no_leader(partition.group()))?;
         // Fail before a mark is written, so that the caller can retry.
         if replica.group.status().joint {
             return Err(Error::new(
@@ -295,7 +295,7 @@ impl Integrity {
             let is_voter = voters.contains(&replica);
             v1::ReplicaHash {
                 replica: replica.0,
-                node: self.replicas.member_name(replica.node()),
+                node: self.view.member_name(replica.node()),
                 hash,
                 problem,
                 is_voter,
@@ -358,7 +358,7 @@ impl Integrity {
         deadline: Deadline,
     ) -> Result<v1::HashAtResponse> {
         let _call = self.router.enter()?;
-        self.replicas.check_cluster_id(&asked.cluster_id)?;
+        self.view.check_cluster_id(&asked.cluster_id)?;
         let (partition, replica) = (PartitionId(asked.partition), ReplicaId(asked.replica));
         let hash = self.hash_local(partition, replica, asked.log_index, deadline).await?;
         Ok(v1::HashAtResponse { hash: format!("{hash:032x}") })
@@ -371,7 +371,7 @@ impl Integrity {
         deadline: Deadline,
     ) -> Result<v1::Comparison> {
         let _call = self.router.enter()?;
-        self.replicas.check_cluster_id(cluster_id)?;
+        self.view.check_cluster_id(cluster_id)?;
         self.compare_local(partition, deadline).await
     }
 }

@@ -10,14 +10,17 @@ pub mod scrub;
 use std::sync::Arc;
 
 use crate::cluster::settings::ClusterSettings;
-use crate::replicas::Replicas;
+use crate::replicas::{ClusterView, Local, Replicas};
 use crate::router::Router;
 use crate::router::grpc_peers::GrpcPeers;
 use crate::storage::DataDir;
+use crate::supervisor::Supervisor;
 
 /// Finds replicas that are corrupted or differ from the others, and has them replaced.
 #[derive(Debug)]
 pub struct Integrity {
+    view: Arc<ClusterView>,
+    supervisor: Arc<Supervisor>,
     replicas: Arc<Replicas>,
     router: Arc<Router>,
     grpc_peers: Arc<GrpcPeers>,
@@ -28,13 +31,22 @@ pub struct Integrity {
 
 impl Integrity {
     pub(crate) fn new(
-        replicas: Arc<Replicas>,
+        local: &Local,
         router: Arc<Router>,
         grpc_peers: Arc<GrpcPeers>,
         settings: Arc<ClusterSettings>,
         data_dir: Arc<DataDir>,
         check_metrics: consistency_check::Metrics,
     ) -> Arc<Integrity> {
-        Arc::new(Integrity { replicas, router, grpc_peers, settings, data_dir, check_metrics })
+        Arc::new(Integrity {
+            view: local.view.clone(),
+            supervisor: local.supervisor.clone(),
+            replicas: local.replicas.clone(),
+            router,
+            grpc_peers,
+            settings,
+            data_dir,
+            check_metrics,
+        })
     }
 }

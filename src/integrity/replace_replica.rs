@@ -75,7 +75,7 @@ async fn step_down(integrity: Weak<Integrity>) {
 
 impl Integrity {
     async fn replace_corrupted(self: &Arc<Integrity>, partition: PartitionId, key: LogKey) {
-        let Some(cluster) = self.replicas.cluster() else { return };
+        let Some(cluster) = self.view.cluster() else { return };
         if !cluster.state.current_replicas(partition).contains(&key.replica) {
             // The replica is already being removed.
             return;

@@ -197,7 +197,7 @@ async fn read(integrity: &Integrity, replica: &Replica, metrics: &Metrics) -> Re
                 tracing::debug!(%error, attempt, "failed to read a replica")
             }
             Ok(Err(error @ ReadError::Unsupported(_))) => {
-                integrity.replicas.fail(format!("{}: {error}", replica.group.key()));
+                integrity.supervisor.fail(format!("{}: {error}", replica.group.key()));
                 return ReadResult::Skipped;
             }
             Ok(Ok(None)) | Err(_) => {}
@@ -210,8 +210,8 @@ impl Integrity {
     /// Starts a scrub on every node.
     pub async fn scrub(&self) -> Result<v1::ScrubResponse> {
         let _call = self.router.enter()?;
-        let state = self.replicas.require_cluster()?;
-        let me = self.replicas.local_member().map(|local_member| local_member.number());
+        let state = self.view.require_cluster()?;
+        let me = self.view.local_member().map(|local_member| local_member.number());
         let deadline: Deadline = Instant::now() + REQUEST_TIMEOUT;
         let asked = state.state.members.iter().map(|(number, member)| async move {
             if Some(*number) == me {
@@ -229,7 +229,7 @@ impl Integrity {
 
     pub fn peer_scrub(&self, cluster_id: &str) -> Result<()> {
         let _call = self.router.enter()?;
-        self.replicas.check_cluster_id(cluster_id)?;
+        self.view.check_cluster_id(cluster_id)?;
         self.replicas.scrub_requests.all();
         Ok(())
     }
@@ -249,7 +249,7 @@ impl Integrity {
             Ok(is_new) => is_new,
             Err(error) => {
                 return self
-                    .replicas
+                    .supervisor
                     .fail(format!("partition {partition}: failed to record the corruption: {error}"));
             }
         };
@@ -273,7 +273,7 @@ impl Integrity {
 
     async fn quarantine(&self, partition: PartitionId, replica: &Replica, why: String) {
         if let Err(error) = replica.group.quarantine(why).await {
-            self.replicas.fail(format!("partition {partition}: failed to record the corruption: {error}"));
+            self.supervisor.fail(format!("partition {partition}: failed to record the corruption: {error}"));
         }
     }
 }

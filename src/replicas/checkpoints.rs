@@ -38,14 +38,16 @@ impl Replicas {
     /// Returns why a replica on this node can't be read, or `None` if it can.
     fn damage_of(&self, key: LogKey) -> Option<String> {
         match key.group {
-            GroupId::META => self.local_member()?.meta.damage().map(str::to_string),
+            GroupId::META => self.view.local_member()?.meta.damage().map(str::to_string),
             GroupId(group) => self.replica(PartitionId(group - 1))?.group.damage().map(str::to_string),
         }
     }
 
     fn holds(&self, key: LogKey) -> bool {
         match key.group {
-            GroupId::META => self.local_member().is_some_and(|local_member| local_member.meta.key() == key),
+            GroupId::META => {
+                self.view.local_member().is_some_and(|local_member| local_member.meta.key() == key)
+            }
             GroupId(group) => {
                 self.replica(PartitionId(group - 1)).is_some_and(|replica| replica.group.key() == key)
             }
@@ -56,7 +58,7 @@ impl Replicas {
 pub(crate) async fn watch_log(replicas: Weak<Replicas>, wal: crate::wal::Wal) {
     let failed = wal.failed().await;
     if let Some(replicas) = replicas.upgrade() {
-        replicas.fail(failed.to_string());
+        replicas.supervisor.fail(failed.to_string());
     }
 }
 
@@ -68,7 +70,7 @@ pub(crate) async fn run_sweeps(replicas: Weak<Replicas>) {
         let store = replicas.store.clone();
         // A join error means that the runtime is shutting down.
         if let Ok(Err(error)) = crate::runtime::spawn_blocking(move || store.sweep_retired()).await {
-            return replicas.fail(format!("failed to delete replaced data: {error}"));
+            return replicas.supervisor.fail(format!("failed to delete replaced data: {error}"));
         }
     }
 }
@@ -106,7 +108,7 @@ pub(crate) async fn run_checkpoints(replicas: Weak<Replicas>, checkpoint_seconds
         let timer = checkpoint_seconds.start_timer();
         if let Err(error) = replicas.checkpoint().await {
             // The process must exit, because the contents of the disk are unknown after a failed fsync.
-            replicas.fail(format!("checkpoint failed: {error}"));
+            replicas.supervisor.fail(format!("checkpoint failed: {error}"));
             return;
         }
         timer.observe_duration();
@@ -124,7 +126,7 @@ impl Replicas {
             .map_err(|error| error.to_string())?
             .map_err(|error| error.to_string())?;
         let is_low = self.disk.is_low();
-        let meta = self.local_member().map(|local_member| local_member.meta.lagging_entries());
+        let meta = self.view.local_member().map(|local_member| local_member.meta.lagging_entries());
         let data = self.all().into_iter().map(|(_, replica)| replica.group.lagging_entries());
         let lagging_entries_max = self.memory.lagging_entries_per_group(data.chain(meta).collect());
         // While a slow node receives a large replica, the log can grow beyond its usual limit. It may use half of the
@@ -139,7 +141,7 @@ impl Replicas {
                 continue;
             };
             let noted = match key.group {
-                GroupId::META => match self.local_member() {
+                GroupId::META => match self.view.local_member() {
                     Some(local_member) if local_member.meta.key() == key => {
                         local_member.meta.checkpointed(applied, is_low, lagging_entries_max).await
                     }
@@ -166,7 +168,7 @@ impl Replicas {
 
     /// Returns a number that changes whenever an entry is applied.
     fn applied_sum(&self) -> u64 {
-        let meta = self.local_member().and_then(|local_member| local_member.meta.status().applied);
+        let meta = self.view.local_member().and_then(|local_member| local_member.meta.status().applied);
         let data = self.all().into_iter().map(|(_, replica)| replica.group.status().applied);
         data.chain([meta]).flatten().map(|id| id.index).sum()
     }
@@ -189,9 +191,9 @@ mod tests {
     async fn the_process_ends_if_its_replica_of_group_0_is_corrupted() {
         let dir = tempfile::tempdir().unwrap();
         let node = start(dir.path(), &Registry::new()).await;
-        node.replicas.local_member().unwrap().meta.quarantine("a test".into()).await.unwrap();
+        node.view.local_member().unwrap().meta.quarantine("a test".into()).await.unwrap();
         let limit = Duration::from_secs(60);
-        let why = tokio::time::timeout(limit, node.replicas.failed()).await.expect("the process ends");
+        let why = tokio::time::timeout(limit, node.supervisor.failed()).await.expect("the process ends");
         assert!(why.contains("is quarantined: a test"), "{why}");
         // Ignore the result, because the node has failed.
         let _ = node.shutdown(Instant::now() + limit).await;

@@ -12,7 +12,7 @@ impl Replicas {
     pub(crate) async fn cut_local(&self, request: CutRequest, deadline: Deadline) -> Result<PartitionState> {
         let CutRequest { partition, generation, round } = request;
         let replica = self.replica(partition).ok_or_else(|| self.no_replica(partition))?;
-        let moved = || self.moved_error(partition, [].iter());
+        let moved = || self.view.moved_error(partition, [].iter());
         if replica.generation().is_none_or(|current| current < generation) {
             // If this replica does not lead, the caller needs that error to find the one that does.
             self.readable_replica(partition, Consistency::Linearizable, deadline).await?;
@@ -34,7 +34,7 @@ impl Replicas {
         drop(hold);
         let state = self.read_view(partition, view, move |view| kv::state(view, partition.0, index)).await?;
         if !replica.group.leads() || !replica.is_intact() {
-            return Err(self.no_leader(partition.group()));
+            return Err(self.view.no_leader(partition.group()));
         }
         state.filter(|state| state.generation == generation && !state.is_splitting).ok_or_else(moved)
     }

@@ -47,7 +47,7 @@ impl Replicas {
         let read = reader.add_omitted_values(read).await?;
         // A replica that has been deposed in the meantime may have applied changes that its leader has not.
         if !reader.leads() {
-            return Err(self.no_leader(partition.group()));
+            return Err(self.view.no_leader(partition.group()));
         }
         if is_backfilling && matches!(read, Read::Gap { .. }) {
             return Err(refused(format!("the leader of partition {partition} is fetching earlier changes")));
@@ -149,7 +149,7 @@ impl Reader<'_> {
             _ => {
                 // If this replica does not lead, the caller needs that error to find the one that does.
                 self.confirm().await?;
-                Err(self.replicas.moved_error(self.partition, [].iter()))
+                Err(self.replicas.view.moved_error(self.partition, [].iter()))
             }
         }
     }
@@ -223,7 +223,8 @@ impl Reader<'_> {
         let assignments = self.replica.totals.assignments();
         let in_view =
             assignments.iter().rfind(|(since, assignment)| *since <= assignment.revision_base + index);
-        let (_, assignment) = in_view.ok_or_else(|| self.replicas.moved_error(self.partition, [].iter()))?;
+        let (_, assignment) =
+            in_view.ok_or_else(|| self.replicas.view.moved_error(self.partition, [].iter()))?;
         let wanted = copied.as_ref().map(|copied| (std::slice::from_ref(&copied.keys), copied.revision));
         let batch = match self.read(bounds, wanted, assignment.revision_base + index) {
             Read::Batch(batch) if matches!(batch.stop, Stop::Current | Stop::HandedOver) => batch,

@@ -22,7 +22,7 @@ impl Replicas {
     ) -> Result<Bytes> {
         self.check_intact(partition, replica)?;
         let assignment = replica.totals.assignment().filter(|it| it.generation >= import.generation);
-        let assignment = assignment.ok_or_else(|| self.no_leader(partition.group()))?;
+        let assignment = assignment.ok_or_else(|| self.view.no_leader(partition.group()))?;
         let unexpected = || {
             Error::new(
                 Reason::ClusterRefused,

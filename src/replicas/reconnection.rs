@@ -23,7 +23,7 @@ pub(crate) async fn run(replicas: Weak<Replicas>, mut reached: watch::Receiver<C
 }
 
 async fn reset_backoff(replicas: &Replicas, peer: NodeId) {
-    if let Some(local_member) = replicas.local_member() {
+    if let Some(local_member) = replicas.view.local_member() {
         local_member.meta.resume_replication(peer).await;
     }
     for (_, replica) in replicas.all() {

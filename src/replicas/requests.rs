@@ -42,7 +42,7 @@ impl Replicas {
             let decoded = kv::decode_command(&command).map_err(malformed)?;
             return self.propose_to_partition(partition, decoded, command, attempt, deadline).await;
         }
-        let local_member = self.local_member().ok_or_else(|| self.no_leader(group))?;
+        let local_member = self.view.local_member().ok_or_else(|| self.view.no_leader(group))?;
         let mut decoded = meta::decode_command(&command).map_err(malformed)?;
         meta::check_bounds(&decoded).map_err(|why| Error::new(Reason::InvalidArgument, why))?;
         // The proposer has checked this, too. If the result differs, this node has not applied all entries yet, and
@@ -64,9 +64,9 @@ impl Replicas {
         deadline: Deadline,
     ) -> Result<Bytes> {
         let replica = self.replica(partition).ok_or_else(|| self.no_replica(partition))?;
-        if self.require_cluster()?.check_version(command.needed_version()).is_err() {
+        if self.view.require_cluster()?.check_version(command.needed_version()).is_err() {
             // The proposer has checked this, too, and may have applied a new cluster version earlier.
-            self.wait_for_version(command.needed_version()).await?;
+            self.view.wait_for_version(command.needed_version()).await?;
         }
         if let kv::Command::Import(import) = command {
             // The future is boxed, because each write would otherwise need memory for it.
@@ -114,7 +114,7 @@ impl Replicas {
     fn check_open(&self, partition: PartitionId, replica: &Replica) -> Result<()> {
         match replica.totals.assignment().is_some_and(|assignment| assignment.is_open) {
             true => Ok(()),
-            false => Err(self.moved_error(partition, [].iter())),
+            false => Err(self.view.moved_error(partition, [].iter())),
         }
     }
 
@@ -188,12 +188,12 @@ impl Replicas {
                 let message = format!(
                     "node \"{}\" is dissolving its cluster to join another one; the write did not take place; try \
                      again shortly",
-                    self.name()
+                    self.view.name()
                 );
                 Error::new(Reason::Unavailable, message)
             }
             Ok(kv::Response::Halted) => halted_error(partition),
-            Ok(kv::Response::Moved) => self.moved_error(partition, keys),
+            Ok(kv::Response::Moved) => self.view.moved_error(partition, keys),
             Ok(kv::Response::Misplaced) => Error::new(
                 Reason::Unavailable,
                 format!("partition {partition} is changing its leader or members"),
@@ -211,7 +211,7 @@ impl Replicas {
         deadline: Deadline,
     ) -> Result<(SpaceView, u64)> {
         let view = replica.group.view(deadline).await.filter(|_| replica.group.leads());
-        view.ok_or_else(|| self.no_leader(partition.group()))?
+        view.ok_or_else(|| self.view.no_leader(partition.group()))?
             .map_err(|error| self.read_error(partition, &error.into()))
     }
 
@@ -244,7 +244,7 @@ impl Replicas {
         let partition = PartitionId(group.0.saturating_sub(1));
         let assignment = self.replica(partition).and_then(|replica| replica.totals.assignment());
         // Without an assignment, the partition has never had any writes.
-        let Some(range) = assignment else { return self.moved_error(partition, std::iter::empty()) };
+        let Some(range) = assignment else { return self.view.moved_error(partition, std::iter::empty()) };
         let message =
             format!("partition {partition} no longer remembers whether an earlier attempt took effect");
         let (first_hash, last_hash) = (range.first, range.last);
@@ -310,7 +310,7 @@ impl Replicas {
             |key: &Bytes| assignment.is_some_and(|assignment| assignment.serves(placement::hash(key)));
         match keys.iter().all(holds) {
             true => Ok(()),
-            false => Err(self.moved_error(partition, keys.iter())),
+            false => Err(self.view.moved_error(partition, keys.iter())),
         }
     }
 
@@ -318,7 +318,7 @@ impl Replicas {
     /// makes the process exit if a newer version wrote the record.
     pub(crate) fn read_error(&self, partition: PartitionId, error: &kv::ReadError) -> Error {
         if let kv::ReadError::Unsupported(_) = error {
-            self.fail(format!("partition {partition}: {error}"));
+            self.supervisor.fail(format!("partition {partition}: {error}"));
         }
         let error = convert_read_error(partition, error);
         if error.reason == Reason::ReplicaCorrupted {
@@ -392,7 +392,7 @@ impl Replicas {
     pub(super) fn no_replica(&self, partition: PartitionId) -> Error {
         Error::new(
             Reason::Unavailable,
-            format!("node \"{}\" holds no replica of partition {partition}", self.name()),
+            format!("node \"{}\" holds no replica of partition {partition}", self.view.name()),
         )
         .with(PARTITION, partition.0)
     }
@@ -400,7 +400,7 @@ impl Replicas {
     /// Returns the error for a call to a replica that is not the leader. Its metadata names the leader, so that the
     /// node that forwarded the call can retry there.
     fn not_leader(&self, group: GroupId, leader: Option<ReplicaId>) -> Error {
-        let mut error = self.no_leader(group);
+        let mut error = self.view.no_leader(group);
         if let Some(partition) = group.0.checked_sub(1) {
             error = error.with(PARTITION, partition);
         }

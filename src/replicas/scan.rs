@@ -37,8 +37,9 @@ impl Replicas {
                 let replica = self.readable_replica(*partition, query.consistency, deadline).await;
                 let (replica, space) = replica.map_err(|error| with_partition(error, *partition))?;
                 let range = replica.totals.assignment().filter(|it| it.generation == *generation);
-                let range = range
-                    .ok_or_else(|| with_partition(self.moved_error(*partition, [].iter()), *partition))?;
+                let range = range.ok_or_else(|| {
+                    with_partition(self.view.moved_error(*partition, [].iter()), *partition)
+                })?;
                 Ok::<_, Error>(((*partition, space, range), replica))
             });
             let (spaces, replicas): (Vec<_>, Vec<_>) = try_join_all(reads).await?.into_iter().unzip();
@@ -61,7 +62,7 @@ impl Replicas {
                     });
                     return match moved {
                         Some(((partition, _), _)) => {
-                            Err(with_partition(self.moved_error(*partition, [].iter()), *partition))
+                            Err(with_partition(self.view.moved_error(*partition, [].iter()), *partition))
                         }
                         None => Ok(page),
                     };

@@ -50,11 +50,9 @@ pub(crate) async fn run(router: Weak<Router>) {
     loop {
         sleep(CHECK_INTERVAL).await;
         let Some(router) = router.upgrade() else { return };
-        let cluster = router
-            .replicas
-            .cluster()
-            .filter(|cluster| cluster.check_version(meta::supported_version()).is_err());
-        let is_leader = router.replicas.local_member().is_some_and(|local_member| leads(&local_member.meta));
+        let cluster =
+            router.view.cluster().filter(|cluster| cluster.check_version(meta::supported_version()).is_err());
+        let is_leader = router.view.local_member().is_some_and(|local_member| leads(&local_member.meta));
         let Some(cluster) = cluster.filter(|_| is_leader) else { continue };
         let known = router.supported_versions(&cluster.state, UPTIME_MIN).await;
         let Some(newest) = cluster.state.common_version(&known) else { continue };
@@ -76,7 +74,7 @@ impl Router {
     /// # Errors
     /// Returns [`Reason::ClusterRefused`] if a member does not support this version, or does not respond.
     pub(super) async fn cluster_at_version(&self, needed: u32, deadline: Instant) -> Result<Arc<Cluster>> {
-        let cluster = self.replicas.require_cluster()?;
+        let cluster = self.view.require_cluster()?;
         match cluster.check_version(needed) {
             Ok(()) => Ok(cluster),
             Err(_) => self.raise_version(needed, deadline).await,
@@ -87,7 +85,7 @@ impl Router {
     fn raise_version(&self, needed: u32, deadline: Instant) -> BoxFuture<'_, Result<Arc<Cluster>>> {
         let raised = async move {
             self.propose_version(needed).await?;
-            self.replicas.wait_for_version(needed).await
+            self.view.wait_for_version(needed).await
         };
         Box::pin(async move {
             let late = |_| {
@@ -108,7 +106,7 @@ impl Router {
             return Err(known.error.clone());
         }
         loop {
-            let cluster = self.replicas.require_cluster()?;
+            let cluster = self.view.require_cluster()?;
             if cluster.check_version(needed).is_ok() {
                 return Ok(());
             }
@@ -130,7 +128,7 @@ impl Router {
                 }
                 Err(error) if error.reason == Reason::ClusterRefused => {
                     // If the cluster has changed in the meantime, it may have a new member, which must be asked, too.
-                    if timeout(APPLY_TIMEOUT, self.replicas.topology_changed(state.epoch)).await.is_err() {
+                    if timeout(APPLY_TIMEOUT, self.view.topology_changed(state.epoch)).await.is_err() {
                         return Err(error);
                     }
                 }
@@ -146,7 +144,7 @@ impl Router {
     /// Returns the newest cluster version that each member supports. Omits members that do not respond or have been
     /// running for less than `uptime_min`.
     async fn supported_versions(&self, state: &meta::State, uptime_min: Duration) -> BTreeMap<NodeId, u32> {
-        let me = self.replicas.local_member().map(|local_member| local_member.number());
+        let me = self.view.local_member().map(|local_member| local_member.number());
         let deadline = Instant::now() + QUERY_TIMEOUT;
         let asked = state.members.keys().map(|number| async move {
             if Some(*number) == me {

@@ -20,7 +20,7 @@ impl Router {
         deadline: Deadline,
     ) -> Result<ReadChangesResponse> {
         let position = request.position.unwrap_or_default();
-        if self.replicas.served_cluster()? != position.cluster_id {
+        if self.view.served_cluster()? != position.cluster_id {
             return Ok(ReadChangesResponse::default());
         }
         let mut cursor = cursor_of(&position);
@@ -70,7 +70,7 @@ impl Router {
 
     /// Adds a leader hint to the result of a call for a partition.
     pub(crate) fn with_leader<T>(&self, partition: PartitionId, result: Result<T>) -> Routed<T> {
-        let first = self.replicas.cluster().and_then(|it| Some(it.state.partitions.get(&partition)?.first));
+        let first = self.view.cluster().and_then(|it| Some(it.state.partitions.get(&partition)?.first));
         let target = || self.leader_target(partition.group()).unwrap_or(Target::Local);
         Routed {
             leader: first.filter(|_| result.is_ok()).and_then(|hash| self.leader_at(hash, target())),

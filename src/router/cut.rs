@@ -69,7 +69,7 @@ impl Router {
         deadline: Deadline,
     ) -> Result<PartitionState> {
         drop(self.enter()?);
-        self.replicas.check_cluster_id(cluster_id)?;
+        self.view.check_cluster_id(cluster_id)?;
         self.replicas.cut_local(request, deadline).await
     }
 }

@@ -44,7 +44,7 @@ impl Router {
 
     fn known_leader(&self, group: GroupId) -> Option<NodeId> {
         let status = match group {
-            GroupId::META => self.replicas.local_member()?.meta.status(),
+            GroupId::META => self.view.local_member()?.meta.status(),
             GroupId(number) => self.replicas.replica(PartitionId(number - 1))?.group.status(),
         };
         status.live_leader().map(|leader| leader.node())

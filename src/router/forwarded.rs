@@ -34,7 +34,7 @@ impl Router {
         deadline: Deadline,
     ) -> Result<Option<kv::Record>> {
         let _call = self.enter()?;
-        let (_, partition) = self.replicas.locate(&key)?;
+        let (_, partition) = self.view.locate(&key)?;
         let read = self.replicas.read_local(partition, vec![key], consistency, deadline).await;
         let mut found = self.routing_metrics.count_refusal(read)?;
         found.pop().unwrap_or_else(|| Err(missing_results(partition)))
@@ -52,7 +52,7 @@ impl Router {
         deadline: Deadline,
     ) -> Result<Bytes> {
         let _call = self.enter()?;
-        self.replicas.check_cluster_id(cluster_id)?;
+        self.view.check_cluster_id(cluster_id)?;
         let answer = self.replicas.propose_local(group, command.clone(), attempt, deadline).await;
         let answer = self.routing_metrics.count_refusal(answer)?;
         // If the keys have moved, the caller's routing table is outdated. Only this node can name their new partition.
@@ -60,7 +60,7 @@ impl Router {
             && let Ok(kv::Response::Moved) = kv::decode_response(&answer)
             && let Ok(kv::Command::Writes(ops)) = kv::decode_command(&command)
         {
-            return Err(self.replicas.moved_error(partition, ops.iter().map(|op| &op.key)));
+            return Err(self.view.moved_error(partition, ops.iter().map(|op| &op.key)));
         }
         Ok(answer)
     }
@@ -75,8 +75,8 @@ impl Router {
         deadline: Deadline,
     ) -> Result<Vec<Option<kv::Record>>> {
         let _call = self.enter()?;
-        self.replicas.check_cluster_id(cluster_id)?;
-        let routing = &self.replicas.require_cluster()?.routing;
+        self.view.check_cluster_id(cluster_id)?;
+        let routing = &self.view.require_cluster()?.routing;
         let mut parts: BTreeMap<PartitionId, Vec<Bytes>> = BTreeMap::new();
         for key in &keys {
             parts.entry(routing.partition_of(placement::hash(key))).or_default().push(key.clone());
@@ -105,7 +105,7 @@ impl Router {
         deadline: Deadline,
     ) -> Result<ScanPage> {
         let _call = self.enter()?;
-        self.replicas.check_cluster_id(cluster_id)?;
+        self.view.check_cluster_id(cluster_id)?;
         self.replicas.scan_local(partitions, query, deadline).await
     }
 }

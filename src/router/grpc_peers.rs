@@ -17,7 +17,7 @@ use crate::proto::v1;
 use crate::proto::v1::peer_client::PeerClient;
 use crate::proto::v1::pipeline_request::Call;
 use crate::proto::v1::pipeline_response::Outcome as Response;
-use crate::replicas::{Confirmed, Replicas};
+use crate::replicas::{ClusterView, Confirmed, Local};
 use crate::request::{
     Attempt, BackfillRequest, Consistency, CutRequest, Deadline, FeedRequest, FeedResponse, ScanPage,
     ScanQuery,
@@ -39,7 +39,7 @@ type Peer = PeerClient<GatedChannel>;
 /// The other nodes of the cluster, reached over gRPC.
 #[derive(Debug)]
 pub struct GrpcPeers {
-    replicas: Arc<Replicas>,
+    view: Arc<ClusterView>,
     transport: Arc<Transport>,
 }
 
@@ -64,7 +64,7 @@ impl Peers for GrpcPeers {
             let outcome = |response: Response| {
                 let outcome =
                     response.of_write().and_then(|response| Outcome::from_wire(&response, &write.action));
-                outcome.ok_or_else(|| mismatched(&self.replicas.member_name(hop.node)))
+                outcome.ok_or_else(|| mismatched(&self.view.member_name(hop.node)))
             };
             response.map(outcome).transpose()
         })
@@ -80,7 +80,7 @@ impl Peers for GrpcPeers {
         Box::pin(async move {
             let Hop { node, users_revision, deadline } = hop;
             let (request_id, known_revision) = Attempt::to_wire(attempt);
-            let (cluster_id, group) = (self.replicas.cluster_id()?, group.0);
+            let (cluster_id, group) = (self.view.cluster_id()?, group.0);
             let request =
                 v1::ProposeRequest { cluster_id, group, command, request_id, known_revision, users_revision };
             let send = |channel, request| async move { peer(channel).propose(request).await };
@@ -105,12 +105,12 @@ impl Peers for GrpcPeers {
                 let call = || Call::Get(v1::GetRequest { key: key.clone(), consistency: consistency.into() });
                 match self.forward(hop, Kind::Read, call, key.len()).await? {
                     Some(Response::Get(found)) => return Ok(vec![convert(found.record)]),
-                    Some(_) => return Err(mismatched(&self.replicas.member_name(node))),
+                    Some(_) => return Err(mismatched(&self.view.member_name(node))),
                     None => {}
                 }
             }
             let request =
-                v1::ReadKeysRequest { cluster_id: self.replicas.cluster_id()?, keys, stale, users_revision };
+                v1::ReadKeysRequest { cluster_id: self.view.cluster_id()?, keys, stale, users_revision };
             let send = |channel, request| async move { peer(channel).read_keys(request).await };
             // Box this future, so that the many calls that use the pipeline don't reserve memory for it.
             let answer: v1::ReadKeysResponse =
@@ -127,7 +127,7 @@ impl Peers for GrpcPeers {
     ) -> BoxFuture<'a, Result<ScanPage>> {
         Box::pin(async move {
             let request = v1::ReadRangeRequest {
-                cluster_id: self.replicas.cluster_id()?,
+                cluster_id: self.view.cluster_id()?,
                 partitions: partitions
                     .iter()
                     .map(|(partition, generation)| (partition.0, *generation))
@@ -161,10 +161,10 @@ impl Peers for GrpcPeers {
             let kind = kind_of(txn);
             match self.forward(hop, kind, || Call::Txn(txn.to_wire(attempt)), txn.bytes()).await? {
                 Some(Response::Txn(response)) => return Ok(response),
-                Some(_) => return Err(mismatched(&self.replicas.member_name(node))),
+                Some(_) => return Err(mismatched(&self.view.member_name(node))),
                 None => {}
             }
-            let (cluster_id, txn) = (self.replicas.cluster_id()?, Some(txn.to_wire(attempt)));
+            let (cluster_id, txn) = (self.view.cluster_id()?, Some(txn.to_wire(attempt)));
             let request = v1::RunTxnRequest { cluster_id, txn, users_revision };
             let send = |channel, request| async move { peer(channel).run_txn(request).await };
             Box::pin(self.ask_node(node, kind, request, deadline, &send)).await
@@ -174,7 +174,7 @@ impl Peers for GrpcPeers {
     fn feed(&self, hop: Hop, request: FeedRequest) -> BoxFuture<'_, Result<FeedResponse>> {
         Box::pin(async move {
             let Hop { node, users_revision, deadline } = hop;
-            let cluster_id = self.replicas.cluster_id()?;
+            let cluster_id = self.view.cluster_id()?;
             let request = v1::ReadFeedRequest { cluster_id, users_revision, ..request.into() };
             let send = |channel, request| async move {
                 peer(channel).max_decoding_message_size(FEED_RESPONSE_BYTES_MAX).read_feed(request).await
@@ -192,8 +192,7 @@ impl Peers for GrpcPeers {
         deadline: Deadline,
     ) -> BoxFuture<'_, Result<Read>> {
         Box::pin(async move {
-            let request =
-                v1::ReadBackfillRequest { cluster_id: self.replicas.cluster_id()?, ..request.into() };
+            let request = v1::ReadBackfillRequest { cluster_id: self.view.cluster_id()?, ..request.into() };
             let send = |channel, request| async move {
                 peer(channel).max_decoding_message_size(FEED_RESPONSE_BYTES_MAX).read_backfill(request).await
             };
@@ -205,7 +204,7 @@ impl Peers for GrpcPeers {
     fn cut(&self, hop: Hop, request: CutRequest) -> BoxFuture<'_, Result<v1::PartitionState>> {
         Box::pin(async move {
             let Hop { node, users_revision, deadline } = hop;
-            let cluster_id = self.replicas.cluster_id()?;
+            let cluster_id = self.view.cluster_id()?;
             let request = v1::CutPartitionRequest { cluster_id, users_revision, ..request.into() };
             let send = |channel, request| async move { peer(channel).cut_partition(request).await };
             self.ask_node(node, Kind::Read, request, deadline, &send).await
@@ -214,7 +213,7 @@ impl Peers for GrpcPeers {
 
     fn describe(&self, node: NodeId, deadline: Deadline) -> BoxFuture<'_, Result<v1::DescribeResponse>> {
         Box::pin(async move {
-            let request = v1::DescribeRequest { cluster_id: self.replicas.cluster_id()? };
+            let request = v1::DescribeRequest { cluster_id: self.view.cluster_id()? };
             let send = |channel, request| async move { peer(channel).describe(request).await };
             self.ask_node(node, Kind::Read, request, deadline, &send).await
         })
@@ -227,7 +226,7 @@ impl Peers for GrpcPeers {
         deadline: Deadline,
     ) -> BoxFuture<'_, Result<Confirmed>> {
         Box::pin(async move {
-            let request = v1::MembershipRequest { cluster_id: self.replicas.cluster_id()?, group: group.0 };
+            let request = v1::MembershipRequest { cluster_id: self.view.cluster_id()?, group: group.0 };
             let send = |channel, request| async move { peer(channel).membership(request).await };
             let answer: v1::MembershipResponse =
                 self.ask_node(node, Kind::Read, request, deadline, &send).await?;
@@ -238,8 +237,8 @@ impl Peers for GrpcPeers {
 }
 
 impl GrpcPeers {
-    pub fn new(replicas: Arc<Replicas>, transport: Arc<Transport>) -> Arc<GrpcPeers> {
-        Arc::new(GrpcPeers { replicas, transport })
+    pub fn new(local: &Local, transport: Arc<Transport>) -> Arc<GrpcPeers> {
+        Arc::new(GrpcPeers { view: local.view.clone(), transport })
     }
 
     /// Sends a call for a single key through the pipeline to another node. Returns `None` if the call needs a stream of
@@ -257,15 +256,15 @@ impl GrpcPeers {
             return Ok(None);
         };
         let Some(result) = pending.response(kind, SEND_TIMEOUT, deadline).await else { return Ok(None) };
-        let response = result.map_err(|failed| with_node(&self.replicas.member_name(node), failed.error))?;
+        let response = result.map_err(|failed| with_node(&self.view.member_name(node), failed.error))?;
         let mut error = match response.outcome {
             Some(Response::Error(error)) => from_operation(error),
             Some(response) => return Ok(Some(response)),
-            None => return Err(mismatched(&self.replicas.member_name(node))),
+            None => return Err(mismatched(&self.view.member_name(node))),
         };
         self.learn_users_revision(&error);
         error.metadata.remove(REQUESTED_CLUSTER);
-        Err(with_node(&self.replicas.member_name(node), error))
+        Err(with_node(&self.view.member_name(node), error))
     }
 
     /// Asks another node to compare the replicas of a partition that it leads.
@@ -276,7 +275,7 @@ impl GrpcPeers {
         deadline: Deadline,
     ) -> Result<v1::Comparison> {
         let request =
-            v1::ComparePartitionRequest { cluster_id: self.replicas.cluster_id()?, partition: partition.0 };
+            v1::ComparePartitionRequest { cluster_id: self.view.cluster_id()?, partition: partition.0 };
         let send = |channel, request| async move { peer(channel).compare_partition(request).await };
         self.ask_node(node, Kind::Read, request, deadline, &send).await
     }
@@ -289,7 +288,7 @@ impl GrpcPeers {
         mark: u64,
         deadline: Deadline,
     ) -> Result<u128> {
-        let (cluster_id, partition) = (self.replicas.cluster_id()?, partition.0);
+        let (cluster_id, partition) = (self.view.cluster_id()?, partition.0);
         let request = v1::HashAtRequest { cluster_id, partition, replica: replica.0, log_index: mark };
         let send = |channel, request| async move { peer(channel).hash_at(request).await };
         let answer: v1::HashAtResponse =
@@ -300,7 +299,7 @@ impl GrpcPeers {
 
     /// Starts a scrub on another node.
     pub(crate) async fn scrub_remote(&self, node: NodeId, deadline: Deadline) -> Result<()> {
-        let request = v1::ScrubHereRequest { cluster_id: self.replicas.cluster_id()? };
+        let request = v1::ScrubHereRequest { cluster_id: self.view.cluster_id()? };
         let send = |channel, request| async move { peer(channel).scrub_here(request).await };
         let answer: v1::ScrubHereResponse = self.ask_node(node, Kind::Read, request, deadline, &send).await?;
         let v1::ScrubHereResponse {} = answer;
@@ -309,7 +308,7 @@ impl GrpcPeers {
 
     /// Starts a compaction on another node.
     pub(crate) async fn compact_remote(&self, node: NodeId, deadline: Deadline) -> Result<()> {
-        let request = v1::CompactHereRequest { cluster_id: self.replicas.cluster_id()? };
+        let request = v1::CompactHereRequest { cluster_id: self.view.cluster_id()? };
         let send = |channel, request| async move { peer(channel).compact_here(request).await };
         let answer: v1::CompactHereResponse =
             self.ask_node(node, Kind::Read, request, deadline, &send).await?;
@@ -332,7 +331,7 @@ impl GrpcPeers {
         let channel = self.transport.channel(node).ok_or_else(|| {
             Error::new(
                 Reason::Unavailable,
-                format!("the address of {} is unknown", self.replicas.member_name(node)),
+                format!("the address of {} is unknown", self.view.member_name(node)),
             )
         })?;
         let left = deadline.saturating_duration_since(Instant::now());
@@ -342,7 +341,7 @@ impl GrpcPeers {
         let answer = transport::attempt(kind, GatedChannel(channel), request, limit, send).await;
         let answer = answer
             .map(tonic::Response::into_inner)
-            .map_err(|failed| with_node(&self.replicas.member_name(node), failed.error));
+            .map_err(|failed| with_node(&self.view.member_name(node), failed.error));
         answer.inspect_err(|error| self.learn_users_revision(error))
     }
 

@@ -18,7 +18,7 @@ fn known_leader(group: &raft::Group, here: NodeId) -> (Option<NodeId>, bool) {
 impl Router {
     /// Returns the leader of a group, as far as this node knows.
     pub(super) fn leader_target(&self, group: GroupId) -> Result<Target> {
-        let local_member = self.replicas.local_member().ok_or_else(|| self.replicas.no_leader(group))?;
+        let local_member = self.view.local_member().ok_or_else(|| self.view.no_leader(group))?;
         let number = local_member.number();
         let mut is_corrupted = false;
         let (known, votes) = match group {
@@ -38,7 +38,7 @@ impl Router {
             });
         }
         if votes {
-            return Err(self.replicas.no_leader(group));
+            return Err(self.view.no_leader(group));
         }
         // This node has no voter in the group, so it does not know the leader. Ask another node.
         let hint = self.hints.lock().get(&group).copied();
@@ -46,7 +46,7 @@ impl Router {
             Some(node) => Ok(Target::Remote(node)),
             // No other node has a replica, so use the local one. Its error message says what is wrong with it.
             None if is_corrupted => Ok(Target::Local),
-            None => Err(self.replicas.no_leader(group)),
+            None => Err(self.view.no_leader(group)),
         }
     }
 
@@ -74,8 +74,8 @@ impl Router {
 
     /// Returns the other nodes that hold a replica of the group. Returns `None` if the group does not exist.
     pub(super) fn other_holders(&self, group: GroupId) -> Option<Vec<NodeId>> {
-        let cluster = self.replicas.cluster()?;
-        let me = self.replicas.local_member()?.number();
+        let cluster = self.view.cluster()?;
+        let me = self.view.local_member()?.number();
         let holders: Vec<NodeId> = match group {
             GroupId::META => cluster.state.members.keys().copied().collect(),
             GroupId(number) => {

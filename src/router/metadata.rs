@@ -38,7 +38,7 @@ impl Router {
     /// This applies even if the last attempt certainly failed, because the command from the earlier attempt may have
     /// been committed, or may still be.
     pub(crate) async fn change(&self, command: &meta::Command, deadline: Instant) -> Result<meta::Response> {
-        if let Some(cluster) = self.replicas.cluster() {
+        if let Some(cluster) = self.view.cluster() {
             cluster.check_version(command.needed_version())?;
         }
         let bytes = meta::encode_command(command);

@@ -38,10 +38,11 @@ use crate::kv::{self, Outcome, Write};
 use crate::limits::MESSAGE_BYTES_MAX;
 use crate::meta::TokenIndex;
 use crate::placement;
-use crate::replicas::Replicas;
+use crate::replicas::{ClusterView, Local, Replicas};
 use crate::request::{Attempt, Consistency, Deadline, Routed, RoutedBatch, WriteBatch};
 #[cfg(test)]
 use crate::runtime::{InjectedBug, is_injected};
+use crate::supervisor::Supervisor;
 use crate::transport::{Kind, Leader};
 use crate::types::{GroupId, NodeId, PartitionId};
 use cluster_version::Refusal;
@@ -71,6 +72,8 @@ const CALLS_MAX: u32 = 1 << 20;
 /// Runs each request where its partition is led.
 #[derive(Debug)]
 pub struct Router {
+    view: Arc<ClusterView>,
+    supervisor: Arc<Supervisor>,
     replicas: Arc<Replicas>,
     pub(crate) peers: Arc<dyn Peers>,
     /// The tokens of all users, to check the rights of a call again while it waits.
@@ -91,13 +94,15 @@ impl Router {
     /// # Errors
     /// Returns an error if `registry` already has the metrics of a router.
     pub fn new(
-        replicas: Arc<Replicas>,
+        local: &Local,
         peers: Arc<dyn Peers>,
         tokens: watch::Receiver<Arc<TokenIndex>>,
         registry: &prometheus::Registry,
     ) -> prometheus::Result<Arc<Router>> {
         Ok(Arc::new(Router {
-            replicas,
+            view: local.view.clone(),
+            supervisor: local.supervisor.clone(),
+            replicas: local.replicas.clone(),
             peers,
             tokens,
             routing_metrics: Metrics::register(registry)?,
@@ -290,7 +295,7 @@ impl Router {
         let result = async {
             let _call = self.enter()?;
             loop {
-                let (_, partition) = self.replicas.locate(&key)?;
+                let (_, partition) = self.view.locate(&key)?;
                 let keys = vec![key.clone()];
                 match self.read_partition(partition, keys, consistency, deadline, &mut last_target).await {
                     Err(error) if self.wait_to_reroute(&error, deadline).await => {}
@@ -321,7 +326,7 @@ impl Router {
 
     fn leader_at(&self, hash: u64, target: Target) -> Option<Leader> {
         let Target::Remote(node) = target else { return None };
-        let cluster = self.replicas.cluster()?;
+        let cluster = self.view.cluster()?;
         Some(Leader {
             cluster_id: cluster.state.cluster_id.clone(),
             epoch: cluster.state.epoch,
@@ -391,7 +396,7 @@ impl Router {
     ) -> Result<Vec<usize>> {
         let mut parts: BTreeMap<PartitionId, (Vec<usize>, Vec<Bytes>)> = BTreeMap::new();
         for position in positions {
-            let (_, partition) = self.replicas.locate(&keys[position])?;
+            let (_, partition) = self.view.locate(&keys[position])?;
             let part = parts.entry(partition).or_default();
             part.0.push(position);
             part.1.push(keys[position].clone());
@@ -564,9 +569,9 @@ impl Router {
     /// Registers a call, so that a shutdown waits for it. Returns an error if the node is already stopping, or
     /// was removed. A removed node must not forward calls, because it no longer learns which tokens are revoked.
     pub(crate) fn enter(&self) -> Result<OwnedSemaphorePermit> {
-        self.replicas.require_member()?;
+        self.view.require_member()?;
         self.calls.clone().try_acquire_owned().map_err(|_| {
-            Error::new(Reason::ShuttingDown, format!("node \"{}\" is stopping", self.replicas.name()))
+            Error::new(Reason::ShuttingDown, format!("node \"{}\" is stopping", self.view.name()))
         })
     }
 }

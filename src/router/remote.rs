@@ -83,8 +83,8 @@ impl Router {
     /// The other node has looked up the partition of a single key in its own routing table. If the key has moved, the
     /// partition that now holds it may have a different leader, and trying the same node again would not help.
     pub(super) fn unless_moved(&self, error: Error, partition: PartitionId, key: &Bytes) -> Error {
-        match is_worth_repeating(&error) && self.replicas.locate(key).is_ok_and(|(_, now)| now != partition) {
-            true => self.replicas.moved_error(partition, std::iter::once(key)),
+        match is_worth_repeating(&error) && self.view.locate(key).is_ok_and(|(_, now)| now != partition) {
+            true => self.view.moved_error(partition, std::iter::once(key)),
             false => error,
         }
     }

@@ -38,7 +38,7 @@ impl Router {
             Consistency::Stale => deadline.min(Instant::now() + STALE_RETRY_TIME),
         };
         loop {
-            let cluster = self.replicas.require_cluster()?;
+            let cluster = self.view.require_cluster()?;
             let mut generations = cluster.state.generations();
             generations.retain(|partition, _| !query.skip.contains(partition));
             match self.scan_all(&cluster, generations, &query, deadline).await {

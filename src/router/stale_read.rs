@@ -45,7 +45,7 @@ impl Router {
             attempt(target, deadline)
         };
         let read = read_in_turn(&self.replica_targets(partition), deadline, attempt).await;
-        read.unwrap_or_else(|| Err(self.replicas.no_leader(partition.group())))
+        read.unwrap_or_else(|| Err(self.view.no_leader(partition.group())))
     }
 
     /// Reads the pages of a stale scan. Together, they contain every partition once. `cluster` must be the one that

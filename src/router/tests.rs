@@ -94,16 +94,16 @@ pub(crate) async fn start(dir: &Path, metrics: &Registry) -> Arc<Node> {
 async fn commands_that_need_a_newer_cluster_version_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path(), &Registry::new()).await;
-    let group = node.replicas.locate(b"k").unwrap().1.group();
+    let group = node.view.locate(b"k").unwrap().1.group();
     // While this lock is held, the node does not replace its view of the cluster.
     let lock = node.reconciler.state_lock.lock().await;
-    let cluster = node.replicas.cluster().unwrap();
+    let cluster = node.view.cluster().unwrap();
     let at_version = |version| {
         let mut state = meta::State::clone(&cluster.state);
         state.version = version;
         Some(Arc::new(Cluster { state: Arc::new(state), routing: cluster.routing.clone() }))
     };
-    node.replicas.cluster.send_replace(at_version(1));
+    node.view.cluster.send_replace(at_version(1));
     let written = node.router.write(put("k"), soon()).await.unwrap_err();
     let in_batch = node.router.write_batch(vec![put("k")], soon()).await.remove(0).unwrap_err();
     let proposed = node
@@ -115,7 +115,7 @@ async fn commands_that_need_a_newer_cluster_version_are_rejected() {
         assert_eq!(error.reason, Reason::ClusterRefused, "{error}");
         assert!(error.message.contains("this needs cluster version 2"), "{error}");
     }
-    node.replicas.cluster.send_replace(Some(cluster));
+    node.view.cluster.send_replace(Some(cluster));
     drop(lock);
     assert_eq!(version(node.router.write(put("k"), soon()).await), 1);
     node.shutdown(soon()).await.unwrap();
@@ -126,7 +126,7 @@ async fn calls_for_moved_keys_are_retried() {
     let dir = tempfile::tempdir().unwrap();
     let metrics = Registry::new();
     let node = start(dir.path(), &metrics).await;
-    let partition_of = |key: &str| node.replicas.locate(key.as_bytes()).unwrap().1;
+    let partition_of = |key: &str| node.view.locate(key.as_bytes()).unwrap().1;
     let replica = node.replicas.replica(partition_of("k")).unwrap();
     let mut keys = (0..100).map(|number| number.to_string());
     let elsewhere = keys.find(|key| partition_of(key) != partition_of("k")).unwrap();
@@ -155,7 +155,7 @@ async fn calls_for_moved_keys_are_retried() {
 async fn writes_to_a_halted_partition_do_not_enter_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path(), &Registry::new()).await;
-    let group = node.replicas.locate(b"k").unwrap().1.group();
+    let group = node.view.locate(b"k").unwrap().1.group();
     let propose = async |command| node.replicas.propose_local(group, command, None, soon()).await.unwrap();
     let next_index = async || kv::tests::mark_of(propose(kv::encode_command(&kv::Command::Mark)).await).index;
     propose(kv::encode_command(&kv::Command::Verdict(kv::Verdict::NoMajority { mark: 0 }))).await;

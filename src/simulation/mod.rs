@@ -354,7 +354,7 @@ impl Simulation {
     }
 
     fn meta(&self, id: NodeId) -> Option<Meta> {
-        let member = self.process(id)?.replicas.local_member()?;
+        let member = self.process(id)?.view.local_member()?;
         Some(Meta { group: member.meta.clone(), state: member.state.clone() })
     }
 
@@ -536,7 +536,7 @@ impl Simulation {
         let mut invariants = self.invariants.borrow_mut();
         for running in nodes.values().filter_map(|node| node.running.as_ref()) {
             let replicas = &running.process.replicas;
-            let meta = replicas.local_member().map(|member| member.meta.key());
+            let meta = running.process.view.local_member().map(|member| member.meta.key());
             for key in replicas.all().iter().map(|(_, replica)| replica.group.key()).chain(meta) {
                 let log = running.process.replicas.wal.log(key);
                 let Some(last) = log.last() else { continue };

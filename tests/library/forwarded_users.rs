@@ -49,7 +49,7 @@ async fn newer_users_on_the_leader_and_in_group_0_decide() {
     nodes[0].node.users.change_user("alice", add, &root, after(30_000)).await.unwrap();
     let leader = nodes[0].node.status.cluster_info().await.unwrap().partitions[0].leader.clone();
     assert!(!leader.is_empty());
-    let sender = &nodes.iter().find(|one| one.node.replicas.name() != leader).unwrap().node;
+    let sender = &nodes.iter().find(|one| one.node.view.name() != leader).unwrap().node;
     let login = sender
         .users
         .tokens()
@@ -64,7 +64,7 @@ async fn newer_users_on_the_leader_and_in_group_0_decide() {
     }
 
     // Both other nodes act as if they had applied another change.
-    let others = nodes.iter().filter(|one| one.node.replicas.name() != sender.replicas.name());
+    let others = nodes.iter().filter(|one| one.node.view.name() != sender.view.name());
     others.for_each(|other| other.node.transport.users_revision().set_own(2));
     for result in on_behalf_of(login.clone(), calls(sender, 300)).await {
         result.unwrap_err();

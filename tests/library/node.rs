@@ -233,8 +233,7 @@ async fn unreadable_record_stops_only_its_partition() {
         for key in ["good", "spoilt"] {
             node.router.write(put(key, "value"), soon()).await.unwrap();
         }
-        let (good, spoilt) =
-            (node.replicas.locate(b"good").unwrap().1, node.replicas.locate(b"spoilt").unwrap().1);
+        let (good, spoilt) = (node.view.locate(b"good").unwrap().1, node.view.locate(b"spoilt").unwrap().1);
         assert_ne!(good, spoilt);
         node.shutdown(soon()).await.unwrap();
         drop(node);

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 const LAYERS: &[&[&str]] = &[
     &["limits", "types"],
     &["codec", "crash_point", "dev_build", "disk", "hint", "proto", "runtime"],
-    &["access", "version"],
+    &["access", "supervisor", "version"],
     &["wal", "storage", "placement", "metrics", "tls"],
     &["raft"],
     &["transport"],
@@ -175,6 +175,7 @@ const SIMULATED: &[(&str, &[(&str, &str)])] = &[
         ],
     ),
     ("access", &[]),
+    ("supervisor", &[]),
     ("version", &[]),
     ("request", &[]),
     ("router", &[]),

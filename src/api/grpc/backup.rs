@@ -67,7 +67,7 @@ impl Backup for Service {
         request: Request<v1::ReportBackupRequest>,
     ) -> RpcResult<v1::ReportBackupResponse> {
         let (limit, request) = (Clock::of(&request).unary(), request.into_inner());
-        self.node.replicas.check_cluster_id(&request.cluster_id).map_err(|error| to_status(&error))?;
+        self.node.view.check_cluster_id(&request.cluster_id).map_err(|error| to_status(&error))?;
         let report = Command::Backup(BackupCommand::Verified { at: request.at_unix_ms, now: 0 });
         respond(
             limit
@@ -106,7 +106,7 @@ impl Backup for Service {
         let (limit, _, router) = (Clock::of(&request).unary(), restorer(&request)?, &self.node.router);
         let partition = PartitionId(request.get_ref().partition);
         let imported = limit.write(async {
-            let state = self.node.replicas.metadata()?;
+            let state = self.node.view.metadata()?;
             if state.backups.restore.is_none() {
                 return Err(crate::replicas::refused("no restore is in progress"));
             } else if !state.partitions.contains_key(&partition) {

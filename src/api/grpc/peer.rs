@@ -126,7 +126,7 @@ impl Peer for Service {
         let origin = Origin { is_forwarded: true, ..Origin::of(&request).clone() };
         let v1::RunTxnRequest { cluster_id, txn, users_revision } = request.into_inner();
         let ran = async {
-            self.node.replicas.check_cluster_id(&cluster_id)?;
+            self.node.view.check_cluster_id(&cluster_id)?;
             self.node.grpc_peers.check_users_revision(users_revision)?;
             let txn = crate::kv::Txn::from_wire(txn.unwrap_or_default())?;
             entry::Api { node: self.node.clone() }.execute(&origin, txn, limit).await.result

@@ -58,8 +58,7 @@ impl Service {
 #[tonic::async_trait]
 impl Users for Service {
     async fn list_users(&self, _: Request<v1::ListUsersRequest>) -> RpcResult<v1::ListUsersResponse> {
-        let users =
-            self.node.replicas.metadata().map(|state| state.users.by_name.values().map(user).collect());
+        let users = self.node.view.metadata().map(|state| state.users.by_name.values().map(user).collect());
         respond(users.map(|users| v1::ListUsersResponse { users }))
     }
 
@@ -124,7 +123,7 @@ impl Users for Service {
             address: entry.actor.address.clone(),
             action: entry.action.clone(),
         };
-        let entries = self.node.replicas.metadata().map(|state| state.audit_log.iter().map(entry).collect());
+        let entries = self.node.view.metadata().map(|state| state.audit_log.iter().map(entry).collect());
         respond(entries.map(|entries| v1::ListAuditLogResponse { entries }))
     }
 }

@@ -23,7 +23,7 @@ use crate::error::{Error, Reason, Result};
 use crate::meta::{self, Actor, Command, MoveControl, Presence};
 use crate::proto::v1;
 use crate::raft::Role;
-use crate::replicas::{APPLY_TIMEOUT, Replicas};
+use crate::replicas::{APPLY_TIMEOUT, ClusterView, Local, Replicas};
 use crate::router::Router;
 use crate::types::{Epoch, GroupId, NodeId, PartitionId};
 use change::Change;
@@ -62,6 +62,7 @@ enum Joining<'a> {
 /// Plans and makes the changes that operators and joining nodes ask for.
 #[derive(Debug)]
 pub struct Changes {
+    view: Arc<ClusterView>,
     replicas: Arc<Replicas>,
     router: Arc<Router>,
     membership: Arc<Membership>,
@@ -73,7 +74,7 @@ pub struct Changes {
 
 impl Changes {
     pub(crate) fn new(
-        replicas: Arc<Replicas>,
+        local: &Local,
         router: Arc<Router>,
         membership: Arc<Membership>,
         settings: Arc<ClusterSettings>,
@@ -81,7 +82,16 @@ impl Changes {
         healer: Arc<Healer>,
         throttle: Arc<Throttle>,
     ) -> Arc<Changes> {
-        Arc::new(Changes { replicas, router, membership, settings, status, healer, throttle })
+        Arc::new(Changes {
+            view: local.view.clone(),
+            replicas: local.replicas.clone(),
+            router,
+            membership,
+            settings,
+            status,
+            healer,
+            throttle,
+        })
     }
 
     /// Returns the plan for a change, such as `leave node4`, without applying it.
@@ -135,7 +145,7 @@ impl Changes {
     /// # Errors
     /// Returns [`Reason::ClusterRefused`] only if the node should not ask again.
     pub async fn peer_admit(&self, node: v1::Member, deadline: Instant) -> Result<v1::AdmitResponse> {
-        self.replicas.require_cluster()?;
+        self.view.require_cluster()?;
         let claimed = v1::PeerState { node: Some(node.clone()), ..v1::PeerState::default() };
         meta::check_bounds(&Command::Join(joining(&claimed).0))
             .map_err(|why| Error::new(Reason::InvalidArgument, why))?;
@@ -143,7 +153,7 @@ impl Changes {
         let (change, by) = (Change::Join(node.address.clone()), Actor::node(&node.name));
         let made = self.propose_change(&change, None, Joining::Asking(&reached), &by, deadline).await;
         // This fails for a node that can never join. For a member, it returns the number.
-        let state = self.replicas.metadata()?;
+        let state = self.view.metadata()?;
         let answer = meta::State::clone(&state).apply(Command::Join(joining(&reached).0));
         let answer = answer.map_err(|why| Error::new(Reason::ClusterRefused, why))?;
         made.map_err(|error| Error::new(Reason::Unavailable, error.message))?;
@@ -164,10 +174,10 @@ impl Changes {
         name: Option<&str>,
         deadline: Instant,
     ) -> Result<Option<v1::PeerState>> {
-        self.replicas.require_member()?;
+        self.view.require_member()?;
         match change.address() {
             Some(address) => self.membership.joining_node(address, name, deadline).await.map(Some),
-            None => self.replicas.require_cluster().map(|_| None),
+            None => self.view.require_cluster().map(|_| None),
         }
     }
 
@@ -239,7 +249,7 @@ impl Changes {
                     Err(error)
                         if error.reason == Reason::ClusterRefused && Instant::now() + PAUSE < deadline =>
                     {
-                        timeout(APPLY_TIMEOUT, self.replicas.topology_changed(state.epoch))
+                        timeout(APPLY_TIMEOUT, self.view.topology_changed(state.epoch))
                             .await
                             .map_err(|_| error)?;
                         continue 'plan;
@@ -274,11 +284,11 @@ impl Changes {
         let settled_by = (Instant::now() + SETTLE_TIMEOUT).min(deadline - 2 * DESCRIBE_TIMEOUT);
         loop {
             if let Change::Leave(name) | Change::Replace(name, _) | Change::SetWeight(name, _) = change {
-                self.replicas.member_number(name)?;
+                self.view.member_number(name)?;
             }
-            let state = self.replicas.require_cluster()?.state.clone();
+            let state = self.view.require_cluster()?.state.clone();
             let planner =
-                self.replicas.local_member().ok_or_else(|| self.replicas.no_leader(GroupId::META))?.number();
+                self.view.local_member().ok_or_else(|| self.view.no_leader(GroupId::META))?.number();
             let reports = self.healer.reports(&state).await;
             let led: usize = reports.values().map(|report| report.led.len()).sum();
             let is_settled = reports.len() == state.members.len() && led >= state.partitions.len();
@@ -305,29 +315,29 @@ impl Changes {
     /// # Errors
     /// Fails if no leader responds, or if this node does not catch up within [`CATCH_UP_TIMEOUT`].
     async fn catch_up(&self) -> Result<()> {
-        let no_leader = || self.replicas.no_leader(GroupId::META);
-        let local_member = self.replicas.local_member().ok_or_else(no_leader)?;
+        let no_leader = || self.view.no_leader(GroupId::META);
+        let local_member = self.view.local_member().ok_or_else(no_leader)?;
         let leader = local_member.meta.status().leader.ok_or_else(no_leader)?.node();
         let deadline = Instant::now() + DESCRIBE_TIMEOUT;
         let epoch = if leader == local_member.number() {
             // A new leader may not have applied the entries of its predecessor yet.
             local_member.meta.read(deadline).await.map_err(|_| no_leader())?;
-            self.replicas.metadata()?.epoch.0
+            self.view.metadata()?.epoch.0
         } else {
             let answer = self.router.peers.describe(leader, deadline).await.ok();
             let leads =
                 |it: &v1::DescribeResponse| it.node.as_ref().is_some_and(|node| node.is_group0_leader);
             answer.filter(leads).ok_or_else(no_leader)?.epoch
         };
-        timeout(CATCH_UP_TIMEOUT, self.replicas.topology_changed(Epoch(epoch.saturating_sub(1))))
-            .await
-            .map_err(|_| {
-                let name = self.replicas.name();
+        timeout(CATCH_UP_TIMEOUT, self.view.topology_changed(Epoch(epoch.saturating_sub(1)))).await.map_err(
+            |_| {
+                let name = self.view.name();
                 let why = format!(
                     "node \"{name}\" has not applied the latest changes to the cluster yet; try again"
                 );
                 Error::new(Reason::Unavailable, why)
-            })
+            },
+        )
     }
 
     /// Pauses, resumes or cancels moves, or finishes a split, on behalf of `by`. Repeated calls have no effect.
@@ -360,10 +370,10 @@ impl Changes {
 
     /// Returns all moves, based on what the nodes report within [`DESCRIBE_TIMEOUT`].
     pub async fn moves(&self) -> Result<v1::ListMovesResponse> {
-        self.replicas.require_member()?;
-        let cluster = self.replicas.require_cluster()?;
+        self.view.require_member()?;
+        let cluster = self.view.require_cluster()?;
         let state = &cluster.state;
-        let own = self.replicas.local_member().map(|local_member| local_member.number());
+        let own = self.view.local_member().map(|local_member| local_member.number());
         let deadline = Instant::now() + DESCRIBE_TIMEOUT;
         let others: Vec<NodeId> =
             state.members.keys().copied().filter(|number| Some(*number) != own).collect();
@@ -373,7 +383,7 @@ impl Changes {
         let running = (others.into_iter().zip(&answers))
             .filter(|(number, answer)| answer.is_ok() || self.router.peers.is_connected(*number))
             .map(|(number, _)| state.members[&number].name.as_str());
-        let running: Vec<&str> = running.chain([self.replicas.name()]).collect();
+        let running: Vec<&str> = running.chain([self.view.name()]).collect();
         let (mut moves, mut stuck) = (self.led_moves(), self.stuck_partitions());
         for answer in answers.into_iter().flatten() {
             moves.extend(answer.moves);
@@ -396,7 +406,7 @@ impl Changes {
         moves.extend(unknown.filter_map(|id| {
             progress::describe_without_leader(state, *id).or_else(|| progress::describe_lost(state, *id))
         }));
-        let meta = self.replicas.local_member().map(|local_member| local_member.meta.status());
+        let meta = self.view.local_member().map(|local_member| local_member.meta.status());
         let has_leader = meta.is_some_and(|status| status.live_leader().is_some());
         for it in &mut moves {
             let why = stuck.remove(&it.partition);
@@ -417,9 +427,9 @@ impl Changes {
 
     /// Returns the moves of the partitions that this node leads.
     pub fn led_moves(&self) -> Vec<v1::Move> {
-        let Some(cluster) = self.replicas.cluster() else { return Vec::new() };
+        let Some(cluster) = self.view.cluster() else { return Vec::new() };
         let replicas = self.replicas.all();
-        let own = self.replicas.local_member().map(|local_member| local_member.number());
+        let own = self.view.local_member().map(|local_member| local_member.number());
         let is_connected = |number| Some(number) == own || self.router.peers.is_connected(number);
         let led = replicas.iter().filter_map(|(id, replica)| {
             let status = replica.group.status();
@@ -455,7 +465,7 @@ impl Changes {
     /// Returns [`Reason::NotFound`] if there is no such member, and [`Reason::ClusterRefused`] if it is away.
     pub async fn drain(&self, name: &str, cancel: bool, by: &Actor, deadline: Instant) -> Result<()> {
         let _call = self.router.enter()?;
-        let number = self.replicas.member_number(name)?;
+        let number = self.view.member_number(name)?;
         let (action, from, to) = match cancel {
             true => ("undrain", Some(Presence::Drained), Presence::Present),
             false => ("drain", None, Presence::Drained),

@@ -17,8 +17,8 @@ use crate::cluster::status::ClusterStatus;
 use crate::error::Reason;
 use crate::meta::{self, Command, Presence, Setting};
 use crate::proto::v1::{self, ReplicaRole};
-use crate::replicas::Replicas;
 use crate::replicas::problem::kinds;
+use crate::replicas::{ClusterView, Local, Replicas};
 use crate::router::Router;
 use crate::types::{NodeId, PartitionId, ReplicaId};
 use crate::{dev_build, placement, raft};
@@ -45,6 +45,7 @@ const LACKING_ENTRIES_MAX: u64 = 1000;
 /// Collects the reports of the members, and proposes what [`plan`] decides.
 #[derive(Debug)]
 pub struct Healer {
+    view: Arc<ClusterView>,
     replicas: Arc<Replicas>,
     router: Arc<Router>,
     settings: Arc<ClusterSettings>,
@@ -53,12 +54,18 @@ pub struct Healer {
 
 impl Healer {
     pub(crate) fn new(
-        replicas: Arc<Replicas>,
+        local: &Local,
         router: Arc<Router>,
         settings: Arc<ClusterSettings>,
         status: Arc<ClusterStatus>,
     ) -> Arc<Healer> {
-        Arc::new(Healer { replicas, router, settings, status })
+        Arc::new(Healer {
+            view: local.view.clone(),
+            replicas: local.replicas.clone(),
+            router,
+            settings,
+            status,
+        })
     }
 }
 
@@ -70,7 +77,7 @@ pub(crate) async fn run(healer: Weak<Healer>) {
     loop {
         sleep(dev_build::pause(CHECK_INTERVAL)).await;
         let Some(healer) = healer.upgrade() else { return };
-        let Some(local_member) = healer.replicas.local_member() else { continue };
+        let Some(local_member) = healer.view.local_member() else { continue };
         let status = local_member.meta.status();
         if status.role != raft::Role::Leader {
             leads_since = None;
@@ -119,10 +126,8 @@ impl Healer {
         let partitions =
             placement::partitions_needed(&state.candidates(), state.replicas, bytes, state.partitions_wanted);
         if partitions > state.partitions_wanted && !state.is_splitting() {
-            let (by, grow) = (
-                meta::Actor::node(self.replicas.name()),
-                Command::Split(meta::SplitCommand::Grow(partitions)),
-            );
+            let (by, grow) =
+                (meta::Actor::node(self.view.name()), Command::Split(meta::SplitCommand::Grow(partitions)));
             let action = format!("split into {partitions} partitions");
             // If this fails, the next check tries again.
             let _ = self.router.change_audited(&by, &action, grow, Instant::now() + COMMAND_TIMEOUT).await;
@@ -189,7 +194,7 @@ impl Healer {
     fn log_change(&self, command: &Command) {
         match command {
             Command::SetPresence { number, to, .. } => {
-                let node = self.replicas.member_name(*number);
+                let node = self.view.member_name(*number);
                 match to {
                     Presence::Present => tracing::info!(node, "node returned"),
                     Presence::Away => tracing::warn!(node, "node away: it receives no new replicas"),
@@ -198,7 +203,7 @@ impl Healer {
                 }
             }
             Command::MoveReplica { partition, from, to } => {
-                let (from, to) = (self.replicas.member_name(*from), self.replicas.member_name(*to));
+                let (from, to) = (self.view.member_name(*from), self.view.member_name(*to));
                 tracing::info!(%partition, from, to, "moving a replica");
             }
             Command::StartMoves(partitions) => {
@@ -210,7 +215,7 @@ impl Healer {
 
     /// Returns the reports of all members that respond in time, including this one.
     pub(crate) async fn reports(&self, state: &meta::State) -> BTreeMap<NodeId, Report> {
-        let Some(me) = self.replicas.local_member().map(|local_member| local_member.number()) else {
+        let Some(me) = self.view.local_member().map(|local_member| local_member.number()) else {
             return BTreeMap::new();
         };
         let deadline = Instant::now() + REPORT_TIMEOUT;

@@ -55,7 +55,7 @@ pub(crate) async fn run(membership: Weak<Membership>) {
             continue;
         }
         // Without a leader, the report would wait for seconds, and delay the exchange that makes an election possible.
-        if let Some(local_member) = membership.replicas.local_member()
+        if let Some(local_member) = membership.view.local_member()
             && local_member.meta.status().live_leader().is_some()
             && let Err(error) = membership.report_changes(&local_member, &state).await
         {
@@ -67,13 +67,13 @@ pub(crate) async fn run(membership: Weak<Membership>) {
 
 impl Membership {
     fn cluster_state(&self) -> Option<std::sync::Arc<meta::State>> {
-        let state = self.replicas.local_member()?.state.borrow().clone();
+        let state = self.view.local_member()?.state.borrow().clone();
         state.has_cluster().then_some(state)
     }
 
     /// Returns whether every member is connected, and group 0 has this node's current announcement.
     fn is_up_to_date(&self, state: &meta::State) -> bool {
-        let Some(me) = self.replicas.local_member().map(|local_member| local_member.number()) else {
+        let Some(me) = self.view.local_member().map(|local_member| local_member.number()) else {
             return true;
         };
         let own = self.own_announcement(state);
@@ -107,8 +107,7 @@ impl Membership {
     /// Adopts newer announcements from another member's state: its own, and those of other members that it knows.
     /// Returns whether there were any.
     pub(super) fn learn_addresses(&self, peer_state: &v1::PeerState) -> bool {
-        let Some(me) =
-            self.replicas.local_member().filter(|me| me.identity.cluster_id == peer_state.cluster_id)
+        let Some(me) = self.view.local_member().filter(|me| me.identity.cluster_id == peer_state.cluster_id)
         else {
             return false;
         };

@@ -81,7 +81,7 @@ impl Membership {
         origin: Group0Origin,
         known: &[Member],
     ) -> Result<Arc<LocalMember>> {
-        if let Some(old) = self.replicas.local_member.send_replace(None) {
+        if let Some(old) = self.view.local_member.send_replace(None) {
             old.meta.shutdown().await;
         }
         self.transport.set_local(&identity.cluster_id, identity.number);
@@ -118,10 +118,8 @@ impl Membership {
             .filter(|(number, _)| *number != identity.number);
         self.transport.set_peers(peers.collect());
         let local_member = Arc::new(LocalMember { identity, meta, state, bootstrap });
-        self.replicas.local_member.send_replace(Some(local_member.clone()));
-        self.replicas.watch_group(&local_member.meta, |node, group| {
-            node.local_member().is_some_and(|local_member| local_member.meta.is_same(group))
-        });
+        self.view.local_member.send_replace(Some(local_member.clone()));
+        self.replicas.watch_group(&local_member.meta);
         Ok(local_member)
     }
 }

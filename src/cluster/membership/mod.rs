@@ -17,10 +17,11 @@ use tokio::sync::watch;
 use crate::cluster::options::Options;
 use crate::error::{Error, Reason, Result};
 use crate::proto::v1::{Fence, JoinIntent};
-use crate::replicas::Replicas;
 use crate::replicas::impairment::Impairment;
+use crate::replicas::{ClusterView, Local, Replicas};
 use crate::router::Router;
 use crate::storage::DataDir;
+use crate::supervisor::Supervisor;
 use crate::transport::Transport;
 use addresses::Announcements;
 use bootstrap::standalone::Dissolution;
@@ -28,6 +29,8 @@ use bootstrap::standalone::Dissolution;
 /// Makes this node a member of a cluster, and keeps track of whether and where it is one.
 #[derive(Debug)]
 pub struct Membership {
+    view: Arc<ClusterView>,
+    supervisor: Arc<Supervisor>,
     replicas: Arc<Replicas>,
     router: Arc<Router>,
     transport: Arc<Transport>,
@@ -54,7 +57,7 @@ pub struct Membership {
 impl Membership {
     #[allow(clippy::too_many_arguments)]
     pub(crate) fn new(
-        replicas: Arc<Replicas>,
+        local: &Local,
         router: Arc<Router>,
         transport: Arc<Transport>,
         options: Options,
@@ -64,7 +67,9 @@ impl Membership {
         fence: tokio::sync::Mutex<Fence>,
     ) -> Arc<Membership> {
         Arc::new(Membership {
-            replicas,
+            view: local.view.clone(),
+            supervisor: local.supervisor.clone(),
+            replicas: local.replicas.clone(),
             router,
             transport,
             options,

@@ -10,7 +10,7 @@ impl Membership {
         self.learn_addresses(&from);
         self.check_caller(&from).await;
         let replaced = self
-            .replicas
+            .view
             .local_member()
             .is_some_and(|me| me.identity.former_cluster_ids.contains(&from.cluster_id));
         let removed = self.has_removed(&from.node.unwrap_or_default().disk_id);
@@ -23,11 +23,11 @@ impl Membership {
     /// # Errors
     /// Returns [`Reason::Unavailable`] if the request is meant for another member that used to have this address.
     pub fn check_recipient(&self, number: Option<&str>) -> Result<()> {
-        let own = self.replicas.local_member().map(|local_member| local_member.number().0.to_string());
+        let own = self.view.local_member().map(|local_member| local_member.number().0.to_string());
         if number.is_none() || number == own.as_deref() {
             return Ok(());
         }
-        self.replicas.require_member()?;
+        self.view.require_member()?;
         let message = format!("this address now belongs to another node, \"{}\"", self.options.name);
         Err(Error::new(Reason::Unavailable, message))
     }
@@ -42,7 +42,7 @@ impl Membership {
         // Use a separate task, so that this node finishes persisting the bootstrap even if the caller stops waiting.
         let (node, replaces) = (self.clone(), replaces.to_string());
         let (sender, receiver) = tokio::sync::oneshot::channel();
-        self.replicas.spawn(async move {
+        self.supervisor.spawn(async move {
             // Ignore a failed send: if the caller has stopped waiting, it will retry.
             let _ = sender.send(node.accept_bootstrap(bootstrap, &replaces).await);
         });

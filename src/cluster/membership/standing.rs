@@ -35,7 +35,7 @@ pub(crate) async fn run(membership: Weak<Membership>) {
     let (mut silent, mut had_leader, mut has_joined) = (0, false, false);
     loop {
         let Some(membership) = membership.upgrade() else { return };
-        if let Some(local_member) = membership.replicas.local_member() {
+        if let Some(local_member) = membership.view.local_member() {
             let has_leader = local_member.meta.status().live_leader().is_some();
             (silent, had_leader) = if has_leader { (0, true) } else { (silent + 1, had_leader) };
             let state = local_member.state.borrow().clone();
@@ -47,9 +47,9 @@ pub(crate) async fn run(membership: Weak<Membership>) {
                 tracing::error!("{why}");
                 if !had_leader {
                     // The node had already been removed when it started, so make the start fail.
-                    membership.replicas.fail(&why);
+                    membership.supervisor.fail(&why);
                 }
-                membership.replicas.exclusion.send_replace(Some(Problem::new(kinds::NODE_REMOVED, why)));
+                membership.view.exclusion.send_replace(Some(Problem::new(kinds::NODE_REMOVED, why)));
                 return;
             }
         }
@@ -103,7 +103,7 @@ impl Membership {
     /// Fences this node if it has created its own cluster in the place of a member of the caller's cluster.
     pub(super) async fn check_caller(&self, caller: &v1::PeerState) {
         if is_stand_in(&self.peer_state(), caller) {
-            let (name, dir) = (self.replicas.name(), self.data_dir.path().display());
+            let (name, dir) = (self.view.name(), self.data_dir.path().display());
             let message = format!(
                 "node \"{name}\" serves no clients: it has created a cluster of its own, but the cluster of \"{}\" has a \
                  member with its name and address and another data directory; if {dir} is not mounted, stop the node, \
@@ -118,7 +118,7 @@ impl Membership {
     }
 
     fn replaced_message(&self, reporter: &str, is_removed: bool) -> String {
-        let (name, dir) = (self.replicas.name(), self.data_dir.path().display());
+        let (name, dir) = (self.view.name(), self.data_dir.path().display());
         let hint = match is_removed {
             true => format!(
                 "the recovery has left this node out, and {dir} may hold the only copy of some writes, so keep it; to \
@@ -139,7 +139,7 @@ impl Membership {
     /// Stops serving clients because of another cluster, unless an operator has lifted the fence for that cluster.
     async fn fence(&self, other_cluster_id: &str, message: String) {
         let mut fence = self.fence.lock().await;
-        let Some(me) = self.replicas.local_member() else { return };
+        let Some(me) = self.view.local_member() else { return };
         let is_known = fence.message == message || fence.lifted.iter().any(|id| id == other_cluster_id);
         if is_known || meta::check_id("the cluster id", other_cluster_id).is_err() {
             return;
@@ -148,7 +148,7 @@ impl Membership {
         (fence.cluster_id, fence.other_cluster_id) =
             (me.identity.cluster_id.clone(), other_cluster_id.into());
         fence.message = message;
-        self.replicas.exclusion.send_replace(fence_problem(&fence));
+        self.view.exclusion.send_replace(fence_problem(&fence));
         if let Err(error) = self.write_fence(fence.clone()).await {
             tracing::warn!(%error, "failed to persist the fence: after a restart, the node may serve clients again");
         }
@@ -159,8 +159,8 @@ impl Membership {
     /// # Errors
     /// Returns [`Reason::InvalidArgument`] if this is another node.
     pub async fn unfence(&self, name: &str, by: &meta::Actor) -> Result<bool> {
-        if name != self.replicas.name() {
-            let (own, name) = (self.replicas.name(), excerpt(name));
+        if name != self.view.name() {
+            let (own, name) = (self.view.name(), excerpt(name));
             let why =
                 format!("this is node \"{own}\"; run the command on \"{name}\", or give its address with -s");
             return Err(Error::new(Reason::InvalidArgument, why));
@@ -177,7 +177,7 @@ impl Membership {
         tracing::warn!(target: "audit", user = by.name, other_cluster_id = fence.other_cluster_id, "fence lifted");
         *fence = lifted;
         let is_fence = |problem: &mut Problem| problem.kind == kinds::NODE_FENCED;
-        self.replicas.exclusion.send_if_modified(|exclusion| exclusion.take_if(is_fence).is_some());
+        self.view.exclusion.send_if_modified(|exclusion| exclusion.take_if(is_fence).is_some());
         Ok(true)
     }
 
@@ -191,7 +191,7 @@ impl Membership {
 
     /// Returns whether the node with this disk id was removed from this node's cluster.
     pub(super) fn has_removed(&self, disk_id: &str) -> bool {
-        self.replicas.cluster().is_some_and(|cluster| has_removed(&cluster.state, disk_id))
+        self.view.cluster().is_some_and(|cluster| has_removed(&cluster.state, disk_id))
     }
 }
 

@@ -51,8 +51,7 @@ pub(crate) async fn run(reconciler: Weak<Reconciler>) {
     loop {
         sleep(dev_build::pause(CHECK_INTERVAL)).await;
         let Some(reconciler) = reconciler.upgrade() else { return };
-        let (Some(local_member), Some(cluster)) =
-            (reconciler.replicas.local_member(), reconciler.replicas.cluster())
+        let (Some(local_member), Some(cluster)) = (reconciler.view.local_member(), reconciler.view.cluster())
         else {
             continue;
         };
@@ -263,7 +262,7 @@ impl Reconciler {
         }
         // A newer replica of the same partition can be opened now.
         if is_any && let Err(error) = super::open::catch_up(self).await {
-            self.replicas.fail(error.to_string());
+            self.supervisor.fail(error.to_string());
         }
     }
 
@@ -284,7 +283,7 @@ impl Reconciler {
         let Some(held) = self.replicas.remove(partition, replica) else { return };
         tracing::info!(%partition, %replica, "destroying a replica that its group has excluded");
         if let Err(error) = held.group.destroy().await {
-            self.replicas
+            self.supervisor
                 .fail(format!("failed to destroy replica {replica} of partition {partition}: {error}"));
         }
     }

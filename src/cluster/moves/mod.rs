@@ -16,8 +16,9 @@ use futures_util::future::BoxFuture;
 
 use crate::error::Result;
 use crate::raft::Group;
-use crate::replicas::Replicas;
+use crate::replicas::{ClusterView, Local, Replicas};
 use crate::router::Router;
+use crate::supervisor::Supervisor;
 use crate::types::LogKey;
 use crate::{kv, meta};
 
@@ -38,6 +39,8 @@ impl std::fmt::Debug for Hooks {
 /// Makes the replicas of this node, and the groups that it leads, match the state of group 0.
 #[derive(Debug)]
 pub struct Reconciler {
+    view: Arc<ClusterView>,
+    supervisor: Arc<Supervisor>,
     replicas: Arc<Replicas>,
     router: Arc<Router>,
     hooks: Hooks,
@@ -47,9 +50,11 @@ pub struct Reconciler {
 }
 
 impl Reconciler {
-    pub(crate) fn new(replicas: Arc<Replicas>, router: Arc<Router>, hooks: Hooks) -> Arc<Reconciler> {
+    pub(crate) fn new(local: &Local, router: Arc<Router>, hooks: Hooks) -> Arc<Reconciler> {
         Arc::new(Reconciler {
-            replicas,
+            view: local.view.clone(),
+            supervisor: local.supervisor.clone(),
+            replicas: local.replicas.clone(),
             router,
             hooks,
             state_lock: Default::default(),
@@ -59,9 +64,9 @@ impl Reconciler {
 
     /// Starts the loops that open, move and destroy replicas. They end when this value is dropped.
     pub(crate) fn start(self: &Arc<Self>) {
-        self.replicas.spawn(open::run(Arc::downgrade(self)));
-        self.replicas.spawn(ranges::run(Arc::downgrade(self)));
-        self.replicas.spawn(split::run(Arc::downgrade(self)));
-        self.replicas.spawn(execute::run(Arc::downgrade(self)));
+        self.supervisor.spawn(open::run(Arc::downgrade(self)));
+        self.supervisor.spawn(ranges::run(Arc::downgrade(self)));
+        self.supervisor.spawn(split::run(Arc::downgrade(self)));
+        self.supervisor.spawn(execute::run(Arc::downgrade(self)));
     }
 }

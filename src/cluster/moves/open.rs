@@ -33,7 +33,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Applies the newest state of group 0 that this node has.
 pub(crate) async fn catch_up(reconciler: &Arc<Reconciler>) -> Result<()> {
-    match reconciler.replicas.local_member() {
+    match reconciler.view.local_member() {
         Some(local_member) => reconciler.apply_state(&local_member).await,
         None => Ok(()),
     }
@@ -43,7 +43,7 @@ pub(crate) async fn run(reconciler: Weak<Reconciler>) {
     let mut waiting_since = BTreeMap::new();
     loop {
         let Some(strong) = reconciler.upgrade() else { return };
-        let mut local_members = strong.replicas.local_member.subscribe();
+        let mut local_members = strong.view.local_member.subscribe();
         let Some(local_member) = local_members.borrow_and_update().clone() else {
             drop(strong);
             if local_members.changed().await.is_err() {
@@ -54,7 +54,7 @@ pub(crate) async fn run(reconciler: Weak<Reconciler>) {
         let mut states = local_member.state.clone();
         states.mark_unchanged();
         if let Err(error) = strong.apply_state(&local_member).await {
-            strong.replicas.fail(error.to_string());
+            strong.supervisor.fail(error.to_string());
             return;
         }
         // `|` does not short-circuit, so both functions run.
@@ -81,7 +81,7 @@ impl Reconciler {
             return Ok(());
         }
         let me = local_member.number();
-        let known = self.replicas.cluster().map(|cluster| cluster.state.clone());
+        let known = self.view.cluster().map(|cluster| cluster.state.clone());
         if known.is_none_or(|known| addresses_differ(&known, state)) {
             self.replicas.persist_addresses().await?;
         }
@@ -96,7 +96,7 @@ impl Reconciler {
                 self.open_replica(state, open).await?;
             }
         }
-        self.replicas.cluster.send_replace(Some(Arc::new(Cluster { state: state.clone(), routing })));
+        self.view.cluster.send_replace(Some(Arc::new(Cluster { state: state.clone(), routing })));
         Ok(())
     }
 
@@ -144,7 +144,7 @@ impl Reconciler {
         } else {
             group.elect_if_alone().await;
         }
-        self.replicas.spawn(kv::expire(group.clone(), totals.clone(), self.removal_turns.clone()));
+        self.supervisor.spawn(kv::expire(group.clone(), totals.clone(), self.removal_turns.clone()));
         let (hold, calls, split_problem) = Default::default();
         self.replicas.insert(id, LocalReplica { group, totals, feed, hold, calls, split_problem });
         Ok(())
@@ -160,7 +160,7 @@ impl Reconciler {
     /// Reports new groups to group 0. Returns whether anything is left to do. `since` contains the time at which this node
     /// started to wait for each group.
     async fn report_created(&self, since: &mut BTreeMap<LogKey, Instant>) -> bool {
-        let Some(cluster) = self.replicas.cluster() else { return false };
+        let Some(cluster) = self.view.cluster() else { return false };
         let mut more = false;
         for (id, partition) in &cluster.state.partitions {
             if partition.creation == meta::CreationState::Created {
@@ -202,8 +202,7 @@ impl Reconciler {
     /// Reports replicas that group 0 wants on this node, but that were destroyed here earlier. Returns whether a report
     /// failed.
     async fn report_destroyed(&self) -> bool {
-        let (Some(cluster), Some(local_member)) = (self.replicas.cluster(), self.replicas.local_member())
-        else {
+        let (Some(cluster), Some(local_member)) = (self.view.cluster(), self.view.local_member()) else {
             return false;
         };
         let tombstones = match self.tombstones() {

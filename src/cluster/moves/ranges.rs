@@ -23,7 +23,7 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) async fn run(reconciler: Weak<Reconciler>) {
     loop {
         let Some(strong) = reconciler.upgrade() else { return };
-        let mut cluster = strong.replicas.cluster.subscribe();
+        let mut cluster = strong.view.cluster.subscribe();
         cluster.mark_unchanged();
         let pause = if strong.assign_ranges().await { PAUSE } else { PAUSE_MAX };
         drop(strong);
@@ -36,7 +36,7 @@ impl Reconciler {
     /// Proposes the ranges that are missing from the partitions that this node leads. Returns whether any replica on
     /// this node lacked its range.
     async fn assign_ranges(&self) -> bool {
-        let Some(cluster) = self.replicas.cluster() else { return false };
+        let Some(cluster) = self.view.cluster() else { return false };
         let deadline = Instant::now() + PROPOSAL_TIMEOUT;
         let mut is_any = false;
         let mut proposals = Vec::new();

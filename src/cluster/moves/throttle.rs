@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::cluster::settings::ClusterSettings;
 use crate::meta::Setting;
-use crate::replicas::Replicas;
+use crate::replicas::{Local, Replicas};
 use crate::transport::Transport;
 
 /// Applies the rate at which replicas are copied to the transport.
@@ -17,11 +17,11 @@ pub struct Throttle {
 
 impl Throttle {
     pub(crate) fn new(
-        replicas: Arc<Replicas>,
+        local: &Local,
         settings: Arc<ClusterSettings>,
         transport: Arc<Transport>,
     ) -> Arc<Throttle> {
-        Arc::new(Throttle { replicas, settings, transport })
+        Arc::new(Throttle { replicas: local.replicas.clone(), settings, transport })
     }
 
     /// Returns the rate at which this node may send replicas, in bytes per second.

@@ -26,9 +26,10 @@ use crate::error::{Error, Reason, Result};
 use crate::meta::{self, MemberState, Presence, TokenIndex};
 use crate::proto::v1;
 use crate::replicas::problem::{Problem, ProblemSource, kinds, name_nodes};
-use crate::replicas::{IN_OTHER_CLUSTER, NO_CLUSTER_YET, Replicas, clock};
+use crate::replicas::{ClusterView, IN_OTHER_CLUSTER, Local, NO_CLUSTER_YET, Replicas, clock};
 use crate::router::Router;
 use crate::runtime::unix_ms;
+use crate::supervisor::Supervisor;
 use crate::types::{GroupId, NodeId, PartitionId, ReplicaId};
 use crate::{dev_build, metrics, raft};
 use absence::Obstacles;
@@ -69,6 +70,8 @@ impl ClusterInfo {
 /// Describes this node and its cluster, with their problems.
 #[derive(Debug)]
 pub struct ClusterStatus {
+    view: Arc<ClusterView>,
+    supervisor: Arc<Supervisor>,
     replicas: Arc<Replicas>,
     router: Arc<Router>,
     settings: Arc<ClusterSettings>,
@@ -87,14 +90,16 @@ pub struct ClusterStatus {
 
 impl ClusterStatus {
     pub(crate) fn new(
-        replicas: Arc<Replicas>,
+        local: &Local,
         router: Arc<Router>,
         settings: Arc<ClusterSettings>,
         security: Security,
         tokens: watch::Receiver<Arc<TokenIndex>>,
     ) -> Arc<ClusterStatus> {
         Arc::new(ClusterStatus {
-            replicas,
+            view: local.view.clone(),
+            supervisor: local.supervisor.clone(),
+            replicas: local.replicas.clone(),
             router,
             settings,
             security,
@@ -111,9 +116,8 @@ impl ClusterStatus {
     /// Returns the state of the cluster, based on what this node knows and on what other nodes report within
     /// [`DESCRIBE_TIMEOUT`].
     pub async fn cluster_info(&self) -> Result<ClusterInfo> {
-        let cluster = self.replicas.require_cluster()?;
-        let local_member =
-            self.replicas.local_member().ok_or_else(|| self.replicas.no_leader(GroupId::META))?;
+        let cluster = self.view.require_cluster()?;
+        let local_member = self.view.local_member().ok_or_else(|| self.view.no_leader(GroupId::META))?;
         let state = &cluster.state;
         let deadline = Instant::now() + DESCRIBE_TIMEOUT;
         let others = state.members.keys().copied().filter(|number| *number != local_member.number());
@@ -126,8 +130,8 @@ impl ClusterStatus {
         for (number, answer) in join_all(asked).await {
             match answer {
                 Ok(answer) => {
-                    let name = self.replicas.member_name(number);
-                    let clocks = [(self.replicas.name(), unix_ms()), (name.as_str(), answer.clock_unix_ms)];
+                    let name = self.view.member_name(number);
+                    let clocks = [(self.view.name(), unix_ms()), (name.as_str(), answer.clock_unix_ms)];
                     problems.extend(clock::difference(clocks));
                     answer.problems.into_iter().for_each(|problem| merge(&mut problems, problem));
                     responses.extend(answer.node.map(|node| (number, node)));
@@ -154,7 +158,7 @@ impl ClusterStatus {
             })
             .collect();
         // An excluded node has no current information about the partitions.
-        let is_excluded = self.replicas.exclusion().is_some();
+        let is_excluded = self.view.exclusion().is_some();
         let partitions: Vec<v1::Partition> = (cluster.routing.routes().iter())
             .filter(|_| !is_excluded)
             .map(|route| {
@@ -187,7 +191,7 @@ impl ClusterStatus {
             partition_count: count(partitions.len()),
             partitions_with_leader: count(partitions.iter().filter(|one| !one.leader.is_empty()).count()),
             replicas: state.replicas,
-            answered_by: nodes.iter().find(|node| node.name == self.replicas.name()).cloned(),
+            answered_by: nodes.iter().find(|node| node.name == self.view.name()).cloned(),
             is_healthy: assessment::is_healthy(&problems),
             problems,
             settings: self.settings.current_settings(),
@@ -199,7 +203,7 @@ impl ClusterStatus {
 
     /// Describes this node to another one. The moves are missing.
     pub fn peer_describe(&self, cluster_id: &str) -> Result<v1::DescribeResponse> {
-        self.replicas.check_cluster_id(cluster_id)?;
+        self.view.check_cluster_id(cluster_id)?;
         let (node, partitions) = self.describe()?;
         let ms = |silence: Duration| u64::try_from(silence.as_millis()).unwrap_or(u64::MAX);
         let users_revision = self.tokens.borrow().users().revision;
@@ -216,7 +220,7 @@ impl ClusterStatus {
                 .collect(),
             disk_reserve_bytes: self.replicas.disk.reserve_bytes(),
             clock_unix_ms: unix_ms(),
-            epoch: self.replicas.metadata().map_or(0, |state| state.epoch.0),
+            epoch: self.view.metadata().map_or(0, |state| state.epoch.0),
             ..v1::DescribeResponse::default()
         })
     }
@@ -228,12 +232,11 @@ impl ClusterStatus {
 
     /// Returns information about this node and the partitions that it leads.
     pub(crate) fn describe(&self) -> Result<(v1::Node, Vec<v1::Partition>)> {
-        let cluster = self.replicas.require_cluster()?;
-        let local_member =
-            self.replicas.local_member().ok_or_else(|| self.replicas.no_leader(GroupId::META))?;
+        let cluster = self.view.require_cluster()?;
+        let local_member = self.view.local_member().ok_or_else(|| self.view.no_leader(GroupId::META))?;
         let number = local_member.number();
         let member = cluster.state.members.get(&number).ok_or_else(|| {
-            let name = self.replicas.name();
+            let name = self.view.name();
             let why = match cluster.state.removed.contains_key(&number) {
                 true => format!("node \"{name}\" is no longer a member of its cluster"),
                 false => format!("node \"{name}\" does not know yet that it is a member"),
@@ -319,7 +322,7 @@ impl ClusterStatus {
     /// Returns the URL for clients, without a token. `None` if clients can't connect with TLS.
     pub fn cluster_url(&self) -> Option<ClusterUrl> {
         let tls = self.security.tls()?;
-        let state = self.replicas.metadata().ok()?;
+        let state = self.view.metadata().ok()?;
         let members = state.members.values().filter(|member| member.state == MemberState::Active);
         let addresses = members.filter_map(|member| HostPort::parse(&member.address, None).ok());
         let addresses: Vec<HostPort> = addresses.take(URL_ADDRESSES_MAX).collect();

@@ -55,7 +55,7 @@ impl ClusterStatus {
         let own = self.problems().into_iter().chain(self.minor_problems());
         let own = own.map(|problem| Subject::Own(problem.kind.reason));
         let mut present: Vec<(Subject, Duration)> = own.map(immediate).collect();
-        if let (Some(cluster), Some(local_member)) = (self.replicas.cluster(), self.replicas.local_member()) {
+        if let (Some(cluster), Some(local_member)) = (self.view.cluster(), self.view.local_member()) {
             let others = cluster.state.members.keys().filter(|number| **number != local_member.number());
             let unreachable = others.filter(|number| !self.router.peers.is_connected(**number));
             present.extend(unreachable.map(|number| immediate(Subject::Unreachable(*number))));
@@ -68,7 +68,7 @@ impl ClusterStatus {
         if self.has_moving_replicas(&led) {
             present.push(immediate(Subject::Moving));
         }
-        if self.replicas.cluster().is_some_and(|cluster| cluster.state.is_paused()) {
+        if self.view.cluster().is_some_and(|cluster| cluster.state.is_paused()) {
             present.push(immediate(Subject::Paused));
         }
         for (key, desired, status) in led {
@@ -80,8 +80,7 @@ impl ClusterStatus {
 
     /// Returns the groups that this node leads, with their desired members.
     fn led_groups(&self) -> Vec<(LogKey, Desired, Status)> {
-        let (Some(cluster), Some(local_member)) = (self.replicas.cluster(), self.replicas.local_member())
-        else {
+        let (Some(cluster), Some(local_member)) = (self.view.cluster(), self.view.local_member()) else {
             return Vec::new();
         };
         let data =
@@ -99,7 +98,7 @@ impl ClusterStatus {
     /// Returns whether replicas are moving in any of these groups, which this node leads, or whether a partition is
     /// waiting to move.
     fn has_moving_replicas(&self, led: &[(LogKey, Desired, Status)]) -> bool {
-        let is_waiting = self.replicas.cluster().is_some_and(|cluster| !cluster.state.waiting.is_empty());
+        let is_waiting = self.view.cluster().is_some_and(|cluster| !cluster.state.waiting.is_empty());
         is_waiting
             || led.iter().any(|(key, desired, status)| {
                 let partition = key.group.0.checked_sub(1).map(PartitionId);
@@ -136,10 +135,10 @@ impl ClusterStatus {
         let own = self.problems().into_iter().chain(self.minor_problems());
         let own = own.map(|problem| {
             let since = self.problem_tracker.since(Subject::Own(problem.kind.reason));
-            problem.report(&[self.replicas.name()], since)
+            problem.report(&[self.view.name()], since)
         });
         let mut problems: Vec<v1::Problem> = own.collect();
-        let Some(cluster) = self.replicas.cluster().filter(|_| self.replicas.exclusion().is_none()) else {
+        let Some(cluster) = self.view.cluster().filter(|_| self.view.exclusion().is_none()) else {
             return problems;
         };
         for (number, name) in leaving_members(&cluster.state) {
@@ -165,7 +164,7 @@ impl ClusterStatus {
             }
         }
         for ((node, description), groups) in groups {
-            let name = self.replicas.member_name(node);
+            let name = self.view.member_name(node);
             let why = format!("{name} {description}");
             let since =
                 groups.iter().map(|group| self.problem_tracker.since(Subject::Missing(*group, node))).min();
@@ -217,27 +216,26 @@ impl ClusterStatus {
     /// Returns the problems that keep this node from serving all its partitions.
     pub fn problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
-        if let Some(failure) = self.replicas.failure() {
+        if let Some(failure) = self.supervisor.failure() {
             problems.push(Problem::new(kinds::NODE_FAILED, failure));
         }
         if self.router.is_closed() {
             problems.push(Problem::new(kinds::SHUTTING_DOWN, "the node is stopping"));
         }
-        if let Some(exclusion) = self.replicas.exclusion() {
+        if let Some(exclusion) = self.view.exclusion() {
             // All other problems are consequences of this one.
             problems.push(exclusion);
             return problems;
         }
-        let Some(local_member) = self.replicas.local_member() else {
-            let message =
-                format!("no cluster yet: waiting for {}", self.replicas.waiting_for.borrow().as_str());
+        let Some(local_member) = self.view.local_member() else {
+            let message = format!("no cluster yet: waiting for {}", self.view.waiting_for.borrow().as_str());
             problems.push(Problem::new(kinds::NO_CLUSTER, message));
             return problems;
         };
-        if self.replicas.cluster().is_none() {
+        if self.view.cluster().is_none() {
             let message = format!(
                 "the cluster is being created: waiting for {}",
-                self.replicas.waiting_for.borrow().as_str()
+                self.view.waiting_for.borrow().as_str()
             );
             problems.push(Problem::new(kinds::NO_CLUSTER, message));
             return problems;
@@ -302,7 +300,7 @@ impl ClusterStatus {
             Problem::new(kinds::EXPIRY_INDEX_CORRUPTED, message).in_partitions([id])
         });
         let of_port = self.port_problems.get().map(|port| port.problems()).unwrap_or_default();
-        let is_restoring = self.replicas.cluster().is_some_and(|it| it.state.backups.restore.is_some());
+        let is_restoring = self.view.cluster().is_some_and(|it| it.state.backups.restore.is_some());
         let restore = is_restoring.then(|| {
             Problem::new(
                 kinds::CLUSTER_RESTORING,
@@ -315,7 +313,7 @@ impl ClusterStatus {
 
     /// Returns the splits that wait for an operator.
     fn split_mismatches(&self) -> Vec<Problem> {
-        let Some(cluster) = self.replicas.cluster() else { return Vec::new() };
+        let Some(cluster) = self.view.cluster() else { return Vec::new() };
         let problem = |(&parent, split): (&PartitionId, &meta::Split)| {
             let message = split.mismatch(parent)?;
             let fix = format!(
@@ -338,7 +336,7 @@ impl ClusterStatus {
     /// Returns the partitions that have a replica on this node, but no live leader that this node knows of. Ignores
     /// quarantined replicas, which receive no messages and are reported as a separate problem.
     pub(crate) fn partitions_without_leader(&self) -> Vec<PartitionId> {
-        let cluster = self.replicas.cluster();
+        let cluster = self.view.cluster();
         let is_created = |id: &PartitionId| {
             let partition = cluster.as_ref().and_then(|cluster| cluster.state.partitions.get(id));
             partition.is_some_and(|partition| partition.creation == CreationState::Created)
@@ -363,7 +361,7 @@ impl ClusterStatus {
 
     /// Describes the members that are not present. Only the leader of group 0 knows why their replicas don't move.
     pub(super) fn absent_members(&self, state: &meta::State) -> Vec<v1::Problem> {
-        if !self.replicas.local_member().is_some_and(|local_member| leads(&local_member.meta)) {
+        if !self.view.local_member().is_some_and(|local_member| leads(&local_member.meta)) {
             return Vec::new();
         }
         let obstacles = self.obstacles.of_members();
@@ -373,7 +371,7 @@ impl ClusterStatus {
                 _ => Subject::Unreachable(*number),
             };
             let problem = super::absence::describe(state, *number, obstacles.get(number))?;
-            Some(problem.report(&[&self.replicas.member_name(*number)], self.problem_tracker.since(subject)))
+            Some(problem.report(&[&self.view.member_name(*number)], self.problem_tracker.since(subject)))
         };
         state.absent.iter().filter_map(problem).collect()
     }

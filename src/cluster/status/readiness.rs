@@ -17,7 +17,7 @@ impl ClusterStatus {
     pub fn unready(&self) -> Vec<Problem> {
         let mut problems = self.problems();
         let (Some(cluster), Some(me), None) =
-            (self.replicas.cluster(), self.replicas.local_member(), self.replicas.exclusion())
+            (self.view.cluster(), self.view.local_member(), self.view.exclusion())
         else {
             return problems;
         };
@@ -39,7 +39,7 @@ impl ClusterStatus {
             problems.push(Problem::new(kinds::SHUTTING_DOWN, "the node is stopping"));
         }
         if cluster.state.presence(me.number()) == Presence::Drained {
-            let fix = kinds::NODE_DRAINED.fix.replace(kinds::NODES, self.replicas.name());
+            let fix = kinds::NODE_DRAINED.fix.replace(kinds::NODES, self.view.name());
             problems.push(Problem::new(kinds::NODE_DRAINED, "the node is drained").with_fix(fix));
         }
         if cluster.state.members.get(&me.number()).is_some_and(|it| it.state == MemberState::Leaving) {

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::error::{Error, Reason, Result, excerpt};
 use crate::meta::{self, Actor, TokenIndex, User, UserChange};
-use crate::replicas::Replicas;
+use crate::replicas::{ClusterView, Local, Replicas};
 use crate::router::Router;
 use crate::transport::Transport;
 use crate::types::NodeId;
@@ -30,6 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The users, according to this node's copy of group 0.
 #[derive(Debug)]
 pub struct UserDirectory {
+    view: Arc<ClusterView>,
     replicas: Arc<Replicas>,
     router: Arc<Router>,
     transport: Arc<Transport>,
@@ -39,13 +40,20 @@ pub struct UserDirectory {
 
 impl UserDirectory {
     pub(crate) fn new(
-        replicas: Arc<Replicas>,
+        local: &Local,
         router: Arc<Router>,
         transport: Arc<Transport>,
         tokens: watch::Sender<Arc<TokenIndex>>,
         is_secured: bool,
     ) -> Arc<UserDirectory> {
-        Arc::new(UserDirectory { replicas, router, transport, tokens, is_secured })
+        Arc::new(UserDirectory {
+            view: local.view.clone(),
+            replicas: local.replicas.clone(),
+            router,
+            transport,
+            tokens,
+            is_secured,
+        })
     }
 }
 
@@ -53,14 +61,14 @@ impl UserDirectory {
 pub(crate) async fn run(users: Weak<UserDirectory>, mut lag: Lag, mut is_review_due: bool) {
     loop {
         let Some(strong) = users.upgrade() else { return };
-        let mut local_members = strong.replicas.local_member.subscribe();
+        let mut local_members = strong.view.local_member.subscribe();
         let local_member = local_members.borrow_and_update().clone();
         let mut states = local_member.map(|local_member| local_member.state.clone());
         if let Some(states) = &mut states {
             states.mark_unchanged();
         }
         let (mut reported, mut removed) =
-            (strong.transport.users_revision().newest(), strong.replicas.exclusion.subscribe());
+            (strong.transport.users_revision().newest(), strong.view.exclusion.subscribe());
         if strong.publish_users(&mut lag) && std::mem::take(&mut is_review_due) {
             strong.list_users_for_review();
         }
@@ -95,7 +103,7 @@ impl UserDirectory {
     /// Returns whether this node has applied all changes to users that were committed before the last message from the
     /// leader of group 0. Returns false if there is no such leader.
     pub fn knows_all_tokens(&self) -> bool {
-        self.replicas.local_member().is_some_and(|local_member| {
+        self.view.local_member().is_some_and(|local_member| {
             local_member.meta.has_caught_up()
                 && local_member.state.borrow().users.revision == self.users_revision()
         })
@@ -103,7 +111,7 @@ impl UserDirectory {
 
     /// Publishes the users in this node's copy of group 0, unless they are unchanged. Returns whether they are current.
     pub(crate) fn publish_users(&self, lag: &mut Lag) -> bool {
-        let local_member = self.replicas.local_member();
+        let local_member = self.view.local_member();
         let state = local_member.as_ref().map(|it| it.state.borrow().clone()).unwrap_or_default();
         if !state.has_cluster() {
             // A node that joins receives the whole history of the users, including those that were removed since.
@@ -118,9 +126,9 @@ impl UserDirectory {
         });
         let (own, newest) = (state.users.revision, *self.transport.users_revision().newest().borrow());
         let why = lag.update(Revisions { own, newest, is_complete }, Instant::now());
-        let outdated = match self.replicas.is_removed() {
+        let outdated = match self.view.is_removed() {
             true => Some(self.replicas.removed_message()),
-            false => why.map(|why| format!("node \"{}\" serves no users: it {why}", self.replicas.name())),
+            false => why.map(|why| format!("node \"{}\" serves no users: it {why}", self.view.name())),
         };
         // Open nodes don't check tokens.
         let outdated = outdated.filter(|_| self.is_secured);
@@ -160,7 +168,7 @@ impl UserDirectory {
     /// # Errors
     /// Returns [`Reason::NotFound`] if there is no such user.
     pub fn user(&self, name: &str) -> Result<Arc<User>> {
-        let user = self.replicas.metadata()?.users.by_name.get(name).cloned();
+        let user = self.view.metadata()?.users.by_name.get(name).cloned();
         user.ok_or_else(|| {
             Error::new(Reason::NotFound, format!("the cluster has no user \"{}\"", excerpt(name)))
         })
@@ -198,8 +206,7 @@ impl UserDirectory {
     /// Waits until all reachable nodes have this revision of the users. Returns the names of the others.
     async fn outdated_nodes(&self, revision: u64, deadline: Instant) -> Vec<String> {
         let until = deadline.min(Instant::now() + PROPAGATION_TIMEOUT);
-        let (Some(cluster), Some(local_member)) = (self.replicas.cluster(), self.replicas.local_member())
-        else {
+        let (Some(cluster), Some(local_member)) = (self.view.cluster(), self.view.local_member()) else {
             return Vec::new();
         };
         let me = local_member.number();

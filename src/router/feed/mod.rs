@@ -79,14 +79,14 @@ impl Router {
         deadline: Deadline,
     ) -> Result<FeedResponse> {
         drop(self.enter()?);
-        self.replicas.check_cluster_id(cluster_id)?;
+        self.view.check_cluster_id(cluster_id)?;
         self.replicas.feed_local(request, deadline).await
     }
 
     /// Reads the ring of a local replica for another node.
     pub fn peer_backfill(&self, cluster_id: &str, request: BackfillRequest) -> Result<Read> {
         drop(self.enter()?);
-        self.replicas.check_cluster_id(cluster_id)?;
+        self.view.check_cluster_id(cluster_id)?;
         self.replicas.backfill_local(request)
     }
 

@@ -122,7 +122,7 @@ impl Router {
         let keys =
             Keys { start: Bytes::copy_from_slice(&keys.start), end: Bytes::copy_from_slice(&keys.end) };
         let given = std::mem::take(&mut options.position);
-        let cluster = self.replicas.require_cluster()?;
+        let cluster = self.view.require_cluster()?;
         let scope = Scope::new(&cluster.state.cluster_id, keys, options.changes_only);
         let resumed = if given.is_empty() { None } else { Position::decode(&given, &scope)? };
         let phase = if resumed.is_some() || given.is_empty() { Phase::CatchingUp } else { Phase::Lost };
@@ -215,7 +215,7 @@ impl Watcher {
 
     /// Starts again with the current partitions, and returns the response that says so.
     fn reset(&mut self) -> Result<WatchResponse> {
-        let cluster = self.router.replicas.require_cluster()?;
+        let cluster = self.router.view.require_cluster()?;
         self.position = Position::start(&cluster, &self.scope);
         self.phase = Phase::CatchingUp;
         self.subscribe()?;

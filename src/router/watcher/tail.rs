@@ -121,7 +121,7 @@ impl Subscription {
             let contact = Mutex::new(Contact { responded_at: Instant::now(), failure: None });
             let tail =
                 Arc::new(Tail { partition, fanout: Mutex::default(), contact, subscribed: Notify::new() });
-            router.replicas.spawn(tail.clone().run(router.clone()));
+            router.supervisor.spawn(tail.clone().run(router.clone()));
             tail
         });
         let id = tail.fanout.lock().subscribe(keys, wake);

@@ -8,7 +8,6 @@ use futures_util::future::{join_all, join3};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::healing;
-use crate::cluster::backup::Backups;
 use crate::error::Result;
 use crate::kv::{Import, Record, Write};
 use crate::meta::{Actor, BackupCommand, Restore};
@@ -25,10 +24,6 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// These keys are in the partitions 0 and 1.
 const KEYS: [&str; 2] = ["b", "a"];
-
-fn backups(process: Process) -> Backups {
-    Backups::new(process.replicas, process.router)
-}
 
 async fn once<T: 'static>(
     rng: &Rng,
@@ -81,7 +76,7 @@ async fn copy(rng: &Rng, state: &PartitionState, end: Instant) -> Vec<(u64, u64,
 pub async fn cuts(seed: u64) {
     healing::start_nodes(3, seed.is_multiple_of(2), Duration::ZERO).await;
     let (rng, end) = (&Rng::new(seed, "backup"), Instant::now() + 30 * SECOND);
-    let states = call(rng, async |it, deadline| backups(it).cut(true, deadline).await).await.partitions;
+    let states = call(rng, async |it, deadline| it.backups().cut(true, deadline).await).await.partitions;
     sim().spawn_outside(faults::run(Rng::new(seed, "faults"), end - 10 * SECOND));
     sim().spawn_outside(Client::new(1, Rng::new(seed, "client")).run(200, end));
     let (mut writes, mut cuts) = (Vec::new(), Vec::new());
@@ -95,7 +90,7 @@ pub async fn cuts(seed: u64) {
     let cut = async {
         while Instant::now() < end {
             cuts.push(
-                call(rng, async |it, deadline| backups(it).cut(false, deadline).await).await.partitions,
+                call(rng, async |it, deadline| it.backups().cut(false, deadline).await).await.partitions,
             );
         }
     };
@@ -136,8 +131,8 @@ pub async fn restore(seed: u64) {
     healing::start_nodes(3, seed.is_multiple_of(2), Duration::ZERO).await;
     let (rng, end) = (&Rng::new(seed, "restore"), Instant::now() + 20 * SECOND);
     sim().spawn_outside(faults::run(Rng::new(seed, "faults"), end));
-    let begin = async |it, deadline| {
-        backups(it)
+    let begin = async |it: Process, deadline| {
+        it.backups()
             .begin_restore(
                 Restore { point: "p".into(), expired_before: 0 },
                 1 << 30,
@@ -200,7 +195,7 @@ pub async fn restore(seed: u64) {
         settings: [].into(),
     };
     call(rng, async move |it, deadline| {
-        backups(it).change(finish, "restore", &Actor::local(0), deadline).await
+        it.backups().change(finish, "restore", &Actor::local(0), deadline).await
     })
     .await;
     for key in KEYS {

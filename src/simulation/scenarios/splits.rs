@@ -7,7 +7,6 @@ use tokio::time::sleep;
 
 use super::backup::call;
 use super::{healing, settings, watch};
-use crate::cluster::backup::Backups;
 use crate::error::Reason;
 use crate::kv::{self, Import, Imported, Keys, Record, Write};
 use crate::meta::{Command, MoveControl, Setting, SplitPhase};
@@ -211,12 +210,10 @@ pub async fn with_wrong_copy(seed: u64) {
     let reported = problems().await;
     assert_eq!(reported.len(), 1);
     assert_eq!(reported[0].partitions, [parent.0, child.0]);
-    assert!(reported[0].message.contains(&format!("rushkvctl moves finish-split {parent}")));
+    assert!(reported[0].fix.contains(&format!("rushkvctl moves finish-split {parent}")));
     // Backups need the totals of the parent's own keys, which must not depend on the wrong copy.
     let totals = async || {
-        let cut = async |process: Process, deadline| {
-            Backups::new(process.replicas, process.router).cut(false, deadline).await
-        };
+        let cut = async |process: Process, deadline| process.backups().cut(false, deadline).await;
         let states = call(rng, cut).await.partitions;
         Vec::from_iter(states.iter().map(|state| (state.partition, state.keys, state.bytes, state.set_hash)))
     };

@@ -15,6 +15,7 @@ use super::network::SimulatedCarrier;
 use super::observed_machine::ObservedMachine;
 use super::peers::SimulatedPeers;
 use super::trace::Event;
+use crate::cluster::backup::Backups;
 use crate::cluster::healing::{self, Healer};
 use crate::cluster::moves::{Hooks, Reconciler};
 use crate::cluster::options::{BootstrapOptions, Security};
@@ -28,10 +29,11 @@ use crate::replicas::disk_space::{self, Volume};
 use crate::replicas::identity::Identity;
 use crate::replicas::local_member::LocalMember;
 use crate::replicas::memory::Memory;
-use crate::replicas::{Foundation, Replicas};
+use crate::replicas::{ClusterView, Foundation, Local, Replicas};
 use crate::router::Router;
 use crate::runtime::{self, InjectedBug};
 use crate::simulation::{CLUSTER_ID, PARTITIONS, REPLICAS, sim};
+use crate::supervisor::Supervisor;
 use crate::types::{GroupId, LogKey, NodeId};
 use crate::{storage, wal};
 
@@ -73,9 +75,25 @@ struct StoppedNode {
 /// The parts of a running node that receive calls.
 #[derive(Debug, Clone)]
 pub struct Process {
+    pub view: Arc<ClusterView>,
+    pub supervisor: Arc<Supervisor>,
     pub replicas: Arc<Replicas>,
     pub router: Arc<Router>,
     pub status: Arc<ClusterStatus>,
+}
+
+impl Process {
+    fn local(&self) -> Local {
+        Local {
+            view: self.view.clone(),
+            supervisor: self.supervisor.clone(),
+            replicas: self.replicas.clone(),
+        }
+    }
+
+    pub fn backups(&self) -> Backups {
+        Backups::new(&self.local(), self.router.clone())
+    }
 }
 
 #[derive(Debug)]
@@ -157,27 +175,22 @@ impl Host {
         let space = disk_space::Disk::new(self.volume.clone(), DISK_RESERVE_BYTES);
         // Keep few changes, so that they are evicted, and so that responses are full.
         let memory = Memory { feed_bytes: 24 * 1024, ..Memory::default() };
-        let replicas = Replicas::new(format!("node{}", self.id.0), memory, space, foundation);
+        let local = Local::new(format!("node{}", self.id.0), memory, space, foundation);
         let tokens = watch::Sender::default().subscribe();
         let router =
-            Router::new(replicas.clone(), Arc::new(SimulatedPeers(self.id)), tokens.clone(), &registry)
-                .unwrap();
+            Router::new(&local, Arc::new(SimulatedPeers(self.id)), tokens.clone(), &registry).unwrap();
         let configured = BootstrapOptions {
             cluster_name: CLUSTER_ID.into(),
             replicas: REPLICAS,
             partitions: PARTITIONS,
             settings: [(Setting::ReplaceAfter, self.replace_after.as_secs())].into(),
         };
-        let settings = ClusterSettings::new(replicas.clone(), router.clone(), configured, 1);
-        let status = ClusterStatus::new(
-            replicas.clone(),
-            router.clone(),
-            settings.clone(),
-            Security::default(),
-            tokens,
-        );
-        let healer = Healer::new(replicas.clone(), router.clone(), settings, status.clone());
-        let process = Process { replicas, router, status };
+        let settings = ClusterSettings::new(&local, router.clone(), configured, 1);
+        let status =
+            ClusterStatus::new(&local, router.clone(), settings.clone(), Security::default(), tokens);
+        let healer = Healer::new(&local, router.clone(), settings, status.clone());
+        let Local { view, supervisor, replicas } = local;
+        let process = Process { view, supervisor, replicas, router, status };
         sim().executor.spawn(run(self.id, process.clone(), healer).boxed_local());
         self.running = Some(RunningNode { process, disk, engine });
     }
@@ -218,32 +231,34 @@ fn fsync(id: NodeId, disk: &Disk) -> wal::Synced {
 }
 
 /// Starts a node as a member of its cluster, and panics if it fails.
-async fn run(number: NodeId, Process { replicas, router, status }: Process, healer: Arc<Healer>) {
+async fn run(number: NodeId, process: Process, healer: Arc<Healer>) {
+    let local = process.local();
+    let Process { view, supervisor, replicas, router, status } = process;
     raft::complete_deletions(&replicas.store, &replicas.wal).await.unwrap();
     let (machine, state) = meta::Machine::new();
     let key = LogKey { group: GroupId::META, replica: meta::group0_replica(number) };
     let meta = open_observed(&replicas, key, machine).await.unwrap();
-    replicas.watch_group(&meta, |_, _| true);
     let identity = Identity {
         cluster_id: CLUSTER_ID.into(),
         number,
-        name: replicas.name().into(),
+        name: view.name().into(),
         disk_id: format!("disk{}", number.0),
         bootstrapped_alone: false,
         former_cluster_ids: Vec::new(),
     };
-    replicas.local_member.send_replace(Some(Arc::new(LocalMember {
+    view.local_member.send_replace(Some(Arc::new(LocalMember {
         identity,
-        meta,
+        meta: meta.clone(),
         state,
         bootstrap: None,
     })));
+    replicas.watch_group(&meta);
     let hooks = Hooks {
         on_state: Box::new(check_splits),
         open: |replicas, key, machine| Box::pin(open_observed(replicas, key, machine)),
     };
     runtime::spawn(crate::router::feed::run_backfills(Arc::downgrade(&router)));
-    let reconciler = Reconciler::new(replicas.clone(), router, hooks);
+    let reconciler = Reconciler::new(&local, router, hooks);
     reconciler.start();
     runtime::spawn(write_checkpoints(replicas.clone()));
     runtime::spawn(run_checks(replicas.clone(), status));
@@ -252,7 +267,7 @@ async fn run(number: NodeId, Process { replicas, router, status }: Process, heal
         is_healing.wait_for(|is_healing| *is_healing).await.unwrap();
         healing::run(Arc::downgrade(&healer)).await;
     });
-    let why = replicas.failed().await;
+    let why = supervisor.failed().await;
     panic!("{number} has failed: {why}");
 }
 

@@ -33,7 +33,7 @@ impl Membership {
         channels: &mut Channels,
     ) -> Result<()> {
         let lock = self.bootstrap_lock.lock().await;
-        let mine = self.replicas.local_member().and_then(|local_member| local_member.bootstrap.clone());
+        let mine = self.view.local_member().and_then(|local_member| local_member.bootstrap.clone());
         let (bootstrap, replaces) = match mine {
             Some(mine) if mine.initial_members == members => (mine, replaces),
             other => {
@@ -58,7 +58,7 @@ impl Membership {
         crash_point::reached("bootstrap.all-prepared");
         let _lock = self.bootstrap_lock.lock().await;
         let local_member = self
-            .replicas
+            .view
             .local_member()
             .ok_or_else(|| refused("the local member was lost during the bootstrap"))?;
         if local_member.bootstrap.as_ref() != Some(&bootstrap) {
@@ -137,7 +137,7 @@ impl Membership {
         if bootstrap.settings.as_ref() != Some(&self.settings()) {
             return refuse(format!("the settings of the bootstrap differ from those of \"{name}\""));
         }
-        if let Some(local_member) = self.replicas.local_member() {
+        if let Some(local_member) = self.view.local_member() {
             let Some(mine) = &local_member.bootstrap else {
                 return refuse(format!(
                     "\"{name}\" is a member of cluster {}",

@@ -50,7 +50,7 @@ pub(crate) async fn run(membership: Weak<Membership>) {
     let mut channels = Channels::new();
     loop {
         let Some(membership) = membership.upgrade() else { return };
-        let done = match membership.replicas.local_member() {
+        let done = match membership.view.local_member() {
             None => membership.find_cluster(&mut channels).await.map(|()| false),
             Some(local_member) => membership.continue_bootstrap(&local_member, &mut channels).await,
         };
@@ -68,7 +68,7 @@ pub(crate) async fn run(membership: Weak<Membership>) {
 impl Membership {
     /// Records what this node is waiting for, and logs it whenever it changes.
     fn set_waiting_for(&self, what: String) {
-        let changed = self.replicas.waiting_for.send_if_modified(|waiting| {
+        let changed = self.view.waiting_for.send_if_modified(|waiting| {
             let changed = *waiting != what;
             waiting.clone_from(&what);
             changed
@@ -80,7 +80,7 @@ impl Membership {
 
     pub(in crate::cluster::membership) fn own_member(&self) -> Member {
         Member {
-            number: self.replicas.local_member().map_or(0, |local_member| local_member.number().0),
+            number: self.view.local_member().map_or(0, |local_member| local_member.number().0),
             name: self.options.name.clone(),
             address: self.options.advertise_addr.clone(),
             update_number: 0,
@@ -115,7 +115,7 @@ impl Membership {
             disk_reserve_bytes: self.replicas.disk.reserve_bytes(),
             ..v1::PeerState::default()
         };
-        let Some(local_member) = self.replicas.local_member() else {
+        let Some(local_member) = self.view.local_member() else {
             peer_state.joining_id =
                 self.join_intent.as_ref().map_or(String::new(), |it| it.cluster_id.clone());
             return peer_state;
@@ -135,7 +135,7 @@ impl Membership {
         }
         if state.has_cluster() {
             peer_state.has_leader = local_member.meta.status().live_leader().is_some();
-            peer_state.is_excluded = self.replicas.exclusion().is_some();
+            peer_state.is_excluded = self.view.exclusion().is_some();
             peer_state.sealed = state.sealed.is_some();
             peer_state.members = self.members(&state);
             if let Some(settings) = &mut peer_state.settings {
@@ -154,7 +154,7 @@ impl Membership {
         };
         match step {
             Step::Wait(what) => self.set_waiting_for(what),
-            Step::Refuse(why) => self.replicas.fail(why),
+            Step::Refuse(why) => self.supervisor.fail(why),
             Step::Bootstrap { members, replaces } => self.create_cluster(members, replaces, channels).await?,
             Step::Join { address } => self.request_admission(&address, channels).await?,
             // There is nothing to do. This node has persisted the bootstrap, so the other members will send it the log
@@ -300,7 +300,7 @@ impl Membership {
             return Ok(true);
         }
         if let Err(copy) = self.reject_copies().await {
-            self.replicas.fail(copy.to_string());
+            self.supervisor.fail(copy.to_string());
             return Ok(false);
         }
         let command = meta::Command::UpdateMember {
@@ -329,7 +329,7 @@ impl Membership {
                     // Keep trying: the cluster may cancel its dissolution, and then admit this node.
                     return Err(error);
                 }
-                self.replicas.fail(format!("the cluster does not admit this node: {error}"));
+                self.supervisor.fail(format!("the cluster does not admit this node: {error}"));
                 return Ok(());
             }
             Err(error) => return Err(error),

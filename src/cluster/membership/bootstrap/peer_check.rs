@@ -51,7 +51,7 @@ impl Membership {
         let mut responses = self.contact_peers(channels).await;
         let me = self.peer_state();
         // A recovery or a removal is no conflict: the node that has missed it stops serving. See `standing.rs`.
-        let state = self.replicas.require_cluster()?.state.clone();
+        let state = self.view.require_cluster()?.state.clone();
         responses.retain(|one| {
             let node = one.peer_state.as_ref().and_then(|peer_state| peer_state.node.as_ref());
             node.is_none_or(|node| state.number_of_disk(&node.disk_id).is_none())
@@ -80,7 +80,7 @@ impl Membership {
                      member"
                 );
             }
-            PeerCheck::Conflict(why) if is_new && me.members.len() == 1 => self.replicas.fail(why),
+            PeerCheck::Conflict(why) if is_new && me.members.len() == 1 => self.supervisor.fail(why),
             // Other members depend on this node, so it keeps running.
             PeerCheck::Conflict(why) if is_news => tracing::error!("{why}"),
             PeerCheck::WillJoinUs(_) | PeerCheck::Conflict(_) => {}
@@ -91,7 +91,7 @@ impl Membership {
     /// Returns an error if another node is running as the same member from a copy of this data directory. The check
     /// contacts the address that group 0 has recorded for this member.
     pub(in crate::cluster::membership) async fn reject_copies(&self) -> Result<()> {
-        let Some(local_member) = self.replicas.local_member() else { return Ok(()) };
+        let Some(local_member) = self.view.local_member() else { return Ok(()) };
         let state = local_member.state.borrow().clone();
         let Some(known) = state.members.get(&local_member.number()) else { return Ok(()) };
         if canonical(&known.address) == canonical(&self.options.advertise_addr) {

@@ -69,7 +69,7 @@ impl Membership {
     /// Returns [`Reason::ClusterRefused`] if the cluster can't be dissolved. In that case, nothing has changed.
     pub(crate) async fn dissolve(&self, request: v1::DissolveRequest, deadline: Deadline) -> Result<()> {
         // A fenced node may join the cluster that it was mistaken for.
-        let cluster = self.replicas.require_cluster()?;
+        let cluster = self.view.require_cluster()?;
         let refuse = |why: String| Err(Error::new(Reason::ClusterRefused, why));
         let name = &self.options.name;
         if request.cluster_name != cluster.state.cluster_name {
@@ -81,7 +81,7 @@ impl Membership {
         }
         // Refuse early if the cluster is in use. The partitions are checked again when they are sealed.
         if self.replicas.all().iter().any(|(_, replica)| replica.totals.is_written()) {
-            return refuse(in_use_message(self.replicas.name()));
+            return refuse(in_use_message(self.view.name()));
         }
         self.dissolution.send_if_modified(|state| {
             let again = matches!(state, Dissolution::Cancelled(_));
@@ -119,7 +119,7 @@ impl Membership {
 
     /// Continues the dissolution if group 0 is sealed. Returns whether the decision to leave is durable.
     async fn continue_dissolution(&self) -> Result<bool> {
-        let Some(local_member) = self.replicas.local_member() else { return Ok(false) };
+        let Some(local_member) = self.view.local_member() else { return Ok(false) };
         let is_sealed = must_dissolve(&local_member.state.borrow(), self.data_dir.disk_id());
         if !is_sealed || !leads(&local_member.meta) {
             return Ok(false);
@@ -150,7 +150,7 @@ impl Membership {
         }
         crash_point::reached("dissolve.partitions-sealed");
         let refusal = match is_written {
-            true => Some(in_use_message(self.replicas.name())),
+            true => Some(in_use_message(self.view.name())),
             false => self.target_refusal(target).await,
         };
         if let Some(why) = refusal {
@@ -171,7 +171,7 @@ impl Membership {
             }
             // The file may exist despite the error. If it does, the next start empties the data directory, so this
             // process must neither unseal the cluster nor acknowledge another write.
-            self.replicas.fail(format!("it is unknown whether this node has dissolved its cluster: {why}"));
+            self.supervisor.fail(format!("it is unknown whether this node has dissolved its cluster: {why}"));
             return std::future::pending().await;
         }
         tracing::info!(cluster_id = target.cluster_id, "dissolving this single-node cluster to join another");

@@ -145,7 +145,7 @@ impl Membership {
     ) -> Result<v1::PeerState> {
         transport::check_address(address)?;
         loop {
-            let missing = match (self.replicas.require_cluster(), self.hello_until(address, deadline).await) {
+            let missing = match (self.view.require_cluster(), self.hello_until(address, deadline).await) {
                 (Err(error), _) => error,
                 (Ok(cluster), Ok(peer_state)) => match decide(&cluster.state, address, name, &peer_state)? {
                     Step::NoCluster(node) => no_cluster(&node),
@@ -190,7 +190,7 @@ impl Membership {
         let (name, address) = (excerpt(&node.name), excerpt(&node.address));
         let message = format!(
             "{} can't reach {name} at {address}: {why}; correct advertise_addr (or addr) of {name}, or open this port",
-            self.replicas.name()
+            self.view.name()
         );
         Err(Error::new(Reason::Unavailable, message).with(HAS_HINT, true))
     }
@@ -208,14 +208,14 @@ impl Membership {
         node: v1::PeerState,
         deadline: Deadline,
     ) -> Result<v1::JoinResponse> {
-        let state = self.replicas.require_cluster()?.state.clone();
+        let state = self.view.require_cluster()?.state.clone();
         let info = node.node.clone().unwrap_or_default();
         if decide(&state, address, None, &node)? == Step::Dissolve {
             self.request_dissolution(&state, address, deadline).await?;
         }
         loop {
             // The node restarts with another disk id.
-            let is_member = self.replicas.member_number(&info.name).is_ok();
+            let is_member = self.view.member_number(&info.name).is_ok();
             if is_member || Instant::now() + HELLO_INTERVAL >= deadline {
                 return Ok(v1::JoinResponse { node: info.name, is_member });
             }

@@ -19,7 +19,7 @@ use crate::kv::{self, Assignment, Import, Imported, Keys, Record};
 use crate::meta::{Command, CreationState, Setting, Split, SplitCommand, SplitPhase, State};
 use crate::placement::{self, Tally};
 use crate::raft::SpaceView;
-use crate::replicas::{Replica, Replicas, refused};
+use crate::replicas::{ClusterView, Replica, Replicas, refused};
 use crate::request::{FeedRequest, Span};
 use crate::router::Router;
 use crate::runtime::injected;
@@ -44,6 +44,7 @@ struct ImportId {
 
 /// One attempt at the work that a local leader has in a split. It ends at the first error.
 pub(super) struct Job {
+    view: Arc<ClusterView>,
     replicas: Arc<Replicas>,
     router: Arc<Router>,
     /// The partition that this node leads: the parent or the child.
@@ -69,6 +70,7 @@ impl Job {
         attempt: u64,
     ) -> Job {
         Job {
+            view: reconciler.view.clone(),
             replicas: reconciler.replicas.clone(),
             router: reconciler.router.clone(),
             import_id: ImportId { term: replica.group.status().term, attempt, number: 0 },
@@ -286,7 +288,7 @@ impl Job {
             Some((needed.checked_sub(free)?, node))
         });
         let (missing, node) = join_all(asked).await.into_iter().flatten().max()?;
-        let name = self.replicas.member_name(node);
+        let name = self.view.member_name(node);
         let mib = (missing >> 20) + 1;
         Some(format!(
             "{name} needs {mib} MiB more free disk space; delete keys or other files, or grow the disk"
@@ -299,7 +301,7 @@ impl Job {
         let replicas = [self.parent, self.child].into_iter().flat_map(|id| state.current_replicas(id));
         let mut nodes = replicas.map(|replica| replica.node());
         let node = nodes.find(|node| *node != here && !self.router.peers.is_connected(*node))?;
-        Some(format!("{} does not respond; start it", self.replicas.member_name(node)))
+        Some(format!("{} does not respond; start it", self.view.member_name(node)))
     }
 }
 
@@ -310,7 +312,7 @@ impl Job {
         // Only the range that group 0 has now tells which records have moved.
         let generation = state.partitions[&self.id].generation;
         let range = self.replica.totals.assignment().filter(|range| range.generation == generation);
-        let range = range.ok_or_else(|| self.replicas.moved_error(self.id, [].iter()))?;
+        let range = range.ok_or_else(|| self.view.moved_error(self.id, [].iter()))?;
         let mut progress = self.resume(generation).await?;
         loop {
             let (state, mut split) = self.current()?;
@@ -400,10 +402,10 @@ impl Job {
 impl Job {
     /// Returns the state of group 0, and the split in it. Fails if this replica no longer has the job.
     fn current(&self) -> Result<(Arc<State>, Split)> {
-        let state = self.replicas.require_cluster()?.state.clone();
+        let state = self.view.require_cluster()?.state.clone();
         match state.split_into(self.child) {
             Some((_, split)) if self.replica.group.leads() => Ok((state, split)),
-            _ => Err(self.replicas.no_leader(self.id.group())),
+            _ => Err(self.view.no_leader(self.id.group())),
         }
     }
 

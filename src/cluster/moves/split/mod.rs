@@ -52,7 +52,7 @@ pub(super) async fn run(reconciler: Weak<Reconciler>) {
     let mut busy = BTreeSet::new();
     let mut attempt = 0;
     while let Some(strong) = reconciler.upgrade() {
-        let mut clusters = strong.replicas.cluster.subscribe();
+        let mut clusters = strong.view.cluster.subscribe();
         let splits = clusters.borrow_and_update().as_ref().map(|cluster| cluster.state.splits.clone());
         let splits = splits.unwrap_or_default();
         for (&parent, split) in &splits {
