@@ -209,17 +209,11 @@ mod world {
         VoteNotDurable,
         /// Lets a leader that restarts resume its leadership in the same term.
         LeaderRestore,
-        /// Lets a leader serve reads without confirming that it is still the leader.
-        UnconfirmedRead,
-        /// Expires records based on the leader's wall clock, which differs from the other nodes' clocks.
-        WallClockExpiry,
         /// Lets each replica remove expired records at its own checkpoints, instead of when it applies a log entry.
         LocalRemoval,
         /// Makes clients release a lock by version. The version is the same for every holder, so a client can release
         /// someone else's lock.
         ReleaseByVersion,
-        /// Lets a leader execute a retried write even though it may have forgotten an earlier attempt.
-        ForgottenRequest,
         /// Lets the router repeat a write without a request id after an unknown outcome.
         UnknownOutcomeRepeated,
         /// Applies a decided entry at any index.

@@ -287,7 +287,6 @@ impl Machine {
 
     /// An injected bug: removes all records that have expired at the newest stamp. Replicas would do this at different
     /// times, so their records would differ.
-    #[cfg(test)]
     fn remove_locally(&mut self, batch: &mut ApplyBatch<'_>) -> Result<(), ApplyError> {
         let Time { index, now, .. } = self.time;
         let due = super::expiry::find_expired(batch.space(), now, index_key(0, &[]), 1)?;
@@ -570,8 +569,7 @@ impl crate::raft::Machine for Machine {
         if self.inconsistent {
             return Ok(());
         }
-        #[cfg(test)]
-        if crate::runtime::is_injected(crate::runtime::InjectedBug::LocalRemoval) {
+        if injected!(LocalRemoval) {
             return self.remove_locally(batch);
         }
         self.drop_tombstones(batch)?;

@@ -84,11 +84,6 @@ impl Stamper {
         self.time = Duration::from_millis(self.clock.applied());
         self.stamped_at = Instant::now();
         self.newest_needed = None;
-        #[cfg(test)]
-        if runtime::is_injected(runtime::InjectedBug::WallClockExpiry) {
-            // The new leader's clock is a minute ahead of the old one's.
-            self.time += Duration::from_mins(1);
-        }
     }
 
     /// Returns the stamp for the next command of this term, or `None` if the command does not depend on the time.

@@ -261,10 +261,6 @@ impl Inner {
 /// Returns whether a request may have taken effect although this replica does not remember it. `known` can be later
 /// than the last applied entry if the partition has lost entries.
 fn is_forgotten(known: u64, inner: &Inner) -> bool {
-    #[cfg(test)]
-    if crate::runtime::is_injected(crate::runtime::InjectedBug::ForgottenRequest) {
-        return false;
-    }
     known == 0 || known < inner.horizon || known > inner.applied
 }
 

@@ -40,8 +40,7 @@ use crate::meta::TokenIndex;
 use crate::placement;
 use crate::replicas::{ClusterView, Local, Replicas};
 use crate::request::{Attempt, Consistency, Deadline, Routed, RoutedBatch, WriteBatch};
-#[cfg(test)]
-use crate::runtime::{InjectedBug, is_injected};
+use crate::runtime::injected;
 use crate::supervisor::Supervisor;
 use crate::transport::{Kind, Leader};
 use crate::types::{GroupId, NodeId, PartitionId};
@@ -157,11 +156,10 @@ impl Router {
                 let written = self.call_leader(group, Kind::Write, deadline, send, &mut last_target).await;
                 match written.flatten() {
                     Err(error) if self.wait_to_reroute(&error, deadline).await => {}
-                    #[cfg(test)]
                     Err(Error { reason: Reason::OutcomeUnknown, .. })
-                        if attempt.is_none()
-                            && Instant::now() < deadline
-                            && is_injected(InjectedBug::UnknownOutcomeRepeated) => {}
+                        if injected!(UnknownOutcomeRepeated)
+                            && attempt.is_none()
+                            && Instant::now() < deadline => {}
                     result => return result,
                 }
             }

@@ -260,7 +260,6 @@ pub(in crate::raft) async fn read_all(
     while queue.recv_many(&mut batch, READERS_MAX).await > 0 {
         metrics.readers_per_round.observe(batch.len() as f64);
         let result = match leader_claim(&raft, &log).await {
-            Ok(_) if runtime::injected!(UnconfirmedRead) => Ok(()),
             Ok(claim) => match confirmer.confirm(&claim).await {
                 Verdict::Confirmed => Ok(()),
                 Verdict::Superseded => Err(ReadError::NotLeader { leader: None }),

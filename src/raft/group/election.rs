@@ -3,17 +3,8 @@
 use std::time::Duration;
 
 use super::status::{Changes, Role};
-use crate::runtime;
+use crate::runtime::{self, injected};
 use crate::types::LogKey;
-
-/// Returns whether a restarted leader resumes its leadership without an election. This is always `false`, except in
-/// tests that inject this bug.
-fn is_leader_restored() -> bool {
-    #[cfg(test)]
-    return runtime::is_injected(runtime::InjectedBug::LeaderRestore);
-    #[cfg(not(test))]
-    false
-}
 
 /// Returns the configuration for openraft. It implements invariants 1, 7 and 16.
 pub(super) fn config(key: LogKey) -> openraft::Config {
@@ -27,7 +18,7 @@ pub(super) fn config(key: LogKey) -> openraft::Config {
         enable_pre_vote: Some(true),
         // This must be disabled. Otherwise, a leader that restarts before its followers notice could assign the same
         // log ids twice.
-        enable_leader_restore: Some(is_leader_restored()),
+        enable_leader_restore: Some(injected!(LeaderRestore)),
         // If a follower's disk has lost the end of its log, let the leader send those entries again.
         // `network/client.rs` then logs an error.
         allow_log_reversion: Some(true),

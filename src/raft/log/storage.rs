@@ -188,8 +188,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let vote = encode_vote(vote);
-        #[cfg(test)]
-        if runtime::is_injected(runtime::InjectedBug::VoteNotDurable) {
+        if runtime::injected!(VoteNotDurable) {
             return self.log.save_vote(vote, Box::new(drop)).await.map_err(failed);
         }
         durably(|done| self.log.save_vote(vote, done)).await

@@ -177,7 +177,6 @@ impl<'a> ApplyBatch<'a> {
     }
 
     /// Returns the space without the writes of this batch.
-    #[cfg(test)]
     pub(crate) fn space(&self) -> &'a Space {
         self.space
     }

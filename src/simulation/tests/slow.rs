@@ -85,19 +85,6 @@ fn detects_votes_that_are_not_durable() {
 }
 
 #[test]
-fn detects_unconfirmed_reads() {
-    let bug = InjectedBug::UnconfirmedRead;
-    assert_detected_by(bug, &["linearizability"], |seed| {
-        simulate(seed, Some(bug), false, routing::isolate_leaders(seed))
-    });
-}
-
-#[test]
-fn detects_expiry_by_a_wall_clock() {
-    assert_detected(InjectedBug::WallClockExpiry, &["the lock", "linearizability"]);
-}
-
-#[test]
 fn a_repeated_write_takes_effect_once_although_all_nodes_restart() {
     for seed in 1..=2 {
         simulate(seed, None, false, repetition::restart_all(seed));
@@ -107,14 +94,6 @@ fn a_repeated_write_takes_effect_once_although_all_nodes_restart() {
 #[test]
 fn detects_removal_by_each_replica() {
     assert_detected(InjectedBug::LocalRemoval, &["same state"]);
-}
-
-#[test]
-fn detects_forgotten_requests() {
-    let bug = InjectedBug::ForgottenRequest;
-    assert_detected_by(bug, &["taken effect"], |seed| {
-        simulate(seed, Some(bug), false, repetition::restart_all(seed))
-    });
 }
 
 #[test]
