@@ -10,7 +10,7 @@ import tempfile
 import time
 
 REPO = pathlib.Path(__file__).resolve().parents[1]
-sys.path.insert(0, str(REPO / "tests/system"))
+sys.path.insert(0, str(REPO / "tests/system/python"))
 from harness import run
 
 CARGO = os.environ.get("CARGO", "cargo")

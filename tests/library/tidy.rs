@@ -487,7 +487,7 @@ fn files_are_short_and_start_with_a_description() {
 fn the_runner_knows_every_script() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut files = Vec::new();
-    collect(&root.join("tests/system"), &mut files);
+    collect(&root.join("tests/system/python"), &mut files);
     // Python files without a `#!` line are helpers.
     let is_script = |file: &PathBuf| {
         file.extension().is_some_and(|extension| extension == "py")
@@ -500,7 +500,7 @@ fn the_runner_knows_every_script() {
     let (_, rest) = runner.split_once("SCRIPTS = {").unwrap();
     let (runnable, _) = rest.split_once('}').unwrap();
     let runnable: BTreeSet<String> = runnable.split('"').skip(1).step_by(2).map(str::to_string).collect();
-    assert_eq!(runnable, scripts, "SCRIPTS in tests/system/run must list the scripts in tests/system");
+    assert_eq!(runnable, scripts, "SCRIPTS in tests/system/run must list the scripts in tests/system/python");
 }
 
 /// Each file directly in `tests/` is a program of its own, and linking it adds to every run of `make test`. An included

@@ -3,7 +3,7 @@
 //! This module makes up for three things that sled lacks:
 //! - **Durability.** sled uses `sync_file_range` instead of fsync, and does not sync blob files at all, so its
 //!   `flush()` does not make data durable. Worse, sled overwrites a segment as soon as it *believes* that the contents
-//!   are safe elsewhere. In a test without the measures below (`tests/system/power_loss_engine.rs`), 30000 batches were
+//!   are safe elsewhere. In a test without the measures below (`tests/system/rust/power_loss_engine.rs`), 30000 batches were
 //!   written and all files were fsynced. Then 3000 more batches were written, and the power was cut. All 30000 batches
 //!   were lost. With large values, sled panicked when it opened the remaining files.
 //!

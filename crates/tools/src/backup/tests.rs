@@ -1,4 +1,4 @@
-//! Tests the order of changes and points, and what happens to damaged targets. `tests/system/backup.py` uses real clusters.
+//! Tests the order of changes and points, and what happens to damaged targets. `tests/system/python/backup.py` uses real clusters.
 
 use std::time::Duration;
 

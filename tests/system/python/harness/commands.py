@@ -12,7 +12,7 @@ import time
 
 from .checks import Failed
 
-REPO = pathlib.Path(__file__).resolve().parents[3]
+REPO = pathlib.Path(__file__).resolve().parents[4]
 
 # Turn SIGTERM into an exception, so that `finally` blocks run.
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))

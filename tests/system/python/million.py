@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Imports a million keys from a file, exports them, compares the result and times restarts, on both engines.
 
-        tests/system/million.py [KEYS]   use a number other than 1,000,000 for a quick test
+        tests/system/python/million.py [KEYS]   use a number other than 1,000,000 for a quick test
 
 The export must contain exactly the records of the file, in key order. It must be identical after SIGKILL and a
 restart, and after a stop and a restart.

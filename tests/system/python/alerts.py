@@ -10,7 +10,7 @@ from harness import REPO, Failed, check, finish, run
 from metrics import documented
 
 RULES = REPO / "etc/alerts.yml"
-TESTS = REPO / "tests/system/alerts.test.yml"
+TESTS = REPO / "tests/system/python/alerts.test.yml"
 RUNBOOK = REPO / "docs/operations/alerts.md"
 
 

@@ -2,7 +2,7 @@
 """Attacks a secured node with the smallest `memory` from 200 connections. During each attack, the node must stay below
 256 MiB and serve another user.
 
-    tests/system/attacks.py [ATTACK...]
+    tests/system/python/attacks.py [ATTACK...]
 
 RUSHKV_ATTACK_SECONDS sets the duration of each attack (default: 60), and RUSHKV_ATTACK_CONNECTIONS the number of
 connections. Use the programs of `make build`: 200 connections keep a development build too busy to accept others.

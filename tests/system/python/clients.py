@@ -3,7 +3,7 @@
 rushkv.v1, and the descriptor set from `make proto`. Also tests TLS and tokens, Join and Leave with separately started
 nodes, the demo script, and the programs for Python, Node.js and Go in examples/.
 
-The checks are in tests/python/*.py, which run in an environment created from requirements.txt.
+The checks are in tests/stock_client/*.py, which run in an environment created from requirements.txt.
 """
 
 import contextlib
@@ -21,7 +21,7 @@ import tempfile
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parent))
 from harness import REPO, Failed, binary, check, finish, live_cluster, live_node, note, run
 
-PYTHON = REPO / "tests/python"
+PYTHON = REPO / "tests/stock_client"
 CACHE = pathlib.Path(os.environ.get("CACHE") or pathlib.Path.home() / ".cache/rushkv")
 
 
@@ -159,7 +159,7 @@ def main():
         with check("a client with only the descriptor set of make proto reads and writes"):
             descriptors = pathlib.Path(scratch) / "rushkv.pb"
             run(["sh", "-c", '"$0" --generate protoset > "$1"', binary("rushkv"), descriptors])
-            run([python, "-B", REPO / "tests/system/protoset.py", descriptors, node.address], timeout=60)
+            run([python, "-B", REPO / "tests/system/python/protoset.py", descriptors, node.address], timeout=60)
         with check("examples/cli_demo.sh runs to its end and leaves no keys"):
             env = {"RUSHKV_CLI": str(binary("rushkv-cli"))}
             note(f"{len(run([REPO / 'examples/cli_demo.sh', node.address], env=env, timeout=120).stdout)} characters")
