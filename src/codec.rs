@@ -136,3 +136,19 @@ pub fn hex_lines(values: &[Vec<u8>]) -> String {
         .map(|value| value.iter().map(|byte| format!("{byte:02x}")).collect::<String>() + "\n")
         .collect()
 }
+
+/// Checks that `values` contain each variant of an enum, so that a snapshot of their bytes can't miss a new one.
+#[cfg(test)]
+pub fn assert_each_variant<'a, T>(values: impl IntoIterator<Item = &'a T>)
+where
+    T: borsh::BorshSerialize + borsh::de::EnumExt + 'a,
+{
+    let tags: Vec<u8> = values.into_iter().map(|value| encode(value)[0]).collect();
+    let is_variant = |tag: u8| {
+        let decoded = T::deserialize_variant(&mut std::io::empty(), tag);
+        !decoded.is_err_and(|error| error.to_string().contains("Unexpected variant tag"))
+    };
+    for tag in (0..=u8::MAX).filter(|tag| is_variant(*tag)) {
+        assert!(tags.contains(&tag), "add an example of variant {tag} of {}", std::any::type_name::<T>());
+    }
+}

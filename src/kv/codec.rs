@@ -274,6 +274,20 @@ mod tests {
     }
 
     #[test]
+    fn each_command_is_pinned() {
+        let seeds = crate::kv::fuzzing::command_seeds();
+        // The seeds also contain responses.
+        let commands: Vec<Command> = seeds.iter().filter_map(|seed| decode_command(seed).ok()).collect();
+        crate::codec::assert_each_variant(&commands);
+        let writes = commands.iter().flat_map(|command| match command {
+            Command::Writes(writes) => &writes[..],
+            _ => &[],
+        });
+        crate::codec::assert_each_variant(writes.clone().map(|write| &write.action));
+        crate::codec::assert_each_variant(writes.map(|write| &write.precondition));
+    }
+
+    #[test]
     fn commands_with_an_unknown_field_or_variant_are_rejected() {
         let known = encode_command(&Command::Verdict(Verdict::NoMajority { mark: 1 }));
         decode_command(&[&known[..], &[0]].concat()).unwrap_err();

@@ -1,5 +1,6 @@
 //! Tests of the metadata group: single commands, random sequences of commands, and their encoding.
 
+mod format;
 mod moves;
 mod presence;
 mod settings;
@@ -576,14 +577,6 @@ fn commands_of_a_newer_version_are_rejected() {
     assert!(unknown.to_string().contains("99"), "{unknown}");
     let with_another_field = [&encode_command(&Command::Leave(NodeId(1)))[..], &[0]].concat();
     decode_command(&with_another_field).unwrap_err();
-}
-
-/// The encoding is derived, so reordering fields or variants would change it unnoticed.
-#[test]
-fn the_format_of_commands_and_states_never_changes() {
-    let commands = fuzzing::history_seeds();
-    let values = [&commands[..commands.len() - 1], &fuzzing::state_seeds()].concat();
-    insta::assert_snapshot!(crate::codec::hex_lines(&values));
 }
 
 #[tokio::test(flavor = "multi_thread")]
