@@ -45,8 +45,12 @@ impl Backups {
         } else if dry_run {
             return self.describe(metadata, deadline).await;
         }
-        if metadata.splits.values().any(|split| split.phase == SplitPhase::Recovering) {
-            return Err(refused("the partitions are still removing moved records after the recovery"));
+        // Until then, the totals of a partition can include records outside of its range.
+        let is_recovering = |phase| matches!(phase, SplitPhase::Recovering | SplitPhase::Recounting { .. });
+        if metadata.splits.values().any(|split| is_recovering(split.phase)) {
+            return Err(refused(
+                "the partitions are still counting or removing moved records after the recovery",
+            ));
         }
         // The task releases the writes even if the caller disconnects.
         let (router, generations) = (self.router.clone(), metadata.generations());

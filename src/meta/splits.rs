@@ -30,6 +30,9 @@ pub enum SplitPhase {
     Comparing { copied: Tally },
     /// The parent has found other records than the child has copied, and keeps them until an operator finishes the split.
     Mismatch { copied: Tally, found: Tally },
+    /// A recovery has interrupted a mismatch. The surviving replica counts the records for its totals, and the mismatch
+    /// then continues, whatever it finds: the child may have lost records, too.
+    Recounting { copied: Tally, found: Tally },
     /// The parent removes the moved records.
     Cleaning,
     /// After a recovery, a partition removes any records outside of its range. It counts as its own child.
@@ -43,6 +46,7 @@ impl Split {
             SplitPhase::Copying | SplitPhase::Switching => self.child,
             SplitPhase::Comparing { .. }
             | SplitPhase::Mismatch { .. }
+            | SplitPhase::Recounting { .. }
             | SplitPhase::Cleaning
             | SplitPhase::Recovering => parent,
         }
@@ -50,7 +54,10 @@ impl Split {
 
     /// Describes a mismatch for the operator.
     pub fn mismatch(&self, parent: PartitionId) -> Option<String> {
-        let SplitPhase::Mismatch { copied, found } = self.phase else { return None };
+        let (SplitPhase::Mismatch { copied, found } | SplitPhase::Recounting { copied, found }) = self.phase
+        else {
+            return None;
+        };
         let describe = |Tally { keys, bytes, hash }| format!("{keys} keys, {bytes} bytes, hash {hash:016x}");
         Some(format!(
             "the split of partition {parent} has stopped: partition {} has copied other records ({}) than were handed \
@@ -121,7 +128,7 @@ impl State {
     }
 
     pub(super) fn apply_split(&mut self, command: SplitCommand) -> Result<(), String> {
-        use SplitPhase::{Cleaning, Comparing, Copying, Mismatch, Recovering, Switching};
+        use SplitPhase::{Cleaning, Comparing, Copying, Mismatch, Recounting, Recovering, Switching};
         let child = match command {
             SplitCommand::Grow(count)
                 if self.setting(Setting::Partitions) == Some(0) && count > self.partitions_wanted =>
@@ -156,6 +163,9 @@ impl State {
                 let phase = if found == copied { Cleaning } else { Mismatch { copied, found } };
                 self.splits.insert(parent, Split { phase, ..split });
             }
+            (SplitCommand::Compared(..), Recounting { copied, found }) => {
+                self.splits.insert(parent, Split { phase: Mismatch { copied, found }, ..split });
+            }
             (SplitCommand::Done(_), Cleaning | Recovering) => {
                 self.splits.remove(&parent);
                 if !self.is_splitting() {
@@ -176,6 +186,10 @@ impl State {
                 self.epoch.0 += 1;
                 Ok(())
             }
+            Some(SplitPhase::Recounting { .. }) => Err(format!(
+                "partition {parent} is still counting its records after the recovery; try again later, and resume the moves \
+                 if they are paused"
+            )),
             // The command was repeated.
             Some(SplitPhase::Cleaning) => Ok(()),
             _ => {
@@ -214,9 +228,8 @@ impl State {
     pub(super) fn recover_splits(&mut self) {
         self.splits.retain(|_, split| match split.phase {
             SplitPhase::Copying | SplitPhase::Switching => true,
-            // The records still wait for the operator. The surviving replica has to count them for its totals.
-            SplitPhase::Mismatch { copied, .. } => {
-                split.phase = SplitPhase::Comparing { copied };
+            SplitPhase::Mismatch { copied, found } | SplitPhase::Recounting { copied, found } => {
+                split.phase = SplitPhase::Recounting { copied, found };
                 true
             }
             // The survivors may be from different times, so their totals can't be compared.

@@ -59,7 +59,7 @@ fn a_recovery_skips_the_comparison_unless_it_has_failed() {
     for (found, phase) in [
         (None, SplitPhase::Recovering),
         (Some(COPIED), SplitPhase::Recovering),
-        (Some(OTHER), SplitPhase::Comparing { copied: COPIED }),
+        (Some(OTHER), SplitPhase::Recounting { copied: COPIED, found: OTHER }),
     ] {
         let mut state = comparing();
         if let Some(found) = found {
@@ -68,4 +68,17 @@ fn a_recovery_skips_the_comparison_unless_it_has_failed() {
         state.recover_splits();
         assert_eq!(state.splits[&PARENT].phase, phase);
     }
+}
+
+#[test]
+fn no_recovery_ends_a_mismatch() {
+    let mut state = comparing();
+    step(&mut state, SplitCommand::Compared(CHILD, OTHER));
+    for _ in 0..2 {
+        state.recover_splits();
+        assert!(state.splits[&PARENT].mismatch(PARENT).is_some(), "health must still report it");
+    }
+    assert!(apply(&mut state, FINISH).unwrap_err().contains("still counting"));
+    let mismatch = Some(SplitPhase::Mismatch { copied: COPIED, found: OTHER });
+    assert_eq!(step(&mut state, SplitCommand::Compared(CHILD, COPIED)), mismatch);
 }

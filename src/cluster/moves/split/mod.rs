@@ -10,8 +10,12 @@
 //! ```
 //!
 //! Removing is the only step that can lose data, so group 0 allows it only if both totals are equal. Otherwise, the phase
-//! becomes `Mismatch`, and the parent keeps the records until an operator runs `rushkvctl moves finish-split`. After
-//! `rushkv recover`, there are no totals to compare with: in the phase `Recovering`, a partition removes any foreign records.
+//! becomes `Mismatch`, and the parent keeps the records until an operator runs `rushkvctl moves finish-split`. A
+//! partition's totals exclude the moved records that it still stores. The parent therefore first subtracts what the child has
+//! copied, because cuts wait for that, and corrects the figure once it has counted.
+//!
+//! After `rushkv recover`, the survivors of a finished copy may be from different times, so they can't be compared: in the
+//! phase `Recovering`, a partition removes any foreign records. Only a known mismatch stays, by way of `Recounting`.
 //!
 //! A job changes its partition only through [imports](crate::kv::Import), each of which also logs the job's progress. So a
 //! job can end at any time, and the next one continues on whichever node leads then. An import takes effect only directly

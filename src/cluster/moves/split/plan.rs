@@ -177,13 +177,14 @@ pub fn decide_parent(split: &Split, progress: Option<&Progress>, is_paused: bool
     let unless_paused = |step| if is_paused { ParentStep::Nothing } else { step };
     match split.phase {
         SplitPhase::Copying | SplitPhase::Switching => ParentStep::Nothing,
-        SplitPhase::Comparing { copied } => match progress {
+        SplitPhase::Comparing { copied } | SplitPhase::Recounting { copied, .. } => match progress {
             None | Some(Progress::Copying(_) | Progress::Copied { .. }) => ParentStep::AdjustTotals(copied),
             Some(Progress::Counting { next_key, found }) => {
                 unless_paused(ParentStep::Count { start: next_key.clone(), found: *found })
             }
             Some(Progress::Counted(found)) => compared(*found),
-            // Group 0 has moved on, and ignores this. If it has not, records were removed too early, which it must not miss.
+            // Group 0 has moved on, and ignores this. If it has not, records were removed too early, and empty totals force
+            // a mismatch.
             Some(Progress::Removing { .. } | Progress::Removed) => compared(Tally::default()),
         },
         SplitPhase::Mismatch { .. } => ParentStep::AwaitOperator,
