@@ -3,6 +3,7 @@
 use super::Membership;
 use crate::error::{Error, Reason, Result};
 use crate::proto::v1;
+use crate::replicas::IN_OTHER_CLUSTER;
 
 impl Membership {
     pub async fn peer_hello(&self, request: v1::HelloRequest) -> v1::HelloResponse {
@@ -27,7 +28,7 @@ impl Membership {
         if number.is_none() || number == own.as_deref() {
             return Ok(());
         }
-        self.view.require_member()?;
+        self.view.require_member().map_err(|error| error.with(IN_OTHER_CLUSTER, true))?;
         let message = format!("this address now belongs to another node, \"{}\"", self.options.name);
         Err(Error::new(Reason::Unavailable, message))
     }

@@ -87,6 +87,8 @@ async fn a_member_on_an_empty_disk_is_fenced_and_can_join_again(engine: Engine) 
     nodes[0].start();
     assert!(!matches!(single.get("before").await, Ok(None)), "the client has moved to the second cluster");
     let message = wait_until_fenced(&nodes[0]).await;
+    // The members must not advise replacing a node that is running.
+    ctl_until_status(&nodes[1], HEALTH, false, |output| output.contains("in another cluster")).await;
     for client in [old_client, client(&nodes)] {
         assert!(client.get("before").await.unwrap().is_some());
     }
