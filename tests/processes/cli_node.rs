@@ -57,8 +57,8 @@ fn batch_stops_when_its_output_is_closed() {
     for command in ["-commands=get k; delete k", "-commands=get other; get k; delete k"] {
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
-        let status = cli_command(&node, &["-batch", command]).stdout(writer).status().unwrap();
-        assert_eq!(status.code(), Some(141), "{command}");
+        let output = cli_command(&node, &["-batch", command]).stdout(writer).output().unwrap();
+        assert_eq!(output.status.code(), Some(141), "{command}: {output:?}");
         assert_eq!(parts(cli(&node, &["exists", "k"])).0, 0, "{command}: a later command was executed");
     }
 }
@@ -231,7 +231,7 @@ fn all_processes_of_a_command_end_before_its_lock_is_lost() {
     // The command exits on SIGTERM, but its child process ignores the signal.
     let script = "(trap '' TERM; exec sleep 600) & echo started; wait";
     let words = ["lock", "--ttl", "2s", "--timeout", "1s", "l", "--", "sh", "-c", script];
-    let mut tool = cli_command(&node, &words).stdout(Stdio::piped()).spawn().unwrap();
+    let mut tool = cli_command(&node, &words).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut output = BufReader::new(tool.stdout.take().unwrap());
     let mut line = String::new();
     output.read_line(&mut line).unwrap();
@@ -241,7 +241,8 @@ fn all_processes_of_a_command_end_before_its_lock_is_lost() {
     // All processes inherited this pipe, so reading to EOF blocks until they have all exited.
     output.read_to_string(&mut line).unwrap();
     assert!(since.elapsed() < Duration::from_secs(300));
-    assert_eq!(tool.wait().unwrap().code(), Some(5));
+    let (exit, _, err) = parts(tool.wait_with_output().unwrap());
+    assert!(exit == 5 && err.contains("could not be renewed"), "{exit}: {err}");
 }
 
 #[test]
@@ -254,7 +255,8 @@ fn all_processes_of_a_command_end_before_its_lock_is_released() {
         let dir = tempfile::tempdir().unwrap();
         let mut command = cli_command(&node, &["lock", "--ttl", "1m", "l", "--", "sh", "-c", script]);
         command.current_dir(dir.path()).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut tool = command.spawn().unwrap();
+        // The shell reports that `sleep` was terminated.
+        let mut tool = command.stderr(Stdio::null()).spawn().unwrap();
         let input = tool.stdin.take();
         let mut line = String::new();
         BufReader::new(tool.stdout.take().unwrap()).read_line(&mut line).unwrap();
