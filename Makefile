@@ -98,12 +98,14 @@ test-all: ## run the quick and the slow tests: all that need only the toolchain
 test-release: ## run all slow tests and all system tests, and continue where the last run stopped (needs root)
 	@CACHE=$(CACHE) CARGO=$(CARGO) tests/release
 
+# The documentation includes private items, so that the comment of a module can link to its parts.
+lint: export RUSTDOCFLAGS = -D warnings -A rustdoc::private_intra_doc_links
 lint: ## check the formatting, run clippy and build the API documentation, without tolerating warnings
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --locked --all-targets --all-features -- -D warnings
 	$(CARGO) clippy --workspace --locked --test system --all-features -- -D warnings
 	$(CARGO) clippy --package rushkv-client --locked -- -D warnings
-	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --workspace --locked --lib --all-features --no-deps --document-private-items
+	$(CARGO) doc --workspace --locked --lib --all-features --no-deps --document-private-items
 
 deny: $(CARGO_DENY) ## check licences, origins and known vulnerabilities of all dependencies
 	$(CARGO_DENY) --workspace --locked check bans licenses sources

@@ -2,7 +2,7 @@
 //!
 //! Code that runs in a simulation (`tests/library/tidy.rs` lists the modules) must use this module instead of spawning tasks or
 //! generating random numbers directly, and must read the time from Tokio's clock. In production, tasks run on Tokio and
-//! random numbers come from the operating system. In a test build, a thread can enter a [`World`], which then runs
+//! random numbers come from the operating system. In a test build, a thread can enter a `World`, which then runs
 //! everything that is spawned on that thread.
 
 use std::pin::Pin;

@@ -41,7 +41,7 @@ impl Router {
     }
 
     /// # Errors
-    /// Returns [`Reason::Moved`] if the partition does not hold all keys of the command. The error names the partition
+    /// Returns [`Moved`](crate::error::Reason::Moved) if the partition does not hold all keys of the command. The error names the partition
     /// that does.
     pub async fn peer_propose(
         &self,

@@ -1,7 +1,7 @@
 //! Implements `rushkv recover`, for a cluster in which a group has permanently lost its majority.
 //!
 //! The operator first stops all surviving nodes. [`inspect`] then creates a [`Report`] on the replicas of each node,
-//! and [`plan`] chooses the most advanced replica of each group from all reports. Finally, [`apply`] turns each of
+//! and [`plan()`] chooses the most advanced replica of each group from all reports. Finally, [`apply()`] turns each of
 //! these replicas into a complete group. The cluster gets a new id, so members that are not in the plan can never
 //! return. `docs/operations/lost-majority.md` describes the steps for operators.
 
