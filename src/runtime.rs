@@ -207,8 +207,6 @@ mod world {
         AnswerBeforeFsync,
         /// Grants a vote before the vote is durable.
         VoteNotDurable,
-        /// Lets a leader that restarts resume its leadership in the same term.
-        LeaderRestore,
         /// Lets each replica remove expired records at its own checkpoints, instead of when it applies a log entry.
         LocalRemoval,
         /// Makes clients release a lock by version. The version is the same for every holder, so a client can release

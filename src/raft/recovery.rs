@@ -123,12 +123,12 @@ pub async fn become_only_voter(
         durably(|done| log.append(entries, done)).await.map_err(|error| failed(&error))?;
     }
     let end = log.last().map_or(0, |last| last.index);
-    let OpenedReplica { mut log_store, mut state_machine } =
+    let OpenedReplica { mut state_machine, .. } =
         start(key, store, log, AnyMachine::new(machine), metrics).await?;
     if let Some(damage) = state_machine.damage().get() {
         return Err(failed(damage));
     }
-    state_machine.apply_whole_log(&mut log_store, end).await.map_err(|error| failed(&error))
+    state_machine.apply_whole_log(end).await.map_err(|error| failed(&error))
 }
 
 /// Deletes a replica's log and records. Unless `may_return` is set, also writes a tombstone, which prevents the replica

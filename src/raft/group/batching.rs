@@ -9,6 +9,7 @@ use futures_util::StreamExt;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::error::ClientWriteError;
 use openraft::metrics::RaftMetrics;
+use openraft::raft::WriteOption;
 use openraft::{Raft, ServerState};
 use tokio::sync::{RwLock, mpsc, oneshot};
 use tokio::time::{Instant, timeout};
@@ -16,13 +17,14 @@ use tokio::time::{Instant, timeout};
 use super::read_index::{Claim, Confirmer, Verdict};
 use super::{ProposeError, ReadError};
 use crate::raft::clock::Stamper;
+use crate::raft::log::storage::LogStore;
 use crate::raft::network::carrier::Carrier;
 use crate::raft::requests::{Caller, Request, RequestId, Requests};
 use crate::raft::state::state_machine::{CurrentSpace, StateMachine};
 use crate::raft::types::{AdmittedRequest, Command, TypeConfig, log_id};
 use crate::raft::{Draft, Metrics, Program};
+use crate::runtime;
 use crate::types::ReplicaId;
-use crate::{runtime, wal};
 
 /// Maximum number of proposals that are taken from the queue together, and of programs that are postponed.
 const PROPOSALS_PER_MESSAGE: usize = 512;
@@ -64,7 +66,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Passes queued proposals to the core in batches, with one message per batch.
 pub(super) struct Proposer {
     pub raft: Raft<TypeConfig, StateMachine>,
-    pub log: wal::Log,
+    pub log: LogStore,
     pub space: CurrentSpace,
     pub proposal_gate: ProposalGate,
     /// Stamps the commands that depend on the time, if there are any.
@@ -125,7 +127,7 @@ impl Proposer {
                 continue;
             }
             self.metrics.proposals_per_message.observe(commands.len() as f64);
-            let results = self.raft.client_write_many(commands).await;
+            let results = self.raft.client_write_many(commands, WriteOption::default()).await;
             let (requests, propose_seconds) = (self.requests.clone(), self.metrics.propose_seconds.clone());
             let mut answering = Box::pin(async move {
                 let _in_flight = in_flight;
@@ -251,11 +253,11 @@ fn propose_error(error: ClientWriteError<TypeConfig>) -> ProposeError {
 pub(in crate::raft) async fn read_all(
     raft: Raft<TypeConfig, StateMachine>,
     mut queue: mpsc::Receiver<Reader>,
-    log: wal::Log,
+    log: LogStore,
     carrier: Arc<dyn Carrier>,
     metrics: Metrics,
 ) {
-    let mut confirmer = Confirmer::new(log.key(), carrier);
+    let mut confirmer = Confirmer::new(log.log().key(), carrier);
     let mut batch = Vec::new();
     while queue.recv_many(&mut batch, READERS_MAX).await > 0 {
         metrics.readers_per_round.observe(batch.len() as f64);
@@ -279,14 +281,14 @@ pub(in crate::raft) async fn read_all(
 
 /// Returns this replica's claim to be the leader, or an error if the replica is not the leader. If the leader is new,
 /// waits until it has applied an entry of its term.
-async fn leader_claim(raft: &Raft<TypeConfig, StateMachine>, log: &wal::Log) -> Result<Claim, ReadError> {
-    let this = log.key().replica;
+async fn leader_claim(raft: &Raft<TypeConfig, StateMachine>, log: &LogStore) -> Result<Claim, ReadError> {
+    let this = log.log().key().replica;
     let mut metrics = raft.metrics();
     let claim = async {
         loop {
             {
                 let now = metrics.borrow_watched();
-                if let Some(claim) = Claim::of(log.key(), &now, log) {
+                if let Some(claim) = Claim::of(&now, log) {
                     return Ok(claim);
                 }
                 if let Err(fatal) = &now.running_state {

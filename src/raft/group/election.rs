@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::status::{Changes, Role};
-use crate::runtime::{self, injected};
+use crate::runtime;
 use crate::types::LogKey;
 
 /// Returns the configuration for openraft. It implements invariants 1, 7 and 16.
@@ -16,9 +16,8 @@ pub(super) fn config(key: LogKey) -> openraft::Config {
         election_timeout_max: paced(650),
         quorum_loss_probe_interval: Some(paced(1300)),
         enable_pre_vote: Some(true),
-        // This must be disabled. Otherwise, a leader that restarts before its followers notice could assign the same
-        // log ids twice.
-        enable_leader_restore: Some(injected!(LeaderRestore)),
+        // Otherwise, a leader that restarts would start an election without a pre-vote, and depose its successor.
+        enable_leader_restore: Some(false),
         // If a follower's disk has lost the end of its log, let the leader send those entries again.
         // `network/client.rs` then logs an error.
         allow_log_reversion: Some(true),

@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use openraft::raft::{AppendEntriesResponse, StreamAppendError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use super::read_index;
@@ -11,11 +10,11 @@ use super::read_index::Verdict;
 use crate::raft::Group;
 use crate::raft::network::carrier::{Class, Route};
 use crate::raft::network::message::{
-    Append, Request, encode_append_answer, encode_confirm_answer, encode_snapshot_answer,
-    encode_transfer_answer, encode_vote_answer,
+    Request, encode_append_answer, encode_confirm_answer, encode_snapshot_answer, encode_transfer_answer,
+    encode_vote_answer,
 };
 use crate::raft::network::snapshot_receive::Part;
-use crate::raft::types::{RaftLogId, log_id};
+use crate::raft::types::log_id;
 
 /// Maximum total size of the appends that can wait for the consensus core and its fsync. Further appends are rejected,
 /// and the leader sends them again. The limit is high enough for all appends that an old and a new leader can have in
@@ -78,9 +77,8 @@ impl Group {
                 }
                 Ok(enqueue(async move {
                     let _permit = permit;
-                    let (prev, last) = entry_range(&append);
                     let answer = raft.append_entries(append).await.map_err(|error| error.to_string())?;
-                    append_answer(answer, prev, last)
+                    Ok(encode_append_answer(&answer))
                 }))
             }
             Request::Vote(vote) => {
@@ -152,29 +150,4 @@ fn enqueue(call: impl Future<Output = ReceiveResult> + Send + 'static) -> BoxFut
         Some(answer) => Box::pin(std::future::ready(answer)),
         None => call,
     }
-}
-
-/// Returns the log id of the entry before the append, and the log id of the last entry in the append.
-fn entry_range(append: &Append) -> (Option<RaftLogId>, Option<RaftLogId>) {
-    let prev = append.prev_log_id;
-    (prev, append.entries.last().map(|entry| entry.log_id).or(prev))
-}
-
-fn append_answer(
-    answer: AppendEntriesResponse<crate::raft::types::TypeConfig>,
-    prev: Option<RaftLogId>,
-    last: Option<RaftLogId>,
-) -> ReceiveResult {
-    let answer = match (answer, prev) {
-        (AppendEntriesResponse::Success, _) => Ok(last),
-        (AppendEntriesResponse::PartialSuccess(_), _) => {
-            return Err("only some of the entries were appended".to_string());
-        }
-        (AppendEntriesResponse::HigherVote(vote), _) => Err(StreamAppendError::HigherVote(vote)),
-        (AppendEntriesResponse::Conflict, Some(prev)) => Err(StreamAppendError::Conflict(prev)),
-        (AppendEntriesResponse::Conflict, None) => {
-            return Err("conflict before the first entry".to_string());
-        }
-    };
-    Ok(encode_append_answer(&answer))
 }

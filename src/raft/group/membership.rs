@@ -10,12 +10,12 @@ use std::time::Duration;
 use openraft::ChangeMembers;
 use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::errors::PreconditionFailed;
-use openraft::raft::{Precondition, VoteRequest};
-use tokio::time::{Instant, sleep, timeout_at};
+use openraft::raft::Precondition;
+use tokio::time::{Instant, timeout_at};
 
 use super::status::{Role, Status};
 use crate::raft::Group;
-use crate::raft::types::{TypeConfig, Vote, log_id, raft_log_id};
+use crate::raft::types::{TypeConfig, log_id, raft_log_id};
 use crate::runtime;
 use crate::types::{LogId, ReplicaId};
 
@@ -26,14 +26,9 @@ const RESPONSE_AGE_MAX: Duration = Duration::from_secs(1);
 /// the target has caught up, so a voter that lags further behind can't take over in time.
 const TRANSFER_LAG_MAX: u64 = 4096;
 
-/// Timeout for a leadership transfer. The group accepts no writes during the transfer.
+/// How long to wait for the result of a leadership transfer, including the election that follows if it fails. The group
+/// accepts no writes in the meantime.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// How long to wait for this replica to step down after a failed transfer.
-const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Delay between attempts to step down.
-const STEP_DOWN_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// How long a transfer waits for in-flight proposals before it starts.
 const QUIESCE_TIMEOUT: Duration = Duration::from_millis(200);
@@ -166,8 +161,8 @@ impl Group {
     }
 
     /// Transfers leadership to `to`, which must be a reachable voter that has caught up. Returns whether `to` became
-    /// the leader in time. If it did not, this replica steps down and the group elects a new leader, because openraft
-    /// accepts no writes after a failed transfer.
+    /// the leader in time. If it has not taken over after an election timeout, this replica starts an election, which
+    /// any voter may win (invariant 12).
     pub async fn transfer_leader(&self, to: ReplicaId, deadline: Instant) -> Result<bool, MembershipError> {
         let status = self.status();
         if status.role != Role::Leader {
@@ -187,37 +182,22 @@ impl Group {
         }
         let mut changes = self.changes();
         let deadline = deadline.min(Instant::now() + TRANSFER_TIMEOUT);
-        let stopped = |error: &dyn std::fmt::Display| MembershipError::Unknown(error.to_string());
-        self.raft.trigger().transfer_leader(to.0).await.map_err(|error| stopped(&error))?;
-        let taken_over = async {
+        let started = self.raft.trigger().transfer_leader(to.0).await;
+        started.map_err(|error| MembershipError::Unknown(error.to_string()))?;
+        let next_leader = async {
             loop {
                 let now = self.status();
-                if now.role != Role::Leader && now.leader.is_some_and(|leader| leader != self.key.replica) {
-                    return now.leader == Some(to);
+                if now.term > status.term && now.leader.is_some() {
+                    return now.leader;
                 }
                 if !changes.changed().await {
-                    return false;
+                    return None;
                 }
             }
         };
-        let taken_over = timeout_at(deadline, taken_over).await;
+        let next_leader = timeout_at(deadline, next_leader).await.ok().flatten();
         drop(no_proposals);
-        if let Ok(taken_over) = taken_over {
-            return Ok(taken_over);
-        }
-        if self.status().role == Role::Leader {
-            tracing::warn!(key = %self.key, %to, "leadership transfer timed out; stepping down");
-            // Step down in a separate task. Otherwise, if the caller stopped waiting, this replica could remain a
-            // leader that rejects all writes.
-            let group = self.clone();
-            let stepping_down = runtime::spawn(async move { group.force_step_down(to, status.term).await });
-            return match timeout_at(Instant::now() + STEP_DOWN_TIMEOUT, stepping_down).await {
-                Ok(Ok(done)) => done.map(|()| false),
-                Ok(Err(error)) => Err(stopped(&error)),
-                Err(_) => Err(MembershipError::Unknown("this replica is still stepping down".to_string())),
-            };
-        }
-        Ok(false)
+        Ok(next_leader == Some(to))
     }
 
     /// Transfers leadership to the voter whose log is the most complete. Returns the result of
@@ -234,28 +214,6 @@ impl Group {
             None => {
                 Err(MembershipError::NotReady("no other voter is reachable and has caught up".to_string()))
             }
-        }
-    }
-
-    /// Steps down after a failed transfer. Otherwise, this leader would reject writes forever (invariant 12). openraft
-    /// has no function for this, but a leader steps down when it grants its vote for the next term. So this replica
-    /// votes for `to`, as if `to` had requested the vote. This is safe, because the replica can't vote for any other
-    /// candidate in that term afterwards.
-    async fn force_step_down(&self, to: ReplicaId, term: u64) -> Result<(), MembershipError> {
-        let stopped = |error: &dyn std::fmt::Display| MembershipError::Unknown(error.to_string());
-        loop {
-            // Look up the last entry again for each attempt. No new entries are appended during a transfer, but earlier
-            // ones may still be waiting for a stalled disk.
-            let last = self.log.last().map(raft_log_id);
-            let mut vote = VoteRequest::<TypeConfig>::new(Vote::new(term + 1, to.0), last);
-            vote.leadership_transfer = true;
-            let answer = self.raft.vote(vote).await.map_err(|error| stopped(&error))?;
-            let status = self.status();
-            if answer.vote_granted || status.role != Role::Leader || status.term != term {
-                return Ok(());
-            }
-            tracing::warn!(key = %self.key, %to, "can't step down yet; retrying");
-            sleep(STEP_DOWN_RETRY_DELAY).await;
         }
     }
 }

@@ -34,6 +34,7 @@ use super::types::{TypeConfig, log_id};
 use super::{Metrics, Program, SpaceView};
 use crate::limits::{GROUP_PENDING_BYTES_MAX, GROUP_PENDING_MAX};
 use crate::raft::log::retention::{Follower, PurgeInput, Retention};
+use crate::raft::log::storage::LogStore;
 use crate::raft::network::carrier::Carrier;
 use crate::raft::network::client::Peers;
 use crate::raft::network::snapshot_send::{Outgoing, Transfer};
@@ -128,6 +129,7 @@ pub struct Group {
     pub(super) committed: CommitRecord,
     pub(super) outgoing: Outgoing,
     pub(super) log: wal::Log,
+    pub(super) log_store: LogStore,
     purge_state: Arc<PurgeState>,
     pub(super) store: Arc<Store>,
 }
@@ -201,7 +203,7 @@ impl Group {
         let config = config(key).validate().map_err(|error| open_error(error.to_string()))?;
         let outgoing = Outgoing::default();
         let peers = Peers::new(key, carrier.clone(), metrics.clone(), outgoing.clone());
-        let raft = Raft::build(key.replica.0, Arc::new(config), peers, log_store, state_machine)
+        let raft = Raft::build(key.replica.0, Arc::new(config), peers, log_store.clone(), state_machine)
             .await
             .map_err(|error| open_error(error.to_string()))?;
 
@@ -209,7 +211,7 @@ impl Group {
         let proposal_gate = ProposalGate::default();
         let proposer = Proposer {
             raft: raft.clone(),
-            log: log.clone(),
+            log: log_store.clone(),
             proposal_gate: proposal_gate.clone(),
             space: space.clone(),
             stamper,
@@ -219,7 +221,7 @@ impl Group {
         };
         runtime::spawn(proposer.run(queue));
         let (readers, read_queue) = mpsc::channel(READERS_MAX);
-        runtime::spawn(read_all(raft.clone(), read_queue, log.clone(), carrier, metrics.clone()));
+        runtime::spawn(read_all(raft.clone(), read_queue, log_store.clone(), carrier, metrics.clone()));
         let (snapshots, parts) = mpsc::channel(snapshot_receive::QUEUE_MAX);
         let receiver = snapshot_receive::Receiver {
             key,
@@ -251,6 +253,7 @@ impl Group {
             committed,
             outgoing,
             log,
+            log_store,
             purge_state: Arc::new(PurgeState {
                 last: AtomicU64::new(0),
                 snapshot_log_bytes: AtomicU64::new(0),
@@ -393,14 +396,14 @@ impl Group {
     /// Returns whether this replica is the leader and the only voter. In that case, no other replica has to confirm a
     /// read.
     fn leads_alone(&self) -> bool {
-        let claim = Claim::of(self.key, &self.raft.metrics().borrow_watched(), &self.log);
+        let claim = Claim::of(&self.raft.metrics().borrow_watched(), &self.log_store);
         claim.is_some_and(|claim| claim.is_alone(self.key.replica))
     }
 
     /// Returns whether this replica is the leader as far as it knows, without asking others. If so, each later linearizable
     /// read sees what it has applied. That is not true of a follower, which can apply an entry before its leader.
     pub fn leads(&self) -> bool {
-        Claim::of(self.key, &self.raft.metrics().borrow_watched(), &self.log).is_some()
+        Claim::of(&self.raft.metrics().borrow_watched(), &self.log_store).is_some()
     }
 
     /// Opens a view between two applies, and returns the index of the last entry in it. Returns `None` if the replica has
@@ -587,7 +590,7 @@ impl Group {
     /// Stops the replica. Once this returns, the replica no longer changes any data. Requests that were in flight may
     /// or may not have taken effect.
     pub async fn shutdown(&self) {
-        if let Err(error) = self.raft.shutdown().await {
+        if let Err(error) = self.raft.try_shutdown().await {
             tracing::error!(key = %self.key, %error, "consensus core did not stop cleanly");
         }
         self.machine_lifetime.clone().ended().await;

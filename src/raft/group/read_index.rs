@@ -16,12 +16,11 @@
 //! vote is durable, and other replicas learn of a vote only once it is durable.
 //!
 //! The state that the consensus core publishes can lag behind. So it is used only for facts that remain true (that this
-//! replica was elected, and what it has applied) and for the membership.
+//! replica was elected, and what it has applied), and for a membership from an earlier term.
 //!
-//! The published membership is at most one change behind. This is sufficient, because the majorities of consecutive
-//! memberships have a voter in common. The membership can't be further behind, because the core publishes its state at
-//! the start of each iteration of its loop, and never appends two memberships in the same iteration: it must first
-//! process the commit of the previous one, which happens in a later iteration.
+//! A membership from the leader's own term comes from its log, because the core can append several of them before it
+//! publishes its state again. The log's last membership is sufficient. It is appended only once the one before it is
+//! committed, so the next leader is elected under one of these two, and their majorities have a voter in common.
 //!
 //! If the leadership can't be confirmed, the read fails. There is no fallback to openraft's own ReadIndex, because it
 //! may accept responses from before the read (decision 20).
@@ -41,6 +40,7 @@ use tokio::time::timeout;
 
 use super::status::is_alone;
 use crate::raft::codec::decode_vote;
+use crate::raft::log::storage::LogStore;
 use crate::raft::network::carrier::{Carrier, Class, Route};
 use crate::raft::network::message::{decode_confirm_answer, encode_confirm};
 use crate::raft::types::{TypeConfig, Vote};
@@ -95,16 +95,18 @@ pub(in crate::raft) struct Claim {
 impl Claim {
     /// Returns this replica's claim. Returns `None` if the replica is not the leader, or has not applied an entry of
     /// its term yet.
-    pub fn of(key: LogKey, metrics: &RaftMetrics<TypeConfig>, log: &wal::Log) -> Option<Claim> {
+    pub fn of(metrics: &RaftMetrics<TypeConfig>, store: &LogStore) -> Option<Claim> {
         let vote = metrics.vote;
         let leads = metrics.state == ServerState::Leader
             && vote.committed
-            && vote.leader_id.voted_for == key.replica.0
+            && vote.leader_id.voted_for == store.log().key().replica.0
             && metrics.last_applied.is_some_and(|applied| applied.leader_id.term == vote.leader_id.term);
-        if !leads || verdict(log, &vote) != Verdict::Confirmed {
+        if !leads || verdict(store.log(), &vote) != Verdict::Confirmed {
             return None;
         }
-        Some(Claim { vote, voters: metrics.membership_config.membership().get_joint_config().clone() })
+        let published = || metrics.membership_config.membership().get_joint_config().clone();
+        let voters = store.voters_appended_in(vote.leader_id.term).unwrap_or_else(published);
+        Some(Claim { vote, voters })
     }
 
     /// Returns whether `this` is the only voter.

@@ -33,17 +33,15 @@ pub(in crate::raft) async fn start(
     use openraft::storage::RaftLogStorage as _;
     let open_error = |problem: String| OpenError::new(key, problem);
     let mut log_store = LogStore::new(log.clone());
-    let (durability, metrics) = (log_store.durability(), metrics.clone());
-    let recovered = log.clone();
-    let mut state_machine = runtime::spawn_blocking(move || {
-        StateMachine::open(key, store, machine, durability, &recovered, metrics)
-    })
-    .await
-    .map_err(|error| open_error(error.to_string()))?
-    .map_err(|error: ApplyOrStoreError| OpenError {
-        is_unsupported: matches!(error, ApplyOrStoreError::Apply(ApplyError::Unsupported(_))),
-        ..open_error(error.to_string())
-    })?;
+    let (entries, metrics) = (log_store.clone(), metrics.clone());
+    let mut state_machine =
+        runtime::spawn_blocking(move || StateMachine::open(key, store, machine, entries, metrics))
+            .await
+            .map_err(|error| open_error(error.to_string()))?
+            .map_err(|error: ApplyOrStoreError| OpenError {
+                is_unsupported: matches!(error, ApplyOrStoreError::Apply(ApplyError::Unsupported(_))),
+                ..open_error(error.to_string())
+            })?;
     if let Some(base_snapshot) = interrupted_installation(&state_machine, &log) {
         tracing::info!(%key, upto = %base_snapshot, "purging log entries that an installed snapshot covers");
         log_store.purge(raft_log_id(base_snapshot)).await.map_err(|error| open_error(error.to_string()))?;
@@ -70,7 +68,7 @@ pub(in crate::raft) async fn start(
         )));
     }
     state_machine.expect_contiguous();
-    match state_machine.replay(&mut log_store).await {
+    match state_machine.replay().await {
         // Ignore the error if the replica was quarantined, because the process can continue without it.
         Err(_) if state_machine.damage().get().is_some() => {}
         replayed => replayed.map_err(|error| OpenError {

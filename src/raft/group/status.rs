@@ -120,7 +120,7 @@ impl Status {
             membership: metrics.membership_config.log_id().as_ref().map(log_id),
             joint: membership.get_joint_config().len() > 1,
             membership_committed: metrics.membership_config == metrics.committed_membership_config,
-            learners: sorted(&mut membership.learner_ids()),
+            learners: sorted(&mut membership.non_write_voter_ids()),
             next_voters,
             matched: matched.filter(|(id, _)| *id != this).collect(),
             answered: answered.filter(|(id, _)| *id != this).collect(),
@@ -196,8 +196,8 @@ pub struct Changes {
     watch: openraft::alias::WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
     /// The metrics that [`Group::status`] reads. The core publishes them shortly after the metrics in `watch`.
     all: openraft::alias::WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>,
-    /// Whether a change has been seen but not reported yet.
-    seen: bool,
+    /// The last state that was reported.
+    reported: RaftServerMetrics<TypeConfig>,
 }
 
 impl std::fmt::Debug for Changes {
@@ -211,32 +211,43 @@ impl Changes {
     /// shows the change. Returns `false` if the group has stopped. Several changes in quick succession may be reported
     /// as one. No change is missed if the future is dropped.
     pub async fn changed(&mut self) -> bool {
-        if !self.seen && self.watch.changed().await.is_err() {
-            return false;
+        while is_same(&self.reported, &self.watch.borrow_and_update()) {
+            if self.watch.changed().await.is_err() {
+                return false;
+            }
         }
-        self.seen = true;
-        while !self.is_shown() {
+        loop {
+            let now = self.watch.borrow_watched().clone();
+            if is_shown(&now, &self.all.borrow_and_update()) {
+                self.reported = now;
+                return true;
+            }
             if self.all.changed().await.is_err() {
                 return false;
             }
         }
-        self.seen = false;
-        true
-    }
-
-    fn is_shown(&mut self) -> bool {
-        let now = self.watch.borrow_and_update();
-        let all = self.all.borrow_and_update();
-        all.state == now.state
-            && all.vote == now.vote
-            && all.current_leader == now.current_leader
-            && all.membership_config == now.membership_config
-            && all.committed_membership_config == now.committed_membership_config
     }
 
     pub(in crate::raft) fn role(&self) -> Role {
         role(self.watch.borrow_watched().state)
     }
+}
+
+/// Ignores the time of the leader's last message, which changes with each append.
+fn is_same(a: &RaftServerMetrics<TypeConfig>, b: &RaftServerMetrics<TypeConfig>) -> bool {
+    a.state == b.state
+        && a.vote == b.vote
+        && a.current_leader == b.current_leader
+        && a.membership_config == b.membership_config
+        && a.committed_membership_config == b.committed_membership_config
+}
+
+fn is_shown(now: &RaftServerMetrics<TypeConfig>, all: &RaftMetrics<TypeConfig>) -> bool {
+    all.state == now.state
+        && all.vote == now.vote
+        && all.current_leader == now.current_leader
+        && all.membership_config == now.membership_config
+        && all.committed_membership_config == now.committed_membership_config
 }
 
 impl Group {
@@ -266,8 +277,8 @@ impl Group {
     /// Returns a watch for changes to the leader, the role and the membership. This is cheaper than watching the whole
     /// status, which changes with every entry.
     pub fn changes(&self) -> Changes {
-        let (mut watch, all) = (self.raft.server_metrics(), self.raft.metrics());
-        watch.borrow_and_update();
-        Changes { watch, all, seen: false }
+        let watch = self.raft.server_metrics();
+        let reported = watch.borrow_watched().clone();
+        Changes { watch, all: self.raft.metrics(), reported }
     }
 }

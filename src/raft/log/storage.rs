@@ -9,9 +9,10 @@
 //! [`Durability`] tells the state machine how much of the log is durable, so that it never applies an entry that a
 //! crash could remove from the log (invariant 2).
 
+use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::io;
-use std::ops::{Bound, RangeBounds};
+use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 
 use futures_util::stream::{self, Stream, TryStreamExt as _};
@@ -22,7 +23,8 @@ use tokio::sync::{oneshot, watch};
 
 use crate::codec::Malformed;
 use crate::raft::codec::{decode_entry, decode_vote, encode_entry, encode_vote};
-use crate::raft::types::{Entry, RaftLogId, TypeConfig, Vote, log_id, raft_log_id};
+use crate::raft::types::{Entry, Membership, RaftLogId, TypeConfig, Vote, log_id, raft_log_id};
+use crate::types::LogId;
 use crate::{runtime, wal};
 
 /// Maximum total size of the entries that one read returns. The limit keeps replication messages short, so that they do
@@ -95,9 +97,8 @@ impl Durability {
     /// Treats every entry as durable. This is required for openraft's storage suite, which applies entries that are not
     /// in any log.
     #[cfg(test)]
-    pub(crate) fn always_durable(self) -> Durability {
+    pub(crate) fn assume_all_durable(&self) {
         self.lock().next = u64::MAX;
-        self
     }
 
     /// Waits until all earlier writes to this log are durable, including truncations.
@@ -134,16 +135,37 @@ impl Durability {
 pub(crate) struct LogStore {
     log: wal::Log,
     durability: Durability,
+    /// The last membership that was appended since the start. A truncation may have removed it.
+    membership: Arc<Mutex<Option<(LogId, Membership)>>>,
 }
 
 impl LogStore {
     /// Creates a store for a log that has just been recovered from disk and is therefore fully durable.
     pub(crate) fn new(log: wal::Log) -> LogStore {
-        LogStore { durability: Durability::new(log.clone()), log }
+        LogStore { durability: Durability::new(log.clone()), log, membership: Arc::default() }
     }
 
-    pub(crate) fn durability(&self) -> Durability {
-        self.durability.clone()
+    pub(crate) fn durability(&self) -> &Durability {
+        &self.durability
+    }
+
+    pub(crate) fn log(&self) -> &wal::Log {
+        &self.log
+    }
+
+    /// Returns the sets of voters of the last membership entry, if that is from `term`. No other replica can have
+    /// received a newer one from this replica (invariant 20).
+    pub(crate) fn voters_appended_in(&self, term: u64) -> Option<Vec<BTreeSet<u64>>> {
+        match &*self.membership.lock() {
+            Some((id, membership)) if id.term == term => Some(membership.get_joint_config().clone()),
+            _ => None,
+        }
+    }
+
+    fn note_membership(&self, entry: &Entry) {
+        if let EntryPayload::Membership(membership) = &entry.payload {
+            *self.membership.lock() = Some((log_id(&entry.log_id), membership.clone()));
+        }
     }
 }
 
@@ -170,6 +192,10 @@ fn failed(error: wal::Failed) -> io::Error {
 
 fn malformed(error: Malformed) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
+}
+
+fn missing(index: u64) -> io::Error {
+    io::Error::other(format!("entry {index} was removed from the log before it was applied"))
 }
 
 impl RaftLogStorage<TypeConfig> for LogStore {
@@ -199,7 +225,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + Send,
         I::IntoIter: Send,
     {
-        let entries = entries.into_iter().map(without_outdated_command);
+        let entries =
+            entries.into_iter().map(without_outdated_command).inspect(|entry| self.note_membership(entry));
         let entries: Vec<wal::Entry> = entries.map(encode_entry).collect();
         let Some(last) = entries.last() else {
             callback.io_completed(Ok(()));
@@ -249,33 +276,16 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.read(start, end, READ_BYTES_MAX).await
     }
 
-    /// Returns the entries to apply. They are read in chunks, because there may be millions of them after a restart.
+    /// Returns the entries of the range with blanks in the place of commands. openraft uses this only to collect the
+    /// entries to apply, which it does ahead of time and without a limit on their size. With a stalled engine, they would
+    /// fill the memory. So the state machine reads the commands again when it applies them (invariant 27).
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + Send
     where
         RB: RangeBounds<u64> + Clone + Debug + Send,
     {
         let (from, to) = bounds(&range);
-        let store = self.clone();
-        let chunks = stream::try_unfold(from, move |next| {
-            let store = store.clone();
-            async move {
-                if next >= to {
-                    return Ok::<_, io::Error>(None);
-                }
-                let entries = store.read(next, to, READ_BYTES_MAX).await?;
-                if entries.is_empty() {
-                    return match store.log.purged() {
-                        Some(purged) if purged.index >= next => {
-                            Err(io::Error::other(format!("entry {next} was purged before it was applied")))
-                        }
-                        _ => Ok(None),
-                    };
-                }
-                let following = next + entries.len() as u64;
-                Ok(Some((stream::iter(entries.into_iter().map(Ok)), following)))
-            }
-        });
-        chunks.try_flatten()
+        let end = self.log.last().map_or(0, |last| last.index + 1);
+        self.committed_entries(from..to.min(end)).map_ok(without_command)
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
@@ -284,6 +294,26 @@ impl RaftLogReader<TypeConfig> for LogStore {
 }
 
 impl LogStore {
+    /// Returns the entries to apply. They are read in chunks, because there may be millions of them after a restart.
+    pub(crate) fn committed_entries(
+        &self,
+        range: Range<u64>,
+    ) -> impl Stream<Item = io::Result<Entry>> + Send + use<> {
+        let Range { start: from, end: to } = range;
+        let chunks = stream::try_unfold((self.clone(), from), move |(store, next)| async move {
+            if next >= to {
+                return Ok(None);
+            }
+            let entries = store.read(next, to, READ_BYTES_MAX).await?;
+            if entries.is_empty() {
+                return Err(missing(next));
+            }
+            let following = next + entries.len() as u64;
+            Ok(Some((stream::iter(entries.into_iter().map(Ok)), (store, following))))
+        });
+        chunks.try_flatten()
+    }
+
     /// Returns the entries in `[from, to)`, without gaps. The result may end early, and is empty if the entry at `from`
     /// is missing.
     async fn read(&self, from: u64, to: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
@@ -312,6 +342,14 @@ fn without_outdated_command(mut entry: Entry) -> Entry {
     entry
 }
 
+fn without_command(entry: Entry) -> Entry {
+    match entry.payload {
+        EntryPayload::Normal(_) => Entry { log_id: entry.log_id, payload: EntryPayload::Blank },
+        // openraft takes the result of a membership change from its entry.
+        EntryPayload::Blank | EntryPayload::Membership(_) => entry,
+    }
+}
+
 /// Converts a range to the half-open interval `[from, to)`.
 fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let from = match range.start_bound() {
@@ -333,7 +371,30 @@ mod tests {
     use crate::raft::tests::storage_suite::{OpenDisk, open};
     use crate::raft::types::Command;
     use crate::storage::Kind;
-    use crate::types::{GroupId, LogId, LogKey, ReplicaId};
+    use crate::types::{GroupId, LogKey, ReplicaId};
+
+    /// Returns an empty log, with the directory and the write-ahead log that it needs.
+    fn empty_store() -> (LogStore, impl Sized) {
+        let dir = tempfile::tempdir().unwrap();
+        let OpenDisk { wal, .. } = open(dir.path(), Kind::Memory, true);
+        (LogStore::new(wal.log(LogKey { group: GroupId(1), replica: ReplicaId(1) })), (wal, dir))
+    }
+
+    #[tokio::test]
+    async fn openraft_collects_no_commands_ahead_of_the_state_machine() {
+        let (mut store, _disk) = empty_store();
+        let entry = |index| {
+            let command = Command { checked_in: None, stamp: None, request: None, bytes: "command".into() };
+            Entry { log_id: raft_log_id(LogId { term: 1, index }), payload: EntryPayload::Normal(command) }
+        };
+        store.append([0, 1, 2].map(entry), IOFlushed::noop()).await.unwrap();
+        let ahead: Vec<Entry> = store.entries_stream(1..3).await.try_collect().await.unwrap();
+        assert_eq!(ahead, [1, 2].map(|index| Entry { payload: EntryPayload::Blank, ..entry(index) }));
+        let applied: Vec<Entry> = store.committed_entries(1..3).try_collect().await.unwrap();
+        assert_eq!(applied, [1, 2].map(entry));
+        let beyond = store.committed_entries(1..4).try_collect::<Vec<Entry>>().await;
+        assert!(beyond.unwrap_err().to_string().contains("entry 3"));
+    }
 
     /// Another leader may have written a record that has since expired. A command without a stamp would treat that
     /// record as live.

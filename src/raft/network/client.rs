@@ -17,8 +17,8 @@ use futures_util::stream::{self, BoxStream, Peekable, Stream, StreamExt as _};
 use openraft::error::{RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{Backoff, RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use parking_lot::{Mutex, MutexGuard};
 use rushkv_protocol::random::Random;
@@ -66,7 +66,7 @@ const COMMIT_BURST: u32 = 50;
 const BACKOFF_MS: [u64; 4] = [50, 100, 200, 400];
 
 type Error = RPCError<TypeConfig>;
-type AppendResult = StreamAppendResult<TypeConfig>;
+type AppendResult = openraft::raft::AppendResult<TypeConfig>;
 
 /// The other replicas of a group.
 #[derive(Debug)]
@@ -212,12 +212,9 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, Error> {
+    ) -> Result<AppendResult, Error> {
         let mut answers = self.stream_append(Box::pin(stream::iter([request])), option).await?;
-        match answers.next().await {
-            Some(answer) => answer.map(AppendEntriesResponse::from),
-            None => Err(Unreachable::from_string("no response").into()),
-        }
+        answers.next().await.unwrap_or_else(|| Err(Unreachable::from_string("no response").into()))
     }
 
     fn stream_append<'s, S>(
@@ -508,11 +505,11 @@ where
                     return;
                 }
             }
-            Ok(Err(StreamAppendError::Conflict(at))) => {
+            Ok(Err(AppendError::Conflict { log_id: at, .. })) => {
                 self.peer.metrics.append_conflicts.inc();
                 self.peer.report_loss(request.vote, *at);
             }
-            Ok(Err(StreamAppendError::HigherVote(_))) | Err(_) => {}
+            Ok(Err(AppendError::HigherVote(_))) | Err(_) => {}
         }
         self.ready.push_back(answer.map_err(|error| unreachable(&error).into()));
     }

@@ -127,10 +127,13 @@ pub(crate) fn encode_append(request: &Append) -> Bytes {
 }
 
 pub(crate) fn encode_vote_request(request: &VoteRequest<TypeConfig>, pre: bool) -> Bytes {
-    let mut out = start(if pre { PRE_VOTE } else { VOTE }, VOTE_BYTES + LOG_ID_BYTES_MAX + 1);
+    let mut out = start(if pre { PRE_VOTE } else { VOTE }, 2 * VOTE_BYTES + LOG_ID_BYTES_MAX + 1);
     put_vote(&mut out, &request.vote);
     put_log_id(&mut out, id(request.last_log_id.as_ref()));
-    out.put_u8(u8::from(request.leadership_transfer));
+    out.put_u8(u8::from(request.leadership_transfer_from.is_some()));
+    if let Some(leader) = &request.leadership_transfer_from {
+        put_vote(&mut out, leader);
+    }
     out.freeze()
 }
 
@@ -296,7 +299,9 @@ fn take_vote_request(input: &mut Reader) -> Result<VoteRequest<TypeConfig>, Malf
         return Err(input.error("the candidate's vote is already committed"));
     }
     let mut request = VoteRequest::new(vote, take_log_id(input)?.map(raft_log_id));
-    request.leadership_transfer = take_flag(input)?;
+    if take_flag(input)? {
+        request.leadership_transfer_from = Some(take_leaders_vote(input)?);
+    }
     Ok(request)
 }
 

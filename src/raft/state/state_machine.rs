@@ -7,12 +7,14 @@
 //!   the same engine batch.
 //! - Replies are sent only after that batch has been written to the engine.
 
+use std::collections::VecDeque;
 use std::io;
+use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 
 use futures_util::{Stream, TryStreamExt as _};
 use openraft::EntryPayload;
-use openraft::storage::{ApplyResponder, EntryResponder, RaftLogReader as _, RaftStateMachine};
+use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use parking_lot::RwLock;
 
 use tokio::sync::watch;
@@ -22,7 +24,7 @@ use super::machine::{AnyMachine, ApplyBatch, ApplyError, Machine};
 use super::replica_store::{CommitRecord, Store, StoreError, StoredReplica};
 use super::snapshot::{Pinned, RaftSnapshot, Received, SnapshotBuilder, SnapshotData};
 use crate::raft::Metrics;
-use crate::raft::log::storage::{Durability, LogStore};
+use crate::raft::log::storage::LogStore;
 use crate::raft::requests::Requests;
 use crate::raft::types::{
     Command, Entry, RaftLogId, Reply, SnapshotMeta, StoredMembership, TypeConfig, log_id, raft_log_id,
@@ -115,7 +117,7 @@ pub(crate) struct StateMachine {
     is_refusal: fn(&[u8]) -> bool,
     space: Space,
     current: CurrentSpace,
-    durability: Durability,
+    log: LogStore,
     committed: CommitRecord,
     applied: Option<LogId>,
     /// The last entry of the snapshot that the space was created from, if there was one.
@@ -149,17 +151,17 @@ impl StateMachine {
         key: LogKey,
         store: Arc<Store>,
         machine: AnyMachine,
-        durability: Durability,
-        log: &wal::Log,
+        log: LogStore,
         metrics: Metrics,
     ) -> Result<StateMachine, ApplyOrStoreError> {
         let AnyMachine { mut machine, is_refusal, .. } = machine;
         let StoredReplica { space, base_snapshot, applied, claimed, membership, replay, damage } =
             store.replica(key)?;
-        let log_end = log.last().map_or(0, |last| last.index);
+        let log_end = log.log().last().map_or(0, |last| last.index);
         let (committed, recorded) = store.commit_record(key);
         let mut known_committed = claimed.max(applied).map_or(0, |id| id.index);
-        known_committed = known_committed.max(recorded.map_or(0, |recorded| committed_in(log, recorded)));
+        known_committed =
+            known_committed.max(recorded.map_or(0, |recorded| committed_in(log.log(), recorded)));
         let found_before = damage;
         let damage = DamageMark { key, store: store.clone(), damage: Damage::default() };
         let loaded = match found_before {
@@ -187,7 +189,7 @@ impl StateMachine {
             is_refusal,
             space,
             current,
-            durability,
+            log,
             committed,
             applied,
             base_snapshot,
@@ -239,7 +241,30 @@ impl StateMachine {
         })
     }
 
-    async fn apply_all<S>(&mut self, mut entries: S) -> io::Result<()>
+    /// Applies the entries of the log that `ids` names. They contain no commands: see `LogStore::entries_stream`.
+    async fn apply_from_log<S>(&mut self, mut ids: S) -> io::Result<()>
+    where
+        S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + Send,
+    {
+        let mut range = None;
+        let mut responders = VecDeque::new();
+        while let Some((entry, responder)) = ids.try_next().await? {
+            let index = entry.log_id.index;
+            let first = range.map_or(index, |(first, _)| first);
+            range = Some((first, index));
+            responders.extend(responder.map(|responder| (index, responder)));
+        }
+        // Free openraft's list, which can be long after a restart.
+        drop(ids);
+        let Some((first, last)) = range else { return Ok(()) };
+        let entries = self.log.committed_entries(first..last + 1).map_ok(|entry| {
+            let responder = responders.pop_front_if(|(index, _)| *index == entry.log_id.index);
+            (entry, responder.map(|(_, responder)| responder))
+        });
+        self.apply_all(pin!(entries)).await
+    }
+
+    pub(in crate::raft) async fn apply_all<S>(&mut self, mut entries: S) -> io::Result<()>
     where
         S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + Send,
     {
@@ -286,20 +311,21 @@ impl StateMachine {
 
     /// Applies the entries that are known to be committed but whose effects the engine may have partly or completely
     /// lost. This does not require a leader. Afterwards, the records are consistent and can be read (invariant 3).
-    pub(crate) async fn replay(&mut self, log: &mut LogStore) -> io::Result<()> {
+    pub(crate) async fn replay(&mut self) -> io::Result<()> {
         let next = self.applied.map_or(0, |applied| applied.index + 1);
-        if self.damage.damage.get().is_some() || next > self.known_committed {
+        let is_new = self.log.log().last().is_none();
+        if self.damage.damage.get().is_some() || is_new || next > self.known_committed {
             return Ok(());
         }
-        let entries = log.entries_stream(next..=self.known_committed).await;
-        self.apply_all(Box::pin(entries.map_ok(|entry| (entry, None)))).await
+        let entries = self.log.committed_entries(next..self.known_committed + 1);
+        self.apply_all(pin!(entries.map_ok(|entry| (entry, None)))).await
     }
 
     /// Applies the whole log. Call this only for a replica that has become the only voter of its group, because all
     /// entries in its log are then committed.
-    pub(crate) async fn apply_whole_log(&mut self, log: &mut LogStore, last: u64) -> io::Result<()> {
+    pub(crate) async fn apply_whole_log(&mut self, last: u64) -> io::Result<()> {
         self.known_committed = self.known_committed.max(last);
-        self.replay(log).await
+        self.replay().await
     }
 
     /// Handles a checkpoint up to `index`. openraft calls this between two applies.
@@ -413,7 +439,7 @@ impl StateMachine {
         };
         let last = log_id(&last.log_id);
         self.committed.advance(last);
-        self.durability.wait_durable(last.index).await?;
+        self.log.durability().wait_durable(last.index).await?;
         let (entries, responders): (Vec<Entry>, Vec<_>) = std::mem::take(waiting).into_iter().unzip();
         let is_short = entries.iter().map(payload_bytes).sum::<usize>() <= INLINE_BYTES_MAX;
         let is_ready = is_short && self.store.engine().is_ready();
@@ -524,7 +550,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + Send,
     {
-        let applied = self.apply_all(entries).await;
+        let applied = self.apply_from_log(entries).await;
         self.record_failure(applied)
     }
 
@@ -547,7 +573,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
         // All earlier writes to this log must be durable before the engine contains later entries (invariant 2). After
         // the installation, openraft purges the log up to the snapshot.
-        let settled = self.durability.wait_for_writes().await;
+        let settled = self.log.durability().wait_for_writes().await;
         self.record_failure(settled)?;
         let installed = blocking(|| self.install(meta, snapshot)).map_err(io::Error::other);
         self.record_failure(installed)
@@ -588,10 +614,9 @@ mod tests {
     fn state_machine(dir: &Path) -> StateMachine {
         let OpenDisk { wal, store } = open(dir, Kind::Memory, true);
         let log = wal.log(LogKey { group: GroupId(1), replica: ReplicaId(1) });
-        let durability = LogStore::new(log.clone()).durability();
         let metrics = Metrics::register(&prometheus::Registry::new()).unwrap();
         let machine = AnyMachine::new(Journal::default());
-        StateMachine::open(log.key(), store, machine, durability, &log, metrics).unwrap()
+        StateMachine::open(log.key(), store, machine, LogStore::new(log), metrics).unwrap()
     }
 
     /// Short commands can write large records. If all of them were in one batch, the process could run out of memory.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::time::{Instant, sleep};
 
@@ -151,7 +152,7 @@ async fn a_leader_that_was_replaced_is_not_confirmed() {
     let claim = |id: u64| {
         let group = cluster.group(id);
         let metrics = group.raft.metrics();
-        let claim: Option<Claim> = Claim::of(key(id), &metrics.borrow_watched(), &group.log);
+        let claim: Option<Claim> = Claim::of(&metrics.borrow_watched(), &group.log_store);
         drop(metrics);
         claim
     };
@@ -242,4 +243,33 @@ async fn misdirected_and_malformed_messages_are_rejected() {
     let answer = cluster.group(1).receive(route, Class::Control, bytes::Bytes::from_static(b"junk")).await;
     assert!(answer.unwrap_err().contains("malformed"));
     assert_eq!(cluster.nodes[&1].metrics.refused.get(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reads_are_confirmed_by_the_voters_in_the_log_even_if_the_metrics_lag() {
+    let cluster = Cluster::new(Kind::Memory, 3).await;
+    cluster.write("a ").await;
+    let leader = cluster.leader().await;
+    let group = cluster.group(leader);
+    cluster.wait("the leader has applied an entry of its term", |_| group.leads()).await;
+    let outdated = group.raft.metrics().borrow_watched().clone();
+    let is_alone = || Claim::of(&outdated, &group.log_store).unwrap().is_alone(ReplicaId(leader));
+    assert!(!is_alone());
+    // This appends two memberships, and the majorities of the first and the last one need not overlap.
+    let membership = group.status().membership.unwrap();
+    group.change_voters(&[ReplicaId(leader)], Removed::StayLearners, membership, soon()).await.unwrap();
+    assert!(is_alone());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn appends_are_not_reported_as_changes() {
+    let cluster = Cluster::new(Kind::Memory, 3).await;
+    cluster.write("a ").await;
+    cluster.converge("a ").await;
+    let follower = cluster.group(cluster.leader().await % 3 + 1);
+    let (term, mut changes) = (follower.status().term, follower.changes());
+    cluster.write("b ").await;
+    cluster.converge("a b ").await;
+    let is_reported = changes.changed().now_or_never().is_some();
+    assert!(!is_reported || follower.status().term > term, "there was no election");
 }

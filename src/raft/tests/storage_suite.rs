@@ -1,12 +1,15 @@
 //! Runs openraft's storage suite on RushKV's log and state machine, and tests restarts of groups with a single replica.
 
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::Stream;
 use openraft::StorageError;
+use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
 use tempfile::TempDir;
 use tokio::time::Instant;
@@ -14,8 +17,9 @@ use tokio::time::Instant;
 use crate::codec::Malformed;
 use crate::raft::log::storage::LogStore;
 use crate::raft::state::machine::AnyMachine;
+use crate::raft::state::snapshot::{RaftSnapshot, SnapshotBuilder, SnapshotData};
 use crate::raft::state::state_machine::StateMachine;
-use crate::raft::types::TypeConfig;
+use crate::raft::types::{RaftLogId, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::raft::*;
 use crate::storage::{self, Kind};
 use crate::types::{GroupId, LogKey, ReplicaId};
@@ -123,19 +127,48 @@ struct Stores(Kind);
 
 type Guard = (wal::Wal, TempDir);
 
-impl StoreBuilder<TypeConfig, LogStore, StateMachine, Guard> for Stores {
-    async fn build(&self) -> Result<(Guard, LogStore, StateMachine), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, LogStore, WithoutLog, Guard> for Stores {
+    async fn build(&self) -> Result<(Guard, LogStore, WithoutLog), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         let disk = open(dir.path(), self.0, true);
-        let log = disk.wal.log(key());
-        let log_store = LogStore::new(log.clone());
+        let log_store = LogStore::new(disk.wal.log(key()));
+        log_store.durability().assume_all_durable();
         let metrics = Metrics::register(&prometheus::Registry::new()).unwrap();
-        // The suite applies entries that it never appended to the log, so the state machine must not wait for them to
-        // become durable. Other tests cover durability.
-        let durability = log_store.durability().always_durable();
         let machine = AnyMachine::new(Journal { revision: 0 });
-        let machine = StateMachine::open(key(), disk.store, machine, durability, &log, metrics);
-        Ok(((disk.wal, dir), log_store, machine.unwrap()))
+        let machine = StateMachine::open(key(), disk.store, machine, log_store.clone(), metrics);
+        Ok(((disk.wal, dir), log_store, WithoutLog(machine.unwrap())))
+    }
+}
+
+/// The suite applies entries that it never appended to the log. So the state machine must neither read them from there nor
+/// wait until they are durable. All tests that start a group cover both.
+struct WithoutLog(StateMachine);
+
+impl RaftStateMachine<TypeConfig> for WithoutLog {
+    type SnapshotData = SnapshotData;
+    type SnapshotBuilder = SnapshotBuilder;
+
+    async fn apply<S>(&mut self, entries: S) -> io::Result<()>
+    where
+        S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + Send,
+    {
+        self.0.apply_all(entries).await
+    }
+
+    async fn applied_state(&mut self) -> io::Result<(Option<RaftLogId>, StoredMembership)> {
+        self.0.applied_state().await
+    }
+
+    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
+        self.0.get_snapshot_builder().await
+    }
+
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
+        self.0.install_snapshot(meta, snapshot).await
+    }
+
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<RaftSnapshot>> {
+        self.0.get_current_snapshot().await
     }
 }
 

@@ -195,11 +195,6 @@ fn a_cancel_restores_partitions_that_have_moved() {
 }
 
 #[test]
-fn detects_restored_leaders() {
-    assert_detected(InjectedBug::LeaderRestore, BROKEN_CONSENSUS);
-}
-
-#[test]
 fn more_watch_seeds() {
     run_seeds(WATCH, 2, 3);
 }

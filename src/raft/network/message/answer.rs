@@ -2,8 +2,8 @@
 
 use bytes::{BufMut, Bytes};
 use openraft::raft::{
-    StreamAppendError, StreamAppendResult, TransferLeaderError, TransferLeaderRequest,
-    TransferLeaderResponse, VoteResponse,
+    AppendError, AppendResult, TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse,
+    VoteResponse,
 };
 
 use super::*;
@@ -16,12 +16,14 @@ const CONFLICT: u8 = 1;
 const HIGHER_VOTE: u8 = 2;
 const NOT_FLUSHED: u8 = 3;
 
-pub(crate) fn encode_append_answer(answer: &StreamAppendResult<TypeConfig>) -> Bytes {
+/// Encodes the response to an append. The hint of a conflict is left out: without it, the leader finds the last common
+/// entry by bisection, and has one claim less to validate.
+pub(crate) fn encode_append_answer(answer: &AppendResult<TypeConfig>) -> Bytes {
     let mut out = start(APPEND, 1 + VOTE_BYTES);
     match answer {
         Ok(_) => out.put_u8(DONE),
-        Err(StreamAppendError::Conflict(_)) => out.put_u8(CONFLICT),
-        Err(StreamAppendError::HigherVote(vote)) => {
+        Err(AppendError::Conflict { .. }) => out.put_u8(CONFLICT),
+        Err(AppendError::HigherVote(vote)) => {
             out.put_u8(HIGHER_VOTE);
             put_vote(&mut out, vote);
         }
@@ -34,13 +36,13 @@ pub(crate) fn decode_append_answer(
     answer: Bytes,
     prev: Option<RaftLogId>,
     last: Option<RaftLogId>,
-) -> Result<StreamAppendResult<TypeConfig>, Malformed> {
+) -> Result<AppendResult<TypeConfig>, Malformed> {
     let mut input = answer_to(APPEND, answer)?;
     let answer = match (input.u8()?, prev) {
         (DONE, _) => Ok(last),
-        (CONFLICT, Some(prev)) => Err(StreamAppendError::Conflict(prev)),
+        (CONFLICT, Some(prev)) => Err(AppendError::Conflict { log_id: prev, hint: None }),
         (CONFLICT, None) => return Err(input.error("conflict before the first entry")),
-        (HIGHER_VOTE, _) => Err(StreamAppendError::HigherVote(take_vote(&mut input)?)),
+        (HIGHER_VOTE, _) => Err(AppendError::HigherVote(take_vote(&mut input)?)),
         (other, _) => return Err(input.error(format!("unknown response {other}"))),
     };
     input.end()?;

@@ -1,7 +1,7 @@
 //! Tests for the message encoding: valid messages survive a round trip, and invalid ones are rejected.
 
 use openraft::EntryPayload;
-use openraft::raft::{StreamAppendError, TransferLeaderError, VoteResponse};
+use openraft::raft::{AppendError, TransferLeaderError, VoteResponse};
 use proptest::prelude::*;
 
 use super::*;
@@ -62,7 +62,7 @@ proptest! {
     #[test]
     fn votes_round_trip(term in 0..=COUNTER_MAX, index in 0..=COUNTER_MAX, transfer: bool, pre: bool) {
         let mut request = VoteRequest::new(Vote::new(term, FROM.0), some_id(term, index));
-        request.leadership_transfer = transfer;
+        request.leadership_transfer_from = transfer.then(|| Vote::new_committed(index, term));
         match (pre, Request::decode(FROM, encode_vote_request(&request, pre)).unwrap()) {
             (true, Request::PreVote(found)) | (false, Request::Vote(found)) => assert_eq!(found, request),
             other => panic!("{other:?}"),
@@ -115,8 +115,8 @@ fn other_messages_round_trip() {
     let (prev, last) = (some_id(1, 1), some_id(1, 9));
     for answer in [
         Ok(last),
-        Err(StreamAppendError::Conflict(prev.unwrap())),
-        Err(StreamAppendError::HigherVote(Vote::new_committed(6, 2))),
+        Err(AppendError::Conflict { log_id: prev.unwrap(), hint: None }),
+        Err(AppendError::HigherVote(Vote::new_committed(6, 2))),
     ] {
         assert_eq!(decode_append_answer(encode_append_answer(&answer), prev, last).unwrap(), answer);
     }
