@@ -11,7 +11,6 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::types::Stamp;
 use crate::runtime;
 
 /// Maximum difference between consecutive stamps. While the leader's process, disk or network is stalled, clients can't
@@ -59,8 +58,6 @@ impl Clock {
 pub(super) struct Stamper {
     clock: Arc<Clock>,
     needs_time: fn(&[u8]) -> bool,
-    /// The last term in which this replica was the leader.
-    term: u64,
     /// The time of the last stamp. It includes fractions of a millisecond, so that no time is lost if stamps are
     /// frequent.
     time: Duration,
@@ -74,20 +71,19 @@ impl Stamper {
     /// Creates a stamper. `needs_time` is [`Machine::needs_time`](super::Machine::needs_time).
     pub fn new(clock: Arc<Clock>, needs_time: fn(&[u8]) -> bool) -> Stamper {
         let (time, stamped_at) = (Duration::ZERO, Instant::now());
-        Stamper { clock, needs_time, term: 0, time, stamped_at, newest_needed: None }
+        Stamper { clock, needs_time, time, stamped_at, newest_needed: None }
     }
 
-    /// Continues from the newest stamp that this replica has applied. Call this when the replica is the leader of
-    /// `term` and has applied all entries of earlier terms.
-    pub fn start_term(&mut self, term: u64) {
-        self.term = term;
+    /// Continues from the newest stamp that this replica has applied. Call this when the replica has become the
+    /// leader and has applied all entries of earlier terms.
+    pub fn start_term(&mut self) {
         self.time = Duration::from_millis(self.clock.applied());
         self.stamped_at = Instant::now();
         self.newest_needed = None;
     }
 
     /// Returns the stamp for the next command of this term, or `None` if the command does not depend on the time.
-    pub fn stamp(&mut self, command: &[u8]) -> Option<Stamp> {
+    pub fn stamp(&mut self, command: &[u8]) -> Option<u64> {
         let needs_time = (self.needs_time)(command);
         if !needs_time && !self.is_time_used() {
             return None;
@@ -104,7 +100,7 @@ impl Stamper {
         if needs_time {
             self.newest_needed = Some(time);
         }
-        Some(Stamp { term: self.term, time })
+        Some(time)
     }
 
     /// Returns whether there may be records with an expiry, including those whose writes have not been applied yet.
@@ -129,7 +125,7 @@ mod tests {
         let clock = Arc::new(Clock::default());
         clock.publish(applied, false);
         let mut stamper = Stamper::new(clock.clone(), |command| command == EXPIRING);
-        stamper.start_term(7);
+        stamper.start_term();
         (clock, stamper)
     }
 
@@ -137,13 +133,13 @@ mod tests {
     async fn time_continues_from_the_newest_applied_stamp() {
         let (_, mut stamper) = stamper(5000);
         advance(Duration::from_millis(300)).await;
-        assert_eq!(stamper.stamp(EXPIRING), Some(Stamp { term: 7, time: 5300 }));
+        assert_eq!(stamper.stamp(EXPIRING), Some(5300));
         // Fractions of a millisecond add up.
         for _ in 0..100 {
             advance(Duration::from_micros(350)).await;
             stamper.stamp(EXPIRING);
         }
-        assert_eq!(stamper.stamp(EXPIRING), Some(Stamp { term: 7, time: 5335 }));
+        assert_eq!(stamper.stamp(EXPIRING), Some(5335));
     }
 
     #[tokio::test(start_paused = true)]
@@ -151,20 +147,20 @@ mod tests {
         let (_, mut stamper) = stamper(0);
         stamper.stamp(EXPIRING);
         advance(Duration::from_secs(60)).await;
-        assert_eq!(stamper.stamp(EXPIRING).unwrap().time, 1000);
+        assert_eq!(stamper.stamp(EXPIRING).unwrap(), 1000);
         advance(Duration::from_millis(250)).await;
-        assert_eq!(stamper.stamp(EXPIRING).unwrap().time, 1250);
+        assert_eq!(stamper.stamp(EXPIRING).unwrap(), 1250);
     }
 
     #[tokio::test(start_paused = true)]
     async fn commands_are_only_stamped_if_a_record_may_expire() {
         let (clock, mut stamper) = stamper(100);
         assert_eq!(stamper.stamp(PLAIN), None);
-        let needed = stamper.stamp(EXPIRING).unwrap().time;
+        let needed = stamper.stamp(EXPIRING).unwrap();
         assert!(stamper.stamp(PLAIN).is_some(), "the expiring write is not applied yet");
         clock.publish(needed, true);
         advance(Duration::from_millis(1)).await;
-        let later = stamper.stamp(PLAIN).unwrap().time;
+        let later = stamper.stamp(PLAIN).unwrap();
         assert!(later > needed);
         clock.publish(later, true);
         assert!(stamper.stamp(PLAIN).is_some(), "a record expires");

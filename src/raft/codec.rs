@@ -7,9 +7,7 @@ use std::collections::BTreeSet;
 use bytes::{BufMut, Bytes, BytesMut};
 use openraft::EntryPayload;
 
-use super::types::{
-    AdmittedRequest, Command, Entry, Membership, Payload, Stamp, StoredMembership, Vote, log_id, raft_log_id,
-};
+use super::types::{Command, Entry, Membership, Payload, StoredMembership, Vote, log_id, raft_log_id};
 use crate::codec::{Malformed, Reader};
 use crate::hint::START_NEWER;
 use crate::types::LogId;
@@ -22,7 +20,7 @@ const STAMPED_COMMAND: u8 = 3;
 const REQUEST: u8 = 4;
 const STAMPED_REQUEST: u8 = 5;
 
-const STAMP_BYTES: usize = 16;
+const STAMP_BYTES: usize = 8;
 
 /// Size of an encoded request id.
 const ID_BYTES: usize = 16;
@@ -78,14 +76,8 @@ pub(crate) fn decode_entry(entry: wal::Entry) -> Result<Entry, Malformed> {
 pub(crate) fn payload_bytes(payload: &Payload) -> usize {
     match payload {
         EntryPayload::Blank => 1,
-        EntryPayload::Normal(Command { checked_in: _, stamp, request, bytes }) => {
-            let head = match (stamp, request) {
-                (None, None) => 0,
-                (Some(_), None) => STAMP_BYTES,
-                (None, Some(_)) => 4 + ID_BYTES,
-                (Some(_), Some(_)) => STAMP_BYTES + ID_BYTES,
-            };
-            1 + head + bytes.len()
+        EntryPayload::Normal(Command { stamp, request, bytes }) => {
+            1 + stamp.map_or(0, |_| STAMP_BYTES) + request.map_or(0, |_| ID_BYTES) + bytes.len()
         }
         EntryPayload::Membership(membership) => {
             let configs = membership.get_joint_config();
@@ -98,20 +90,17 @@ pub(crate) fn payload_bytes(payload: &Payload) -> usize {
 pub(crate) fn put_payload(out: &mut BytesMut, payload: &Payload) {
     match payload {
         EntryPayload::Blank => out.put_u8(BLANK),
-        EntryPayload::Normal(Command { checked_in: _, stamp, request, bytes }) => {
-            match (stamp, request) {
-                (None, None) => out.put_u8(COMMAND),
-                (None, Some(request)) => {
-                    out.put_u8(REQUEST);
-                    out.put_u32_le(request.term);
-                }
-                (Some(Stamp { term, time }), _) => {
-                    out.put_u8(if request.is_some() { STAMPED_REQUEST } else { STAMPED_COMMAND });
-                    out.put_u64_le(*term);
-                    out.put_u64_le(*time);
-                }
+        EntryPayload::Normal(Command { stamp, request, bytes }) => {
+            out.put_u8(match (stamp, request) {
+                (None, None) => COMMAND,
+                (Some(_), None) => STAMPED_COMMAND,
+                (None, Some(_)) => REQUEST,
+                (Some(_), Some(_)) => STAMPED_REQUEST,
+            });
+            if let Some(stamp) = stamp {
+                out.put_u64_le(*stamp);
             }
-            if let Some(AdmittedRequest { id, .. }) = request {
+            if let Some(id) = request {
                 out.put_slice(id);
             }
             out.put_slice(bytes);
@@ -126,25 +115,18 @@ pub(crate) fn put_payload(out: &mut BytesMut, payload: &Payload) {
 /// Decodes a payload. Commands are not copied: they share the memory of `payload`.
 pub(crate) fn decode_payload(id: LogId, payload: Bytes) -> Result<Payload, Malformed> {
     let mut input = Reader::new("log entry", payload);
-    let command =
-        |stamp, request, bytes| EntryPayload::Normal(Command { checked_in: None, stamp, request, bytes });
     let payload = match input.u8()? {
         BLANK => EntryPayload::Blank,
-        COMMAND => command(None, None, input.rest()),
-        STAMPED_COMMAND => {
-            let stamp = Some(Stamp { term: input.u64()?, time: input.u64()? });
-            command(stamp, None, input.rest())
-        }
-        REQUEST => {
-            let (term, id) = (input.u32()?, input.u128()?.to_le_bytes());
-            let request = Some(AdmittedRequest { id, term });
-            command(None, request, input.rest())
-        }
-        STAMPED_REQUEST => {
-            let stamp = Stamp { term: input.u64()?, time: input.u64()? };
-            // The leader stamps a request in the term in which it admits the request, so the term is stored only once.
-            let request = AdmittedRequest { id: input.u128()?.to_le_bytes(), term: stamp.term as u32 };
-            command(Some(stamp), Some(request), input.rest())
+        kind @ (COMMAND | STAMPED_COMMAND | REQUEST | STAMPED_REQUEST) => {
+            let stamp = match kind {
+                STAMPED_COMMAND | STAMPED_REQUEST => Some(input.u64()?),
+                _ => None,
+            };
+            let request = match kind {
+                REQUEST | STAMPED_REQUEST => Some(input.u128()?.to_le_bytes()),
+                _ => None,
+            };
+            EntryPayload::Normal(Command { stamp, request, bytes: input.rest() })
         }
         MEMBERSHIP => EntryPayload::Membership(take_membership(&mut input)?),
         other => return Err(input.error(format!("unknown entry kind {other} at {id}; {START_NEWER}"))),
@@ -240,10 +222,10 @@ mod tests {
     fn entries_round_trip() {
         let id = raft_log_id(LogId { term: 3, index: 7 });
         round_trip(Entry { log_id: id, payload: EntryPayload::Blank });
-        for stamp in [None, Some(Stamp { term: 3, time: 9 })] {
-            for request in [None, Some(AdmittedRequest { id: [7; 16], term: 3 })] {
+        for stamp in [None, Some(9)] {
+            for request in [None, Some([7; 16])] {
                 let bytes = Bytes::from_static(b"put");
-                let command = Command { checked_in: None, stamp, request, bytes };
+                let command = Command { stamp, request, bytes };
                 round_trip(Entry { log_id: id, payload: EntryPayload::Normal(command) });
             }
         }
@@ -257,6 +239,19 @@ mod tests {
         assert_eq!(decode_stored_membership(encode_stored_membership(&stored)).unwrap(), stored);
         let empty = StoredMembership::default();
         assert_eq!(decode_stored_membership(encode_stored_membership(&empty)).unwrap(), empty);
+    }
+
+    #[test]
+    fn the_format_of_entries_never_changes() {
+        let encoded = |stamp, request| {
+            let payload = EntryPayload::Normal(Command { stamp, request, bytes: "put".into() });
+            encode_entry(Entry { log_id: raft_log_id(LogId::default()), payload }).payload
+        };
+        assert_eq!(encoded(None, None), b"\x01put"[..]);
+        assert_eq!(encoded(Some(258), None), b"\x03\x02\x01\0\0\0\0\0\0put"[..]);
+        let id = Some(*b"0123456789abcdef");
+        assert_eq!(encoded(None, id), b"\x040123456789abcdefput"[..]);
+        assert_eq!(encoded(Some(258), id), b"\x05\x02\x01\0\0\0\0\0\x000123456789abcdefput"[..]);
     }
 
     #[test]

@@ -105,9 +105,9 @@ fn sized(bytes: &[u8]) -> Vec<u8> {
 
 /// Returns at least one valid request of each kind.
 pub fn message_seeds() -> Vec<Vec<u8>> {
-    let stamped = [&[3][..], &[5; 16], b"command"].concat();
-    let request = [&[4][..], &[5; 20], b"command"].concat();
-    let stamped_request = [&[5][..], &[5; 32], b"command"].concat();
+    let stamped = [&[3][..], &[5; 8], b"command"].concat();
+    let request = [&[4][..], &[5; 16], b"command"].concat();
+    let stamped_request = [&[5][..], &[5; 24], b"command"].concat();
     let membership_entry = [vec![2], membership()].concat();
     let payloads = [vec![0], b"\x01command".to_vec(), membership_entry, stamped, request, stamped_request];
     let entries: Vec<u8> =

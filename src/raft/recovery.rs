@@ -112,10 +112,11 @@ pub async fn become_only_voter(
         let alone =
             Membership::new(vec![BTreeSet::from([key.replica.0])], BTreeMap::from([(key.replica.0, ())]))
                 .map_err(|error| failed(&error))?;
-        let payloads =
-            std::iter::once(EntryPayload::Membership(alone)).chain(commands.into_iter().map(|bytes| {
-                EntryPayload::Normal(Command { checked_in: None, stamp: None, request: None, bytes })
-            }));
+        let payloads = std::iter::once(EntryPayload::Membership(alone)).chain(
+            commands
+                .into_iter()
+                .map(|bytes| EntryPayload::Normal(Command { stamp: None, request: None, bytes })),
+        );
         let entries = (last.index + 1..).zip(payloads).map(|(index, payload)| {
             encode_entry(Entry { log_id: raft_log_id(LogId { term, index }), payload })
         });

@@ -30,43 +30,12 @@ pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 /// A replicated command for the group's [`super::Machine`].
 #[derive(Clone, PartialEq, Eq)]
 pub struct Command {
-    /// The term in which this replica, as the leader, checked the command. `None` if the command is valid in any term,
-    /// or if it comes from a log or from another replica.
-    pub checked_in: Option<u64>,
-    /// Only commands that depend on the time have a stamp.
-    pub stamp: Option<Stamp>,
+    /// The [partition time](super::clock) in milliseconds at which the leader proposed the command. Only commands that
+    /// depend on the time have a stamp.
+    pub stamp: Option<u64>,
     /// Set if the client may send the command again.
-    pub request: Option<AdmittedRequest>,
+    pub request: Option<RequestId>,
     pub bytes: Bytes,
-}
-
-/// A request that the leader has admitted, because it does not remember an earlier attempt.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct AdmittedRequest {
-    pub id: RequestId,
-    /// The low 32 bits of the term in which the leader admitted the request.
-    pub term: u32,
-}
-
-/// The time at which a leader proposed a command.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Stamp {
-    /// The term of the leader that measured the time.
-    pub term: u64,
-    /// [Partition time](super::clock) in milliseconds.
-    pub time: u64,
-}
-
-impl Command {
-    /// Returns whether the command must be ignored if it is appended in `term`. A leader may be deposed and re-elected
-    /// after it receives a command. By then, the command's stamp may be older than those of earlier entries, and
-    /// another leader may have proposed the same request. An unstamped command may also need a stamp by then, because a
-    /// record has expired.
-    pub fn is_outdated(&self, term: u64) -> bool {
-        self.checked_in.is_some_and(|checked_in| checked_in != term)
-            || self.stamp.is_some_and(|stamp| stamp.term != term)
-            || self.request.is_some_and(|request| request.term != term as u32)
-    }
 }
 
 /// The state machine's reply to a command.

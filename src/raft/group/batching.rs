@@ -21,7 +21,7 @@ use crate::raft::log::storage::LogStore;
 use crate::raft::network::carrier::Carrier;
 use crate::raft::requests::{Caller, Request, RequestId, Requests};
 use crate::raft::state::state_machine::{CurrentSpace, StateMachine};
-use crate::raft::types::{AdmittedRequest, Command, TypeConfig, log_id};
+use crate::raft::types::{Command, TypeConfig};
 use crate::raft::{Draft, Metrics, Program};
 use crate::runtime;
 use crate::types::ReplicaId;
@@ -81,8 +81,6 @@ pub(super) struct Proposer {
 struct Proposed {
     caller: Caller,
     request: Option<RequestId>,
-    /// See [`Command::checked_in`]. The command has no effect if it is appended in a different term.
-    term: Option<u64>,
 }
 
 impl Proposer {
@@ -127,7 +125,9 @@ impl Proposer {
                 continue;
             }
             self.metrics.proposals_per_message.observe(commands.len() as f64);
-            let results = self.raft.client_write_many(commands, WriteOption::default()).await;
+            let (this, term) = (self.log.log().key().replica, self.term);
+            let results =
+                self.raft.client_write_many(commands, write_option(needs_term.then_some(term))).await;
             let (requests, propose_seconds) = (self.requests.clone(), self.metrics.propose_seconds.clone());
             let mut answering = Box::pin(async move {
                 let _in_flight = in_flight;
@@ -135,24 +135,18 @@ impl Proposer {
                 // panic when it is polled again.
                 let mut results =
                     results.map(StreamExt::fuse).map_err(|fatal| ProposeError::Unknown(fatal.to_string()));
-                for Proposed { caller, request, term } in proposed {
+                for Proposed { caller, request } in proposed {
                     let result = match &mut results {
                         Ok(results) => match results.next().await {
-                            // The entry had no effect: see `Command::is_outdated`.
-                            Some(Ok(Ok(written)))
-                                if term.is_some_and(|term| term != log_id(&written.log_id).term) =>
-                            {
-                                Err(ProposeError::NotLeader { leader: None })
-                            }
                             Some(Ok(Ok(written))) => Ok(written.response.0),
-                            Some(Ok(Err(error))) => Err(propose_error(error)),
+                            Some(Ok(Err(error))) => Err(propose_error(error, this)),
                             Some(Err(fatal)) => Err(ProposeError::Unknown(fatal.to_string())),
                             None => Err(ProposeError::Unknown("the group has stopped".into())),
                         },
                         Err(error) => Err(error.clone()),
                     };
                     propose_seconds.observe(now.elapsed().as_secs_f64());
-                    if let Some((id, term)) = request.zip(term) {
+                    if let Some(id) = request {
                         requests.finish(id, term, &result);
                     }
                     // Ignore a failed send: the caller may have stopped waiting, but the write takes effect anyway.
@@ -184,7 +178,7 @@ impl Proposer {
                 // Read the index before the records. If they are newer, the entry ends up at a later index.
                 let applied = self.requests.applied();
                 let draft = draft.get_or_insert_with(|| Draft::new(self.space.get(), None, applied));
-                command.bytes = draft.run(program, command.stamp.map_or(0, |stamp| stamp.time));
+                command.bytes = draft.run(program, command.stamp.unwrap_or(0));
             }
             commands.push(command);
             proposed.push(proposal);
@@ -208,10 +202,8 @@ impl Proposer {
             caller = self.requests.admit(request, &bytes, self.term, caller)?;
         }
         let stamp = self.stamper.as_mut().and_then(|stamper| stamper.stamp(&bytes));
-        let request = request.map(|Request { id, .. }| AdmittedRequest { id, term: self.term as u32 });
-        let checked_in = (self.stamper.is_some() || request.is_some()).then_some(self.term);
-        let proposed = Proposed { caller, request: request.map(|one| one.id), term: checked_in };
-        Some((Command { checked_in, stamp, request, bytes }, proposed))
+        let request = request.map(|request| request.id);
+        Some((Command { stamp, request, bytes }, Proposed { caller, request }))
     }
 
     /// Starts a new term with this replica as the leader. Waits until all entries from earlier leaders have been
@@ -220,13 +212,21 @@ impl Proposer {
         match leader_claim(&self.raft, &self.log).await {
             Ok(claim) => {
                 self.term = claim.vote.leader_id.term;
-                self.stamper.iter_mut().for_each(|stamper| stamper.start_term(self.term));
+                self.stamper.iter_mut().for_each(Stamper::start_term);
                 Ok(())
             }
             Err(ReadError::NotLeader { leader }) => Err(ProposeError::NotLeader { leader }),
             Err(_) => Err(ProposeError::NotLeader { leader: None }),
         }
     }
+}
+
+/// Makes the core reject commands unless this replica still leads in the term in which it checked them (invariant 14).
+///
+/// A leader can be deposed and elected again between its checks and the append. By then, a stamp may be older than those
+/// of earlier entries, a command without a stamp may need one, and another leader may have carried out the same request.
+pub(in crate::raft) fn write_option(checked_in: Option<u64>) -> WriteOption<TypeConfig> {
+    checked_in.map_or_else(WriteOption::default, WriteOption::expect_leader)
 }
 
 fn is_leader(metrics: &RaftMetrics<TypeConfig>, term: u64) -> bool {
@@ -240,11 +240,11 @@ fn has_one_replica(metrics: &RaftMetrics<TypeConfig>) -> bool {
 
 /// Converts a write error from openraft. Only a write that was rejected before the append is guaranteed to have no
 /// effect (invariant 10).
-fn propose_error(error: ClientWriteError<TypeConfig>) -> ProposeError {
+fn propose_error(error: ClientWriteError<TypeConfig>, this: ReplicaId) -> ProposeError {
     match error {
-        ClientWriteError::ForwardToLeader(forward) => {
-            ProposeError::NotLeader { leader: forward.leader_id.map(ReplicaId) }
-        }
+        ClientWriteError::ForwardToLeader(forward) => ProposeError::NotLeader {
+            leader: forward.leader_id.map(ReplicaId).filter(|leader| *leader != this),
+        },
         other => ProposeError::Unknown(other.to_string()),
     }
 }

@@ -225,8 +225,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + Send,
         I::IntoIter: Send,
     {
-        let entries =
-            entries.into_iter().map(without_outdated_command).inspect(|entry| self.note_membership(entry));
+        let entries = entries.into_iter().inspect(|entry| self.note_membership(entry));
         let entries: Vec<wal::Entry> = entries.map(encode_entry).collect();
         let Some(last) = entries.last() else {
             callback.io_completed(Ok(()));
@@ -331,17 +330,6 @@ impl LogStore {
     }
 }
 
-/// Replaces an outdated command with a blank entry. This can't be done later, because most commands are logged without
-/// the term in which they were checked.
-fn without_outdated_command(mut entry: Entry) -> Entry {
-    if let EntryPayload::Normal(command) = &entry.payload
-        && command.is_outdated(log_id(&entry.log_id).term)
-    {
-        entry.payload = EntryPayload::Blank;
-    }
-    entry
-}
-
 fn without_command(entry: Entry) -> Entry {
     match entry.payload {
         EntryPayload::Normal(_) => Entry { log_id: entry.log_id, payload: EntryPayload::Blank },
@@ -373,18 +361,13 @@ mod tests {
     use crate::storage::Kind;
     use crate::types::{GroupId, LogKey, ReplicaId};
 
-    /// Returns an empty log, with the directory and the write-ahead log that it needs.
-    fn empty_store() -> (LogStore, impl Sized) {
-        let dir = tempfile::tempdir().unwrap();
-        let OpenDisk { wal, .. } = open(dir.path(), Kind::Memory, true);
-        (LogStore::new(wal.log(LogKey { group: GroupId(1), replica: ReplicaId(1) })), (wal, dir))
-    }
-
     #[tokio::test]
     async fn openraft_collects_no_commands_ahead_of_the_state_machine() {
-        let (mut store, _disk) = empty_store();
+        let dir = tempfile::tempdir().unwrap();
+        let OpenDisk { wal, .. } = open(dir.path(), Kind::Memory, true);
+        let mut store = LogStore::new(wal.log(LogKey { group: GroupId(1), replica: ReplicaId(1) }));
         let entry = |index| {
-            let command = Command { checked_in: None, stamp: None, request: None, bytes: "command".into() };
+            let command = Command { stamp: None, request: None, bytes: "command".into() };
             Entry { log_id: raft_log_id(LogId { term: 1, index }), payload: EntryPayload::Normal(command) }
         };
         store.append([0, 1, 2].map(entry), IOFlushed::noop()).await.unwrap();
@@ -394,23 +377,5 @@ mod tests {
         assert_eq!(applied, [1, 2].map(entry));
         let beyond = store.committed_entries(1..4).try_collect::<Vec<Entry>>().await;
         assert!(beyond.unwrap_err().to_string().contains("entry 3"));
-    }
-
-    /// Another leader may have written a record that has since expired. A command without a stamp would treat that
-    /// record as live.
-    #[tokio::test]
-    async fn a_command_that_was_checked_in_another_term_is_not_logged() {
-        let dir = tempfile::tempdir().unwrap();
-        let OpenDisk { wal, .. } = open(dir.path(), Kind::Memory, true);
-        let mut store = LogStore::new(wal.log(LogKey { group: GroupId(1), replica: ReplicaId(1) }));
-        let entry = |(checked_in, index)| {
-            let command = Command { checked_in, stamp: None, request: None, bytes: "command".into() };
-            Entry { log_id: raft_log_id(LogId { term: 5, index }), payload: EntryPayload::Normal(command) }
-        };
-        let entries = [(Some(3), 0), (Some(5), 1), (None, 2)].map(entry);
-        store.append(entries, IOFlushed::noop()).await.unwrap();
-        let logged = store.read(0, 3, usize::MAX).await.unwrap();
-        let is_blank = |entry: &Entry| matches!(entry.payload, EntryPayload::Blank);
-        assert_eq!(logged.iter().map(is_blank).collect::<Vec<bool>>(), [true, false, false]);
     }
 }

@@ -380,11 +380,8 @@ impl StateMachine {
             last = entry;
             replies.push(match &entry.payload {
                 EntryPayload::Blank => Reply::default(),
-                EntryPayload::Normal(command) if command.is_outdated(log_id(&entry.log_id).term) => {
-                    Reply::default()
-                }
                 EntryPayload::Normal(Command { stamp, bytes, .. }) => {
-                    batch.set_time(stamp.map(|stamp| stamp.time));
+                    batch.set_time(*stamp);
                     Reply(self.machine.apply(entry.log_id.index, bytes.clone(), &mut batch)?)
                 }
                 EntryPayload::Membership(new) => {
@@ -410,12 +407,11 @@ impl StateMachine {
         self.machine.published(applied.index);
         let requests =
             entries.iter().zip(&replies).filter_map(|(Entry { log_id: id, payload }, Reply(reply))| {
-                let EntryPayload::Normal(command @ Command { request: Some(request), bytes, .. }) = payload
-                else {
+                let EntryPayload::Normal(Command { request: Some(request), bytes, .. }) = payload else {
                     return None;
                 };
-                let had_effect = !command.is_outdated(log_id(id).term) && !(self.is_refusal)(reply);
-                had_effect.then_some((id.index, request.id, self.machine.checksum(bytes), reply))
+                let had_effect = !(self.is_refusal)(reply);
+                had_effect.then_some((id.index, *request, self.machine.checksum(bytes), reply))
             });
         self.requests.remember(applied.index, requests);
         Ok(replies)
@@ -602,11 +598,8 @@ impl std::fmt::Debug for StateMachine {
 mod tests {
     use std::path::Path;
 
-    use bytes::Bytes;
-
     use super::*;
     use crate::raft::tests::storage_suite::{BULK, Journal, OpenDisk, open};
-    use crate::raft::types::Stamp;
     use crate::storage::Kind;
     use crate::types::{GroupId, ReplicaId};
 
@@ -627,7 +620,7 @@ mod tests {
         let mut machine = state_machine(dir.path());
         let entry = |index| {
             let bytes = [BULK, &vec![0; ENTRY_BYTES]].concat().into();
-            let command = Command { checked_in: None, stamp: None, request: None, bytes };
+            let command = Command { stamp: None, request: None, bytes };
             let log_id = raft_log_id(LogId { term: 1, index });
             Entry { log_id, payload: EntryPayload::Normal(command) }
         };
@@ -637,19 +630,5 @@ mod tests {
         assert_eq!(machine.applied().map(|applied| applied.index), Some(first as u64));
         assert_eq!(machine.apply_entries(&entries[first..]).unwrap().len(), entries.len() - first);
         assert_eq!(machine.applied().map(|applied| applied.index), Some(10));
-    }
-
-    #[tokio::test]
-    async fn a_command_that_was_stamped_in_another_term_has_no_effect() {
-        let dir = tempfile::tempdir().unwrap();
-        let entry = |(stamped_in, index)| {
-            let stamp = Some(Stamp { term: stamped_in, time: 1 });
-            let bytes = Bytes::from(format!("term {stamped_in}"));
-            let command = Command { checked_in: None, stamp, request: None, bytes };
-            let log_id = raft_log_id(LogId { term: 5, index });
-            Entry { log_id, payload: EntryPayload::Normal(command) }
-        };
-        let replies = state_machine(dir.path()).apply_entries(&[(4, 1), (5, 2)].map(entry)).unwrap();
-        assert_eq!(replies.into_iter().map(|reply| reply.0).collect::<Vec<Bytes>>(), ["", "term 5"]);
     }
 }

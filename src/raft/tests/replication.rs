@@ -2,14 +2,16 @@
 
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
+use futures_util::{FutureExt as _, StreamExt as _};
 use openraft::async_runtime::watch::WatchReceiver as _;
+use openraft::error::ClientWriteError;
 use tokio::time::{Instant, sleep};
 
 use super::cluster::*;
 use crate::raft::codec::encode_vote;
+use crate::raft::group::batching::write_option;
 use crate::raft::group::read_index::{Claim, Verdict, verdict};
-use crate::raft::types::Vote;
+use crate::raft::types::{Command, Vote};
 use crate::raft::*;
 use crate::storage::Kind;
 use crate::types::ReplicaId;
@@ -272,4 +274,22 @@ async fn appends_are_not_reported_as_changes() {
     cluster.converge("a b ").await;
     let is_reported = changes.changed().now_or_never().is_some();
     assert!(!is_reported || follower.status().term > term, "there was no election");
+}
+
+/// Another leader may have written a record that has since expired, or may have carried out the same request.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_command_that_was_checked_in_another_term_is_not_logged() {
+    let cluster = Cluster::new(Kind::Memory, 1).await;
+    cluster.write("before ").await;
+    let group = cluster.group(1);
+    let write = async |bytes: &'static str, checked_in| {
+        let command = Command { stamp: None, request: None, bytes: bytes.into() };
+        let results = group.raft.client_write_many([command], write_option(Some(checked_in))).await;
+        results.unwrap().next().await.unwrap().unwrap()
+    };
+    let term = group.status().term;
+    let outdated = write("outdated ", term - 1).await;
+    assert!(matches!(outdated, Err(ClientWriteError::ForwardToLeader(_))));
+    assert!(write("current ", term).await.is_ok());
+    cluster.converge("before current ").await;
 }

@@ -21,7 +21,7 @@ fn append(first: u64, commands: &[Vec<u8>]) -> Append {
             true => EntryPayload::Blank,
             false => {
                 let bytes = Bytes::copy_from_slice(command);
-                EntryPayload::Normal(Command { checked_in: None, stamp: None, request: None, bytes })
+                EntryPayload::Normal(Command { stamp: None, request: None, bytes })
             }
         },
     });
