@@ -173,6 +173,15 @@ impl Receiver {
             }
         }
         let received = Arc::into_inner(received).ok_or("a chunk is still being written")?;
+        let committed = self.raft.with_raft_state(|state| state.local_committed().copied()).await;
+        if let (Some(last), Some(committed)) =
+            (meta.last_log_id, committed.map_err(|error| error.to_string())?)
+            && last.cmp(&committed) != last.index.cmp(&committed.index)
+        {
+            // openraft would panic, or apply entries that are not committed (invariant 25).
+            self.metrics.snapshots_abandoned.inc();
+            return Err(format!("a snapshot up to {last} contradicts the committed entry {committed}"));
+        }
         let snapshot = Snapshot { meta, snapshot: SnapshotData::Received(received) };
         match self.raft.install_full_snapshot(vote, snapshot).await {
             Ok(answer) => Ok(SnapshotAnswer::Ended(answer.vote)),

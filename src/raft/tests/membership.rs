@@ -8,7 +8,11 @@ use tokio::time::{Instant, sleep};
 use super::cluster::*;
 use super::storage_suite::NEWER;
 use crate::raft::log::retention::Retention;
+use crate::raft::network::message::{
+    SnapshotAnswer, SnapshotRequest, decode_snapshot_answer, encode_snapshot,
+};
 use crate::raft::state::keyspace::space_of;
+use crate::raft::types::{SnapshotMeta, Vote, raft_log_id};
 use crate::raft::*;
 use crate::storage::Kind;
 use crate::types::{LogId, ReplicaId};
@@ -273,4 +277,36 @@ async fn an_interrupted_snapshot_is_sent_again_on_fjall() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_interrupted_snapshot_is_sent_again_on_sled() {
     interrupted_snapshot(Kind::Sled).await;
+}
+
+/// Sends a part of a snapshot to replica `to`, in the name of the leader with this vote.
+async fn send_part(
+    cluster: &Cluster,
+    vote: Vote,
+    to: u64,
+    part: SnapshotRequest,
+) -> Result<SnapshotAnswer, String> {
+    let route = Route { group: GROUP, from: ReplicaId(vote.leader_id.voted_for), to: ReplicaId(to) };
+    let answer = cluster.group(to).receive(route, Class::Snapshot, encode_snapshot(&part)).await?;
+    Ok(decode_snapshot_answer(answer).unwrap())
+}
+
+fn begin(vote: Vote, last: LogId) -> SnapshotRequest {
+    let meta = SnapshotMeta { last_log_id: Some(raft_log_id(last)), last_membership: Default::default() };
+    SnapshotRequest::Begin { session: 1, vote, meta }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_that_contradicts_committed_entries_is_rejected() {
+    let cluster = Cluster::new(Kind::Memory, 1).await;
+    cluster.write("a ").await;
+    let term = cluster.group(1).status().term;
+    let liar = Vote::new_committed(term + 1, 2);
+    for last in [LogId { term: term - 1, index: 1_000_000 }, LogId { term: term + 1, index: 1 }] {
+        assert_eq!(send_part(&cluster, liar, 1, begin(liar, last)).await, Ok(SnapshotAnswer::Accepted));
+        let end = send_part(&cluster, liar, 1, SnapshotRequest::End { session: 1, messages: 0 }).await;
+        assert!(end.unwrap_err().contains("contradicts"), "{last}");
+    }
+    cluster.write("b ").await;
+    cluster.converge("a b ").await;
 }
