@@ -100,6 +100,11 @@ impl Receiver {
                     return Ok(SnapshotAnswer::Ended(mine));
                 }
                 self.abandon(transfer, "a newer snapshot has started");
+                // The leader starts again whenever its majority has been silent for a moment, which the installation
+                // itself can cause. Spare it a second transfer.
+                if vote == mine && self.has_applied(&meta) {
+                    return Ok(SnapshotAnswer::Ended(vote));
+                }
                 let received = Arc::new(Received::new(self.store.clone()));
                 *transfer = Some(Transfer { from, session, vote, meta, received, next: 0 });
                 return Ok(SnapshotAnswer::Accepted);
@@ -146,6 +151,14 @@ impl Receiver {
                 }
             }
         }
+    }
+
+    /// Returns whether this replica has applied, and so has durably stored, all entries that a snapshot covers.
+    fn has_applied(&self, meta: &SnapshotMeta) -> bool {
+        let applied = self.raft.metrics().borrow_watched().last_applied;
+        applied
+            .zip(meta.last_log_id)
+            .is_some_and(|(applied, last)| last <= applied && last.index <= applied.index)
     }
 
     async fn install(&self, transfer: Transfer) -> Result<SnapshotAnswer, String> {

@@ -310,3 +310,15 @@ async fn a_snapshot_that_contradicts_committed_entries_is_rejected() {
     cluster.write("b ").await;
     cluster.converge("a b ").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_that_a_replica_has_is_not_transferred_again() {
+    let cluster = Cluster::new(Kind::Memory, 1).await;
+    cluster.write("a ").await;
+    cluster.wait("the status shows an applied entry", |c| c.group(1).leads()).await;
+    let status = cluster.group(1).status();
+    let (vote, applied) = (Vote::new_committed(status.term, 1), status.applied.unwrap());
+    assert_eq!(send_part(&cluster, vote, 1, begin(vote, applied)).await, Ok(SnapshotAnswer::Ended(vote)));
+    let later = LogId { index: applied.index + 10, ..applied };
+    assert_eq!(send_part(&cluster, vote, 1, begin(vote, later)).await, Ok(SnapshotAnswer::Accepted));
+}
