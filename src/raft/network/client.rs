@@ -383,15 +383,18 @@ where
             let Peer { carrier, route, class, .. } = &*self.peer;
             let more = async {
                 match &mut self.input {
-                    Some(input) if room => {
-                        // Leave the request in the stream while waiting, because this future may be dropped.
+                    Some(input) => {
+                        // Leave the request in the stream while waiting, because this future may be dropped. Poll the
+                        // stream even without room, because an unfinished read of the log would delay purges.
                         let has_request = Pin::new(&mut *input).peek().await.is_some();
+                        if has_request && !room {
+                            std::future::pending::<()>().await;
+                        }
                         if has_request && let Some(room) = carrier.wait_for_room(*route, *class) {
                             room.await;
                         }
                         input.next().await
                     }
-                    Some(_) => std::future::pending().await,
                     None => None,
                 }
             };
