@@ -13,6 +13,8 @@ use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{Registry, reload};
 
+use crate::raft::LOG_FILTER;
+
 /// Changes the log level at runtime.
 #[derive(Debug, Clone)]
 pub struct LevelHandle {
@@ -85,12 +87,12 @@ impl ::log::Log for LibraryLogger {
     fn flush(&self) {}
 }
 
-/// Expands levels without a module so that they apply only to RushKV. Libraries then log only warnings and errors, and
-/// openraft logs only errors. Otherwise, openraft would log five warnings per second for each group while a peer is
-/// down, whereas `transport` reports the lost connection once.
+/// Expands levels without a module so that they apply only to RushKV. Libraries then log only warnings and errors.
 fn directives(level: &str) -> String {
     let expand = |part: &str| match part {
-        "info" | "debug" | "trace" => format!("warn,openraft=error,rushkv={part}"),
+        "info" | "debug" | "trace" => {
+            format!("warn,{LOG_FILTER},rushkv={part}")
+        }
         part => part.to_string(),
     };
     level.split(',').map(expand).collect::<Vec<_>>().join(",")
@@ -276,7 +278,7 @@ mod tests {
         }
         assert_eq!(
             directives("info,rushkv::raft=debug"),
-            "warn,openraft=error,rushkv=info,rushkv::raft=debug"
+            format!("warn,{LOG_FILTER},rushkv=info,rushkv::raft=debug")
         );
         assert_eq!(directives("error"), "error");
     }

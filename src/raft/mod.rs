@@ -48,3 +48,8 @@ pub use state::engine_rebuild::{RebuildReport, is_due as rebuild_reason, rebuild
 pub use state::keyspace::{Space, SpaceView};
 pub use state::machine::{ApplyBatch, ApplyError, Key, Machine};
 pub use state::replica_store::{Store, StoreError, has_damage};
+
+/// What openraft may log. Otherwise, it would log five warnings per second for each group while a peer is down, whereas
+/// `transport` reports the lost connection once. `raft_inner` only repeats errors that it returns, such as that of each
+/// write that a stop interrupts.
+pub const LOG_FILTER: &str = "openraft=error,openraft::raft::raft_inner=off";
