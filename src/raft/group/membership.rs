@@ -161,7 +161,7 @@ impl Group {
     }
 
     /// Transfers leadership to `to`, which must be a reachable voter that has caught up. Returns whether `to` became
-    /// the leader in time. If it has not taken over after an election timeout, this replica starts an election, which
+    /// the leader in time. If it has not taken over after an election timeout, there is an election, which
     /// any voter may win (invariant 12).
     pub async fn transfer_leader(&self, to: ReplicaId, deadline: Instant) -> Result<bool, MembershipError> {
         let status = self.status();

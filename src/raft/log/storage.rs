@@ -270,8 +270,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        // If the entry at `start` has been purged, `read` returns nothing, so that later entries are not sent as if
-        // they were the next ones. Once the core notices the purge, it sends a snapshot to the follower.
+        // openraft purges no entries that it is about to send, so the entry at `start` exists.
         self.read(start, end, READ_BYTES_MAX).await
     }
 
