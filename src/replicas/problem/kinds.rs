@@ -34,7 +34,7 @@ pub const NODE_AWAY: Kind = Kind {
     reason: "NODE_AWAY",
     severity: Severity::Warning,
     title: "{nodes} has been down for a while",
-    fix: "start it again or, if it is lost, remove it with rushkvctl cluster leave {nodes}",
+    fix: "start it again or, if it is lost, follow docs/operations/replace-node.md",
 };
 
 pub const NODE_FAILED: Kind = Kind {

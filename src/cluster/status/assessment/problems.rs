@@ -67,7 +67,11 @@ fn absorb(row: &mut v1::Problem, related: &[v1::Problem]) {
     row.message += &impact;
     if let Some(state) = NODE_STATES.into_iter().find_map(find) {
         row.message += &format!("; {}", state.message);
-        row.fix.clone_from(&state.fix);
+        // The fix of a drained node assumes that it is running.
+        row.fix = match state.reason == kinds::NODE_DRAINED.reason {
+            true => format!("start it after the maintenance; then, {}", state.fix),
+            false => state.fix.clone(),
+        };
     }
     if let Some(away) = find(kinds::NODE_AWAY) {
         row.reason.clone_from(&away.reason);
@@ -173,6 +177,10 @@ mod tests {
         let message = "kv3 does not respond; 3 partitions and the metadata group lack a replica";
         let unreachable = problem(kinds::NODE_UNREACHABLE, "kv3", message, &[]);
         assert_eq!(combined(problems.clone()), [unreachable, lagging.clone()]);
+
+        let drained = problem(kinds::NODE_DRAINED, "kv3", "kv3 is drained", &[]);
+        let rows = combined([problems.clone(), vec![drained]].concat());
+        assert!(rows[0].fix.starts_with("start it") && rows[0].fix.contains("undrain"), "{}", rows[0].fix);
 
         problems.push(Problem::new(kinds::NODE_AWAY, "kv3 is away").report(&["kv3"], 5));
         let away = Problem::new(kinds::NODE_AWAY, format!("{message}; kv3 is away")).report(&["kv3"], 5);
