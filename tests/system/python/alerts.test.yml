@@ -1,7 +1,7 @@
 # Unit tests of etc/alerts.yml, run by alerts.py. Each test contains the complete list of firing alerts, to ensure that
 # one cause does not fire more alerts than necessary. "1x39" means 40 samples of 1, "_" a missing sample, and "stale"
 # the end of a series.
-rule_files: [../../etc/alerts.yml]
+rule_files: [../../../etc/alerts.yml]
 evaluation_interval: 1m
 tests:
   # kv1 restarts after 10 minutes, kv2 after 12 and kv3 after 14. Each is down for a minute.
