@@ -58,7 +58,7 @@ const HOMES: &[(&str, &[&str])] = &[
     ("openraft", &["src/raft/"]),
     ("sled", &["src/storage/sled"]),
     ("fjall", &["src/storage/fjall"]),
-    ("lsm_tree", &["src/storage/fjall"]),
+    ("lsm_tree", &["src/storage/fjall/internals"]),
     ("figment", &["src/config/"]),
     ("toml", &["src/config/"]),
     ("clap", &["src/daemon/", "src/reference/", "crates/tools/src/"]),
@@ -534,5 +534,35 @@ fn documents_contain_no_valid_secrets() {
         let Ok(text) = fs::read_to_string(&file) else { continue };
         let is_valid = |rest: &str| rest.bytes().take_while(u8::is_ascii_hexdigit).count() >= 64;
         assert!(!text.split(PREFIX).skip(1).any(is_valid), "{} contains a secret", file.display());
+    }
+}
+
+/// What fjall hides from its documentation, as far as it can be reached without naming lsm-tree.
+const HIDDEN_IN_FJALL: &[&str] = &[
+    "AbstractTree",
+    "keyspace.tree",
+    ".supervisor",
+    ".seqno(",
+    ".active_compactions(",
+    ".cache_size()",
+    ".write_buffer_size(",
+    ".rotate_memtable(",
+    ".sealed_memtable_count(",
+    ".l0_table_count(",
+    "keyspace.table_count(",
+    ".is_indirection(",
+];
+
+#[test]
+fn hidden_calls_of_fjall_are_in_one_file() {
+    let is_checked = |path: &str| {
+        path.starts_with("src/storage/fjall/")
+            && !path.ends_with("internals.rs")
+            && !path.ends_with("tests.rs")
+    };
+    for source in server_sources().filter(|source| is_checked(&source.path)) {
+        for hidden in HIDDEN_IN_FJALL {
+            assert!(!source.code.contains(hidden), "{}: move {hidden} to internals.rs", source.path);
+        }
     }
 }

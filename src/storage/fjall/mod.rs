@@ -14,9 +14,16 @@
 //! - After a failed fsync, replay may read data from the page cache that never reached the disk.
 //!
 //! In addition, the module [`version`] verifies a checksum that fjall writes but does not check.
+//!
+//! # Merges
+//! RushKV decides when to seal memtables, and what to merge ([`merge_plan`]). This needs parts of fjall that it does not
+//! document, which only [`internals`] uses.
 
 mod compaction;
+mod internals;
 pub(super) mod journal;
+mod merge_plan;
+mod snapshots;
 mod spaces;
 mod trees;
 pub(super) mod version;
@@ -30,17 +37,16 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
-use fjall::{
-    AbstractTree as _, CompressionType, Database, Error as FjallError, LsmError, OwnedWriteBatch,
-    PersistMode, Snapshot,
-};
+use fjall::{CompressionType, Database, Error as FjallError, LsmError, OwnedWriteBatch, PersistMode};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use super::{
     Engine, Error, KeyRange, Kind, Options, Result, Sizes, View, Write, check_keys, closed_error,
     corruption_marker, delete_by_batches, engine_dir,
 };
+use internals::Lsm;
 use journal::{DurableMark, JournalTail, WriteBack};
+use snapshots::Snapshots;
 use trees::{EDGE_KEYS, LIST_KEY, Tree, Trees, encode_key};
 use view::{LongView, ShortView};
 
@@ -113,9 +119,7 @@ struct Db {
     is_flushing: AtomicBool,
     has_failed: AtomicBool,
     is_closing: AtomicBool,
-    /// A snapshot taken after the last complete batch, which all reads use. If a flush or merge finishes while a batch is
-    /// being committed, new snapshots show a part of it (`upgrade_version` in `lsm-tree`).
-    snapshot: RwLock<Arc<Snapshot>>,
+    snapshots: Snapshots,
     trees: RwLock<Arc<Trees>>,
     database: Database,
 }
@@ -166,26 +170,24 @@ impl Fjall {
             let message = "the journal has lost durable data; the disk is probably faulty".into();
             return Err(Error::Corrupt { engine: Kind::Fjall, message });
         }
-        database.supervisor.seqno.fetch_max(database.seqno() + SEQUENCE_GAP);
-        let (busy, backlog, delaying, committing, merging, merger, is_flushing, has_failed, is_closing) =
-            Default::default();
+        internals::skip_sequence_numbers(&database, SEQUENCE_GAP);
         let db = Arc::new(Db {
             dir: dir.to_path_buf(),
             // fjall also keeps the last flushed memtables, and the active ones.
             memtable_bytes: options.write_buffer_bytes / (SEALED_MEMTABLES_MAX as u64 + 2),
-            unsealed_bytes: trees.keyspaces().map(|it| it.tree.active_memtable().size()).sum::<u64>().into(),
+            unsealed_bytes: trees.all().map(Lsm::memtable_bytes).sum::<u64>().into(),
             mark,
             write_back: WriteBack::start(dir).map_err(|error| io_error("starting a thread", error))?,
-            busy,
-            backlog,
-            delaying,
-            committing,
-            merging,
-            merger,
-            is_flushing,
-            has_failed,
-            is_closing,
-            snapshot: RwLock::new(Arc::new(database.snapshot())),
+            busy: Arc::default(),
+            backlog: AtomicUsize::new(0),
+            delaying: Mutex::default(),
+            committing: Mutex::default(),
+            merging: Mutex::default(),
+            merger: Mutex::default(),
+            is_flushing: AtomicBool::new(false),
+            has_failed: AtomicBool::new(false),
+            is_closing: AtomicBool::new(false),
+            snapshots: Snapshots::new(database.snapshot()),
             trees: RwLock::new(Arc::new(trees)),
             database,
         });
@@ -221,10 +223,6 @@ impl Db {
         self.trees.read().clone()
     }
 
-    fn snapshot(&self) -> Arc<Snapshot> {
-        self.snapshot.read().clone()
-    }
-
     fn write(&self, writes: &[Write]) -> Result<()> {
         let (trees, mut bytes) = (self.trees(), 0);
         let mut batch = OwnedWriteBatch::with_capacity(self.database.clone(), writes.len());
@@ -234,9 +232,9 @@ impl Db {
             match write {
                 Write::Put(key, value) => {
                     bytes += value.len() as u64;
-                    batch.insert(&tree.keyspace, encode_key(key).as_ref(), value.as_ref());
+                    batch.insert(&tree.lsm.keyspace, encode_key(key).as_ref(), value.as_ref());
                 }
-                Write::Delete(key) => batch.remove(&tree.keyspace, encode_key(key).as_ref()),
+                Write::Delete(key) => batch.remove(&tree.lsm.keyspace, encode_key(key).as_ref()),
             }
         }
         self.wait_for_merges(bytes)?;
@@ -257,7 +255,7 @@ impl Db {
     fn commit(&self, _committing: &Committing<'_>, batch: OwnedWriteBatch) -> Result<()> {
         self.check_running()?;
         self.check(batch.commit(), "applying a batch")?;
-        *self.snapshot.write() = Arc::new(self.database.snapshot());
+        self.snapshots.publish(self.database.snapshot());
         Ok(())
     }
 
@@ -268,9 +266,9 @@ impl Db {
         edges: impl IntoIterator<Item = &'a Arc<Tree>>,
     ) -> Result<()> {
         let (trees, mut batch) = (self.trees(), self.database.batch());
-        batch.insert(trees.root(), LIST_KEY, trees.list());
+        batch.insert(&trees.root().keyspace, LIST_KEY, trees.list());
         for tree in edges.into_iter().filter(|tree| !tree.is_loading.load(Relaxed)) {
-            EDGE_KEYS.into_iter().for_each(|key| batch.insert(&tree.keyspace, key, ""));
+            EDGE_KEYS.into_iter().for_each(|key| batch.insert(&tree.lsm.keyspace, key, ""));
         }
         self.commit(committing, batch)
     }
@@ -285,13 +283,13 @@ impl Db {
     }
 
     fn measure_backlog(&self) -> usize {
-        let backlog = self.trees().keyspaces().map(|it| it.tree.l0_run_count()).max().unwrap_or(0);
+        let backlog = self.trees().all().map(Lsm::level0_runs).max().unwrap_or(0);
         self.backlog.store(backlog, Relaxed);
         backlog
     }
 
     fn sealed_count(&self) -> usize {
-        self.trees().keyspaces().map(|it| it.sealed_memtable_count()).max().unwrap_or(0)
+        self.trees().all().map(Lsm::sealed_memtables).max().unwrap_or(0)
     }
 
     /// Seals the memtables of all trees, if they still have this size. A tree that was left out would keep the journal on disk.
@@ -303,8 +301,8 @@ impl Db {
         }
         self.wait_while(|| self.sealed_count() >= SEALED_MEMTABLES_MAX)?;
         self.sync_journal()?;
-        for keyspace in self.trees().keyspaces() {
-            self.check(keyspace.rotate_memtable(), "sealing a memtable")?;
+        for lsm in self.trees().all() {
+            self.check(lsm.seal(), "sealing a memtable")?;
         }
         self.unsealed_bytes.store(0, Relaxed);
         self.is_flushing.store(true, Relaxed);
@@ -317,11 +315,9 @@ impl Db {
     fn flush(&self) -> Result<()> {
         self.wait_while(|| self.measure_backlog() >= BACKLOG_MAX)?;
         self.seal(0)?;
-        let sealed = self.database.seqno();
-        let is_left = |it: &fjall::Keyspace| {
-            it.sealed_memtable_count() > 0 && it.tree.get_highest_persisted_seqno() < Some(sealed)
-        };
-        self.wait_while(|| self.trees().keyspaces().any(is_left))
+        let sealed = internals::next_sequence_number(&self.database);
+        let is_left = |lsm: &Lsm| lsm.sealed_memtables() > 0 && lsm.flushed_until() < Some(sealed);
+        self.wait_while(|| self.trees().all().any(is_left))
     }
 
     fn sync_journal(&self) -> Result<()> {
@@ -397,7 +393,7 @@ impl Engine for Fjall {
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
         let db = self.handle.get()?;
-        let snapshot = db.snapshot();
+        let snapshot = db.snapshots.current();
         db.trees().get(&snapshot, key)
     }
 
@@ -405,7 +401,7 @@ impl Engine for Fjall {
         self.handle.get().is_ok_and(|db| {
             db.unsealed_bytes.load(Relaxed) + READY_BYTES <= db.memtable_bytes
                 && !db.is_flushing.load(Relaxed)
-                && db.database.active_compactions() == 0
+                && !internals::is_worker_merging(&db.database)
                 && Arc::strong_count(&db.busy) == 1
                 && db.backlog.load(Relaxed) < BACKLOG_DELAYED
         })
@@ -417,7 +413,10 @@ impl Engine for Fjall {
     }
 
     fn view(&self) -> Result<Box<dyn View>> {
-        Ok(Box::new(ShortView { snapshot: self.handle.get()?.snapshot(), handle: self.handle.clone() }))
+        Ok(Box::new(ShortView {
+            snapshot: self.handle.get()?.snapshots.current(),
+            handle: self.handle.clone(),
+        }))
     }
 
     fn long_view_of(&self, prefix: Bytes) -> Result<Box<dyn View>> {
@@ -452,7 +451,7 @@ impl Engine for Fjall {
     }
 
     fn compact(&self, live_bytes: u64) -> Result<()> {
-        self.handle.get()?.compact(live_bytes, compaction::STEP_BYTES)
+        self.handle.get()?.compact(live_bytes, merge_plan::STEP_BYTES)
     }
 
     fn sizes(&self) -> Result<Sizes> {
@@ -460,7 +459,7 @@ impl Engine for Fjall {
         let disk_bytes = engine_dir::disk_bytes(&db.dir)
             .map_err(|error| io_error("measuring the engine's files", error))?;
         // This excludes flushed memtables, which stay in memory during a merge, and while an older view is open.
-        Ok(Sizes { disk_bytes, memory_bytes: db.database.cache_size() + db.database.write_buffer_size() })
+        Ok(Sizes { disk_bytes, memory_bytes: internals::memory_bytes(&db.database) })
     }
 
     fn close(&self) -> Result<()> {

@@ -4,6 +4,8 @@ use std::fs;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 
+use fjall::AbstractTree as _;
+
 use super::*;
 use crate::storage::{Batch, Order, prefix_range};
 
@@ -172,7 +174,7 @@ fn a_smaller_size_of_memtables_applies_to_existing_databases() {
     let open = engine.handle.get().unwrap();
     for n in 1..=300 {
         engine.apply(batch(n)).unwrap();
-        let bytes = open.trees().root().tree.active_memtable().size();
+        let bytes = open.trees().root().memtable_bytes();
         assert!(bytes < MEMTABLE_BYTES, "the memtable has {bytes} bytes after batch {n}");
     }
 }
@@ -206,7 +208,7 @@ fn flushed_memtables_are_freed_while_a_long_view_is_open() {
     let mut memtables = Vec::new();
     for n in 2..=30 {
         engine.apply(batch(n)).unwrap();
-        memtables.push(Arc::downgrade(&open.trees().root().tree.active_memtable()));
+        memtables.push(Arc::downgrade(&open.trees().root().keyspace.tree.active_memtable()));
         open.flush().unwrap();
     }
     let in_memory = memtables.iter().filter(|memtable| memtable.strong_count() > 0).count();
@@ -230,7 +232,8 @@ fn seven_flushed_memtables_are_not_merged() {
         open.flush().unwrap();
     }
     // fjall may have moved the first table to the last level without rewriting it.
-    assert!(open.trees().root().l0_table_count() >= 6, "{} tables", open.trees().root().l0_table_count());
+    let tables = open.trees().root().level0_runs();
+    assert!(tables >= 6, "{tables} tables");
 }
 
 /// Returns the total size of all tables and blob files.
@@ -293,7 +296,10 @@ fn a_space_is_written_once_and_leaves_no_file_behind() {
     for piece in 0..20 {
         engine.load(b"d1", &[record(2 * piece, 100), record(2 * piece + 1, 50_000)], piece == 19).unwrap();
     }
-    assert_eq!(engine.handle.get().unwrap().trees().of(b"d1").keyspace.tree.level_table_count(6), Some(20));
+    assert_eq!(
+        engine.handle.get().unwrap().trees().of(b"d1").lsm.keyspace.tree.level_table_count(6),
+        Some(20)
+    );
     engine.write(&[record(40, 50_000)]).unwrap();
     assert_eq!(records_in(&engine, b"d1").len(), 41);
     assert!(engine.drop_space(b"d1").unwrap());
@@ -322,8 +328,8 @@ fn an_earlier_deletion_does_not_remove_a_new_tree() {
     // As if the power had failed in `drop_space`, after flushes had used some sequence numbers.
     let tree = Arc::make_mut(&mut db.trees.write()).0.remove(&b"d1"[..]).unwrap();
     db.touch(&db.committing.lock(), []).unwrap();
-    db.database.supervisor.seqno.fetch_max(db.database.seqno() + 100);
-    db.database.delete_keyspace(tree.keyspace.clone()).unwrap();
+    internals::skip_sequence_numbers(&db.database, 100);
+    db.database.delete_keyspace(tree.lsm.keyspace.clone()).unwrap();
     drop((tree, db, engine));
     let records = [record(2, 8), Write::Put("d2".into(), "".into()), Write::Put("d3".into(), "".into())];
     let engine = open();
@@ -430,7 +436,7 @@ fn a_flushed_memtable_is_freed_before_the_next_seal() {
     let engine = Fjall::open(dir.path(), &OPTIONS).unwrap();
     engine.apply(batch(1)).unwrap();
     let db = engine.handle.get().unwrap();
-    let memtable = Arc::downgrade(&db.trees().root().tree.active_memtable());
+    let memtable = Arc::downgrade(&db.trees().root().keyspace.tree.active_memtable());
     db.flush().unwrap();
     let started = std::time::Instant::now();
     db.wait_while(|| memtable.strong_count() > 0 && started.elapsed().as_secs() < 30).unwrap();
@@ -462,17 +468,4 @@ fn a_lost_file_is_reported_and_costs_no_other_files() {
         }
         assert!(dir.path().join("keyspaces/2/blobs/0").exists(), "{name}");
     }
-}
-
-/// The mark relies on this.
-#[test]
-fn merges_keep_the_sequence_number_of_the_list() {
-    let dir = tempfile::tempdir().unwrap();
-    let engine = Fjall::open(dir.path(), &OPTIONS).unwrap();
-    engine.checkpoint().unwrap();
-    let db = engine.handle.get().unwrap();
-    db.flush().unwrap();
-    let root = db.trees().root().clone();
-    root.tree.major_compact(1 << 20, db.database.seqno()).unwrap();
-    assert!(root.tree.get_highest_persisted_seqno().unwrap() + 1 >= db.mark.read().unwrap().max(2));
 }

@@ -9,13 +9,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use bytes::Bytes;
 use fjall::compaction::Leveled;
-use fjall::{
-    AbstractTree as _, Database, Keyspace, KeyspaceCreateOptions, KvSeparationOptions, Readable as _, Slice,
-    Snapshot,
-};
-use lsm_tree::Guard as _;
+use fjall::{Database, KeyspaceCreateOptions, KvSeparationOptions, Readable as _, Slice, Snapshot};
 
 use super::convert;
+use super::internals::Lsm;
+use super::merge_plan::{BLOB_GARBAGE_TENTHS, BLOB_STEPS};
 use super::view::Records;
 use crate::storage::space::prefix_of;
 use crate::storage::{
@@ -32,17 +30,11 @@ pub(super) const EDGE_KEYS: [&[u8]; 2] = [&[0], &[0xFF]];
 const BLOB_BYTES_MIN: u32 = 1024;
 const BLOB_FILE_BYTES: u64 = 4 << 20;
 
-/// A blob file is rewritten once this share of it is garbage.
-const BLOB_GARBAGE_MIN: f32 = 0.3;
-
-/// A merge rewrites one of this many such files, which bounds its time and its disk space.
-pub(super) const BLOB_STEPS: u64 = 8;
-
 /// No record is this large. The stored length of a blob has no checksum.
 const VALUE_BYTES_MAX: usize = 64 << 20;
 
 pub(super) struct Tree {
-    pub keyspace: Keyspace,
+    pub lsm: Lsm,
     /// Whether the tree waits for further pieces of a replica.
     pub is_loading: AtomicBool,
     /// Each long view of the tree has a clone.
@@ -59,7 +51,7 @@ impl Tree {
             let blobs = KvSeparationOptions::default()
                 .separation_threshold(BLOB_BYTES_MIN)
                 .file_target_size(BLOB_FILE_BYTES)
-                .staleness_threshold(BLOB_GARBAGE_MIN)
+                .staleness_threshold(BLOB_GARBAGE_TENTHS as f32 / 10.0)
                 .age_cutoff(1.0 / BLOB_STEPS as f32);
             KeyspaceCreateOptions::default()
                 .compaction_strategy(Arc::new(never))
@@ -67,8 +59,12 @@ impl Tree {
                 .with_kv_separation((!prefix.is_empty()).then_some(blobs))
                 .manual_journal_persist(true)
         })?;
-        let (is_loading, long_views, tried_garbage) = Default::default();
-        Ok(Arc::new(Tree { keyspace, is_loading, long_views, tried_garbage }))
+        Ok(Arc::new(Tree {
+            lsm: Lsm { keyspace },
+            is_loading: AtomicBool::new(false),
+            long_views: Arc::default(),
+            tried_garbage: AtomicU64::new(0),
+        }))
     }
 }
 
@@ -85,7 +81,7 @@ impl Trees {
     pub fn open(database: &Database) -> Result<Trees> {
         let failed = |error| convert(error, || "opening the trees".into());
         let root = Tree::open(database, &[]).map_err(failed)?;
-        let list = root.keyspace.get(LIST_KEY).map_err(failed)?;
+        let list = root.lsm.keyspace.get(LIST_KEY).map_err(failed)?;
         let (mut rest, mut trees) =
             (list.as_deref().unwrap_or_default(), BTreeMap::from([(Bytes::new(), root)]));
         while let Some(prefix) = prefix_of(rest) {
@@ -106,18 +102,17 @@ impl Trees {
 
     /// Returns the sequence number after that of the last batch that wrote the list, or 0.
     pub fn list_end(&self) -> Result<u64> {
-        let entry = self.root().tree.get_internal_entry(LIST_KEY, u64::MAX);
-        Ok(entry
-            .map_err(|error| convert(error.into(), || "reading the list of trees".into()))?
-            .map_or(0, |it| it.key.seqno + 1))
+        let written = self.root().last_write_to(LIST_KEY);
+        let written = written.map_err(|error| convert(error, || "reading the list of trees".into()))?;
+        Ok(written.map_or(0, |number| number + 1))
     }
 
-    pub fn root(&self) -> &Keyspace {
-        &self.of(&[]).keyspace
+    pub fn root(&self) -> &Lsm {
+        &self.of(&[]).lsm
     }
 
-    pub fn keyspaces(&self) -> impl Iterator<Item = &Keyspace> {
-        self.0.values().map(|tree| &tree.keyspace)
+    pub fn all(&self) -> impl Iterator<Item = &Lsm> {
+        self.0.values().map(|tree| &tree.lsm)
     }
 
     /// Returns the tree of a key.
@@ -130,7 +125,7 @@ impl Trees {
         if key.len() > ENGINE_KEY_BYTES_MAX {
             return Ok(None);
         }
-        let value = snapshot.get(&self.of(key).keyspace, encode_key(key).as_ref());
+        let value = snapshot.get(&self.of(key).lsm.keyspace, encode_key(key).as_ref());
         value
             .map_err(|error| convert(error, || "reading a key".into()))?
             .as_ref()
@@ -140,12 +135,12 @@ impl Trees {
 
     /// Returns an iterator that does not need the snapshot, and ends after the first error.
     pub fn scan(&self, snapshot: &Snapshot, range: KeyRange, order: Order) -> Records {
-        let open = |(keyspace, (low, high)): (&Keyspace, KeyRange)| {
+        let open = |(lsm, (low, high)): (&Lsm, KeyRange)| {
             let encode = |key: Bytes| encode_key(&key).into_owned();
-            keyspace.tree.range((low.map(encode), high.map(encode)), snapshot.seqno(), None)
+            lsm.range(snapshot, (low.map(encode), high.map(encode)))
         };
         let parts: Vec<_> = self.divide(clamp_bounds(range)).into_iter().map(open).collect();
-        let records = parts.into_iter().flatten().map(|record| record.into_inner());
+        let records = parts.into_iter().flatten();
         let (mut records, mut has_failed) =
             (records.filter(|it| !it.as_ref().is_ok_and(|(key, _)| &**key == LIST_KEY)), false);
         Box::new(std::iter::from_fn(move || {
@@ -154,7 +149,7 @@ impl Trees {
                 Order::Ascending => records.next(),
                 Order::Descending => records.next_back(),
             }?;
-            let record = record.map_err(|error| convert(error.into(), || "scanning".into()));
+            let record = record.map_err(|error| convert(error, || "scanning".into()));
             let pair = record.and_then(|(key, value)| Ok((decode_key(&key), decode_value(&value)?)));
             has_failed = pair.is_err();
             Some(pair)
@@ -162,7 +157,7 @@ impl Trees {
     }
 
     /// Divides a range among the trees, in key order.
-    fn divide(&self, (mut low, high): KeyRange) -> Vec<(&Keyspace, KeyRange)> {
+    fn divide(&self, (mut low, high): KeyRange) -> Vec<(&Lsm, KeyRange)> {
         let first = match &low {
             Included(key) | Excluded(key) => key.slice(..prefix_of(key).map_or(key.len(), <[u8]>::len)),
             Unbounded => Bytes::new(),
@@ -171,19 +166,16 @@ impl Trees {
         let spaces = self.0.range(first..).filter(|(prefix, _)| !prefix.is_empty());
         // The root has the keys up to each space, and after the last one.
         let ends = spaces.flat_map(|(prefix, tree)| {
-            [(self.root(), Excluded(prefix.clone())), (&tree.keyspace, prefix_range(prefix).1)]
+            [(self.root(), Excluded(prefix.clone())), (&tree.lsm, prefix_range(prefix).1)]
         });
-        for (keyspace, end) in ends.chain([(self.root(), Unbounded)]) {
+        for (lsm, end) in ends.chain([(self.root(), Unbounded)]) {
             match end {
                 Excluded(end) if !(low.clone(), Unbounded).contains(&end) => {}
                 Excluded(end) if (Unbounded, high.clone()).contains(&end) => {
-                    parts.push((
-                        keyspace,
-                        (std::mem::replace(&mut low, Included(end.clone())), Excluded(end)),
-                    ));
+                    parts.push((lsm, (std::mem::replace(&mut low, Included(end.clone())), Excluded(end))));
                 }
                 _ => {
-                    parts.push((keyspace, (low, high)));
+                    parts.push((lsm, (low, high)));
                     break;
                 }
             }

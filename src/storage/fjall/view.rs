@@ -51,7 +51,7 @@ struct Cursor {
 impl LongView {
     pub(super) fn open(handle: Handle, prefix: &[u8]) -> Result<LongView> {
         let db = handle.get()?;
-        let (snapshot, trees) = (db.snapshot(), db.trees());
+        let (snapshot, trees) = (db.snapshots.current(), db.trees());
         let records = trees.scan(&snapshot, prefix_range(prefix), Order::Ascending).peekable();
         let _reader = trees.of(prefix).long_views.clone();
         Ok(LongView {

@@ -1,0 +1,173 @@
+//! All calls to what fjall and lsm-tree hide from their documentation. No other file may make such calls, which
+//! `tests/library/tidy.rs` enforces.
+//!
+//! Hidden items can change in any release, so both crates are pinned. `internals/tests.rs` has a test for each assumption
+//! about them. Before an update, also compare the file formats in [`super::journal`] and [`super::version`].
+
+use std::ops::Bound;
+use std::sync::Arc;
+
+use fjall::compaction::Leveled;
+use fjall::{AbstractTree as _, Database, Keyspace, Slice, Snapshot};
+use lsm_tree::Guard as _;
+use lsm_tree::compaction::{CompactionStrategy, PullDown};
+
+use super::merge_plan::{Files, LAST, Merge};
+
+/// Returns the sequence number of the next batch. Flushes and merges use up numbers, too.
+pub(super) fn next_sequence_number(database: &Database) -> u64 {
+    database.seqno()
+}
+
+pub(super) fn skip_sequence_numbers(database: &Database, count: u64) {
+    database.supervisor.seqno.fetch_max(database.seqno() + count);
+}
+
+/// Returns the sequence number below which a snapshot sees all batches.
+pub(super) fn sequence_number_of(snapshot: &Snapshot) -> u64 {
+    snapshot.seqno()
+}
+
+/// Returns whether fjall's own thread is in a merge, even one that finds nothing to do.
+pub(super) fn is_worker_merging(database: &Database) -> bool {
+    database.active_compactions() > 0
+}
+
+/// Returns the size of the block cache and of the memtables that are not flushed yet.
+pub(super) fn memory_bytes(database: &Database) -> u64 {
+    database.cache_size() + database.write_buffer_size()
+}
+
+/// A keyspace, with access to its log-structured merge tree.
+///
+/// A *watermark* is a sequence number that no open snapshot is below. Whatever was replaced before it may be deleted.
+#[derive(Clone)]
+pub(super) struct Lsm {
+    pub keyspace: Keyspace,
+}
+
+impl Lsm {
+    /// Returns the size of the memtable that takes the writes.
+    pub fn memtable_bytes(&self) -> u64 {
+        self.keyspace.tree.active_memtable().size()
+    }
+
+    pub fn memtable_entries(&self) -> usize {
+        self.keyspace.tree.active_memtable().len()
+    }
+
+    /// Starts a new memtable, unless the current one is empty. fjall's thread flushes the old one.
+    pub fn seal(&self) -> fjall::Result<()> {
+        self.keyspace.rotate_memtable().map(drop)
+    }
+
+    pub fn sealed_memtables(&self) -> usize {
+        self.keyspace.sealed_memtable_count()
+    }
+
+    /// Returns the highest sequence number in the tables.
+    pub fn flushed_until(&self) -> Option<u64> {
+        self.keyspace.tree.get_highest_persisted_seqno()
+    }
+
+    /// Returns how many tables of level 0 a read may have to look into.
+    pub fn level0_runs(&self) -> usize {
+        self.keyspace.tree.l0_run_count()
+    }
+
+    pub fn table_count(&self) -> usize {
+        self.keyspace.table_count()
+    }
+
+    /// Returns the sequence number of the last write to a key. Merges keep it.
+    pub fn last_write_to(&self, key: &[u8]) -> fjall::Result<Option<u64>> {
+        Ok(self.keyspace.tree.get_internal_entry(key, u64::MAX)?.map(|entry| entry.key.seqno))
+    }
+
+    /// Returns the pairs that a snapshot sees. Unlike fjall's own iterators, this one does not keep the snapshot open. It
+    /// holds only the files and memtables that it reads.
+    pub fn range(
+        &self,
+        snapshot: &Snapshot,
+        range: (Bound<Vec<u8>>, Bound<Vec<u8>>),
+    ) -> impl DoubleEndedIterator<Item = fjall::Result<(Slice, Slice)>> + Send + use<> {
+        self.keyspace.tree.range(range, snapshot.seqno(), None).map(|pair| Ok(pair.into_inner()?))
+    }
+
+    pub fn files(&self) -> Files {
+        let version = self.keyspace.tree.current_version();
+        let mut files = Files {
+            table_count: version.table_count(),
+            level0_tables: version.l0().table_count(),
+            blobs: version.blob_files.on_disk_size(),
+            garbage: version.gc_stats().stale_bytes(),
+            ..Files::default()
+        };
+        for (number, level) in version.iter_levels().enumerate() {
+            let tables = level.iter().flat_map(|run| run.iter());
+            let entries: u64 = tables.map(|table| table.metadata.item_count).sum();
+            files.levels[number] = level.size();
+            files.entries += entries;
+            if number < LAST {
+                files.upper_entries += entries;
+            }
+        }
+        files
+    }
+
+    /// Runs a merge on this thread. Returns whether the tree has changed. A flush that ends meanwhile also counts.
+    pub fn merge(&self, merge: Merge, watermark: u64) -> fjall::Result<bool> {
+        // The trait of strategies names private types, so we can only configure those that exist.
+        let strategy: Arc<dyn CompactionStrategy> = match merge {
+            Merge::Leveled { level0_tables, table_bytes, growth } => Arc::new(
+                Leveled::default()
+                    .with_l0_threshold(level0_tables)
+                    .with_table_target_size(table_bytes)
+                    .with_level_ratio_policy(vec![growth]),
+            ),
+            Merge::Levels { from, into } => Arc::new(PullDown(from as u8, into as u8)),
+        };
+        let tree = &self.keyspace.tree;
+        let before = tree.current_version().id();
+        tree.compact(strategy, watermark)?;
+        Ok(tree.current_version().id() != before)
+    }
+
+    /// Writes sorted pairs to a new table, and moves it to the last level. They must follow all keys in the tree.
+    /// `Keyspace::start_ingestion` would block the writers of all trees during its fsyncs.
+    pub fn ingest<K: Into<Slice>, V: Into<Slice>>(
+        &self,
+        pairs: impl Iterator<Item = (K, V)>,
+        watermark: u64,
+    ) -> fjall::Result<()> {
+        let tree = &self.keyspace.tree;
+        let mut ingestion = tree.ingestion()?;
+        for (key, value) in pairs {
+            ingestion.write(key, value)?;
+        }
+        ingestion.finish()?;
+        Ok(tree.compact(Arc::new(Leveled::default()), watermark)?)
+    }
+
+    /// Removes all tables from a deleted keyspace. Otherwise, fjall would keep them open, and their space in use.
+    pub fn drop_tables(&self) -> fjall::Result<()> {
+        Ok(self.keyspace.tree.drop_range::<&[u8], _>(..)?)
+    }
+
+    /// Frees the files and memtables that were replaced before `watermark`. fjall would wait for the next seal.
+    pub fn release(&self, watermark: u64) -> fjall::Result<()> {
+        let tree = &self.keyspace.tree;
+        if tree.version_free_list_len() == 0 {
+            return Ok(());
+        }
+        let mut versions = tree.get_version_history_lock();
+        // Deleting files takes time, so keep them until readers and writers have the lock again.
+        let oldest = versions.get_version_for_snapshot(0);
+        let released = versions.maintenance(self.keyspace.path(), watermark);
+        drop((versions, oldest));
+        Ok(released?)
+    }
+}
+
+#[cfg(test)]
+mod tests;
