@@ -16,7 +16,7 @@ use crate::replicas::{ClusterView, Local, Replicas};
 use crate::request::Deadline;
 use crate::router::Router;
 use crate::router::grpc_peers::GrpcPeers;
-use crate::storage::{self, Sizes};
+use crate::storage::{self, Effort, Sizes};
 use crate::supervisor::Supervisor;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -172,17 +172,17 @@ pub(crate) async fn run(compaction: Weak<Compaction>, seconds: Histogram) {
             return compaction.supervisor.fail(format!("checkpoint failed: {error}"));
         }
         let store = compaction.replicas.store.clone();
+        let effort = if is_requested || before.is_low { Effort::Thorough } else { Effort::Economical };
+        let compacting = tokio::task::spawn_blocking(move || store.engine().compact(before.live, effort));
         // A join error means that the runtime is shutting down.
-        let Ok(compacted) = tokio::task::spawn_blocking(move || store.engine().compact(before.live)).await
-        else {
-            return;
-        };
-        match compacted {
-            Ok(()) => {}
+        let Ok(compacted) = compacting.await else { return };
+        let obstacle = match compacted {
+            Ok(obstacle) => obstacle,
             // The engine is closed, because the node is shutting down.
             Err(storage::Error::Refused(_)) => return,
             Err(error) => return compaction.supervisor.fail(format!("compaction failed: {error}")),
-        }
+        };
+        compaction.replicas.disk.set_compaction_obstacle(obstacle);
         let took = started.elapsed();
         seconds.observe(took.as_secs_f64());
         compaction.measure_engine();
@@ -190,7 +190,9 @@ pub(crate) async fn run(compaction: Weak<Compaction>, seconds: Histogram) {
         let after = compaction.replicas.disk.engine_space();
         schedule.record(before, after, took, Instant::now());
         let returned_mib = before.disk.saturating_sub(after.disk) >> 20;
-        if is_requested || returned_mib > 0 {
+        if let Some(obstacle) = obstacle {
+            tracing::warn!(returned_mib, seconds = took.as_secs_f64(), "compaction incomplete: {obstacle}");
+        } else if is_requested || returned_mib > 0 {
             tracing::info!(returned_mib, seconds = took.as_secs_f64(), "storage engine compacted");
         }
     }

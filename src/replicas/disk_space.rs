@@ -16,11 +16,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use parking_lot::Mutex;
+
 use super::problem::{Problem, kinds};
 use crate::error::{Error, Reason, Result};
 use crate::kv::Write;
 use crate::limits::VALUE_BYTES_MAX;
-use crate::storage::{self, DataDir};
+use crate::storage::{self, DataDir, Obstacle};
 
 /// After accepting writes of this total size, the node checks the free space again.
 const CHECK_BYTES: u64 = 4 * 1024 * 1024;
@@ -89,6 +91,8 @@ pub struct Disk {
     reusable_bytes: AtomicU64,
     /// Size of the writes accepted since the last check.
     accepted_bytes: AtomicU64,
+    /// Why the last compaction has given up, if it has.
+    compaction_obstacle: Mutex<Option<Obstacle>>,
 }
 
 impl Disk {
@@ -104,6 +108,7 @@ impl Disk {
             shrinkable_bytes: AtomicU64::new(0),
             reusable_bytes: AtomicU64::new(0),
             accepted_bytes: AtomicU64::new(0),
+            compaction_obstacle: Mutex::default(),
         };
         disk.refresh();
         disk
@@ -143,6 +148,10 @@ impl Disk {
         self.shrinkable_bytes.store(disk_bytes.saturating_sub(reusable_file_bytes), Ordering::Relaxed);
         self.reusable_bytes
             .store(reusable_file_bytes.saturating_sub(live * REFILLED_FACTOR), Ordering::Relaxed);
+    }
+
+    pub(crate) fn set_compaction_obstacle(&self, obstacle: Option<Obstacle>) {
+        *self.compaction_obstacle.lock() = obstacle;
     }
 
     pub(crate) fn engine_space(&self) -> Space {
@@ -206,7 +215,11 @@ impl Disk {
                 self.free_bytes() >> 20,
                 self.reserve_bytes() >> 20,
             );
-            Problem::new(kinds::DISK_LOW, message).with_fix(self.hint())
+            let fix = match *self.compaction_obstacle.lock() {
+                Some(obstacle) => format!("{} (the last compaction was incomplete: {obstacle})", self.hint()),
+                None => self.hint().to_string(),
+            };
+            Problem::new(kinds::DISK_LOW, message).with_fix(fix)
         })
     }
 
@@ -308,6 +321,8 @@ mod tests {
             let problem = disk.problem().unwrap();
             assert!(problem.to_string().contains(hint), "{problem}");
         }
+        disk.set_compaction_obstacle(Some(Obstacle::Space));
+        assert!(disk.problem().unwrap().to_string().contains("the last compaction was incomplete"));
     }
 
     #[test]

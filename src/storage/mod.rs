@@ -216,6 +216,26 @@ pub struct Sizes {
     pub memory_bytes: u64,
 }
 
+/// How much a compaction may rewrite to free space.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Effort {
+    /// Leaves the garbage in files that consist mostly of live records.
+    Economical,
+    /// Also rewrites files of which only a twentieth is garbage.
+    Thorough,
+}
+
+/// Why a compaction has ended although much garbage may be left.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Obstacle {
+    #[error("the next step needs more free disk space; add space, and compact again")]
+    Space,
+    #[error("a long read, such as a scrub or a snapshot, still needs the old files; compact again later")]
+    Readers,
+    #[error("clients write faster than the files are merged; compact again under a lower load")]
+    Writes,
+}
+
 /// An ordered key-value store. Its methods may block on the disk, so async callers should use `spawn_blocking` or a
 /// dedicated thread.
 pub trait Engine: fmt::Debug + Send + Sync + 'static {
@@ -302,9 +322,9 @@ pub trait Engine: fmt::Debug + Send + Sync + 'static {
 
     /// Frees the disk space of deleted and overwritten records. This can take a long time after many deletions, but
     /// reads and writes continue in the meantime. `live_bytes` is an upper bound for the total size of the remaining
-    /// records before compression.
-    fn compact(&self, _live_bytes: u64) -> Result<()> {
-        Ok(())
+    /// records before compression. Returns the obstacle if the engine has given up.
+    fn compact(&self, _live_bytes: u64, _effort: Effort) -> Result<Option<Obstacle>> {
+        Ok(None)
     }
 
     /// Returns the total size of files that do not shrink when records are deleted, because the engine reuses the free

@@ -22,7 +22,7 @@ use quick_cache::sync::Cache;
 // A simulation pauses this clock, so that a busy machine can't make its reads slow.
 use tokio::time::Instant;
 
-use super::{Batch, Engine, KeyRange, Kind, Result, Sizes, View, Write};
+use super::{Batch, Effort, Engine, KeyRange, Kind, Obstacle, Result, Sizes, View, Write};
 
 /// Maximum size of a cached value. For larger values, a cache would save little, because most of the time is spent on
 /// reading the value and not on finding it.
@@ -240,8 +240,8 @@ impl<E: Engine> Engine for CachedEngine<E> {
         self.engine.checkpoint()
     }
 
-    fn compact(&self, live_bytes: u64) -> Result<()> {
-        self.engine.compact(live_bytes)
+    fn compact(&self, live_bytes: u64, effort: Effort) -> Result<Option<Obstacle>> {
+        self.engine.compact(live_bytes, effort)
     }
 
     fn reusable_file_bytes(&self) -> u64 {

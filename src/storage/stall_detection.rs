@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 
-use super::{Batch, Engine, KeyRange, Kind, Result, Sizes, View, Write};
+use super::{Batch, Effort, Engine, KeyRange, Kind, Obstacle, Result, Sizes, View, Write};
 
 /// A call that has not returned yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -171,8 +171,8 @@ impl<E: Engine> Engine for MonitoredEngine<E> {
         self.engine.checkpoint()
     }
 
-    fn compact(&self, live_bytes: u64) -> Result<()> {
-        self.engine.compact(live_bytes)
+    fn compact(&self, live_bytes: u64, effort: Effort) -> Result<Option<Obstacle>> {
+        self.engine.compact(live_bytes, effort)
     }
 
     fn reusable_file_bytes(&self) -> u64 {

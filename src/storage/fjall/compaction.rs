@@ -8,11 +8,12 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::MutexGuard;
 
-use super::merge_plan::{self, Compaction, Shape, Step};
+use super::merge_filter::Relocated;
+use super::merge_plan::{self, Compaction, Relocation, Shape, Step};
 use super::trees::Tree;
 use super::{Db, WAIT_STEP, internals, io_error};
 use crate::storage::corruption_marker::MERGING;
-use crate::storage::{Result, free_bytes};
+use crate::storage::{Effort, Obstacle, Result, free_bytes};
 
 /// How long a compaction waits for older snapshots to be closed.
 const READERS_WAIT: Duration = Duration::from_secs(2);
@@ -59,7 +60,12 @@ impl Db {
     }
 
     /// Moves all records to the last level, which removes deleted ones. `live_bytes` is an upper bound for what remains.
-    pub(super) fn compact(&self, live_bytes: u64, step_bytes: u64) -> Result<()> {
+    pub(super) fn compact(
+        &self,
+        live_bytes: u64,
+        effort: Effort,
+        step_bytes: u64,
+    ) -> Result<Option<Obstacle>> {
         // fjall would move a single table down without dividing it, so add a second one.
         self.flush()?;
         {
@@ -67,34 +73,62 @@ impl Db {
             self.touch(&self.committing.lock(), self.trees().0.values().skip(1))?;
         }
         self.flush()?;
-        self.wait_for_readers()?;
+        let mut obstacle = self.wait_for_readers()?;
         for prefix in self.prefixes() {
-            let mut compaction = Compaction::new(live_bytes, step_bytes);
-            let mut left = None;
-            while self.take_turn(&prefix, |tree, shape| {
-                let decision = compaction.decide(shape);
-                left = decision.is_unfinished.then_some(shape.free);
-                self.merge_first(tree, shape, decision.steps)
-            })? {}
-            if let Some(free) = left {
-                tracing::warn!(
-                    free_mib = free >> 20,
-                    "compaction incomplete: the next step is too large; if the disk is nearly full, add space and compact again"
-                );
+            obstacle = self.merge_down(&prefix, Compaction::new(live_bytes, step_bytes))?.or(obstacle);
+            if effort == Effort::Thorough {
+                obstacle = self.empty_blob_files(&prefix)?.or(obstacle);
             }
         }
-        self.wait_for_readers()
+        Ok(obstacle.or(self.wait_for_readers()?))
+    }
+
+    fn merge_down(&self, prefix: &Bytes, mut compaction: Compaction) -> Result<Option<Obstacle>> {
+        let mut obstacle = None;
+        while self.take_turn(prefix, |tree, shape| {
+            let decision = compaction.decide(shape);
+            obstacle = decision.obstacle;
+            self.merge_first(tree, shape, decision.steps)
+        })? {}
+        Ok(obstacle)
+    }
+
+    /// Moves the live values out of the blob files that have too little garbage for fjall to rewrite them.
+    fn empty_blob_files(&self, prefix: &Bytes) -> Result<Option<Obstacle>> {
+        let (mut relocation, mut obstacle) = (None, None);
+        while self.take_turn(prefix, |tree, shape| {
+            let relocation = match &mut relocation {
+                Some(relocation) => relocation,
+                none => {
+                    let blob_files =
+                        self.check(tree.lsm.blob_files_with_garbage(), "measuring blob files")?;
+                    none.insert(Relocation::new(&shape.files, blob_files))
+                }
+            };
+            let ids =
+                relocation.next_files(shape).inspect_err(|why| obstacle = Some(*why)).unwrap_or_default();
+            if ids.is_empty() {
+                return Ok(false);
+            }
+            let mut keys = Relocated::default();
+            self.check(tree.lsm.keys_in_blob_files(&ids, |key| keys.insert(key)), MERGING)?;
+            self.filters.relocating(keys, || self.merge_first(tree, shape, &[Step::Whole]))
+        })? {
+            // The next step needs the space that this one has freed.
+            self.wait_for_readers()?;
+        }
+        Ok(obstacle)
     }
 
     /// While an older snapshot is open, however briefly, merges keep deleted records, and replaced files stay on disk.
-    fn wait_for_readers(&self) -> Result<()> {
+    fn wait_for_readers(&self) -> Result<Option<Obstacle>> {
         let (now, started) = (internals::next_sequence_number(&self.database), Instant::now());
         loop {
             // The watermark may also pass later in the call, which would be too late for the files.
             let has_passed = self.snapshots.watermark() >= now;
             self.release_old_files()?;
             if has_passed || started.elapsed() > READERS_WAIT {
-                return Ok(());
+                return Ok((!has_passed).then_some(Obstacle::Readers));
             }
             std::thread::sleep(4 * WAIT_STEP);
         }

@@ -4,15 +4,18 @@
 //! Hidden items can change in any release, so both crates are pinned. `internals/tests.rs` has a test for each assumption
 //! about them. Before an update, also compare the file formats in [`super::journal`] and [`super::version`].
 
+use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::Arc;
 
 use fjall::compaction::Leveled;
+use fjall::compaction::filter::ItemAccessor;
 use fjall::{AbstractTree as _, Database, Keyspace, Slice, Snapshot};
-use lsm_tree::Guard as _;
+use lsm_tree::blob_tree::FragmentationMap;
 use lsm_tree::compaction::{CompactionStrategy, PullDown};
+use lsm_tree::{Guard as _, InternalValue, ValueType};
 
-use super::merge_plan::{Files, LAST, Merge};
+use super::merge_plan::{BlobFile, Files, LAST, Merge};
 
 /// Returns the sequence number of the next batch. Flushes and merges use up numbers, too.
 pub(super) fn next_sequence_number(database: &Database) -> u64 {
@@ -36,6 +39,34 @@ pub(super) fn is_worker_merging(database: &Database) -> bool {
 /// Returns the size of the block cache and of the memtables that are not flushed yet.
 pub(super) fn memory_bytes(database: &Database) -> u64 {
     database.cache_size() + database.write_buffer_size()
+}
+
+/// Returns whether reading the value of an item would read a blob file.
+pub(super) fn is_in_blob_file(item: &ItemAccessor<'_>) -> bool {
+    item.is_indirection()
+}
+
+/// Where a large value is stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct BlobAddress {
+    pub file: u64,
+    pub offset: u64,
+    /// The size of the value in the file, and after decompression.
+    pub stored_bytes: u64,
+    pub bytes: u64,
+}
+
+impl BlobAddress {
+    /// Returns the address that an entry of a table has in place of its value. lsm-tree keeps the fields private. They
+    /// are encoded like the integers of protobuf.
+    fn of(entry: &InternalValue) -> Option<BlobAddress> {
+        if entry.key.value_type != ValueType::Indirection {
+            return None;
+        }
+        let mut rest = &entry.value[..];
+        let mut next = || prost::encoding::decode_varint(&mut rest).ok();
+        Some(BlobAddress { offset: next()?, file: next()?, stored_bytes: next()?, bytes: next()? })
+    }
 }
 
 /// A keyspace, with access to its log-structured merge tree.
@@ -113,6 +144,34 @@ impl Lsm {
             }
         }
         files
+    }
+
+    /// Returns the blob files with known garbage.
+    pub fn blob_files_with_garbage(&self) -> fjall::Result<Vec<BlobFile>> {
+        let version = self.keyspace.tree.current_version();
+        let mut files = Vec::new();
+        for file in version.blob_files.iter() {
+            let Some(statistics) = version.gc_stats().get(&file.id()) else { continue };
+            // Only the sum of a map is public.
+            let mut alone = FragmentationMap::default();
+            alone.insert(file.id(), *statistics);
+            let bytes = std::fs::metadata(file.path())?.len();
+            files.push(BlobFile { id: file.id(), bytes, garbage: alone.stale_bytes() });
+        }
+        Ok(files)
+    }
+
+    /// Passes the keys whose values are in these blob files to `visit`. Reads all tables.
+    pub fn keys_in_blob_files(&self, ids: &BTreeSet<u64>, mut visit: impl FnMut(&[u8])) -> fjall::Result<()> {
+        for table in self.keyspace.tree.current_version().iter_tables() {
+            for entry in table.scan()? {
+                let entry = entry?;
+                if BlobAddress::of(&entry).is_some_and(|address| ids.contains(&address.file)) {
+                    visit(&entry.key.user_key);
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Runs a merge on this thread. Returns whether the tree has changed. A flush that ends meanwhile also counts.

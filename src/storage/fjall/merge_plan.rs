@@ -4,6 +4,10 @@
 //! fjall does not let its users choose tables. So each [`Step`] is one of its strategies, with settings that leave it one
 //! choice.
 
+use std::collections::BTreeSet;
+
+use crate::storage::Obstacle;
+
 const MIB: u64 = 1 << 20;
 
 /// The last level. Deleted records only disappear there.
@@ -39,6 +43,12 @@ pub(super) const BLOB_STEPS: u64 = 8;
 
 /// Less garbage in blob files waits for a regular merge.
 const GARBAGE_BYTES_MIN: u64 = 32 * MIB;
+
+/// A thorough compaction empties a blob file if one of this many bytes is garbage.
+const THOROUGH_GARBAGE_DIVISOR: u64 = 20;
+
+/// How much it copies from blob files in one step, unless the tables are so large that this would not be worth their merge.
+const RELOCATED_BYTES: u64 = 128 * MIB;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Step {
@@ -129,9 +139,19 @@ pub(super) struct Shape {
 impl Shape {
     /// Returns whether a step that writes this many bytes of tables has enough disk space.
     fn fits(&self, tables: u64) -> bool {
+        tables < self.room()
+    }
+
+    /// Returns how much a step may write, in addition to the blob files that fjall chooses to rewrite.
+    fn room(&self) -> u64 {
         let files = &self.files;
         let pinned = if self.is_pinned { 2 * (files.tables() + files.blobs) } else { 0 };
-        tables + files.copied() + pinned + SPARE_BYTES < self.free
+        self.free.saturating_sub(files.copied() + pinned + SPARE_BYTES)
+    }
+
+    /// Returns why a step does not fit.
+    fn obstacle(&self) -> Obstacle {
+        if self.is_pinned { Obstacle::Readers } else { Obstacle::Space }
     }
 
     /// Returns the strategy that carries out a step.
@@ -194,8 +214,8 @@ pub(super) struct Compaction {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Decision {
     pub steps: &'static [Step],
-    /// Whether much would be left if it ended now.
-    pub is_unfinished: bool,
+    /// Set if much would be left if it ended now.
+    pub obstacle: Option<Obstacle>,
 }
 
 impl Compaction {
@@ -208,14 +228,14 @@ impl Compaction {
         self.steps += 1;
         // Clients may write faster than this merges, so the steps are counted.
         if self.steps > 16 * BLOB_STEPS + files.tables() / (4 * MIB) {
-            return Decision { steps: &[], is_unfinished: false };
+            return Decision { steps: &[], obstacle: Some(Obstacle::Writes) };
         }
         let merged = files.tables().min(self.live_bytes);
         if (merged <= self.step_bytes || files.has_garbage()) && shape.fits(merged) {
-            return Decision { steps: self.whole_unless_done(files), is_unfinished: false };
+            return Decision { steps: self.whole_unless_done(files), obstacle: None };
         }
         if files.upper_entries < files.entries / 50 {
-            return Decision { steps: &[], is_unfinished: files.has_garbage() };
+            return Decision { steps: &[], obstacle: files.has_garbage().then(|| shape.obstacle()) };
         }
         let steps: &[Step] = match (files.lowest(), shape.fits(files.upper_tables())) {
             (0, true) => &[Step::Divide],
@@ -223,7 +243,7 @@ impl Compaction {
             (1.., false) if shape.fits(0) => &[Step::Drain],
             _ => &[],
         };
-        Decision { steps, is_unfinished: files.upper_entries > files.entries / 10 && !shape.is_pinned }
+        Decision { steps, obstacle: (files.upper_entries > files.entries / 10).then(|| shape.obstacle()) }
     }
 
     /// Each merge of all tables rewrites a part of the blob files, so it is repeated while the garbage shrinks.
@@ -234,6 +254,56 @@ impl Compaction {
         match self.tried_garbage.replace(files.garbage) {
             Some(before) if before == files.garbage || files.garbage <= files.blobs / 16 => &[],
             _ => &[Step::Whole],
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct BlobFile {
+    pub id: u64,
+    pub bytes: u64,
+    pub garbage: u64,
+}
+
+impl BlobFile {
+    fn live(&self) -> u64 {
+        self.bytes.saturating_sub(self.garbage)
+    }
+}
+
+/// The blob files that a thorough compaction has yet to empty. They are chosen once, so that it ends although clients keep
+/// writing.
+#[derive(Debug)]
+pub(super) struct Relocation {
+    /// The file with the largest share of garbage is last.
+    left: Vec<BlobFile>,
+}
+
+impl Relocation {
+    pub fn new(files: &Files, mut blob_files: Vec<BlobFile>) -> Relocation {
+        blob_files.retain(|file| file.garbage * THOROUGH_GARBAGE_DIVISOR >= file.bytes);
+        blob_files.sort_by_key(|file| file.garbage * 1000 / file.bytes.max(1));
+        // Each step also rewrites the tables, which has to pay off in the same way.
+        let garbage: u64 = blob_files.iter().map(|file| file.garbage).sum();
+        if garbage * THOROUGH_GARBAGE_DIVISOR < files.tables() {
+            blob_files.clear();
+        }
+        Relocation { left: blob_files }
+    }
+
+    /// Returns the files that the next [`Step::Whole`] empties, or none at the end.
+    pub fn next_files(&mut self, shape: &Shape) -> Result<BTreeSet<u64>, Obstacle> {
+        let tables = shape.files.tables();
+        // The other half is for the deletes that clients send meanwhile.
+        let mut room = (shape.room().saturating_sub(tables) / 2).min(RELOCATED_BYTES.max(2 * tables));
+        let mut ids = BTreeSet::new();
+        while let Some(file) = self.left.pop_if(|file| file.live() < room) {
+            room -= file.live();
+            ids.insert(file.id);
+        }
+        match ids.is_empty() && !self.left.is_empty() {
+            true => Err(shape.obstacle()),
+            false => Ok(ids),
         }
     }
 }

@@ -22,6 +22,7 @@
 mod compaction;
 mod internals;
 pub(super) mod journal;
+mod merge_filter;
 mod merge_plan;
 mod snapshots;
 mod spaces;
@@ -41,11 +42,12 @@ use fjall::{CompressionType, Database, Error as FjallError, LsmError, OwnedWrite
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use super::{
-    Engine, Error, KeyRange, Kind, Options, Result, Sizes, View, Write, check_keys, closed_error,
-    corruption_marker, delete_by_batches, engine_dir,
+    Effort, Engine, Error, KeyRange, Kind, Obstacle, Options, Result, Sizes, View, Write, check_keys,
+    closed_error, corruption_marker, delete_by_batches, engine_dir,
 };
 use internals::Lsm;
 use journal::{DurableMark, JournalTail, WriteBack};
+use merge_filter::MergeFilters;
 use snapshots::Snapshots;
 use trees::{EDGE_KEYS, LIST_KEY, Tree, Trees, encode_key};
 use view::{LongView, ShortView};
@@ -114,6 +116,7 @@ struct Db {
     delaying: Mutex<()>,
     committing: Mutex<()>,
     merging: Mutex<()>,
+    filters: Arc<MergeFilters>,
     merger: Mutex<Option<JoinHandle<()>>>,
     /// Set when memtables are sealed. The merge thread clears it.
     is_flushing: AtomicBool,
@@ -128,7 +131,9 @@ impl Fjall {
     pub(super) fn open(dir: &Path, options: &Options) -> Result<Fjall> {
         // Connections may use half of the open files, and merges need some, too.
         let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX);
+        let filters = Arc::new(MergeFilters::default());
         let open_database = || {
+            let filters = filters.clone();
             Database::builder(dir)
                 .cache_size(options.engine_cache_bytes)
                 .max_cached_files(Some((files / 4).clamp(10, CACHED_FILES_MAX) as usize))
@@ -139,6 +144,7 @@ impl Fjall {
                 // fjall must not seal memtables by itself.
                 .max_journaling_size(u64::MAX)
                 .worker_threads(1)
+                .with_compaction_filter_factories(Arc::new(move |_| Some(filters.clone())))
                 .open()
         };
         let opening = || format!("opening {}", dir.display());
@@ -183,6 +189,7 @@ impl Fjall {
             delaying: Mutex::default(),
             committing: Mutex::default(),
             merging: Mutex::default(),
+            filters,
             merger: Mutex::default(),
             is_flushing: AtomicBool::new(false),
             has_failed: AtomicBool::new(false),
@@ -450,8 +457,8 @@ impl Engine for Fjall {
         db.mark.write(end).map_err(|error| io_error("writing checkpoint.rushkv", error))
     }
 
-    fn compact(&self, live_bytes: u64) -> Result<()> {
-        self.handle.get()?.compact(live_bytes, merge_plan::STEP_BYTES)
+    fn compact(&self, live_bytes: u64, effort: Effort) -> Result<Option<Obstacle>> {
+        self.handle.get()?.compact(live_bytes, effort, merge_plan::STEP_BYTES)
     }
 
     fn sizes(&self) -> Result<Sizes> {

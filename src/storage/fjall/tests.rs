@@ -281,12 +281,31 @@ fn compaction_returns_the_space_of_deleted_records() {
                 records.iter().skip(1).step_by(2).map(|it| Write::Delete(it.key().clone())).collect();
             records = records.into_iter().step_by(2).collect();
             engine.write(&deletes).unwrap();
-            engine.handle.get().unwrap().compact(u64::MAX, step_bytes).unwrap();
+            engine.handle.get().unwrap().compact(u64::MAX, Effort::Economical, step_bytes).unwrap();
             println!("values of {bytes} bytes, steps of {step_bytes}");
             assert_tables_shrink(dir.path(), full / 4 * 3);
             assert!(records_in(&engine, b"") == records);
         }
     }
+}
+
+#[test]
+fn a_thorough_compaction_returns_the_space_of_scattered_deletes() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = Fjall::open(dir.path(), &OPTIONS).unwrap();
+    let mut records: Vec<Write> = (0..400).map(|n| record(n, 10_000)).collect();
+    records.chunks(40).for_each(|piece| engine.load(b"d1", piece, false).unwrap());
+    engine.load(b"d1", &[], true).unwrap();
+    let full = table_bytes(dir.path());
+    for n in (0..400).step_by(4).rev() {
+        engine.write(&[Write::Delete(records.remove(n).key().clone())]).unwrap();
+    }
+    assert_eq!(engine.compact(u64::MAX, Effort::Economical).unwrap(), None);
+    assert!(table_bytes(dir.path()) > full / 10 * 9);
+    assert_eq!(engine.compact(u64::MAX, Effort::Thorough).unwrap(), None);
+    assert_tables_shrink(dir.path(), full / 10 * 8);
+    engine.close().unwrap();
+    assert!(records_in(&Fjall::open(dir.path(), &OPTIONS).unwrap(), b"") == records);
 }
 
 #[test]
@@ -367,7 +386,7 @@ fn compaction_returns_the_space_when_everything_was_deleted() {
     let engine = Fjall::open(dir.path(), &OPTIONS).unwrap();
     engine.load(b"d1", &[], true).unwrap();
     (1..=100).for_each(|n| engine.write(&[record(n, 20_000)]).unwrap());
-    engine.compact(LIVE_BYTES).unwrap();
+    engine.compact(LIVE_BYTES, Effort::Economical).unwrap();
     let full = table_bytes(dir.path());
     let mut delete = Batch::default();
     delete.delete("a key before all others");
@@ -375,7 +394,7 @@ fn compaction_returns_the_space_when_everything_was_deleted() {
     engine.apply(delete).unwrap();
     // The size of the live data can exceed the free space, because it is measured before compression. The merge needs
     // no more space than the current tables take up.
-    engine.compact(u64::MAX).unwrap();
+    engine.compact(u64::MAX, Effort::Economical).unwrap();
     assert_tables_shrink(dir.path(), full / 10);
 }
 
@@ -388,7 +407,7 @@ fn a_slow_read_does_not_make_a_compaction_useless() {
     let (full, view) = (table_bytes(dir.path()), engine.view().unwrap());
     records.iter().for_each(|it| engine.write(&[Write::Delete(it.key().clone())]).unwrap());
     std::thread::scope(|scope| {
-        scope.spawn(|| engine.compact(u64::MAX).unwrap());
+        scope.spawn(|| engine.compact(u64::MAX, Effort::Economical).unwrap());
         std::thread::sleep(Duration::from_millis(500));
         drop(view);
     });
@@ -400,21 +419,22 @@ fn a_view_still_reads_deleted_records_after_compaction() {
     let dir = tempfile::tempdir().unwrap();
     let engine = Fjall::open(dir.path(), &OPTIONS).unwrap();
     engine.apply(batch(1)).unwrap();
-    engine.compact(LIVE_BYTES).unwrap();
+    engine.compact(LIVE_BYTES, Effort::Economical).unwrap();
     let views = [engine.view().unwrap(), engine.long_view_of(Bytes::new()).unwrap()];
     let mut delete = Batch::default();
     delete.delete("large 1");
     engine.apply(delete).unwrap();
-    engine.compact(LIVE_BYTES).unwrap();
-    engine.compact(LIVE_BYTES).unwrap();
+    for effort in [Effort::Economical, Effort::Thorough] {
+        assert_eq!(engine.compact(LIVE_BYTES, effort).unwrap(), Some(Obstacle::Readers));
+    }
     for view in &views {
         assert_eq!(view.get(b"large 1").unwrap().map(|value| value.len()), Some(9000));
     }
     assert_eq!(engine.get(b"large 1").unwrap(), None);
     drop(views);
-    engine.compact(LIVE_BYTES).unwrap();
+    engine.compact(LIVE_BYTES, Effort::Economical).unwrap();
     engine.close().unwrap();
-    assert!(matches!(engine.compact(LIVE_BYTES), Err(Error::Refused(_))));
+    assert!(matches!(engine.compact(LIVE_BYTES, Effort::Economical), Err(Error::Refused(_))));
 }
 
 #[test]

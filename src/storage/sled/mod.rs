@@ -49,8 +49,8 @@ use sled::{Db, Error as SledError, IVec};
 
 use super::preimages::{Preimages, ViewId};
 use super::{
-    Engine, Error, KeyRange, Kind, Options, Result, Sizes, View, Write, check_keys, closed_error,
-    corruption_marker, delete_by_batches, engine_dir,
+    Effort, Engine, Error, KeyRange, Kind, Obstacle, Options, Result, Sizes, View, Write, check_keys,
+    closed_error, corruption_marker, delete_by_batches, engine_dir,
 };
 use view::SledView;
 
@@ -291,8 +291,8 @@ impl Engine for Sled {
         )
     }
 
-    fn compact(&self, _live_bytes: u64) -> Result<()> {
-        self.fill_segment()
+    fn compact(&self, _live_bytes: u64, _effort: Effort) -> Result<Option<Obstacle>> {
+        self.fill_segment().map(|()| None)
     }
 
     /// Returns the size of sled's main file. This file contains the small records and hardly ever shrinks.
@@ -537,7 +537,7 @@ mod tests {
             batch.delete(key);
             sled.apply(batch).unwrap();
         }
-        sled.compact(0).unwrap();
+        sled.compact(0, Effort::Thorough).unwrap();
         assert!(large() < 1024 * 1024, "{}", large());
         let all = (std::ops::Bound::Unbounded, std::ops::Bound::Unbounded);
         let view = sled.view().unwrap();

@@ -337,7 +337,7 @@ fn fjall_survives_power_losses_while_spaces_are_replaced() {
             durable = space;
             engine.drop_space(&prefix(space - 1))?;
             (1..10).try_for_each(|n| engine.write(&[records(space, n), vec![now(space, n)]].concat()))?;
-            engine.compact(u64::MAX)
+            engine.compact(u64::MAX, rushkv::storage::Effort::Thorough).map(drop)
         };
         round().unwrap();
         std::thread::scope(|scope| {

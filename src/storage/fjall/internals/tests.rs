@@ -225,3 +225,20 @@ fn dropped_tables_free_their_space() {
     bare.lsm.release(bare.now()).unwrap();
     assert!(bare.disk_bytes() < full / 4, "{} of {full}", bare.disk_bytes());
 }
+
+#[test]
+fn each_blob_file_knows_its_garbage_and_its_keys() {
+    let bare = Bare::new();
+    for piece in 0..2 {
+        let pairs = (10 * piece..10 * piece + 10).map(|number| (key(number), value(number, LARGE)));
+        bare.lsm.ingest(pairs, 0).unwrap();
+    }
+    bare.put(10..12, 8);
+    bare.flush();
+    assert!(bare.run(Step::Whole));
+    let [file] = bare.lsm.blob_files_with_garbage().unwrap()[..] else { panic!("not one file") };
+    assert_eq!((file.garbage / LARGE as u64, file.bytes / LARGE as u64), (2, 10));
+    let mut keys = Vec::new();
+    bare.lsm.keys_in_blob_files(&[file.id].into(), |key| keys.push(key.to_vec())).unwrap();
+    assert_eq!(keys, (12..20).map(|number| key(number).into_bytes()).collect::<Vec<_>>());
+}

@@ -56,19 +56,30 @@ fn a_routine_merge_that_has_freed_nothing_is_not_repeated() {
 
 #[test]
 fn a_compaction_takes_the_largest_step_that_fits() {
-    let cases: [(&str, Shape, &[Step], bool); 8] = [
-        ("a small tree", tree([10, 0, 100], 1000), &[Whole], false),
-        ("much garbage in blobs", tree([10, 0, 500], 5000).with_blobs(4000, 2000), &[Whole], false),
-        ("a large tree", tree([300, 0, 1000], 1000), &[Divide], true),
-        ("a large tree that was divided", tree([0, 300, 1000], 1000), &[Drain, Divide], true),
-        ("little room", tree([0, 300, 1000], 200), &[Drain], true),
-        ("no room", tree([0, 300, 1000], 50), &[], true),
-        ("almost everything is in the last level", tree([0, 10, 1000], 1000), &[], false),
-        ("no room for the garbage", tree([0, 0, 500], 300).with_blobs(4000, 2000), &[], true),
+    let cases: [(&str, Shape, &[Step], Option<Obstacle>); 9] = [
+        ("a small tree", tree([10, 0, 100], 1000), &[Whole], None),
+        ("much garbage in blobs", tree([10, 0, 500], 5000).with_blobs(4000, 2000), &[Whole], None),
+        ("a large tree", tree([300, 0, 1000], 1000), &[Divide], Some(Obstacle::Space)),
+        (
+            "a large tree that was divided",
+            tree([0, 300, 1000], 1000),
+            &[Drain, Divide],
+            Some(Obstacle::Space),
+        ),
+        ("little room", tree([0, 300, 1000], 200), &[Drain], Some(Obstacle::Space)),
+        ("a reader keeps the files", tree([0, 300, 1000], 1000).pinned(), &[], Some(Obstacle::Readers)),
+        ("no room", tree([0, 300, 1000], 50), &[], Some(Obstacle::Space)),
+        ("almost everything is in the last level", tree([0, 10, 1000], 1000), &[], None),
+        (
+            "no room for the garbage",
+            tree([0, 0, 500], 300).with_blobs(4000, 2000),
+            &[],
+            Some(Obstacle::Space),
+        ),
     ];
-    for (name, shape, steps, is_unfinished) in cases {
+    for (name, shape, steps, obstacle) in cases {
         let decision = Compaction::new(u64::MAX, STEP_BYTES).decide(&shape);
-        assert_eq!(decision, Decision { steps, is_unfinished }, "{name}");
+        assert_eq!(decision, Decision { steps, obstacle }, "{name}");
     }
 }
 
@@ -89,5 +100,36 @@ fn a_compaction_ends_when_the_garbage_no_longer_shrinks() {
 fn a_compaction_ends_although_clients_keep_writing() {
     let mut compaction = Compaction::new(u64::MAX, STEP_BYTES);
     let shape = tree([0, 300, 1000], 1000);
-    assert!((0..1000).any(|_| compaction.decide(&shape).steps.is_empty()));
+    let last = (0..1000).map(|_| compaction.decide(&shape)).find(|decision| decision.steps.is_empty());
+    assert_eq!(last.unwrap().obstacle, Some(Obstacle::Writes));
+}
+
+/// Returns blob files of 100 MiB with this much garbage each. Their ids are their garbage.
+fn blob_files(garbage: &[u64]) -> Vec<BlobFile> {
+    garbage.iter().map(|mib| BlobFile { id: *mib, bytes: 100 * MIB, garbage: mib * MIB }).collect()
+}
+
+#[test]
+fn a_relocation_starts_with_the_most_garbage_and_leaves_files_with_hardly_any() {
+    let shape = tree([0, 0, 1], 10_000);
+    let mut relocation = Relocation::new(&shape.files, blob_files(&[10, 4, 60, 25, 50]));
+    for expected in [&[50, 60][..], &[25], &[10], &[]] {
+        assert_eq!(relocation.next_files(&shape), Ok(expected.iter().copied().collect()));
+    }
+}
+
+#[test]
+fn a_relocation_needs_room_and_has_to_pay_off() {
+    let cases = [
+        ("no room", tree([0, 0, 1], 150), Err(Obstacle::Space)),
+        (
+            "a reader keeps the files",
+            tree([0, 0, 1], 500).with_blobs(200, 0).pinned(),
+            Err(Obstacle::Readers),
+        ),
+        ("the tables are much larger than the garbage", tree([0, 0, 1000], 10_000), Ok(BTreeSet::new())),
+    ];
+    for (name, shape, expected) in cases {
+        assert_eq!(Relocation::new(&shape.files, blob_files(&[25])).next_files(&shape), expected, "{name}");
+    }
 }

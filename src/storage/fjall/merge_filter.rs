@@ -1,0 +1,68 @@
+//! What a merge does with each record, in addition to dropping those that were replaced. fjall calls this a compaction filter.
+//!
+//! fjall rewrites a blob file only once 30 % of it is garbage, and that share is stored for good. To empty any other
+//! file, a merge writes each of its live values again. fjall then deletes the file, because nothing refers to it.
+
+use std::collections::HashSet;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+
+use fjall::LsmError;
+use fjall::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor, Verdict};
+use parking_lot::Mutex;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::internals::is_in_blob_file;
+
+/// The keys whose values a merge writes again. Only their hashes are kept, because a few more values do no harm.
+#[derive(Debug, Default)]
+pub(super) struct Relocated(HashSet<u64>);
+
+impl Relocated {
+    pub fn insert(&mut self, key: &[u8]) {
+        self.0.insert(xxh3_64(key));
+    }
+
+    fn contains(&self, key: &[u8]) -> bool {
+        !self.0.is_empty() && self.0.contains(&xxh3_64(key))
+    }
+}
+
+/// Creates the filter of each merge.
+#[derive(Default)]
+pub(super) struct MergeFilters {
+    relocated: AssertUnwindSafe<Mutex<Arc<Relocated>>>,
+}
+
+impl MergeFilters {
+    /// Runs a merge that writes the values of these keys to new blob files.
+    pub fn relocating<T>(&self, keys: Relocated, merge: impl FnOnce() -> T) -> T {
+        *self.relocated.lock() = Arc::new(keys);
+        let merged = merge();
+        *self.relocated.lock() = Arc::default();
+        merged
+    }
+}
+
+impl Factory for MergeFilters {
+    fn name(&self) -> &str {
+        "rushkv"
+    }
+
+    fn make_filter(&self, _context: &Context) -> Box<dyn CompactionFilter> {
+        Box::new(MergeFilter { relocated: self.relocated.lock().clone() })
+    }
+}
+
+struct MergeFilter {
+    relocated: Arc<Relocated>,
+}
+
+impl CompactionFilter for MergeFilter {
+    fn filter_item(&mut self, item: ItemAccessor<'_>, _context: &Context) -> Result<Verdict, LsmError> {
+        if is_in_blob_file(&item) && self.relocated.contains(item.key()) {
+            return Ok(Verdict::ReplaceValue(item.value()?));
+        }
+        Ok(Verdict::Keep)
+    }
+}
