@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use rushkv_protocol::txn::effect::Changed;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::plan::{self, Child, ChildStep, LastRead, Obstacles, ParentStep, Progress, Stage};
+use super::plan::{self, Child, ChildStep, LastRead, Need, Obstacles, ParentStep, Progress, Stage};
 use crate::cluster::moves::Reconciler;
 use crate::codec::{decode, encode};
 use crate::crash_point;
@@ -273,6 +273,13 @@ impl Job {
         if left <= plan::IMPORT_BYTES as u64 {
             return None;
         }
+        let other_split = |split: &Split| {
+            let copied = self.replicas.replica(split.child).map_or(0, |child| child.totals.bytes());
+            let nodes = state.current_replicas(split.child).iter().map(|replica| replica.node()).collect();
+            Need { child: split.child, nodes, bytes: split.bytes.saturating_sub(copied) }
+        };
+        let copying = state.splits.values().filter(|split| split.phase == SplitPhase::Copying);
+        let needs: &Vec<Need> = &copying.map(other_split).collect();
         let asked = state.current_replicas(self.child).iter().map(|replica| async move {
             let node = replica.node();
             let (free, reserve) = if *replica == self.replica.group.key().replica {
@@ -284,7 +291,8 @@ impl Job {
             } else {
                 return None;
             };
-            let needed = reserve.saturating_mul(2).saturating_add(left);
+            let needed =
+                reserve.saturating_mul(2).saturating_add(left + plan::promised(needs, self.child, node));
             Some((needed.checked_sub(free)?, node))
         });
         let (missing, node) = join_all(asked).await.into_iter().flatten().max()?;

@@ -2,6 +2,20 @@
 //!
 //! The child's leader calls [`decide_child`], and the parent's leader calls [`decide_parent`], each for one step at a time.
 
+/// The disk space that a split still needs for its copy, on each of its nodes.
+#[derive(Debug)]
+pub struct Need {
+    pub child: PartitionId,
+    pub nodes: Vec<NodeId>,
+    pub bytes: u64,
+}
+
+/// Returns how much of a node's free space the split into `child` has to leave to others. Only older splits count.
+/// Otherwise, all of them would wait although there is room for one, which frees its space when it ends.
+pub fn promised(needs: &[Need], child: PartitionId, node: NodeId) -> u64 {
+    needs.iter().filter(|need| need.child < child && need.nodes.contains(&node)).map(|need| need.bytes).sum()
+}
+
 #[cfg(test)]
 mod tests;
 
@@ -18,6 +32,7 @@ use crate::limits::BATCH_OPERATIONS_MAX;
 use crate::meta::{Split, SplitCommand, SplitPhase, State};
 use crate::placement::Tally;
 use crate::runtime::injected;
+use crate::types::{NodeId, PartitionId};
 
 /// The time from one read to the next if the child has all changes.
 const COPYING_INTERVAL: Duration = Duration::from_millis(50);

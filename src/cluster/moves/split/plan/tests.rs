@@ -1,7 +1,6 @@
 //! Tests the decisions of splits as tables. The simulation tests how they are carried out.
 
 use super::*;
-use crate::types::PartitionId;
 
 const CHILD: PartitionId = PartitionId(2);
 const COPIED: Tally = Tally { keys: 2, bytes: 20, hash: 7 };
@@ -178,4 +177,17 @@ fn totals_notice_another_value_of_the_same_size() {
     assert_eq!((of("2").keys, of("2").bytes), (2, 4));
     assert_ne!(of("2"), of("3"));
     assert_eq!(of("2").minus(tally(&[("a".into(), record("1"))])), tally(&[("b".into(), record("2"))]));
+}
+
+#[test]
+fn a_split_leaves_room_for_the_older_ones_on_its_nodes() {
+    let need = |child, nodes: [u32; 2], bytes| Need {
+        child: PartitionId(child),
+        nodes: nodes.map(NodeId).into(),
+        bytes,
+    };
+    let needs = [need(4, [1, 2], 100), need(5, [2, 3], 20), need(6, [1, 2], 3)];
+    for (child, node, expected) in [(4, 2, 0), (5, 2, 100), (5, 3, 0), (6, 1, 100), (6, 2, 120)] {
+        assert_eq!(promised(&needs, PartitionId(child), NodeId(node)), expected, "{child} on {node}");
+    }
 }
