@@ -115,6 +115,9 @@ fn closed_error(engine: Kind) -> Error {
 
 pub type Pair = (Bytes, Bytes);
 
+/// A key with its value, or with `None` if it was deleted.
+pub type Entry = (Bytes, Option<Bytes>);
+
 /// A range of keys. If its end is before its start, the range is empty; this is not an error.
 pub type KeyRange = (Bound<Bytes>, Bound<Bytes>);
 
@@ -347,6 +350,12 @@ pub trait View: Send {
     /// Returns the key-value pairs in a range. The bounds of the range may be longer than a valid key. The iterator
     /// ends after the first error.
     fn scan(&self, range: KeyRange, order: Order) -> Box<dyn Iterator<Item = Result<Pair>> + Send + '_>;
+
+    /// Like [`View::scan`], but also returns the deleted keys that the engine has to step over. Each step thus takes a
+    /// bounded time, and the caller can count them and stop.
+    fn entries(&self, range: KeyRange, order: Order) -> Box<dyn Iterator<Item = Result<Entry>> + Send + '_> {
+        Box::new(self.scan(range, order).map(|pair| pair.map(|(key, value)| (key, Some(value)))))
+    }
 }
 
 /// Maximum number of keys that [`delete_by_batches`] deletes per batch. The limit is low enough not to strain the

@@ -1,5 +1,7 @@
 //! What a merge does with each record, in addition to dropping those that were replaced. fjall calls this a compaction filter.
 //!
+//! In the last level, a merge removes the [deleted](super::encoding) keys.
+//!
 //! fjall rewrites a blob file only once 30 % of it is garbage, and that share is stored for good. To empty any other
 //! file, a merge writes each of its live values again. fjall then deletes the file, because nothing refers to it.
 
@@ -12,6 +14,7 @@ use fjall::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::encoding::DELETED;
 use super::internals::is_in_blob_file;
 
 /// The keys whose values a merge writes again. Only their hashes are kept, because a few more values do no harm.
@@ -59,10 +62,12 @@ struct MergeFilter {
 }
 
 impl CompactionFilter for MergeFilter {
-    fn filter_item(&mut self, item: ItemAccessor<'_>, _context: &Context) -> Result<Verdict, LsmError> {
-        if is_in_blob_file(&item) && self.relocated.contains(item.key()) {
-            return Ok(Verdict::ReplaceValue(item.value()?));
-        }
-        Ok(Verdict::Keep)
+    fn filter_item(&mut self, item: ItemAccessor<'_>, context: &Context) -> Result<Verdict, LsmError> {
+        Ok(match is_in_blob_file(&item) {
+            true if self.relocated.contains(item.key()) => Verdict::ReplaceValue(item.value()?),
+            // This makes it one of fjall's tombstones, which disappears together with the older values of its key.
+            false if context.is_last_level && *item.value()? == *DELETED => Verdict::Remove,
+            _ => Verdict::Keep,
+        })
     }
 }

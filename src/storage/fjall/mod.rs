@@ -20,10 +20,13 @@
 //! document, which only [`internals`] uses.
 
 mod compaction;
+mod encoding;
+mod gaps;
 mod internals;
 pub(super) mod journal;
 mod merge_filter;
 mod merge_plan;
+mod scan;
 mod snapshots;
 mod spaces;
 mod trees;
@@ -45,11 +48,12 @@ use super::{
     Effort, Engine, Error, KeyRange, Kind, Obstacle, Options, Result, Sizes, View, Write, check_keys,
     closed_error, corruption_marker, delete_by_batches, engine_dir,
 };
+use encoding::{DELETED, EMPTY, encode_key, encode_value};
 use internals::Lsm;
 use journal::{DurableMark, JournalTail, WriteBack};
 use merge_filter::MergeFilters;
 use snapshots::Snapshots;
-use trees::{EDGE_KEYS, LIST_KEY, Tree, Trees, encode_key};
+use trees::{EDGE_KEYS, LIST_KEY, Tree, Trees};
 use view::{LongView, ShortView};
 
 /// Free space that the memtables must have for [`Engine::is_ready`] to return true. A reserve is necessary because
@@ -239,13 +243,20 @@ impl Db {
             match write {
                 Write::Put(key, value) => {
                     bytes += value.len() as u64;
-                    batch.insert(&tree.lsm.keyspace, encode_key(key).as_ref(), value.as_ref());
+                    batch.insert(&tree.lsm.keyspace, encode_key(key).as_ref(), &*encode_value(value));
                 }
-                Write::Delete(key) => batch.remove(&tree.lsm.keyspace, encode_key(key).as_ref()),
+                Write::Delete(key) => batch.insert(&tree.lsm.keyspace, encode_key(key).as_ref(), DELETED),
             }
         }
         self.wait_for_merges(bytes)?;
-        self.commit(&self.committing.lock(), batch)?;
+        let committing = self.committing.lock();
+        for write in writes {
+            if let Write::Put(key, _) = write {
+                trees.of(key).gaps.lock().exclude(key);
+            }
+        }
+        self.commit(&committing, batch)?;
+        drop(committing);
         let before = self.unsealed_bytes.fetch_add(bytes, Relaxed);
         if before % WRITE_BACK_BYTES + bytes >= WRITE_BACK_BYTES {
             self.write_back.request();
@@ -273,9 +284,9 @@ impl Db {
         edges: impl IntoIterator<Item = &'a Arc<Tree>>,
     ) -> Result<()> {
         let (trees, mut batch) = (self.trees(), self.database.batch());
-        batch.insert(&trees.root().keyspace, LIST_KEY, trees.list());
+        batch.insert(&trees.root().keyspace, LIST_KEY, &*encode_value(&trees.list()));
         for tree in edges.into_iter().filter(|tree| !tree.is_loading.load(Relaxed)) {
-            EDGE_KEYS.into_iter().for_each(|key| batch.insert(&tree.lsm.keyspace, key, ""));
+            EDGE_KEYS.into_iter().for_each(|key| batch.insert(&tree.lsm.keyspace, key, EMPTY));
         }
         self.commit(committing, batch)
     }

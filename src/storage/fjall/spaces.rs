@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
-use fjall::KeyspaceCreateOptions;
+use fjall::{KeyspaceCreateOptions, Slice};
 
+use super::encoding::{EMPTY, encode_value};
 use super::internals::Lsm;
 use super::trees::{EDGE_KEYS, Tree, name};
 use super::{Committing, Db, io_error};
-use crate::storage::{Order, Result, Write, prefix_range};
+use crate::storage::{Result, Write, prefix_range};
 
 /// Further spaces share the root. Their memtables would be tiny, and fjall hangs when it opens more than 1,000 keyspaces.
 pub(super) const TREES_MAX: usize = 128;
@@ -18,9 +19,7 @@ impl Db {
     /// Returns the tree of a space, or creates it. Returns `None` if the space belongs in the root.
     fn own_tree(&self, prefix: &[u8], is_loading: bool) -> Result<Option<Arc<Tree>>> {
         let trees = self.trees();
-        let first = || {
-            trees.scan(&self.snapshots.current(), prefix_range(prefix), Order::Ascending).next().transpose()
-        };
+        let first = || trees.scan(&self.snapshots.current(), prefix_range(prefix)).next().transpose();
         if trees.0.contains_key(prefix) || trees.0.len() >= TREES_MAX || first()?.is_some() {
             return Ok(trees.0.get(prefix).cloned());
         }
@@ -39,11 +38,11 @@ impl Db {
     pub(super) fn load(&self, prefix: &[u8], writes: &[Write], is_last: bool) -> Result<()> {
         let tree = self.own_tree(prefix, !writes.is_empty() || !is_last)?;
         let Some(tree) = tree.filter(|tree| tree.is_loading.load(Relaxed)) else { return self.write(writes) };
-        let edge = |key: &'static [u8]| (key, &b""[..]);
+        let edge = |key: &'static [u8]| (key, Slice::from(EMPTY));
         let first = (tree.lsm.table_count() == 0).then(|| edge(EDGE_KEYS[0]));
         let last = is_last.then(|| edge(EDGE_KEYS[1]));
         let records = writes.iter().filter_map(|write| match write {
-            Write::Put(key, value) => Some((&key[..], &value[..])),
+            Write::Put(key, value) => Some((&key[..], Slice::from(&*encode_value(value)))),
             // A new space has nothing to delete.
             Write::Delete(_) => None,
         });

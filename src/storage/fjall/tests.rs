@@ -1,5 +1,7 @@
 //! Tests for the fjall engine: recovery of the journal after a simulated power loss, and compaction.
 
+mod queues;
+
 use std::fs;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};

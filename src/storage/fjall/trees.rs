@@ -1,6 +1,5 @@
 //! The trees of the database: one for each loaded space, and a root for all other keys. fjall calls them keyspaces.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::ops::RangeBounds as _;
@@ -9,15 +8,18 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use bytes::Bytes;
 use fjall::compaction::Leveled;
-use fjall::{Database, KeyspaceCreateOptions, KvSeparationOptions, Readable as _, Slice, Snapshot};
+use fjall::{Database, KeyspaceCreateOptions, KvSeparationOptions, Readable as _, Snapshot};
+use parking_lot::Mutex;
 
 use super::convert;
+use super::encoding::{decode_key, decode_value, encode_key};
+use super::gaps::Gaps;
 use super::internals::Lsm;
 use super::merge_plan::{BLOB_GARBAGE_TENTHS, BLOB_STEPS};
-use super::view::Records;
 use crate::storage::space::prefix_of;
 use crate::storage::{
-    ENGINE_KEY_BYTES_MAX, Error, KeyRange, Kind, Order, Result, clamp_bounds, is_empty_range, prefix_range,
+    ENGINE_KEY_BYTES_MAX, Entry, Error, KeyRange, Kind, Order, Pair, Result, clamp_bounds, is_empty_range,
+    prefix_range,
 };
 
 /// The root's key for the list of trees. [`encode_key`] never returns it.
@@ -30,8 +32,7 @@ pub(super) const EDGE_KEYS: [&[u8]; 2] = [&[0], &[0xFF]];
 const BLOB_BYTES_MIN: u32 = 1024;
 const BLOB_FILE_BYTES: u64 = 4 << 20;
 
-/// No record is this large. The stored length of a blob has no checksum.
-const VALUE_BYTES_MAX: usize = 64 << 20;
+pub(super) type Entries = Box<dyn Iterator<Item = Result<Entry>> + Send>;
 
 pub(super) struct Tree {
     pub lsm: Lsm,
@@ -41,6 +42,9 @@ pub(super) struct Tree {
     pub long_views: Arc<()>,
     /// The garbage in blob files before the last attempt to remove it.
     pub tried_garbage: AtomicU64,
+    pub gaps: Mutex<Gaps>,
+    /// Held by the scan that is adding a gap.
+    pub claiming: Mutex<()>,
 }
 
 impl Tree {
@@ -64,7 +68,28 @@ impl Tree {
             is_loading: AtomicBool::new(false),
             long_views: Arc::default(),
             tried_garbage: AtomicU64::new(0),
+            gaps: Mutex::default(),
+            claiming: Mutex::default(),
         }))
+    }
+
+    /// Returns the records and the deleted keys in a range. The iterator does not need the snapshot.
+    pub fn entries(&self, snapshot: &Snapshot, range: KeyRange, order: Order) -> Entries {
+        let (low, high) = clamp_bounds(range);
+        if is_empty_range(&(low.clone(), high.clone())) {
+            return Box::new(std::iter::empty());
+        }
+        let encode = |key: Bytes| encode_key(&key).into_owned();
+        let stored = self.lsm.range(snapshot, (low.map(encode), high.map(encode)));
+        let stored = stored.filter(|pair| !pair.as_ref().is_ok_and(|(key, _)| &**key == LIST_KEY));
+        let entries = stored.map(|pair| {
+            let (key, value) = pair.map_err(|error| convert(error, || "scanning".into()))?;
+            Ok((decode_key(&key), decode_value(&value)?))
+        });
+        match order {
+            Order::Ascending => Box::new(entries),
+            Order::Descending => Box::new(entries.rev()),
+        }
     }
 }
 
@@ -82,8 +107,8 @@ impl Trees {
         let failed = |error| convert(error, || "opening the trees".into());
         let root = Tree::open(database, &[]).map_err(failed)?;
         let list = root.lsm.keyspace.get(LIST_KEY).map_err(failed)?;
-        let (mut rest, mut trees) =
-            (list.as_deref().unwrap_or_default(), BTreeMap::from([(Bytes::new(), root)]));
+        let list = list.map_or(Ok(None), |list| decode_value(&list))?.unwrap_or_default();
+        let (mut rest, mut trees) = (&list[..], BTreeMap::from([(Bytes::new(), root)]));
         while let Some(prefix) = prefix_of(rest) {
             if !database.keyspace_exists(&name(prefix)) {
                 let message = format!("the files of the keyspace {} are missing", name(prefix));
@@ -116,7 +141,7 @@ impl Trees {
     }
 
     /// Returns the tree of a key.
-    pub fn of(&self, key: &[u8]) -> &Tree {
+    pub fn of(&self, key: &[u8]) -> &Arc<Tree> {
         prefix_of(key).and_then(|prefix| self.0.get(prefix)).unwrap_or_else(|| &self.0[&b""[..]])
     }
 
@@ -126,38 +151,24 @@ impl Trees {
             return Ok(None);
         }
         let value = snapshot.get(&self.of(key).lsm.keyspace, encode_key(key).as_ref());
-        value
-            .map_err(|error| convert(error, || "reading a key".into()))?
-            .as_ref()
-            .map(decode_value)
-            .transpose()
+        let value = value.map_err(|error| convert(error, || "reading a key".into()))?;
+        value.map_or(Ok(None), |value| decode_value(&value))
     }
 
-    /// Returns an iterator that does not need the snapshot, and ends after the first error.
-    pub fn scan(&self, snapshot: &Snapshot, range: KeyRange, order: Order) -> Records {
-        let open = |(lsm, (low, high)): (&Lsm, KeyRange)| {
-            let encode = |key: Bytes| encode_key(&key).into_owned();
-            lsm.range(snapshot, (low.map(encode), high.map(encode)))
-        };
-        let parts: Vec<_> = self.divide(clamp_bounds(range)).into_iter().map(open).collect();
-        let records = parts.into_iter().flatten();
-        let (mut records, mut has_failed) =
-            (records.filter(|it| !it.as_ref().is_ok_and(|(key, _)| &**key == LIST_KEY)), false);
-        Box::new(std::iter::from_fn(move || {
-            let record = match order {
-                _ if has_failed => None,
-                Order::Ascending => records.next(),
-                Order::Descending => records.next_back(),
-            }?;
-            let record = record.map_err(|error| convert(error, || "scanning".into()));
-            let pair = record.and_then(|(key, value)| Ok((decode_key(&key), decode_value(&value)?)));
-            has_failed = pair.is_err();
-            Some(pair)
-        }))
+    /// Returns an iterator that does not need the snapshot. It steps over all deleted keys, so use it to read a range once.
+    pub fn scan(
+        &self,
+        snapshot: &Snapshot,
+        range: KeyRange,
+    ) -> impl Iterator<Item = Result<Pair>> + Send + use<> {
+        let open = |(tree, range): (&Arc<Tree>, KeyRange)| tree.entries(snapshot, range, Order::Ascending);
+        let parts: Vec<Entries> = self.divide(range).into_iter().map(open).collect();
+        records_of(until_error(parts.into_iter().flatten()))
     }
 
     /// Divides a range among the trees, in key order.
-    fn divide(&self, (mut low, high): KeyRange) -> Vec<(&Lsm, KeyRange)> {
+    pub fn divide(&self, range: KeyRange) -> Vec<(&Arc<Tree>, KeyRange)> {
+        let (mut low, high) = clamp_bounds(range);
         let first = match &low {
             Included(key) | Excluded(key) => key.slice(..prefix_of(key).map_or(key.len(), <[u8]>::len)),
             Unbounded => Bytes::new(),
@@ -166,16 +177,16 @@ impl Trees {
         let spaces = self.0.range(first..).filter(|(prefix, _)| !prefix.is_empty());
         // The root has the keys up to each space, and after the last one.
         let ends = spaces.flat_map(|(prefix, tree)| {
-            [(self.root(), Excluded(prefix.clone())), (&tree.lsm, prefix_range(prefix).1)]
+            [(self.of(&[]), Excluded(prefix.clone())), (tree, prefix_range(prefix).1)]
         });
-        for (lsm, end) in ends.chain([(self.root(), Unbounded)]) {
+        for (tree, end) in ends.chain([(self.of(&[]), Unbounded)]) {
             match end {
                 Excluded(end) if !(low.clone(), Unbounded).contains(&end) => {}
                 Excluded(end) if (Unbounded, high.clone()).contains(&end) => {
-                    parts.push((lsm, (std::mem::replace(&mut low, Included(end.clone())), Excluded(end))));
+                    parts.push((tree, (std::mem::replace(&mut low, Included(end.clone())), Excluded(end))));
                 }
                 _ => {
-                    parts.push((lsm, (low, high)));
+                    parts.push((tree, (low, high)));
                     break;
                 }
             }
@@ -185,26 +196,17 @@ impl Trees {
     }
 }
 
-/// Encodes a key. fjall does not accept empty keys, so a zero byte is prepended to the empty key and to all keys that
-/// start with a zero byte. The encoded keys are distinct and have the same order as the original ones: "" < 00 < 00 00
-/// < 01 becomes 00 < 00 00 < 00 00 00 < 01.
-pub(super) fn encode_key(key: &[u8]) -> Cow<'_, [u8]> {
-    match key.first() {
-        Some(first) if *first != 0 => key.into(),
-        _ => [&[0], key].concat().into(),
-    }
+/// Ends an iterator after its first error. fjall would continue with the other tables, and return outdated values.
+pub(super) fn until_error<T>(items: impl Iterator<Item = Result<T>>) -> impl Iterator<Item = Result<T>> {
+    let mut items = Some(items);
+    std::iter::from_fn(move || {
+        let item = items.as_mut()?.next()?;
+        items.take_if(|_| item.is_err());
+        Some(item)
+    })
 }
 
-fn decode_key(encoded: &[u8]) -> Bytes {
-    Bytes::copy_from_slice(encoded.strip_prefix(&[0]).unwrap_or(encoded))
-}
-
-fn decode_value(value: &Slice) -> Result<Bytes> {
-    match value.len() {
-        ..=VALUE_BYTES_MAX => Ok(Bytes::copy_from_slice(value)),
-        bytes => Err(Error::Corrupt {
-            engine: Kind::Fjall,
-            message: format!("a value claims to have {bytes} bytes"),
-        }),
-    }
+/// Leaves out the deleted keys.
+pub(super) fn records_of(entries: impl Iterator<Item = Result<Entry>>) -> impl Iterator<Item = Result<Pair>> {
+    entries.filter_map(|entry| entry.map(|(key, value)| Some((key, value?))).transpose())
 }

@@ -9,9 +9,11 @@ use fjall::Snapshot;
 use parking_lot::Mutex;
 
 use super::Handle;
-use crate::storage::{Error, KeyRange, Order, Pair, Result, View, prefix_range};
+use super::scan::TreeScan;
+use super::trees::{records_of, until_error};
+use crate::storage::{Entry, Error, KeyRange, Order, Pair, Result, View, prefix_range};
 
-pub(super) type Records = Box<dyn Iterator<Item = Result<Pair>> + Send>;
+type Records = Box<dyn Iterator<Item = Result<Pair>> + Send>;
 
 pub(super) struct ShortView {
     pub handle: Handle,
@@ -24,10 +26,20 @@ impl View for ShortView {
     }
 
     fn scan(&self, range: KeyRange, order: Order) -> Box<dyn Iterator<Item = Result<Pair>> + Send + '_> {
-        match self.handle.get() {
-            Ok(db) => db.trees().scan(&self.snapshot, range, order),
-            Err(error) => Box::new(std::iter::once(Err(error))),
+        Box::new(records_of(self.entries(range, order)))
+    }
+
+    fn entries(&self, range: KeyRange, order: Order) -> Box<dyn Iterator<Item = Result<Entry>> + Send + '_> {
+        let trees = match self.handle.get() {
+            Ok(db) => db.trees(),
+            Err(error) => return Box::new(std::iter::once(Err(error))),
+        };
+        let open = |(tree, range)| TreeScan::new(&self.handle, tree, &self.snapshot, range, order);
+        let mut parts: Vec<TreeScan<'_>> = trees.divide(range).into_iter().map(open).collect();
+        if order == Order::Descending {
+            parts.reverse();
         }
+        Box::new(until_error(parts.into_iter().flatten()))
     }
 }
 
@@ -52,7 +64,8 @@ impl LongView {
     pub(super) fn open(handle: Handle, prefix: &[u8]) -> Result<LongView> {
         let db = handle.get()?;
         let (snapshot, trees) = (db.snapshots.current(), db.trees());
-        let records = trees.scan(&snapshot, prefix_range(prefix), Order::Ascending).peekable();
+        let records: Records = Box::new(trees.scan(&snapshot, prefix_range(prefix)));
+        let records = records.peekable();
         let _reader = trees.of(prefix).long_views.clone();
         Ok(LongView {
             handle,
