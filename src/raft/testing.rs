@@ -104,7 +104,7 @@ impl Bench {
         batch.set_time(self.time);
         let answer = machine.apply(index, command, &mut batch).unwrap();
         machine.finish(&mut batch).unwrap();
-        self.engine.apply(batch.into_batch()).unwrap();
+        self.engine.apply(batch.take_batch()).unwrap();
         machine.published(index);
         answer
     }
@@ -114,7 +114,7 @@ impl Bench {
         machine.checkpointed(index);
         let mut batch = ApplyBatch::new(&self.space);
         machine.drop_checkpointed(&mut batch).unwrap();
-        self.engine.apply(batch.into_batch()).unwrap();
+        self.engine.apply(batch.take_batch()).unwrap();
     }
 
     /// Returns all records in the space.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use indexmap::IndexMap;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::keyspace::Space;
 use super::state_machine::blocking;
@@ -150,6 +151,9 @@ pub struct ApplyBatch<'a> {
     /// Number of reads that the cache could not answer.
     misses: Cell<usize>,
     time: Option<u64>,
+    /// A lock that the batch takes once it has written this many bytes.
+    limit: Option<(&'a Mutex<()>, usize)>,
+    turn: Option<MutexGuard<'a, ()>>,
 }
 
 /// Maximum number of uncached reads per batch that may block the current thread. Any further read first moves the
@@ -163,7 +167,20 @@ pub struct Key(Bytes);
 
 impl<'a> ApplyBatch<'a> {
     pub(crate) fn new(space: &'a Space) -> ApplyBatch<'a> {
-        ApplyBatch { space, writes: IndexMap::new(), written_bytes: 0, misses: Cell::new(0), time: None }
+        ApplyBatch {
+            space,
+            writes: IndexMap::new(),
+            written_bytes: 0,
+            misses: Cell::new(0),
+            time: None,
+            limit: None,
+            turn: None,
+        }
+    }
+
+    /// Makes the batch wait for `turns` before it writes more than `bytes`. Keep the batch until its writes are stored.
+    pub(super) fn taking_turns_above(self, bytes: usize, turns: &'a Mutex<()>) -> ApplyBatch<'a> {
+        ApplyBatch { limit: Some((turns, bytes)), ..self }
     }
 
     /// Returns the partition time of the entry that is being applied, in milliseconds. Returns `None` if the leader has
@@ -210,6 +227,9 @@ impl<'a> ApplyBatch<'a> {
 
     pub fn put(&mut self, key: Key, value: Bytes) {
         self.written_bytes += value.len();
+        if let Some((turns, _)) = self.limit.take_if(|(_, bytes)| self.written_bytes > *bytes) {
+            self.turn = Some(turns.try_lock().unwrap_or_else(|| blocking(|| turns.lock())));
+        }
         self.writes.insert(key.0, Some(value));
     }
 
@@ -217,15 +237,38 @@ impl<'a> ApplyBatch<'a> {
         self.writes.insert(key.0, None);
     }
 
-    pub(crate) fn into_batch(self) -> Batch {
+    /// Removes the writes, and returns them.
+    pub(crate) fn take_batch(&mut self) -> Batch {
         let mut batch = Batch::default();
         batch.writes.reserve(self.writes.len() + STORE_WRITES_MAX);
-        for (key, value) in self.writes {
+        for (key, value) in self.writes.drain(..) {
             match value {
                 Some(value) => batch.put(key, value),
                 None => batch.delete(key),
             }
         }
         batch
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::state::keyspace::SpaceId;
+    use crate::storage::{Kind, Options};
+
+    #[test]
+    fn a_batch_holds_the_turn_from_its_limit_until_it_is_dropped() {
+        let engine = storage::open(Kind::Memory, "".as_ref(), &Options::default()).unwrap();
+        let (space, turns) = (Space::new(engine, SpaceId(1)), Mutex::new(()));
+        let mut batch = ApplyBatch::new(&space).taking_turns_above(4, &turns);
+        for is_locked in [false, true, true] {
+            batch.put(batch.key([b"k"]), "abc".into());
+            assert_eq!(turns.is_locked(), is_locked);
+        }
+        drop(batch.take_batch());
+        assert!(turns.is_locked());
+        drop(batch);
+        assert!(!turns.is_locked());
     }
 }

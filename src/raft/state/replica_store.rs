@@ -103,6 +103,8 @@ pub struct Store {
     checkpointing: Mutex<()>,
     /// A lock that is held while a replica's space is replaced, removed or marked as suspect.
     replacing: Mutex<()>,
+    /// A lock that is held while a replica applies a batch that is much larger than its commands.
+    pub(super) amplified_batches: Mutex<()>,
     request_memory: Arc<RequestMemory>,
 }
 
@@ -162,6 +164,7 @@ impl Store {
             inner: Mutex::new(inner),
             checkpointing: Mutex::new(()),
             replacing: Mutex::new(()),
+            amplified_batches: Mutex::new(()),
             request_memory: RequestMemory::new(REQUEST_BYTES),
         })
     }

@@ -44,6 +44,10 @@ const BATCH_BYTES_MAX: usize = 512 * 1024;
 /// larger than any command, so it only affects batches with such writes.
 const WRITTEN_BYTES_MAX: usize = 4 * 1024 * 1024;
 
+/// A batch that writes this much more than its commands contain waits for the other such batches of the node. Nothing else
+/// limits their memory: a follower that catches up can apply touches of large values in all its partitions together.
+const AMPLIFIED_BYTES_MIN: usize = 512 * 1024;
+
 /// Batches up to this size are applied directly on the current thread, if the engine is ready. Otherwise, the thread's
 /// other tasks are first moved to another thread, which slows them down. Without this move, three nodes served
 /// 1.22 times as many puts (measured with a limit of 256 KiB).
@@ -339,7 +343,7 @@ impl StateMachine {
         for _ in 0..DROPS_PER_CHECKPOINT {
             let mut batch = ApplyBatch::new(&self.space);
             self.machine.drop_checkpointed(&mut batch)?;
-            let batch = batch.into_batch();
+            let batch = batch.take_batch();
             if batch.is_empty() {
                 break;
             }
@@ -370,7 +374,9 @@ impl StateMachine {
             return Err(storage::Error::Refused(problem).into());
         }
         let _timer = self.metrics.apply_seconds.start_timer();
-        let mut batch = ApplyBatch::new(&self.space);
+        let unamplified_bytes = entries.iter().map(payload_bytes).sum::<usize>() + AMPLIFIED_BYTES_MIN;
+        let mut batch =
+            ApplyBatch::new(&self.space).taking_turns_above(unamplified_bytes, &self.store.amplified_batches);
         let mut replies = Vec::with_capacity(entries.len());
         let mut membership = None;
         for entry in entries {
@@ -391,14 +397,15 @@ impl StateMachine {
             });
         }
         self.machine.finish(&mut batch)?;
-        let mut batch = batch.into_batch();
+        let mut writes = batch.take_batch();
         let applied = log_id(&last.log_id);
         assert!(self.applied < Some(applied), "{}: can't apply {applied} after {:?}", self.key, self.applied);
-        Store::record_applied(&mut batch, self.key, applied);
+        Store::record_applied(&mut writes, self.key, applied);
         if let Some(membership) = &membership {
-            Store::record_membership(&mut batch, self.key, membership);
+            Store::record_membership(&mut writes, self.key, membership);
         }
-        self.store.engine().apply(batch)?;
+        self.store.engine().apply(writes)?;
+        drop(batch);
         self.applied = Some(applied);
         if let Some(membership) = membership {
             self.membership = membership;
