@@ -158,3 +158,7 @@ pub const PIPELINES_PER_CONNECTION_MAX: usize = 4;
 /// Size in bytes of the largest message that does not end a pipeline. After a larger message, the server responds to
 /// all requests that it has read, and then ends the stream to free its gRPC buffers, which never shrink.
 pub const PIPELINE_MESSAGE_BYTES_MAX: usize = 128 * 1024;
+
+/// Maximum total size in bytes of the stored values that the writes of a batch replace or check in one partition. Each
+/// replica reads them in one step, and other writes to the partition wait for about a millisecond per MiB.
+pub const STORED_BYTES_PER_BATCH_MAX: usize = 512 * 1024 * 1024;

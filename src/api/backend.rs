@@ -15,6 +15,7 @@ use crate::error::Result;
 use crate::kv::{self, Write};
 use crate::node::Node;
 use crate::proto::v1;
+use crate::replicas::work::WorkBudget;
 use crate::request::{Attempt, Consistency, Deadline, Routed, RoutedBatch, ScanPage, ScanQuery, WriteBatch};
 use crate::router::watcher::Watcher;
 
@@ -85,6 +86,9 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Checks the revision of the users that another node has authorized a forwarded call with.
     fn check_users_revision(&self, revision: u64) -> Result<()>;
+
+    /// Returns the node's budget for expensive work.
+    fn work_budget(&self) -> Arc<WorkBudget>;
 
     /// Returns whether recent reads did not have to wait for the disk.
     fn is_disk_fast(&self) -> bool {
@@ -169,6 +173,10 @@ impl Backend for Node {
 
     fn belongs_to_cluster(&self, id: &str) -> bool {
         self.view.belongs_to_cluster(id)
+    }
+
+    fn work_budget(&self) -> Arc<WorkBudget> {
+        self.replicas.work.clone()
     }
 
     fn check_users_revision(&self, revision: u64) -> Result<()> {

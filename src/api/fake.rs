@@ -20,7 +20,9 @@ use crate::kv::{Keys, Outcome, Record, Txn, Write};
 use crate::limits::{SCAN_MESSAGE_BYTES, SCAN_MESSAGE_RECORDS};
 use crate::meta::{self, TokenIndex, User, Users};
 use crate::proto::v1;
+use crate::replicas::memory::Memory;
 use crate::replicas::problem::{Problem, ProblemSource};
+use crate::replicas::work::WorkBudget;
 use crate::request::{Attempt, Consistency, Deadline, Routed, RoutedBatch, ScanPage, ScanQuery, WriteBatch};
 use crate::router::watcher::Watcher;
 use crate::tls::Tls;
@@ -199,6 +201,10 @@ impl Backend for Fake {
 
     fn belongs_to_cluster(&self, id: &str) -> bool {
         id == "c1"
+    }
+
+    fn work_budget(&self) -> Arc<WorkBudget> {
+        WorkBudget::new(Memory::default().work_bytes)
     }
 
     fn check_users_revision(&self, _revision: u64) -> Result<()> {

@@ -130,5 +130,5 @@ pub fn command_seeds() -> Vec<Vec<u8>> {
 
 pub fn record_seeds() -> Vec<Vec<u8>> {
     let live = |kind: u8| [&[b'k', kind, 0][..], &[1; 24], &[0; 16], &[0; 4], b"value"].concat();
-    vec![live(1), live(2), vec![0; 32], vec![0; 24], vec![0; 40], vec![0; 84]]
+    vec![live(1), live(2), vec![0; 32], vec![0; 24], vec![0; 48], vec![0; 84]]
 }

@@ -542,6 +542,7 @@ impl crate::raft::Machine for Machine {
         self.totals.moved_bytes.store(moved.bytes, Ordering::Relaxed);
         self.totals.keys.store(self.summary.keys.saturating_sub(moved.keys), Ordering::Relaxed);
         self.totals.bytes.store(self.summary.bytes.saturating_sub(moved.bytes), Ordering::Relaxed);
+        self.totals.large.store(self.summary.large, Ordering::Relaxed);
         self.totals.consistent.store(!self.inconsistent, Ordering::Relaxed);
         self.totals.written.store(self.written, Ordering::Relaxed);
         self.totals.expiring.store(self.summary.expiring, Ordering::Relaxed);

@@ -32,9 +32,9 @@ pub use machine::Machine;
 pub use published::Totals;
 #[cfg(test)]
 pub use read::assignment;
-pub use read::{ReadError, get, get_in, hash_at, page, scan, state, stored_in, time_in, verify};
+pub use read::{ReadError, get, get_in, hash_at, page, scan, state, stored_in, time_in, value_bytes, verify};
 pub use removal_turns::RemovalTurns;
-pub use totals::Summary;
+pub use totals::{LARGE_VALUE_BYTES, Summary};
 
 pub use rushkv_protocol::write::effect::{Record, Rejection};
 pub use rushkv_protocol::{Action, Keys, Outcome, Precondition, Txn, Write};

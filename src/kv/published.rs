@@ -13,6 +13,7 @@ use crate::raft::Clock;
 pub struct Totals {
     pub(super) keys: AtomicU64,
     pub(super) bytes: AtomicU64,
+    pub(super) large: AtomicU64,
     pub(super) written: AtomicBool,
     pub(super) halted: AtomicBool,
     pub(super) consistent: AtomicBool,
@@ -52,6 +53,11 @@ impl Totals {
 
     pub fn keys(&self) -> u64 {
         self.keys.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of keys whose value is [large](super::LARGE_VALUE_BYTES).
+    pub fn large_values(&self) -> u64 {
+        self.large.load(Ordering::Relaxed)
     }
 
     /// Returns the number of keys with an expiry, including those that have expired but have not been removed yet.

@@ -8,7 +8,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use super::assignment::Assignment;
 use super::assignment::Assignments;
 use super::checksums::Marks;
-use super::codec::{decode_stored, decode_value};
+use super::codec::{HEADER_BYTES, decode_stored, decode_value};
 use super::expiry::Time;
 use super::machine::{ASSIGNMENTS, HALTS, MARKS, RECORD, SEALS, TIME, TOTALS};
 use super::seals::Seals;
@@ -139,6 +139,12 @@ pub fn get(space: &Space, key: &[u8]) -> Result<Option<Record>, ReadError> {
     // expired.
     let now = decode_now(space.get_in_task(TIME)?)?;
     Ok(live(key, space.get_in_task(&record_key)?)?.and_then(|record| record.at(now)))
+}
+
+/// Returns about how large the stored value of a key is. If the key can't be read, this returns 0, and leaves it to the real
+/// read to report that.
+pub fn value_bytes(space: &Space, key: &[u8]) -> usize {
+    space.value_bytes(&record_key(key)).unwrap_or(0).saturating_sub(HEADER_BYTES)
 }
 
 /// Reads the record of a key from `view`.

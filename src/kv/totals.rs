@@ -17,6 +17,10 @@ use crate::codec::{Malformed, Reader};
 use crate::raft::SpaceView;
 use crate::storage::{self, Order};
 
+/// A value above this size is large. Reading a smaller one costs no more than the rest of an operation. Changing this changes
+/// the format of the totals.
+pub const LARGE_VALUE_BYTES: usize = 8 * 1024;
+
 /// Totals of the live records. Tombstones are not counted, because only some engines need them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Summary {
@@ -25,6 +29,8 @@ pub struct Summary {
     pub bytes: u64,
     /// The sum of the hashes of all records, modulo 2^128.
     pub hash: u128,
+    /// Number of records with a large value. While there is none, no call has to look up the size of a value.
+    pub large: u64,
     /// Number of records with an expiry. It is stored with the partition time and not with the other totals, so that
     /// partitions without such records store the same totals as before expiry was introduced.
     pub expiring: u64,
@@ -35,6 +41,7 @@ impl Summary {
         self.keys += 1;
         self.bytes += (key.len() + record.value.len()) as u64;
         self.hash = self.hash.wrapping_add(record.hash(key));
+        self.large += u64::from(record.value.len() > LARGE_VALUE_BYTES);
         self.expiring += u64::from(record.expiry != 0);
     }
 
@@ -45,6 +52,7 @@ impl Summary {
         self.keys = self.keys.wrapping_sub(1);
         self.bytes = self.bytes.wrapping_sub((key.len() + record.value.len()) as u64);
         self.hash = self.hash.wrapping_sub(hash);
+        self.large = self.large.wrapping_sub(u64::from(record.value.len() > LARGE_VALUE_BYTES));
         self.expiring = self.expiring.wrapping_sub(u64::from(record.expiry != 0));
         hash
     }
@@ -60,20 +68,23 @@ impl Summary {
     /// Returns the error to report when the stored totals do not match the counted records.
     pub(super) fn mismatch(&self, counted: &Summary) -> Malformed {
         let describe = |summary: &Summary| {
-            let Summary { keys, bytes, hash, expiring } = summary;
-            format!("{keys} keys, {expiring} of which expire, {bytes} bytes, hash {hash:032x}")
+            let Summary { keys, bytes, hash, large, expiring } = summary;
+            format!(
+                "{keys} keys, {large} of which are large and {expiring} expire, {bytes} bytes, hash {hash:032x}"
+            )
         };
         let problem = format!("expected {}, found {}", describe(self), describe(counted));
         Malformed::new("records", problem)
     }
 
     pub(super) fn encode(&self, tombstones: u64) -> Bytes {
-        let mut out = BytesMut::with_capacity(40);
+        let mut out = BytesMut::with_capacity(48);
         // The number may have wrapped around, see `subtract`.
         out.put_u64_le(self.keys & FIRST_NUMBER_MAX);
         out.put_u64_le(self.bytes);
         out.put_u64_le(tombstones);
         out.put_u128_le(self.hash);
+        out.put_u64_le(self.large);
         out.freeze()
     }
 
@@ -81,9 +92,9 @@ impl Summary {
     pub(super) fn decode(bytes: Bytes) -> Result<(Summary, u64), Malformed> {
         let mut input = Reader::new("totals", bytes);
         let (keys, bytes, tombstones) = (input.u64()?, input.u64()?, input.u64()?);
-        let hash = input.u128()?;
+        let (hash, large) = (input.u128()?, input.u64()?);
         input.end()?;
-        Ok((Summary { keys, bytes, hash, expiring: 0 }, tombstones))
+        Ok((Summary { keys, bytes, hash, large, expiring: 0 }, tombstones))
     }
 }
 

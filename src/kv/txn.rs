@@ -13,16 +13,45 @@ use super::read::{decode_now, live, record_key, record_range};
 use super::{Decided, Keys, ReadError, Record, Txn};
 use crate::codec::{decode, encode};
 use crate::error::{Error, Reason, Result};
-use crate::limits::TXN_REMEMBERED_BYTES_MAX;
+use crate::limits::{TXN_REMEMBERED_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::placement;
 use crate::proto::v1::TxnResponse;
 use crate::raft::Draft;
 use crate::runtime::injected;
 use crate::storage::Order;
 
-/// How many stored bytes the scans of a transaction may visit. Unlike its other limits, this one includes records that have
-/// expired or were deleted, so it only applies until they are removed.
-const SCANNED_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// Stepping over a key takes about as long as reading this many bytes.
+const STEP_BYTES: usize = 256;
+
+/// The key in an error's metadata that marks an exceeded [`Allowance`].
+const ALLOWANCE: &str = "allowance";
+
+/// How much an evaluation may read. Unlike the limits of a transaction, this includes keys that have expired or were
+/// deleted, so the same transaction may fit later.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Allowance {
+    /// The largest value, or about 4,000 keys. That takes a millisecond or two.
+    Small,
+    /// All that a transaction may read, and about 200,000 deleted keys.
+    Large,
+    /// Millions of deleted keys. Only for evaluations that hold up no write.
+    Reader,
+}
+
+impl Allowance {
+    fn bytes(self) -> usize {
+        match self {
+            Allowance::Small => VALUE_BYTES_MAX + 64 * 1024,
+            Allowance::Large => 64 * 1024 * 1024,
+            Allowance::Reader => 1024 * 1024 * 1024,
+        }
+    }
+}
+
+/// Returns whether a transaction has failed only because of its [`Allowance`]. It has then had no effect.
+pub fn exceeds_allowance(error: &Error) -> bool {
+    error.reason == Reason::Overloaded && error.metadata.contains_key(ALLOWANCE)
+}
 
 /// The result of a transaction, unless the records could not be read.
 pub type Evaluated<T> = Result<Result<T>, ReadError>;
@@ -58,7 +87,7 @@ pub fn read(
     reserve: impl Fn(usize) -> Result<()>,
 ) -> Evaluated<TxnResponse> {
     draft.time = decode_now(draft.get(TIME)?)?;
-    Ok(evaluate(txn, draft, base, reserve)?.map(|(response, _)| response))
+    Ok(evaluate(txn, draft, base, Allowance::Reader, reserve)?.map(|(response, _)| response))
 }
 
 /// Runs a transaction that may write. Its result only counts if the command takes effect.
@@ -71,12 +100,13 @@ pub fn decide(
     checksum: u32,
     draft: &mut Draft,
     base: u64,
+    allowance: Allowance,
     reserve: impl Fn(usize) -> Result<()>,
 ) -> (Decided, Evaluated<TxnResponse>) {
     if injected!(EvaluatedAtAppliedTime) {
         draft.time = decode_now(draft.get(TIME).unwrap_or_default()).unwrap_or_default();
     }
-    let (result, records) = match evaluate(txn, draft, base, reserve) {
+    let (result, records) = match evaluate(txn, draft, base, allowance, reserve) {
         Err(error) => return (Decided::default(), Err(error)),
         Ok(Err(error)) if error.reason == Reason::Overloaded => return (Decided::default(), Ok(Err(error))),
         Ok(Ok((response, records))) if records.is_empty() && injected!(EmptyEntryLeftOut) => {
@@ -113,10 +143,11 @@ fn evaluate(
     txn: &Txn,
     draft: &mut Draft,
     revision_base: u64,
+    allowance: Allowance,
     reserve: impl Fn(usize) -> Result<()>,
 ) -> Evaluated<(TxnResponse, Changed)> {
     let at = Moment { revision: revision_base + draft.index, now: draft.time };
-    let mut records = DraftRecords { draft, scanned_bytes: 0, failure: None };
+    let mut records = DraftRecords { draft, meter: Meter { allowance, bytes: 0 }, failure: None };
     let result = txn.evaluate(&mut records, at, |response| reserve(response_bytes(response)));
     if result.is_err() && injected!(FailedWritesKept) {
         let _ = Txn::default().then(txn.then[0].clone()).evaluate(&mut records, at, |_| Ok(()));
@@ -126,8 +157,25 @@ fn evaluate(
 
 struct DraftRecords<'a> {
     draft: &'a mut Draft,
-    scanned_bytes: usize,
+    meter: Meter,
     failure: Option<ReadError>,
+}
+
+/// Counts what an evaluation has read.
+struct Meter {
+    allowance: Allowance,
+    bytes: usize,
+}
+
+impl Meter {
+    fn count(&mut self, key: &[u8], stored: Option<&Bytes>) -> Result<()> {
+        self.bytes += STEP_BYTES + key.len() + stored.map_or(0, Bytes::len);
+        if self.bytes <= self.allowance.bytes() {
+            return Ok(());
+        }
+        let message = "the transaction has to step over too many deleted or expired keys; try again when they are removed";
+        Err(Error::new(Reason::Overloaded, message).with(ALLOWANCE, self.allowance.bytes()))
+    }
 }
 
 /// Keeps the cause of a failed read, and returns an error that ends the evaluation.
@@ -138,6 +186,7 @@ fn abort(failure: &mut Option<ReadError>, cause: impl Into<ReadError>) -> Error 
 impl Records for DraftRecords<'_> {
     fn get(&mut self, key: &Bytes) -> Result<Option<Record>> {
         let stored = self.draft.get(&record_key(key)).map_err(|error| abort(&mut self.failure, error))?;
+        self.meter.count(key, stored.as_ref())?;
         live(key, stored).map_err(|error| abort(&mut self.failure, error))
     }
 
@@ -149,15 +198,11 @@ impl Records for DraftRecords<'_> {
         let order = if reverse { Order::Descending } else { Order::Ascending };
         let mut continues = Ok(true);
         let scanned = self.draft.scan(record_range(keys), order, |(key, stored)| {
-            self.scanned_bytes += key.len() + stored.len() + size_of::<Record>();
-            continues = match live(&key[1..], Some(stored)) {
-                _ if self.scanned_bytes > SCANNED_BYTES_MAX => {
-                    let message = format!("{keys} has too many records that are waiting for their removal");
-                    Err(Error::new(Reason::Overloaded, message))
-                }
-                Ok(record) => record.map_or(Ok(true), |record| visit(key.slice(1..), record)),
-                Err(error) => Err(abort(&mut self.failure, error)),
-            };
+            continues =
+                self.meter.count(&key, stored.as_ref()).and_then(|()| match live(&key[1..], stored) {
+                    Ok(record) => record.map_or(Ok(true), |record| visit(key.slice(1..), record)),
+                    Err(error) => Err(abort(&mut self.failure, error)),
+                });
             continues == Ok(true)
         });
         scanned.map_err(|error| abort(&mut self.failure, error)).and(continues.map(drop))

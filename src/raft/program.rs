@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::state::state_machine::blocking;
 use super::{Space, SpaceView};
-use crate::storage::{self, KeyRange, Order, Pair};
+use crate::storage::{self, Entry, KeyRange, Order};
 
 /// Returns the command for the log index [`Draft::index`]. The state machine must refuse that command at any other index,
 /// because the program has then not seen all entries before it.
@@ -66,12 +66,13 @@ impl Draft {
         self.overlay.insert(key, value);
     }
 
-    /// Passes the pairs in a range, which must not be empty, to `visit` until it returns false.
+    /// Passes the entries in a range, which must not be empty, to `visit` until it returns false. They include the deleted
+    /// keys that it has to step over.
     pub fn scan(
         &mut self,
         range: KeyRange,
         order: Order,
-        mut visit: impl FnMut(Pair) -> bool,
+        mut visit: impl FnMut(Entry) -> bool,
     ) -> storage::Result<()> {
         let is_ascending = order == Order::Ascending;
         let mut written = self.overlay.range(range.clone());
@@ -83,7 +84,7 @@ impl Draft {
                 Some(view) => view,
                 none => none.insert(self.space.view()?),
             };
-            let mut stored = view.scan(range, order);
+            let mut stored = view.entries(range, order);
             let mut next = stored.next().transpose()?;
             loop {
                 let comes_first = |key: &Bytes| {
@@ -91,11 +92,11 @@ impl Draft {
                 };
                 let (key, value) = match (written.next_if(|(key, _)| comes_first(key)), &next) {
                     (Some((key, value)), _) => (key.clone(), value.clone()),
-                    (None, Some((key, value))) => (key.clone(), Some(value.clone())),
+                    (None, Some((key, value))) => (key.clone(), value.clone()),
                     (None, None) => return Ok(()),
                 };
                 self.cost += KEY_COST + value.as_ref().map_or(0, Bytes::len);
-                if value.is_some_and(|value| !visit((key.clone(), value))) {
+                if !visit((key.clone(), value)) {
                     return Ok(());
                 }
                 if next.as_ref().is_some_and(|(next, _)| *next == key) {

@@ -1,6 +1,7 @@
 //! Checkpoints make applied entries durable in the engine, so that the log can be purged.
 
 use std::sync::Weak;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use prometheus::{Histogram, HistogramOpts, Registry};
@@ -102,7 +103,8 @@ pub(crate) async fn run_checkpoints(replicas: Weak<Replicas>, checkpoint_seconds
             true => (CHECKPOINT_INTERVAL_LOW, now_applied != applied || !is_purged),
             false => (CHECKPOINT_INTERVAL, now_applied != applied),
         };
-        if !(grown || has_news && last_checkpoint.elapsed() >= interval) {
+        let is_wanted = replicas.wants_checkpoint.swap(false, Ordering::Relaxed);
+        if !(grown || is_wanted || has_news && last_checkpoint.elapsed() >= interval) {
             continue;
         }
         let timer = checkpoint_seconds.start_timer();

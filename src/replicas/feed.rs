@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::requests::{suspect_error, wait_to_read};
-use super::{LocalReplica, Replica, Replicas, refused};
+use super::requests::suspect_error;
+use super::work::Kind;
+use super::{LocalReplica, Replica, Replicas, costs, refused};
 use crate::error::{Error, Reason, Result};
 use crate::kv::feed::{Batch, Change, Child, Copied, Detail, Page, Query, Read, Stop, Value};
 use crate::kv::{self, Assignment, Keys};
@@ -213,7 +214,7 @@ impl Reader<'_> {
     async fn page(&self, bounds: &Bounds, copied: Option<Copied>, rest: Keys) -> Result<Read> {
         rest.check()?;
         self.confirm().await?;
-        let permit = wait_to_read(&self.replicas.page_readers, self.deadline).await?;
+        let permit = self.replicas.work.start(Kind::Scan, costs::PAGE, self.deadline).await?;
         let (view, mut index) =
             self.replicas.leader_view(self.partition, self.replica, self.deadline).await?;
         if injected!(LateViewRevision) {
@@ -253,7 +254,7 @@ impl Reader<'_> {
             }
             read => return Ok(read),
         };
-        let permit = wait_to_read(&self.replicas.page_readers, self.deadline).await?;
+        let permit = self.replicas.work.start(Kind::Scan, costs::PAGE, self.deadline).await?;
         let (view, _) = self.replicas.leader_view(self.partition, self.replica, self.deadline).await?;
         let read = move |view: &SpaceView| {
             let _permit = permit;

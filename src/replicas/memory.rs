@@ -67,10 +67,8 @@ pub struct Memory {
     pub request_bytes_max: usize,
     /// Maximum total size of the responses that clients have not read yet.
     pub response_bytes_max: usize,
-    /// Maximum number of threads that read keys. Each holds a record that is not counted yet.
-    pub key_readers_max: usize,
-    /// Maximum number of threads that read a page of a scan. Each holds a few records of every partition.
-    pub page_readers_max: usize,
+    /// The [budget](super::work) for reads and writes that cost more than their requests.
+    pub work_bytes: usize,
 }
 
 impl Memory {
@@ -110,8 +108,7 @@ impl Memory {
             },
             request_bytes_max: REQUEST_BYTES_MAX.min(request_bytes),
             response_bytes_max: RESPONSE_BYTES_MAX.min(request_bytes),
-            key_readers_max: (total / (2 * MIB)).min(256) as usize,
-            page_readers_max: (total.saturating_sub(96 * MIB) / (16 * MIB)).clamp(1, 128) as usize,
+            work_bytes: share(4, 128) as usize,
         }
     }
 

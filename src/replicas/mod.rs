@@ -6,6 +6,8 @@ pub mod checkpoints;
 pub mod clock;
 mod cluster_view;
 mod copy_rate;
+mod costs;
+pub mod current_user;
 mod cut;
 pub mod disk_space;
 pub mod feed;
@@ -22,15 +24,16 @@ pub mod requests;
 mod scan;
 pub mod scrub_requests;
 mod txn;
+pub mod work;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::Semaphore;
 
 use crate::error::{Error, Reason, Result};
 use crate::hint::START_OVER;
@@ -45,6 +48,7 @@ use copy_rate::CopyRate;
 use disk_space::Disk;
 use memory::Memory;
 use scrub_requests::ScrubRequests;
+use work::WorkBudget;
 
 /// An fsync that takes longer than this counts as a hang. The limit is high because disks that stall for half a minute
 /// usually recover.
@@ -71,6 +75,21 @@ pub struct LocalReplica {
     pub calls: call_rate::CallRate,
     /// Why the split that this replica drives does not continue. Empty if it does.
     pub split_problem: Mutex<String>,
+    incoming: costs::IncomingValues,
+}
+
+impl LocalReplica {
+    pub fn new(group: raft::Group, totals: Arc<kv::Totals>, feed: Arc<kv::feed::Ring>) -> LocalReplica {
+        LocalReplica {
+            group,
+            totals,
+            feed,
+            hold: hold::Hold::default(),
+            calls: call_rate::CallRate::default(),
+            split_problem: Mutex::default(),
+            incoming: costs::IncomingValues::default(),
+        }
+    }
 }
 
 /// The members of a group, as reported by its leader after a quorum has confirmed the leadership.
@@ -136,9 +155,9 @@ pub struct Replicas {
     carrier: Arc<dyn Carrier>,
     pub(crate) disk: Disk,
     open: RwLock<BTreeMap<PartitionId, Replica>>,
-    /// One permit for each thread that may read keys, and for each that may read a page of a scan.
-    key_readers: Arc<Semaphore>,
-    page_readers: Arc<Semaphore>,
+    pub work: Arc<WorkBudget>,
+    /// Set if a transaction had to step over the tombstones that only a checkpoint removes.
+    wants_checkpoint: AtomicBool,
     pub(crate) copy_rate: CopyRate,
     pub(crate) scrub_requests: ScrubRequests,
 }
@@ -155,8 +174,8 @@ impl Replicas {
         Arc::new(Replicas {
             view,
             supervisor,
-            key_readers: Arc::new(Semaphore::new(memory.key_readers_max)),
-            page_readers: Arc::new(Semaphore::new(memory.page_readers_max)),
+            work: WorkBudget::new(memory.work_bytes),
+            wants_checkpoint: AtomicBool::new(false),
             feed_memory: kv::feed::FeedMemory::new(memory.feed_bytes),
             memory,
             wal,

@@ -1,12 +1,11 @@
 //! Makes one attempt at a call, using this node's replicas.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 use super::clock::set_time;
+use super::costs::{self, Charge};
+use super::work::Kind;
 use super::{Replica, Replicas, read_budget};
 use crate::codec::Malformed;
 use crate::error::{Error, Reason, Result};
@@ -24,6 +23,9 @@ pub(crate) const PARTITION: &str = "partition";
 
 /// Key in an error's metadata for the node number of the group's leader.
 pub(crate) const LEADER: &str = "leader_number";
+
+/// A value up to this size is read on the caller's thread, which takes less time than handing it to another one.
+const INLINE_VALUE_BYTES_MAX: usize = 128 * 1024;
 
 impl Replicas {
     /// Proposes a command to a group that this node leads. For group 0, `attempt` has no effect, because only
@@ -86,14 +88,20 @@ impl Replicas {
                 "only the leader of a partition decides a transaction",
             ));
         }
+        let mut charge = Charge::default();
         if let kv::Command::Writes(ops) = &command {
             // Another node may have sent these writes.
             Write::check_batch(ops)?;
             self.check_writable(partition, &replica, ops.iter())?;
+            if replica.must_charge(ops) {
+                charge = Box::pin(self.charge_writes(&replica, ops, deadline)).await?;
+            }
         }
         // Don't hold a second copy of the values while the write waits.
         drop(command);
-        self.replicate(&replica, encoded, None, attempt, deadline).await
+        let answer = self.replicate(&replica, encoded, None, attempt, deadline).await;
+        charge.settle(&answer);
+        answer
     }
 
     pub(super) fn check_writable<'a>(
@@ -273,24 +281,30 @@ impl Replicas {
             // A read from a slow disk takes a thread of its own.
             let permit = match self.is_disk_fast() {
                 true => None,
-                false => Some(wait_to_read(&self.key_readers, deadline).await?),
+                false => Some(Box::pin(self.work.start(Kind::Get, costs::THREAD, deadline)).await?),
             };
-
-            let record = kv::get(&space, key).map_err(|error| self.read_error(partition, &error));
+            let is_small =
+                replica.totals.large_values() == 0 || kv::value_bytes(&space, key) <= INLINE_VALUE_BYTES_MAX;
+            let record = is_small.then(|| kv::get(&space, key));
             if permit.is_some() {
                 // The task keeps that thread until it yields, so the permit has to last as long.
                 tokio::task::yield_now().await;
             }
-            self.check_key_range(partition, &replica, &keys)?;
-            reserve(record.iter().flatten().map(|record| record.value.len()).sum())?;
-            return Ok(vec![record]);
+            if let Some(record) = record {
+                let record = record.map_err(|error| self.read_error(partition, &error));
+                self.check_key_range(partition, &replica, &keys)?;
+                reserve(record.iter().flatten().map(|record| record.value.len()).sum())?;
+                return Ok(vec![record]);
+            }
         }
+        // `reserve` counts each record as soon as it has been read, so the budget only has to cover one.
+        let cost = if replica.has_large_values() { costs::LARGE_READ } else { costs::THREAD };
         let asked = keys.clone();
-        let permit = wait_to_read(&self.key_readers, deadline).await?;
-        let read =
-            crate::runtime::spawn_blocking(move || (read_keys(&space, &asked, reserve), permit).0).await;
-        let read =
-            read.map_err(|error| Error::new(Reason::Internal, format!("the read was aborted: {error}")))?;
+        let read = Box::pin(async {
+            let permit = self.work.start(Kind::Get, cost, deadline).await?;
+            permit.run(move || read_keys(&space, &asked, reserve)).await
+        });
+        let read = read.await?;
         let records = read.map_err(|error| self.read_error(partition, &error))??;
         self.check_key_range(partition, &replica, &keys)?;
         let checked = |record: Found| record.map_err(|error| self.read_error(partition, &error));
@@ -427,16 +441,6 @@ pub(crate) fn suspect_error(partition: PartitionId) -> Error {
          agree; nothing was changed; see rushkvctl cluster health"
     );
     Error::new(Reason::PartitionHalted, message)
-}
-
-/// Waits until another thread may read from the engine.
-pub(super) async fn wait_to_read(
-    readers: &Arc<Semaphore>,
-    deadline: Deadline,
-) -> Result<OwnedSemaphorePermit> {
-    // The semaphore is never closed.
-    let permit = timeout_at(deadline, readers.clone().acquire_owned()).await.ok().and_then(Result::ok);
-    permit.ok_or_else(|| Error::new(Reason::Overloaded, "too many reads are waiting for the disk"))
 }
 
 fn convert_read_error(partition: PartitionId, error: &kv::ReadError) -> Error {

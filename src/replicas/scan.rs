@@ -6,8 +6,9 @@ use std::ops::Bound;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 
-use super::Replicas;
-use super::requests::{PARTITION, wait_to_read};
+use super::requests::PARTITION;
+use super::work::Kind;
+use super::{Replicas, costs};
 use crate::error::{Error, Reason, Result};
 use crate::limits::{SCAN_MESSAGE_BYTES, SCAN_MESSAGE_RECORDS};
 use crate::meta::Generations;
@@ -19,6 +20,9 @@ use crate::{kv, placement, runtime};
 
 /// How many times to try to read a page if its view expires.
 const VIEW_ATTEMPTS: usize = 3;
+
+/// A page ends after this much was read. Without it, a page of keys could read a thousand large values.
+const READ_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 impl Replicas {
     /// Reads a page from this node's replicas. If one of them can't be read, the error names its partition.
@@ -44,10 +48,11 @@ impl Replicas {
             });
             let (spaces, replicas): (Vec<_>, Vec<_>) = try_join_all(reads).await?.into_iter().unzip();
             let asked = query.clone();
-            let permit = wait_to_read(&self.page_readers, deadline).await?;
-            let page = runtime::spawn_blocking(move || (scan_page(&spaces, &asked), permit).0)
-                .await
-                .map_err(|error| Error::new(Reason::Internal, error.to_string()))?;
+            // The merge holds the next record of each partition.
+            let large = replicas.iter().filter(|replica| replica.has_large_values()).count();
+            let permit =
+                self.work.start(Kind::Scan, costs::PAGE + large * costs::LARGE_READ, deadline).await?;
+            let page = permit.run(move || scan_page(&spaces, &asked)).await?;
             match page {
                 Err((_, kv::ReadError::Storage(storage::Error::ViewExpired { .. }))) => {}
                 Err((partition, error)) => {
@@ -113,8 +118,8 @@ fn scan_page(
     }
     let limit = query.limit.min(SCAN_MESSAGE_RECORDS);
     let mut records = Vec::new();
-    let mut bytes = 0;
-    while records.len() < limit && bytes < SCAN_MESSAGE_BYTES {
+    let (mut bytes, mut read_bytes) = (0, 0);
+    while records.len() < limit && bytes < SCAN_MESSAGE_BYTES && read_bytes < READ_BYTES_MAX {
         let Some(Head { key, mut record, index, .. }) = heads.pop() else {
             break;
         };
@@ -123,6 +128,7 @@ fn scan_page(
             let (key, record) = next.map_err(|error| (*partition, error))?;
             heads.push(Head { key, record, index, reverse: query.reverse });
         }
+        read_bytes += record.value.len();
         if query.keys_only {
             record.value = Bytes::new();
         }

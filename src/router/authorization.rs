@@ -7,24 +7,14 @@
 use super::Router;
 use crate::error::{Error, Reason, Result};
 use crate::meta::Login;
+use crate::replicas::current_user::with_login;
 use crate::runtime::unix_ms;
-
-tokio::task_local! {
-    /// The user whose call is being executed.
-    static LOGIN: Option<Login>;
-}
-
-/// Runs a call on behalf of a user, or of a caller that needs no token. This does not extend to tasks that it spawns.
-pub fn on_behalf_of<F: Future>(login: Option<Login>, call: F) -> impl Future<Output = F::Output> {
-    LOGIN.scope(login, call)
-}
 
 impl Router {
     /// Checks that the user of the current call still has the rights that the call was authorized with. Returns the
     /// revision of the users that confirms this, or 0 if the caller needs no token.
     pub(super) fn authorize_again(&self) -> Result<u64> {
-        let check = |login: &Option<Login>| {
-            let Some(Login { user, token, .. }) = login else { return Ok(0) };
+        let check = |Login { user, token, .. }: &Login| {
             let index = self.tokens.borrow();
             let Ok(current) = index.log_in(token.as_ref(), unix_ms()) else {
                 let message = format!("the access of the user {} was revoked, or has expired", user.name);
@@ -39,6 +29,6 @@ impl Router {
                 }
             }
         };
-        LOGIN.try_with(check).unwrap_or(Ok(0))
+        with_login(check).unwrap_or(Ok(0))
     }
 }

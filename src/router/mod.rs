@@ -2,7 +2,7 @@
 //! forwarded at most once, and is retried until its deadline as long as it certainly had no effect. A write with an unknown
 //! outcome is never repeated here; the client can do that safely, with its request id.
 
-pub mod authorization;
+mod authorization;
 pub mod cluster_version;
 mod copy;
 mod cut;

@@ -254,6 +254,11 @@ pub trait Engine: fmt::Debug + Send + Sync + 'static {
     /// Batches are atomic: once a call has seen one write of a batch, all later calls and views see the whole batch.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>>;
 
+    /// Returns about how large the value of `key` is, or 0 if there is none. This can be much cheaper than reading it.
+    fn value_bytes(&self, key: &[u8]) -> Result<usize> {
+        Ok(self.get(key)?.map_or(0, |value| value.len()))
+    }
+
     /// Returns the result of [`Engine::get`] if it is in the record cache, otherwise `None`. Never blocks on the disk.
     fn cached(&self, _key: &[u8]) -> Option<Option<Bytes>> {
         None

@@ -174,6 +174,10 @@ impl<E: Engine> Engine for CachedEngine<E> {
         Ok(found)
     }
 
+    fn value_bytes(&self, key: &[u8]) -> Result<usize> {
+        self.engine.value_bytes(key)
+    }
+
     fn reads_are_fast(&self) -> bool {
         let slow_until = self.slow_until.load(Ordering::Relaxed);
         // Avoid reading the clock if no read has been slow so far.

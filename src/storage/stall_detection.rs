@@ -114,6 +114,10 @@ impl<E: Engine> Engine for MonitoredEngine<E> {
         self.engine.cached(key)
     }
 
+    fn value_bytes(&self, key: &[u8]) -> Result<usize> {
+        self.engine.value_bytes(key)
+    }
+
     fn reads_are_fast(&self) -> bool {
         self.engine.reads_are_fast()
     }

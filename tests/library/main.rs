@@ -20,3 +20,4 @@ mod storage_data_dir;
 mod storage_properties;
 mod tidy;
 mod wal_fixtures;
+mod work_budget;

@@ -21,7 +21,7 @@ use rushkv::storage::{self, Batch, Kind, Order};
 use rushkv_protocol::token::TokenHash;
 use tokio::time::Instant;
 
-const ENGINES: [Kind; 2] = [Kind::Fjall, Kind::Sled];
+pub(crate) const ENGINES: [Kind; 2] = [Kind::Fjall, Kind::Sled];
 
 fn options(dir: &Path, engine: Kind) -> Options {
     Options {
@@ -45,15 +45,15 @@ fn options(dir: &Path, engine: Kind) -> Options {
     }
 }
 
-fn soon() -> Instant {
+pub(crate) fn soon() -> Instant {
     Instant::now() + Duration::from_secs(20)
 }
 
-async fn open(dir: &Path, engine: Kind) -> Arc<Node> {
+pub(crate) async fn open(dir: &Path, engine: Kind) -> Arc<Node> {
     Node::open(options(dir, engine), &prometheus::Registry::new()).await.unwrap()
 }
 
-async fn ready(node: &Node) {
+pub(crate) async fn ready(node: &Node) {
     let deadline = soon();
     while !node.status.problems().is_empty() {
         assert!(Instant::now() < deadline, "{:?}", node.status.problems());

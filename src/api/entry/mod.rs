@@ -26,8 +26,8 @@ use crate::access::{Action, Effect};
 use crate::error::{Error, Reason, Result};
 use crate::kv::{Outcome, Record, Write};
 use crate::limits::{BATCH_OPERATIONS_MAX, OPERATION_BYTES, check_key, check_size};
+use crate::replicas::current_user::on_behalf_of;
 use crate::request::{Attempt, Consistency, Deadline, Routed, RoutedBatch, WriteBatch};
-use crate::router::authorization::on_behalf_of;
 
 /// Executes the requests of all protocols.
 #[derive(Debug)]

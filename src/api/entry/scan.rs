@@ -24,8 +24,8 @@ use crate::limits::{
     CALL_DEADLINE_DEFAULT, KEY_BYTES_MAX, MESSAGE_BYTES_MAX, PARTITIONS_MAX, SCAN_MESSAGE_RECORDS, check_size,
 };
 use crate::proto::v1;
+use crate::replicas::current_user::on_behalf_of;
 use crate::request::{Consistency, Deadline, Routed, ScanQuery};
-use crate::router::authorization::on_behalf_of;
 use crate::types::PartitionId;
 
 /// Number of pages that a scan reads ahead, so that the next page is read while the current one is sent to the client.

@@ -28,7 +28,7 @@ use crate::proto::v1::kv_server::KvServer;
 use crate::proto::v1::maintenance_server::MaintenanceServer;
 use crate::proto::v1::peer_server::PeerServer;
 use crate::proto::v1::users_server::UsersServer;
-use crate::router::authorization::on_behalf_of;
+use crate::replicas::current_user::on_behalf_of;
 use crate::{limits, metrics};
 
 /// The descriptors of all services.

@@ -16,6 +16,7 @@ use crate::api::admission::response::CallState;
 use crate::api::grpc::services::Services;
 use crate::error::{Error, Result};
 use crate::metrics;
+use crate::replicas::work::WorkBudget;
 
 /// What HTTP shares with gRPC on its port.
 pub(in crate::api) struct Shared {
@@ -24,6 +25,7 @@ pub(in crate::api) struct Shared {
     pub metrics: Arc<metrics::Grpc>,
     /// The names at which clients without a token may address this node.
     pub host_names: Vec<String>,
+    pub work: Arc<WorkBudget>,
 }
 
 /// The port and the connection that a request has arrived on.

@@ -2,7 +2,7 @@
 
 use axum::extract::Request;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, Uri};
+use axum::http::{HeaderMap, Method as Verb, Uri};
 use bytes::Bytes;
 use percent_encoding::percent_decode_str;
 use prost_reflect::MethodDescriptor;
@@ -17,14 +17,21 @@ use crate::api::deadline::Clock;
 use crate::api::wire::invalid;
 use crate::error::{Error, Reason, Result, excerpt};
 use crate::limits::check_size;
+use crate::replicas::work::{Kind, Permit};
+use crate::request::Deadline;
 
 /// No route has more parameters.
 const PARAMETERS_MAX: usize = 16;
+
+/// A body up to this size is parsed without asking the work budget.
+const CHEAP_JSON_BYTES_MAX: usize = 4 * 1024;
 
 /// A request that has arrived completely.
 pub(super) struct Call {
     pub head: Parts,
     pub body: Bytes,
+    /// The turn to parse a large body. Drop it as soon as that is done.
+    pub parsing: Option<Permit>,
     /// The parameters of the URL, without `timeout`.
     pub query: Map<String, Value>,
     pub method: &'static Method,
@@ -65,11 +72,16 @@ impl Call {
         let body = tokio::time::timeout_at(clock.unary().client, reading).await.map_err(|_| {
             Error::new(Reason::DeadlineExceeded, "the deadline passed before the request arrived")
         })??;
+        // The body of a put is no JSON.
+        let parsing = match head.method != Verb::PUT && body.len() > CHEAP_JSON_BYTES_MAX {
+            true => Some(Box::pin(wait_to_parse(&body, &origin, &port, clock.unary().node)).await?),
+            false => None,
+        };
         // Without this check, a client could start a request, lose its rights, and still complete it.
         if let Some(mut credential) = origin.caller.credential(&port.stopping) {
             credential.check()?;
         }
-        let call = Call { head, body, query, method, messages, origin, clock, port };
+        let call = Call { head, body, parsing, query, method, messages, origin, clock, port };
         check_headers(&call.head.headers, call.subject())?;
         Ok(call)
     }
@@ -82,6 +94,7 @@ impl Call {
     /// Returns the gRPC request: `defaults`, with the fields from the parameters and from the JSON in the body. This
     /// consumes both.
     pub fn message<M: prost::Message>(&mut self, defaults: M) -> Result<M> {
+        let _parsing = self.parsing.take();
         let mut fields = std::mem::take(&mut self.query);
         let body = std::mem::take(&mut self.body);
         for (name, value) in json::parse(&body)? {
@@ -105,6 +118,15 @@ impl Call {
             _ => Subject::Message,
         }
     }
+}
+
+async fn wait_to_parse(body: &[u8], origin: &Origin, port: &Port, deadline: Deadline) -> Result<Permit> {
+    let user = origin.caller.login().map(|login| login.user.name.to_string()).unwrap_or_default();
+    let permit = port.shared.work.start_for(user, Kind::Parse, json::cost(body), deadline).await?;
+    // Parsing never waits. Without this pause, no two bodies would hold permits at the same time, so all of them would be
+    // parsed one after another, before any other call.
+    tokio::task::yield_now().await;
+    Ok(permit)
 }
 
 /// The routes of single keys have the form `/v1/OPERATION/KEY`, and the other routes of `Kv` are shorter.

@@ -36,12 +36,13 @@ pub(super) fn methods() -> Vec<(&'static str, &'static Method)> {
 }
 
 pub(super) async fn call(call: Call) -> Result<Reply> {
-    let Call { body, query, method, messages, origin, clock, port, .. } = call;
+    let Call { body, parsing, query, method, messages, origin, clock, port, .. } = call;
     if let Some(name) = query.keys().next() {
         let name = excerpt(name);
         return Err(invalid(format!("{name}: unknown parameter; send the fields as JSON in the body")));
     }
     let message = from_json(&messages.input(), &body)?;
+    drop(parsing);
     // The services expect the extensions that the server adds to a gRPC call.
     let request = Request::post(method.path)
         .extension(clock)

@@ -181,6 +181,7 @@ impl Dispatch {
             services: services.clone(),
             metrics: metrics.clone(),
             host_names: options.host_names.clone(),
+            work: node.work_budget(),
         };
         Ok(Dispatch {
             services,

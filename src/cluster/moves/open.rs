@@ -145,8 +145,7 @@ impl Reconciler {
             group.elect_if_alone().await;
         }
         self.supervisor.spawn(kv::expire(group.clone(), totals.clone(), self.removal_turns.clone()));
-        let (hold, calls, split_problem) = Default::default();
-        self.replicas.insert(id, LocalReplica { group, totals, feed, hold, calls, split_problem });
+        self.replicas.insert(id, LocalReplica::new(group, totals, feed));
         Ok(())
     }
 

@@ -178,7 +178,7 @@ mod tests {
         }
 
         fn finish(&mut self, batch: &mut ApplyBatch<'_>) -> Result<(), ApplyError> {
-            let mut totals = vec![1; 40];
+            let mut totals = vec![1; 48];
             totals.extend(crc32c::crc32c(&totals).to_le_bytes());
             batch.put(batch.key([TOTALS]), totals.into());
             Ok(())

@@ -11,7 +11,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 pub(super) use crate::storage::space::DATA;
 use crate::storage::space::{FOUR_BYTE_MARKER, TWO_BYTE_MARKER};
-use crate::storage::{self, Engine, KeyRange, Order, Pair, View};
+use crate::storage::{self, Engine, Entry, KeyRange, Order, Pair, View};
 
 /// The number of a space in its engine. A number is reused only after all keys of the old space have been deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -70,6 +70,16 @@ impl Space {
         }
     }
 
+    /// Returns the size of a key's value, or 0 if there is none. Like [`Space::get_in_task`], it lets other tasks continue.
+    pub fn value_bytes(&self, key: &[u8]) -> storage::Result<usize> {
+        let key = self.key(key);
+        match self.engine.cached(&key) {
+            Some(found) => Ok(found.map_or(0, |value| value.len())),
+            None if self.engine.reads_are_fast() => self.engine.value_bytes(&key),
+            None => blocking(|| self.engine.value_bytes(&key)),
+        }
+    }
+
     /// Returns a consistent view of the space, which should be closed within seconds.
     pub fn view(&self) -> storage::Result<SpaceView> {
         Ok(SpaceView { view: self.engine.view_of(self.key(&[]))?, space: self.clone() })
@@ -106,21 +116,33 @@ impl SpaceView {
         order: Order,
     ) -> impl Iterator<Item = storage::Result<Pair>> + Send + '_ {
         let id = self.space.id();
-        let (low, high) = range;
-        let low = match low {
-            Bound::Included(key) => Bound::Included(full_key(id, [&key])),
-            Bound::Excluded(key) => Bound::Excluded(full_key(id, [&key])),
-            Bound::Unbounded => whole(id).0,
-        };
-        let high = match high {
-            Bound::Included(key) => Bound::Included(full_key(id, [&key])),
-            Bound::Excluded(key) => Bound::Excluded(full_key(id, [&key])),
-            Bound::Unbounded => whole(id).1,
-        };
-        self.view
-            .scan((low, high), order)
-            .map(move |pair| pair.map(|(key, value)| (key.slice(prefix_bytes(id)..), value)))
+        let pairs = self.view.scan(full_range(id, range), order);
+        pairs.map(move |pair| pair.map(|(key, value)| (key.slice(prefix_bytes(id)..), value)))
     }
+
+    /// Like [`SpaceView::scan`], but with the deleted keys: see [`View::entries`].
+    pub fn entries(
+        &self,
+        range: KeyRange,
+        order: Order,
+    ) -> impl Iterator<Item = storage::Result<Entry>> + Send + '_ {
+        let id = self.space.id();
+        let entries = self.view.entries(full_range(id, range), order);
+        entries.map(move |entry| entry.map(|(key, value)| (key.slice(prefix_bytes(id)..), value)))
+    }
+}
+
+/// Converts a range of a space to one of the engine.
+fn full_range(id: SpaceId, (low, high): KeyRange) -> KeyRange {
+    let low = match low {
+        Bound::Unbounded => whole(id).0,
+        bound => bound.map(|key| full_key(id, [&key])),
+    };
+    let high = match high {
+        Bound::Unbounded => whole(id).1,
+        bound => bound.map(|key| full_key(id, [&key])),
+    };
+    (low, high)
 }
 
 /// Maximum length of a [prefix](storage::space) in bytes.

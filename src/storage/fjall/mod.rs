@@ -415,6 +415,12 @@ impl Engine for Fjall {
         db.trees().get(&snapshot, key)
     }
 
+    fn value_bytes(&self, key: &[u8]) -> Result<usize> {
+        let db = self.handle.get()?;
+        let snapshot = db.snapshots.current();
+        db.trees().value_bytes(&snapshot, key)
+    }
+
     fn is_ready(&self) -> bool {
         self.handle.get().is_ok_and(|db| {
             db.unsealed_bytes.load(Relaxed) + READY_BYTES <= db.memtable_bytes

@@ -155,6 +155,15 @@ impl Trees {
         value.map_or(Ok(None), |value| decode_value(&value))
     }
 
+    /// Returns the size of a stored value, without reading a blob file.
+    pub fn value_bytes(&self, snapshot: &Snapshot, key: &[u8]) -> Result<usize> {
+        if key.len() > ENGINE_KEY_BYTES_MAX {
+            return Ok(0);
+        }
+        let bytes = snapshot.size_of(&self.of(key).lsm.keyspace, encode_key(key).as_ref());
+        Ok(bytes.map_err(|error| convert(error, || "reading a key".into()))?.unwrap_or(0) as usize)
+    }
+
     /// Returns an iterator that does not need the snapshot. It steps over all deleted keys, so use it to read a range once.
     pub fn scan(
         &self,

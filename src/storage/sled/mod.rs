@@ -200,9 +200,12 @@ impl State {
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
+        Ok(self.stored(key)?.as_ref().map(to_bytes))
+    }
+
+    fn stored(&self, key: &[u8]) -> Result<Option<IVec>> {
         let db = self.db()?;
-        let value = retry_read(|| db.get(key).map_err(|error| convert(error, || "reading a key".into())))?;
-        Ok(value.map(|value| to_bytes(&value)))
+        retry_read(|| db.get(key).map_err(|error| convert(error, || "reading a key".into())))
     }
 
     fn check(&self, view: ViewId) -> Result<()> {
@@ -224,6 +227,10 @@ impl Engine for Sled {
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
         self.shared.read().get(key)
+    }
+
+    fn value_bytes(&self, key: &[u8]) -> Result<usize> {
+        Ok(self.shared.read().stored(key)?.map_or(0, |value| value.len()))
     }
 
     fn write(&self, writes: &[Write]) -> Result<()> {

@@ -9,6 +9,7 @@ connections. Use the programs of `make build`: 200 connections keep a developmen
 """
 
 import contextlib
+import itertools
 import json
 import os
 import pathlib
@@ -170,6 +171,18 @@ def unread_values(attacker):
     attacker.repeat(lambda: attacker.open(b"/rushkv.v1.Kv/Get") + attacker.data(field(1, b"public/small")), 100)
 
 
+def unread_large_values(attacker):
+    numbers = itertools.cycle(range(LARGE_VALUES))
+    attacker.repeat(lambda: attacker.open(b"/rushkv.v1.Kv/Get") + attacker.data(field(1, b"public/%d" % next(numbers))), 100)
+
+
+def touches(attacker):
+    # Each operation is a touch with a time to live of an hour.
+    operations = (field(1, field(3, field(1, b"public/%d" % number) + b"\x10" + varint(3_600_000))) for number in range(16))
+    batch = b"".join(operations)
+    attacker.repeat(lambda: attacker.open(b"/rushkv.v1.Kv/BatchWrite") + attacker.data(batch), 5)
+
+
 def unread_pipelines(attacker):
     attacker.socket.sendall(attacker.open(b"/rushkv.v1.Kv/Pipeline"))
     ids = iter(range(1, 1 << 30))
@@ -181,7 +194,7 @@ ATTACKS = [
     (long_methods, None), (long_methods, "guest"), (short_methods, "guest"), (many_headers, "guest"),
     (empty_operations, "guest"), (tiny_keys, "guest"), (idle_watches, "guest"), (idle_watches, "anonymous"),
     (unread_values, "guest"), (unread_pipelines, "guest"), (large_batches, "guest"), (large_scans, "guest"),
-    (tiny_frames, "anonymous"), (trailers, "guest"),
+    (tiny_frames, "anonymous"), (trailers, "guest"), (unread_large_values, "guest"), (touches, "guest"),
 ]
 
 
@@ -204,12 +217,11 @@ def survive(secret, attack, who):
 
         url = add("app", "read,write *")["url"]
         add("anonymous", "read public/*", "--no-token")
-        token = {None: None, "anonymous": "anonymous", "guest": add("guest", "read public/*")["token"]}[who]
+        token = {None: None, "anonymous": "anonymous", "guest": add("guest", "read,write public/*")["token"]}[who]
         values = (json.dumps({"key": f"public/{number}", "value": "v" * 1_000_000}) for number in range(LARGE_VALUES))
         records = secret.with_name("records.jsonl")
         records.write_text("\n".join(values) + "\n", encoding="ascii")
         run([binary("rushkv-cli"), "--server", node.socket, "import", records])
-        # Gets of the large values would exceed the limit: see the threads in docs/internals/memory.md.
         as_app("put", "public/small", "v" * 10_000)
         idle, is_over = peak_mib(node), threading.Event()
         attackers = [Attacker(plaintext if who == "anonymous" else node.port, token, is_over) for _ in range(CONNECTIONS)]

@@ -19,7 +19,7 @@ use prost_reflect::{
 
 pub(super) use decoder::{decode, milliseconds};
 pub(super) use encoder::{encode, opaque, text_or_base64};
-pub(super) use parser::parse;
+pub(super) use parser::{cost, parse};
 
 use crate::proto::DESCRIPTORS;
 

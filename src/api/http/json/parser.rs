@@ -6,6 +6,15 @@ use crate::api::wire::invalid;
 use crate::error::Result;
 use crate::limits::{JSON_ITEMS_MAX, check_size};
 
+/// The memory of an item, once as JSON and once as the field of a message.
+const ITEM_BYTES: usize = 256;
+
+/// Returns how much memory it takes to convert a body, in bytes. The time is roughly proportional.
+pub(in crate::api::http) fn cost(body: &[u8]) -> usize {
+    // Each string is copied to the parsed JSON, and from there to the message.
+    count(body).items.min(JSON_ITEMS_MAX) * ITEM_BYTES + 2 * body.len()
+}
+
 /// Parses a JSON object. An empty body stands for an empty object.
 pub(in crate::api::http) fn parse(body: &[u8]) -> Result<Map<String, Value>> {
     if body.is_empty() {

@@ -1,0 +1,121 @@
+//! Tests that calls are charged for what they make a node do. Instead of measuring time, a test takes the whole budget of a
+//! kind of work, and checks which calls wait for it.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use rushkv::error::{Reason, Result};
+use rushkv::kv::{Keys, Precondition, Txn, Write};
+use rushkv::limits::VALUE_BYTES_MAX;
+use rushkv::node::Node;
+use rushkv::replicas::work::{Kind, Permit};
+use rushkv::request::Consistency;
+use rushkv_protocol::txn::Op;
+use tokio::time::Instant;
+
+use crate::node::{ENGINES, open, ready, soon};
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+async fn take_budget(node: &Node, kind: Kind) -> Permit {
+    node.replicas.work.start(kind, usize::MAX, soon()).await.unwrap()
+}
+
+fn shortly() -> Instant {
+    Instant::now() + Duration::from_millis(100)
+}
+
+#[track_caller]
+fn assert_waits<T: std::fmt::Debug>(result: Result<T>) {
+    let error = result.unwrap_err();
+    assert!(error.reason == Reason::Overloaded && error.message.contains("are waiting"), "{error}");
+}
+
+async fn fill(node: &Node) {
+    let large = Bytes::from(vec![7; VALUE_BYTES_MAX]);
+    for write in
+        [Write::put("{a}large", large.clone()), Write::put("{a}other", large), Write::put("{a}small", "1")]
+    {
+        node.router.write(write, soon()).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_writes_and_gets_of_large_values_wait_for_the_budget() {
+    for engine in ENGINES {
+        let dir = tempfile::tempdir().unwrap();
+        let node = open(dir.path(), engine).await;
+        ready(&node).await;
+        fill(&node).await;
+        let writes = |key: &'static str| {
+            let conditional = Write::put(key, "x").only_if(Precondition::Version(99));
+            [
+                Write::touch(key, HOUR),
+                Write::persist(key),
+                Write::add(key, 1),
+                conditional,
+                Write::delete(key),
+            ]
+        };
+        let permit = take_budget(&node, Kind::Write).await;
+        for (large, small) in writes("{a}large").into_iter().zip(writes("{a}small")) {
+            assert_waits(node.router.write(large, shortly()).await);
+            let result = node.router.write(small, soon()).await;
+            assert!(
+                result.as_ref().err().is_none_or(|error| error.reason == Reason::PreconditionFailed),
+                "{result:?}"
+            );
+        }
+        // This request is as large as its effect.
+        node.router.write(Write::put("{a}large", vec![8; VALUE_BYTES_MAX]), soon()).await.unwrap();
+        drop(permit);
+        node.router.write(Write::touch("{a}large", HOUR), soon()).await.unwrap();
+
+        let permit = take_budget(&node, Kind::Get).await;
+        assert_waits(node.router.get("{a}large".into(), Consistency::Linearizable, shortly()).await);
+        drop(permit);
+        let record = node.router.get("{a}large".into(), Consistency::Linearizable, soon()).await.unwrap();
+        assert_eq!(record.unwrap().value[0], 8);
+
+        // The value that makes these additions expensive is in the same batch.
+        let mut batch = vec![Write::add("{a}new", 1); 1000];
+        batch[0] = Write::put("{a}new", vec![9; VALUE_BYTES_MAX]);
+        let refused = node.router.write_batch(batch, soon()).await.remove(0).unwrap_err();
+        assert_eq!(refused.reason, Reason::TooLarge, "{refused}");
+        node.shutdown(soon()).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_that_reads_much_runs_again_where_it_holds_up_no_write() {
+    for engine in ENGINES {
+        let dir = tempfile::tempdir().unwrap();
+        let node = open(dir.path(), engine).await;
+        ready(&node).await;
+        fill(&node).await;
+        for part in 0..2 {
+            let keys = || (0..2500).map(move |number| format!("{{a}}jobs/{part}/{number}"));
+            let puts: Vec<Write> = keys().map(|key| Write::put(key, "")).collect();
+            for batch in [puts, keys().map(Write::delete).collect()] {
+                assert!(node.router.write_batch(batch, soon()).await.iter().all(Result::is_ok));
+            }
+        }
+        let head = Op::Scan { keys: Keys::prefix("{a}jobs/"), limit: 1, keys_only: false, reverse: false };
+        let count = || Op::Write(Write::add("{a}small", 1));
+        let queue = Txn::default().then(head).then(count());
+        let large =
+            Txn::default().then(Op::Get("{a}large".into())).then(Op::Get("{a}other".into())).then(count());
+        let run = |txn: &Txn, deadline| node.router.txn(txn.clone(), None, deadline);
+        let permit = take_budget(&node, Kind::Scan).await;
+        for txn in [&queue, &large] {
+            assert_waits(run(txn, Instant::now() + Duration::from_secs(1)).await.result);
+        }
+        drop(permit);
+        for txn in [&queue, &large] {
+            assert!(run(txn, soon()).await.result.unwrap().succeeded);
+        }
+        let counter = node.router.get("{a}small".into(), Consistency::Linearizable, soon()).await.unwrap();
+        assert_eq!(counter.unwrap().value, "3", "each transaction has taken effect once");
+        node.shutdown(soon()).await.unwrap();
+    }
+}
