@@ -77,7 +77,9 @@ pub struct Backup {
 
 impl Backup {
     pub fn is_finished(&self) -> bool {
-        !self.files.contains(&marker(&self.name))
+        // In a directory, the marker has a temporary suffix while it is being written.
+        let marker = marker(&self.name);
+        !self.files.iter().any(|file| file.starts_with(&marker))
     }
 
     pub fn may_be_running(&self, now: u64) -> bool {
@@ -162,5 +164,21 @@ impl Catalog {
             Fault::not_found(format!("{url} has no point up to {}; the oldest is {oldest}", text::time(at)))
         };
         points.into_iter().rfind(|point| point.at_unix_ms <= at).ok_or_else(too_early)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Otherwise, a prune would remove the backup that is just starting.
+    #[test]
+    fn a_backup_may_be_running_while_its_marker_is_being_written() {
+        for (file, may_be_running) in
+            [("b/RUNNING", true), ("b/RUNNING.0123456789abcdef.partial", true), ("b/000000000.data", false)]
+        {
+            let backup = Backup { name: "b".into(), files: [file.into()].into(), ..Backup::default() };
+            assert_eq!(backup.may_be_running(1000), may_be_running, "{file}");
+        }
     }
 }
