@@ -394,8 +394,8 @@ fn recover(options: &Options, wal_metrics: wal::Metrics) -> Result<RecoveredStat
             me.name
         )));
     }
-    // All read-only checks have passed. From here on, the node writes to the directory.
-    let clean = data_dir.take_clean_stop().map_err(refused)?;
+    let engine = rebuild_engine::check_engine(&data_dir)?;
+    // The log is checked while it is opened, also before anything changes. From then on, the node writes to the directory.
     let started = Instant::now();
     let wal_options = wal::Options {
         cache_bytes: options.memory.log_cache_bytes,
@@ -411,7 +411,8 @@ fn recover(options: &Options, wal_metrics: wal::Metrics) -> Result<RecoveredStat
         )));
     }
     let started = Instant::now();
-    let engine = rebuild_engine::open_engine(&data_dir, options, clean)?;
+    let clean = data_dir.take_clean_stop().map_err(refused)?;
+    let engine = rebuild_engine::open_engine(&data_dir, engine, options, clean)?;
     let store = raft::Store::open(engine, data_dir.path(), clean).map_err(refused)?;
     store.limit_requests(options.memory.outcome_bytes);
     tracing::info!(engine = %options.engine, clean, seconds = started.elapsed().as_secs_f64(), "engine opened");

@@ -11,15 +11,25 @@ use crate::error::{Error, Result};
 use crate::hint::START_OVER;
 use crate::raft;
 use crate::replicas::refused;
-use crate::storage::{self, DataDir, Engine};
+use crate::storage::{self, Checked, DataDir, Engine};
+
+/// Checks that the storage engine can be opened, without changing anything.
+pub(crate) fn check_engine(data_dir: &DataDir) -> Result<Checked> {
+    let dir = data_dir.engine_dir();
+    storage::check(data_dir.engine(), &dir).map_err(|error| open_error(&dir, &error))
+}
 
 /// Opens the storage engine. If it is corrupted, rebuilds it first. `clean` says whether the last shutdown was clean.
-pub(crate) fn open_engine(data_dir: &DataDir, options: &Options, clean: bool) -> Result<Arc<dyn Engine>> {
+pub(crate) fn open_engine(
+    data_dir: &DataDir,
+    checked: Checked,
+    options: &Options,
+    clean: bool,
+) -> Result<Arc<dyn Engine>> {
     let dir = data_dir.engine_dir();
-    let open = || {
-        storage::open(options.engine, &dir, &options.memory.engine).map_err(|error| open_error(&dir, &error))
-    };
-    let engine = open()?;
+    let open =
+        |checked: Checked| checked.open(&options.memory.engine).map_err(|error| open_error(&dir, &error));
+    let engine = open(checked)?;
     let suspicion = storage::suspicion(&dir).map_err(refused)?;
     if let Some(why) = &suspicion {
         tracing::warn!(why, "a write found possible corruption: verifying the whole storage engine");
@@ -61,7 +71,7 @@ pub(crate) fn open_engine(data_dir: &DataDir, options: &Options, clean: bool) ->
         return Ok(engine);
     }
     drop(engine);
-    open()
+    open(check_engine(data_dir)?)
 }
 
 /// Converts an error from opening the engine. If the engine is corrupted, adds the directory and a hint.

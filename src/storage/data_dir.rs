@@ -178,8 +178,7 @@ impl DataDir {
     }
 
     /// Returns true if the last process that used the directory stopped cleanly, or if the directory is new. Durably
-    /// removes the marker for a clean stop, so that a later crash is detected. Call this once, before anything is
-    /// written to the engine or the log.
+    /// removes the marker for a clean stop, so that a later crash is detected. Call this once, before the engine is opened.
     pub fn take_clean_stop(&self) -> Result<bool> {
         let taken = match fs::remove_file(self.path.join(CLEAN)) {
             Ok(()) => Ok(true),

@@ -23,7 +23,7 @@ pub mod testing;
 use std::collections::HashSet;
 use std::fmt;
 use std::ops::Bound;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -47,11 +47,34 @@ pub const ENGINE_KEY_BYTES_MAX: usize = u16::MAX as usize - 1;
 /// # Errors
 /// [`Error::Refused`] if another process is using the files. See [`Error`] for the other variants.
 pub fn open(kind: Kind, dir: &Path, options: &Options) -> Result<Arc<dyn Engine>> {
-    Ok(match kind {
-        Kind::Fjall => with_record_cache(self::fjall::Fjall::open(dir, options)?, options),
-        Kind::Sled => with_record_cache(self::sled::Sled::open(dir, options)?, options),
-        Kind::Memory => Arc::new(memory::Memory::default()),
-    })
+    check(kind, dir)?.open(options)
+}
+
+/// The first half of [`open`]: looks for corruption that would prevent it, and changes nothing. sled can't be checked without
+/// opening it.
+pub fn check(kind: Kind, dir: &Path) -> Result<Checked> {
+    if kind == Kind::Fjall {
+        self::fjall::check::check(dir)?;
+    }
+    Ok(Checked { kind, dir: dir.to_path_buf() })
+}
+
+/// An engine that has passed [`check`].
+#[derive(Debug)]
+pub struct Checked {
+    kind: Kind,
+    dir: PathBuf,
+}
+
+impl Checked {
+    /// The second half of [`open`].
+    pub fn open(self, options: &Options) -> Result<Arc<dyn Engine>> {
+        Ok(match self.kind {
+            Kind::Fjall => with_record_cache(self::fjall::Fjall::open(&self.dir, options)?, options),
+            Kind::Sled => with_record_cache(self::sled::Sled::open(&self.dir, options)?, options),
+            Kind::Memory => Arc::new(memory::Memory::default()),
+        })
+    }
 }
 
 fn with_record_cache<E: Engine>(engine: E, options: &Options) -> Arc<dyn Engine> {

@@ -143,7 +143,11 @@ impl Store {
         let checkpoint_path = dir.join("checkpoint");
         let replay = !clean && !engine.recovers_prefix();
         forget_destroyed(engine.as_ref())?;
-        let mut at_start = read_checkpoint(files.as_ref(), &checkpoint_path)?;
+        // An engine that never needs a replay must not be refused because of this file.
+        let mut at_start = match engine.recovers_prefix() {
+            true => BTreeMap::new(),
+            false => read_checkpoint(files.as_ref(), &checkpoint_path)?,
+        };
         let owned = initial_states(engine.as_ref())?;
         at_start
             .retain(|key, progress| owned.get(key).is_some_and(|initial| initial.space == progress.space));

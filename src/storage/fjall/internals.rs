@@ -5,6 +5,7 @@
 //! about them. Before an update, also compare the file formats in [`super::journal`] and [`super::version`].
 
 use std::collections::BTreeSet;
+use std::io;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -13,9 +14,14 @@ use fjall::compaction::filter::ItemAccessor;
 use fjall::{AbstractTree as _, Database, Keyspace, Slice, Snapshot};
 use lsm_tree::blob_tree::FragmentationMap;
 use lsm_tree::compaction::{CompactionStrategy, PullDown};
-use lsm_tree::{Guard as _, InternalValue, ValueType};
+use lsm_tree::table::Block;
+use lsm_tree::table::filter::standard_bloom;
+use lsm_tree::{
+    Cache, Checksum, CompressionType, DescriptorTable, Guard as _, InternalValue, Table, ValueType,
+};
 
 use super::merge_plan::{BlobFile, Files, LAST, Merge};
+use super::version::{Archive, ListedTable, in_file, invalid};
 
 /// Returns the sequence number of the next batch. Flushes and merges use up numbers, too.
 pub(super) fn next_sequence_number(database: &Database) -> u64 {
@@ -226,6 +232,79 @@ impl Lsm {
         drop((versions, oldest));
         Ok(released?)
     }
+}
+
+/// An entry of a table.
+#[derive(Debug, Clone)]
+pub(super) struct Stored {
+    pub key: Slice,
+    pub sequence_number: u64,
+    pub value: StoredValue,
+}
+
+#[derive(Debug, Clone)]
+pub(super) enum StoredValue {
+    Inline(Slice),
+    Blob(BlobAddress),
+    Tombstone,
+}
+
+impl From<InternalValue> for Stored {
+    fn from(entry: InternalValue) -> Stored {
+        let value = match BlobAddress::of(&entry) {
+            Some(address) => StoredValue::Blob(address),
+            None if entry.key.is_tombstone() => StoredValue::Tombstone,
+            None => StoredValue::Inline(entry.value),
+        };
+        Stored { key: entry.key.user_key, sequence_number: entry.key.seqno, value }
+    }
+}
+
+/// Returns the id and the name of a keyspace, if this entry of fjall's catalog names one. A deleted keyspace has no name.
+pub(super) fn keyspace_in_catalog(entry: &Stored) -> Option<(u64, Option<String>)> {
+    let id = u64::from_be_bytes(entry.key.strip_prefix(b"n")?.try_into().ok()?);
+    match &entry.value {
+        StoredValue::Inline(name) => Some((id, Some(String::from_utf8_lossy(name).into_owned()))),
+        StoredValue::Blob(_) | StoredValue::Tombstone => Some((id, None)),
+    }
+}
+
+/// A table that is read without its database. It keeps no file open, and never changes or deletes one.
+pub(super) struct TableFile(Table);
+
+impl TableFile {
+    /// Reads what fjall reads of a table when it starts.
+    pub fn open(table: &ListedTable) -> io::Result<TableFile> {
+        Archive::open(&table.path)?;
+        // fjall keeps the filters and indexes of the first two levels in memory.
+        let is_pinned = table.level < 2;
+        let (cache, files) = (Arc::new(Cache::with_capacity_bytes(0)), Arc::new(DescriptorTable::new(0)));
+        let (path, unused) = (table.path.clone(), Checksum::from_raw(0));
+        let opened = Table::recover(path, unused, table.base, 0, cache, Some(files), is_pinned, is_pinned);
+        opened.map(TableFile).map_err(to_io_error)
+    }
+
+    pub fn get(&self, key: &[u8]) -> io::Result<Option<Stored>> {
+        let found = self.0.get(key, u64::MAX, standard_bloom::Builder::get_hash(key));
+        Ok(found.map_err(to_io_error).map_err(in_file(&self.0.path))?.map(Stored::from))
+    }
+
+    pub fn entries(&self) -> io::Result<Vec<Stored>> {
+        let entries: Result<_, _> = self.0.iter().map(|entry| entry.map(Stored::from)).collect();
+        entries.map_err(to_io_error).map_err(in_file(&self.0.path))
+    }
+}
+
+fn to_io_error(error: lsm_tree::Error) -> io::Error {
+    match error {
+        lsm_tree::Error::Io(error) => error,
+        other => invalid(other.to_string()),
+    }
+}
+
+/// Returns whether `bytes` start with an intact block that is not compressed.
+pub(super) fn is_intact_block(bytes: &[u8]) -> bool {
+    Block::from_reader(&mut &*bytes, CompressionType::None).is_ok()
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Repairs fjall's journal in two cases that fjall 3.1 does not handle. [`cut_torn_batch`] removes a kind of torn tail
+//! [Checks](check) fjall's journal, and repairs it in two cases that fjall 3.1 does not handle. [`cut_torn_batch`] removes a kind of torn tail
 //! that prevents fjall from opening the database. [`rewrite_undurable`] rewrites batches whose fsync may have failed.
 //!
 //! After a power loss, any page that was not fsynced may be missing. If fjall finds zeros in place of a batch during
@@ -23,14 +23,16 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, BufReader, ErrorKind, Read, Write as _};
+use std::io::{self, BufReader, ErrorKind, Read, Seek as _, SeekFrom};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{SyncSender, sync_channel};
 
+use bytes::Buf as _;
 use rustix::fs::{Advice, fadvise};
 use xxhash_rust::xxh3::Xxh3;
 
+use super::version::invalid;
 use crate::disk;
 
 const START: u8 = 1;
@@ -41,6 +43,11 @@ const REWRITE_STEP_BYTES: usize = 1 << 20;
 
 const TRAILER: [u8; 4] = *b"FJL\x03";
 
+const MARK: &str = "checkpoint.rushkv";
+
+/// The size of an item without its key and its value.
+const ITEM_HEAD_BYTES: usize = 21;
+
 /// A file that contains the sequence number up to which the journals are known to be durable. It is written after each
 /// checkpoint without an fsync, so the number may be too low, but never too high.
 #[derive(Debug)]
@@ -48,15 +55,17 @@ pub(super) struct DurableMark(File);
 
 impl DurableMark {
     pub(in crate::storage) fn open(dir: &Path) -> io::Result<DurableMark> {
-        let path = dir.join("checkpoint.rushkv");
+        let path = dir.join(MARK);
         OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path).map(DurableMark)
     }
 
-    /// Returns the sequence number below which all batches are durable, or 0 if the file is empty or torn.
-    pub(in crate::storage) fn read(&self) -> io::Result<u64> {
+    /// Returns the sequence number below which all batches are durable, or 0 if the file is missing, empty or torn.
+    pub(in crate::storage) fn read(dir: &Path) -> io::Result<u64> {
         let mut bytes = [0; 12];
-        match self.0.read_exact_at(&mut bytes, 0) {
-            Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(0),
+        match File::open(dir.join(MARK)).and_then(|file| file.read_exact_at(&mut bytes, 0)) {
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::UnexpectedEof) => {
+                return Ok(0);
+            }
             read => read?,
         }
         let [number @ .., c0, c1, c2, c3] = bytes;
@@ -69,6 +78,45 @@ impl DurableMark {
         let checksum = crc32c::crc32c(&number).to_le_bytes();
         self.0.write_all_at(&[&number[..], &checksum].concat(), 0)
     }
+}
+
+/// Passes the intact batches of all journals to `visit`, each with its sequence number. Returns the active journal, and
+/// where its intact batches end. Changes nothing.
+///
+/// # Errors
+/// Returns invalid data if a sealed journal is corrupted, because fjall would skip the rest of it and continue with the next
+/// one. The same applies if the sequence numbers, which have no checksum, are out of order.
+pub(super) fn check(dir: &Path, mut visit: impl FnMut(u64, &[Item])) -> io::Result<Option<(PathBuf, u64)>> {
+    let (mut previous, mut last) = (None, None);
+    let mut paths = journals(dir)?.into_values().peekable();
+    while let Some(path) = paths.next() {
+        let mut reader = BufReader::with_capacity(1 << 20, File::open(&path)?);
+        let (mut end, mut items) = (0, Vec::new());
+        let corrupted = |at: u64| invalid(format!("{} is corrupted at byte {at}", path.display()));
+        while let Batch::Whole { sequence_number, bytes } = read_batch(&mut reader, &mut items)? {
+            if previous.replace(sequence_number) >= Some(sequence_number) {
+                return Err(corrupted(end));
+            }
+            visit(sequence_number, &items);
+            end += bytes;
+        }
+        if paths.peek().is_some() && !is_zero_from(&mut reader, end)? {
+            return Err(corrupted(end));
+        }
+        last = Some((path, end));
+    }
+    Ok(last)
+}
+
+/// Returns whether the rest of a file has never been written.
+fn is_zero_from(reader: &mut BufReader<File>, at: u64) -> io::Result<bool> {
+    reader.seek(SeekFrom::Start(at))?;
+    for byte in reader.bytes() {
+        if byte? != 0 {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// The result of [`cut_torn_batch`].
@@ -150,9 +198,9 @@ struct WholeBatches {
 
 fn whole_batches(path: &Path, durable: u64) -> io::Result<WholeBatches> {
     let mut reader = BufReader::with_capacity(1 << 20, File::open(path)?);
-    let (mut undurable, mut end) = (None, 0);
+    let (mut undurable, mut end, mut items) = (None, 0, Vec::new());
     let broken = loop {
-        match read_batch(&mut reader)? {
+        match read_batch(&mut reader, &mut items)? {
             Batch::Whole { sequence_number, bytes } => {
                 if sequence_number >= durable {
                     undurable.get_or_insert(end);
@@ -198,14 +246,33 @@ enum Batch {
     Unreadable,
 }
 
-fn read_batch(reader: &mut impl Read) -> io::Result<Batch> {
+/// A write in a batch.
+pub(super) struct Item {
+    pub keyspace: u64,
+    /// The whole item as it is stored.
+    bytes: Vec<u8>,
+    key_end: usize,
+}
+
+impl Item {
+    pub fn key(&self) -> &[u8] {
+        &self.bytes[ITEM_HEAD_BYTES..self.key_end]
+    }
+
+    pub fn value(&self) -> &[u8] {
+        &self.bytes[self.key_end..]
+    }
+}
+
+/// Reads the next batch, and replaces `items` with as many of its items as can be parsed.
+fn read_batch(reader: &mut impl Read, items: &mut Vec<Item>) -> io::Result<Batch> {
     let mut hasher = Xxh3::new();
-    let mut item = Vec::new();
+    items.clear();
     let Some([START, start @ ..]) = read_array::<13>(reader)? else { return Ok(Batch::Unreadable) };
     let [c0, c1, c2, c3, sequence_number @ ..] = start;
     let count = u32::from_le_bytes([c0, c1, c2, c3]);
     let sequence_number = u64::from_le_bytes(sequence_number);
-    let (mut bytes, mut items) = (13, 0);
+    let mut bytes = 13;
     loop {
         match read_array(reader)? {
             Some([ITEM]) => {
@@ -216,17 +283,17 @@ fn read_batch(reader: &mut impl Read) -> io::Result<Batch> {
                 }
                 let key_len = u64::from(u16::from_le_bytes([head[10], head[11]]));
                 let value_len = u64::from(u32::from_le_bytes([head[16], head[17], head[18], head[19]]));
-                item.clear();
-                item.push(ITEM);
-                item.write_all(&head)?;
+                let mut item = [&[ITEM][..], &head].concat();
                 let item_len = key_len + value_len;
                 if reader.by_ref().take(item_len).read_to_end(&mut item)? as u64 != item_len {
                     return Ok(Batch::Unreadable);
                 }
                 hasher.update(&item);
                 bytes += item.len() as u64;
-                items += 1;
-                if items > count {
+                let keyspace = (&head[2..]).get_u64_le();
+                let key_end = ITEM_HEAD_BYTES + key_len as usize;
+                items.push(Item { keyspace, bytes: item, key_end });
+                if items.len() > count as usize {
                     return Ok(Batch::Broken { sequence_number });
                 }
             }
@@ -238,7 +305,8 @@ fn read_batch(reader: &mut impl Read) -> io::Result<Batch> {
                     return Ok(Batch::Unreadable);
                 }
                 bytes += 13;
-                let is_whole = items == count && hasher.digest() == u64::from_le_bytes(checksum);
+                let is_whole =
+                    items.len() == count as usize && hasher.digest() == u64::from_le_bytes(checksum);
                 return Ok(if is_whole {
                     Batch::Whole { sequence_number, bytes }
                 } else {

@@ -13,12 +13,13 @@
 //! - After a power loss, a page may be missing from the *middle* of a batch that was never fsynced.
 //! - After a failed fsync, replay may read data from the page cache that never reached the disk.
 //!
-//! In addition, the module [`version`] verifies a checksum that fjall writes but does not check.
+//! fjall also takes some corruption for the result of a crash, so [`check`] reads the files before it does.
 //!
 //! # Merges
 //! RushKV decides when to seal memtables, and what to merge ([`merge_plan`]). This needs parts of fjall that it does not
 //! document, which only [`internals`] uses.
 
+pub(super) mod check;
 mod compaction;
 mod encoding;
 mod gaps;
@@ -30,7 +31,7 @@ mod scan;
 mod snapshots;
 mod spaces;
 mod trees;
-pub(super) mod version;
+mod version;
 mod view;
 
 use std::fmt;
@@ -132,6 +133,7 @@ struct Db {
 }
 
 impl Fjall {
+    /// Opens a database that is new, or has passed [`check::check`].
     pub(super) fn open(dir: &Path, options: &Options) -> Result<Fjall> {
         // Connections may use half of the open files, and merges need some, too.
         let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX);
@@ -154,12 +156,7 @@ impl Fjall {
         let opening = || format!("opening {}", dir.display());
         std::fs::create_dir_all(dir).map_err(|error| io_error(opening(), error))?;
         let mark = DurableMark::open(dir).map_err(|error| io_error(opening(), error))?;
-        let durable = mark.read().map_err(|error| io_error(opening(), error))?;
-        let corruption = version::find_corruption(dir, durable > 0)
-            .map_err(|error| io_error("reading the version files", error))?;
-        if let Some(message) = corruption {
-            return Err(Error::Corrupt { engine: Kind::Fjall, message });
-        }
+        let durable = DurableMark::read(dir).map_err(|error| io_error(opening(), error))?;
         // Do this before fjall reads the journal, because fjall treats everything that it recovers as durable.
         let rewritten = journal::rewrite_undurable(dir, durable);
         let bytes = rewritten.map_err(|error| io_error("rewriting the end of the journal", error))?;
@@ -175,11 +172,6 @@ impl Fjall {
         };
         let database = database.map_err(|error| convert(error, opening))?;
         let trees = Trees::open(&database)?;
-        // fjall takes unreadable bytes for the end of the journal. Going on would delete the trees that an old list lacks.
-        if trees.list_end()? < durable {
-            let message = "the journal has lost durable data; the disk is probably faulty".into();
-            return Err(Error::Corrupt { engine: Kind::Fjall, message });
-        }
         internals::skip_sequence_numbers(&database, SEQUENCE_GAP);
         let db = Arc::new(Db {
             dir: dir.to_path_buf(),

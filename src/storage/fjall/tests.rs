@@ -1,5 +1,6 @@
 //! Tests for the fjall engine: recovery of the journal after a simulated power loss, and compaction.
 
+mod damage;
 mod queues;
 
 use std::fs;
@@ -117,7 +118,7 @@ fn the_end_of_the_journal_is_rewritten_unless_it_was_checkpointed() {
     let long_ago = std::time::SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000);
     let age = || fs::File::options().write(true).open(&path).unwrap().set_modified(long_ago).unwrap();
     let is_old = || fs::metadata(&path).unwrap().modified().unwrap() == long_ago;
-    let mark = DurableMark::open(dir.path()).unwrap().read().unwrap();
+    let mark = DurableMark::read(dir.path()).unwrap();
     let rewritten = journal::rewrite_undurable(dir.path(), mark).unwrap();
     assert_eq!(rewritten, (whole.len() - durable) as u64, "batches 4 to 8");
 
@@ -153,7 +154,7 @@ fn corruption_of_a_checkpointed_batch_is_not_mistaken_for_a_torn_tail() {
     damaged[value_of(4) + 100] ^= 1;
     fs::write(&path, &damaged).unwrap();
     for _ in 0..2 {
-        match Fjall::open(dir.path(), &OPTIONS) {
+        match check::check(dir.path()) {
             Err(Error::Corrupt { message, .. }) => assert!(message.contains("was durable"), "{message}"),
             other => panic!("{other:?}"),
         }
@@ -360,14 +361,6 @@ fn an_earlier_deletion_does_not_remove_a_new_tree() {
 }
 
 #[test]
-fn a_lost_tree_is_not_taken_for_an_empty_one() {
-    let dir = tempfile::tempdir().unwrap();
-    Fjall::open(dir.path(), &OPTIONS).unwrap().load(b"d1", &[record(1, 8)], true).unwrap();
-    fs::remove_dir_all(dir.path().join("keyspaces/2")).unwrap();
-    assert!(matches!(Fjall::open(dir.path(), &OPTIONS), Err(Error::Corrupt { .. })));
-}
-
-#[test]
 fn the_engine_is_not_ready_while_merges_are_behind() {
     let dir = tempfile::tempdir().unwrap();
     let engine = Fjall::open(dir.path(), &OPTIONS).unwrap();
@@ -463,31 +456,4 @@ fn a_flushed_memtable_is_freed_before_the_next_seal() {
     let started = std::time::Instant::now();
     db.wait_while(|| memtable.strong_count() > 0 && started.elapsed().as_secs() < 30).unwrap();
     assert_eq!(memtable.strong_count(), 0);
-}
-
-#[test]
-fn a_lost_file_is_reported_and_costs_no_other_files() {
-    let lose = |path: PathBuf| fs::remove_file(&path).or_else(|_| fs::remove_dir_all(path));
-    let empty = |path: PathBuf| fs::write(path, "");
-    let cases: [(_, fn(_) -> _); 6] = [
-        ("0.jnl", empty),
-        ("keyspaces/3/blobs/0", empty),
-        ("keyspaces/3/blobs", lose),
-        ("keyspaces/0/current", lose),
-        ("keyspaces/1/current", lose),
-        ("version", lose),
-    ];
-    for (name, damage) in cases {
-        let dir = tempfile::tempdir().unwrap();
-        let engine = Fjall::open(dir.path(), &OPTIONS).unwrap();
-        engine.load(b"d1", &[record(1, 2000)], true).unwrap();
-        engine.load(b"d2", &[Write::Put("d2".into(), vec![1; 2000].into())], true).unwrap();
-        engine.close().unwrap();
-        damage(dir.path().join(name)).unwrap();
-        for _ in 0..2 {
-            let opened = Fjall::open(dir.path(), &OPTIONS);
-            assert!(matches!(opened, Err(Error::Corrupt { .. })), "{name}: {opened:?}");
-        }
-        assert!(dir.path().join("keyspaces/2/blobs/0").exists(), "{name}");
-    }
 }

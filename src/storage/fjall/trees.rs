@@ -22,6 +22,9 @@ use crate::storage::{
     prefix_range,
 };
 
+/// The id of the root, which is the first keyspace that is created.
+pub(super) const ROOT_ID: u64 = 1;
+
 /// The root's key for the list of trees. [`encode_key`] never returns it.
 pub(super) const LIST_KEY: &[u8] = &[0, 1];
 
@@ -97,6 +100,11 @@ pub(super) fn name(prefix: &[u8]) -> String {
     prefix.iter().fold("records".into(), |name, byte| format!("{name}-{byte:02x}"))
 }
 
+/// Returns the prefixes in the stored value of [`LIST_KEY`]. An empty list is stored as a zero byte, which is no prefix.
+pub(super) fn listed_prefixes(mut list: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || list.split_off(..prefix_of(list)?.len()))
+}
+
 /// The trees by prefix. That of the root is empty.
 #[derive(Clone)]
 pub(super) struct Trees(pub BTreeMap<Bytes, Arc<Tree>>);
@@ -107,15 +115,13 @@ impl Trees {
         let failed = |error| convert(error, || "opening the trees".into());
         let root = Tree::open(database, &[]).map_err(failed)?;
         let list = root.lsm.keyspace.get(LIST_KEY).map_err(failed)?;
-        let list = list.map_or(Ok(None), |list| decode_value(&list))?.unwrap_or_default();
-        let (mut rest, mut trees) = (&list[..], BTreeMap::from([(Bytes::new(), root)]));
-        while let Some(prefix) = prefix_of(rest) {
+        let mut trees = BTreeMap::from([(Bytes::new(), root)]);
+        for prefix in listed_prefixes(list.as_deref().unwrap_or_default()) {
             if !database.keyspace_exists(&name(prefix)) {
                 let message = format!("the files of the keyspace {} are missing", name(prefix));
                 return Err(Error::Corrupt { engine: Kind::Fjall, message });
             }
             trees.insert(Bytes::copy_from_slice(prefix), Tree::open(database, prefix).map_err(failed)?);
-            rest = &rest[prefix.len()..];
         }
         Ok(Trees(trees))
     }

@@ -9,6 +9,7 @@ use super::*;
 use crate::storage::engine_dir::disk_bytes;
 use crate::storage::fjall::merge_plan::{Shape, Step};
 use crate::storage::fjall::trees::Tree;
+use crate::storage::fjall::version::Version;
 
 /// Values of this size are stored in blob files.
 const LARGE: usize = 4000;
@@ -241,4 +242,25 @@ fn each_blob_file_knows_its_garbage_and_its_keys() {
     let mut keys = Vec::new();
     bare.lsm.keys_in_blob_files(&[file.id].into(), |key| keys.push(key.to_vec())).unwrap();
     assert_eq!(keys, (12..20).map(|number| key(number).into_bytes()).collect::<Vec<_>>());
+}
+
+#[test]
+fn tables_and_the_catalog_can_be_read_without_the_database() {
+    let bare = Bare::new();
+    bare.load(10, LARGE);
+    bare.put(3..4, 8);
+    bare.flush();
+    let tables = |id: u64| {
+        let version = Version::read(&bare.dir.path().join(format!("keyspaces/{id}"))).unwrap();
+        version.tables.iter().map(|table| TableFile::open(table).unwrap()).collect::<Vec<_>>()
+    };
+    let catalog: Vec<Stored> = tables(0).iter().flat_map(|table| table.entries().unwrap()).collect();
+    let names: Vec<_> = catalog.iter().filter_map(keyspace_in_catalog).collect();
+    assert_eq!(names, [(1, Some("records-64-31".into()))]);
+    let found: Vec<Stored> =
+        tables(1).iter().map(|table| table.get(key(3).as_bytes()).unwrap().unwrap()).collect();
+    let [newer, older] = &found[..] else { panic!("{found:?}") };
+    assert!(matches!(&newer.value, StoredValue::Inline(value) if value.len() == 8), "{newer:?}");
+    assert!(matches!(older.value, StoredValue::Blob(address) if address.bytes == LARGE as u64), "{older:?}");
+    assert!(newer.sequence_number > older.sequence_number);
 }

@@ -29,9 +29,10 @@ const START_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Returns the kinds of files in a data directory in which a test can flip a bit.
 pub fn kinds(engine: &str) -> Vec<&'static str> {
-    let ours = ["VERSION", "IDENTITY", "checkpoint", "write-ahead log"];
+    let ours = ["VERSION", "IDENTITY", "write-ahead log"];
     let engines: &[&str] = match engine {
-        "sled" => &["sled log", "sled snapshot", "sled configuration"],
+        // Only sled's replay reads the checkpoint.
+        "sled" => &["checkpoint", "sled log", "sled snapshot", "sled configuration"],
         _ => {
             &["fjall journal", "fjall table", "fjall blob", "fjall version", "fjall current", "fjall marker"]
         }

@@ -1,0 +1,149 @@
+//! Tests what happens to a database with a flipped bit or a lost file.
+
+use std::collections::BTreeMap;
+
+use super::*;
+use crate::storage;
+
+type Records = BTreeMap<Bytes, Bytes>;
+
+/// Creates a database with each kind of file. Its space has blobs and small records in the last level, newer values and
+/// deletes in level 0, and yet newer ones in the journal. Returns the records.
+fn fill(dir: &Path) -> Records {
+    let engine = Fjall::open(dir, &OPTIONS).unwrap();
+    let mut records = Records::new();
+    let mut note = |writes: Vec<Write>| {
+        for write in &writes {
+            match write.clone() {
+                Write::Put(key, value) => records.insert(key, value),
+                Write::Delete(key) => records.remove(&key),
+            };
+        }
+        writes
+    };
+    let size = |n: u32, bytes| if n.is_multiple_of(50) { 2000 + bytes } else { bytes };
+    engine.load(b"d1", &note((0..300).map(|n| record(n, size(n, 80))).collect()), true).unwrap();
+    for (step, bytes) in [(3, 96), (20, 104)] {
+        engine.handle.get().unwrap().flush().unwrap();
+        engine.write(&note((0..300).step_by(step).map(|n| record(n, size(n, bytes))).collect())).unwrap();
+        let deletes = (1..300).step_by(7 * step).map(|n| Write::Delete(record(n, 0).key().clone()));
+        engine.write(&note(deletes.collect())).unwrap();
+    }
+    engine.write(&note(vec![Write::Put("a key of the root".into(), "".into())])).unwrap();
+    engine.close().unwrap();
+    // fjall reserves 64 MiB for a journal, and returns the rest at its next start.
+    Fjall::open(dir, &OPTIONS).unwrap().close().unwrap();
+    records
+}
+
+fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut files = BTreeMap::new();
+    for entry in fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
+        match path.is_dir() {
+            true => files.extend(contents(&path)),
+            false => drop(files.insert(path.clone(), fs::read(path).unwrap())),
+        }
+    }
+    files
+}
+
+fn restore(dir: &Path, files: &BTreeMap<PathBuf, Vec<u8>>) {
+    fs::remove_dir_all(dir).unwrap();
+    for (path, content) in files {
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, content).unwrap();
+    }
+}
+
+/// Calls `each` with a description after each kind of damage to each file. The metadata is at the end of a file, so that
+/// gets more of the flipped bits.
+fn for_each_damage(dir: &Path, flips: usize, mut each: impl FnMut(&str)) {
+    let whole = contents(dir);
+    for (path, content) in whole.iter().filter(|(_, content)| !content.is_empty()) {
+        let name = path.strip_prefix(dir).unwrap().display();
+        let spread = (0..content.len()).step_by(content.len() / flips + 1);
+        let end = (content.len().saturating_sub(400)..content.len()).step_by(400 / flips + 1);
+        for at in spread.chain(end) {
+            restore(dir, &whole);
+            let mut flipped = content.clone();
+            flipped[at] ^= 1 << (at % 8);
+            fs::write(path, flipped).unwrap();
+            each(&format!("byte {at} of {name}"));
+        }
+        restore(dir, &whole);
+        fs::remove_file(path).unwrap();
+        each(&format!("{name} is lost"));
+    }
+}
+
+/// Returns whether the start was refused.
+fn check_start(dir: &Path, records: &Records, damage: &str) -> bool {
+    let before = contents(dir);
+    let engine = match storage::open(Kind::Fjall, dir, &OPTIONS) {
+        Ok(engine) => engine,
+        Err(error) => {
+            assert!(contents(dir) == before, "{damage}: the files have changed: {error}");
+            return true;
+        }
+    };
+    for key in (0..300).map(|n| record(n, 0).key().clone()) {
+        match engine.get(&key) {
+            // The stored length of a blob has no checksum. That of the record covers it.
+            Ok(Some(value)) => {
+                assert!(records.get(&key).is_some_and(|it| value.starts_with(it)), "{damage}: {key:?}")
+            }
+            Ok(None) => assert!(!records.contains_key(&key), "{damage}: {key:?}"),
+            Err(error) => assert!(matches!(error, Error::Corrupt { .. }), "{damage}: {error}"),
+        }
+    }
+    false
+}
+
+fn damage_is_refused_or_reported(flips: usize) {
+    let dir = tempfile::tempdir().unwrap();
+    let (records, mut refused) = (fill(dir.path()), Vec::new());
+    for_each_damage(dir.path(), flips, |damage| {
+        if check_start(dir.path(), &records, damage) {
+            refused.push(damage.to_string());
+        }
+    });
+    for expected in
+        ["byte 0 of 0.jnl", "keyspaces/2/current is lost", "keyspaces/2/blobs/0 is lost", "version is lost"]
+    {
+        assert!(refused.iter().any(|damage| damage == expected), "{expected}");
+    }
+}
+
+#[test]
+fn a_refused_start_changes_nothing_and_no_read_returns_an_older_value() {
+    damage_is_refused_or_reported(1);
+}
+
+#[test]
+fn a_lost_tree_is_not_taken_for_an_empty_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let records = fill(dir.path());
+    fs::remove_dir_all(dir.path().join("keyspaces/2")).unwrap();
+    assert!(check_start(dir.path(), &records, "the tree is lost"));
+}
+
+/// fjall would skip the rest of the first journal, and continue with the second one.
+#[test]
+fn a_sealed_journal_must_be_intact_to_its_end() {
+    let (dir, durable) = database();
+    let path = journal(dir.path());
+    let mut whole = fs::read(&path).unwrap();
+    fs::write(dir.path().join("1.jnl"), "").unwrap();
+    check::check(dir.path()).unwrap();
+    whole[durable] ^= 0x10;
+    fs::write(&path, whole).unwrap();
+    assert!(matches!(check::check(dir.path()), Err(Error::Corrupt { .. })));
+}
+
+mod slow {
+    #[test]
+    fn many_flipped_bits_are_refused_or_reported() {
+        super::damage_is_refused_or_reported(40);
+    }
+}
