@@ -2,12 +2,14 @@
 //! only copy.
 
 /// Hint for a data directory from which acknowledged writes are missing.
-pub const START_OVER: &str = "in a cluster of three or more nodes, remove this node (on another node: \
-                              rushkvctl cluster leave NODE --yes --wait); once that has succeeded, move its data_dir \
-                              away and start it again with a member in its peers \
-                              (don't restore an older copy: it lacks acknowledged writes); in a smaller \
-                              cluster, restore the whole data_dir, including wal, from a copy that was taken \
-                              while the node was stopped";
+pub const START_OVER: &str = "if this is the only node, restore a backup, or save the intact records with rushkv salvage; in a \
+                              larger cluster, remove this node (on another node: rushkvctl cluster leave NODE --yes --wait), \
+                              then move its data_dir away and start it again with a member in its peers (don't restore an \
+                              older copy: it lacks acknowledged writes); see docs/operations/corrupted-node.md";
+
+/// Hint for a corrupted replica that no other one can replace.
+pub const SAVE_LAST_COPY: &str = "no other replica can replace it: restore a backup, or stop the node and save the intact \
+                                  records with rushkv salvage; see docs/operations/corrupted-node.md";
 
 /// Hint for intact data of an unknown version or kind.
 pub const START_NEWER: &str = "start the newer version of rushkv that wrote it";

@@ -10,7 +10,7 @@ use crate::cluster::options::Options;
 use crate::error::{Error, Result};
 use crate::hint::START_OVER;
 use crate::raft;
-use crate::replicas::refused;
+use crate::replicas::{Replica, refused};
 use crate::storage::{self, Checked, DataDir, Engine};
 
 /// Checks that the storage engine can be opened, without changing anything.
@@ -126,8 +126,7 @@ fn rebuild(data_dir: &DataDir, options: &Options, old: &dyn Engine, why: &str) -
         Err(obstacle) => {
             tracing::error!(
                 obstacle,
-                "failed to rebuild the corrupted storage engine; the process may crash; let this node leave the \
-                 cluster and join again with a new data_dir"
+                "failed to rebuild the corrupted storage engine; the process may crash; {START_OVER}"
             );
             data_dir.discard_new_engine().map_err(refused)?;
             return Ok(false);
@@ -148,6 +147,19 @@ fn rebuild(data_dir: &DataDir, options: &Options, old: &dyn Engine, why: &str) -
 }
 
 impl Integrity {
+    /// Returns whether the next start could rebuild the engine. If not, an exit would only lead to the next one.
+    pub(super) fn can_rebuild_engine(&self) -> bool {
+        let is_unreadable =
+            |replica: &Replica| replica.group.damage().is_some() || replica.group.is_suspect();
+        let has_room = self.replicas.disk.free_bytes() >= self.replicas.disk.engine_space().disk;
+        has_room && !self.replicas.all().iter().any(|(_, replica)| is_unreadable(replica))
+    }
+
+    pub(super) fn exit_for_rebuild(&self, why: &str) {
+        storage::request_rebuild(&self.data_dir.engine_dir(), why);
+        self.supervisor.fail(format!("{why}; the next start rebuilds the storage engine"));
+    }
+
     /// Removes the old engine after a rebuild, once no replica on this node is missing data that the old engine may
     /// still contain. Blocks on disk I/O.
     pub(super) fn remove_replaced_engine(&self) -> Result<()> {

@@ -40,7 +40,7 @@ async fn replace(integrity: Weak<Integrity>) {
             let is_due =
                 tried.get(&key).is_none_or(|last| last.elapsed() >= dev_build::pause(RETRY_INTERVAL));
             let is_corrupted = replica.group.damage().is_some();
-            if !is_due || !(is_corrupted || replica.group.is_suspect()) {
+            if !is_due || !(is_corrupted || replica.group.is_suspect()) || replica.group.is_last_copy() {
                 continue;
             }
             tried.insert(key, Instant::now());
@@ -60,7 +60,9 @@ async fn step_down(integrity: Weak<Integrity>) {
         sleep(dev_build::pause(CHECK_INTERVAL)).await;
         let Some(integrity) = integrity.upgrade() else { return };
         let led = integrity.replicas.all().into_iter().filter(|(_, replica)| {
-            replica.group.is_suspect() && replica.group.status().role == raft::Role::Leader
+            replica.group.is_suspect()
+                && replica.group.status().role == raft::Role::Leader
+                && !replica.group.is_last_copy()
         });
         let transfers = led.map(|(partition, replica)| async move {
             let key = replica.group.key();

@@ -2,7 +2,7 @@
 //!
 //! A scrub slowly reads all records of each replica and compares them with the hash of the replica's writes. This finds
 //! records that have changed on disk, even if no client reads them. A replica that fails verification is quarantined if
-//! the other replicas hold its data.
+//! the other replicas hold its data. Otherwise it is suspect: it keeps its files, and serves stale reads.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::Integrity;
 use crate::error::Result;
+use crate::hint::SAVE_LAST_COPY;
 use crate::kv::{self, ReadError};
 use crate::meta::Setting;
 use crate::proto::v1;
@@ -112,6 +113,7 @@ pub(crate) async fn run(integrity: Weak<Integrity>, metrics: Metrics) {
         for (partition, replica) in replicas.iter().filter(|(partition, _)| unreadable.contains(partition)) {
             check(&integrity, *partition, replica, &metrics).await;
         }
+        check_failed_merges(&integrity, &metrics).await;
         let interval = Duration::from_secs(integrity.settings.setting(Setting::ScrubInterval));
         let is_due = match last {
             None => started.elapsed() >= FIRST_AFTER,
@@ -130,12 +132,36 @@ pub(crate) async fn run(integrity: Weak<Integrity>, metrics: Metrics) {
     }
 }
 
+/// Handles the replicas whose files can no longer be merged. If only deleted records are corrupted, a rebuild of the engine
+/// loses nothing, so the process exits for that.
+async fn check_failed_merges(integrity: &Integrity, metrics: &Metrics) {
+    let meta = integrity.view.local_member().and_then(|member| member.meta.stale().ok()?.merge_failure());
+    if let Some(why) = meta {
+        return integrity.exit_for_rebuild(&why);
+    }
+    for (partition, replica) in integrity.replicas.all() {
+        let is_known = replica.group.damage().is_some() || replica.group.is_suspect();
+        let Some(space) = replica.group.stale().ok().filter(|_| !is_known) else { continue };
+        let Some(why) = space.merge_failure() else { continue };
+        replica.read_failure.lock().get_or_insert_with(|| why.clone());
+        match read(integrity, &replica, metrics).await {
+            ReadResult::Valid if integrity.can_rebuild_engine() => return integrity.exit_for_rebuild(&why),
+            ReadResult::Skipped => {}
+            // The replica can't take writes for much longer either way.
+            ReadResult::Valid | ReadResult::Corrupted(..) => {
+                metrics.damaged.inc();
+                integrity.handle_corruption(partition, &replica, &space, why).await;
+            }
+        }
+    }
+}
+
 async fn check(integrity: &Integrity, partition: PartitionId, replica: &Replica, metrics: &Metrics) {
     if replica.group.damage().is_some() {
         return;
     }
     match read(integrity, replica, metrics).await {
-        ReadResult::Valid => {}
+        ReadResult::Valid => *replica.read_failure.lock() = None,
         ReadResult::Skipped => metrics.skipped.inc(),
         ReadResult::Corrupted(space, why) => {
             tracing::error!(%partition, key = %replica.group.key(), why, "replica failed verification");
@@ -234,15 +260,10 @@ impl Integrity {
         Ok(())
     }
 
-    /// Handles a replica that failed verification. Quarantines the replica if the other replicas have all of its data,
-    /// or if there are no others. Otherwise the replica remains a member of its group, but serves only stale reads.
+    /// Handles a replica that failed verification. Quarantines the replica if the other replicas have all of its data.
+    /// Otherwise the replica remains a member of its group, but serves only stale reads.
     async fn handle_corruption(&self, partition: PartitionId, replica: &Replica, space: &Space, why: String) {
         let key = replica.group.key();
-        let status = replica.group.status();
-        let is_alone = status.voters == [key.replica] && status.learners.is_empty();
-        if is_alone {
-            return self.quarantine(partition, replica, why).await;
-        }
         // Mark the replica as suspect before asking the others. If two replicas are corrupted, neither may rely on the
         // other.
         let is_new = match replica.group.mark_suspect(space, &why).await {
@@ -253,15 +274,26 @@ impl Integrity {
                     .fail(format!("partition {partition}: failed to record the corruption: {error}"));
             }
         };
-        if !self.replace_suspect(partition, replica).await && is_new {
-            tracing::error!(%partition, %key, "suspect replica not replaced yet: no other replicas are known to agree");
+        if self.replace_suspect(partition, replica).await || !is_new {
+            return;
+        }
+        match replica.group.is_last_copy() {
+            true => {
+                tracing::error!(%partition, %key, "suspect replica serves only stale reads; {SAVE_LAST_COPY}")
+            }
+            false => {
+                tracing::error!(%partition, %key, "suspect replica not replaced yet: no other replicas are known to agree")
+            }
         }
     }
 
     /// Quarantines a suspect replica if the other replicas have all of its data. Returns whether the replica is no
     /// longer suspect.
     pub(super) async fn replace_suspect(&self, partition: PartitionId, replica: &Replica) -> bool {
-        if replica.group.is_suspect() && !self.others_agree(partition, replica.group.key().replica).await {
+        if replica.group.is_suspect()
+            && (replica.group.is_last_copy()
+                || !self.others_agree(partition, replica.group.key().replica).await)
+        {
             return false;
         }
         // A snapshot may have replaced the corrupted records in the meantime.

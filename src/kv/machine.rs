@@ -397,6 +397,8 @@ impl crate::raft::Machine for Machine {
         self.feed.pause();
         (self.changed, self.written) = (false, false);
         self.assignments = decode_value(space.get(ASSIGNMENTS)?, Assignments::decode)?.unwrap_or_default();
+        // Stale reads need it even if the rest is corrupted.
+        self.publish_assignment();
         self.seals = decode_value(space.get(SEALS)?, Seals::decode)?.unwrap_or_default();
         self.halts = decode_value(space.get(HALTS)?, Seals::decode)?.unwrap_or_default();
         self.marks = decode_value(space.get(MARKS)?, Marks::decode)?.unwrap_or_default();
@@ -420,7 +422,6 @@ impl crate::raft::Machine for Machine {
             self.written = self.changed;
         }
         self.inconsistent = replay && self.changed;
-        self.publish_assignment();
         self.published(0);
         Ok(self.replay_until)
     }

@@ -75,6 +75,8 @@ pub struct LocalReplica {
     pub calls: call_rate::CallRate,
     /// Why the split that this replica drives does not continue. Empty if it does.
     pub split_problem: Mutex<String>,
+    /// Why a read or a merge has failed, until a scrub finds the replica intact.
+    pub read_failure: Mutex<Option<String>>,
     incoming: costs::IncomingValues,
 }
 
@@ -87,6 +89,7 @@ impl LocalReplica {
             hold: hold::Hold::default(),
             calls: call_rate::CallRate::default(),
             split_problem: Mutex::default(),
+            read_failure: Mutex::default(),
             incoming: costs::IncomingValues::default(),
         }
     }

@@ -291,7 +291,7 @@ impl Replicas {
                 tokio::task::yield_now().await;
             }
             if let Some(record) = record {
-                let record = record.map_err(|error| self.read_error(partition, &error));
+                let record = self.found(partition, &replica, record);
                 self.check_key_range(partition, &replica, &keys)?;
                 reserve(record.iter().flatten().map(|record| record.value.len()).sum())?;
                 return Ok(vec![record]);
@@ -307,8 +307,7 @@ impl Replicas {
         let read = read.await?;
         let records = read.map_err(|error| self.read_error(partition, &error))??;
         self.check_key_range(partition, &replica, &keys)?;
-        let checked = |record: Found| record.map_err(|error| self.read_error(partition, &error));
-        Ok(records.into_iter().map(checked).collect())
+        Ok(records.into_iter().map(|record| self.found(partition, &replica, record)).collect())
     }
 
     /// Checks that the partition still holds `keys`. Call this after the read and not before it, because a partition
@@ -328,17 +327,38 @@ impl Replicas {
         }
     }
 
-    /// Converts the error from a failed read. Also requests a check of the whole replica if a record is corrupted, or
-    /// makes the process exit if a newer version wrote the record.
+    /// Checks that a key that was not found does not exist. fjall reports what it can't read, but sled leaves it out.
+    pub(super) fn check_complete(&self, partition: PartitionId, replica: &Replica) -> Result<()> {
+        let is_corrupted = replica.group.damage().is_some() || replica.group.is_suspect();
+        if !is_corrupted || self.store.engine().kind() != storage::Kind::Sled {
+            return Ok(());
+        }
+        let message = format!("this node's replica of partition {partition} is corrupted, and may lack keys");
+        Err(Error::new(Reason::ReplicaCorrupted, message))
+    }
+
+    /// Converts the result of reading one key.
+    fn found(&self, partition: PartitionId, replica: &Replica, found: Found) -> Result<Option<kv::Record>> {
+        match found {
+            Ok(None) => self.check_complete(partition, replica).map(|()| None),
+            found => found.map_err(|error| self.read_error(partition, &error)),
+        }
+    }
+
+    /// Converts the error from a failed read. If a record is corrupted, also reports that as a problem and requests a check
+    /// of the whole replica. If a newer version wrote the record, makes the process exit.
     pub(crate) fn read_error(&self, partition: PartitionId, error: &kv::ReadError) -> Error {
         if let kv::ReadError::Unsupported(_) = error {
             self.supervisor.fail(format!("partition {partition}: {error}"));
         }
-        let error = convert_read_error(partition, error);
-        if error.reason == Reason::ReplicaCorrupted {
+        let converted = convert_read_error(partition, error);
+        if converted.reason == Reason::ReplicaCorrupted {
+            if let Some(replica) = self.replica(partition) {
+                replica.read_failure.lock().get_or_insert_with(|| error.to_string());
+            }
             self.request_check(partition);
         }
-        error
+        converted
     }
 
     /// Returns this node's replica of a partition, and a [`Space`] with its records at the requested consistency level.
@@ -437,8 +457,8 @@ pub(crate) fn halted_error(partition: PartitionId) -> Error {
 /// Returns the error for requests to a suspect replica.
 pub(crate) fn suspect_error(partition: PartitionId) -> Error {
     let message = format!(
-        "the leader's replica of partition {partition} failed verification, and no other replicas are known to \
-         agree; nothing was changed; see rushkvctl cluster health"
+        "the leader's replica of partition {partition} failed verification, and no other replica is known to be \
+         intact; nothing was changed; see rushkvctl cluster health"
     );
     Error::new(Reason::PartitionHalted, message)
 }

@@ -40,6 +40,8 @@ impl Replicas {
             let reads = partitions.iter().map(|(partition, generation)| async move {
                 let replica = self.readable_replica(*partition, query.consistency, deadline).await;
                 let (replica, space) = replica.map_err(|error| with_partition(error, *partition))?;
+                self.check_complete(*partition, &replica)
+                    .map_err(|error| with_partition(error, *partition))?;
                 let range = replica.totals.assignment().filter(|it| it.generation == *generation);
                 let range = range.ok_or_else(|| {
                     with_partition(self.view.moved_error(*partition, [].iter()), *partition)

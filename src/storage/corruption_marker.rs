@@ -25,10 +25,15 @@ pub fn is_from_merge(suspicion: &str) -> bool {
 }
 
 pub(super) fn write(dir: &Path, error: &Error) {
+    request_rebuild(dir, &error.to_string());
+}
+
+/// Makes the next start check the engine in `dir` because of this error, or rebuild it if a merge has failed.
+pub fn request_rebuild(dir: &Path, error: &str) {
     // Several threads may find corruption concurrently, but there is only one file.
     static LOCK: Mutex<()> = Mutex::new(());
     let _guard = LOCK.lock();
-    if let Err(failed) = disk::write_atomic(&dir.join(MARKER), error.to_string().as_bytes()) {
+    if let Err(failed) = disk::write_atomic(&dir.join(MARKER), error.as_bytes()) {
         tracing::error!(
             %error,
             %failed,

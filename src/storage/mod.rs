@@ -28,7 +28,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-pub use corruption_marker::{clear_corruption_marker, is_from_merge, suspicion};
+pub use corruption_marker::{clear_corruption_marker, is_from_merge, request_rebuild, suspicion};
 pub use data_dir::{DataDir, FORMAT_VERSION, free_bytes, total_bytes};
 use record_cache::CachedEngine;
 pub use stall_detection::{InFlightCall, in_flight_calls};
@@ -260,6 +260,8 @@ pub enum Obstacle {
     Readers,
     #[error("clients write faster than the files are merged; compact again under a lower load")]
     Writes,
+    #[error("the files of a replica are corrupted; see rushkvctl cluster health")]
+    Corruption,
 }
 
 /// An ordered key-value store. Its methods may block on the disk, so async callers should use `spawn_blocking` or a
@@ -346,6 +348,12 @@ pub trait Engine: fmt::Debug + Send + Sync + 'static {
     /// Deletes a [space] that nothing reads or writes, without reading its records. Returns false if the engine can't.
     fn drop_space(&self, _prefix: &[u8]) -> Result<bool> {
         Ok(false)
+    }
+
+    /// Returns the corruption that has stopped the merges of a [space]. It may be in records that were deleted. Writes to the
+    /// space succeed for a while, and then fail with [`Error::Corrupt`].
+    fn merge_failure(&self, _prefix: &[u8]) -> Option<String> {
+        None
     }
 
     /// Makes all batches that were applied before the call durable, using a real fsync.

@@ -240,6 +240,10 @@ impl<E: Engine> Engine for CachedEngine<E> {
         self.engine.drop_space(prefix)
     }
 
+    fn merge_failure(&self, prefix: &[u8]) -> Option<String> {
+        self.engine.merge_failure(prefix)
+    }
+
     fn checkpoint(&self) -> Result<()> {
         self.engine.checkpoint()
     }

@@ -170,6 +170,10 @@ impl<E: Engine> Engine for MonitoredEngine<E> {
         self.engine.drop_space(prefix)
     }
 
+    fn merge_failure(&self, prefix: &[u8]) -> Option<String> {
+        self.engine.merge_failure(prefix)
+    }
+
     fn checkpoint(&self) -> Result<()> {
         let _call = self.list("creating a checkpoint", CHECKPOINT_MAX);
         self.engine.checkpoint()

@@ -230,7 +230,7 @@ async fn unreadable_record_stops_only_its_partition() {
         let dir = tempfile::tempdir().unwrap();
         let node = open(dir.path(), engine).await;
         ready(&node).await;
-        for key in ["good", "spoilt"] {
+        for key in ["good", "spoilt", "{spoilt}neighbour"] {
             node.router.write(put(key, "value"), soon()).await.unwrap();
         }
         let (good, spoilt) = (node.view.locate(b"good").unwrap().1, node.view.locate(b"spoilt").unwrap().1);
@@ -244,6 +244,10 @@ async fn unreadable_record_stops_only_its_partition() {
         wait_until_others_serve(&node).await;
         let read = node.router.get("spoilt".into(), Consistency::Linearizable, soon()).await.unwrap_err();
         assert_eq!(read.reason, Reason::ReplicaCorrupted, "{read}");
+        let problems = node.status.cluster_info().await.unwrap().summary.problems;
+        let reported =
+            problems.iter().find(|problem| problem.partitions == [spoilt.0]).expect("health shows it");
+        assert!(reported.fix.contains("rushkv salvage"), "{reported:?}");
         // To apply a write, the replica reads the old record. This reveals the corruption, so the replica stops.
         let written = node.router.write(put("spoilt", "new"), soon()).await.unwrap_err();
         assert!(matches!(written.reason, Reason::OutcomeUnknown | Reason::ReplicaCorrupted), "{written:?}");
@@ -261,6 +265,15 @@ async fn unreadable_record_stops_only_its_partition() {
         let node = open(dir.path(), engine).await;
         wait_until_others_serve(&node).await;
         assert_eq!(get(&node, "good").await.unwrap(), "better");
+        // As the last copy, it serves its intact records to stale reads.
+        let stale = |key: &'static str| node.router.get(key.into(), Consistency::Stale, soon());
+        assert_eq!(stale("{spoilt}neighbour").await.unwrap().unwrap().value, "value");
+        assert_eq!(stale("spoilt").await.unwrap_err().reason, Reason::ReplicaCorrupted);
+        assert_eq!(
+            stale("{spoilt}missing").await.is_ok(),
+            engine == Kind::Fjall,
+            "sled may have lost the key"
+        );
         let refused = node.router.write(put("spoilt", "new"), soon()).await.unwrap_err();
         assert_eq!(refused.reason, Reason::ReplicaCorrupted, "{refused:?}");
         node.shutdown(soon()).await.unwrap();

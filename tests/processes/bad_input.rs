@@ -81,7 +81,7 @@ async fn flipped_bit_in_the_log_is_detected() {
         let log = expect_startup_error(&mut daemon);
         assert!(log.contains("corrupted at offset"), "{log}");
         assert!(log.contains(file.file_name().unwrap().to_str().unwrap()), "{log}");
-        assert!(log.contains("restore the whole data_dir"), "{log}");
+        assert!(log.contains("rushkv salvage"), "{log}");
     }
     // The failed starts must not have changed anything: once the bit is restored, all records must be readable.
     content[at] ^= 4;

@@ -135,7 +135,7 @@ impl Reconciler {
         {
             return Err(refused(format!(
                 "the log of partition {id} is empty, but this node had the only copy of its data: restore the whole \
-                 data_dir, wal included, from a copy"
+                 data_dir, wal included, from a copy, or save its records with rushkv salvage"
             )));
         }
         if is_new {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::ClusterStatus;
 use super::replicas::{Lack, is_dispensable, is_moving, unhealthy_replicas};
 use super::tracker::Subject;
+use crate::hint::SAVE_LAST_COPY;
 use crate::meta::{self, CreationState, Desired, MemberState, Presence};
 use crate::proto::v1;
 use crate::raft::{Role, Status};
@@ -46,6 +47,41 @@ fn remove_reported(leaderless: &mut Vec<PartitionId>, problems: &[v1::Problem]) 
 fn leaving_members(state: &meta::State) -> impl Iterator<Item = (NodeId, &str)> {
     let leaving = state.members.iter().filter(|(_, member)| member.state == MemberState::Leaving);
     leaving.map(|(number, member)| (*number, member.name.as_str()))
+}
+
+/// Describes a replica that is quarantined or suspect.
+fn corruption(id: PartitionId, replica: &Replica) -> Option<Problem> {
+    let problem = if let Some(why) = replica.group.damage() {
+        Problem::new(
+            kinds::REPLICA_QUARANTINED,
+            format!("the replica of partition {id} is quarantined: {why}"),
+        )
+    } else {
+        let why = replica.group.suspicion()?;
+        let message = match replica.group.is_last_copy() {
+            true => format!(
+                "the replica of partition {id} failed verification, and serves only stale reads: {why}"
+            ),
+            false => format!(
+                "the replica of partition {id} failed verification, and no majority confirms the correct data: while it \
+                 leads, the partition serves only stale reads: {why}"
+            ),
+        };
+        Problem::new(kinds::REPLICA_SUSPECT, message)
+    };
+    Some(with_fix_for_last_copy(problem, replica).in_partitions([id]))
+}
+
+/// Describes a failed read, until a scrub has decided about its replica.
+fn read_failure(id: PartitionId, replica: &Replica) -> Option<Problem> {
+    let why = replica.read_failure.lock().clone().filter(|_| corruption(id, replica).is_none())?;
+    let problem = Problem::new(kinds::READ_FAILED, format!("a part of partition {id} can't be read: {why}"));
+    Some(with_fix_for_last_copy(problem, replica).in_partitions([id]))
+}
+
+/// The usual fixes need other replicas.
+fn with_fix_for_last_copy(problem: Problem, replica: &Replica) -> Problem {
+    if replica.group.is_last_copy() { problem.with_fix(SAVE_LAST_COPY) } else { problem }
 }
 
 impl ClusterStatus {
@@ -251,19 +287,7 @@ impl ClusterStatus {
             problems.push(Problem::new(kinds::GROUP0_WITHOUT_LEADER, message));
         }
         for (id, replica) in self.replicas.all() {
-            if let Some(why) = replica.group.damage() {
-                let message = format!("the replica of partition {id} is quarantined: {why}");
-                problems.push(Problem::new(kinds::REPLICA_QUARANTINED, message).in_partitions([id]));
-            }
-        }
-        for (id, replica) in self.replicas.all() {
-            if let Some(why) = replica.group.suspicion().filter(|_| replica.group.damage().is_none()) {
-                let message = format!(
-                    "the replica of partition {id} failed verification, and no majority confirms the \
-                         correct data: while it leads, the partition serves only stale reads: {why}"
-                );
-                problems.push(Problem::new(kinds::REPLICA_SUSPECT, message).in_partitions([id]));
-            }
+            problems.extend(corruption(id, &replica));
             if replica.totals.is_halted() && replica.group.damage().is_none() {
                 let message = format!(
                     "the replicas of partition {id} differ, and no majority agrees: the partition serves \
@@ -308,7 +332,15 @@ impl ClusterStatus {
             )
         });
         let of_cluster = restore.into_iter().chain(self.split_mismatches());
-        self.security.problem().into_iter().chain(of_cluster).chain(indexes).chain(of_port).collect()
+        let reads = self.replicas.all().into_iter().filter_map(|(id, replica)| read_failure(id, &replica));
+        self.security
+            .problem()
+            .into_iter()
+            .chain(of_cluster)
+            .chain(reads)
+            .chain(indexes)
+            .chain(of_port)
+            .collect()
     }
 
     /// Returns the splits that wait for an operator.

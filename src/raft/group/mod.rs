@@ -414,11 +414,19 @@ impl Group {
     }
 
     /// Returns this replica's records without contacting other replicas. The records may be stale.
+    ///
+    /// A quarantined replica only returns them if it is the last copy. It has stopped before the entry that it could not
+    /// apply, and no majority can have outvoted it, so each record with a valid checksum was once current.
     pub fn stale(&self) -> Result<Space, ReadError> {
         match self.damage() {
-            Some(why) => Err(ReadError::Damaged(why.to_string())),
-            None => Ok(self.space.get()),
+            Some(why) if !self.is_last_copy() => Err(ReadError::Damaged(why.to_string())),
+            _ => Ok(self.space.get()),
         }
+    }
+
+    /// Returns whether this replica is the only voter. No other one is then certain to have all its records.
+    pub fn is_last_copy(&self) -> bool {
+        self.store.is_only_voter(self.key)
     }
 
     /// Purges the log up to `upto`, except for entries that other replicas still need. Call this after a checkpoint

@@ -66,6 +66,9 @@ pub fn rebuild(old: &dyn Engine, new: &dyn Engine) -> Result<Result<RebuildRepor
     }
     for (key, initial) in initial_states(new)? {
         if new.get(&damage_key(key))?.is_some() {
+            if !can_be_rebuilt(new, key, &initial)? {
+                return Ok(Err(format!("{key} is quarantined and can't be replaced from other replicas")));
+            }
             // Skip the replica's records, because it was already quarantined.
             continue;
         }

@@ -80,6 +80,11 @@ impl Space {
         }
     }
 
+    /// See [`Engine::merge_failure`].
+    pub fn merge_failure(&self) -> Option<String> {
+        self.engine.merge_failure(&prefix(*self.id))
+    }
+
     /// Returns a consistent view of the space, which should be closed within seconds.
     pub fn view(&self) -> storage::Result<SpaceView> {
         Ok(SpaceView { view: self.engine.view_of(self.key(&[]))?, space: self.clone() })

@@ -248,6 +248,12 @@ impl Store {
         })
     }
 
+    /// Returns whether an open replica is the only voter of its group, according to the entries that it has applied.
+    pub(crate) fn is_only_voter(&self, key: LogKey) -> bool {
+        let is_only = |progress: &Progress| progress.membership.membership().voter_ids().eq([key.replica.0]);
+        self.lock().progress.get(&key).is_some_and(is_only)
+    }
+
     /// Returns a replica's commit record, and the value that the record had at startup.
     pub(in crate::raft) fn commit_record(&self, key: LogKey) -> (CommitRecord, Option<LogId>) {
         self.committed_file.record(key)

@@ -169,7 +169,13 @@ impl StateMachine {
         let found_before = damage;
         let damage = DamageMark { key, store: store.clone(), damage: Damage::default() };
         let loaded = match found_before {
-            Some(why) => Err(why),
+            Some(why) => {
+                // The last copy still serves stale reads, as far as its state can be loaded.
+                if store.is_only_voter(key) {
+                    drop(machine.load(&space, replay));
+                }
+                Err(why)
+            }
             None => match machine.load(&space, replay) {
                 Err(error) if error.is_damage() => Err(error.to_string()),
                 Err(error) => return Err(error.into()),

@@ -167,6 +167,13 @@ pub const DISK_STALLED: Kind = Kind {
     fix: "look for disk errors in the log of its kernel",
 };
 
+pub const READ_FAILED: Kind = Kind {
+    reason: "READ_FAILED",
+    severity: Severity::Critical,
+    title: "{nodes} can't read some of its data",
+    fix: "check the disk of {nodes}, and follow docs/operations/corrupted-node.md",
+};
+
 pub const REPLICA_QUARANTINED: Kind = Kind {
     reason: "REPLICA_QUARANTINED",
     severity: Severity::Warning,

@@ -11,9 +11,9 @@ use parking_lot::MutexGuard;
 use super::merge_filter::Relocated;
 use super::merge_plan::{self, Compaction, Relocation, Shape, Step};
 use super::trees::Tree;
-use super::{Db, WAIT_STEP, internals, io_error};
-use crate::storage::corruption_marker::MERGING;
-use crate::storage::{Effort, Obstacle, Result, free_bytes};
+use super::{Db, WAIT_STEP, convert, internals, io_error};
+use crate::storage::corruption_marker::{self, MERGING};
+use crate::storage::{Effort, Error, Obstacle, Result, free_bytes};
 
 /// How long a compaction waits for older snapshots to be closed.
 const READERS_WAIT: Duration = Duration::from_secs(2);
@@ -79,6 +79,9 @@ impl Db {
             if effort == Effort::Thorough {
                 obstacle = self.empty_blob_files(&prefix)?.or(obstacle);
             }
+            if self.trees().of(&prefix).merge_failure.get().is_some() {
+                obstacle = Some(Obstacle::Corruption);
+            }
         }
         Ok(obstacle.or(self.wait_for_readers()?))
     }
@@ -100,8 +103,7 @@ impl Db {
             let relocation = match &mut relocation {
                 Some(relocation) => relocation,
                 none => {
-                    let blob_files =
-                        self.check(tree.lsm.blob_files_with_garbage(), "measuring blob files")?;
+                    let blob_files = tree.lsm.blob_files_with_garbage().map_err(merge_error)?;
                     none.insert(Relocation::new(&shape.files, blob_files))
                 }
             };
@@ -111,7 +113,7 @@ impl Db {
                 return Ok(false);
             }
             let mut keys = Relocated::default();
-            self.check(tree.lsm.keys_in_blob_files(&ids, |key| keys.insert(key)), MERGING)?;
+            tree.lsm.keys_in_blob_files(&ids, |key| keys.insert(key)).map_err(merge_error)?;
             self.filters.relocating(keys, || self.merge_first(tree, shape, &[Step::Whole]))
         })? {
             // The next step needs the space that this one has freed.
@@ -146,8 +148,7 @@ impl Db {
     fn take_turn(&self, prefix: &Bytes, merge: impl FnOnce(&Tree, &Shape) -> Result<bool>) -> Result<bool> {
         let merging = self.merging.lock();
         self.check_running()?;
-        let Some(tree) = self.trees().0.get(prefix).filter(|tree| !tree.is_loading.load(Relaxed)).cloned()
-        else {
+        let Some(tree) = self.trees().0.get(prefix).filter(|tree| tree.can_be_merged()).cloned() else {
             return Ok(false);
         };
         let shape = Shape {
@@ -156,11 +157,26 @@ impl Db {
             is_pinned: Arc::strong_count(&tree.long_views) > 1,
         };
         let _busy = self.busy.clone();
-        let has_merged = merge(&tree, &shape)?;
-        if has_merged {
-            if tree.lsm.files().needs_cleanup(&shape.files) {
+        let merged = merge(&tree, &shape).and_then(|has_merged| {
+            if has_merged && tree.lsm.files().needs_cleanup(&shape.files) {
                 self.merge_first(&tree, &shape, &[Step::Cleanup])?;
             }
+            Ok(has_merged)
+        });
+        let has_merged = match merged {
+            // The tree is as it was before, so its intact records can still be read, and the other trees are not affected.
+            Err(error @ Error::Corrupt { .. }) if !prefix.is_empty() => {
+                tracing::error!(%error, "a merge has found corrupted data; the files of its replica stay as they are");
+                tree.merge_failure.get_or_init(|| error.to_string());
+                false
+            }
+            Err(error @ Error::Corrupt { .. }) => {
+                corruption_marker::write(&self.dir, &error);
+                return Err(error);
+            }
+            merged => merged?,
+        };
+        if has_merged {
             self.measure_backlog();
             self.release_old_files()?;
         }
@@ -171,7 +187,7 @@ impl Db {
     /// Takes the first of the steps that is possible. Returns whether there was one.
     fn merge_first(&self, tree: &Tree, shape: &Shape, steps: &[Step]) -> Result<bool> {
         for step in steps {
-            if self.check(tree.lsm.merge(shape.merge(*step), self.snapshots.watermark()), MERGING)? {
+            if tree.lsm.merge(shape.merge(*step), self.snapshots.watermark()).map_err(merge_error)? {
                 return Ok(true);
             }
         }
@@ -186,4 +202,8 @@ impl Db {
         }
         Ok(())
     }
+}
+
+fn merge_error(error: fjall::Error) -> Error {
+    convert(error, || MERGING.into())
 }

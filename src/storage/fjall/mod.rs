@@ -231,6 +231,14 @@ impl Db {
         let mut batch = OwnedWriteBatch::with_capacity(self.database.clone(), writes.len());
         for write in writes {
             let tree = trees.of(write.key());
+            // Without merges, fjall would soon stop the writers of all trees.
+            if let Some(why) = tree.merge_failure.get().filter(|_| tree.lsm.level0_runs() >= BACKLOG_DELAYED)
+            {
+                return Err(Error::Corrupt {
+                    engine: Kind::Fjall,
+                    message: format!("merges have stopped: {why}"),
+                });
+            }
             bytes += (MEMTABLE_ENTRY_BYTES + write.key().len()) as u64;
             match write {
                 Write::Put(key, value) => {
@@ -277,7 +285,7 @@ impl Db {
     ) -> Result<()> {
         let (trees, mut batch) = (self.trees(), self.database.batch());
         batch.insert(&trees.root().keyspace, LIST_KEY, &*encode_value(&trees.list()));
-        for tree in edges.into_iter().filter(|tree| !tree.is_loading.load(Relaxed)) {
+        for tree in edges.into_iter().filter(|tree| tree.can_be_merged()) {
             EDGE_KEYS.into_iter().for_each(|key| batch.insert(&tree.lsm.keyspace, key, EMPTY));
         }
         self.commit(committing, batch)
@@ -293,7 +301,9 @@ impl Db {
     }
 
     fn measure_backlog(&self) -> usize {
-        let backlog = self.trees().all().map(Lsm::level0_runs).max().unwrap_or(0);
+        let trees = self.trees();
+        let merged = trees.0.values().filter(|tree| tree.can_be_merged());
+        let backlog = merged.map(|tree| tree.lsm.level0_runs()).max().unwrap_or(0);
         self.backlog.store(backlog, Relaxed);
         backlog
     }
@@ -454,6 +464,10 @@ impl Engine for Fjall {
 
     fn drop_space(&self, prefix: &[u8]) -> Result<bool> {
         self.handle.get()?.drop_space(prefix)
+    }
+
+    fn merge_failure(&self, prefix: &[u8]) -> Option<String> {
+        self.handle.get().ok()?.trees().of(prefix).merge_failure.get().cloned()
     }
 
     fn checkpoint(&self) -> Result<()> {

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::ops::RangeBounds as _;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use fjall::compaction::Leveled;
@@ -45,6 +45,8 @@ pub(super) struct Tree {
     pub long_views: Arc<()>,
     /// The garbage in blob files before the last attempt to remove it.
     pub tried_garbage: AtomicU64,
+    /// The corruption that a merge has found. The tree is not merged again, because that would fail in the same way.
+    pub merge_failure: OnceLock<String>,
     pub gaps: Mutex<Gaps>,
     /// Held by the scan that is adding a gap.
     pub claiming: Mutex<()>,
@@ -71,9 +73,14 @@ impl Tree {
             is_loading: AtomicBool::new(false),
             long_views: Arc::default(),
             tried_garbage: AtomicU64::new(0),
+            merge_failure: OnceLock::new(),
             gaps: Mutex::default(),
             claiming: Mutex::default(),
         }))
+    }
+
+    pub fn can_be_merged(&self) -> bool {
+        !self.is_loading.load(Relaxed) && self.merge_failure.get().is_none()
     }
 
     /// Returns the records and the deleted keys in a range. The iterator does not need the snapshot.

@@ -410,16 +410,16 @@ async fn corrupted_single_voter_halts_the_partition_until_it_is_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn corrupted_single_replica_is_quarantined_on_fjall() {
-    corrupt_single_replica("fjall").await;
+async fn corrupted_single_replica_is_suspect_on_fjall() {
+    corrupt_single_replica("fjall", "REPLICA_SUSPECT", Reason::PartitionHalted).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupted_single_replica_is_quarantined_on_sled() {
-    corrupt_single_replica("sled").await;
+    corrupt_single_replica("sled", "REPLICA_QUARANTINED", Reason::ReplicaCorrupted).await;
 }
 
-async fn corrupt_single_replica(engine: &'static str) {
+async fn corrupt_single_replica(engine: &'static str, problem: &str, reason: Reason) {
     let mut cluster = Cluster::start(1, engine).await;
     let client = client(&cluster);
     put(&cluster.nodes[0].channel(), "key", "written").await.unwrap();
@@ -428,22 +428,22 @@ async fn corrupt_single_replica(engine: &'static str) {
         cluster.wait_until_serving().await;
         client.scrub().await.unwrap();
     }
-    is_refused(&cluster, &client).await;
+    is_refused(&cluster, &client, reason).await;
     let response = info(cluster.nodes[0].channel()).await.unwrap();
-    assert!(response.problems.iter().any(|problem| problem.reason == "REPLICA_QUARANTINED"), "{response:?}");
-    // The quarantine and the corrupted data must survive a restart.
+    assert!(response.problems.iter().any(|found| found.reason == problem), "{response:?}");
+    // The problem and the corrupted data must survive a restart.
     assert_eq!(cluster.nodes[0].stop(), Some(0));
     assert_eq!(corruption::value(&cluster.nodes[0].data_dir, engine, "key"), "changed");
     cluster.nodes[0].start();
-    is_refused(&cluster, &client).await;
+    is_refused(&cluster, &client, reason).await;
 }
 
 /// Waits until reads of the key are rejected.
-async fn is_refused(cluster: &Cluster, client: &Client) {
+async fn is_refused(cluster: &Cluster, client: &Client, reason: Reason) {
     let started = Instant::now();
     loop {
         match client.get("key").await {
-            Err(error) if error.reason == Reason::ReplicaCorrupted => return,
+            Err(error) if error.reason == reason => return,
             found => assert!(started.elapsed() < WAIT_MAX, "{found:?}\n{}", cluster.logs()),
         }
         tokio::time::sleep(Duration::from_millis(100)).await;

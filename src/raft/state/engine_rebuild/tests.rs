@@ -116,6 +116,11 @@ fn no_rebuild_if_a_corrupted_replica_can_not_be_replaced() {
         old.apply(batch).unwrap();
         assert!(obstacle(&damaged(&old, &spaces[&SECOND])).contains("g2/"));
     }
+    // The records of a quarantined last copy must not be left behind either.
+    let mut batch = Batch::default();
+    batch.put(damage_key(SECOND), "a test");
+    old.apply(batch).unwrap();
+    assert!(obstacle(old.as_ref()).contains("is quarantined"));
 }
 
 #[test]
@@ -246,8 +251,7 @@ fn unreadable(engine: &dyn Engine, ids: &BTreeMap<LogKey, SpaceId>) -> BTreeMap<
     ids.iter().filter_map(|(key, id)| Some((*key, error_of(*id)?.to_string()))).collect()
 }
 
-/// A write that runs into corrupted data terminates the process. The next start must detect this and rebuild the
-/// engine.
+/// A write or a merge that runs into corrupted data must report it, and the next start must be able to rebuild the engine.
 #[test]
 fn a_write_that_hits_corruption_causes_a_rebuild() {
     for (kind, puts, words) in [(Kind::Sled, 1000, 128), (Kind::Fjall, 5000, 100)] {
@@ -276,7 +280,8 @@ fn a_write_that_hits_corruption_causes_a_rebuild() {
         let failed = (1..8).find_map(|round| {
             put_large(engine.as_ref(), &space, words, round * puts..(round + 1) * puts).err()
         });
-        let why = storage::suspicion(&dir).unwrap();
+        // fjall only stops the merges of this space.
+        let why = storage::suspicion(&dir).unwrap().or(space.merge_failure());
         assert!(why.is_some(), "{kind}: {failed:?}");
         // Simulate a restart with a copy of the files, because the failed engine may still hold its lock.
         let after = root.path().join("after");

@@ -141,6 +141,29 @@ fn a_sealed_journal_must_be_intact_to_its_end() {
     assert!(matches!(check::check(dir.path()), Err(Error::Corrupt { .. })));
 }
 
+#[test]
+fn a_merge_that_finds_corruption_stops_only_its_tree() {
+    let dir = tempfile::tempdir().unwrap();
+    fill(dir.path());
+    let path = dir.path().join("keyspaces/2/tables/0");
+    let path = if path.exists() { path } else { path.with_file_name("1") };
+    let mut table = fs::read(&path).unwrap();
+    table[100] ^= 1;
+    fs::write(path, table).unwrap();
+    let engine = Fjall::open(dir.path(), &OPTIONS).unwrap();
+    assert_eq!(engine.compact(u64::MAX, Effort::Thorough).unwrap(), Some(Obstacle::Corruption));
+    assert!(engine.merge_failure(b"d1").is_some());
+    let fails = |_| {
+        engine.handle.get().unwrap().flush().unwrap();
+        engine.write(&[record(1, 8)]).is_err()
+    };
+    assert!((0..BACKLOG_MAX).any(fails), "writes must fail before they would stall");
+    engine.apply(batch(1)).unwrap();
+    assert!(engine.get(record(299, 0).key()).unwrap().is_some());
+    engine.close().unwrap();
+    assert_eq!(storage::suspicion(dir.path()).unwrap(), None);
+}
+
 mod slow {
     #[test]
     fn many_flipped_bits_are_refused_or_reported() {
