@@ -27,6 +27,25 @@ pub enum Command {
     /// Recover a cluster that has permanently lost a majority of its disks
     #[command(subcommand, after_help = super::recover::HELP)]
     Recover(Recover),
+    /// Save the intact records of a stopped node whose files are corrupted, as JSON lines
+    #[command(after_help = super::salvage::HELP)]
+    Salvage(Salvage),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
+pub struct Salvage {
+    /// The node's data directory
+    #[arg(value_name = "DATA_DIR")]
+    pub dir: PathBuf,
+    /// Save only these partitions [default: all that the node has]
+    #[arg(long, value_name = "NUMBER,NUMBER", value_delimiter = ',')]
+    pub partition: Vec<u32>,
+    /// Also save the values that a lost write may have replaced or deleted
+    #[arg(long)]
+    pub include_outdated: bool,
+    /// Directory with room for a temporary copy of the data directory
+    #[arg(long, value_name = "DIR", default_value = "/var/tmp")]
+    pub temp_dir: PathBuf,
 }
 
 /// The steps of a recovery, in this order.

@@ -17,6 +17,7 @@ mod listeners;
 mod logging;
 mod process;
 mod recover;
+mod salvage;
 mod security;
 mod servers;
 mod systemd;
@@ -68,8 +69,10 @@ pub fn run() -> ExitCode {
     }
     // Let only the owner access the data directory and its copies, regardless of the umask that the process inherited.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
-    if let Some(args::Command::Recover(step)) = &args.command {
-        return recover::run(step);
+    match &args.command {
+        Some(args::Command::Recover(step)) => return recover::run(step),
+        Some(args::Command::Salvage(args)) => return salvage::run(args),
+        None => {}
     }
     let sources = Sources::of_process(args.config.clone(), args.flags());
     let loaded = match config::load(&sources) {

@@ -15,6 +15,7 @@ mod machine;
 mod published;
 mod read;
 mod removal_turns;
+pub mod salvage;
 mod seals;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -2,6 +2,7 @@
 
 mod counters;
 mod expiry;
+mod salvage;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -48,6 +48,7 @@ pub use state::engine_rebuild::{RebuildReport, is_due as rebuild_reason, rebuild
 pub use state::keyspace::{Space, SpaceView};
 pub use state::machine::{ApplyBatch, ApplyError, Key, Machine};
 pub use state::replica_store::{Store, StoreError, has_damage};
+pub use state::salvage::{SalvagedSpace, has_intact_state, salvaged_spaces, strip_range};
 
 /// What openraft may log. Otherwise, it would log five warnings per second for each group while a peer is down, whereas
 /// `transport` reports the lost connection once. `raft_inner` only repeats errors that it returns, such as that of each

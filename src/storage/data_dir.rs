@@ -87,20 +87,38 @@ impl DataDir {
     /// [`Error::Refused`] if this is not a data directory, or if a process is using it.
     pub fn lock_to_read(path: &Path) -> Result<File> {
         let context = Context { path, engine: Kind::Fjall };
-        let version = File::open(path.join(VERSION)).map_err(|error| match error.kind() {
+        // A corrupted directory may have lost the first one.
+        let proof =
+            File::open(path.join(VERSION)).or_else(|error| File::open(path.join(ENGINE)).or(Err(error)));
+        let proof = proof.map_err(|error| match error.kind() {
             std::io::ErrorKind::NotFound => {
                 context.refused("is not a data directory: it has no file VERSION")
             }
             _ => context.io("reading VERSION", error),
         })?;
         // A copy may lack this file, but then no process is using the copy.
-        let Ok(file) = File::open(path.join(LOCK)) else { return Ok(version) };
+        let Ok(file) = File::open(path.join(LOCK)) else { return Ok(proof) };
         match flock(&file, FlockOperation::NonBlockingLockShared) {
             Ok(()) => Ok(file),
             Err(rustix::io::Errno::WOULDBLOCK) => {
                 Err(context.refused("is in use by another process; stop the node"))
             }
             Err(errno) => Err(context.io("locking LOCK", errno.into())),
+        }
+    }
+
+    /// Returns the engine of a directory that may be corrupted. Writes nothing.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] if `VERSION` is intact, and names another format.
+    pub fn guess_engine(path: &Path) -> Result<Kind> {
+        let engine = if path.join(ENGINE).join("db").exists() { Kind::Sled } else { Kind::Fjall };
+        let format = read(&path.join(VERSION)).ok().flatten().and_then(|text| parse(&text).ok());
+        match format.filter(|format| format.checksum_matches && format.version != FORMAT_VERSION) {
+            Some(Format { version, .. }) => Err(Context { path, engine }.refused(format_args!(
+                "has format {version}, but this rushkv reads {FORMAT_VERSION}; use the version that wrote it"
+            ))),
+            None => Ok(engine),
         }
     }
 

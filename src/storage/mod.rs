@@ -15,6 +15,7 @@ mod fjall;
 mod memory;
 mod preimages;
 mod record_cache;
+mod salvage;
 mod sled;
 pub mod space;
 mod stall_detection;
@@ -31,6 +32,7 @@ use bytes::Bytes;
 pub use corruption_marker::{clear_corruption_marker, is_from_merge, request_rebuild, suspicion};
 pub use data_dir::{DataDir, FORMAT_VERSION, free_bytes, total_bytes};
 use record_cache::CachedEngine;
+pub use salvage::{Loss, salvage};
 pub use stall_detection::{InFlightCall, in_flight_calls};
 use stall_detection::{MonitoredEngine, PROCESS_CALLS};
 

@@ -140,6 +140,14 @@ pub(super) struct FrameHeader {
 
 impl FrameHeader {
     /// Returns the distance from the start of this frame to the next one, in bytes.
+    /// Returns whether `bytes` start with the header of this batch, even if one of its fields is corrupted.
+    pub(super) fn is_recognisable(salt: Salt, batch: u64, bytes: &[u8]) -> bool {
+        let Some(bytes) = bytes.get(..FRAME_HEADER_BYTES) else { return false };
+        let fields =
+            [&bytes[..4] == FRAME_MAGIC, u64_at(bytes, 8) == salt.segment, u64_at(bytes, 16) == batch];
+        fields.into_iter().filter(|matches| *matches).count() >= 2
+    }
+
     pub(super) fn frame_bytes(&self) -> u64 {
         frame_bytes(self.body_bytes as usize) as u64
     }

@@ -197,6 +197,12 @@ impl Wal {
         Ok((shared, writer))
     }
 
+    /// Returns whether the log ended with an invalid batch when it was opened. That is a torn write, which was never
+    /// acknowledged, unless the disk has corrupted it later.
+    pub fn has_discarded_batch(&self) -> bool {
+        self.shared().has_discarded_batch
+    }
+
     /// Returns the sorted keys of all logs that have a vote, a purge point or entries.
     pub fn keys(&self) -> Vec<LogKey> {
         let mut keys: Vec<LogKey> = self

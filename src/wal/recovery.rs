@@ -29,6 +29,7 @@ pub(super) struct Recovered {
     /// The new segment, which is empty.
     pub(super) active: Arc<Segment>,
     pub(super) next_batch: u64,
+    pub(super) has_discarded_batch: bool,
 }
 
 /// An existing segment file.
@@ -141,6 +142,10 @@ pub(super) fn recover(fs: Arc<dyn Fs>, options: &Options, metrics: Metrics) -> R
         cell.lock().check().map_err(|problem| damaged(dir, 0, format!("log {}: {problem}", cell.key)))?;
     }
 
+    let has_discarded_batch = tail.as_ref().is_some_and(|(found, content, end)| {
+        FrameHeader::is_recognisable(found.header.salt, end.next_batch, &content[end.offset as usize..])
+    });
+
     // The log is valid. No file has been changed before this point.
     if let Some((found, content, end)) = &tail {
         make_durable(found, content, end)?;
@@ -165,7 +170,7 @@ pub(super) fn recover(fs: Arc<dyn Fs>, options: &Options, metrics: Metrics) -> R
         next_batch,
         "write-ahead log recovered"
     );
-    Ok(Recovered { segments, usage, cache, cells, active, next_batch })
+    Ok(Recovered { segments, usage, cache, cells, active, next_batch, has_discarded_batch })
 }
 
 fn damaged(path: &Path, offset: u64, found: impl Into<String>) -> OpenError {

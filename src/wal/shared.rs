@@ -26,6 +26,7 @@ pub(super) struct Shared {
     cached_bytes: Arc<AtomicUsize>,
     disk_bytes: Arc<AtomicU64>,
     is_disk_low: AtomicBool,
+    pub(super) has_discarded_batch: bool,
     pub(super) metrics: Metrics,
 }
 
@@ -92,6 +93,7 @@ impl Shared {
             cached_bytes: recovered.cache.bytes(),
             disk_bytes: recovered.segments.disk_bytes(),
             is_disk_low: AtomicBool::new(false),
+            has_discarded_batch: recovered.has_discarded_batch,
             metrics,
         }
     }

@@ -9,6 +9,7 @@ mod config_program;
 mod crash;
 mod ctl_node;
 mod daemon_process;
+mod salvage;
 mod security;
 mod slow;
 mod tutorials;

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::FileTypeExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, FileTypeExt as _};
 use std::path::{Path, PathBuf};
 
 use crate::{disk, storage};
@@ -67,14 +67,28 @@ impl Temporary {
     /// Copies `dir` to a new directory in `scratch`, without writing to `dir`.
     pub fn new(dir: &Path, scratch: &Path) -> Result<Temporary, String> {
         let _held = storage::DataDir::lock_to_read(dir).map_err(|error| error.to_string())?;
+        Temporary::create(dir, scratch, |copy| copy_tree(dir, copy, ""))
+    }
+
+    /// Creates an empty directory in `scratch`, after checking that it has room for a copy of `dir`.
+    pub fn with_room_for(dir: &Path, scratch: &Path) -> Result<Temporary, String> {
+        // Other users may be able to read `scratch`.
+        Temporary::create(dir, scratch, |empty| fs::DirBuilder::new().mode(0o700).create(empty))
+    }
+
+    fn create(
+        dir: &Path,
+        scratch: &Path,
+        fill: impl FnOnce(&Path) -> io::Result<()>,
+    ) -> Result<Temporary, String> {
         let needed = tree_bytes(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
         let id = crate::cluster::membership::random_id().map_err(|error| error.message)?;
-        let copy = Temporary(scratch.join(format!("rushkv-inspect-{id}")));
-        let copied = storage::free_bytes(scratch).and_then(|free| match free < needed {
+        let copy = Temporary(scratch.join(format!("rushkv-copy-{id}")));
+        let filled = storage::free_bytes(scratch).and_then(|free| match free < needed {
             true => Err(io::ErrorKind::StorageFull.into()),
-            false => copy_tree(dir, &copy.0, ""),
+            false => fill(&copy.0),
         });
-        copied.map(|()| copy).map_err(|error| {
+        filled.map(|()| copy).map_err(|error| {
             let (dir, scratch, mib) = (dir.display(), scratch.display(), needed.div_ceil(1 << 20));
             format!(
                 "can't copy {dir} ({mib} MiB) to {scratch}: {error}; choose another directory with --temp-dir"
@@ -126,7 +140,7 @@ fn tree_bytes(dir: &Path) -> io::Result<u64> {
     Ok(bytes)
 }
 
-fn copy_tree(from: &Path, to: &Path, without: &str) -> io::Result<()> {
+pub(super) fn copy_tree(from: &Path, to: &Path, without: &str) -> io::Result<()> {
     fs::create_dir(to)?;
     fs::set_permissions(to, fs::metadata(from)?.permissions())?;
     for entry in fs::read_dir(from)? {

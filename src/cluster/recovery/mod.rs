@@ -4,10 +4,13 @@
 //! and [`plan()`] chooses the most advanced replica of each group from all reports. Finally, [`apply()`] turns each of
 //! these replicas into a complete group. The cluster gets a new id, so members that are not in the plan can never
 //! return. `docs/operations/lost-majority.md` describes the steps for operators.
+//!
+//! [`salvage`] is for a stopped node whose files are corrupted.
 
 mod apply;
 mod copy;
 mod plan;
+pub mod salvage;
 mod stopped;
 
 use std::collections::BTreeMap;

@@ -11,7 +11,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 pub(super) use crate::storage::space::DATA;
 use crate::storage::space::{FOUR_BYTE_MARKER, TWO_BYTE_MARKER};
-use crate::storage::{self, Engine, Entry, KeyRange, Order, Pair, View};
+use crate::storage::{self, Batch, Engine, Entry, KeyRange, Order, Pair, View};
 
 /// The number of a space in its engine. A number is reused only after all keys of the old space have been deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -78,6 +78,13 @@ impl Space {
             None if self.engine.reads_are_fast() => self.engine.value_bytes(&key),
             None => blocking(|| self.engine.value_bytes(&key)),
         }
+    }
+
+    /// Deletes keys without a log entry. This is only for the copy that a salvage works on.
+    pub(crate) fn discard<'a>(&self, keys: impl Iterator<Item = &'a Bytes>) -> storage::Result<()> {
+        let mut batch = Batch::default();
+        keys.for_each(|key| batch.delete(self.key(key)));
+        self.engine.apply(batch)
     }
 
     /// See [`Engine::merge_failure`].

@@ -5,5 +5,6 @@ pub(super) mod gc;
 pub(super) mod keyspace;
 pub(super) mod machine;
 pub(super) mod replica_store;
+pub(super) mod salvage;
 pub(super) mod snapshot;
 pub(super) mod state_machine;

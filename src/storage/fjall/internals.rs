@@ -13,9 +13,12 @@ use fjall::compaction::Leveled;
 use fjall::compaction::filter::ItemAccessor;
 use fjall::{AbstractTree as _, Database, Keyspace, Slice, Snapshot};
 use lsm_tree::blob_tree::FragmentationMap;
+use lsm_tree::coding::Decode as _;
 use lsm_tree::compaction::{CompactionStrategy, PullDown};
-use lsm_tree::table::Block;
+use lsm_tree::table::block::decoder::ParsedItem as _;
+use lsm_tree::table::block::{BlockType, Header};
 use lsm_tree::table::filter::standard_bloom;
+use lsm_tree::table::{Block, DataBlock};
 use lsm_tree::{
     Cache, Checksum, CompressionType, DescriptorTable, Guard as _, InternalValue, Table, ValueType,
 };
@@ -284,6 +287,15 @@ impl TableFile {
         opened.map(TableFile).map_err(to_io_error)
     }
 
+    /// Returns the highest key, and the highest sequence number.
+    pub fn highest(&self) -> (Slice, u64) {
+        (self.0.metadata.key_range.max().clone(), self.0.get_highest_seqno())
+    }
+
+    pub fn is_compressed(&self) -> bool {
+        self.0.metadata.data_block_compression != CompressionType::None
+    }
+
     pub fn get(&self, key: &[u8]) -> io::Result<Option<Stored>> {
         let found = self.0.get(key, u64::MAX, standard_bloom::Builder::get_hash(key));
         Ok(found.map_err(to_io_error).map_err(in_file(&self.0.path))?.map(Stored::from))
@@ -305,6 +317,43 @@ fn to_io_error(error: lsm_tree::Error) -> io::Error {
 /// Returns whether `bytes` start with an intact block that is not compressed.
 pub(super) fn is_intact_block(bytes: &[u8]) -> bool {
     Block::from_reader(&mut &*bytes, CompressionType::None).is_ok()
+}
+
+/// The intact header of a block of a table. A table starts with its blocks of entries, in key order.
+pub(super) struct BlockHeader(Header);
+
+impl BlockHeader {
+    pub const BYTES: usize = Header::serialized_len();
+
+    pub fn decode(mut bytes: &[u8]) -> Option<BlockHeader> {
+        // This test is much faster than decoding, which matters in the search for the next block.
+        bytes
+            .starts_with(&lsm_tree::file::MAGIC_BYTES)
+            .then(|| Header::decode_from(&mut bytes).ok())?
+            .map(BlockHeader)
+    }
+
+    /// Returns the size of the block, including the header.
+    pub fn block_bytes(&self) -> u64 {
+        BlockHeader::BYTES as u64 + u64::from(self.0.data_length)
+    }
+
+    /// Returns false for an index, a filter or metadata.
+    pub fn has_entries(&self) -> bool {
+        self.0.block_type == BlockType::Data
+    }
+
+    /// Decodes the whole block, unless it is corrupted. `is_compressed` comes from the table's metadata, which may be lost.
+    /// The sizes then tell, unless compression has left the size unchanged by chance.
+    pub fn entries(&self, block: &[u8], is_compressed: Option<bool>) -> Option<Vec<Stored>> {
+        let compression = match is_compressed.unwrap_or(self.0.data_length != self.0.uncompressed_length) {
+            true => CompressionType::Lz4,
+            false => CompressionType::None,
+        };
+        let block = Block::from_reader(&mut &*block, compression).ok()?;
+        let block = DataBlock::new(block);
+        Some(block.iter().map(|item| item.materialize(block.as_slice()).into()).collect())
+    }
 }
 
 #[cfg(test)]

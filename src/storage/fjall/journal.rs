@@ -94,7 +94,8 @@ pub(super) fn check(dir: &Path, mut visit: impl FnMut(u64, &[Item])) -> io::Resu
         let (mut end, mut items) = (0, Vec::new());
         let corrupted = |at: u64| invalid(format!("{} is corrupted at byte {at}", path.display()));
         while let Batch::Whole { sequence_number, bytes } = read_batch(&mut reader, &mut items)? {
-            if previous.replace(sequence_number) >= Some(sequence_number) {
+            // lsm-tree panics if the highest bit is set.
+            if previous.replace(sequence_number) >= Some(sequence_number) || sequence_number >> 63 != 0 {
                 return Err(corrupted(end));
             }
             visit(sequence_number, &items);
@@ -220,7 +221,7 @@ fn active_journal(dir: &Path) -> io::Result<Option<PathBuf>> {
 }
 
 /// Returns the paths of all journals, keyed by journal number.
-fn journals(dir: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
+pub(super) fn journals(dir: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
     let mut journals = BTreeMap::new();
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
@@ -233,7 +234,7 @@ fn journals(dir: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
     Ok(journals)
 }
 
-enum Batch {
+pub(super) enum Batch {
     Whole {
         sequence_number: u64,
         bytes: u64,
@@ -244,6 +245,16 @@ enum Batch {
     },
     /// The end of the file, or bytes that fjall treats as the end.
     Unreadable,
+}
+
+/// Returns the offset of the first intact batch in `bytes`.
+pub(super) fn find_batch(bytes: &[u8]) -> Option<usize> {
+    let is_intact = |at: &usize| {
+        let mut rest = &bytes[*at..];
+        matches!(rest, [START, _, _, _, _, _, _, _, _, _, _, _, _, ITEM, ..])
+            && matches!(read_batch(&mut rest, &mut Vec::new()), Ok(Batch::Whole { .. }))
+    };
+    (0..bytes.len()).find(is_intact)
 }
 
 /// A write in a batch.
@@ -265,7 +276,7 @@ impl Item {
 }
 
 /// Reads the next batch, and replaces `items` with as many of its items as can be parsed.
-fn read_batch(reader: &mut impl Read, items: &mut Vec<Item>) -> io::Result<Batch> {
+pub(super) fn read_batch(reader: &mut impl Read, items: &mut Vec<Item>) -> io::Result<Batch> {
     let mut hasher = Xxh3::new();
     items.clear();
     let Some([START, start @ ..]) = read_array::<13>(reader)? else { return Ok(Batch::Unreadable) };

@@ -27,6 +27,7 @@ mod internals;
 pub(super) mod journal;
 mod merge_filter;
 mod merge_plan;
+pub(super) mod salvage;
 mod scan;
 mod snapshots;
 mod spaces;

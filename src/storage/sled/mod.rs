@@ -31,6 +31,7 @@
 //! that the tree does not change while it is being read.
 
 mod compaction;
+pub(super) mod salvage;
 mod view;
 
 use std::collections::HashSet;

@@ -1,9 +1,10 @@
 //! Tests what happens to a database with a flipped bit or a lost file.
 
 use std::collections::BTreeMap;
+use std::ops::RangeBounds as _;
 
 use super::*;
-use crate::storage;
+use crate::storage::{self, Loss};
 
 type Records = BTreeMap<Bytes, Bytes>;
 
@@ -77,6 +78,36 @@ fn for_each_damage(dir: &Path, flips: usize, mut each: impl FnMut(&str)) {
     }
 }
 
+/// Checks that each record is saved or reported, and that one bad byte costs only the records next to it.
+fn check_salvage(dir: &Path, records: &Records, damage: &str) {
+    let (before, copy) = (contents(dir), storage::open(Kind::Memory, dir, &OPTIONS).unwrap());
+    let losses = storage::salvage(Kind::Fjall, dir, copy.as_ref()).unwrap();
+    assert!(contents(dir) == before, "{damage}: the files have changed");
+    let mut wrong = 0;
+    for key in (0..300).map(|n| record(n, 0).key().clone()) {
+        let saved = copy.get(&key).unwrap();
+        let explains = |loss: &Loss| match loss {
+            Loss::Value(lost) | Loss::Outdated(lost) => *lost == key,
+            Loss::Range(range) => saved.is_none() && range.contains(&key),
+            Loss::Unknown(_) => true,
+        };
+        if saved.as_ref() != records.get(&key) {
+            assert!(losses.iter().any(explains), "{damage}: {key:?} is not in {losses:?}");
+            wrong += 1;
+        }
+    }
+    assert!(wrong <= 60 || damage.ends_with("is lost"), "{damage}: {wrong} records: {losses:?}");
+}
+
+#[test]
+fn a_salvage_of_intact_files_loses_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let (records, copy) = (fill(dir.path()), storage::open(Kind::Memory, dir.path(), &OPTIONS).unwrap());
+    assert_eq!(storage::salvage(Kind::Fjall, dir.path(), copy.as_ref()).unwrap(), []);
+    let view = copy.view().unwrap();
+    assert!(view.scan(prefix_range(b""), Order::Ascending).map(Result::unwrap).eq(records));
+}
+
 /// Returns whether the start was refused.
 fn check_start(dir: &Path, records: &Records, damage: &str) -> bool {
     let before = contents(dir);
@@ -104,6 +135,7 @@ fn damage_is_refused_or_reported(flips: usize) {
     let dir = tempfile::tempdir().unwrap();
     let (records, mut refused) = (fill(dir.path()), Vec::new());
     for_each_damage(dir.path(), flips, |damage| {
+        check_salvage(dir.path(), &records, damage);
         if check_start(dir.path(), &records, damage) {
             refused.push(damage.to_string());
         }
@@ -126,6 +158,21 @@ fn a_lost_tree_is_not_taken_for_an_empty_one() {
     let records = fill(dir.path());
     fs::remove_dir_all(dir.path().join("keyspaces/2")).unwrap();
     assert!(check_start(dir.path(), &records, "the tree is lost"));
+}
+
+#[test]
+fn an_impossible_sequence_number_is_refused() {
+    let (dir, durable) = database();
+    let path = journal(dir.path());
+    let mut whole = fs::read(&path).unwrap();
+    let first = &mut &whole[durable..];
+    let Ok(journal::Batch::Whole { bytes, .. }) = journal::read_batch(first, &mut Vec::new()) else {
+        panic!()
+    };
+    whole.truncate(durable + bytes as usize);
+    whole[durable + 12] ^= 0x80;
+    fs::write(&path, whole).unwrap();
+    assert!(matches!(check::check(dir.path()), Err(Error::Corrupt { .. })));
 }
 
 /// fjall would skip the rest of the first journal, and continue with the second one.

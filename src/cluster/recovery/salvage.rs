@@ -1,0 +1,254 @@
+//! Implements `rushkv salvage`, which saves the intact records of a stopped node (`docs/decisions/0052-salvage.md`).
+//!
+//! The data directory is only read. What is readable of its engine goes to a temporary one. The log is applied to that,
+//! because after a crash, it alone has the last writes. The records are then read from there.
+
+use std::fs;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::copy::{Temporary, copy_tree};
+use crate::hint::START_OVER;
+use crate::kv::salvage::{Losses, Partition};
+use crate::kv::{self, Assignment, Record};
+use crate::raft::{self, SalvagedSpace};
+use crate::storage::{self, DataDir, Engine, Kind, Loss};
+use crate::types::{GroupId, LogKey};
+use crate::{placement, wal};
+
+/// The files next to the engine that say where the log has to be applied from.
+const POSITION_FILES: [&str; 2] = ["checkpoint", "committed"];
+
+#[derive(Debug)]
+pub struct Options<'a> {
+    pub dir: &'a Path,
+    /// A directory with room for a copy of `dir`.
+    pub scratch: &'a Path,
+    /// The numbers of the partitions to save. Empty for all.
+    pub partitions: &'a [u32],
+    /// Whether to save the values that may have been replaced or deleted, too.
+    pub includes_outdated: bool,
+}
+
+/// Receives the results.
+pub trait Output {
+    /// Announces a step that may take long.
+    fn start(&mut self, step: &str);
+
+    /// Stores a record. Its expiry is the time that it has left.
+    fn save(&mut self, key: &[u8], record: &Record) -> io::Result<()>;
+
+    /// Called after the records of each partition.
+    fn report(&mut self, report: &Report);
+}
+
+/// What was saved of a partition.
+#[derive(Debug)]
+pub struct Report {
+    /// `None` if the list of replicas is lost.
+    pub partition: Option<u32>,
+    pub saved: u64,
+    /// The number of keys that the partition had, including expired ones. `None` if that is lost.
+    pub expected: Option<u64>,
+    pub losses: Losses,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("{0}")]
+    Refused(String),
+    #[error("can't write the records: {0}")]
+    Output(io::Error),
+    #[error(transparent)]
+    Storage(#[from] storage::Error),
+    #[error(transparent)]
+    Store(#[from] raft::StoreError),
+    #[error(transparent)]
+    Read(#[from] kv::ReadError),
+}
+
+fn refused(error: impl std::fmt::Display) -> Error {
+    Error::Refused(error.to_string())
+}
+
+/// Passes the intact records in a data directory to `output`. Returns whether they are all that the node had.
+///
+/// # Errors
+/// Fails if the directory is in use, if it has none of the partitions, or if the records can't be written.
+pub async fn salvage(options: &Options<'_>, output: &mut impl Output) -> Result<bool, Error> {
+    let _lock = DataDir::lock_to_read(options.dir)?;
+    let kind = DataDir::guess_engine(options.dir)?;
+    let temporary = Temporary::with_room_for(options.dir, options.scratch).map_err(Error::Refused)?;
+    let engine = storage::open(kind, &temporary.path().join("engine"), &storage::Options::default())?;
+    let copy = Copy { options, dir: temporary.path(), engine: engine.clone() };
+    let result = copy.salvage(output).await;
+    // Its threads must not write to the directory while that is deleted. Nothing in it has to be durable.
+    drop(engine.close());
+    result
+}
+
+/// The temporary copy of a data directory.
+struct Copy<'a> {
+    options: &'a Options<'a>,
+    dir: &'a Path,
+    engine: Arc<dyn Engine>,
+}
+
+impl Copy<'_> {
+    async fn salvage(&self, output: &mut impl Output) -> Result<bool, Error> {
+        output.start("reading the storage engine");
+        let losses = self.copy_engine()?;
+        let mut partitions = Vec::new();
+        for SalvagedSpace { key, space, losses } in raft::salvaged_spaces(&self.engine, &losses)? {
+            if key.is_none_or(|key| key.group != GroupId::META) {
+                partitions.push((key, Partition::open(space, losses)?));
+            }
+        }
+
+        output.start("applying the write-ahead log");
+        let is_clean = self.options.dir.join("CLEAN").exists();
+        // Opening the store would delete the spaces that it has no replica for.
+        let is_listed = raft::has_intact_state(&losses) && partitions.iter().all(|(key, _)| key.is_some());
+        let replay = match is_listed {
+            true => Replay::open(self, is_clean),
+            false => Err("the list of replicas is corrupted".into()),
+        };
+        let mut replayed = Vec::new();
+        for (key, _) in &partitions {
+            let result = match (&replay, key) {
+                (Ok(replay), Some(key)) => replay.apply(*key).await,
+                (Ok(_), None) => Ok(()),
+                (Err(why), _) => Err(why.clone()),
+            };
+            // After a clean stop, the engine has all writes anyway. But sled may have dropped some without an error.
+            let needs_log = !is_clean || !self.engine.recovers_prefix();
+            replayed.push(result.or_else(|why| if needs_log { Err(why) } else { Ok(()) }));
+        }
+
+        let filling: Vec<Assignment> = partitions
+            .iter()
+            .filter_map(|(_, partition)| partition.assignment())
+            .filter(|it| !it.is_open)
+            .collect();
+        let (mut is_complete, mut found) = (true, 0);
+        for ((key, mut partition), replayed) in partitions.into_iter().zip(replayed) {
+            if !self.is_wanted(key, &partition) {
+                continue;
+            }
+            partition.settle(is_clean || self.engine.recovers_prefix())?;
+            let mut report = self.save(key, partition, &filling, output)?;
+            let unapplied = replayed.err().map(|why| {
+                format!("the last writes are only in the log, which can't be applied completely: {why}")
+            });
+            report.losses.unknown.extend(unapplied);
+            output.report(&report);
+            is_complete &= report.losses.is_empty();
+            found += 1;
+        }
+        match found {
+            0 => Err(refused(format!(
+                "{} has no readable replica of a partition to save",
+                self.options.dir.display()
+            ))),
+            _ => Ok(is_complete),
+        }
+    }
+
+    fn copy_engine(&self) -> Result<Vec<Loss>, Error> {
+        let (kind, original) = (self.engine.kind(), self.options.dir.join("engine"));
+        if kind == Kind::Fjall {
+            return Ok(storage::salvage(kind, &original, self.engine.as_ref())?);
+        }
+        let copy = self.dir.join("engine.old");
+        copy_tree(&original, &copy, "")
+            .map_err(|error| refused(format!("can't copy {}: {error}", original.display())))?;
+        Ok(storage::salvage(kind, &copy, self.engine.as_ref())?)
+    }
+
+    fn is_wanted(&self, key: Option<LogKey>, partition: &Partition) -> bool {
+        let wanted = self.options.partitions;
+        let is_chosen = wanted.is_empty() || key.is_none_or(|key| wanted.contains(&(key.group.0 - 1)));
+        // A closed partition is being filled, by a split or a restore, and has never served its records.
+        let is_closed = partition.assignment().is_some_and(|assignment| !assignment.is_open);
+        let is_other_space = key.is_none() && partition.assignment().is_none() && partition.is_empty();
+        is_chosen && !is_closed && !is_other_space
+    }
+
+    /// `filling` has the ranges of the closed partitions. Until such a child of a split opens, its parent has the records.
+    fn save(
+        &self,
+        key: Option<LogKey>,
+        partition: Partition,
+        filling: &[Assignment],
+        output: &mut impl Output,
+    ) -> Result<Report, Error> {
+        let (assignment, expected, mut saved) = (partition.assignment(), partition.expected_keys(), 0);
+        let losses = partition.read(|key: Bytes, record, is_outdated| {
+            let hash = placement::hash(&key);
+            let is_own =
+                assignment.is_none_or(|it| it.contains(hash)) || filling.iter().any(|it| it.contains(hash));
+            if is_own && (!is_outdated || self.options.includes_outdated) {
+                output.save(&key, &record).map_err(Error::Output)?;
+                saved += 1;
+            }
+            Ok::<(), Error>(())
+        })?;
+        Ok(Report { partition: key.map(|key| key.group.0 - 1), saved, expected, losses })
+    }
+}
+
+/// A copy of the log, and the store that it is applied to.
+struct Replay {
+    wal: wal::Wal,
+    store: Arc<raft::Store>,
+    metrics: raft::Metrics,
+    survivors: Vec<raft::Survivor>,
+}
+
+impl Replay {
+    fn open(copy: &Copy<'_>, is_clean: bool) -> Result<Replay, String> {
+        let text = |error: &dyn std::fmt::Display| error.to_string();
+        let (original, wal_dir) = (copy.options.dir, copy.dir.join("wal"));
+        copy_tree(&original.join("wal"), &wal_dir, "").map_err(|error| text(&error))?;
+        for name in POSITION_FILES {
+            // The store does without a missing file, or says that it can't.
+            drop(fs::copy(original.join(name), copy.dir.join(name)));
+        }
+        let registry = prometheus::Registry::new();
+        let metrics = raft::Metrics::register(&registry).map_err(|error| text(&error))?;
+        let wal_metrics = wal::Metrics::register(&registry).map_err(|error| text(&error))?;
+        let wal = wal::Wal::open(wal::Options::new(wal_dir), wal_metrics).map_err(|error| match error {
+            wal::OpenError::Damaged { path, offset, .. } => {
+                format!(
+                    "wal/{} is corrupted at offset {offset}",
+                    path.file_name().unwrap_or_default().display()
+                )
+            }
+            wal::OpenError::Missing { .. } => "a segment is missing".into(),
+            other => text(&other),
+        })?;
+        let store =
+            raft::Store::open(copy.engine.clone(), copy.dir, is_clean).map_err(|error| text(&error))?;
+        let survivors = raft::survivors(&store, &wal).map_err(|error| text(&error))?;
+        Ok(Replay { wal, store: Arc::new(store), metrics, survivors })
+    }
+
+    /// Applies the whole log of a replica, like a recovery: any of its entries may have been acknowledged.
+    async fn apply(&self, key: LogKey) -> Result<(), String> {
+        let survivor = self.survivors.iter().find(|survivor| survivor.key == key).ok_or("it is empty")?;
+        let (store, log) = (self.store.clone(), self.wal.log(key));
+        let machine = kv::Machine::new(store.engine().recovers_prefix());
+        let applied =
+            raft::become_only_voter(key, store, log, machine, &self.metrics, survivor.term + 1, Vec::new());
+        // The hint is for a node that does not start.
+        applied.await.map_err(|error| error.problem.replace(&format!(": {START_OVER}"), ""))?;
+        if self.wal.has_discarded_batch() {
+            Err("its last batch is torn or corrupted".into())
+        } else {
+            Ok(())
+        }
+    }
+}

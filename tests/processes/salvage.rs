@@ -1,0 +1,128 @@
+//! Tests `rushkv salvage` on the data directory of a real node.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use rushkv::proto::v1::kv_client::KvClient;
+use rushkv::proto::v1::{DeleteRequest, PutRequest};
+use rushkv_testkit::process::Daemon;
+use rushkv_testkit::tools::parts;
+
+type Records = BTreeMap<String, String>;
+
+/// Starts a node, and writes records. Some of them are then replaced or deleted.
+async fn fill(data_dir: &Path, engine: &'static str) -> (Daemon, Records) {
+    let (mut daemon, mut records) = (Daemon::new(data_dir, engine), Records::new());
+    daemon.start();
+    daemon.wait_until_serving().await;
+    let mut client = KvClient::new(daemon.channel());
+    for (at, word) in (0..30).map(|at| (at, "first")).chain((0..5).map(|at| (at, "second"))) {
+        let (key, value) = (format!("k{at}"), format!("{word} value of {at}."));
+        records.insert(key.clone(), value.clone());
+        client.put(PutRequest { key: key.into(), value: value.into(), ..Default::default() }).await.unwrap();
+    }
+    records.remove("k9");
+    client.delete(DeleteRequest { key: "k9".into(), ..Default::default() }).await.unwrap();
+    (daemon, records)
+}
+
+fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut found = BTreeMap::new();
+    for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
+        match path.is_dir() {
+            true => found.extend(files(&path)),
+            // The socket can't be read.
+            false => found.extend(fs::read(&path).ok().map(|content| (path, content))),
+        }
+    }
+    found
+}
+
+/// Flips a bit wherever the text is stored in the directory.
+fn flip(dir: &Path, text: &str) {
+    let mut flipped = 0;
+    for (path, mut content) in files(dir) {
+        // A journal is mostly zeros.
+        let written = content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+        if let Some(at) = content[..written].windows(text.len()).position(|window| window == text.as_bytes())
+        {
+            content[at] ^= 1;
+            fs::write(path, content).unwrap();
+            flipped += 1;
+        }
+    }
+    assert!(flipped > 0, "{text} is not in {}", dir.display());
+}
+
+/// Returns the exit code, the saved records and the messages. Checks that no file changes or is left behind.
+fn salvage(data_dir: &Path) -> (i32, Records, String) {
+    let (before, scratch) = (files(data_dir), tempfile::tempdir().unwrap());
+    let mut command = Command::new(rushkv_testkit::program("rushkv"));
+    let (exit, out, err) =
+        parts(command.arg("salvage").arg(data_dir).arg("--temp-dir").arg(scratch.path()).output().unwrap());
+    assert!(exit == 1 || files(data_dir) == before, "the files have changed");
+    assert_eq!(fs::read_dir(scratch.path()).unwrap().count(), 0);
+    let record = |line: &str| {
+        let json: serde_json::Value = serde_json::from_str(line).unwrap();
+        (json["key"].as_str().unwrap().to_string(), json["value"].as_str().unwrap().to_string())
+    };
+    (exit, out.lines().map(record).collect(), err)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn writes_that_are_only_in_the_log_are_saved() {
+    for engine in ["fjall", "sled"] {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut daemon, records) = fill(&dir.path().join("data"), engine).await;
+        let (exit, _, err) = salvage(&daemon.data_dir);
+        assert!(exit == 1 && err.contains("in use"), "the node is running: {err}");
+        daemon.kill();
+        fs::remove_file(daemon.data_dir.join("VERSION")).unwrap();
+        let (exit, saved, err) = salvage(&daemon.data_dir);
+        assert_eq!((exit, saved), (0, records), "{engine}: {err}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lost_key_is_named_and_its_older_value_is_not_saved() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut daemon, mut records) = fill(&dir.path().join("data"), "fjall").await;
+    assert_eq!(daemon.stop(), Some(0));
+    flip(&daemon.data_dir.join("engine"), &records.remove("k3").unwrap());
+    let (exit, saved, err) = salvage(&daemon.data_dir);
+    assert_eq!((exit, saved), (3, records), "{err}");
+    assert!(err.contains(r#"lost key "k3""#), "{err}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_corrupted_log_matters_only_after_a_crash() {
+    for is_clean in [true, false] {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut daemon, records) = fill(&dir.path().join("data"), "fjall").await;
+        match is_clean {
+            true => assert_eq!(daemon.stop(), Some(0)),
+            false => daemon.kill(),
+        }
+        flip(&daemon.data_dir.join("wal"), &records["k20"]);
+        let (exit, saved, err) = salvage(&daemon.data_dir);
+        match is_clean {
+            true => assert_eq!((exit, saved), (0, records), "{err}"),
+            false => assert!(exit == 3 && err.contains("is corrupted at offset"), "{err}"),
+        }
+    }
+}
+
+/// A start takes this for a torn write.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_corrupted_last_batch_of_the_log_is_reported() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut daemon, _) = fill(&dir.path().join("data"), "fjall").await;
+    let put = PutRequest { key: "k1".into(), value: "the last write".into(), ..Default::default() };
+    KvClient::new(daemon.channel()).put(put).await.unwrap();
+    daemon.kill();
+    flip(&daemon.data_dir.join("wal"), "the last write");
+    let (exit, _, err) = salvage(&daemon.data_dir);
+    assert!(exit == 3 && err.contains("can't be applied completely"), "{err}");
+}
