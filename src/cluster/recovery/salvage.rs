@@ -77,7 +77,7 @@ fn refused(error: impl std::fmt::Display) -> Error {
 /// Passes the intact records in a data directory to `output`. Returns whether they are all that the node had.
 ///
 /// # Errors
-/// Fails if the directory is in use, if it has none of the partitions, or if the records can't be written.
+/// Fails if the directory is in use, if it lacks a chosen partition or has none, or if the records can't be written.
 pub async fn salvage(options: &Options<'_>, output: &mut impl Output) -> Result<bool, Error> {
     let _lock = DataDir::lock_to_read(options.dir)?;
     let kind = DataDir::guess_engine(options.dir)?;
@@ -106,6 +106,16 @@ impl Copy<'_> {
             if key.is_none_or(|key| key.group != GroupId::META) {
                 partitions.push((key, Partition::open(space, losses)?));
             }
+        }
+
+        // A replica whose number is lost could be any of the chosen ones.
+        let is_held =
+            |number: u32| partitions.iter().any(|(key, _)| key.is_none_or(|key| key.group.0 - 1 == number));
+        if let Some(number) = self.options.partitions.iter().find(|number| !is_held(**number)) {
+            let dir = self.options.dir.display();
+            return Err(refused(format!(
+                "{dir} has no replica of partition {number}; remove it from --partition"
+            )));
         }
 
         output.start("applying the write-ahead log");
