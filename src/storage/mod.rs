@@ -10,6 +10,7 @@
 
 mod corruption_marker;
 mod data_dir;
+mod durable_mark;
 mod engine_dir;
 mod fjall;
 mod memory;

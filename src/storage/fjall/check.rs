@@ -12,11 +12,12 @@ use std::path::{Path, PathBuf};
 use bytes::Buf as _;
 
 use super::internals::{Stored, StoredValue, TableFile, is_intact_block, keyspace_in_catalog};
-use super::journal::{self, DurableMark, Item};
+use super::journal::{self, Item};
 use super::trees::{LIST_KEY, ROOT_ID, listed_prefixes, name};
 use super::version::{Archive, ListedTable, Version, in_file, invalid};
 use super::{FjallError, convert};
 use crate::storage::Result;
+use crate::storage::durable_mark::DurableMark;
 
 /// The id of the keyspace in which fjall lists the others.
 pub(super) const CATALOG_ID: u64 = 0;

@@ -7,7 +7,7 @@
 //! no longer be opened.
 //!
 //! Such a batch is a torn tail, too. The journal can be truncated before it, provided that the batch was never
-//! checkpointed. The [`DurableMark`] records which batches were checkpointed. Without this information, a flipped bit
+//! checkpointed. The [`DurableMark`](crate::storage::durable_mark::DurableMark) records which batches were checkpointed. Without this information, a flipped bit
 //! in a checkpointed batch could be mistaken for a torn tail.
 //!
 //! # Journal format
@@ -43,42 +43,8 @@ const REWRITE_STEP_BYTES: usize = 1 << 20;
 
 const TRAILER: [u8; 4] = *b"FJL\x03";
 
-const MARK: &str = "checkpoint.rushkv";
-
 /// The size of an item without its key and its value.
 const ITEM_HEAD_BYTES: usize = 21;
-
-/// A file that contains the sequence number up to which the journals are known to be durable. It is written after each
-/// checkpoint without an fsync, so the number may be too low, but never too high.
-#[derive(Debug)]
-pub(super) struct DurableMark(File);
-
-impl DurableMark {
-    pub(in crate::storage) fn open(dir: &Path) -> io::Result<DurableMark> {
-        let path = dir.join(MARK);
-        OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path).map(DurableMark)
-    }
-
-    /// Returns the sequence number below which all batches are durable, or 0 if the file is missing, empty or torn.
-    pub(in crate::storage) fn read(dir: &Path) -> io::Result<u64> {
-        let mut bytes = [0; 12];
-        match File::open(dir.join(MARK)).and_then(|file| file.read_exact_at(&mut bytes, 0)) {
-            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::UnexpectedEof) => {
-                return Ok(0);
-            }
-            read => read?,
-        }
-        let [number @ .., c0, c1, c2, c3] = bytes;
-        let is_whole = crc32c::crc32c(&number) == u32::from_le_bytes([c0, c1, c2, c3]);
-        Ok(if is_whole { u64::from_le_bytes(number) } else { 0 })
-    }
-
-    pub(in crate::storage) fn write(&self, number: u64) -> io::Result<()> {
-        let number = number.to_le_bytes();
-        let checksum = crc32c::crc32c(&number).to_le_bytes();
-        self.0.write_all_at(&[&number[..], &checksum].concat(), 0)
-    }
-}
 
 /// Passes the intact batches of all journals to `visit`, each with its sequence number. Returns the active journal, and
 /// where its intact batches end. Changes nothing.

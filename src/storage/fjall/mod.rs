@@ -46,13 +46,14 @@ use bytes::Bytes;
 use fjall::{CompressionType, Database, Error as FjallError, LsmError, OwnedWriteBatch, PersistMode};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
+use super::durable_mark::DurableMark;
 use super::{
     Effort, Engine, Error, KeyRange, Kind, Obstacle, Options, Result, Sizes, View, Write, check_keys,
     closed_error, corruption_marker, delete_by_batches, engine_dir,
 };
 use encoding::{DELETED, EMPTY, encode_key, encode_value};
 use internals::Lsm;
-use journal::{DurableMark, JournalTail, WriteBack};
+use journal::{JournalTail, WriteBack};
 use merge_filter::MergeFilters;
 use snapshots::Snapshots;
 use trees::{EDGE_KEYS, LIST_KEY, Tree, Trees};

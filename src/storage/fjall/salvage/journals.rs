@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
-use crate::storage::fjall::journal::{Batch, DurableMark, Item, find_batch, journals, read_batch};
+use crate::storage::durable_mark::DurableMark;
+use crate::storage::fjall::journal::{Batch, Item, find_batch, journals, read_batch};
 use crate::storage::salvage::{Loss, Sink};
 
 /// The last value of each key of a tree, both as they are encoded.
