@@ -53,11 +53,12 @@ pub fn open(kind: Kind, dir: &Path, options: &Options) -> Result<Arc<dyn Engine>
     check(kind, dir)?.open(options)
 }
 
-/// The first half of [`open`]: looks for corruption that would prevent it, and changes nothing. sled can't be checked without
-/// opening it.
+/// The first half of [`open`]: looks for corruption that would prevent it, and changes nothing.
 pub fn check(kind: Kind, dir: &Path) -> Result<Checked> {
-    if kind == Kind::Fjall {
-        self::fjall::check::check(dir)?;
+    match kind {
+        Kind::Fjall => self::fjall::check::check(dir)?,
+        Kind::Sled => self::sled::check::check(dir)?,
+        Kind::Memory => {}
     }
     Ok(Checked { kind, dir: dir.to_path_buf() })
 }

@@ -26,10 +26,8 @@ pub enum Loss {
 
 /// Copies the readable records of the engine in `dir` to `copy`, which must be empty.
 ///
-/// fjall's files are only read. sled writes when it opens its files, so `dir` must be a copy of them.
-///
 /// # Errors
-/// Fails if `copy` can't be written, or if sled can't open its files.
+/// Fails if `copy` can't be written, or if `dir` can't be listed.
 pub fn salvage(kind: Kind, dir: &Path, copy: &dyn Engine) -> Result<Vec<Loss>> {
     let mut sink =
         Sink { copy, batch: Batch::default(), bytes: 0, spaces: BTreeSet::new(), losses: Vec::new() };

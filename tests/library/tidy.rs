@@ -59,6 +59,7 @@ const HOMES: &[(&str, &[&str])] = &[
     ("sled", &["src/storage/sled"]),
     ("fjall", &["src/storage/fjall"]),
     ("lsm_tree", &["src/storage/fjall/internals"]),
+    ("crc32fast", &["src/storage/sled/"]),
     ("figment", &["src/config/"]),
     ("toml", &["src/config/"]),
     ("clap", &["src/daemon/", "src/reference/", "crates/tools/src/"]),

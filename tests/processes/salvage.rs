@@ -7,6 +7,7 @@ use std::process::Command;
 
 use rushkv::proto::v1::kv_client::KvClient;
 use rushkv::proto::v1::{DeleteRequest, PutRequest};
+use rushkv_testkit::cluster::WAIT_MAX;
 use rushkv_testkit::process::Daemon;
 use rushkv_testkit::tools::parts;
 
@@ -94,6 +95,24 @@ async fn a_lost_key_is_named_and_its_older_value_is_not_saved() {
     let (exit, saved, err) = salvage(&daemon.data_dir);
     assert_eq!((exit, saved), (3, records), "{err}");
     assert!(err.contains(r#"lost key "k3""#), "{err}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_start_on_sled_leaves_the_records_after_a_flipped_bit_to_be_saved() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut daemon, records) = fill(&dir.path().join("data"), "sled").await;
+    assert_eq!(daemon.stop(), Some(0));
+    let engine = daemon.data_dir.join("engine");
+    flip(&engine, &records["k3"]);
+    let before = files(&engine);
+    daemon.start();
+    assert_ne!(daemon.wait_for_exit(WAIT_MAX), Some(0));
+    assert!(daemon.log().contains("has a wrong checksum") && files(&engine) == before, "{}", daemon.log());
+    let (exit, saved, err) = salvage(&daemon.data_dir);
+    assert!(saved.iter().all(|(key, value)| records.get(key) == Some(value)), "{saved:?}");
+    // The bit may be in a copy that sled has replaced. Otherwise it costs one leaf.
+    assert_eq!(exit, if saved == records { 0 } else { 3 }, "{err}");
+    assert!(saved.len() + 16 >= records.len(), "{err}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

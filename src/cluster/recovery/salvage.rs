@@ -15,7 +15,7 @@ use crate::hint::START_OVER;
 use crate::kv::salvage::{Losses, Partition};
 use crate::kv::{self, Assignment, Record};
 use crate::raft::{self, SalvagedSpace};
-use crate::storage::{self, DataDir, Engine, Kind, Loss};
+use crate::storage::{self, DataDir, Engine};
 use crate::types::{GroupId, LogKey};
 use crate::{placement, wal};
 
@@ -100,7 +100,8 @@ struct Copy<'a> {
 impl Copy<'_> {
     async fn salvage(&self, output: &mut impl Output) -> Result<bool, Error> {
         output.start("reading the storage engine");
-        let losses = self.copy_engine()?;
+        let losses =
+            storage::salvage(self.engine.kind(), &self.options.dir.join("engine"), self.engine.as_ref())?;
         let mut partitions = Vec::new();
         for SalvagedSpace { key, space, losses } in raft::salvaged_spaces(&self.engine, &losses)? {
             if key.is_none_or(|key| key.group != GroupId::META) {
@@ -133,9 +134,8 @@ impl Copy<'_> {
                 (Ok(_), None) => Ok(()),
                 (Err(why), _) => Err(why.clone()),
             };
-            // After a clean stop, the engine has all writes anyway. But sled may have dropped some without an error.
-            let needs_log = !is_clean || !self.engine.recovers_prefix();
-            replayed.push(result.or_else(|why| if needs_log { Err(why) } else { Ok(()) }));
+            // After a clean stop, the engine has all writes anyway.
+            replayed.push(if is_clean { Ok(()) } else { result });
         }
 
         let filling: Vec<Assignment> = partitions
@@ -165,17 +165,6 @@ impl Copy<'_> {
             ))),
             _ => Ok(is_complete),
         }
-    }
-
-    fn copy_engine(&self) -> Result<Vec<Loss>, Error> {
-        let (kind, original) = (self.engine.kind(), self.options.dir.join("engine"));
-        if kind == Kind::Fjall {
-            return Ok(storage::salvage(kind, &original, self.engine.as_ref())?);
-        }
-        let copy = self.dir.join("engine.old");
-        copy_tree(&original, &copy, "")
-            .map_err(|error| refused(format!("can't copy {}: {error}", original.display())))?;
-        Ok(storage::salvage(kind, &copy, self.engine.as_ref())?)
     }
 
     fn is_wanted(&self, key: Option<LogKey>, partition: &Partition) -> bool {

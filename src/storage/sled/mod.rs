@@ -1,6 +1,6 @@
 //! The sled 0.34 storage engine: a log-structured B-link tree.
 //!
-//! This module makes up for three things that sled lacks:
+//! This module makes up for four things that sled lacks:
 //! - **Durability.** sled uses `sync_file_range` instead of fsync, and does not sync blob files at all, so its
 //!   `flush()` does not make data durable. Worse, sled overwrites a segment as soon as it *believes* that the contents
 //!   are safe elsewhere. In a test without the measures below (`tests/system/rust/power_loss_engine.rs`), 30000 batches were
@@ -15,6 +15,8 @@
 //! - **Ordered recovery.** Segments may reach the disk in any order, so after a power loss, a batch may be missing
 //!   although a later one exists. Therefore, `recovers_prefix` returns false, and the layer above replays its log. Each
 //!   batch is still atomic.
+//! - **Detection of corruption.** sled takes a corrupted message for a torn write, and destroys the data after it. So the
+//!   files are [checked](check) first, and a [salvage] reads them without sled.
 //!
 //! Opening the engine reads sled's whole log and needs memory in proportion to the amount of data. If the disk has
 //! failed, sled panics when it is dropped. So if the last sync has failed, this module leaks the handle instead. The
@@ -30,7 +32,12 @@
 //! `state` is locked exclusively while a batch is applied. Each read and each chunk of a scan takes a shared lock, so
 //! that the tree does not change while it is being read.
 
+pub(super) mod check;
 mod compaction;
+#[cfg(test)]
+mod damage_tests;
+mod log;
+mod pages;
 pub(super) mod salvage;
 mod view;
 
@@ -40,6 +47,7 @@ use std::fs::File;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -48,6 +56,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 use sled::{Db, Error as SledError, IVec};
 
+use super::durable_mark::DurableMark;
 use super::preimages::{Preimages, ViewId};
 use super::{
     Effort, Engine, Error, KeyRange, Kind, Obstacle, Options, Result, Sizes, View, Write, check_keys,
@@ -87,11 +96,17 @@ const VOLATILE_FILE_SYSTEMS: [rustix::fs::FsWord; 2] = [0x0102_1994, 0x8584_58f6
 /// moment after the last handle was dropped.
 const LOCK_WAIT: Duration = Duration::from_secs(2);
 
+/// The tree with the number of the last checkpoint, as the value of the empty key.
+const CHECKPOINT_TREE: &str = "checkpoint";
+
 pub(super) struct Sled {
     dir: PathBuf,
     cache_bytes: u64,
     shared: Arc<Shared>,
     checkpoint: Mutex<SyncedBlobs>,
+    mark: DurableMark,
+    /// Whether the log may have records after the number of the last checkpoint.
+    has_new_records: AtomicBool,
 }
 
 /// Files in the `blobs` directory that do not have to be fsynced again. sled stores each value above about 128 KiB in
@@ -141,6 +156,10 @@ impl Sled {
                 }
             }
         };
+        // This tree has to be the second one: `pages.rs` knows the number of its leaf.
+        db.open_tree(CHECKPOINT_TREE)
+            .map_err(|error| convert(error, || format!("opening {}", dir.display())))?;
+        let mark = DurableMark::open(dir).map_err(|error| io_error("opening checkpoint.rushkv", error))?;
         // If the old values that open views need exceed this limit, the oldest views expire.
         let preimages = Preimages::new(options.write_buffer_bytes as usize);
         let state = State { db: Some(db), preimages };
@@ -154,7 +173,26 @@ impl Sled {
                 state: RwLock::new(state),
             }),
             checkpoint: Mutex::default(),
+            mark,
+            has_new_records: AtomicBool::new(true),
         })
+    }
+
+    /// Appends the number of a new checkpoint to sled's log, after all batches so far. Returns `None` if the last number already
+    /// follows them.
+    fn number_checkpoint(&self, db: &Db) -> Result<Option<u64>> {
+        let _writer = self.shared.writer();
+        self.shared.check_not_failed()?;
+        if !self.has_new_records.swap(false, Ordering::Relaxed) {
+            return Ok(None);
+        }
+        let numbered = db.open_tree(CHECKPOINT_TREE).and_then(|tree| {
+            let last = tree.get([])?.and_then(|value| value.first_chunk().copied());
+            let number = last.map_or(0, u64::from_le_bytes) + 1;
+            tree.insert([], &number.to_le_bytes())?;
+            Ok(Some(number))
+        });
+        self.shared.record_failure(numbered.map_err(|error| convert(error, || "checkpointing".into())))
     }
 }
 
@@ -247,6 +285,7 @@ impl Engine for Sled {
                 }
             }
         }
+        self.has_new_records.store(true, Ordering::Relaxed);
         *unflushed += writes.iter().map(cost).sum::<usize>();
         let mut sled_batch = sled::Batch::default();
         for write in writes {
@@ -292,11 +331,13 @@ impl Engine for Sled {
         // first one has already fsynced.
         let mut synced = self.checkpoint.lock();
         let db = self.shared.read().db()?.clone();
-        self.shared.check_not_failed()?;
+        let number = self.number_checkpoint(&db)?;
         self.shared.record_failure(db.flush().map_err(|error| convert(error, || "flushing".into())))?;
         self.shared.record_failure(
             synced.sync(&self.dir).map_err(|error| io_error("syncing the engine's files", error)),
-        )
+        )?;
+        let Some(number) = number else { return Ok(()) };
+        self.mark.write(number).map_err(|error| io_error("writing checkpoint.rushkv", error))
     }
 
     fn compact(&self, _live_bytes: u64, _effort: Effort) -> Result<Option<Obstacle>> {

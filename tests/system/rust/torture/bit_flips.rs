@@ -169,9 +169,11 @@ async fn restart_exited(testbed: &mut Testbed<'_>, node: usize) {
     let last = logged.lines().rfind(|line| line.contains("ERROR")).unwrap_or_default();
     println!("the node exited: {last}");
     let is_lost = |why: &str| logged.contains(why);
-    if is_lost("failed to rebuild the corrupted storage engine") || is_lost("group 0 can't be read") {
-        // The corrupted page holds the node's list of replicas, or its replica of group 0. The operator follows the
-        // error's hint and replaces the node.
+    let reasons =
+        ["failed to rebuild the corrupted storage engine", "group 0 can't be read", "can't be opened"];
+    if reasons.into_iter().any(is_lost) {
+        // The corrupted page holds the node's list of replicas or its replica of group 0, or the start has found it. The
+        // operator follows the error's hint and replaces the node.
         std::fs::remove_dir_all(&victim.data_dir).unwrap();
         replace_node(testbed, node).await;
         return;

@@ -1,0 +1,59 @@
+//! Checks sled's files before sled opens them, and changes nothing.
+//!
+//! At its start, sled reads the log since its last start. It takes each defect there for a torn write: it skips the rest of the
+//! segment, or all later segments, and overwrites them with zeros. It then serves older values, or none. So such a defect
+//! refuses the start. One in an older part of the log does not: sled reports it when it reads the page.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::Path;
+
+use super::io_error;
+use super::log::{Body, SEGMENT_BYTES};
+use super::pages::{Cause, Defect, Pages, is_intact_snapshot, newest_snapshot};
+use crate::storage::durable_mark::DurableMark;
+use crate::storage::{Error, Kind, Result};
+
+/// # Errors
+/// [`Error::Corrupt`] names the first file that is corrupted or missing.
+pub(in crate::storage) fn check(dir: &Path) -> Result<()> {
+    match find_corruption(dir).map_err(|error| io_error(format!("checking {}", dir.display()), error))? {
+        None => Ok(()),
+        Some(found) => {
+            Err(Error::Corrupt { engine: Kind::Sled, message: format!("opening {}: {found}", dir.display()) })
+        }
+    }
+}
+
+fn find_corruption(dir: &Path) -> io::Result<Option<String>> {
+    let pages = match Pages::read(dir) {
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            let is_new = DurableMark::read(dir)? == 0;
+            return Ok((!is_new).then(|| "the file db is missing".into()));
+        }
+        pages => pages?,
+    };
+    let mut last_start = 0;
+    if let Some((position, path)) = newest_snapshot(dir)? {
+        if !is_intact_snapshot(&fs::read(&path)?) {
+            return Ok(Some(format!("{} has a wrong checksum", path.display())));
+        }
+        last_start = position;
+    }
+
+    let segment_of = |position: u64| position / SEGMENT_BYTES as u64;
+    let used = pages.used_segments();
+    let is_harmful = |defect: &&Defect| {
+        let segment = segment_of(defect.position);
+        let ends_the_log = segment >= segment_of(pages.durable_below.saturating_sub(1))
+            || matches!(defect.cause, Cause::Blob(_));
+        // A crash can also tear an unused segment, while sled overwrites it.
+        segment >= segment_of(last_start) && (ends_the_log || used.contains(&segment))
+    };
+    if let Some(defect) = pages.defects.iter().find(is_harmful) {
+        return Ok(Some(defect.describe()));
+    }
+    let is_blob_missing =
+        pages.parts.values().flatten().any(|part| part.body == Body::Lost && part.position >= last_start);
+    Ok(is_blob_missing.then(|| "a file in blobs is missing".into()))
+}

@@ -1,0 +1,205 @@
+//! Works out from sled's [log](super::log) which messages make up each page, and which parts of the log are corrupted.
+//!
+//! A defect is not corruption if a crash can have left it: if it follows the last checkpoint, and sled had not seen its
+//! position become durable. The log ends there, as it does for sled.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use bytes::Buf as _;
+
+use super::log::{Body, Entry, Kind, Log, Message, SEGMENT_BYTES, Segment};
+use crate::storage::durable_mark::DurableMark;
+
+/// The first leaf of the records. sled numbers pages in the order in which it creates them, and a first leaf is never freed.
+pub(super) const FIRST_LEAF: u64 = 2;
+
+/// The only leaf of the second tree. Each of its messages ends with the number of a checkpoint.
+const CHECKPOINT_LEAF: u64 = 4;
+
+/// A message of a page.
+#[derive(Debug)]
+pub(super) struct Part {
+    pub position: u64,
+    pub body: Body,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Cause {
+    /// A header or a message has a wrong checksum, but it is known which page that affects.
+    Checksum,
+    Blob(PathBuf),
+    /// Unknown messages are lost.
+    Gap,
+}
+
+/// A corrupted part of the log.
+#[derive(Debug)]
+pub(super) struct Defect {
+    pub position: u64,
+    /// Where it is in the file `db`. `None` if a whole segment is missing.
+    pub offset: Option<u64>,
+    pub cause: Cause,
+}
+
+impl Defect {
+    pub fn describe(&self) -> String {
+        match (&self.cause, self.offset) {
+            (Cause::Blob(path), _) => format!("{} has a wrong checksum", path.display()),
+            (_, Some(offset)) => format!("the file db has a wrong checksum at byte {offset}"),
+            (_, None) => "a part of the file db is missing".into(),
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Pages {
+    pub log: Log,
+    /// The content of each page in use, followed by its changes.
+    pub parts: BTreeMap<u64, Vec<Part>>,
+    pub defects: Vec<Defect>,
+    /// The position below which sled has seen the log become durable.
+    pub durable_below: u64,
+    /// The number of the last checkpoint that was durable, and that of the last one in the messages so far.
+    checkpoint_needed: u64,
+    checkpoint_seen: u64,
+    /// The messages of an incomplete batch, and its last position.
+    batch: Vec<Message>,
+    batch_end: u64,
+}
+
+impl Pages {
+    /// Reads the whole log, and all blobs.
+    pub fn read(dir: &Path) -> io::Result<Pages> {
+        let log = Log::open(dir)?;
+        let segments = log.segments()?;
+        let in_headers = segments.iter().filter_map(|segment| segment.durable_below);
+        let in_snapshot = newest_snapshot(dir)?.map(|(position, _)| position);
+        let mut pages = Pages {
+            log,
+            parts: BTreeMap::new(),
+            defects: Vec::new(),
+            durable_below: in_headers.chain(in_snapshot).max().unwrap_or(0),
+            checkpoint_needed: DurableMark::read(dir)?,
+            checkpoint_seen: 0,
+            batch: Vec::new(),
+            batch_end: 0,
+        };
+        let end = pages.apply_segments(&segments);
+        if pages.checkpoint_seen < pages.checkpoint_needed {
+            let position = end.max(pages.durable_below);
+            pages.defects.push(Defect { position, offset: None, cause: Cause::Gap });
+            // The rest of this batch is lost for good, so there is no point in waiting for it.
+            pages.commit();
+        }
+        Ok(pages)
+    }
+
+    /// Returns the numbers of the segments that have a part of a page in use.
+    pub fn used_segments(&self) -> BTreeSet<u64> {
+        self.parts.values().flatten().map(|part| part.position / SEGMENT_BYTES as u64).collect()
+    }
+
+    /// Returns the position at which the log ends.
+    fn apply_segments(&mut self, segments: &[Segment]) -> u64 {
+        let mut end = 0;
+        for segment in segments {
+            // Older segments are missing because sled has reused them.
+            let expected = end.max(self.durable_below);
+            if segment.start() > expected {
+                if self.is_torn_at(expected) {
+                    return expected;
+                }
+                self.defects.push(Defect { position: expected, offset: None, cause: Cause::Gap });
+            }
+            end = segment.start() + SEGMENT_BYTES as u64;
+            let entries = self.log.entries(*segment);
+            // A start that finds no next segment zeroes the padding of this one, although that was durable.
+            if let Some((position, Entry::Gap)) = entries.last()
+                && self.durable_below == end
+                && segments.iter().all(|other| other.start() != end)
+            {
+                self.durable_below = *position;
+            }
+            for (position, entry) in entries {
+                let (message, cause) = match entry {
+                    Entry::Intact(message) => (Some(message), None),
+                    Entry::Corrupted(message) => (Some(message), Some(Cause::Checksum)),
+                    Entry::CorruptedBlob(message, path) => (Some(message), Some(Cause::Blob(path))),
+                    Entry::CorruptedStart => (None, Some(Cause::Checksum)),
+                    Entry::Gap => (None, Some(Cause::Gap)),
+                };
+                if let Some(cause) = cause {
+                    if self.is_torn_at(position) {
+                        return position;
+                    }
+                    let offset = Some(segment.offset + (position - segment.start()));
+                    self.defects.push(Defect { position, offset, cause });
+                }
+                if let Some(message) = message {
+                    self.add(message);
+                }
+            }
+        }
+        end
+    }
+
+    /// Returns whether a crash explains a defect at this position.
+    fn is_torn_at(&self, position: u64) -> bool {
+        position >= self.durable_below && self.checkpoint_seen >= self.checkpoint_needed
+    }
+
+    fn add(&mut self, message: Message) {
+        // An earlier batch is complete, or a start has cut it off without overwriting this message.
+        if message.kind == Kind::Batch && message.positions.start >= self.durable_below {
+            self.batch_end = self.batch_end.max(self.last_number(&message).unwrap_or(0));
+        }
+        let is_batch_complete = message.positions.end > self.batch_end;
+        self.batch.push(message);
+        if is_batch_complete {
+            self.commit();
+        }
+    }
+
+    fn commit(&mut self) {
+        for message in std::mem::take(&mut self.batch) {
+            if message.page == CHECKPOINT_LEAF && matches!(message.kind, Kind::Page | Kind::Change) {
+                self.checkpoint_seen = self.last_number(&message).unwrap_or(self.checkpoint_seen);
+            }
+            let part = Part { position: message.positions.start, body: message.body };
+            match (message.kind, self.parts.get_mut(&message.page)) {
+                (Kind::Page, _) => drop(self.parts.insert(message.page, vec![part])),
+                (Kind::Change, Some(parts)) => parts.push(part),
+                (Kind::Free, _) => drop(self.parts.remove(&message.page)),
+                // A change without a page is outdated: sled has moved the page to a later segment, and reused the old one.
+                (Kind::Change, None) | (Kind::Batch | Kind::Canceled | Kind::End, _) => {}
+            }
+        }
+    }
+
+    /// Returns the last eight bytes of a message's body.
+    fn last_number(&self, message: &Message) -> Option<u64> {
+        self.log.read(&message.body)?.last_chunk().copied().map(u64::from_le_bytes)
+    }
+}
+
+/// Returns the position and the path of the newest snapshot of sled's page table. sled writes one at each start.
+pub(super) fn newest_snapshot(dir: &Path) -> io::Result<Option<(u64, PathBuf)>> {
+    let mut newest = None;
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        let name = entry.file_name();
+        let digits = name.to_str().and_then(|name| name.strip_prefix("snap."));
+        let position = digits.and_then(|digits| u64::from_str_radix(digits, 16).ok());
+        newest = newest.max(position.map(|position| (position, entry.path())));
+    }
+    Ok(newest)
+}
+
+/// Returns whether a snapshot has its checksum. That follows the content and its length.
+pub(super) fn is_intact_snapshot(snapshot: &[u8]) -> bool {
+    let Some((content, trailer)) = snapshot.split_last_chunk::<12>() else { return false };
+    (&trailer[8..]).get_u32_le() == crc32fast::hash(content)
+}
