@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-use super::current_user::with_login;
+use super::current_user::{self, UserHash};
 use crate::error::{Error, Reason, Result};
 use crate::request::Deadline;
 use crate::runtime;
@@ -36,8 +36,8 @@ pub enum Kind {
     Parse,
 }
 
-/// The user is empty for callers without a token, for calls that another node has forwarded, and for the node's own work.
-type QueueId = (String, Kind);
+/// The node's own work shares the queues of the callers without a token.
+type QueueId = (UserHash, Kind);
 
 #[derive(Debug)]
 pub struct WorkBudget {
@@ -89,14 +89,13 @@ impl WorkBudget {
     /// # Errors
     /// Returns [`Reason::Overloaded`] if the queue is full, or if the deadline passes first.
     pub async fn start(self: &Arc<Self>, kind: Kind, cost: usize, deadline: Deadline) -> Result<Permit> {
-        let user = with_login(|login| login.user.name.to_string()).unwrap_or_default();
-        self.start_for(user, kind, cost, deadline).await
+        self.start_for(current_user::hash(), kind, cost, deadline).await
     }
 
-    /// Like [`WorkBudget::start`], for the user with this name.
+    /// Like [`WorkBudget::start`], for this user.
     pub async fn start_for(
         self: &Arc<Self>,
-        user: String,
+        user: UserHash,
         kind: Kind,
         cost: usize,
         deadline: Deadline,
@@ -145,7 +144,7 @@ impl State {
         self.used += job.cost;
         queue.used += job.cost;
         queue.served += job.cost as u64;
-        Some((id.clone(), job))
+        Some((*id, job))
     }
 }
 
@@ -200,7 +199,7 @@ mod tests {
 
     /// Queues a job. Returns its permit if it has started immediately.
     fn ask(budget: &Arc<WorkBudget>, user: &str, cost: usize) -> Result<Permit, Waiting> {
-        let (budget, user) = (budget.clone(), user.to_string());
+        let (budget, user) = (budget.clone(), crate::placement::hash(user.as_bytes()));
         let deadline = Instant::now() + Duration::from_secs(1);
         let mut waiting = async move { budget.start_for(user, Kind::Write, cost, deadline).await }.boxed();
         (&mut waiting).now_or_never().map(Result::unwrap).ok_or(waiting)

@@ -78,11 +78,18 @@ impl Peers for GrpcPeers {
         attempt: Option<Attempt>,
     ) -> BoxFuture<'_, Result<Bytes>> {
         Box::pin(async move {
-            let Hop { node, users_revision, deadline } = hop;
+            let Hop { node, users_revision, user_hash, deadline } = hop;
             let (request_id, known_revision) = Attempt::to_wire(attempt);
             let (cluster_id, group) = (self.view.cluster_id()?, group.0);
-            let request =
-                v1::ProposeRequest { cluster_id, group, command, request_id, known_revision, users_revision };
+            let request = v1::ProposeRequest {
+                cluster_id,
+                group,
+                command,
+                request_id,
+                known_revision,
+                users_revision,
+                user_hash,
+            };
             let send = |channel, request| async move { peer(channel).propose(request).await };
             let answer: v1::ProposeResponse =
                 self.ask_node(node, Kind::Write, request, deadline, &send).await?;
@@ -97,7 +104,7 @@ impl Peers for GrpcPeers {
         consistency: Consistency,
     ) -> BoxFuture<'_, Result<Vec<Option<Record>>>> {
         Box::pin(async move {
-            let Hop { node, users_revision, deadline } = hop;
+            let Hop { node, users_revision, user_hash, deadline } = hop;
             let stale = consistency == Consistency::Stale;
             let convert = |found: Option<v1::Record>| found.map(|record| Record::from_wire(record).1);
             if let [key] = &keys[..] {
@@ -109,8 +116,13 @@ impl Peers for GrpcPeers {
                     None => {}
                 }
             }
-            let request =
-                v1::ReadKeysRequest { cluster_id: self.view.cluster_id()?, keys, stale, users_revision };
+            let request = v1::ReadKeysRequest {
+                cluster_id: self.view.cluster_id()?,
+                keys,
+                stale,
+                users_revision,
+                user_hash,
+            };
             let send = |channel, request| async move { peer(channel).read_keys(request).await };
             // Box this future, so that the many calls that use the pipeline don't reserve memory for it.
             let answer: v1::ReadKeysResponse =
@@ -139,6 +151,7 @@ impl Peers for GrpcPeers {
                 keys_only: query.keys_only,
                 stale: query.consistency == Consistency::Stale,
                 users_revision: hop.users_revision,
+                user_hash: hop.user_hash,
             };
             let send = |channel, request| async move { peer(channel).read_range(request).await };
             let answer: v1::ReadRangeResponse =
@@ -157,7 +170,7 @@ impl Peers for GrpcPeers {
         attempt: Option<Attempt>,
     ) -> BoxFuture<'a, Result<v1::TxnResponse>> {
         Box::pin(async move {
-            let Hop { node, users_revision, deadline } = hop;
+            let Hop { node, users_revision, user_hash, deadline } = hop;
             let kind = kind_of(txn);
             match self.forward(hop, kind, || Call::Txn(txn.to_wire(attempt)), txn.bytes()).await? {
                 Some(Response::Txn(response)) => return Ok(response),
@@ -165,7 +178,7 @@ impl Peers for GrpcPeers {
                 None => {}
             }
             let (cluster_id, txn) = (self.view.cluster_id()?, Some(txn.to_wire(attempt)));
-            let request = v1::RunTxnRequest { cluster_id, txn, users_revision };
+            let request = v1::RunTxnRequest { cluster_id, txn, users_revision, user_hash };
             let send = |channel, request| async move { peer(channel).run_txn(request).await };
             Box::pin(self.ask_node(node, kind, request, deadline, &send)).await
         })
@@ -173,7 +186,7 @@ impl Peers for GrpcPeers {
 
     fn feed(&self, hop: Hop, request: FeedRequest) -> BoxFuture<'_, Result<FeedResponse>> {
         Box::pin(async move {
-            let Hop { node, users_revision, deadline } = hop;
+            let Hop { node, users_revision, deadline, .. } = hop;
             let cluster_id = self.view.cluster_id()?;
             let request = v1::ReadFeedRequest { cluster_id, users_revision, ..request.into() };
             let send = |channel, request| async move {
@@ -203,7 +216,7 @@ impl Peers for GrpcPeers {
 
     fn cut(&self, hop: Hop, request: CutRequest) -> BoxFuture<'_, Result<v1::PartitionState>> {
         Box::pin(async move {
-            let Hop { node, users_revision, deadline } = hop;
+            let Hop { node, users_revision, deadline, .. } = hop;
             let cluster_id = self.view.cluster_id()?;
             let request = v1::CutPartitionRequest { cluster_id, users_revision, ..request.into() };
             let send = |channel, request| async move { peer(channel).cut_partition(request).await };
@@ -250,9 +263,11 @@ impl GrpcPeers {
         call: impl FnOnce() -> Call,
         bytes: usize,
     ) -> Result<Option<Response>> {
-        let Hop { node, users_revision, deadline } = hop;
+        let Hop { node, users_revision, user_hash, deadline } = hop;
         let timeout = deadline.saturating_duration_since(Instant::now()).saturating_sub(MARGIN);
-        let Some(pending) = self.transport.forward(node, call, users_revision, bytes, timeout) else {
+        let request =
+            || v1::PipelineRequest { call: Some(call()), users_revision, user_hash, ..Default::default() };
+        let Some(pending) = self.transport.forward(node, request, bytes, timeout) else {
             return Ok(None);
         };
         let Some(result) = pending.response(kind, SEND_TIMEOUT, deadline).await else { return Ok(None) };

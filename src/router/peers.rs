@@ -9,6 +9,7 @@ use crate::kv::{Outcome, Record, Txn, Write};
 use crate::meta::Generations;
 use crate::proto::v1;
 use crate::replicas::Confirmed;
+use crate::replicas::current_user::UserHash;
 use crate::request::{
     Attempt, BackfillRequest, Consistency, CutRequest, Deadline, FeedRequest, FeedResponse, ScanPage,
     ScanQuery,
@@ -22,6 +23,8 @@ pub struct Hop {
     pub node: NodeId,
     /// The revision of the users that the call was authorized with, or 0 if it needs no token.
     pub users_revision: u64,
+    /// Whose turn the call waits for if it is expensive.
+    pub user_hash: UserHash,
     pub deadline: Deadline,
 }
 

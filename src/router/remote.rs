@@ -7,7 +7,7 @@ use super::peers::Hop;
 use super::{Router, is_worth_repeating};
 use crate::error::{Error, Result};
 use crate::kv::{self, Outcome, Write};
-use crate::replicas::read_budget;
+use crate::replicas::{current_user, read_budget};
 use crate::request::{Attempt, Consistency, Deadline};
 use crate::types::{GroupId, NodeId, PartitionId};
 
@@ -47,7 +47,7 @@ impl Router {
     ) -> Result<Bytes> {
         let (hop, _forward) = match group {
             // Group 0 checks the actor of a command when it applies it.
-            GroupId::META => (Hop { node, users_revision: 0, deadline }, None),
+            GroupId::META => (Hop { node, users_revision: 0, user_hash: 0, deadline }, None),
             GroupId(of) => {
                 let forward = self.forward_limit.reserve(node, CallKind::Batch, PartitionId(of - 1))?;
                 (self.hop(node, deadline)?, Some(forward))
@@ -77,7 +77,7 @@ impl Router {
 
     /// Checks the rights of the caller again, and returns the terms of a call to `node`.
     pub(super) fn hop(&self, node: NodeId, deadline: Deadline) -> Result<Hop> {
-        Ok(Hop { node, users_revision: self.authorize_again()?, deadline })
+        Ok(Hop { node, users_revision: self.authorize_again()?, user_hash: current_user::hash(), deadline })
     }
 
     /// The other node has looked up the partition of a single key in its own routing table. If the key has moved, the

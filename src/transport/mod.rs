@@ -55,7 +55,7 @@ use tonic::transport::Channel;
 
 use crate::error::Result;
 use crate::limits::{FORWARDED_CALLS_MAX, PEER_FRAME_BYTES_MAX};
-use crate::proto::v1::pipeline_request::Call;
+use crate::proto::v1::PipelineRequest;
 use crate::proto::v1::transport_server::TransportServer;
 use crate::raft::{Carrier, CarrierError, Class, Inbox, Route};
 use crate::tls::Tls;
@@ -293,8 +293,7 @@ impl Transport {
     pub fn forward(
         &self,
         node: NodeId,
-        call: impl FnOnce() -> Call,
-        users_revision: u64,
+        request: impl FnOnce() -> PipelineRequest,
         bytes: usize,
         timeout: Duration,
     ) -> Option<PendingCall> {
@@ -310,7 +309,7 @@ impl Transport {
             }
             (GatedChannel(channel.clone()), metadata)
         };
-        peer.pipeline.start(call, users_revision, bytes, timeout, open)
+        peer.pipeline.start(request, bytes, timeout, open)
     }
 
     /// Returns the `host:port` of a peer.

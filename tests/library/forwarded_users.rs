@@ -1,17 +1,20 @@
-//! Tests that a call does not take effect with the authorization of outdated users.
+//! Tests that a forwarded call keeps its user: it does not take effect with an outdated authorization, and it does not wait
+//! for the expensive calls of others.
 
 use std::time::Duration;
 
 use rushkv::access::{Rule, Rules};
 use rushkv::error::{Reason, Result};
-use rushkv::kv::Write;
-use rushkv::meta::{Actor, Token, UserChange};
+use rushkv::kv::{Txn, Write};
+use rushkv::meta::{Actor, Login, Token, UserChange};
 use rushkv::node::Node;
 use rushkv::replicas::current_user::on_behalf_of;
+use rushkv::replicas::work;
 use rushkv::request::{Consistency, ScanQuery};
 use rushkv::runtime::unix_ms;
 use rushkv::storage::Kind;
 use rushkv_protocol::token::TokenHash;
+use rushkv_protocol::txn::Op;
 use rushkv_testkit::in_process::TestNode;
 use tokio::time::Instant;
 
@@ -23,27 +26,22 @@ fn put() -> Write {
     Write::put("k", "v")
 }
 
-/// Makes a call of each kind that is forwarded in its own way.
-async fn calls(node: &Node, millis: u64) -> [Result<()>; 5] {
-    let (consistency, deadline, skip) = (Consistency::Linearizable, after(millis), [].into());
-    let query =
-        ScanQuery { start: None, end: None, reverse: false, limit: 1, keys_only: false, consistency, skip };
-    let (write, mut batch, get, mut gets, scan) = tokio::join!(
-        node.router.write(put(), deadline),
-        node.router.write_batch(vec![put()], deadline),
-        node.router.get("k".into(), consistency, deadline),
-        node.router.get_batch(vec!["k".into(), "l".into()], consistency, deadline),
-        node.router.scan(query, deadline),
-    );
-    [write.map(drop), batch.remove(0).map(drop), get.map(drop), gets.remove(0).map(drop), scan.map(drop)]
+fn first_record() -> ScanQuery {
+    let (consistency, skip) = (Consistency::Linearizable, [].into());
+    ScanQuery { start: None, end: None, reverse: false, limit: 1, keys_only: false, consistency, skip }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn newer_users_on_the_leader_and_in_group_0_decide() {
-    let dir = tempfile::tempdir().unwrap();
-    let nodes = TestNode::start_cluster(dir.path(), Kind::Fjall).await;
-    let (hash, root) = (TokenHash::from_bytes([7; 32]), Actor::local(0));
-    let rules = || Rules(vec![Rule::parse(b"admin").unwrap()]);
+fn rules() -> Rules {
+    Rules(vec![Rule::parse(b"admin").unwrap()])
+}
+
+fn alices_token() -> TokenHash {
+    TokenHash::from_bytes([7; 32])
+}
+
+/// Adds the user alice. Returns a node that has to forward her calls, and her login there.
+async fn follower_with_alice(nodes: &[TestNode]) -> (&Node, Option<Login>) {
+    let (hash, root) = (alices_token(), Actor::local(0));
     let add =
         UserChange::Add { rules: rules(), token: Some(Token { hash, created_at: 1, expires_at: None }) };
     nodes[0].node.users.change_user("alice", add, &root, after(30_000)).await.unwrap();
@@ -58,6 +56,28 @@ async fn newer_users_on_the_leader_and_in_group_0_decide() {
         .unwrap()
         .find(&hash, unix_ms())
         .ok();
+    (sender, login)
+}
+
+/// Makes a call of each kind that is forwarded in its own way.
+async fn calls(node: &Node, millis: u64) -> [Result<()>; 5] {
+    let (consistency, deadline) = (Consistency::Linearizable, after(millis));
+    let (write, mut batch, get, mut gets, scan) = tokio::join!(
+        node.router.write(put(), deadline),
+        node.router.write_batch(vec![put()], deadline),
+        node.router.get("k".into(), consistency, deadline),
+        node.router.get_batch(vec!["k".into(), "l".into()], consistency, deadline),
+        node.router.scan(first_record(), deadline),
+    );
+    [write.map(drop), batch.remove(0).map(drop), get.map(drop), gets.remove(0).map(drop), scan.map(drop)]
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn newer_users_on_the_leader_and_in_group_0_decide() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = TestNode::start_cluster(dir.path(), Kind::Fjall).await;
+    let (sender, login) = follower_with_alice(&nodes).await;
+    let (hash, root) = (alices_token(), Actor::local(0));
     // After these calls, those for single keys use the pipeline.
     for _ in 0..10 {
         assert_eq!(on_behalf_of(login.clone(), calls(sender, 30_000)).await, [const { Ok(()) }; 5]);
@@ -81,6 +101,54 @@ async fn newer_users_on_the_leader_and_in_group_0_decide() {
     let back = UserChange::Add { rules: rules(), token: None };
     let denied = sender.users.change_user("back", back, &alice, after(30_000)).await.unwrap_err();
     assert_eq!(denied.reason, Reason::PermissionDenied, "{denied}");
+    for node in nodes {
+        node.stop().await;
+    }
+}
+
+/// Makes calls that cost this kind of work, if the key has a large value.
+async fn expensive_calls(node: &Node, kind: work::Kind, millis: u64) -> Vec<Result<()>> {
+    let (consistency, deadline) = (Consistency::Linearizable, after(millis));
+    let touch = || Write::touch("k", Duration::from_hours(1));
+    match kind {
+        work::Kind::Write => {
+            let (write, mut batch, txn) = tokio::join!(
+                node.router.write(touch(), deadline),
+                node.router.write_batch(vec![touch()], deadline),
+                node.router.txn(Txn::default().then(Op::Write(touch())), None, deadline),
+            );
+            vec![write.map(drop), batch.remove(0).map(drop), txn.result.map(drop)]
+        }
+        work::Kind::Get => {
+            let (get, mut gets) = tokio::join!(
+                node.router.get("k".into(), consistency, deadline),
+                node.router.get_batch(vec!["k".into(), "l".into()], consistency, deadline),
+            );
+            vec![get.map(drop), gets.remove(0).map(drop)]
+        }
+        _ => vec![node.router.scan(first_record(), deadline).await.map(drop)],
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_forwarded_call_waits_in_the_queue_of_its_user() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = TestNode::start_cluster(dir.path(), Kind::Fjall).await;
+    let (sender, login) = follower_with_alice(&nodes).await;
+    sender.router.write(Write::put("k", vec![7; 200_000]), after(30_000)).await.unwrap();
+    for kind in [work::Kind::Write, work::Kind::Get, work::Kind::Scan] {
+        // Callers without a token have used up their share on all nodes.
+        let mut permits = Vec::new();
+        for one in &nodes {
+            permits.push(one.node.replicas.work.start(kind, usize::MAX, after(30_000)).await.unwrap());
+        }
+        assert!(expensive_calls(sender, kind, 100).await.iter().all(Result::is_err), "{kind:?}");
+        // The later calls for single keys use the pipeline.
+        for _ in 0..5 {
+            let results = on_behalf_of(login.clone(), expensive_calls(sender, kind, 30_000)).await;
+            assert!(results.iter().all(Result::is_ok), "{kind:?}: {results:?}");
+        }
+    }
     for node in nodes {
         node.stop().await;
     }

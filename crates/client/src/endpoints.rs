@@ -221,7 +221,8 @@ impl Endpoint {
             self.add_metadata(&mut metadata);
             (self.channel_at(index), metadata)
         };
-        self.pipelines[index].start(call, 0, bytes, timeout, channel)
+        let request = || v1::PipelineRequest { call: Some(call()), ..Default::default() };
+        self.pipelines[index].start(request, bytes, timeout, channel)
     }
 
     #[cfg(test)]

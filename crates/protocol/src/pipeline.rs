@@ -25,7 +25,6 @@ use tonic::{Code, Request, Status};
 use crate::error::{Error, Happened, Reason, Result};
 use crate::limits::PIPELINE_CALLS_MAX;
 use crate::proto::v1;
-use crate::proto::v1::pipeline_request::Call;
 use crate::proto::v1::pipeline_response::Outcome;
 use crate::rpc::{self, Failed, GatedChannel, Kind, kv_client};
 
@@ -148,11 +147,10 @@ impl Pipeline {
     /// if the call is too large. The call then needs a stream of its own.
     ///
     /// Opens a pipeline when necessary. `channel` returns its connection and the metadata for all calls. Must be called
-    /// within a Tokio runtime. `users_revision` is 0, unless a node forwards the call.
+    /// within a Tokio runtime. The pipeline sets the id and the timeout of the request.
     pub fn start(
         &self,
-        call: impl FnOnce() -> Call,
-        users_revision: u64,
+        request: impl FnOnce() -> v1::PipelineRequest,
         bytes: usize,
         timeout: Duration,
         channel: impl FnOnce() -> (GatedChannel, MetadataMap),
@@ -186,7 +184,7 @@ impl Pipeline {
         state.last_id += 1;
         let id = state.last_id;
         let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1);
-        state.queue.push_back(v1::PipelineRequest { id, timeout_ms, call: Some(call()), users_revision });
+        state.queue.push_back(v1::PipelineRequest { id, timeout_ms, ..request() });
         let (sender, result) = oneshot::channel();
         state.in_flight.insert(id, CallInFlight { result: sender, bytes, sent: Happened::No });
         state.bytes += bytes;

@@ -176,7 +176,7 @@ impl Cluster {
             cluster_id,
             keys: vec![key.to_string().into()],
             stale: true,
-            users_revision: 0,
+            ..Default::default()
         };
         let started = Instant::now();
         loop {

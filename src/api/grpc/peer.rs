@@ -12,6 +12,7 @@ use crate::error::{Error, Reason, Result, to_status};
 use crate::node::Node;
 use crate::proto::v1;
 use crate::proto::v1::peer_server::Peer;
+use crate::replicas::current_user::forwarded_for;
 use crate::request::{Attempt, Consistency};
 use crate::types::{GroupId, PartitionId};
 
@@ -76,19 +77,27 @@ impl Peer for Service {
 
     async fn propose(&self, request: Request<v1::ProposeRequest>) -> RpcResult<v1::ProposeResponse> {
         let limit = Clock::of(&request).unary();
-        let v1::ProposeRequest { cluster_id, group, command, request_id, known_revision, users_revision } =
-            request.into_inner();
+        let v1::ProposeRequest {
+            cluster_id,
+            group,
+            command,
+            request_id,
+            known_revision,
+            users_revision,
+            user_hash,
+        } = request.into_inner();
         let proposed = async {
             self.node.grpc_peers.check_users_revision(users_revision)?;
             let attempt = Attempt::from_wire(&request_id, known_revision)?;
             self.node.router.peer_propose(&cluster_id, GroupId(group), command, attempt, limit.node).await
         };
+        let proposed = forwarded_for(user_hash, proposed);
         respond(limit.write(proposed).await.map(|answer| v1::ProposeResponse { answer }))
     }
 
     async fn read_keys(&self, request: Request<v1::ReadKeysRequest>) -> RpcResult<v1::ReadKeysResponse> {
         let (limit, origin) = (Clock::of(&request).unary(), Origin::of(&request).clone());
-        let v1::ReadKeysRequest { cluster_id, keys, stale, users_revision } = request.into_inner();
+        let v1::ReadKeysRequest { cluster_id, keys, stale, users_revision, user_hash } = request.into_inner();
         let read = async {
             self.node.grpc_peers.check_users_revision(users_revision)?;
             let consistency = freshness(stale);
@@ -102,20 +111,21 @@ impl Peer for Service {
                 .map(|(key, found)| v1::FoundRecord { record: found.map(|record| record.to_wire(key)) });
             Ok(v1::ReadKeysResponse { records: records.collect() })
         };
-        respond(limit.read(origin.count_records(read)).await)
+        respond(limit.read(origin.count_records(forwarded_for(user_hash, read))).await)
     }
 
     async fn read_range(&self, request: Request<v1::ReadRangeRequest>) -> RpcResult<v1::ReadRangeResponse> {
         let limit = Clock::of(&request).unary();
+        let request = request.into_inner();
+        let user_hash = request.user_hash;
         let read = async {
-            let request = request.into_inner();
             self.node.grpc_peers.check_users_revision(request.users_revision)?;
             let consistency = freshness(request.stale);
             let cluster_id = request.cluster_id.clone();
             let (partitions, query) = validate::partial_scan(request, consistency)?;
             self.node.router.peer_read_range(&cluster_id, &partitions, &query, limit.node).await
         };
-        respond(limit.read(read).await.map(|page| v1::ReadRangeResponse {
+        respond(limit.read(forwarded_for(user_hash, read)).await.map(|page| v1::ReadRangeResponse {
             records: page.records.into_iter().map(|(key, record)| record.to_wire(key)).collect(),
             more: page.more,
         }))
@@ -124,14 +134,14 @@ impl Peer for Service {
     async fn run_txn(&self, request: Request<v1::RunTxnRequest>) -> RpcResult<v1::TxnResponse> {
         let limit = Clock::of(&request).unary();
         let origin = Origin { is_forwarded: true, ..Origin::of(&request).clone() };
-        let v1::RunTxnRequest { cluster_id, txn, users_revision } = request.into_inner();
+        let v1::RunTxnRequest { cluster_id, txn, users_revision, user_hash } = request.into_inner();
         let ran = async {
             self.node.view.check_cluster_id(&cluster_id)?;
             self.node.grpc_peers.check_users_revision(users_revision)?;
             let txn = crate::kv::Txn::from_wire(txn.unwrap_or_default())?;
             entry::Api { node: self.node.clone() }.execute(&origin, txn, limit).await.result
         };
-        respond(ran.await)
+        respond(forwarded_for(user_hash, ran).await)
     }
 
     async fn read_feed(&self, request: Request<v1::ReadFeedRequest>) -> RpcResult<v1::ReadFeedResponse> {

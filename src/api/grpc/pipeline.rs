@@ -45,6 +45,7 @@ use crate::proto::v1;
 use crate::proto::v1::pipeline_request::Call;
 use crate::proto::v1::pipeline_response::Outcome;
 use crate::proto::v1::write_operation::Operation;
+use crate::replicas::current_user::forwarded_for;
 use crate::request::{Attempt, Routed};
 use crate::transport::{CLUSTER, FORWARDED, Leader};
 
@@ -329,7 +330,7 @@ impl<N: Backend> Worker<N> {
         if let Some(backlog) = &mut self.backlog {
             backlog.read_bytes_max += received + FRAME_BYTES;
         }
-        let v1::PipelineRequest { id, timeout_ms, call, users_revision } = request;
+        let v1::PipelineRequest { id, timeout_ms, call, users_revision, user_hash } = request;
         if id <= self.last_id {
             let message = format!("request id {id} follows {}; ids must increase", self.last_id);
             return Err(to_status(&Error::new(Reason::InvalidArgument, message)));
@@ -379,8 +380,11 @@ impl<N: Backend> Worker<N> {
                 };
                 // A read from a slow disk blocks its task. The calls that another node forwards come from many clients, which
                 // must not wait for each other's reads.
-                let work = match is_read && self.origin.is_forwarded && !self.api.node.is_disk_fast() {
-                    true => run_in_task(work).boxed(),
+                let work = match self.origin.is_forwarded {
+                    true if is_read && !self.api.node.is_disk_fast() => {
+                        run_in_task(forwarded_for(user_hash, work)).boxed()
+                    }
+                    true => forwarded_for(user_hash, work).boxed(),
                     false => work.boxed(),
                 };
                 self.in_flight.push(work);

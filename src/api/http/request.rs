@@ -17,6 +17,7 @@ use crate::api::deadline::Clock;
 use crate::api::wire::invalid;
 use crate::error::{Error, Reason, Result, excerpt};
 use crate::limits::check_size;
+use crate::replicas::current_user;
 use crate::replicas::work::{Kind, Permit};
 use crate::request::Deadline;
 
@@ -121,7 +122,7 @@ impl Call {
 }
 
 async fn wait_to_parse(body: &[u8], origin: &Origin, port: &Port, deadline: Deadline) -> Result<Permit> {
-    let user = origin.caller.login().map(|login| login.user.name.to_string()).unwrap_or_default();
+    let user = origin.caller.login().map_or(0, current_user::hash_of);
     let permit = port.shared.work.start_for(user, Kind::Parse, json::cost(body), deadline).await?;
     // Parsing never waits. Without this pause, no two bodies would hold permits at the same time, so all of them would be
     // parsed one after another, before any other call.

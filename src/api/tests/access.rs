@@ -349,7 +349,7 @@ async fn an_open_pipeline_loses_rights_with_its_user() {
     let mut send = async |call: Call| {
         id += 1;
         requests
-            .send(v1::PipelineRequest { id, timeout_ms: 0, call: Some(call), users_revision: 0 })
+            .send(v1::PipelineRequest { id, timeout_ms: 0, call: Some(call), ..Default::default() })
             .await
             .unwrap();
         match responses.message().await.unwrap().unwrap().outcome.unwrap() {

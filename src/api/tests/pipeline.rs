@@ -35,7 +35,7 @@ impl Stream {
 
     fn send(&self, id: u64, call: impl Into<Option<Call>>) {
         self.requests
-            .try_send(v1::PipelineRequest { id, timeout_ms: 0, call: call.into(), users_revision: 0 })
+            .try_send(v1::PipelineRequest { id, timeout_ms: 0, call: call.into(), ..Default::default() })
             .unwrap();
     }
 

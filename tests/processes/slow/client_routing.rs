@@ -257,7 +257,7 @@ async fn calls_are_forwarded_only_once() {
             cluster_id: cluster_id.clone(),
             keys: vec!["k".into()],
             stale: false,
-            users_revision: 0,
+            ..Default::default()
         };
         let read = peer.read_keys(read).await;
         for status in [proposed.map(drop).unwrap_err(), read.map(drop).unwrap_err()] {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::Stream as _;
 
-use super::{Call, Phase, Pipeline, Requests};
+use super::{Phase, Pipeline, Requests};
 use crate::proto::v1;
 
 struct WakeFlag(AtomicBool);
@@ -24,8 +24,8 @@ fn a_dropped_pipeline_ends_after_the_last_response() {
     let pipeline = Pipeline::default();
     let shared = pipeline.shared.clone();
     (shared.lock().phase, shared.lock().session) = (Phase::Open, 1);
-    let get = || Call::Get(v1::GetRequest { key: "k".into(), consistency: 0 });
-    let call = pipeline.start(get, 0, 1, Duration::from_secs(1), || unreachable!()).unwrap();
+    let call =
+        pipeline.start(v1::PipelineRequest::default, 1, Duration::from_secs(1), || unreachable!()).unwrap();
     let woken = Arc::new(WakeFlag(AtomicBool::new(false)));
     let waker = Waker::from(woken.clone());
     let mut requests = Requests(shared.clone(), 1);

@@ -537,6 +537,9 @@ pub struct PipelineRequest {
     /// Only for calls that a node forwards: see ProposeRequest. Ignored if a client sets it.
     #[prost(uint64, tag = "8")]
     pub users_revision: u64,
+    /// Like `users_revision`.
+    #[prost(fixed64, tag = "10")]
+    pub user_hash: u64,
     #[prost(oneof = "pipeline_request::Call", tags = "3, 4, 5, 6, 7, 9")]
     pub call: ::core::option::Option<pipeline_request::Call>,
 }
@@ -6614,6 +6617,9 @@ pub struct ProposeRequest {
     /// rejects the call if it has a newer one.
     #[prost(uint64, tag = "6")]
     pub users_revision: u64,
+    /// A hash of the caller's name, or 0 if it needs no token. Expensive calls of different users don't wait behind each other.
+    #[prost(fixed64, tag = "7")]
+    pub user_hash: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProposeResponse {
@@ -6631,6 +6637,9 @@ pub struct ReadKeysRequest {
     /// As in ProposeRequest.
     #[prost(uint64, tag = "4")]
     pub users_revision: u64,
+    /// As in ProposeRequest.
+    #[prost(fixed64, tag = "5")]
+    pub user_hash: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReadKeysResponse {
@@ -6668,6 +6677,9 @@ pub struct ReadRangeRequest {
     /// As in ProposeRequest.
     #[prost(uint64, tag = "9")]
     pub users_revision: u64,
+    /// As in ProposeRequest.
+    #[prost(fixed64, tag = "10")]
+    pub user_hash: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReadRangeResponse {
@@ -6685,6 +6697,9 @@ pub struct RunTxnRequest {
     /// As in ProposeRequest.
     #[prost(uint64, tag = "3")]
     pub users_revision: u64,
+    /// As in ProposeRequest.
+    #[prost(fixed64, tag = "4")]
+    pub user_hash: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeyRange {

@@ -264,7 +264,7 @@ async fn oversized_requests_are_rejected() {
             cluster_id: cluster_id.clone(),
             keys: keys.into_iter().map(Into::into).collect(),
             stale,
-            users_revision: 0,
+            ..Default::default()
         };
         for (asked, reason) in [
             (vec![vec![b'k'; 70_000]], Reason::TooLarge),
