@@ -51,7 +51,8 @@ pub struct Partition {
 impl Partition {
     /// Removes the records with a wrong checksum, so that the log can be applied.
     pub fn open(space: Space, found: Vec<Loss>) -> Result<Partition, ReadError> {
-        let (mut losses, prefix) = (Losses::default(), Bytes::from_static(&[RECORD]));
+        let prefix = Bytes::from_static(&[RECORD]);
+        let mut losses = Losses::default();
         let of_client = |key: Bytes| key.starts_with(&prefix).then(|| key.slice(1..));
         let mut outdated_state = BTreeSet::new();
         for loss in found {
@@ -63,7 +64,8 @@ impl Partition {
                 Loss::Unknown(why) => losses.unknown.push(why),
             }
         }
-        let (mut corrupted, mut newest) = (Vec::new(), 0);
+        let mut corrupted = Vec::new();
+        let mut newest = 0;
         for pair in space.long_view()?.scan(prefix_range(&prefix), Order::Ascending) {
             let (key, value) = pair?;
             match decode_stored(&key[1..], &value) {

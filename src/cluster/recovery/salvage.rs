@@ -15,7 +15,7 @@ use crate::hint::START_OVER;
 use crate::kv::salvage::{Losses, Partition};
 use crate::kv::{self, Assignment, Record};
 use crate::raft::{self, SalvagedSpace};
-use crate::storage::{self, DataDir, Engine};
+use crate::storage::{self, DataDir, Engine, Loss};
 use crate::types::{GroupId, LogKey};
 use crate::{placement, wal};
 
@@ -90,6 +90,26 @@ pub async fn salvage(options: &Options<'_>, output: &mut impl Output) -> Result<
     result
 }
 
+/// A replica of a partition in the copy.
+struct Replica {
+    /// `None` if the list of replicas is lost.
+    key: Option<LogKey>,
+    partition: Partition,
+    /// Why writes that only the log has are missing.
+    replay_error: Option<String>,
+}
+
+impl Replica {
+    fn number(&self) -> Option<u32> {
+        self.key.map(|key| key.group.0 - 1)
+    }
+
+    /// A replica whose number is lost could belong to any partition.
+    fn may_be(&self, partition: u32) -> bool {
+        self.number().is_none_or(|number| number == partition)
+    }
+}
+
 /// The temporary copy of a data directory.
 struct Copy<'a> {
     options: &'a Options<'a>,
@@ -102,74 +122,74 @@ impl Copy<'_> {
         output.start("reading the storage engine");
         let losses =
             storage::salvage(self.engine.kind(), &self.options.dir.join("engine"), self.engine.as_ref())?;
-        let mut partitions = Vec::new();
+        let mut replicas = Vec::new();
         for SalvagedSpace { key, space, losses } in raft::salvaged_spaces(&self.engine, &losses)? {
             if key.is_none_or(|key| key.group != GroupId::META) {
-                partitions.push((key, Partition::open(space, losses)?));
+                replicas.push(Replica {
+                    key,
+                    partition: Partition::open(space, losses)?,
+                    replay_error: None,
+                });
             }
         }
-
-        // A replica whose number is lost could be any of the chosen ones.
-        let is_held =
-            |number: u32| partitions.iter().any(|(key, _)| key.is_none_or(|key| key.group.0 - 1 == number));
-        if let Some(number) = self.options.partitions.iter().find(|number| !is_held(**number)) {
-            let dir = self.options.dir.display();
-            return Err(refused(format!(
-                "{dir} has no replica of partition {number}; remove it from --partition"
-            )));
-        }
+        self.check_chosen_partitions(&replicas)?;
 
         output.start("applying the write-ahead log");
         let is_clean = self.options.dir.join("CLEAN").exists();
+        self.replay(&mut replicas, &losses, is_clean).await;
+
+        let assignments = replicas.iter().filter_map(|replica| replica.partition.assignment());
+        let filling: Vec<Assignment> = assignments.filter(|assignment| !assignment.is_open).collect();
+        replicas.retain(|replica| self.is_wanted(replica));
+        if replicas.is_empty() {
+            let dir = self.options.dir.display();
+            return Err(refused(format!("{dir} has no readable replica of a partition to save")));
+        }
+        let mut is_complete = true;
+        for mut replica in replicas {
+            replica.partition.settle(is_clean || self.engine.recovers_prefix())?;
+            let report = self.save(replica, &filling, output)?;
+            output.report(&report);
+            is_complete &= report.losses.is_empty();
+        }
+        Ok(is_complete)
+    }
+
+    fn check_chosen_partitions(&self, replicas: &[Replica]) -> Result<(), Error> {
+        let is_held = |number: u32| replicas.iter().any(|replica| replica.may_be(number));
+        let Some(missing) = self.options.partitions.iter().find(|number| !is_held(**number)) else {
+            return Ok(());
+        };
+        let dir = self.options.dir.display();
+        Err(refused(format!("{dir} has no replica of partition {missing}; remove it from --partition")))
+    }
+
+    /// Applies the log to each replica, and notes in it if writes are lost because that fails.
+    async fn replay(&self, replicas: &mut [Replica], losses: &[Loss], is_clean: bool) {
         // Opening the store would delete the spaces that it has no replica for.
-        let is_listed = raft::has_intact_state(&losses) && partitions.iter().all(|(key, _)| key.is_some());
+        let is_listed =
+            raft::has_intact_state(losses) && replicas.iter().all(|replica| replica.key.is_some());
         let replay = match is_listed {
             true => Replay::open(self, is_clean),
             false => Err("the list of replicas is corrupted".into()),
         };
-        let mut replayed = Vec::new();
-        for (key, _) in &partitions {
-            let result = match (&replay, key) {
-                (Ok(replay), Some(key)) => replay.apply(*key).await,
+        for replica in replicas {
+            let result = match (&replay, replica.key) {
+                (Ok(replay), Some(key)) => replay.apply(key).await,
                 (Ok(_), None) => Ok(()),
                 (Err(why), _) => Err(why.clone()),
             };
             // After a clean stop, the engine has all writes anyway.
-            replayed.push(if is_clean { Ok(()) } else { result });
-        }
-
-        let filling: Vec<Assignment> = partitions
-            .iter()
-            .filter_map(|(_, partition)| partition.assignment())
-            .filter(|it| !it.is_open)
-            .collect();
-        let (mut is_complete, mut found) = (true, 0);
-        for ((key, mut partition), replayed) in partitions.into_iter().zip(replayed) {
-            if !self.is_wanted(key, &partition) {
-                continue;
+            if !is_clean {
+                replica.replay_error = result.err();
             }
-            partition.settle(is_clean || self.engine.recovers_prefix())?;
-            let mut report = self.save(key, partition, &filling, output)?;
-            let unapplied = replayed.err().map(|why| {
-                format!("the last writes are only in the log, which can't be applied completely: {why}")
-            });
-            report.losses.unknown.extend(unapplied);
-            output.report(&report);
-            is_complete &= report.losses.is_empty();
-            found += 1;
-        }
-        match found {
-            0 => Err(refused(format!(
-                "{} has no readable replica of a partition to save",
-                self.options.dir.display()
-            ))),
-            _ => Ok(is_complete),
         }
     }
 
-    fn is_wanted(&self, key: Option<LogKey>, partition: &Partition) -> bool {
+    fn is_wanted(&self, replica: &Replica) -> bool {
+        let Replica { key, partition, .. } = replica;
         let wanted = self.options.partitions;
-        let is_chosen = wanted.is_empty() || key.is_none_or(|key| wanted.contains(&(key.group.0 - 1)));
+        let is_chosen = wanted.is_empty() || wanted.iter().any(|number| replica.may_be(*number));
         // A closed partition is being filled, by a split or a restore, and has never served its records.
         let is_closed = partition.assignment().is_some_and(|assignment| !assignment.is_open);
         let is_other_space = key.is_none() && partition.assignment().is_none() && partition.is_empty();
@@ -179,23 +199,30 @@ impl Copy<'_> {
     /// `filling` has the ranges of the closed partitions. Until such a child of a split opens, its parent has the records.
     fn save(
         &self,
-        key: Option<LogKey>,
-        partition: Partition,
+        replica: Replica,
         filling: &[Assignment],
         output: &mut impl Output,
     ) -> Result<Report, Error> {
-        let (assignment, expected, mut saved) = (partition.assignment(), partition.expected_keys(), 0);
-        let losses = partition.read(|key: Bytes, record, is_outdated| {
+        let number = replica.number();
+        let assignment = replica.partition.assignment();
+        let expected = replica.partition.expected_keys();
+        let mut saved = 0;
+        let mut losses = replica.partition.read(|key: Bytes, record, is_outdated| {
             let hash = placement::hash(&key);
-            let is_own =
-                assignment.is_none_or(|it| it.contains(hash)) || filling.iter().any(|it| it.contains(hash));
+            let is_own = assignment.is_none_or(|range| range.contains(hash))
+                || filling.iter().any(|range| range.contains(hash));
             if is_own && (!is_outdated || self.options.includes_outdated) {
                 output.save(&key, &record).map_err(Error::Output)?;
                 saved += 1;
             }
             Ok::<(), Error>(())
         })?;
-        Ok(Report { partition: key.map(|key| key.group.0 - 1), saved, expected, losses })
+        if let Some(why) = replica.replay_error {
+            let why =
+                format!("the last writes are only in the log, which can't be applied completely: {why}");
+            losses.unknown.push(why);
+        }
+        Ok(Report { partition: number, saved, expected, losses })
     }
 }
 
@@ -210,7 +237,8 @@ struct Replay {
 impl Replay {
     fn open(copy: &Copy<'_>, is_clean: bool) -> Result<Replay, String> {
         let text = |error: &dyn std::fmt::Display| error.to_string();
-        let (original, wal_dir) = (copy.options.dir, copy.dir.join("wal"));
+        let original = copy.options.dir;
+        let wal_dir = copy.dir.join("wal");
         copy_tree(&original.join("wal"), &wal_dir, "").map_err(|error| text(&error))?;
         for name in POSITION_FILES {
             // The store does without a missing file, or says that it can't.
@@ -238,7 +266,8 @@ impl Replay {
     /// Applies the whole log of a replica, like a recovery: any of its entries may have been acknowledged.
     async fn apply(&self, key: LogKey) -> Result<(), String> {
         let survivor = self.survivors.iter().find(|survivor| survivor.key == key).ok_or("it is empty")?;
-        let (store, log) = (self.store.clone(), self.wal.log(key));
+        let store = self.store.clone();
+        let log = self.wal.log(key);
         let machine = kv::Machine::new(store.engine().recovers_prefix());
         let applied =
             raft::become_only_voter(key, store, log, machine, &self.metrics, survivor.term + 1, Vec::new());

@@ -39,14 +39,15 @@ pub fn has_intact_state(losses: &[Loss]) -> bool {
 pub fn salvaged_spaces(engine: &Arc<dyn Engine>, losses: &[Loss]) -> Result<Vec<SalvagedSpace>, StoreError> {
     let listed = initial_states(engine.as_ref()).unwrap_or_default();
     let mut keys: BTreeMap<SpaceId, Option<LogKey>> =
-        listed.iter().map(|(key, it)| (it.space, Some(*key))).collect();
+        listed.iter().map(|(key, initial)| (initial.space, Some(*key))).collect();
     let mut batch = Batch::default();
     listed.keys().for_each(|key| batch.delete(damage_key(*key)));
     engine.apply(batch)?;
 
     let may_be_incomplete =
         !has_intact_state(losses) || losses.iter().any(|loss| matches!(loss, Loss::Unknown(_)));
-    let (view, mut from) = (engine.view()?, Some(SpaceId(0)).filter(|_| may_be_incomplete));
+    let view = engine.view()?;
+    let mut from = may_be_incomplete.then_some(SpaceId(0));
     while let Some(found) = from.map(|from| next_space(view.as_ref(), from)).transpose()?.flatten() {
         keys.entry(found).or_insert(None);
         from = found.0.checked_add(1).map(SpaceId);
