@@ -154,16 +154,13 @@ fn responses_are_correct_under_faults_on_sled() {
     run_seeds("ts", "sled");
 }
 
-/// Injects a fixed list of faults. Both engines run concurrently, since the test mostly waits.
+/// Injects a fixed list of faults on each engine. They take turns: if two clusters restart on the same two cores, the time to
+/// recover measures the machine.
 fn run_list(name: &str, faults: &[Fault]) {
-    std::thread::scope(|scope| {
-        for engine in ["fjall", "sled"] {
-            scope.spawn(move || {
-                let network = Network::new(&format!("{name}{}", &engine[..1]), NODES);
-                network.run(|| async { torture(&network, engine, 0, faults, false, Rng(0)).await });
-            });
-        }
-    });
+    for engine in ["fjall", "sled"] {
+        let network = Network::new(&format!("{name}{}", &engine[..1]), NODES);
+        network.run(|| async { torture(&network, engine, 0, faults, false, Rng(0)).await });
+    }
 }
 
 /// Every test run covers most kinds of faults.
@@ -182,23 +179,17 @@ fn keys_expire_in_time_despite_kills_pauses_and_clock_jumps() {
 fn responses_are_correct_after_flipped_bits() {
     let seed = number("RUSHKV_TORTURE_SEED").unwrap_or(1);
     let times = number("RUSHKV_TORTURE_BITS").unwrap_or(1);
-    std::thread::scope(|scope| {
-        for (name, engine) in [("bf", "fjall"), ("bs", "sled")] {
-            if kinds().contains(if engine == "fjall" { "sled" } else { "fjall" }) {
-                continue;
-            }
-            scope.spawn(move || {
-                let network = Network::new(name, NODES);
-                for seed in seed..seed + times {
-                    let kinds = kinds();
-                    let is_wanted = |fault: &Fault| kinds.split(',').any(|kind| fault.kind().contains(kind));
-                    let faults: Vec<Fault> =
-                        Fault::bit_flips(engine, seed).into_iter().filter(is_wanted).collect();
-                    assert!(!faults.is_empty(), "RUSHKV_TORTURE_KINDS = {kinds:?}: no kind of file matches");
-                    network
-                        .run(|| async { torture(&network, engine, seed, &faults, false, Rng(seed)).await });
-                }
-            });
+    let kinds = kinds();
+    let is_wanted = |fault: &Fault| kinds.split(',').any(|kind| fault.kind().contains(kind));
+    for (name, engine) in [("bf", "fjall"), ("bs", "sled")] {
+        if kinds.contains(if engine == "fjall" { "sled" } else { "fjall" }) {
+            continue;
         }
-    });
+        let network = Network::new(name, NODES);
+        for seed in seed..seed + times {
+            let faults: Vec<Fault> = Fault::bit_flips(engine, seed).into_iter().filter(is_wanted).collect();
+            assert!(!faults.is_empty(), "RUSHKV_TORTURE_KINDS = {kinds:?}: no kind of file matches");
+            network.run(|| async { torture(&network, engine, seed, &faults, false, Rng(seed)).await });
+        }
+    }
 }
