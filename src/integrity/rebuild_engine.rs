@@ -15,6 +15,9 @@ use crate::storage::{self, Checked, DataDir, Engine};
 
 /// Checks that the storage engine can be opened, without changing anything.
 pub(crate) fn check_engine(data_dir: &DataDir) -> Result<Checked> {
+    if data_dir.engine() == storage::Kind::Sled {
+        raft::Store::check_checkpoint_file(data_dir.path()).map_err(refused)?;
+    }
     let dir = data_dir.engine_dir();
     storage::check(data_dir.engine(), &dir).map_err(|error| open_error(&dir, &error))
 }

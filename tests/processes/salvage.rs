@@ -158,3 +158,17 @@ async fn a_chosen_partition_must_be_on_the_node() {
         assert_eq!(exit, expected, "{chosen}: {err}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_corrupted_checkpoint_file_refuses_the_start_before_sled_is_opened() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut daemon, records) = fill(&dir.path().join("data"), "sled").await;
+    assert_eq!(daemon.stop(), Some(0));
+    fs::write(daemon.data_dir.join("checkpoint"), "corrupted").unwrap();
+    let before = files(&daemon.data_dir.join("engine"));
+    daemon.start();
+    assert_ne!(daemon.wait_for_exit(WAIT_MAX), Some(0));
+    assert!(files(&daemon.data_dir.join("engine")) == before, "{}", daemon.log());
+    let (exit, saved, err) = salvage(&daemon.data_dir);
+    assert_eq!((exit, saved), (0, records), "{err}");
+}

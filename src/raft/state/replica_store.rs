@@ -127,6 +127,11 @@ pub(super) struct InitialState {
 }
 
 impl Store {
+    /// Checks the checkpoint file in `dir`, and changes nothing. Only an engine that needs a replay uses that file.
+    pub fn check_checkpoint_file(dir: &Path) -> Result<(), StoreError> {
+        read_checkpoint(&disk::Disk, &dir.join("checkpoint")).map(drop)
+    }
+
     /// Opens the store on `engine`, with its checkpoint file in `dir`. Set `clean` if the engine was closed properly
     /// the last time. Deletes spaces that do not belong to any replica.
     pub fn open(engine: Arc<dyn Engine>, dir: &Path, clean: bool) -> Result<Store, StoreError> {

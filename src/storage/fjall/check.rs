@@ -22,6 +22,9 @@ use crate::storage::durable_mark::DurableMark;
 /// The id of the keyspace in which fjall lists the others.
 pub(super) const CATALOG_ID: u64 = 0;
 
+/// The content of the file `version`.
+const VERSION_MARKER: &[u8] = b"FJL\x03";
+
 /// # Errors
 /// [`Error::Corrupt`](crate::storage::Error::Corrupt) names the first file that is corrupted or missing.
 pub(in crate::storage) fn check(dir: &Path) -> Result<()> {
@@ -37,7 +40,9 @@ fn check_files(dir: &Path) -> io::Result<()> {
     }
     // Without this file, fjall would start over.
     let marker = dir.join("version");
-    fs::metadata(&marker).map_err(in_file(&marker))?;
+    if !fs::read(&marker).map_err(in_file(&marker))?.starts_with(VERSION_MARKER) {
+        return Err(invalid(format!("{} is corrupted", marker.display())));
+    }
 
     let path_of = |id: u64| dir.join("keyspaces").join(id.to_string());
     let catalog = check_keyspace(&path_of(CATALOG_ID))?;

@@ -10,9 +10,12 @@ use std::path::Path;
 
 use super::io_error;
 use super::log::{Body, SEGMENT_BYTES};
-use super::pages::{Cause, Defect, Pages, is_intact_snapshot, newest_snapshot};
+use super::pages::{Cause, Defect, Pages, newest_snapshot};
 use crate::storage::durable_mark::DurableMark;
 use crate::storage::{Error, Kind, Result};
+
+/// A snapshot has its length between its content and its checksum.
+const SNAPSHOT_LENGTH_BYTES: usize = 8;
 
 /// # Errors
 /// [`Error::Corrupt`] names the first file that is corrupted or missing.
@@ -33,9 +36,13 @@ fn find_corruption(dir: &Path) -> io::Result<Option<String>> {
         }
         pages => pages?,
     };
+    // sled writes a missing configuration again.
+    if fs::read(dir.join("conf")).is_ok_and(|content| !is_intact(&content, 0)) {
+        return Ok(Some("the file conf has a wrong checksum".into()));
+    }
     let mut last_start = 0;
     if let Some((position, path)) = newest_snapshot(dir)? {
-        if !is_intact_snapshot(&fs::read(&path)?) {
+        if !is_intact(&fs::read(&path)?, SNAPSHOT_LENGTH_BYTES) {
             return Ok(Some(format!("{} has a wrong checksum", path.display())));
         }
         last_start = position;
@@ -56,4 +63,11 @@ fn find_corruption(dir: &Path) -> io::Result<Option<String>> {
     let is_blob_missing =
         pages.parts.values().flatten().any(|part| part.body == Body::Lost && part.position >= last_start);
     Ok(is_blob_missing.then(|| "a file in blobs is missing".into()))
+}
+
+/// Returns whether a file ends with the checksum of its content. That does not cover the `unchecked` bytes before it.
+fn is_intact(file: &[u8], unchecked: usize) -> bool {
+    let Some((rest, checksum)) = file.split_last_chunk() else { return false };
+    let content = &rest[..rest.len().saturating_sub(unchecked)];
+    u32::from_le_bytes(*checksum) == crc32fast::hash(content)
 }

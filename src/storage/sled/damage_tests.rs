@@ -127,7 +127,9 @@ fn flipped_bits_are_refused_or_reported(flips: usize) {
         let flips = if name == Path::new("db") { flips } else { 1 };
         for at in (10..content.len()).step_by(content.len() / flips + 1) {
             let damage = format!("byte {at} of {}", name.display());
-            refusals += usize::from(check_damage(&flipped(&whole, name, at), &records, 40, &damage).1);
+            let (_, is_refused) = check_damage(&flipped(&whole, name, at), &records, 40, &damage);
+            assert!(is_refused || name != Path::new("conf"), "{damage}");
+            refusals += usize::from(is_refused);
         }
     }
     assert!(refusals > 0);

@@ -8,8 +8,6 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use bytes::Buf as _;
-
 use super::log::{Body, Entry, Kind, Log, Message, SEGMENT_BYTES, Segment};
 use crate::storage::durable_mark::DurableMark;
 
@@ -196,10 +194,4 @@ pub(super) fn newest_snapshot(dir: &Path) -> io::Result<Option<(u64, PathBuf)>> 
         newest = newest.max(position.map(|position| (position, entry.path())));
     }
     Ok(newest)
-}
-
-/// Returns whether a snapshot has its checksum. That follows the content and its length.
-pub(super) fn is_intact_snapshot(snapshot: &[u8]) -> bool {
-    let Some((content, trailer)) = snapshot.split_last_chunk::<12>() else { return false };
-    (&trailer[8..]).get_u32_le() == crc32fast::hash(content)
 }

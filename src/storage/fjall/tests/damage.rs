@@ -111,8 +111,9 @@ fn a_salvage_of_intact_files_loses_nothing() {
 /// Returns whether the start was refused.
 fn check_start(dir: &Path, records: &Records, damage: &str) -> bool {
     let before = contents(dir);
-    let engine = match storage::open(Kind::Fjall, dir, &OPTIONS) {
-        Ok(engine) => engine,
+    let engine = match storage::check(Kind::Fjall, dir) {
+        // A node writes to its other files before it opens the engine, so it is too late to refuse then.
+        Ok(checked) => checked.open(&OPTIONS).expect(damage),
         Err(error) => {
             assert!(contents(dir) == before, "{damage}: the files have changed: {error}");
             return true;
