@@ -38,7 +38,7 @@ pub struct Salvage {
     #[arg(value_name = "DATA_DIR")]
     pub dir: PathBuf,
     /// Save only these partitions [default: all that the node has]
-    #[arg(long, value_name = "NUMBER,NUMBER", value_delimiter = ',')]
+    #[arg(long, value_name = "NUMBER,NUMBER", value_delimiter = ',', value_parser = parse_partition)]
     pub partition: Vec<u32>,
     /// Also save the values that a lost write may have replaced or deleted
     #[arg(long)]
@@ -191,6 +191,11 @@ fn two_dashes(argv: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
             }
         })
         .collect()
+}
+
+/// Accepts `3`, and also `p3`, as `rushkvctl` prints it.
+fn parse_partition(text: &str) -> Result<u32, std::num::ParseIntError> {
+    text.strip_prefix('p').unwrap_or(text).parse()
 }
 
 #[cfg(test)]

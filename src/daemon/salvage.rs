@@ -60,7 +60,7 @@ pub(super) fn run(args: &Salvage) -> ExitCode {
             ExitCode::SUCCESS
         }
         Ok(false) => {
-            eprintln!("Some records are lost. All others were saved.");
+            eprintln!("Some records may be lost or outdated, as the lines above say. All others were saved.");
             ExitCode::from(EXIT_INCOMPLETE)
         }
         Err(error) => fail(&error, EXIT_FAILED),
@@ -103,7 +103,10 @@ fn field(name: &str, bytes: &[u8]) -> (String, Value) {
 
 fn describe(Report { partition, saved, expected, losses }: &Report, includes_outdated: bool) -> Vec<String> {
     let name = partition.map_or("a partition".into(), |number| format!("partition {number}"));
-    let of = expected.filter(|_| !losses.is_empty()).map_or(String::new(), |keys| format!(" of {keys}"));
+    // The total may itself be outdated, or counted again from what is left. It is only useful if it shows a loss.
+    let of = expected
+        .filter(|keys| keys > saved && !losses.is_empty())
+        .map_or(String::new(), |keys| format!(" of {keys}"));
     let outdated = match includes_outdated {
         true => "the saved value may be outdated",
         false => "only a value that may be outdated is left (see --include-outdated)",

@@ -112,7 +112,8 @@ impl DataDir {
     /// # Errors
     /// [`Error::Refused`] if `VERSION` is intact, and names another format.
     pub fn guess_engine(path: &Path) -> Result<Kind> {
-        let engine = if path.join(ENGINE).join("db").exists() { Kind::Sled } else { Kind::Fjall };
+        let is_sled = ["db", "conf"].iter().any(|name| path.join(ENGINE).join(name).exists());
+        let engine = if is_sled { Kind::Sled } else { Kind::Fjall };
         let format = read(&path.join(VERSION)).ok().flatten().and_then(|text| parse(&text).ok());
         match format.filter(|format| format.checksum_matches && format.version != FORMAT_VERSION) {
             Some(Format { version, .. }) => Err(Context { path, engine }.refused(format_args!(

@@ -151,7 +151,7 @@ async fn a_chosen_partition_must_be_on_the_node() {
     let dir = tempfile::tempdir().unwrap();
     let (mut daemon, _) = fill(&dir.path().join("data"), "fjall").await;
     daemon.kill();
-    for (chosen, expected) in [("0", 0), ("0,99", 1)] {
+    for (chosen, expected) in [("p0", 0), ("0,99", 1)] {
         let mut command = Command::new(rushkv_testkit::program("rushkv"));
         command.arg("salvage").arg(&daemon.data_dir).arg("--temp-dir").arg(dir.path());
         let (exit, _, err) = parts(command.args(["--partition", chosen]).output().unwrap());

@@ -22,7 +22,8 @@ use crate::storage::Result;
 use crate::storage::salvage::{Loss, Sink};
 
 pub(in crate::storage) fn read(dir: &Path, sink: &mut Sink<'_>) -> Result<()> {
-    let pages = Pages::read(dir).map_err(|error| io_error(format!("reading {}", dir.display()), error))?;
+    let pages =
+        Pages::read(dir).map_err(|error| io_error(format!("reading {}", dir.join("db").display()), error))?;
     let gap = pages.defects.iter().find(|defect| defect.cause == Cause::Gap);
     if let Some(gap) = gap {
         sink.lose(Loss::Unknown(gap.describe()));
