@@ -121,14 +121,13 @@ impl Log {
         }
         // Each message repeats the number of its segment.
         let bytes = self.read_or_zero(offset, SEGMENT_BYTES);
-        let first = (SEGMENT_HEADER_BYTES..bytes.len()).find_map(|at| Header::intact(&bytes[at..], None))?;
+        let first = search(&bytes, None).map(|(_, header)| header).next()?;
         Some(Segment { number: first.segment, offset, durable_below: None })
     }
 
     /// Returns the entries of a segment, with their positions. It has none if a crash has interrupted its reuse.
     pub fn entries(&self, segment: Segment) -> Vec<(u64, Entry)> {
         let bytes = self.read_or_zero(segment.offset, SEGMENT_BYTES);
-        let intact_at = |at: usize| Header::intact(&bytes[at..], Some(segment.number));
         let mut entries = Vec::new();
         if segment.durable_below.is_none() {
             entries.push((segment.start(), Entry::CorruptedStart));
@@ -137,21 +136,21 @@ impl Log {
         while at + HEADER_BYTES_MAX <= SEGMENT_BYTES {
             let position = segment.start() + at as u64;
             let rest = &bytes[at..];
-            let (header, entry) = if let Some(header) = intact_at(at) {
+            let (header, entry) = if let Some(header) = Header::intact(rest, Some(segment.number)) {
                 (header, self.verify_blob(header.message(segment, at, rest)))
             } else if let Some(header) = Header::corrected(rest, segment.number) {
                 (header, Entry::Corrupted(header.message(segment, at, rest)))
             } else if let Some(header) = Header::parse(rest, Some(segment.number)) {
                 // No change of one byte in the header explains the checksum, so the header is right.
                 (header, Entry::Corrupted(Message { body: Body::Lost, ..header.message(segment, at, rest) }))
-            } else if has_later_message(rest, segment.number) {
+            } else if search(rest, None).any(|(_, header)| header.segment > segment.number) {
                 return Vec::new();
             } else {
                 // After a start, sled does not use a rest of exactly this size either.
                 if rest.len() > HEADER_BYTES_MAX {
                     entries.push((position, Entry::Gap));
                 }
-                at = (at + 1..SEGMENT_BYTES).find(|at| intact_at(*at).is_some()).unwrap_or(SEGMENT_BYTES);
+                at = search(rest, Some(segment.number)).next().map_or(SEGMENT_BYTES, |(found, _)| at + found);
                 continue;
             };
             entries.push((position, entry));
@@ -208,10 +207,11 @@ impl Log {
     }
 }
 
-/// Returns whether these bytes of a segment have a message of a later one.
-fn has_later_message(bytes: &[u8], segment: u64) -> bool {
-    (0..bytes.len())
-        .any(|at| Header::intact(&bytes[at..], None).is_some_and(|header| header.segment > segment))
+/// Returns the intact messages that start anywhere in the rest of a segment, with their offsets.
+fn search(rest: &[u8], segment: Option<u64>) -> impl Iterator<Item = (usize, Header)> {
+    // sled fills all unused space with zeros, which is much quicker to compare than to parse.
+    let length = if rest == vec![0; rest.len()] { 0 } else { rest.len() };
+    (0..length).filter_map(move |at| Some((at, Header::intact(&rest[at..], segment)?)))
 }
 
 /// The header of a message.
