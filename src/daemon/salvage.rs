@@ -18,7 +18,7 @@ use crate::storage::KeyRange;
 
 const EXIT_USAGE: u8 = 2;
 
-/// The records were saved, except for those that the messages name.
+/// Records may be lost or outdated. The messages name them, as far as they are known.
 const EXIT_INCOMPLETE: u8 = 3;
 
 pub const HELP: &str = "\
@@ -31,8 +31,8 @@ not saved.
   mv /var/lib/rushkv /var/lib/rushkv.old && systemctl start rushkv
   rushkv-cli import saved.jsonl
 
-Exit codes: 0 all records were saved, 3 all were saved except for those that standard error
-names, 1 failure, 2 invalid usage. For details, see docs/operations/corrupted-node.md.";
+Exit codes: 0 all records were saved, 3 records may be lost or outdated, as standard error
+says, 1 failure, 2 invalid usage. For details, see docs/operations/corrupted-node.md.";
 
 pub(super) fn run(args: &Salvage) -> ExitCode {
     let fail = |problem: &dyn std::fmt::Display, code| {
