@@ -92,7 +92,8 @@ impl Summary {
     pub(super) fn decode(bytes: Bytes) -> Result<(Summary, u64), Malformed> {
         let mut input = Reader::new("totals", bytes);
         let (keys, bytes, tombstones) = (input.u64()?, input.u64()?, input.u64()?);
-        let (hash, large) = (input.u128()?, input.u64()?);
+        let hash = input.u128()?;
+        let large = input.u64()?;
         input.end()?;
         Ok((Summary { keys, bytes, hash, large, expiring: 0 }, tombstones))
     }

@@ -120,7 +120,8 @@ fn scan_page(
     }
     let limit = query.limit.min(SCAN_MESSAGE_RECORDS);
     let mut records = Vec::new();
-    let (mut bytes, mut read_bytes) = (0, 0);
+    let mut bytes = 0;
+    let mut read_bytes = 0;
     while records.len() < limit && bytes < SCAN_MESSAGE_BYTES && read_bytes < READ_BYTES_MAX {
         let Some(Head { key, mut record, index, .. }) = heads.pop() else {
             break;

@@ -98,7 +98,8 @@ impl Db {
 
     /// Moves the live values out of the blob files that have too little garbage for fjall to rewrite them.
     fn empty_blob_files(&self, prefix: &Bytes) -> Result<Option<Obstacle>> {
-        let (mut relocation, mut obstacle) = (None, None);
+        let mut relocation = None;
+        let mut obstacle = None;
         while self.take_turn(prefix, |tree, shape| {
             let relocation = match &mut relocation {
                 Some(relocation) => relocation,
@@ -124,7 +125,8 @@ impl Db {
 
     /// While an older snapshot is open, however briefly, merges keep deleted records, and replaced files stay on disk.
     fn wait_for_readers(&self) -> Result<Option<Obstacle>> {
-        let (now, started) = (internals::next_sequence_number(&self.database), Instant::now());
+        let now = internals::next_sequence_number(&self.database);
+        let started = Instant::now();
         loop {
             // The watermark may also pass later in the call, which would be too late for the files.
             let has_passed = self.snapshots.watermark() >= now;

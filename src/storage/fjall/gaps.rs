@@ -54,7 +54,8 @@ impl Gaps {
     /// Returns the jump for a scan of a snapshot that has reached `key`, if that is in a gap.
     pub fn jump(&self, key: &[u8], snapshot: u64, order: Order) -> Option<Jump> {
         let (start, gap) = self.containing(key).filter(|(_, gap)| gap.since <= snapshot)?;
-        let (mut to, mut gaps) = (if order == Order::Ascending { &gap.end } else { start }, 1);
+        let mut to = if order == Order::Ascending { &gap.end } else { start };
+        let mut gaps = 1;
         loop {
             let adjacent = match order {
                 Order::Ascending => self.by_start.get(to).map(|gap| (&gap.end, gap.since)),
@@ -71,7 +72,8 @@ impl Gaps {
     /// Takes a key out of its gap. Call this before any snapshot can see a put of the key.
     pub fn exclude(&mut self, key: &[u8]) {
         let Some((start, gap)) = self.containing(key) else { return };
-        let (start, gap) = (start.clone(), gap.clone());
+        let start = start.clone();
+        let gap = gap.clone();
         self.remove(&start);
         self.insert(start..Bytes::copy_from_slice(key), gap.since);
         self.insert(after(key)..gap.end, gap.since);

@@ -281,7 +281,8 @@ impl TableFile {
         Archive::open(&table.path)?;
         // fjall keeps the filters and indexes of the first two levels in memory.
         let is_pinned = table.level < 2;
-        let (cache, files) = (Arc::new(Cache::with_capacity_bytes(0)), Arc::new(DescriptorTable::new(0)));
+        let cache = Arc::new(Cache::with_capacity_bytes(0));
+        let files = Arc::new(DescriptorTable::new(0));
         let (path, unused) = (table.path.clone(), Checksum::from_raw(0));
         let opened = Table::recover(path, unused, table.base, 0, cache, Some(files), is_pinned, is_pinned);
         opened.map(TableFile).map_err(to_io_error)
