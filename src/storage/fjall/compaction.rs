@@ -114,7 +114,7 @@ impl Db {
                 return Ok(false);
             }
             let mut keys = Relocated::default();
-            tree.lsm.keys_in_blob_files(&ids, |key| keys.insert(key)).map_err(merge_error)?;
+            tree.lsm.keys_in_blob_files(&ids, |key, bytes| keys.insert(key, bytes)).map_err(merge_error)?;
             self.filters.relocating(keys, || self.merge_first(tree, shape, &[Step::Whole]))
         })? {
             // The next step needs the space that this one has freed.

@@ -170,13 +170,17 @@ impl Lsm {
         Ok(files)
     }
 
-    /// Passes the keys whose values are in these blob files to `visit`. Reads all tables.
-    pub fn keys_in_blob_files(&self, ids: &BTreeSet<u64>, mut visit: impl FnMut(&[u8])) -> fjall::Result<()> {
+    /// Passes the keys whose values are in these blob files to `visit`, with the sizes of the values. Reads all tables.
+    pub fn keys_in_blob_files(
+        &self,
+        ids: &BTreeSet<u64>,
+        mut visit: impl FnMut(&[u8], u64),
+    ) -> fjall::Result<()> {
         for table in self.keyspace.tree.current_version().iter_tables() {
             for entry in table.scan()? {
                 let entry = entry?;
-                if BlobAddress::of(&entry).is_some_and(|address| ids.contains(&address.file)) {
-                    visit(&entry.key.user_key);
+                if let Some(address) = BlobAddress::of(&entry).filter(|address| ids.contains(&address.file)) {
+                    visit(&entry.key.user_key, address.bytes);
                 }
             }
         }

@@ -12,22 +12,31 @@ use std::sync::Arc;
 use fjall::LsmError;
 use fjall::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor, Verdict};
 use parking_lot::Mutex;
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::encoding::DELETED;
 use super::internals::is_in_blob_file;
 
-/// The keys whose values a merge writes again. Only their hashes are kept, because a few more values do no harm.
+/// The values that a merge writes again. Only hashes are kept, because a few more values do no harm.
 #[derive(Debug, Default)]
-pub(super) struct Relocated(HashSet<u64>);
+pub(super) struct Relocated {
+    keys: HashSet<u64>,
+    /// The hashes of the keys together with the sizes that the tables have for their values.
+    sizes: HashSet<u64>,
+}
 
 impl Relocated {
-    pub fn insert(&mut self, key: &[u8]) {
-        self.0.insert(xxh3_64(key));
+    pub fn insert(&mut self, key: &[u8], value_bytes: u64) {
+        self.keys.insert(xxh3_64(key));
+        self.sizes.insert(xxh3_64_with_seed(key, value_bytes));
     }
 
     fn contains(&self, key: &[u8]) -> bool {
-        !self.0.is_empty() && self.0.contains(&xxh3_64(key))
+        !self.keys.is_empty() && self.keys.contains(&xxh3_64(key))
+    }
+
+    fn has_size(&self, key: &[u8], value_bytes: usize) -> bool {
+        self.sizes.contains(&xxh3_64_with_seed(key, value_bytes as u64))
     }
 }
 
@@ -64,7 +73,15 @@ struct MergeFilter {
 impl CompactionFilter for MergeFilter {
     fn filter_item(&mut self, item: ItemAccessor<'_>, context: &Context) -> Result<Verdict, LsmError> {
         Ok(match is_in_blob_file(&item) {
-            true if self.relocated.contains(item.key()) => Verdict::ReplaceValue(item.value()?),
+            true if self.relocated.contains(item.key()) => {
+                // The size in a blob's header has no checksum. If it is wrong, the value is padded with up to 4 GiB.
+                // Writing that would give it a checksum, and replace the right size in the table.
+                let value = item.value()?;
+                match self.relocated.has_size(item.key(), value.len()) {
+                    true => Verdict::ReplaceValue(value),
+                    false => Verdict::Keep,
+                }
+            }
             // This makes it one of fjall's tombstones, which disappears together with the older values of its key.
             false if context.is_last_level && *item.value()? == *DELETED => Verdict::Remove,
             _ => Verdict::Keep,

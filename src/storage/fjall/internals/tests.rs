@@ -240,7 +240,7 @@ fn each_blob_file_knows_its_garbage_and_its_keys() {
     let [file] = bare.lsm.blob_files_with_garbage().unwrap()[..] else { panic!("not one file") };
     assert_eq!((file.garbage / LARGE as u64, file.bytes / LARGE as u64), (2, 10));
     let mut keys = Vec::new();
-    bare.lsm.keys_in_blob_files(&[file.id].into(), |key| keys.push(key.to_vec())).unwrap();
+    bare.lsm.keys_in_blob_files(&[file.id].into(), |key, _| keys.push(key.to_vec())).unwrap();
     assert_eq!(keys, (12..20).map(|number| key(number).into_bytes()).collect::<Vec<_>>());
 }
 

@@ -212,6 +212,31 @@ fn a_merge_that_finds_corruption_stops_only_its_tree() {
     assert_eq!(storage::suspicion(dir.path()).unwrap(), None);
 }
 
+#[test]
+fn a_compaction_does_not_make_a_wrong_size_of_a_blob_permanent() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = Fjall::open(dir.path(), &OPTIONS).unwrap();
+    engine.load(b"d1", &(0..100).map(|n| record(n, 2048)).collect::<Vec<_>>(), true).unwrap();
+    engine.close().unwrap();
+    let Write::Put(key, value) = record(51, 2048) else { panic!() };
+    let path = dir.path().join("keyspaces/2/blobs/0");
+    let mut blobs = fs::read(&path).unwrap();
+    // The header ends with the size of the value, and with its size in the file.
+    let header_end = blobs.windows(key.len()).position(|window| window == key).unwrap();
+    blobs[header_end - 6] ^= 1;
+    fs::write(path, blobs).unwrap();
+
+    let engine = Fjall::open(dir.path(), &OPTIONS).unwrap();
+    let deletes = (0..100).step_by(5).map(|n| Write::Delete(record(n, 0).key().clone()));
+    engine.write(&deletes.collect::<Vec<_>>()).unwrap();
+    engine.compact(u64::MAX, Effort::Thorough).unwrap();
+    engine.close().unwrap();
+    assert!(dir.path().join("keyspaces/2/blobs").read_dir().unwrap().count() > 1, "no value has moved");
+    let copy = storage::open(Kind::Memory, dir.path(), &OPTIONS).unwrap();
+    assert_eq!(storage::salvage(Kind::Fjall, dir.path(), copy.as_ref()).unwrap(), []);
+    assert!(copy.get(&key).unwrap() == Some(value));
+}
+
 mod slow {
     #[test]
     fn many_flipped_bits_are_refused_or_reported() {
