@@ -34,6 +34,11 @@ const TXN: usize = 256 * 1024;
 /// A stored value is read and hashed. A touch also encodes it again, and the engine and the feed copy it.
 const COPIES_PER_WRITE: usize = 4;
 
+/// Each write in a batch of more than [`FREE_WRITES_MAX`] costs this much at least. Its key may have a value of up to
+/// [`LARGE_VALUE_BYTES`], which is not looked up.
+const BATCHED_WRITE: usize = LARGE_VALUE_BYTES;
+const FREE_WRITES_MAX: usize = 128;
+
 /// The sizes of this many values are looked up without a thread, unless the disk is slow.
 const INLINE_KEYS_MAX: usize = 4;
 
@@ -134,7 +139,9 @@ impl LocalReplica {
 
     /// Returns whether [`Replicas::charge_writes`] has anything to do.
     pub(super) fn must_charge(&self, writes: &[Write]) -> bool {
-        self.has_large_values() || writes.iter().any(|write| value_bytes(write) > LARGE_VALUE_BYTES)
+        writes.len() > FREE_WRITES_MAX
+            || self.has_large_values()
+            || writes.iter().any(|write| value_bytes(write) > LARGE_VALUE_BYTES)
     }
 }
 
@@ -170,9 +177,11 @@ impl Replicas {
             let error = Error::new(Reason::TooLarge, message);
             return Err(error.with("size", bytes).with("limit", STORED_BYTES_PER_BATCH_MAX));
         }
-        let permit = match bytes > LARGE_VALUE_BYTES {
-            true => Some(self.work.start(Kind::Write, COPIES_PER_WRITE * bytes, deadline).await?),
-            false => None,
+        let for_values = if bytes > LARGE_VALUE_BYTES { COPIES_PER_WRITE * bytes } else { 0 };
+        let for_keys = if writes.len() > FREE_WRITES_MAX { BATCHED_WRITE * writes.len() } else { 0 };
+        let permit = match for_values + for_keys {
+            0 => None,
+            cost => Some(self.work.start(Kind::Write, cost, deadline).await?),
         };
         Ok(Charge::new(permit, announcement))
     }
