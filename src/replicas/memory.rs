@@ -5,7 +5,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::limits::{REQUEST_BYTES_MAX, RESPONSE_BYTES_MAX};
+use crate::limits::{REQUEST_BYTES_MAX, RESPONSE_BYTES_MAX, SCANS_MAX};
 use crate::{storage, transport};
 
 const MIB: u64 = 1024 * 1024;
@@ -67,6 +67,8 @@ pub struct Memory {
     pub request_bytes_max: usize,
     /// Maximum total size of the responses that clients have not read yet.
     pub response_bytes_max: usize,
+    /// Maximum number of scans in flight. Each holds a page from every node, which no other share covers.
+    pub scans_max: usize,
     /// The [budget](super::work) for reads and writes that cost more than their requests.
     pub work_bytes: usize,
 }
@@ -108,6 +110,7 @@ impl Memory {
             },
             request_bytes_max: REQUEST_BYTES_MAX.min(request_bytes),
             response_bytes_max: RESPONSE_BYTES_MAX.min(request_bytes),
+            scans_max: SCANS_MAX.min((reduced / MIB) as usize),
             work_bytes: share(4, 128) as usize,
         }
     }
