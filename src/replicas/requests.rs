@@ -319,18 +319,26 @@ impl Replicas {
         keys: &[Bytes],
     ) -> Result<()> {
         let assignment = replica.totals.assignment();
-        let holds =
-            |key: &Bytes| assignment.is_some_and(|assignment| assignment.serves(placement::hash(key)));
+        let holds = |key: &Bytes| match assignment {
+            Some(assignment) => assignment.serves(placement::hash(key)),
+            // Such a replica no longer changes, so it can't delete anything.
+            None if replica.has_lost_range() => {
+                self.view.locate(key).is_ok_and(|(_, holder)| holder == partition)
+            }
+            None => false,
+        };
         match keys.iter().all(holds) {
             true => Ok(()),
             false => Err(self.view.moved_error(partition, keys.iter())),
         }
     }
 
-    /// Checks that a key that was not found does not exist. fjall reports what it can't read, but sled leaves it out.
+    /// Checks that a key that was not found does not exist. fjall reports what it can't read, but sled leaves it out. A
+    /// replica that has lost its range may never have received all keys of it.
     pub(super) fn check_complete(&self, partition: PartitionId, replica: &Replica) -> Result<()> {
         let is_corrupted = replica.group.damage().is_some() || replica.group.is_suspect();
-        if !is_corrupted || self.store.engine().kind() != storage::Kind::Sled {
+        let hides_losses = self.store.engine().kind() == storage::Kind::Sled || replica.has_lost_range();
+        if !is_corrupted || !hides_losses {
             return Ok(());
         }
         let message = format!("this node's replica of partition {partition} is corrupted, and may lack keys");
@@ -370,7 +378,9 @@ impl Replicas {
     ) -> Result<(Replica, Space)> {
         let (replica, space) = self.intact_replica(partition, consistency, deadline).await?;
         // The check after the read is not enough, because the partition could open in between.
-        self.check_open(partition, &replica)?;
+        if !replica.has_lost_range() {
+            self.check_open(partition, &replica)?;
+        }
         Ok((replica, space))
     }
 
@@ -442,6 +452,13 @@ impl Replicas {
             Some(leader) => error.with(LEADER, leader.node().0),
             None => error,
         }
+    }
+}
+
+impl super::LocalReplica {
+    /// Returns whether the replica is quarantined, and can't read which keys it holds.
+    fn has_lost_range(&self) -> bool {
+        self.group.damage().is_some() && self.totals.assignment().is_none()
     }
 }
 

@@ -197,6 +197,11 @@ async fn join_request_for_a_node_that_hangs_fails_at_its_deadline() {
 
 /// Corrupts the record of `key` without the engine noticing, as a failing disk could.
 fn corrupt_record(dir: &Path, engine: Kind, key: &str) {
+    corrupt_near(dir, engine, key, Bytes::clone);
+}
+
+/// Corrupts the value of the engine's key that `choose` derives from that of the record of `key`.
+fn corrupt_near(dir: &Path, engine: Kind, key: &str, choose: impl Fn(&Bytes) -> Bytes) {
     let engine = storage::open(engine, &dir.join("engine"), &storage::Options::default()).unwrap();
     let found: Vec<Bytes> = {
         let view = engine.view().unwrap();
@@ -207,8 +212,11 @@ fn corrupt_record(dir: &Path, engine: Kind, key: &str) {
             .collect()
     };
     let [stored] = &found[..] else { panic!("{found:?}") };
+    let stored = &choose(stored);
     let mut value = engine.get(stored).unwrap().unwrap().to_vec();
     value[3] ^= 1;
+    // The range has no checksum of its own, so also make it malformed.
+    value.pop();
     let mut batch = Batch::default();
     batch.put(stored.clone(), value);
     engine.apply(batch).unwrap();
@@ -278,6 +286,26 @@ async fn unreadable_record_stops_only_its_partition() {
         assert_eq!(refused.reason, Reason::ReplicaCorrupted, "{refused:?}");
         node.shutdown(soon()).await.unwrap();
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_last_copy_that_has_lost_its_range_serves_stale_gets() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = open(dir.path(), Kind::Fjall).await;
+    ready(&node).await;
+    node.router.write(put("intact", "value"), soon()).await.unwrap();
+    node.shutdown(soon()).await.unwrap();
+    drop(node);
+    // A record's key is the replica's prefix, one byte and the key. The range is stored under "p".
+    let range_key = |stored: &Bytes| [&stored[..stored.len() - 1 - "intact".len()], b"p"].concat().into();
+    corrupt_near(dir.path(), Kind::Fjall, "intact", range_key);
+
+    let node = open(dir.path(), Kind::Fjall).await;
+    wait_until_others_serve(&node).await;
+    let stale = |key: &'static str| node.router.get(key.into(), Consistency::Stale, soon());
+    assert_eq!(stale("intact").await.unwrap().unwrap().value, "value");
+    assert_eq!(stale("{intact}missing").await.unwrap_err().reason, Reason::ReplicaCorrupted);
+    node.shutdown(soon()).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
