@@ -394,6 +394,14 @@ fn recover(options: &Options, wal_metrics: wal::Metrics) -> Result<RecoveredStat
             me.name
         )));
     }
+    // Opening the log would create an empty one.
+    if identity.is_some() && !wal::exists(&data_dir.wal_dir()).map_err(refused)? {
+        let dir = data_dir.wal_dir();
+        return Err(refused(format!(
+            "{} has no segment: the log is incomplete: {START_OVER}",
+            dir.display()
+        )));
+    }
     let engine = rebuild_engine::check_engine(&data_dir)?;
     // The log is checked while it is opened, also before anything changes. From then on, the node writes to the directory.
     let started = Instant::now();

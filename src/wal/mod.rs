@@ -49,6 +49,7 @@ use parking_lot::Mutex;
 pub use group_log::Log;
 pub use metrics::Metrics;
 pub use options::Options;
+pub use segments::exists;
 use shared::Shared;
 
 use super::hint::START_OVER;

@@ -55,6 +55,14 @@ pub(super) fn segment_name(segment: u64) -> String {
     format!("{segment:016x}{SEGMENT_SUFFIX}")
 }
 
+/// Returns whether a directory has a segment. A log that was ever opened has at least one.
+pub fn exists(dir: &Path) -> io::Result<bool> {
+    match super::fs::Disk.list(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        names => Ok(names?.iter().any(|name| name.ends_with(SEGMENT_SUFFIX))),
+    }
+}
+
 /// The type of a file in the log's directory, derived from its name.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Name {

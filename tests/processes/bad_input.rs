@@ -119,7 +119,7 @@ async fn missing_log_is_detected() {
     fs::rename(daemon.data_dir.join("wal"), dir.path().join("away")).unwrap();
     let log = expect_startup_error(&mut daemon);
     assert!(log.contains("the log is incomplete") && log.contains("restore"), "{log}");
-    let _ = fs::remove_dir_all(daemon.data_dir.join("wal"));
+    assert!(daemon.data_dir.join("CLEAN").exists() && !daemon.data_dir.join("wal").exists());
     fs::rename(dir.path().join("away"), daemon.data_dir.join("wal")).unwrap();
     verify_records(&mut daemon).await;
 }

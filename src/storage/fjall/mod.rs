@@ -157,6 +157,10 @@ impl Fjall {
         };
         let opening = || format!("opening {}", dir.display());
         std::fs::create_dir_all(dir).map_err(|error| io_error(opening(), error))?;
+        // fjall needs this empty file once it has created a database.
+        if dir.join("version").exists() && !dir.join("lock").exists() {
+            std::fs::write(dir.join("lock"), "").map_err(|error| io_error(opening(), error))?;
+        }
         let mark = DurableMark::open(dir).map_err(|error| io_error(opening(), error))?;
         let durable = DurableMark::read(dir).map_err(|error| io_error(opening(), error))?;
         // Do this before fjall reads the journal, because fjall treats everything that it recovers as durable.
