@@ -36,6 +36,7 @@ pub use clock::Clock;
 pub use group::creation::create_log;
 pub use group::destroy::complete_deletions;
 pub use group::membership::{MembershipError, Removed};
+pub use group::startup::has_lost_entries;
 pub use group::status::{Changes, Role, Status};
 pub use group::{Group, OpenError, ProposeError, ReadError};
 pub use metrics::Metrics;

@@ -39,7 +39,7 @@ async fn verify_records(daemon: &mut Daemon) {
 }
 
 /// Starts the daemon, which must exit with an error code and without a panic. Returns its log output.
-fn expect_startup_error(daemon: &mut Daemon) -> String {
+pub fn expect_startup_error(daemon: &mut Daemon) -> String {
     let before = daemon.log().len();
     daemon.start();
     let code = daemon.wait_for_exit(Duration::from_secs(30));

@@ -133,7 +133,7 @@ async fn a_corrupted_log_matters_only_after_a_crash() {
     }
 }
 
-/// A start takes this for a torn write.
+/// The log alone can't tell this from a torn write.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_corrupted_last_batch_of_the_log_is_reported() {
     let dir = tempfile::tempdir().unwrap();
@@ -144,6 +144,31 @@ async fn a_corrupted_last_batch_of_the_log_is_reported() {
     flip(&daemon.data_dir.join("wal"), "the last write");
     let (exit, _, err) = salvage(&daemon.data_dir);
     assert!(exit == 3 && err.contains("can't be applied completely"), "{err}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_single_node_notices_that_the_end_of_its_log_is_lost() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut daemon, _) = fill(&dir.path().join("data"), "fjall").await;
+    let mut client = KvClient::new(daemon.channel());
+    for at in 0..20 {
+        let value = format!("late value of {at}.");
+        client.put(PutRequest { key: "k1".into(), value: value.into(), ..Default::default() }).await.unwrap();
+    }
+    daemon.kill();
+    for (path, mut content) in files(&daemon.data_dir.join("wal")) {
+        if let Some(at) = content.windows(16).position(|window| window == b"late value of 5.") {
+            content[at..].fill(0);
+            fs::write(path, content).unwrap();
+        }
+    }
+    // The first start removes the broken batch. That must hide nothing.
+    for _ in 0..2 {
+        let (exit, saved, err) = salvage(&daemon.data_dir);
+        assert!(exit == 3 && saved.contains_key("k29"), "{err}");
+        let log = super::bad_input::expect_startup_error(&mut daemon);
+        assert!(log.contains("the log is incomplete"), "{log}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -268,6 +268,7 @@ impl Replay {
         let survivor = self.survivors.iter().find(|survivor| survivor.key == key).ok_or("it is empty")?;
         let store = self.store.clone();
         let log = self.wal.log(key);
+        let has_lost_entries = raft::has_lost_entries(key, &store, &log);
         let machine = kv::Machine::new(store.engine().recovers_prefix());
         let applied =
             raft::become_only_voter(key, store, log, machine, &self.metrics, survivor.term + 1, Vec::new());
@@ -275,6 +276,8 @@ impl Replay {
         applied.await.map_err(|error| error.problem.replace(&format!(": {START_OVER}"), ""))?;
         if self.wal.has_discarded_batch() {
             Err("its last batch is torn or corrupted".into())
+        } else if has_lost_entries {
+            Err("its end is lost".into())
         } else {
             Ok(())
         }

@@ -194,6 +194,7 @@ impl Group {
         let verify = machine.verify;
         let OpenedReplica { log_store, state_machine } =
             startup::start(key, store.clone(), log.clone(), machine, metrics).await?;
+        startup::check_log_end(key, &group_store, &log)?;
         let space = state_machine.current_space();
         let suspicion = group_store.suspicion(key).map_err(|error| open_error(error.to_string()))?;
         let suspicion = Suspicion::restore(space.get().id(), suspicion);

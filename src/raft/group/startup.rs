@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::OpenError;
 use crate::hint::START_OVER;
 use crate::raft::Metrics;
+use crate::raft::codec::decode_vote;
 use crate::raft::log::storage::LogStore;
 use crate::raft::state::machine::{AnyMachine, ApplyError};
 use crate::raft::state::replica_store::Store;
@@ -78,6 +79,29 @@ pub(in crate::raft) async fn start(
     }
     state_machine.resume();
     Ok(OpenedReplica { log_store, state_machine })
+}
+
+/// Returns whether the log lacks entries that this replica has committed as the leader. It recorded them as committed only
+/// after they were durable, so a crash can't explain that.
+pub fn has_lost_entries(key: LogKey, store: &Store, log: &wal::Log) -> bool {
+    let (_, Some(committed)) = store.commit_record(key) else { return false };
+    let Some(Ok(vote)) = log.vote().map(decode_vote) else { return false };
+    let leader = vote.leader_id;
+    let was_leader = vote.committed && leader.voted_for == key.replica.0 && leader.term == committed.term;
+    was_leader && ends_before(log.last(), committed)
+}
+
+/// Refuses the only voter of a group if its log has lost entries. In a larger group, the leader sends them again.
+pub(super) fn check_log_end(key: LogKey, store: &Store, log: &wal::Log) -> Result<(), OpenError> {
+    if !store.is_only_voter(key) || !has_lost_entries(key, store, log) {
+        return Ok(());
+    }
+    let problem = format!(
+        "the write-ahead log ends at {}, but later entries were committed: the log is incomplete, and acknowledged \
+         writes are lost: {START_OVER}",
+        display(log.last())
+    );
+    Err(OpenError::new(key, problem))
 }
 
 /// Returns whether an apply failed because the command was written by a newer version.
