@@ -1,11 +1,13 @@
 //! Evaluates a transaction on the leader, and turns its result into a [`Decided`] command.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
 use rushkv_protocol::txn::effect::{Changed, Records, Visitor};
 use rushkv_protocol::write::effect::Moment;
+use tokio::time::Instant;
 
 use super::codec::encode_stored;
 use super::machine::TIME;
@@ -22,6 +24,10 @@ use crate::storage::Order;
 
 /// Stepping over a key takes about as long as reading this many bytes.
 const STEP_BYTES: usize = 256;
+
+/// How long the scans of an evaluation with [`Allowance::Small`] may take. The engine also steps over old values of keys
+/// that were overwritten, which nobody can count.
+const SMALL_SCAN_TIME: Duration = Duration::from_millis(10);
 
 /// The key in an error's metadata that marks an exceeded [`Allowance`].
 const ALLOWANCE: &str = "allowance";
@@ -147,7 +153,7 @@ fn evaluate(
     reserve: impl Fn(usize) -> Result<()>,
 ) -> Evaluated<(TxnResponse, Changed)> {
     let at = Moment { revision: revision_base + draft.index, now: draft.time };
-    let mut records = DraftRecords { draft, meter: Meter { allowance, bytes: 0 }, failure: None };
+    let mut records = DraftRecords { draft, meter: Meter::new(allowance), failure: None };
     let result = txn.evaluate(&mut records, at, |response| reserve(response_bytes(response)));
     if result.is_err() && injected!(FailedWritesKept) {
         let _ = Txn::default().then(txn.then[0].clone()).evaluate(&mut records, at, |_| Ok(()));
@@ -165,16 +171,31 @@ struct DraftRecords<'a> {
 struct Meter {
     allowance: Allowance,
     bytes: usize,
+    first_scanned: Option<Instant>,
 }
 
 impl Meter {
+    fn new(allowance: Allowance) -> Meter {
+        Meter { allowance, bytes: 0, first_scanned: None }
+    }
+
     fn count(&mut self, key: &[u8], stored: Option<&Bytes>) -> Result<()> {
         self.bytes += STEP_BYTES + key.len() + stored.map_or(0, Bytes::len);
-        if self.bytes <= self.allowance.bytes() {
-            return Ok(());
+        if self.bytes <= self.allowance.bytes() { Ok(()) } else { Err(self.exceeded()) }
+    }
+
+    fn count_scanned(&mut self, key: &[u8], stored: Option<&Bytes>) -> Result<()> {
+        if self.allowance == Allowance::Small
+            && self.first_scanned.get_or_insert_with(Instant::now).elapsed() > SMALL_SCAN_TIME
+        {
+            return Err(self.exceeded());
         }
+        self.count(key, stored)
+    }
+
+    fn exceeded(&self) -> Error {
         let message = "the transaction has to step over too many deleted or expired keys; try again when they are removed";
-        Err(Error::new(Reason::Overloaded, message).with(ALLOWANCE, self.allowance.bytes()))
+        Error::new(Reason::Overloaded, message).with(ALLOWANCE, self.allowance.bytes())
     }
 }
 
@@ -198,13 +219,30 @@ impl Records for DraftRecords<'_> {
         let order = if reverse { Order::Descending } else { Order::Ascending };
         let mut continues = Ok(true);
         let scanned = self.draft.scan(record_range(keys), order, |(key, stored)| {
-            continues =
-                self.meter.count(&key, stored.as_ref()).and_then(|()| match live(&key[1..], stored) {
+            continues = self.meter.count_scanned(&key, stored.as_ref()).and_then(|()| {
+                match live(&key[1..], stored) {
                     Ok(record) => record.map_or(Ok(true), |record| visit(key.slice(1..), record)),
                     Err(error) => Err(abort(&mut self.failure, error)),
-                });
+                }
+            });
             continues == Ok(true)
         });
         scanned.map_err(|error| abort(&mut self.failure, error)).and(continues.map(drop))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_first_attempt_ends_when_its_scans_are_slow() {
+        for allowance in [Allowance::Small, Allowance::Large] {
+            let mut meter = Meter::new(allowance);
+            meter.count_scanned(b"a", None).unwrap();
+            tokio::time::advance(2 * SMALL_SCAN_TIME).await;
+            let has_ended = meter.count_scanned(b"b", None).is_err_and(|error| exceeds_allowance(&error));
+            assert_eq!(has_ended, allowance == Allowance::Small);
+        }
     }
 }

@@ -81,7 +81,7 @@ impl Replicas {
     }
 
     /// Evaluates a transaction without an effect, where it holds up no write. fjall then knows which deleted keys the next
-    /// scans can jump over. With sled, they are tombstones until the next checkpoint.
+    /// scans can jump over. With sled, they are tombstones until the next checkpoint. Overwritten values also go away here.
     async fn rehearse(&self, replica: &Replica, txn: Arc<Txn>, deadline: Deadline) -> Result<()> {
         if !self.store.engine().recovers_prefix() {
             self.wants_checkpoint.store(true, Ordering::Relaxed);
@@ -89,7 +89,11 @@ impl Replicas {
         // The real attempt reports any problem.
         let Ok(space) = replica.group.stale() else { return Ok(()) };
         let permit = self.work.start(Kind::Scan, usize::MAX, deadline).await?;
-        permit.run(move || drop(kv::txn::read(&txn, &mut Draft::new(space, None, 0), 0, |_| Ok(())))).await
+        let rehearse = move || {
+            drop(space.drop_old_values());
+            drop(kv::txn::read(&txn, &mut Draft::new(space, None, 0), 0, |_| Ok(())));
+        };
+        permit.run(rehearse).await
     }
 
     async fn read_txn(

@@ -360,6 +360,12 @@ pub trait Engine: fmt::Debug + Send + Sync + 'static {
         None
     }
 
+    /// Gets rid of the overwritten values in memory that scans of a [space] step over, if there may be many. Call this
+    /// after a slow scan. It can block on the disk.
+    fn drop_old_values(&self, _prefix: &[u8]) -> Result<()> {
+        Ok(())
+    }
+
     /// Makes all batches that were applied before the call durable, using a real fsync.
     fn checkpoint(&self) -> Result<()>;
 

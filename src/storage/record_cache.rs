@@ -244,6 +244,10 @@ impl<E: Engine> Engine for CachedEngine<E> {
         self.engine.merge_failure(prefix)
     }
 
+    fn drop_old_values(&self, prefix: &[u8]) -> Result<()> {
+        self.engine.drop_old_values(prefix)
+    }
+
     fn checkpoint(&self) -> Result<()> {
         self.engine.checkpoint()
     }

@@ -174,6 +174,11 @@ impl<E: Engine> Engine for MonitoredEngine<E> {
         self.engine.merge_failure(prefix)
     }
 
+    fn drop_old_values(&self, prefix: &[u8]) -> Result<()> {
+        let _call = self.list("dropping old values", CHECKPOINT_MAX);
+        self.engine.drop_old_values(prefix)
+    }
+
     fn checkpoint(&self) -> Result<()> {
         let _call = self.list("creating a checkpoint", CHECKPOINT_MAX);
         self.engine.checkpoint()

@@ -92,6 +92,11 @@ impl Space {
         self.engine.merge_failure(&prefix(*self.id))
     }
 
+    /// See [`Engine::drop_old_values`].
+    pub fn drop_old_values(&self) -> storage::Result<()> {
+        self.engine.drop_old_values(&prefix(*self.id))
+    }
+
     /// Returns a consistent view of the space, which should be closed within seconds.
     pub fn view(&self) -> storage::Result<SpaceView> {
         Ok(SpaceView { view: self.engine.view_of(self.key(&[]))?, space: self.clone() })

@@ -85,6 +85,9 @@ const LOAD_BYTES: u64 = 3 << 20;
 /// it reuses their ids. So an old deletion could override a new keyspace.
 const SEQUENCE_GAP: u64 = 1 << 16;
 
+/// A slow scan flushes only a memtable with this many entries. Otherwise, clients could cause a flush for each write.
+const EARLY_FLUSH_ENTRIES_MIN: usize = 4096;
+
 /// Maximum number of tables and blob files that stay open.
 const CACHED_FILES_MAX: u64 = 900;
 
@@ -474,6 +477,15 @@ impl Engine for Fjall {
 
     fn merge_failure(&self, prefix: &[u8]) -> Option<String> {
         self.handle.get().ok()?.trees().of(prefix).merge_failure.get().cloned()
+    }
+
+    fn drop_old_values(&self, prefix: &[u8]) -> Result<()> {
+        let db = self.handle.get()?;
+        // A memtable has every write, and a table only the last one to each key.
+        if db.trees().of(prefix).lsm.memtable_entries() >= EARLY_FLUSH_ENTRIES_MIN {
+            db.flush()?;
+        }
+        Ok(())
     }
 
     fn checkpoint(&self) -> Result<()> {

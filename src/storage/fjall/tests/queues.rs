@@ -146,3 +146,18 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn old_values_are_dropped_only_if_there_may_be_many() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = Fjall::open(dir.path(), &Options { write_buffer_bytes: 64 << 20, ..OPTIONS }).unwrap();
+    engine.load(b"d1", &[], true).unwrap();
+    let lsm = engine.handle.get().unwrap().trees().of(b"d1").lsm.clone();
+    put(&engine, 0..100);
+    engine.drop_old_values(b"d1").unwrap();
+    assert!(lsm.memtable_entries() >= 100);
+    (0..50).for_each(|_| put(&engine, 0..100));
+    engine.drop_old_values(b"d1").unwrap();
+    let entries = lsm.memtable_entries() as u64 + lsm.files().entries;
+    assert!(entries < 1000, "a scan of 100 keys steps over {entries} entries");
+}
