@@ -293,8 +293,8 @@ pub const TABLE: [Row; 19] = {
             Code::DataLoss,
             No,
             5,
-            "the replicas of the partition differ, and there is no majority",
-            "run rushkvctl partition check; stale reads still work, but their results depend on the node",
+            "no replica of the partition is known to be intact",
+            "run rushkvctl cluster health; stale reads still work, but their results depend on the node",
         ),
         row(
             Unimplemented,

@@ -300,7 +300,7 @@ pub enum Node {
     /// Each node does this automatically when its disk is low or a lot of data was deleted. The command returns as soon
     /// as the compaction has started. The node's log reports when the compaction has finished, and `rushkvctl node
     /// list` shows the size of the data. With the storage engine sled, the space of values over 128 KiB is freed, and
-    /// that of smaller values is only reused.
+    /// that of smaller values is only reused. The write-ahead log and fjall's journal don't shrink.
     Compact {
         /// Name of the node
         node: String,
