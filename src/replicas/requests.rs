@@ -298,11 +298,12 @@ impl Replicas {
             }
         }
         // `reserve` counts each record as soon as it has been read, so the budget only has to cover one.
-        let cost = if replica.has_large_values() { costs::LARGE_READ } else { costs::THREAD };
+        let has_large_values = replica.has_large_values();
+        let cost = if has_large_values { costs::LARGE_READ } else { costs::THREAD };
         let asked = keys.clone();
         let read = Box::pin(async {
             let permit = self.work.start(Kind::Get, cost, deadline).await?;
-            permit.run(move || read_keys(&space, &asked, reserve)).await
+            permit.run(move || read_keys(&space, &asked, has_large_values, reserve)).await
         });
         let read = read.await?;
         let records = read.map_err(|error| self.read_error(partition, &error))??;
@@ -502,9 +503,14 @@ type Found = std::result::Result<Option<kv::Record>, kv::ReadError>;
 fn read_keys(
     space: &Space,
     keys: &[Bytes],
-
+    has_large_values: bool,
     reserve: impl Fn(usize) -> Result<()>,
 ) -> std::result::Result<Result<Vec<Found>>, kv::ReadError> {
+    // A client that reads no responses must not make the node read a large value for each call that it then refuses.
+    let mut reserved = keys.first().filter(|_| has_large_values).map_or(0, |key| kv::value_bytes(space, key));
+    if let Err(error) = reserve(reserved) {
+        return Ok(Err(error));
+    }
     let view = space.view()?;
     let mut results = Vec::with_capacity(keys.len());
     let mut bytes = 0;
@@ -515,7 +521,7 @@ fn read_keys(
         let record = kv::get_in(&view, key);
         if let Ok(Some(record)) = &record {
             bytes += key.len() + record.value.len();
-            match reserve(record.value.len()) {
+            match reserve(record.value.len().saturating_sub(std::mem::take(&mut reserved))) {
                 Err(error) if results.is_empty() => return Ok(Err(error)),
                 Err(_) => break,
                 Ok(()) => {}

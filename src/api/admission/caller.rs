@@ -59,6 +59,12 @@ impl Origin {
         within_budget(Arc::new(move |bytes| grant.try_add(bytes)), read)
     }
 
+    /// Runs a read of one record, which fails early if its response would have no room.
+    pub fn check_record<F: Future>(&self, read: F) -> impl Future<Output = F::Output> + use<F> {
+        let share = self.share.clone();
+        within_budget(Arc::new(move |bytes| share.check_room(Resource::Responses, bytes)), read)
+    }
+
     /// Returns the caller as the actor of an administrative change.
     pub fn actor(&self) -> Actor {
         let actor = match &self.caller {

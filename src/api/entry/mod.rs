@@ -169,8 +169,10 @@ impl Request for Get {
         let has_room = |bytes| origin.share.check_room(Resource::Responses, bytes);
         let read = match has_room(0) {
             Err(error) => return Err(error).into(),
-            Ok(()) if origin.is_forwarded => node.get_forwarded(key, consistency, deadline).await.into(),
-            Ok(()) => node.get(key, consistency, deadline).await,
+            Ok(()) if origin.is_forwarded => {
+                origin.check_record(node.get_forwarded(key, consistency, deadline)).await.into()
+            }
+            Ok(()) => origin.check_record(node.get(key, consistency, deadline)).await,
         };
         // Don't copy a value that would be refused.
         read.and_then(|found| has_room(found.as_ref().map_or(0, |found| found.value.len())).map(|()| found))
