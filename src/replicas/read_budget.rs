@@ -5,20 +5,22 @@ use std::sync::Arc;
 
 use crate::error::Result;
 
-/// Reserves memory for this many bytes of records, until the call has returned.
-pub type ReadBudget = Arc<dyn Fn(usize) -> Result<()> + Send + Sync>;
+pub trait ReadBudget: Send + Sync {
+    /// Fails if the call has no room for this many more bytes of records.
+    fn charge(&self, bytes: usize) -> Result<()>;
+}
 
 tokio::task_local! {
-    static BUDGET: ReadBudget;
+    static BUDGET: Arc<dyn ReadBudget>;
 }
 
 /// Runs a call whose records count towards `budget`.
-pub fn within_budget<F: Future>(budget: ReadBudget, call: F) -> impl Future<Output = F::Output> {
+pub fn within_budget<F: Future>(budget: Arc<dyn ReadBudget>, call: F) -> impl Future<Output = F::Output> {
     BUDGET.scope(budget, call)
 }
 
 /// Returns a function that charges the budget of the current call, if it has one. It can be used on other threads.
 pub(crate) fn current() -> impl Fn(usize) -> Result<()> + Send {
     let budget = BUDGET.try_with(Arc::clone).ok();
-    move |bytes| budget.as_ref().map_or(Ok(()), |reserve| reserve(bytes))
+    move |bytes| budget.as_ref().map_or(Ok(()), |budget| budget.charge(bytes))
 }

@@ -21,7 +21,7 @@ use tokio::time::{sleep, timeout};
 use tonic::codegen::http::{HeaderMap, HeaderValue, header};
 
 use super::connection_state::{Connection, Remote};
-use super::fair_share::{Resource, Share};
+use super::fair_share::{Grant, Resource, Share};
 use super::refusal_log;
 use super::request_body::CallGrants;
 use crate::access::{Action, Method, Right, Rule, Rules, range_prefix};
@@ -29,7 +29,7 @@ use crate::api::ControlPlane;
 use crate::error::{EXCERPT_BYTES_MAX, Error, Reason, Result};
 use crate::meta::{ANONYMOUS, Actor, Login, TokenError, TokenIndex};
 use crate::metrics;
-use crate::replicas::read_budget::within_budget;
+use crate::replicas::read_budget::{ReadBudget, within_budget};
 use crate::runtime::unix_ms;
 use crate::transport::FORWARDED;
 
@@ -55,14 +55,12 @@ impl Origin {
 
     /// Runs a read whose records count as response memory until it returns.
     pub fn count_records<F: Future>(&self, read: F) -> impl Future<Output = F::Output> + use<F> {
-        let grant = self.share.empty_grant(Resource::Responses);
-        within_budget(Arc::new(move |bytes| grant.try_add(bytes)), read)
+        within_budget(Arc::new(self.share.empty_grant(Resource::Responses)), read)
     }
 
     /// Runs a read of one record, which fails early if its response would have no room.
     pub fn check_record<F: Future>(&self, read: F) -> impl Future<Output = F::Output> + use<F> {
-        let share = self.share.clone();
-        within_budget(Arc::new(move |bytes| share.check_room(Resource::Responses, bytes)), read)
+        within_budget(self.share.clone(), read)
     }
 
     /// Returns the caller as the actor of an administrative change.
@@ -76,6 +74,19 @@ impl Origin {
             Caller::Anyone | Caller::Unidentified => Actor::named(ANONYMOUS),
         };
         Actor { address: self.connection.address.map(|it| it.to_string()).unwrap_or_default(), ..actor }
+    }
+}
+
+impl ReadBudget for Grant {
+    fn charge(&self, bytes: usize) -> Result<()> {
+        self.try_add(bytes)
+    }
+}
+
+/// This reserves nothing, so a get needs no allocation for it.
+impl ReadBudget for Share {
+    fn charge(&self, bytes: usize) -> Result<()> {
+        self.check_room(Resource::Responses, bytes)
     }
 }
 
