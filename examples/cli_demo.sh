@@ -59,7 +59,7 @@ echo
 step "Preconditions: write only if the key has not changed"
 run put demo:once 1 --if-absent
 expect 4 put demo:once 2 --if-absent
-etag=$("$cli" -server="$server" -o json get demo:once | sed -n 's/.*"etag":"\([0-9-]*\)".*/\1/p')
+etag=$("$cli" -server="$server" -o json get demo:once | sed -n 's/.*"etag":"\([0-9a-f]*\)".*/\1/p')
 run put demo:once 2 --if-match "$etag"
 
 step "Missing keys have their own exit code"

@@ -88,8 +88,7 @@ func raiseScore(kv pb.KvClient) (score int, isUnknown bool, err error) {
 		if score, err = strconv.Atoi(string(record.Value)); err != nil {
 			return 0, false, err
 		}
-		etag := &pb.Etag{CreateRevision: record.CreateRevision, Version: record.Version}
-		unchanged.Condition = &pb.Precondition_Etag{Etag: etag}
+		unchanged.Condition = &pb.Precondition_Etag{Etag: record.Etag}
 	}
 	score++
 	_, err = kv.Put(ctx, &pb.PutRequest{Key: []byte(key), Value: []byte(strconv.Itoa(score)), Precondition: unchanged})

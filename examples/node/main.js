@@ -51,7 +51,7 @@ async function raiseScore(kv) {
     try {
       const { record } = await call("Get", { key: KEY });
       const score = BigInt(record?.value.toString() ?? 0) + 1n;
-      const etag = record && { createRevision: record.createRevision, version: record.version };
+      const etag = record?.etag;
       isWriting = true;
       await call("Put", { key: KEY, value: Buffer.from(`${score}`), precondition: etag ? { etag } : { absent: true } });
       return score;

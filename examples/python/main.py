@@ -43,8 +43,7 @@ def raise_score(kv):
             found = kv.Get(kv_pb2.GetRequest(key=KEY), timeout=TIMEOUT_SECONDS)
             score, unchanged = 1, kv_pb2.Precondition(absent=True)
             if found.HasField("record"):
-                etag = kv_pb2.Etag(create_revision=found.record.create_revision, version=found.record.version)
-                score, unchanged = int(found.record.value) + 1, kv_pb2.Precondition(etag=etag)
+                score, unchanged = int(found.record.value) + 1, kv_pb2.Precondition(etag=found.record.etag)
             is_writing = True
             kv.Put(kv_pb2.PutRequest(key=KEY, value=b"%d" % score, precondition=unchanged), timeout=TIMEOUT_SECONDS)
             return score

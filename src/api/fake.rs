@@ -99,7 +99,7 @@ impl Fake {
             revision: self.revision.fetch_add(1, Ordering::Relaxed) as u64 + 1,
             ..Moment::default()
         };
-        let (outcome, effect) = write.clone().apply(records.get(&write.key), at)?;
+        let (outcome, effect) = write.clone().apply(records.get(&write.key), at, 0)?;
         match effect {
             Effect::Store(record) => drop(records.insert(write.key.clone(), record)),
             Effect::Remove => drop(records.remove(&write.key)),

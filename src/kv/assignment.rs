@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use bytes::Bytes;
+use rushkv_protocol::write::effect::Moment;
 
 use crate::codec::{Malformed, encode};
 
@@ -21,6 +22,9 @@ pub struct Assignment {
     /// Added to a write's log index to get its revision. It never falls. Imported records keep their revisions, and the base
     /// ensures that their next ones are greater.
     pub revision_base: u64,
+    /// Makes the [ETags](rushkv_protocol::Etag::of_write) of this cluster differ from those of any other, whose revisions
+    /// may be the same.
+    pub etag_seed: u64,
     /// A closed partition takes only imports, and its time stands still.
     pub is_open: bool,
     /// The partition that gets the rest of the previous range, if this assignment is part of a split.
@@ -36,6 +40,12 @@ impl Assignment {
     pub fn serves(&self, hash: u64) -> bool {
         self.is_open && self.contains(hash)
     }
+}
+
+/// Returns the moment of the entry at `index`, given the assignment that is in effect there.
+pub(super) fn moment(assignment: Option<&Assignment>, index: u64, now: u64) -> Moment {
+    let (revision_base, etag_seed) = assignment.map_or((0, 0), |it| (it.revision_base, it.etag_seed));
+    Moment { revision: revision_base + index, now, etag_seed }
 }
 
 /// The assignments of a partition, each with the log index of its command, oldest first.
@@ -101,6 +111,7 @@ mod tests {
             last: u64::MAX >> generation,
             generation,
             revision_base: generation * 100,
+            etag_seed: 0,
             is_open: true,
             child: None,
         }

@@ -1,6 +1,7 @@
 //! Encoding of records, commands and responses. `docs/internals/formats/engine.md` describes the layout.
 
 use bytes::{Buf as _, BufMut, Bytes, BytesMut};
+use rushkv_protocol::Etag;
 
 use super::read::ReadError;
 use super::{Command, Record, Response};
@@ -21,8 +22,8 @@ pub(super) struct Stored {
 const VALUE: u8 = 1;
 const TOMBSTONE: u8 = 2;
 
-/// Size of the fields before the checksum: kind, flags, version, create revision, mod revision, expiry and log index.
-pub(super) const FIELDS_BYTES: usize = 1 + 1 + 5 * 8;
+/// Size of the fields before the checksum: kind, flags, version, create revision, mod revision, ETag, expiry and log index.
+pub(super) const FIELDS_BYTES: usize = 1 + 1 + 6 * 8;
 
 /// Size of the header, which consists of the fields and their checksum. The value follows.
 pub(super) const HEADER_BYTES: usize = FIELDS_BYTES + 4;
@@ -36,9 +37,10 @@ pub(super) const HEADER_BYTES: usize = FIELDS_BYTES + 4;
 pub(super) fn encode_stored(key: &[u8], index: u64, record: Option<&Record>) -> Bytes {
     let (kind, numbers, value) = match record {
         Some(it) => {
-            (VALUE, [it.version, it.create_revision, it.mod_revision, it.expiry, index], &it.value[..])
+            let etag = it.etag.to_bits();
+            (VALUE, [it.version, it.create_revision, it.mod_revision, etag, it.expiry, index], &it.value[..])
         }
-        None => (TOMBSTONE, [0, 0, 0, 0, index], &[][..]),
+        None => (TOMBSTONE, [0, 0, 0, 0, 0, index], &[][..]),
     };
     let mut out = BytesMut::with_capacity(HEADER_BYTES + value.len());
     out.put_slice(&[kind, 0]);
@@ -59,7 +61,8 @@ pub(super) fn decode_stored(key: &[u8], bytes: &Bytes) -> Result<Stored, ReadErr
     let (header, mut sum) = header.split_at(FIELDS_BYTES);
     let (mut fields, sum) = (header, sum.get_u32_le());
     let (kind, flags) = (fields.get_u8(), fields.get_u8());
-    let [version, create_revision, mod_revision, expiry, index] = [(); 5].map(|()| fields.get_u64_le());
+    let [version, create_revision, mod_revision, etag, expiry, index] = [(); 6].map(|()| fields.get_u64_le());
+    let etag = Etag::from_bits(etag);
     let value = bytes.slice_ref(value);
     // The error reaches logs and users that may not read the key.
     let problem = |problem: String| Malformed::new("record", problem);
@@ -69,7 +72,7 @@ pub(super) fn decode_stored(key: &[u8], bytes: &Bytes) -> Result<Stored, ReadErr
     match kind {
         VALUE if flags == 0 => Ok(Stored {
             index,
-            record: Some(Record { value, version, create_revision, mod_revision, expiry }),
+            record: Some(Record { value, version, create_revision, mod_revision, etag, expiry }),
         }),
         TOMBSTONE if (flags, expiry) == (0, 0) => Ok(Stored { index, record: None }),
         _ => Err(ReadError::Unsupported(problem(format!(
@@ -200,7 +203,6 @@ mod tests {
 
     use super::*;
     use crate::kv::{Action, Assignment, Expired, Precondition, Verdict, Write};
-    use rushkv_protocol::Etag;
 
     fn any_bytes() -> impl Strategy<Value = Bytes> {
         proptest::collection::vec(any::<u8>(), 0..40).prop_map(Bytes::from)
@@ -212,8 +214,8 @@ mod tests {
             any::<u64>().prop_map(Precondition::Version),
             Just(Precondition::Absent),
             any::<u64>().prop_map(Precondition::CreateRevision),
-            any::<(u64, u64)>()
-                .prop_map(|(create_revision, version)| Precondition::Etag(Etag { create_revision, version })),
+            any::<u64>().prop_map(|bits| Precondition::Etag(Etag::from_bits(bits))),
+            Just(Precondition::Exists),
         ];
         (any_bytes(), proptest::option::of(any_bytes()), precondition, 0u64..4).prop_map(
             |(key, value, precondition, ttl_ms)| match (value, ttl_ms) {
@@ -297,29 +299,42 @@ mod tests {
     /// Every release must store exactly these bytes, as explained at [`encode_stored`].
     #[test]
     fn the_format_of_stored_records_never_changes() {
-        let record =
-            Record { value: "v".into(), version: 3, create_revision: 258, mod_revision: 772, expiry: 0 };
+        let record = Record {
+            value: "v".into(),
+            version: 3,
+            create_revision: 258,
+            mod_revision: 772,
+            etag: Etag::from_bits(7),
+            expiry: 0,
+        };
         let expiring = Record { expiry: 1286, ..record.clone() };
         let hex = |record| {
             encode_stored(b"k", 9, record).iter().map(|byte| format!("{byte:02x}")).collect::<String>()
         };
         assert_eq!(
             hex(Some(&record)),
-            "010003000000000000000201000000000000040300000000000000000000000000000900000000000000caaabc2f76"
+            "01000300000000000000020100000000000004030000000000000700000000000000000000000000000009000000000000005f95aede76"
         );
         assert_eq!(
             hex(Some(&expiring)),
-            "010003000000000000000201000000000000040300000000000006050000000000000900000000000000ecb402de76"
+            "0100030000000000000002010000000000000403000000000000070000000000000006050000000000000900000000000000798b102f76"
         );
         assert_eq!(
             hex(None),
-            "0200000000000000000000000000000000000000000000000000000000000000000009000000000000000e783e6c"
+            "0200000000000000000000000000000000000000000000000000000000000000000000000000000000000900000000000000a5d55edd"
         );
     }
 
     #[test]
     fn records_of_a_newer_version_are_not_reported_as_corrupted() {
-        let record = Record { value: "v".into(), version: 1, create_revision: 1, mod_revision: 1, expiry: 0 };
+        let record = Record {
+            value: "v".into(),
+            version: 1,
+            create_revision: 1,
+            mod_revision: 1,
+            etag: Default::default(),
+            expiry: 0,
+        };
         let good = encode_stored(b"k", 9, Some(&record));
         // Offsets of the kind and the flags.
         for at in [0, 1] {
@@ -358,7 +373,7 @@ mod tests {
 
         #[test]
         fn assignments_round_trip(first: u64, last: u64, generation: u64, revision_base: u64) {
-            let assignment = Assignment { first, last, generation, revision_base, is_open: true, child: None };
+            let assignment = Assignment { first, last, generation, revision_base, etag_seed: 7, is_open: true, child: None };
             prop_assert_eq!(decode_command(&encode_command(&Command::Assign(assignment))).unwrap(), Command::Assign(assignment));
         }
 
@@ -367,7 +382,7 @@ mod tests {
             key in any_bytes(), value in any_bytes(), version: u64, create: u64, modified: u64, expiry: u64,
             bit: usize,
         ) {
-            let record = Record { value, version, create_revision: create, mod_revision: modified, expiry };
+            let record = Record { value, version, create_revision: create, mod_revision: modified, etag: Etag::from_bits(!version), expiry };
             let bytes = encode_stored(&key, 9, Some(&record));
             prop_assert_eq!(decode_stored(&key, &bytes).unwrap(), Stored { index: 9, record: Some(record) });
             let mut changed = bytes.to_vec();

@@ -56,7 +56,7 @@ pub struct Expired {
     pub key: Bytes,
     /// The partition time at which the record expired.
     pub expiry: u64,
-    /// Revision of the record's last write. A record that has been written again since is not removed.
+    /// The record's `mod_revision`. A record that has been written again since is not removed.
     pub revision: u64,
 }
 
@@ -69,7 +69,7 @@ pub(super) fn index_key(expiry: u64, key: &[u8]) -> Bytes {
     out.freeze()
 }
 
-/// Returns the value of a record's entry in the expiry index: the revision of the record's last write, and the size of
+/// Returns the value of a record's entry in the expiry index: its `mod_revision`, and the size of
 /// its value.
 pub(super) fn index_value(record: &Record) -> Bytes {
     let mut out = BytesMut::with_capacity(16);

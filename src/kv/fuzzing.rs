@@ -68,6 +68,7 @@ pub fn record(input: &[u8]) -> bool {
 }
 
 pub fn command_seeds() -> Vec<Vec<u8>> {
+    use super::Cause;
     let key = Bytes::from_static(b"key");
     let put = |precondition| Write::put(key.clone(), "value").only_if(precondition);
     let delete = Write::delete(key.clone()).only_if(Precondition::Version(3));
@@ -76,7 +77,7 @@ pub fn command_seeds() -> Vec<Vec<u8>> {
     let touch = Write::new(key.clone(), Action::Touch { ttl_ms: 1000 });
     let add = Write::new(key.clone(), Action::Add { delta: -1, ttl_ms: None })
         .only_if(Precondition::CreateRevision(3));
-    let tagged = put(Precondition::Etag(rushkv_protocol::Etag { create_revision: 3, version: 2 }));
+    let tagged = put(Precondition::Etag(rushkv_protocol::Etag::from_bits(0x0203)));
     let mut added = Outcome::default();
     added.revision = 1;
     added.existed = true;
@@ -84,17 +85,23 @@ pub fn command_seeds() -> Vec<Vec<u8>> {
     added.sum = Some(-3);
     let outcomes = [
         Ok(added),
-        Err(Rejection { current_version: 4, problem: None }),
-        Err(Rejection { current_version: 5, problem: Some("why".into()) }),
+        Err(Rejection { current_version: 4, cause: Cause::Version }),
+        Err(Rejection { current_version: 5, cause: Cause::NotANumber }),
     ];
-    let record =
-        super::Record { value: "v".into(), version: 4, create_revision: 1, mod_revision: 2, expiry: 5 };
+    let record = super::Record {
+        value: "v".into(),
+        version: 4,
+        create_revision: 1,
+        mod_revision: 2,
+        etag: Default::default(),
+        expiry: 5,
+    };
     let records = [(key.clone(), Some(record)), ("gone".into(), None)].into();
     let commands = [
         Command::Writes(ops.to_vec()),
         Command::Writes(Vec::new()),
         Command::Writes(vec![expiring, touch]),
-        Command::Writes(vec![add, tagged]),
+        Command::Writes(vec![add, tagged, put(Precondition::Exists)]),
         Command::RemoveExpired(vec![Expired { key: key.clone(), expiry: 6, revision: 7 }]),
         Command::Seal,
         Command::Unseal,
@@ -104,6 +111,7 @@ pub fn command_seeds() -> Vec<Vec<u8>> {
             last: u64::MAX,
             generation: 1,
             revision_base: 0,
+            etag_seed: 0,
             is_open: true,
             child: None,
         }),
@@ -129,6 +137,6 @@ pub fn command_seeds() -> Vec<Vec<u8>> {
 }
 
 pub fn record_seeds() -> Vec<Vec<u8>> {
-    let live = |kind: u8| [&[b'k', kind, 0][..], &[1; 24], &[0; 16], &[0; 4], b"value"].concat();
-    vec![live(1), live(2), vec![0; 32], vec![0; 24], vec![0; 48], vec![0; 84]]
+    let live = |kind: u8| [&[b'k', kind, 0][..], &[1; 32], &[0; 16], &[0; 4], b"value"].concat();
+    vec![live(1), live(2), vec![0; 32], vec![0; 24], vec![0; 56], vec![0; 100]]
 }

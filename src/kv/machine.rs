@@ -21,8 +21,9 @@ use bytes::Bytes;
 
 use rushkv_protocol::txn::effect::Changed;
 use rushkv_protocol::write::effect::{Effect, Moment};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::assignment::{Assignment, Assignments};
+use super::assignment::{Assignment, Assignments, moment};
 use super::checksums::Marks;
 use super::codec::{
     Stored, decode_command, decode_stored, decode_value, encode_stored, is_refusal, needs_time,
@@ -130,7 +131,7 @@ impl Machine {
 
     fn moment(&self, index: u64, batch: &ApplyBatch<'_>) -> Moment {
         // The entry has no stamp if no record of the partition has an expiry.
-        Moment { revision: self.assignments.revision(index), now: batch.time().unwrap_or(0) }
+        moment(self.assignments.at(index), index, batch.time().unwrap_or(0))
     }
 
     fn apply_decided(
@@ -208,13 +209,13 @@ impl Machine {
     fn apply_write(
         &mut self,
         index: u64,
-        write: Write,
+        (position, write): (usize, Write),
         batch: &mut ApplyBatch<'_>,
     ) -> Result<Result<Outcome, Rejection>, ApplyError> {
         let key = write.key.clone();
         let record_key = batch.key([&[RECORD], &key]);
         let stored = live(&key, batch.get(&record_key)?)?;
-        Ok(write.apply(stored.as_ref(), self.moment(index, batch)).map(|(outcome, effect)| {
+        Ok(write.apply(stored.as_ref(), self.moment(index, batch), position).map(|(outcome, effect)| {
             match effect {
                 Effect::Store(record) => self.replace(index, (key, record_key), stored, Some(record), batch),
                 Effect::Remove => self.replace(index, (key, record_key), stored, None, batch),
@@ -295,21 +296,18 @@ impl Machine {
         crate::raft::Machine::finish(self, batch)
     }
 
-    /// During a replay, returns the operations that have not taken effect yet, according to the records of their keys.
-    /// All other operations can be skipped, because no client is waiting for their outcomes.
-    fn not_yet_applied(
+    /// During a replay, returns whether each operation has taken effect already, according to the record of its key. These
+    /// operations can be skipped, because no client is waiting for their outcomes. Outside of a replay, the list is empty.
+    fn already_applied(
         &self,
         index: u64,
-        ops: Vec<Write>,
+        ops: &[Write],
         batch: &mut ApplyBatch<'_>,
-    ) -> Result<Vec<Write>, ApplyError> {
-        let mut left = Vec::with_capacity(ops.len());
-        for op in ops {
-            if !has_taken_effect(index, &op.key, batch)? {
-                left.push(op);
-            }
+    ) -> Result<Vec<bool>, ApplyError> {
+        if index > self.replay_until {
+            return Ok(Vec::new());
         }
-        Ok(left)
+        ops.iter().map(|op| has_taken_effect(index, &op.key, batch)).collect()
     }
 
     /// Finds the remaining tombstones and verifies the totals. During a replay, the records may be newer than the
@@ -460,7 +458,7 @@ impl crate::raft::Machine for Machine {
         if let Some(now) = batch.time() {
             self.advance_time(index, now);
         }
-        let mut ops = match decode_command(&command).map_err(ApplyError::Unsupported)? {
+        let ops = match decode_command(&command).map_err(ApplyError::Unsupported)? {
             Command::Writes(_) | Command::RemoveExpired(_) | Command::Decided(_) | Command::Import(_)
                 if self.seals.contains(index) =>
             {
@@ -486,9 +484,12 @@ impl crate::raft::Machine for Machine {
             Command::RaiseRevisions(least) => {
                 if let Some(old) = self.assignments.at(index).copied() {
                     let revision_base = revision_after_loss(least, old.revision_base + index);
+                    // With a clock that is behind, two recoveries of the same disk get the same revisions.
+                    let etag_seed = xxh3_64_with_seed(&least.to_le_bytes(), old.etag_seed);
+                    let generation = old.generation + 1;
                     self.assign(
                         index,
-                        Assignment { revision_base, generation: old.generation + 1, child: None, ..old },
+                        Assignment { revision_base, etag_seed, generation, child: None, ..old },
                         batch,
                     );
                 }
@@ -512,11 +513,10 @@ impl crate::raft::Machine for Machine {
                 return Ok(encode(&Response::Done));
             }
         };
-        if index <= self.replay_until {
-            ops = self.not_yet_applied(index, ops, batch)?;
-        }
+        let skipped = self.already_applied(index, &ops, batch)?;
         let mut outcomes = Vec::with_capacity(ops.len());
-        for op in ops {
+        // The ETag of a write depends on its position, so the skipped ones have to count.
+        for op in ops.into_iter().enumerate().filter(|(position, _)| skipped.get(*position) != Some(&true)) {
             outcomes.push(self.apply_write(index, op, batch)?);
         }
         self.written |= self.changed;

@@ -37,8 +37,8 @@ pub use read::{ReadError, get, get_in, hash_at, page, scan, state, stored_in, ti
 pub use removal_turns::RemovalTurns;
 pub use totals::{LARGE_VALUE_BYTES, Summary};
 
-pub use rushkv_protocol::write::effect::{Record, Rejection};
-pub use rushkv_protocol::{Action, Keys, Outcome, Precondition, Txn, Write};
+pub use rushkv_protocol::write::effect::{Cause, Record, Rejection};
+pub use rushkv_protocol::{Action, Etag, Keys, Outcome, Precondition, Txn, Write};
 
 use crate::dev_build;
 use crate::version::FIRST_VERSION;

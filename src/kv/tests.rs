@@ -1,6 +1,7 @@
 //! Tests of the state machine for data partitions: outcomes of writes, replays, consistency checks and halts.
 
 mod counters;
+mod etags;
 mod expiry;
 mod salvage;
 
@@ -57,12 +58,19 @@ fn found(existed: bool, revision: u64) -> Applied {
 }
 
 fn refused(current_version: u64) -> Applied {
-    Err(Rejection { current_version, problem: None })
+    Err(Rejection { current_version, cause: Cause::Version })
 }
 
 /// An assignment of the whole hash space.
-const WHOLE: Assignment =
-    Assignment { first: 0, last: u64::MAX, generation: 1, revision_base: 0, is_open: true, child: None };
+const WHOLE: Assignment = Assignment {
+    first: 0,
+    last: u64::MAX,
+    generation: 1,
+    revision_base: 0,
+    etag_seed: 0,
+    is_open: true,
+    child: None,
+};
 
 /// Returns a state machine without records, to which the whole hash space is assigned.
 fn assigned_machine(bench: &mut Bench, recovers_prefix: bool) -> Machine {
@@ -72,7 +80,16 @@ fn assigned_machine(bench: &mut Bench, recovers_prefix: bool) -> Machine {
     machine
 }
 
+/// Returns the outcomes without their ETags, which have tests of their own.
 fn run(bench: &mut Bench, machine: &mut Machine, index: u64, ops: &[Write]) -> Vec<Applied> {
+    let mut outcomes = run_with_etags(bench, machine, index, ops);
+    for outcome in outcomes.iter_mut().flatten() {
+        outcome.etag = None;
+    }
+    outcomes
+}
+
+fn run_with_etags(bench: &mut Bench, machine: &mut Machine, index: u64, ops: &[Write]) -> Vec<Applied> {
     match decode_response(&bench.apply(machine, index, encode_command(&Command::Writes(ops.to_vec()))))
         .unwrap()
     {
@@ -214,6 +231,7 @@ fn any_assignment() -> impl Strategy<Value = Assignment> {
         last,
         generation,
         revision_base: generation * 10,
+        etag_seed: 0,
         is_open: true,
         child: None,
     })
@@ -237,8 +255,8 @@ fn a_partition_rejects_keys_that_it_does_not_hold() {
     let lower = Assignment { last: u64::MAX / 2, generation: 2, ..WHOLE };
     apply(4, encode_command(&Command::Assign(lower)));
     assert_eq!(apply(5, write(&["b", "a"])), Response::Moved, "all or nothing");
-    let written = written(2, 106);
-    assert_eq!(apply(6, write(&["b"])), Response::Outcomes(vec![written]));
+    let Response::Outcomes(outcomes) = apply(6, write(&["b"])) else { panic!("the key is held") };
+    assert_eq!(outcomes[0].map(|outcome| (outcome.version, outcome.revision)), Ok((2, 106)));
     apply(7, encode_command(&Command::Assign(WHOLE)));
     assert_eq!(apply(8, write(&["a"])), Response::Moved, "an older assignment changes nothing");
     assert_eq!(totals.assignment(), Some(Assignment { revision_base: 100, ..lower }));
@@ -325,7 +343,7 @@ fn any_command() -> impl Strategy<Value = Bytes> {
         1 => any_assignment().prop_map(|assignment| encode_command(&Command::Assign(assignment))),
         1 => Just(encode_command(&Command::RaiseRevisions(1000))),
         2 => (any_op(), 0..3u64).prop_map(|(op, version)| {
-            let record = Record { value: "1".into(), version, create_revision: 1, mod_revision: 2, expiry: 100 * (version / 2) };
+            let record = Record { value: "1".into(), version, create_revision: 1, mod_revision: 2, etag: Default::default(), expiry: 100 * (version / 2) };
             let records = [(op.key, Some(record).filter(|_| version > 0))].into();
             encode_command(&Command::Import(Import { records, ..Import::default() }))
         }),
@@ -460,7 +478,14 @@ fn check(bench: &Bench) -> Result<Option<Summary>, ReadError> {
 fn a_changed_record_with_a_valid_checksum_is_detected() {
     let (bench, _) = machine_with_records();
     assert_eq!(check(&bench).unwrap().unwrap().keys, 3);
-    let record = Record { value: "other".into(), version: 1, create_revision: 2, mod_revision: 2, expiry: 0 };
+    let record = Record {
+        value: "other".into(),
+        version: 1,
+        create_revision: 2,
+        mod_revision: 2,
+        etag: Default::default(),
+        expiry: 0,
+    };
     let forged = super::codec::encode_stored(b"b", 2, Some(&record));
     let mut changed = bench.raw();
     changed.insert("rb".into(), forged);

@@ -6,9 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message as _;
 use rushkv_protocol::txn::effect::{Changed, Records, Visitor};
-use rushkv_protocol::write::effect::Moment;
 use tokio::time::Instant;
 
+use super::assignment::{Assignment, moment};
 use super::codec::encode_stored;
 use super::machine::TIME;
 use super::read::{decode_now, live, record_key, record_range};
@@ -89,11 +89,11 @@ pub fn shortened(response: &TxnResponse) -> TxnResponse {
 pub fn read(
     txn: &Txn,
     draft: &mut Draft,
-    base: u64,
+    assignment: Option<Assignment>,
     reserve: impl Fn(usize) -> Result<()>,
 ) -> Evaluated<TxnResponse> {
     draft.time = decode_now(draft.get(TIME)?)?;
-    Ok(evaluate(txn, draft, base, Allowance::Reader, reserve)?.map(|(response, _)| response))
+    Ok(evaluate(txn, draft, assignment, Allowance::Reader, reserve)?.map(|(response, _)| response))
 }
 
 /// Runs a transaction that may write. Its result only counts if the command takes effect.
@@ -105,14 +105,14 @@ pub fn decide(
     txn: &Txn,
     checksum: u32,
     draft: &mut Draft,
-    base: u64,
+    assignment: Option<Assignment>,
     allowance: Allowance,
     reserve: impl Fn(usize) -> Result<()>,
 ) -> (Decided, Evaluated<TxnResponse>) {
     if injected!(EvaluatedAtAppliedTime) {
         draft.time = decode_now(draft.get(TIME).unwrap_or_default()).unwrap_or_default();
     }
-    let (result, records) = match evaluate(txn, draft, base, allowance, reserve) {
+    let (result, records) = match evaluate(txn, draft, assignment, allowance, reserve) {
         Err(error) => return (Decided::default(), Err(error)),
         Ok(Err(error)) if error.reason == Reason::Overloaded => return (Decided::default(), Ok(Err(error))),
         Ok(Ok((response, records))) if records.is_empty() && injected!(EmptyEntryLeftOut) => {
@@ -148,11 +148,11 @@ pub fn decode_reply(reply: &[u8]) -> Result<TxnResponse> {
 fn evaluate(
     txn: &Txn,
     draft: &mut Draft,
-    revision_base: u64,
+    assignment: Option<Assignment>,
     allowance: Allowance,
     reserve: impl Fn(usize) -> Result<()>,
 ) -> Evaluated<(TxnResponse, Changed)> {
-    let at = Moment { revision: revision_base + draft.index, now: draft.time };
+    let at = moment(assignment.as_ref(), draft.index, draft.time);
     let mut records = DraftRecords { draft, meter: Meter::new(allowance), failure: None };
     let result = txn.evaluate(&mut records, at, |response| reserve(response_bytes(response)));
     if result.is_err() && injected!(FailedWritesKept) {

@@ -158,6 +158,11 @@ pub fn number_members(members: impl IntoIterator<Item = Member>) -> BTreeMap<Nod
 }
 
 impl State {
+    /// Returns the seed of the ETags that this cluster creates. It is as random as the id.
+    pub fn etag_seed(&self) -> u64 {
+        xxhash_rust::xxh3::xxh3_64(self.cluster_id.as_bytes())
+    }
+
     pub fn has_cluster(&self) -> bool {
         !self.cluster_id.is_empty()
     }

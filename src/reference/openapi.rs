@@ -87,7 +87,11 @@ impl Schemas {
         if has_key {
             parameters.extend([
                 text_parameter("path", "key", "1 to 4096 bytes, percent-encoded."),
-                text_parameter("header", "If-Match", "Fail with 412 unless the key has this ETag."),
+                text_parameter(
+                    "header",
+                    "If-Match",
+                    "Fail with 412 unless the key has this ETag. *: any ETag.",
+                ),
                 text_parameter(
                     "header",
                     "If-None-Match",
@@ -127,12 +131,14 @@ impl Schemas {
                 responses["200"]["content"] = raw.clone();
                 responses["200"]["headers"] = json!({
                     "ETag": header("Identifies this value."),
-                    "RushKV-Revision": header("The revision of the last write."),
+                    "RushKV-Version": header("The number of puts and additions since the key was created."),
+                    "RushKV-Create-Revision": header("The revision of the write that created the key."),
+                    "RushKV-Mod-Revision": header("The revision of the last put or addition."),
                     "RushKV-TTL-Ms": header("Milliseconds until the key expires, if it does."),
                 });
             }
-            "Put" | "Add" => {
-                responses["200"]["headers"]["ETag"] = header("Set for a new key, and after If-Match.")
+            "Put" | "Add" | "Touch" => {
+                responses["200"]["headers"]["ETag"] = header("The ETag after the write, if the key exists.")
             }
             "Watch" => {
                 responses["200"]["content"] = json!({"text/event-stream": {"schema": output}});
@@ -158,9 +164,6 @@ impl Schemas {
             schema["required"] =
                 fields(of).filter(|it| !is_optional(it)).map(|it| it.name().to_string()).collect();
         }
-        if of.name() == "Record" {
-            schema["properties"]["etag"] = json!({"type": "string", "description": "For preconditions."});
-        }
         let mut about = Vec::from_iter(comment(&of.parent_file(), of.path()));
         for choice in of.oneofs() {
             let names: Vec<_> = choice.fields().map(|it| it.name().to_string()).collect();
@@ -179,8 +182,8 @@ impl Schemas {
             (field.name(), |it| if field.is_list() { json!({"type": "array", "items": it}) } else { it });
         let mut schema = list(match field.kind() {
             _ if field.is_map() => json!({"type": "object", "additionalProperties": {"type": "string"}}),
-            Kind::Message(of) if of.name() != "Etag" => self.message(&of),
-            Kind::Message(_) | Kind::Bytes | Kind::String => json!({"type": "string"}),
+            Kind::Message(of) => self.message(&of),
+            Kind::Bytes | Kind::String => json!({"type": "string"}),
             Kind::Enum(of) => {
                 json!({"type": "string", "enum": of.values().map(short_name).collect::<Value>()})
             }

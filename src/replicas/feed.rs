@@ -260,10 +260,7 @@ impl Reader<'_> {
             let _permit = permit;
             for change in batch.changes.iter_mut().filter(|change| lacks_value(change)) {
                 match (change.effect.written_mut(), kv::stored_in(view, &change.key)?) {
-                    (Some(written), Some(stored))
-                        if stored.create_revision == written.create_revision
-                            && stored.version == written.version =>
-                    {
+                    (Some(written), Some(stored)) if stored.etag == written.etag => {
                         written.value = Value::Present(stored.value);
                     }
                     _ => return Ok(Read::Gap { revision: batch.revision }),

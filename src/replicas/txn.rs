@@ -62,8 +62,8 @@ impl Replicas {
             (raft::checksum(&request), replica.totals.clone(), read_budget::current());
         let (sender, mut evaluated) = oneshot::channel();
         let program = move |draft: &mut Draft| {
-            let base = totals.revision_base();
-            let (decided, result) = kv::txn::decide(&txn, checksum, draft, base, allowance, reserve);
+            let (decided, result) =
+                kv::txn::decide(&txn, checksum, draft, totals.assignment(), allowance, reserve);
             // Ignore a failed send: the caller has stopped waiting.
             let _ = sender.send((decided.index != draft.index, result));
             kv::encode_command(&kv::Command::Decided(decided))
@@ -91,7 +91,7 @@ impl Replicas {
         let permit = self.work.start(Kind::Scan, usize::MAX, deadline).await?;
         let rehearse = move || {
             drop(space.drop_old_values());
-            drop(kv::txn::read(&txn, &mut Draft::new(space, None, 0), 0, |_| Ok(())));
+            drop(kv::txn::read(&txn, &mut Draft::new(space, None, 0), None, |_| Ok(())));
         };
         permit.run(rehearse).await
     }
@@ -106,8 +106,9 @@ impl Replicas {
         // Like a page of a scan, the results can be large before they are counted.
         let permit = self.work.start(Kind::Scan, costs::PAGE, deadline).await?;
         let (view, index) = self.leader_view(partition, &replica, deadline).await?;
-        let (key, base, reserve) = (txn.key(), replica.totals.revision_base(), read_budget::current());
-        let read = move || kv::txn::read(&txn, &mut Draft::new(space, Some(view), index), base, reserve);
+        let (key, assignment, reserve) = (txn.key(), replica.totals.assignment(), read_budget::current());
+        let read =
+            move || kv::txn::read(&txn, &mut Draft::new(space, Some(view), index), assignment, reserve);
         let read = permit.run(read).await?;
         self.check_key_range(partition, &replica, &[key])?;
         read.map_err(|error| self.read_error(partition, &error))?

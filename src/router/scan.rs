@@ -162,6 +162,7 @@ mod tests {
                 version: 1,
                 create_revision: 1,
                 mod_revision: 1,
+                etag: Default::default(),
                 expiry: 0,
             };
             (Bytes::copy_from_slice(key.as_bytes()), record)

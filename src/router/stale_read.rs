@@ -301,8 +301,14 @@ mod tests {
         let keys = [0, 1].map(|id| key_of(PartitionId(id)));
         let attempt = |target: Target, partitions: Generations| {
             let version = seconds[usize::from(target == B)];
-            let record =
-                kv::Record { value: "".into(), version, create_revision: 1, mod_revision: 1, expiry: 0 };
+            let record = kv::Record {
+                value: "".into(),
+                version,
+                create_revision: 1,
+                mod_revision: 1,
+                etag: Default::default(),
+                expiry: 0,
+            };
             let records = partitions.keys().map(|id| (keys[id.0 as usize].clone().into(), record.clone()));
             let page = ScanPage { records: records.collect(), more };
             async move {

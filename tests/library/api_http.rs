@@ -95,7 +95,7 @@ async fn all_routes_work_as_described() {
         let mut api = Checked::new(Http::new(node.grpc, is_http2));
         let created = api.call(200, "PUT /v1/kv/a//b+%2F%ff?ttl=30m\nIf-None-Match: *", b"\0\xff").await;
         let record = grpc.get(&b"a//b+/\xff"[..]).await.unwrap().unwrap();
-        let (key, etag) = ("/v1/kv/a//b+/%FF", format!("\"{}\"", record.etag()));
+        let (key, etag) = ("/v1/kv/a//b+/%FF", format!("\"{}\"", record.etag));
         let read = api.call(200, &format!("GET {key}?consistency=stale"), "").await;
         assert_eq!(
             (&read.body[..], read.header("etag"), created.header("etag")),
@@ -178,7 +178,8 @@ async fn mistakes_and_foreign_pages_are_refused_without_an_effect() {
         (400, "PUT /v1/kv/k?value=v", ""),
         (400, "PUT /v1/kv/k?timeout=soon", ""),
         (400, "PUT /v1/kv/k\nIf-Match: ", ""),
-        (400, "PUT /v1/kv/k\nIf-Match: *", ""),
+        (412, "PUT /v1/kv/k\nIf-Match: *", ""),
+        (400, "PUT /v1/kv/k\nIf-Match: \"42-3\"", ""),
         (400, "PUT /v1/kv/k\nContent-Encoding: gzip", ""),
         (400, "DELETE /v1/kv/k", r#"{"precondition":{"version":1}}"#),
         (400, "POST /v1/add/k", "5"),
@@ -188,7 +189,7 @@ async fn mistakes_and_foreign_pages_are_refused_without_an_effect() {
         (400, "GET /v1/kv?limit=0", ""),
         (400, "GET /v1/kv?consistency=fast", ""),
         (400, "GET /v1/watch\nLast-Event-ID: !", ""),
-        (400, "POST /v1/txn\nIf-Match: \"1-1\"", ""),
+        (400, "POST /v1/txn\nIf-Match: \"0000000000000101\"", ""),
         (400, "POST /v1/txn", ""),
         (
             400,

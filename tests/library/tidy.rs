@@ -100,6 +100,8 @@ const HOMES: &[(&str, &[&str])] = &[
             "src/raft/network/client.rs",
             "src/raft/state/engine_rebuild/",
             "src/kv/totals.rs",
+            "src/kv/machine.rs",
+            "src/meta/state.rs",
             "crates/protocol/src/write/effect.rs",
             "crates/tools/src/backup/",
             "src/router/watcher/position.rs",

@@ -375,8 +375,10 @@ fn a_transaction_tells_a_failed_condition_from_other_failures() {
         assert_eq!(parts(cli(&node, &["txn", "--then", "incr {t}n", flag, text])).0, code, "{text}");
     }
     let out = ok(cli(&node, &["-o", "json", "txn", "--then", "incr {t}n", "--then", "get {t}none"]));
-    let results = serde_json::json!([{"key": "{t}n", "existed": false, "version": 1, "value": 1}, null]);
-    assert_eq!(serde_json::from_str::<serde_json::Value>(&out).unwrap()["results"], results);
+    let printed: serde_json::Value = serde_json::from_str(&out).unwrap();
+    let (etag, revision) = (printed["results"][0]["etag"].as_str().unwrap(), &printed["revision"]);
+    let added = serde_json::json!({"key": "{t}n", "existed": false, "version": 1, "value": 1, "etag": etag, "revision": revision});
+    assert_eq!(printed["results"], serde_json::json!([added, null]));
 }
 
 #[test]

@@ -83,7 +83,7 @@ def transactions_and_watches(checks, nodes, prefix):
         again = kv.Txn(transfer, timeout=DEADLINE_S)
         checks.equal("its condition then fails", (again.succeeded, again.results[0].get.record.value), (False, b"7"))
     events = next(message.events for message in messages if message.events)
-    checks.equal("its events arrive together", [event.record.mod_revision for event in events], [done.revision] * 2)
+    checks.equal("its events arrive together", [event.revision for event in events], [done.revision] * 2)
     messages.cancel()
     messages, missed, _ = until_synced(nodes[-1], position)
     checks.equal("a watch resumes on any node", missed, [(alice, b"7"), (bob, b"3")])
@@ -115,7 +115,7 @@ def single(checks, kv, prefix):
     checks.equal("a put with the right version creates the next one", second.version, 2)
     checks.true("revisions increase", second.revision > first.revision, f"{first} {second}")
     written = kv_pb2.Record(
-        key=key, value=b"two", version=2, create_revision=first.revision, mod_revision=second.revision
+        key=key, value=b"two", version=2, create_revision=first.revision, mod_revision=second.revision, etag=second.etag
     )
     checks.equal("linearizable get", get(kv, key).record, written)
     stale, until = None, time.monotonic() + DEADLINE_S

@@ -241,7 +241,7 @@ impl Client {
     ///
     /// # async fn example(client: rushkv_client::Client) -> rushkv_client::error::Result<()> {
     /// let precondition = match client.get("config").await? {
-    ///     Some(record) => Precondition::Etag(record.etag()),
+    ///     Some(record) => Precondition::Etag(record.etag),
     ///     None => Precondition::Absent,
     /// };
     /// match client.put_if("config", "new value", precondition).await {
@@ -296,8 +296,9 @@ impl Client {
         value: impl Into<Bytes>,
         options: PutOptions,
     ) -> Result<Written> {
-        let Outcome { version, revision, .. } = self.write(Write::put_with(key, value, options)).await?;
-        Ok(Written { version, revision })
+        let Outcome { version, revision, etag, .. } =
+            self.write(Write::put_with(key, value, options)).await?;
+        Ok(Written { version, revision, etag: etag.ok_or_else(call::mismatched)? })
     }
 
     /// Sets an existing key to expire after `ttl`, replacing any previous expiry time. The value and the version stay
@@ -323,9 +324,9 @@ impl Client {
         ttl: Duration,
         precondition: Precondition,
     ) -> Result<Touched> {
-        let Outcome { existed, revision, .. } =
+        let Outcome { existed, revision, etag, .. } =
             self.write(Write::touch(key, ttl).only_if(precondition)).await?;
-        Ok(Touched { existed, revision })
+        Ok(Touched { existed, revision, etag })
     }
 
     /// Adds a number to the value of a key, and returns the sum.
@@ -346,8 +347,8 @@ impl Client {
     ///   into 64 bits. Nothing was written.
     /// - [`OutcomeUnknown`](error::Reason::OutcomeUnknown): the addition may have happened, or may still happen.
     pub async fn add(&self, key: impl Into<Bytes>, delta: i64) -> Result<Added> {
-        let Outcome { sum, version, revision, .. } = self.write(Write::add(key, delta)).await?;
-        Ok(Added { value: sum.unwrap_or(0), version, revision })
+        let Outcome { sum, version, revision, etag, .. } = self.write(Write::add(key, delta)).await?;
+        Ok(Added { value: sum.unwrap_or(0), version, revision, etag: etag.ok_or_else(call::mismatched)? })
     }
 
     /// Makes any write. The methods for each kind of write, such as [`put`](Client::put), call this one.

@@ -113,7 +113,7 @@ async fn follow(mut watch: Watch, state: watch::Sender<State>) {
 }
 
 fn apply(events: Vec<Event>, records: &mut Records) {
-    for Event { kind, mut record } in events {
+    for Event { kind, mut record, .. } in events {
         match kind {
             EventKind::Put => {
                 // Slices would keep whole messages allocated.

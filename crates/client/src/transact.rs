@@ -97,8 +97,9 @@ impl Transaction {
     /// The same errors as [`scan`](Transaction::scan).
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Record>> {
         let key: Bytes = key.into();
-        let condition = |found: &[Record], _| {
-            Condition::ModRevision(key.clone(), found.first().map_or(0, |it| it.mod_revision))
+        let condition = |found: &[Record], _| match found.first() {
+            Some(record) => Condition::Etag(key.clone(), record.etag),
+            None => Condition::Absent(key.clone()),
         };
         Ok(self.read(&Keys::one(key.clone()), Op::Get(key.clone()), condition).await?.pop())
     }

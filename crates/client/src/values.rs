@@ -1,7 +1,7 @@
 //! The options of scans, and the results of single writes.
 
 use bytes::Bytes;
-use rushkv_protocol::prefix_end;
+use rushkv_protocol::{Etag, prefix_end};
 
 /// The result of a successful put.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -11,6 +11,8 @@ pub struct Written {
     pub version: u64,
     /// The revision of the put, which becomes the key's [`mod_revision`](crate::Record::mod_revision).
     pub revision: u64,
+    /// The ETag of the key after the put.
+    pub etag: Etag,
 }
 
 /// The result of a successful delete.
@@ -29,8 +31,10 @@ pub struct Deleted {
 pub struct Touched {
     /// Whether the key existed.
     pub existed: bool,
-    /// The revision of the touch. If the key existed, this is its [`mod_revision`](crate::Record::mod_revision) now.
+    /// The revision of the touch. The key keeps its [`mod_revision`](crate::Record::mod_revision).
     pub revision: u64,
+    /// The ETag of the key, which the touch has not changed. `None` if the key does not exist.
+    pub etag: Option<Etag>,
 }
 
 /// The result of a successful addition.
@@ -43,6 +47,8 @@ pub struct Added {
     pub version: u64,
     /// The revision of the addition, which becomes the key's [`mod_revision`](crate::Record::mod_revision).
     pub revision: u64,
+    /// The ETag of the key after the addition.
+    pub etag: Etag,
 }
 
 /// The range and the options of a [scan](crate::Client::scan).

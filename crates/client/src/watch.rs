@@ -51,8 +51,11 @@ pub enum Update {
 pub struct Event {
     /// What has happened.
     pub kind: EventKind,
-    /// The record at the time of the change. After a delete or an expiry, it only has the key and `mod_revision`.
+    /// The record after the change. After a delete or an expiry, only its key and `mod_revision` have a meaning.
     pub record: Record,
+    /// The revision at which the change took effect in its partition, or 0 for a present record. The events of a transaction
+    /// have the same one.
+    pub revision: u64,
 }
 
 /// The kind of an [`Event`].
@@ -80,7 +83,7 @@ impl TryFrom<v1::Event> for Event {
             v1::EventKind::Touch => EventKind::Touch,
             v1::EventKind::Unspecified => return Err(mismatched()),
         };
-        Ok(Event { kind, record: event.record.ok_or_else(mismatched)?.into() })
+        Ok(Event { kind, record: event.record.ok_or_else(mismatched)?.into(), revision: event.revision })
     }
 }
 

@@ -299,7 +299,7 @@ impl State {
         let (mut records, key) = (self.records.lock(), write.key.clone());
         let at = Moment { revision: self.next_revision(), ..Moment::default() };
         let stored = records.get(&key).map(|record| Record::from_wire(record.clone()).1);
-        let (outcome, effect) = write.apply(stored.as_ref(), at).map_err(|why| to_status(&why.into()))?;
+        let (outcome, effect) = write.apply(stored.as_ref(), at, 0).map_err(|why| to_status(&why.into()))?;
         match effect {
             Effect::Store(record) => drop(records.insert(key.clone(), record.to_wire(key))),
             Effect::Remove => drop(records.remove(&key)),

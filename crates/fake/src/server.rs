@@ -101,7 +101,7 @@ impl State {
 impl v1::kv_server::Kv for State {
     async fn put(&self, request: Request<v1::PutRequest>) -> Result<Response<v1::PutResponse>, Status> {
         let done = self.handle_write(Operation::Put(request.into_inner())).await?;
-        Ok(done.map(|(it, _)| v1::PutResponse { version: it.version, revision: it.revision }))
+        Ok(done.map(|(it, _)| it.into()))
     }
 
     async fn delete(
@@ -109,21 +109,17 @@ impl v1::kv_server::Kv for State {
         request: Request<v1::DeleteRequest>,
     ) -> Result<Response<v1::DeleteResponse>, Status> {
         let done = self.handle_write(Operation::Delete(request.into_inner())).await?;
-        Ok(done.map(|(it, _)| v1::DeleteResponse { existed: it.existed, revision: it.revision }))
+        Ok(done.map(|(it, _)| it.into()))
     }
 
     async fn touch(&self, request: Request<v1::TouchRequest>) -> Result<Response<v1::TouchResponse>, Status> {
         let done = self.handle_write(Operation::Touch(request.into_inner())).await?;
-        Ok(done.map(|(it, _)| v1::TouchResponse { existed: it.existed, revision: it.revision }))
+        Ok(done.map(|(it, _)| it.into()))
     }
 
     async fn add(&self, request: Request<v1::AddRequest>) -> Result<Response<v1::AddResponse>, Status> {
         let done = self.handle_write(Operation::Add(request.into_inner())).await?;
-        Ok(done.map(|(it, _)| v1::AddResponse {
-            value: it.sum.unwrap(),
-            version: it.version,
-            revision: it.revision,
-        }))
+        Ok(done.map(|(it, _)| it.into()))
     }
 
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {

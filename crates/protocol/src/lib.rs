@@ -6,6 +6,7 @@
 
 // Messages and their meaning.
 pub mod error;
+mod etag;
 pub mod keys;
 pub mod limits;
 pub mod partitioning;
@@ -39,8 +40,9 @@ pub mod private_file;
 pub mod random;
 pub mod units;
 
+pub use etag::Etag;
 pub use keys::Keys;
 pub use trust::Trust;
 pub use txn::{Condition, Op, OpResult, Txn, TxnOutcome};
-pub use values::{Etag, Precondition, PutOptions, Record, WatchOptions, prefix_end, removed};
+pub use values::{Precondition, PutOptions, Record, WatchOptions, prefix_end, removed};
 pub use write::{Action, Outcome, Write};

@@ -1,12 +1,10 @@
 //! Records and the conditions on them, as applications see them.
 
-use std::fmt;
-use std::str::FromStr;
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::error::{Error, Reason, Result};
+use crate::Etag;
 use crate::proto::v1;
 
 /// A condition for a write. If it does not hold, the write fails with
@@ -29,35 +27,8 @@ pub enum Precondition {
     CreateRevision(u64),
     /// The key exists and has this [ETag](Record::etag), so its value has not changed since it was read.
     Etag(Etag),
-}
-
-/// Identifies one value of a key. It changes with every put and addition, but not with a touch, and a key never has the
-/// same one twice. Its text form is `CREATE_REVISION-VERSION`, such as `42-3`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[cfg_attr(feature = "server", derive(borsh::BorshSerialize, borsh::BorshDeserialize))]
-pub struct Etag {
-    /// See [`Record::create_revision`].
-    pub create_revision: u64,
-    /// See [`Record::version`].
-    pub version: u64,
-}
-
-impl fmt::Display for Etag {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}", self.create_revision, self.version)
-    }
-}
-
-impl FromStr for Etag {
-    type Err = Error;
-
-    fn from_str(text: &str) -> Result<Etag> {
-        let parsed = text.split_once('-').and_then(|(create_revision, version)| {
-            Some(Etag { create_revision: create_revision.parse().ok()?, version: version.parse().ok()? })
-        });
-        let hint = "expected an ETag such as 42-3; rushkv-cli -o json get KEY prints it";
-        parsed.ok_or_else(|| Error::new(Reason::InvalidArgument, hint))
-    }
+    /// The key exists.
+    Exists,
 }
 
 /// The options of a put.
@@ -98,17 +69,12 @@ pub struct Record {
     ///
     /// Revisions order the writes of a partition. They are not comparable across partitions.
     pub create_revision: u64,
-    /// The revision of the last put or touch.
+    /// The revision of the last put or addition. A touch does not change it.
     pub mod_revision: u64,
+    /// Names the write that has set this value, for [`Precondition::Etag`].
+    pub etag: Etag,
     /// The time until the key expires. `None` if it does not expire.
     pub ttl: Option<Duration>,
-}
-
-impl Record {
-    /// Returns the token for [`Precondition::Etag`].
-    pub fn etag(&self) -> Etag {
-        Etag { create_revision: self.create_revision, version: self.version }
-    }
 }
 
 impl From<v1::Record> for Record {
@@ -119,6 +85,7 @@ impl From<v1::Record> for Record {
             version: record.version,
             create_revision: record.create_revision,
             mod_revision: record.mod_revision,
+            etag: Etag::from_wire(&record.etag).unwrap_or_default(),
             ttl: (record.ttl_ms > 0).then(|| Duration::from_millis(record.ttl_ms)),
         }
     }

@@ -73,8 +73,8 @@ fn preconditions() {
         delete(v1::DeleteRequest { key, precondition, ..Default::default() }, &Caller::Anyone)
     };
     for bad in [None, Some(Condition::Version(0)), Some(Condition::Absent(false))] {
-        assert_eq!(reason(on_put(bad)), Some(Reason::InvalidArgument), "{bad:?}");
-        assert_eq!(reason(on_delete(bad)), Some(Reason::InvalidArgument), "{bad:?}");
+        assert_eq!(reason(on_put(bad.clone())), Some(Reason::InvalidArgument), "{bad:?}");
+        assert_eq!(reason(on_delete(bad.clone())), Some(Reason::InvalidArgument), "{bad:?}");
     }
     let of = |write: Write| write.precondition;
     assert_eq!(on_put(Some(Condition::Version(7))).map(of), Ok(Precondition::Version(7)));

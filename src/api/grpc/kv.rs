@@ -64,35 +64,27 @@ impl<N: Backend> Service<N> {
         }
     }
 
-    async fn write<R>(&self, request: Request<Operation>, response: fn(kv::Outcome) -> R) -> RpcResult<R> {
-        respond(self.execute(request, kv::Write::from_wire).await.map(response))
+    async fn write<R: From<kv::Outcome>>(&self, request: Request<Operation>) -> RpcResult<R> {
+        respond(self.execute(request, kv::Write::from_wire).await.map(R::from))
     }
 }
 
 #[tonic::async_trait]
 impl<N: Backend> Kv for Service<N> {
     async fn put(&self, request: Request<v1::PutRequest>) -> RpcResult<v1::PutResponse> {
-        let response = |it: kv::Outcome| v1::PutResponse { version: it.version, revision: it.revision };
-        self.write(request.map(Operation::Put), response).await
+        self.write(request.map(Operation::Put)).await
     }
 
     async fn delete(&self, request: Request<v1::DeleteRequest>) -> RpcResult<v1::DeleteResponse> {
-        let response = |it: kv::Outcome| v1::DeleteResponse { existed: it.existed, revision: it.revision };
-        self.write(request.map(Operation::Delete), response).await
+        self.write(request.map(Operation::Delete)).await
     }
 
     async fn touch(&self, request: Request<v1::TouchRequest>) -> RpcResult<v1::TouchResponse> {
-        let response = |it: kv::Outcome| v1::TouchResponse { existed: it.existed, revision: it.revision };
-        self.write(request.map(Operation::Touch), response).await
+        self.write(request.map(Operation::Touch)).await
     }
 
     async fn add(&self, request: Request<v1::AddRequest>) -> RpcResult<v1::AddResponse> {
-        let response = |it: kv::Outcome| v1::AddResponse {
-            value: it.sum.unwrap_or(0),
-            version: it.version,
-            revision: it.revision,
-        };
-        self.write(request.map(Operation::Add), response).await
+        self.write(request.map(Operation::Add)).await
     }
 
     async fn get(&self, request: Request<v1::GetRequest>) -> RpcResult<v1::GetResponse> {
@@ -224,6 +216,7 @@ mod unit {
             version: 1,
             create_revision: u64::MAX,
             mod_revision: u64::MAX,
+            etag: Default::default(),
             expiry: u64::MAX,
         }))
     }

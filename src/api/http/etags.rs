@@ -6,7 +6,7 @@ use rushkv_protocol::Etag;
 use super::reply::Reply;
 use crate::api::wire::invalid;
 use crate::error::Result;
-use crate::kv::{Outcome, Precondition};
+use crate::kv::Precondition;
 
 /// What the headers of a get say about the record that was found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,28 +35,15 @@ pub(super) fn check_read(headers: &HeaderMap, etag: Etag) -> Verdict {
 pub(super) fn precondition(headers: &HeaderMap) -> Result<Precondition> {
     let if_match = listed(headers, header::IF_MATCH);
     let if_none_match = listed(headers, header::IF_NONE_MATCH);
-    let precondition = match (if_match.as_slice(), if_none_match.as_slice()) {
-        ([], []) => Some(Precondition::None),
-        ([], ["*"]) => Some(Precondition::Absent),
-        ([etag], []) => etag.parse::<Etag>().ok().map(Precondition::Etag),
-        _ => None,
-    };
-    precondition.ok_or_else(|| {
-        invalid(
-            "a write takes either If-Match with one ETag of the key, such as \"42-3\", or If-None-Match: *",
-        )
-    })
-}
-
-/// Returns the ETag of a key after a write, if it is known. The outcome does not say when an overwritten key was
-/// created, so that has to come from the precondition.
-pub(super) fn after_write(outcome: &Outcome, precondition: Precondition) -> Option<Etag> {
-    match (outcome.version, precondition) {
-        // The write has not set a value.
-        (0, _) => None,
-        (1, _) => Some(Etag { create_revision: outcome.revision, version: 1 }),
-        (version, Precondition::Etag(old)) => Some(Etag { version, ..old }),
-        _ => None,
+    match (if_match.as_slice(), if_none_match.as_slice()) {
+        ([], []) => Ok(Precondition::None),
+        ([], ["*"]) => Ok(Precondition::Absent),
+        (["*"], []) => Ok(Precondition::Exists),
+        ([etag], []) => match etag.parse() {
+            Ok(etag) => Ok(Precondition::Etag(etag)),
+            Err(error) => Err(invalid(format!("If-Match: {error}"))),
+        },
+        _ => Err(invalid("a write takes either If-Match with one ETag or *, or If-None-Match: *")),
     }
 }
 
@@ -66,13 +53,13 @@ pub(super) fn set(reply: &mut Reply, etag: Etag) {
     reply.headers_mut().insert(header::ETAG, value);
 }
 
-/// Returns the ETags in all headers with this name, without their quotes. A header that is not text yields an empty
+/// Returns the ETags in all headers with this name. A header that is not text yields an empty
 /// ETag, which matches nothing, so that it is not ignored.
 fn listed(headers: &HeaderMap, name: HeaderName) -> Vec<&str> {
     let mut etags = Vec::new();
     for value in headers.get_all(name) {
         let list = value.to_str().unwrap_or_default();
-        etags.extend(list.split(',').map(|etag| etag.trim().trim_matches('"')));
+        etags.extend(list.split(',').map(str::trim));
     }
     etags
 }
@@ -85,7 +72,7 @@ fn includes(list: &[&str], etag: Etag) -> bool {
 mod tests {
     use super::*;
 
-    const ETAG: Etag = Etag { create_revision: 42, version: 3 };
+    const ETAG: Etag = Etag::from_bits(0x4203);
 
     /// Each line has the form `name: value`.
     fn headers(lines: &'static str) -> HeaderMap {
@@ -102,10 +89,11 @@ mod tests {
         for (lines, expected) in [
             ("", Verdict::Send),
             ("if-match: *", Verdict::Send),
-            ("if-match: \"1-1\", \"42-3\"", Verdict::Send),
-            ("if-match: \"42-2\"", Verdict::PreconditionFailed),
-            ("if-none-match: \"42-2\"", Verdict::Send),
-            ("if-none-match: \"42-2\"\nif-none-match: 42-3", Verdict::NotModified),
+            ("if-match: \"junk\", \"0000000000004203\"", Verdict::Send),
+            ("if-match: \"0000000000004202\"", Verdict::PreconditionFailed),
+            ("if-none-match: \"0000000000004202\"", Verdict::Send),
+            ("if-none-match: \"0000000000004202\"\nif-none-match: 0000000000004203", Verdict::NotModified),
+            ("if-none-match: W/\"0000000000004203\"", Verdict::NotModified),
             ("if-match: junk\nif-none-match: *", Verdict::PreconditionFailed),
         ] {
             assert_eq!(check_read(&headers(lines), ETAG), expected, "{lines}");
@@ -117,29 +105,15 @@ mod tests {
         for (lines, expected) in [
             ("", Some(Precondition::None)),
             ("if-none-match: *", Some(Precondition::Absent)),
-            ("if-match: \"42-3\"", Some(Precondition::Etag(ETAG))),
+            ("if-match: \"0000000000004203\"", Some(Precondition::Etag(ETAG))),
             ("if-match: ", None),
-            ("if-match: *", None),
-            ("if-match: \"42-3\", \"42-4\"", None),
-            ("if-none-match: \"42-3\"", None),
-            ("if-match: \"42-3\"\nif-none-match: *", None),
+            ("if-match: *", Some(Precondition::Exists)),
+            ("if-match: W/\"0000000000004203\"", Some(Precondition::Etag(ETAG))),
+            ("if-match: \"0000000000004203\", \"0000000000004204\"", None),
+            ("if-none-match: \"0000000000004203\"", None),
+            ("if-match: \"0000000000004203\"\nif-none-match: *", None),
         ] {
             assert_eq!(precondition(&headers(lines)).ok(), expected, "{lines}");
-        }
-    }
-
-    #[test]
-    fn the_etag_is_known_for_a_new_key_and_after_if_match() {
-        for (version, condition, expected) in [
-            (0, Precondition::Etag(ETAG), None),
-            (1, Precondition::None, Some(Etag { create_revision: 50, version: 1 })),
-            (4, Precondition::Etag(ETAG), Some(Etag { create_revision: 42, version: 4 })),
-            (4, Precondition::None, None),
-        ] {
-            let mut outcome = Outcome::default();
-            outcome.revision = 50;
-            outcome.version = version;
-            assert_eq!(after_write(&outcome, condition), expected, "{version} {condition:?}");
         }
     }
 }

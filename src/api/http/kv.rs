@@ -6,7 +6,6 @@ use axum::http::{HeaderValue, Method as Verb, StatusCode};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, TryStreamExt as _};
-use rushkv_protocol::Etag;
 
 use super::etags::{self, Verdict};
 use super::reply::{self, Reply};
@@ -77,11 +76,11 @@ impl<N: Backend> Service<N> {
             let message = format!("the key {:?} does not exist", excerpt(&String::from_utf8_lossy(&key)));
             return Ok(problem::respond(&Error::new(Reason::NotFound, message)));
         };
-        let etag = Etag { create_revision: record.create_revision, version: record.version };
+        let etag = record.etag;
         match etags::check_read(&call.head.headers, etag) {
-            Verdict::Send => Ok(record_reply(record, etag)),
+            Verdict::Send => Ok(record_reply(record)),
             Verdict::NotModified => {
-                let mut reply = record_reply(Record { value: Bytes::new(), ..record }, etag);
+                let mut reply = record_reply(Record { value: Bytes::new(), ..record });
                 *reply.status_mut() = StatusCode::NOT_MODIFIED;
                 Ok(reply)
             }
@@ -104,7 +103,7 @@ impl<N: Backend> Service<N> {
             Outcome::Add(response) => call.reply(&response),
             Outcome::Error(error) => return Err(from_operation(error)),
         };
-        if let Some(etag) = etags::after_write(&outcome, precondition) {
+        if let Some(etag) = outcome.etag {
             etags::set(&mut reply, etag);
         }
         Ok(reply)
@@ -166,10 +165,12 @@ fn operation(name: &str, call: &mut Call) -> Result<Operation> {
 }
 
 /// The body is the plain value, so the other fields of the record are headers.
-fn record_reply(record: Record, etag: Etag) -> Reply {
+fn record_reply(record: Record) -> Reply {
     let mut reply = reply::new("application/octet-stream", record.value);
-    etags::set(&mut reply, etag);
-    reply.headers_mut().insert("rushkv-revision", HeaderValue::from(record.mod_revision));
+    etags::set(&mut reply, record.etag);
+    reply.headers_mut().insert("rushkv-version", HeaderValue::from(record.version));
+    reply.headers_mut().insert("rushkv-create-revision", HeaderValue::from(record.create_revision));
+    reply.headers_mut().insert("rushkv-mod-revision", HeaderValue::from(record.mod_revision));
     if record.expiry > 0 {
         reply.headers_mut().insert("rushkv-ttl-ms", HeaderValue::from(record.expiry));
     }

@@ -456,7 +456,14 @@ async fn open_streams_end_when_their_token_is_revoked() {
     let (server, tls) = start(dir.path(), None, index([user("app", &["read *"], &token, None)])).await;
     for key in 0..32 {
         let value = vec![b'v'; 1024 * 1024].into();
-        let record = Record { value, version: 1, create_revision: 1, mod_revision: 1, expiry: 0 };
+        let record = Record {
+            value,
+            version: 1,
+            create_revision: 1,
+            mod_revision: 1,
+            etag: Default::default(),
+            expiry: 0,
+        };
         server.node.records.lock().insert(format!("{key:02}").into(), record);
     }
     let channel = client_channel(&tls, server.address).await;

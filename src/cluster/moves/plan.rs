@@ -295,6 +295,7 @@ pub fn missing_range(
         last: route.last,
         generation,
         revision_base: if crate::runtime::injected!(BaseNotRaised) { 0 } else { state.revision_base },
+        etag_seed: state.etag_seed(),
         is_open: state.backups.restore.is_none(),
         child: state.splits.get(&partition).copied().filter(is_switching).map(|split| split.child.0),
     };

@@ -1,6 +1,7 @@
 //! One change to one key. Watchers, backups and splits all read this type, with more or less [detail](super::Detail).
 
 use bytes::Bytes;
+use rushkv_protocol::Etag;
 
 use crate::kv::Record;
 
@@ -8,7 +9,10 @@ use crate::kv::Record;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change<B = Bytes> {
     pub key: B,
+    /// The place of the change in the feed, or 0 for a record of a page.
     pub revision: u64,
+    /// The revision of the write that has set or removed the value. For a touch, that is an earlier one.
+    pub mod_revision: u64,
     pub effect: Effect<B>,
     /// The previous record, with which a backup verifies that it has missed no change.
     pub replaced: Option<Replaced>,
@@ -29,6 +33,7 @@ pub struct Written<B = Bytes> {
     pub value: Value<B>,
     pub version: u64,
     pub create_revision: u64,
+    pub etag: Etag,
     /// As in a stored [`Record`].
     pub expiry: u64,
     /// The time to live that watchers see, as in [`Record::at`].
@@ -67,9 +72,10 @@ impl Change {
     }
 
     fn put(key: Bytes, record: Record, ttl_ms: u64) -> Change {
-        let Record { value, version, create_revision, mod_revision, expiry } = record;
-        let written = Written { value: Value::Present(value), version, create_revision, expiry, ttl_ms };
-        Change { key, revision: mod_revision, effect: Effect::Put(written), replaced: None }
+        let Record { value, version, create_revision, mod_revision, etag, expiry } = record;
+        let written =
+            Written { value: Value::Present(value), version, create_revision, etag, expiry, ttl_ms };
+        Change { key, revision: 0, mod_revision, effect: Effect::Put(written), replaced: None }
     }
 
     /// Returns the key and its stored record after the change. Use it only for changes that a leader has returned with
@@ -80,7 +86,8 @@ impl Change {
                 value: written.value.into_bytes(),
                 version: written.version,
                 create_revision: written.create_revision,
-                mod_revision: self.revision,
+                mod_revision: self.mod_revision,
+                etag: written.etag,
                 expiry: written.expiry,
             }),
             Effect::Delete | Effect::Expire => None,
@@ -128,8 +135,8 @@ impl<B> Effect<B> {
     /// Replaces the value of a put or a touch.
     pub(super) fn map_value<C>(&self, convert: impl FnOnce(&Value<B>) -> Value<C>) -> Effect<C> {
         let convert = |written: &Written<B>| {
-            let Written { ref value, version, create_revision, expiry, ttl_ms } = *written;
-            Written { value: convert(value), version, create_revision, expiry, ttl_ms }
+            let Written { ref value, version, create_revision, etag, expiry, ttl_ms } = *written;
+            Written { value: convert(value), version, create_revision, etag, expiry, ttl_ms }
         };
         match self {
             Effect::Put(written) => Effect::Put(convert(written)),

@@ -1,11 +1,12 @@
 //! Packs the changes of some consecutive revisions into one allocation. The layout never leaves the process.
 //!
-//! Each change is a sequence of varints, followed by its key and, unless that is large, its value.
+//! Each change is a sequence of numbers, followed by its key and, unless that is large, its value.
 
 use std::sync::{Arc, Weak};
 
-use bytes::{BufMut as _, Bytes};
+use bytes::{Buf as _, BufMut as _, Bytes};
 use prost::encoding::{decode_varint, encode_varint};
+use rushkv_protocol::Etag;
 use tokio::time::Instant;
 
 use super::{Change, Detail, Effect, Replaced, Value, Written};
@@ -33,7 +34,7 @@ pub(super) struct Packed<'a> {
 impl Packed<'_> {
     /// Copies the change. Returns `None` if the reader can't do without a value that was evicted.
     pub fn unpack(&self, detail: Detail) -> Option<Change> {
-        let Change { key, revision, ref effect, replaced } = self.change;
+        let Change { key, revision, mod_revision, ref effect, replaced } = self.change;
         let needs_value = match detail {
             Detail::Keys => false,
             Detail::Events => matches!(effect, Effect::Put(_)),
@@ -49,7 +50,7 @@ impl Packed<'_> {
             (value, None) => Value::Omitted { bytes: value.size() },
         });
         let replaced = replaced.filter(|_| detail == Detail::Stored);
-        Some(Change { key: Bytes::copy_from_slice(key), revision, effect, replaced })
+        Some(Change { key: Bytes::copy_from_slice(key), revision, mod_revision, effect, replaced })
     }
 }
 
@@ -71,10 +72,13 @@ impl ChunkWriter {
         };
         let key = change.key.as_ref();
         let replaced = change.replaced.unwrap_or_default();
-        self.put_numbers([kind, change.revision, replaced.hash, replaced.expiry, key.len() as u64]);
+        // The difference is usually 0, which takes one byte.
+        let age = change.revision.wrapping_sub(change.mod_revision);
+        self.put_numbers([kind, change.revision, age, replaced.hash, replaced.expiry, key.len() as u64]);
         self.data.put_slice(key);
         if let Some(written) = change.effect.written() {
             self.put_numbers([written.version, written.create_revision, written.expiry, written.ttl_ms]);
+            self.data.put_u64_le(written.etag.to_bits());
             self.put_value(&written.value);
         }
         self.last = change.revision;
@@ -157,7 +161,8 @@ impl<'a> Iterator for ChunkReader<'a> {
         if self.data.is_empty() {
             return None;
         }
-        let [kind, revision, hash, expiry, key_bytes] = self.numbers();
+        let [kind, revision, age, hash, expiry, key_bytes] = self.numbers();
+        let mod_revision = revision.wrapping_sub(age);
         let replaced = Replaced { hash, expiry }.if_any();
         let key = self.data.split_off(..key_bytes as usize)?;
         let mut large = None;
@@ -165,7 +170,9 @@ impl<'a> Iterator for ChunkReader<'a> {
             DELETE => Effect::Delete,
             EXPIRE => Effect::Expire,
             _ => {
-                let [version, create_revision, expiry, ttl_ms, value_bytes] = self.numbers();
+                let [version, create_revision, expiry, ttl_ms] = self.numbers();
+                let etag = Etag::from_bits(self.data.try_get_u64_le().ok()?);
+                let [value_bytes] = self.numbers();
                 let bytes = value_bytes as usize;
                 let value = if bytes > INLINE_BYTES_MAX {
                     large = self.large.next();
@@ -173,10 +180,10 @@ impl<'a> Iterator for ChunkReader<'a> {
                 } else {
                     Value::Present(self.data.split_off(..bytes)?)
                 };
-                let written = Written { value, version, create_revision, expiry, ttl_ms };
+                let written = Written { value, version, create_revision, etag, expiry, ttl_ms };
                 if kind == TOUCH { Effect::Touch(written) } else { Effect::Put(written) }
             }
         };
-        Some(Packed { change: Change { key, revision, effect, replaced }, large })
+        Some(Packed { change: Change { key, revision, mod_revision, effect, replaced }, large })
     }
 }

@@ -59,29 +59,27 @@ impl Recorder {
     /// Records that a stored record is replaced. `old` includes its hash.
     pub fn record(&mut self, key: &[u8], old: Option<(&Record, u64)>, new: Option<&Record>, at: Moment) {
         let Some(pending) = &mut self.pending else { return };
-        let mut push = |effect, replaced: Option<(&Record, u64)>| {
+        let mut push = |effect, mod_revision, replaced: Option<(&Record, u64)>| {
             let replaced = replaced.map(|(old, hash)| Replaced { hash, expiry: old.expiry });
-            pending.push(&Change { key, revision: at.revision, effect, replaced });
+            pending.push(&Change { key, revision: at.revision, mod_revision, effect, replaced });
         };
         let current = old.filter(|(old, _)| !old.has_expired(at.now));
         if old.is_some() && current.is_none() && !injected!(ExpiryNotRecorded) {
-            push(Effect::Expire, old);
+            push(Effect::Expire, at.revision, old);
         }
         if let Some(new) = new {
-            let is_touch = current.is_some_and(|(old, _)| {
-                old.create_revision == new.create_revision && old.version == new.version
-            });
+            let is_touch = current.is_some_and(|(old, _)| old.etag == new.etag);
             // Watchers don't need the value of a touch, so a large one must not displace those that they do need.
             let value = match new.value.len() {
                 bytes if is_touch && bytes > INLINE_BYTES_MAX => Value::Omitted { bytes },
                 _ => Value::Present(&new.value[..]),
             };
-            let Record { version, create_revision, expiry, .. } = *new;
+            let Record { version, create_revision, mod_revision, etag, expiry, .. } = *new;
             let written =
-                Written { value, version, create_revision, expiry, ttl_ms: time_to_live(new, at.now) };
-            push(if is_touch { Effect::Touch(written) } else { Effect::Put(written) }, current);
+                Written { value, version, create_revision, etag, expiry, ttl_ms: time_to_live(new, at.now) };
+            push(if is_touch { Effect::Touch(written) } else { Effect::Put(written) }, mod_revision, current);
         } else if current.is_some() {
-            push(Effect::Delete, current);
+            push(Effect::Delete, at.revision, current);
         }
     }
 

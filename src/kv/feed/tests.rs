@@ -1,5 +1,7 @@
 //! Tests which changes a ring keeps. The simulation tests how they reach watchers.
 
+use rushkv_protocol::Etag;
+
 use super::*;
 use crate::kv::Keys;
 
@@ -18,6 +20,7 @@ fn record(create_revision: u64, bytes: usize, expiry: u64) -> Record {
         version: 1,
         create_revision,
         mod_revision: create_revision,
+        etag: Etag::from_bits(create_revision),
         expiry,
     }
 }
@@ -59,7 +62,7 @@ fn a_write_to_an_expired_record_reports_the_expiry() {
     ] {
         let (ring, mut recorder) = started(&FeedMemory::new(KIB));
         let changes = || read(&ring, Keys::default(), 0, Detail::Events).unwrap().changes;
-        recorder.record(b"k", old.map(|old| (old, 1)), new, Moment { revision: 2, now: 10 });
+        recorder.record(b"k", old.map(|old| (old, 1)), new, Moment { revision: 2, now: 10, etag_seed: 0 });
         assert_eq!(changes(), [], "the engine does not have it yet");
         recorder.publish(2);
         assert_eq!(changes().iter().map(kind).collect::<Vec<_>>(), kinds);
@@ -70,12 +73,13 @@ fn a_write_to_an_expired_record_reports_the_expiry() {
 fn each_reader_gets_only_the_detail_that_it_needs() {
     let (ring, mut recorder) = started(&FeedMemory::new(64 * KIB));
     let old = record(1, 3, 20);
-    let new = Record { expiry: 30, mod_revision: 2, ..old.clone() };
-    recorder.record(b"k", Some((&old, 77)), Some(&new), Moment { revision: 2, now: 10 });
+    let new = Record { expiry: 30, ..old.clone() };
+    recorder.record(b"k", Some((&old, 77)), Some(&new), Moment { revision: 2, now: 10, etag_seed: 0 });
     recorder.publish(2);
     let touch = |value, replaced| {
-        let written = Written { value, version: 1, create_revision: 1, expiry: 30, ttl_ms: 20 };
-        Change { key: "k".into(), revision: 2, effect: Effect::Touch(written), replaced }
+        let written =
+            Written { value, version: 1, create_revision: 1, etag: old.etag, expiry: 30, ttl_ms: 20 };
+        Change { key: "k".into(), revision: 2, mod_revision: 1, effect: Effect::Touch(written), replaced }
     };
     let stored = touch(Value::Present(new.value.clone()), Some(Replaced { hash: 77, expiry: 20 }));
     assert_eq!(stored.clone().into_record(), ("k".into(), Some(new)));

@@ -19,11 +19,8 @@ fn additions_change_the_number_in_the_value() {
         assert_eq!(run(&mut bench, &mut machine, index, &[add(delta)]), [added]);
         assert_eq!(value(&bench), sum.to_string());
     }
-    let overflow = Err(Rejection {
-        current_version: 4,
-        problem: Some("nothing was added: the sum exceeds the range of 64-bit integers".into()),
-    });
-    assert_eq!(run(&mut bench, &mut machine, 5, &[add(3), add(i64::MAX)]), [overflow.clone(), overflow]);
+    let overflow = Err(Rejection { current_version: 4, cause: Cause::Overflow });
+    assert_eq!(run(&mut bench, &mut machine, 5, &[add(3), add(i64::MAX)]), [overflow, overflow]);
     assert_eq!(value(&bench), (i64::MAX - 2).to_string());
 }
 
@@ -34,8 +31,11 @@ fn nothing_is_added_to_a_value_that_is_not_a_number() {
     let texts = ["", "-", "five", "5\n", " 5", "5.0", "0x5", "9223372036854775808"];
     for (index, text) in (1..).zip(texts) {
         let outcomes = run(&mut bench, &mut machine, index, &[put("k", text, Precondition::None), add(1)]);
-        let problem = Some("nothing was added: the value is not a 64-bit integer".into());
-        assert_eq!(outcomes[1], Err(Rejection { current_version: index, problem }), "{text:?}");
+        assert_eq!(
+            outcomes[1],
+            Err(Rejection { current_version: index, cause: Cause::NotANumber }),
+            "{text:?}"
+        );
         assert_eq!(value(&bench), text);
     }
     let outcomes = run(&mut bench, &mut machine, 20, &[put("k", "+07", Precondition::None), add(1)]);
@@ -71,6 +71,7 @@ fn a_create_revision_identifies_a_key_until_it_is_deleted() {
         encode_command(&Command::Assign(Assignment { revision_base: 100, ..WHOLE })),
     );
     let mut run = |index, op| run(&mut bench, &mut machine, index, &[op]).remove(0);
+    let refused = |current_version| Err(Rejection { current_version, cause: Cause::CreateRevision });
     assert_eq!(run(1, put("k", "first", Absent)), written(1, 101));
     assert_eq!(run(2, put("k", "again", None)), written(2, 102));
     assert_eq!(run(3, put("k", "x", CreateRevision(102))), refused(2));

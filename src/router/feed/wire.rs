@@ -3,6 +3,7 @@
 //! The sender of a request adds its `cluster_id` and `users_revision`.
 
 use bytes::Bytes;
+use rushkv_protocol::Etag;
 
 use crate::error::{Error, Reason, Result};
 use crate::kv::feed::{
@@ -170,7 +171,8 @@ impl From<Change> for v1::Change {
         let mut message = v1::Change {
             kind: kind_of(&change.effect).into(),
             key: change.key,
-            mod_revision: change.revision,
+            revision: change.revision,
+            mod_revision: change.mod_revision,
             replaced_hash: replaced.hash,
             replaced_expiry: replaced.expiry,
             ..v1::Change::default()
@@ -178,6 +180,7 @@ impl From<Change> for v1::Change {
         if let Effect::Put(written) | Effect::Touch(written) = change.effect {
             message.version = written.version;
             message.create_revision = written.create_revision;
+            message.etag = written.etag.to_bits();
             message.expiry = written.expiry;
             message.ttl_ms = written.ttl_ms;
             match written.value {
@@ -194,12 +197,13 @@ impl TryFrom<v1::Change> for Change {
 
     fn try_from(message: v1::Change) -> Result<Change> {
         let kind = message.kind();
-        let v1::Change { version, create_revision, expiry, ttl_ms, .. } = message;
+        let v1::Change { revision, mod_revision, version, create_revision, expiry, ttl_ms, .. } = message;
+        let etag = Etag::from_bits(message.etag);
         let value = match message.omitted_bytes {
             0 => Value::Present(message.value),
             bytes => Value::Omitted { bytes: bytes as usize },
         };
-        let written = Written { value, version, create_revision, expiry, ttl_ms };
+        let written = Written { value, version, create_revision, etag, expiry, ttl_ms };
         let effect = match kind {
             EventKind::Put => Effect::Put(written),
             EventKind::Touch => Effect::Touch(written),
@@ -208,21 +212,23 @@ impl TryFrom<v1::Change> for Change {
             EventKind::Unspecified => return Err(missing("kind")),
         };
         let replaced = Replaced { hash: message.replaced_hash, expiry: message.replaced_expiry }.if_any();
-        Ok(Change { key: message.key, revision: message.mod_revision, effect, replaced })
+        Ok(Change { key: message.key, revision, mod_revision, effect, replaced })
     }
 }
 
 impl From<Change> for v1::Event {
     fn from(change: Change) -> v1::Event {
         let kind = kind_of(&change.effect).into();
-        let mut record = v1::Record { key: change.key, mod_revision: change.revision, ..Default::default() };
+        let mut record =
+            v1::Record { key: change.key, mod_revision: change.mod_revision, ..Default::default() };
         if let Effect::Put(written) | Effect::Touch(written) = change.effect {
             record.value = written.value.into_bytes();
             record.version = written.version;
             record.create_revision = written.create_revision;
+            record.etag = written.etag.to_wire();
             record.ttl_ms = written.ttl_ms;
         }
-        v1::Event { kind, record: Some(record) }
+        v1::Event { kind, record: Some(record), revision: change.revision }
     }
 }
 
@@ -320,7 +326,14 @@ mod tests {
 
     #[test]
     fn reads_survive_their_messages() {
-        let written = |value| Written { value, version: 2, create_revision: 3, expiry: 4, ttl_ms: 5 };
+        let written = |value| Written {
+            value,
+            version: 2,
+            create_revision: 3,
+            etag: Etag::from_bits(9),
+            expiry: 4,
+            ttl_ms: 5,
+        };
         let effects = [
             Effect::Put(written(Value::Present("v".into()))),
             Effect::Touch(written(Value::Omitted { bytes: 70_000 })),
@@ -328,8 +341,9 @@ mod tests {
             Effect::Expire,
         ];
         let replaced = Some(Replaced { hash: 6, expiry: 7 });
-        let changes =
-            effects.map(|effect| Change { key: "k".into(), revision: 8, effect, replaced }).to_vec();
+        let changes = effects
+            .map(|effect| Change { key: "k".into(), revision: 8, mod_revision: 7, effect, replaced })
+            .to_vec();
         let page = |next_key| Some(Page { records: changes[..1].to_vec(), next_key });
         let split = Stop::Split(Child { partition: PartitionId(4), first_hash: 1 << 63 });
         let stops = [

@@ -65,7 +65,8 @@ fn no_contact(partition: PartitionId, cause: Option<&Error>) -> Error {
 
 /// Returns the memory that an event needs, which is more than its encoded size.
 pub fn event_bytes(event: &Event) -> usize {
-    size_of::<Event>() + event.record.as_ref().map_or(0, |record| record.key.len() + record.value.len())
+    size_of::<Event>()
+        + event.record.as_ref().map_or(0, |record| record.key.len() + record.value.len() + record.etag.len())
 }
 
 /// One watch.

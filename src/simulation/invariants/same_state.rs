@@ -38,7 +38,13 @@ fn set_hash(group: GroupId, space: &Space) -> u64 {
     let records = kv::scan(&view, all(), Order::Ascending);
     records.fold(hash_of(&totals.hash.to_le_bytes()), |sum, pair| {
         let (key, record) = pair.unwrap();
-        let numbers = [record.version, record.create_revision, record.mod_revision, record.expiry];
+        let numbers = [
+            record.version,
+            record.create_revision,
+            record.mod_revision,
+            record.etag.to_bits(),
+            record.expiry,
+        ];
         let numbers = numbers.into_iter().flat_map(u64::to_le_bytes);
         let bytes: Vec<u8> = key.iter().chain(&record.value).copied().chain(numbers).collect();
         sum ^ hash_of(&bytes)

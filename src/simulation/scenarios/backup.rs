@@ -106,7 +106,7 @@ pub async fn cuts(seed: u64) {
                 copies.iter().filter(|(first, last, _)| (*first..=*last).contains(&state.revision))
             {
                 let mut hashes = BTreeMap::new();
-                for change in changes.iter().filter(|change| change.mod_revision <= state.revision) {
+                for change in changes.iter().filter(|change| change.revision <= state.revision) {
                     let old = hashes.insert(
                         &change.key,
                         Record::after(change).map_or(0, |it| it.hash(&change.key) as u64),
@@ -156,6 +156,7 @@ pub async fn restore(seed: u64) {
                         version,
                         create_revision: 1,
                         mod_revision: 1 << 30,
+                        etag: Default::default(),
                         expiry: 108_000,
                     };
                     let import = Import {

@@ -79,8 +79,8 @@ async fn contend(mut client: Client, rng: Rng, resource: &Resource, end: Instant
             let is_held = Instant::now() < held_until;
             match renewed {
                 Some(Reply::Outcome(_)) if is_held => held_until = renewed_until,
-                Some(Reply::Rejected(refused)) => {
-                    assert!(!is_held, "the lock with token {token} was lost early: {refused:?}");
+                Some(Reply::Rejected { .. }) => {
+                    assert!(!is_held, "the lock with token {token} was lost early");
                 }
                 _ => {}
             }

@@ -156,10 +156,12 @@ impl Follower {
         let mut copy = self.copy.borrow_mut();
         let old = copy.remove(&record.key);
         let follows = match (&old, kind) {
+            (Some(old), EventKind::Touch) => {
+                (old.etag, old.mod_revision) == (record.etag, record.mod_revision)
+            }
             (Some(old), _) if old.mod_revision >= record.mod_revision => false,
-            (Some(old), EventKind::Put | EventKind::Touch) => {
-                (old.create_revision, old.version + u64::from(*kind == EventKind::Put))
-                    == (record.create_revision, record.version)
+            (Some(old), EventKind::Put) => {
+                (old.create_revision, old.version + 1) == (record.create_revision, record.version)
             }
             (Some(old), EventKind::Expire) => old.ttl.is_some(),
             (None, EventKind::Put) => record.version == 1 || !self.is_complete.get(),

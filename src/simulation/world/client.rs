@@ -11,7 +11,7 @@ use super::rng::Rng;
 use super::trace::{Event, hash_of};
 use crate::error::{Error, Happened, Reason, Result};
 use crate::history::{Answer, Call, Condition, Operation};
-use crate::kv::{self, Action, Outcome, Precondition, Rejection, Txn, Write};
+use crate::kv::{self, Action, Outcome, Precondition, Txn, Write};
 use crate::placement::{self, RoutingTable};
 use crate::request::{Attempt, Consistency, Deadline, Routed, RoutedBatch, ScanQuery, WriteBatch};
 use crate::router::Router;
@@ -68,7 +68,9 @@ impl Request {
 pub enum Reply {
     Record(Option<kv::Record>),
     Outcome(Outcome),
-    Rejected(Rejection),
+    Rejected {
+        current_version: u64,
+    },
     Txn(TxnOutcome),
     /// The outcome of a write is unknown, or a read got no response.
     Unknown,
@@ -373,10 +375,8 @@ async fn execute(
 /// A failed precondition is a result for the history, unlike other errors.
 fn rejection(error: Error) -> Result<Reply> {
     let Some(version) = error.metadata.get("current_version") else { return Err(error) };
-    let problem = error.message.ends_with("the transaction had no effect").then(|| error.message.clone());
-    let rejection = Rejection { current_version: version.parse().unwrap(), problem };
-    assert_eq!(Error::from(rejection.clone()), error);
-    Ok(Reply::Rejected(rejection))
+    assert_eq!(error.reason, Reason::PreconditionFailed);
+    Ok(Reply::Rejected { current_version: version.parse().unwrap() })
 }
 
 fn name(key: u64) -> Bytes {
@@ -432,7 +432,7 @@ fn answer(key: u64, call: Call, reply: Reply) -> Answer {
             return Answer::Found { value, version: record.version, revision: record.mod_revision };
         }
         Reply::Unknown => return Answer::Unknown,
-        Reply::Rejected(Rejection { current_version, .. }) => {
+        Reply::Rejected { current_version } => {
             return Answer::Refused { current_version };
         }
         Reply::Outcome(outcome) => outcome,

@@ -100,7 +100,7 @@ def load(nodes, seconds):
             for node in nodes:
                 # A new client does not know the leaders, so two of three calls are forwarded.
                 node.cli("put", f"key-{next(keys)}", "value", ok=None)
-                node.cli("put", "taken", "value", "--if-match", "1-999", ok=None)
+                node.cli("put", "taken", "value", "--if-match", "0000000000000999", ok=None)
                 node.cli("get", "nothing-there", ok=None)
                 node.cli("scan", "--limit", "10", ok=None)
                 with socket.create_connection(("127.0.0.1", node.port), timeout=5) as garbage:

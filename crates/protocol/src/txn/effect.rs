@@ -89,7 +89,8 @@ impl Evaluation<'_> {
         for condition in &txn.conditions {
             succeeded = succeeded && self.holds(condition)?;
         }
-        let results = txn.branch(succeeded).iter().map(|op| self.execute(op)).collect::<Result<_>>()?;
+        let ops = txn.branch(succeeded).iter().enumerate();
+        let results = ops.map(|(position, op)| self.execute(op, position)).collect::<Result<_>>()?;
         let revision = self.at.revision;
         Ok(v1::TxnResponse { succeeded, revision, results, results_lost: false })
     }
@@ -101,6 +102,7 @@ impl Evaluation<'_> {
             Condition::Version(key, it) => self.get(key)?.unwrap_or_default().version == *it,
             Condition::CreateRevision(key, it) => self.get(key)?.unwrap_or_default().create_revision == *it,
             Condition::ModRevision(key, it) => self.get(key)?.unwrap_or_default().mod_revision == *it,
+            Condition::Etag(key, etag) => self.get(key)?.is_some_and(|record| record.etag == etag.to_wire()),
             Condition::Value(key, value) => self.get(key)?.is_some_and(|record| record.value == value),
             Condition::Unchanged { keys, count, revision } => {
                 let found = self.scan(keys, count.saturating_add(1), true, false)?;
@@ -109,7 +111,7 @@ impl Evaluation<'_> {
         })
     }
 
-    fn execute(&mut self, op: &Op) -> Result<v1::TxnResult> {
+    fn execute(&mut self, op: &Op, position: usize) -> Result<v1::TxnResult> {
         let result = match op {
             Op::Get(key) => {
                 let record = self.get(key)?;
@@ -124,7 +126,7 @@ impl Evaluation<'_> {
             Op::Write(write) => {
                 let stored = self.stored(&write.key)?;
                 let (outcome, effect) =
-                    write.clone().apply(stored.as_ref(), self.at).map_err(|rejection| {
+                    write.clone().apply(stored.as_ref(), self.at, position).map_err(|rejection| {
                         let error = Error::from(rejection);
                         Error {
                             message: format!(

@@ -12,7 +12,7 @@ use crate::error::{Result, invalid};
 use crate::keys::quoted;
 use crate::limits::{MESSAGE_BYTES_MAX, TXN_ITEMS_MAX, TXN_RANGES_MAX, check_key, check_size};
 use crate::partitioning::hash_tag;
-use crate::{Keys, Outcome, Record, Write};
+use crate::{Etag, Keys, Outcome, Record, Write};
 
 /// Conditions, and the operations to run if they hold or if they don't. All keys must have the same
 /// [tag](crate::partitioning::hash_tag). Run it with `Client::txn`.
@@ -37,7 +37,7 @@ pub struct Txn {
     pub otherwise: Vec<Op>,
 }
 
-/// A condition of a [`Txn`]. A missing key has version 0 and revisions 0.
+/// A condition of a [`Txn`]. A missing key has version 0 and revisions 0. A touch breaks no condition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "server", derive(borsh::BorshSerialize))]
 #[non_exhaustive]
@@ -50,8 +50,10 @@ pub enum Condition {
     Version(Bytes, u64),
     /// The key has this [create revision](Record::create_revision).
     CreateRevision(Bytes, u64),
-    /// The key has this [revision](Record::mod_revision), so it was neither written nor touched since it was read.
+    /// The key has this [revision](Record::mod_revision), so no put or addition has changed it since it was read.
     ModRevision(Bytes, u64),
+    /// The key exists and has this [ETag](Record::etag).
+    Etag(Bytes, Etag),
     /// The key exists and has this value.
     Value(Bytes, Bytes),
     /// The range has `count` records, none of which is newer than `revision`: it is as a scan at that revision found it.
@@ -194,9 +196,9 @@ impl Txn {
 impl Txn {
     /// Returns the accesses of the conditions and of both branches.
     pub fn accesses(&self) -> impl Iterator<Item = Access<'_>> {
-        use Condition::*;
+        use Condition::{Absent, CreateRevision, Etag, Exists, ModRevision, Unchanged, Value, Version};
         let conditions = self.conditions.iter().map(|condition| match condition {
-            Exists(key) | Absent(key) | Value(key, _) => Access::Read(key),
+            Exists(key) | Absent(key) | Etag(key, _) | Value(key, _) => Access::Read(key),
             Version(key, _) | CreateRevision(key, _) | ModRevision(key, _) => Access::Read(key),
             Unchanged { keys, .. } => Access::Scan(keys),
         });

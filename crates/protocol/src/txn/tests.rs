@@ -23,7 +23,7 @@ impl Store {
         txn.check()?;
         assert_eq!(Txn::from_wire(txn.to_wire(None)), Ok((txn.clone(), None)));
         self.index += 1;
-        let at = Moment { revision: BASE + self.index, now: self.now };
+        let at = Moment { revision: BASE + self.index, now: self.now, etag_seed: 0 };
         Ok(txn.outcome(txn.evaluate(&mut self.records, at, |_| Ok(()))?.0).unwrap())
     }
 
@@ -48,7 +48,8 @@ fn conditions_treat_missing_and_expired_keys_alike() {
         Condition::Value(key(), "".into()),
         Condition::Version(key(), 1),
         Condition::CreateRevision(key(), BASE + 1),
-        Condition::ModRevision(key(), BASE + 2),
+        Condition::ModRevision(key(), BASE + 1),
+        Condition::Etag(key(), Etag::of_write(0, BASE + 1, 0)),
     ];
     let missing = [Condition::Absent(key()), Condition::Version(key(), 0), Condition::ModRevision(key(), 0)];
     store.write(Write::put(key(), ""));
@@ -69,6 +70,7 @@ fn any_change_under_a_prefix_fails_its_condition() {
     let (delete, create) = (Write::delete("{t}/1"), Write::put("{t}/2", "v"));
     for (writes, holds) in [
         (vec![Write::put("{t}0", "v")], true),
+        (vec![Write::touch("{t}/1", Duration::from_secs(1)), Write::persist("{t}/1")], true),
         (vec![Write::put("{t}/1", "v")], false),
         (vec![delete.clone()], false),
         (vec![create.clone()], false),
@@ -88,6 +90,15 @@ fn operations_see_earlier_ones_and_may_repeat_a_key() {
     let results = Store::default().run(txn).unwrap().results.unwrap();
     let [_, OpResult::Write(added), OpResult::Scan(found)] = &results[..] else { panic!("{results:?}") };
     assert_eq!((added.sum, &found[0].value[..], found[0].version), (Some(3), &b"3"[..], 2));
+}
+
+#[test]
+fn a_key_that_is_created_twice_gets_two_etags() {
+    let txn = Txn::default().then(Write::put("k", "a")).then(Write::delete("k")).then(Write::put("k", "b"));
+    let results = Store::default().run(txn).unwrap().results.unwrap();
+    let [OpResult::Write(first), _, OpResult::Write(second)] = &results[..] else { panic!("{results:?}") };
+    assert_eq!((first.version, first.revision), (second.version, second.revision));
+    assert_ne!(first.etag, second.etag);
 }
 
 #[test]

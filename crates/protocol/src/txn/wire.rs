@@ -50,7 +50,8 @@ impl Txn {
 fn condition_to_wire(condition: Condition) -> v1::Condition {
     let (key, test) = match condition {
         Condition::Exists(key) => (key, Test::Exists(true)),
-        Condition::Absent(key) => (key, Test::Exists(false)),
+        Condition::Absent(key) => (key, Test::Absent(true)),
+        Condition::Etag(key, etag) => (key, Test::Etag(etag.to_wire())),
         Condition::Version(key, version) => (key, Test::Version(version)),
         Condition::CreateRevision(key, revision) => (key, Test::CreateRevision(revision)),
         Condition::ModRevision(key, revision) => (key, Test::ModRevision(revision)),
@@ -65,8 +66,9 @@ fn condition_to_wire(condition: Condition) -> v1::Condition {
 
 fn condition_from_wire(v1::Condition { key, test }: v1::Condition) -> Result<Condition> {
     Ok(match test {
-        Some(Test::Exists(true)) => Condition::Exists(key),
-        Some(Test::Exists(false)) => Condition::Absent(key),
+        Some(Test::Exists(true) | Test::Absent(false)) => Condition::Exists(key),
+        Some(Test::Absent(true) | Test::Exists(false)) => Condition::Absent(key),
+        Some(Test::Etag(etag)) => Condition::Etag(key, etag.parse()?),
         Some(Test::Version(version)) => Condition::Version(key, version),
         Some(Test::CreateRevision(revision)) => Condition::CreateRevision(key, revision),
         Some(Test::ModRevision(revision)) => Condition::ModRevision(key, revision),
@@ -75,7 +77,7 @@ fn condition_from_wire(v1::Condition { key, test }: v1::Condition) -> Result<Con
             Condition::Unchanged { keys: Keys::from_wire(prefix, start, end)?, count, revision }
         }
         Some(Test::Unchanged(_)) => return invalid("the condition unchanged has a key; set its prefix"),
-        None => return invalid("a condition has no test; set exists, value or mod_revision, for example"),
+        None => return invalid("a condition has no test; set etag, exists or absent, for example"),
     })
 }
 

@@ -182,9 +182,6 @@ impl Write {
             Precondition::CreateRevision(0) => {
                 "the precondition requires create_revision 0, which no key has; use absent = true"
             }
-            Precondition::Etag(Etag { create_revision: 0, .. } | Etag { version: 0, .. }) => {
-                "the etag of the precondition contains 0, which no key has; use absent = true"
-            }
             Precondition::Absent if self.action == Action::Delete => {
                 "a delete with absent = true would do nothing; omit the precondition"
             }
@@ -216,12 +213,14 @@ fn milliseconds(duration: Duration) -> u64 {
 #[cfg_attr(feature = "server", derive(borsh::BorshSerialize, borsh::BorshDeserialize))]
 #[non_exhaustive]
 pub struct Outcome {
-    /// The revision of the write. If it changed a record, this is its [`mod_revision`](crate::Record::mod_revision).
+    /// The revision of the write. If it set a value, this is the key's [`mod_revision`](crate::Record::mod_revision).
     pub revision: u64,
     /// Whether the key existed before the write.
     pub existed: bool,
     /// The new [version](crate::Record::version) of the key if the write set a value, otherwise 0.
     pub version: u64,
+    /// The ETag of the key after the write, or `None` if the key does not exist then.
+    pub etag: Option<Etag>,
     /// The new value after an addition.
     pub sum: Option<i64>,
 }
@@ -251,7 +250,7 @@ mod tests {
             (put(1, limits::VALUE_BYTES_MAX + 1), too_large),
             (put(1, 1).only_if(Precondition::Absent), None),
             (put(1, 1).only_if(Precondition::CreateRevision(0)), invalid),
-            (put(1, 1).only_if(Precondition::Etag(Etag { create_revision: 1, version: 0 })), invalid),
+            (Write::delete("k").only_if(Precondition::Exists), None),
             (Write::delete("k").only_if(Precondition::Version(0)), invalid),
             (Write::delete("k").only_if(Precondition::Absent), invalid),
             (touch(Duration::from_micros(999)), invalid),

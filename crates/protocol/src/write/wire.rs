@@ -110,9 +110,8 @@ fn precondition_to_wire(precondition: Precondition) -> Option<v1::Precondition> 
         Precondition::Version(version) => Condition::Version(version),
         Precondition::Absent => Condition::Absent(true),
         Precondition::CreateRevision(revision) => Condition::CreateRevision(revision),
-        Precondition::Etag(Etag { create_revision, version }) => {
-            Condition::Etag(v1::Etag { create_revision, version })
-        }
+        Precondition::Etag(etag) => Condition::Etag(etag.to_wire()),
+        Precondition::Exists => Condition::Exists(true),
     };
     Some(v1::Precondition { condition: Some(condition) })
 }
@@ -120,52 +119,83 @@ fn precondition_to_wire(precondition: Precondition) -> Option<v1::Precondition> 
 fn precondition_from_wire(precondition: Option<v1::Precondition>) -> Result<Precondition> {
     let Some(precondition) = precondition else { return Ok(Precondition::None) };
     match precondition.condition {
-        None => invalid("the precondition is empty; set etag or absent = true, or omit the precondition"),
+        None => invalid("the precondition is empty; set etag, exists or absent, or omit the precondition"),
+        // A flag that is off could also mean that there is no precondition.
         Some(Condition::Absent(false)) => {
-            invalid("the precondition has absent = false; set etag, or omit the precondition")
+            invalid("the precondition has absent = false; set exists = true, or omit the precondition")
+        }
+        Some(Condition::Exists(false)) => {
+            invalid("the precondition has exists = false; set absent = true, or omit the precondition")
         }
         Some(Condition::Absent(true)) => Ok(Precondition::Absent),
+        Some(Condition::Exists(true)) => Ok(Precondition::Exists),
         Some(Condition::Version(version)) => Ok(Precondition::Version(version)),
         Some(Condition::CreateRevision(revision)) => Ok(Precondition::CreateRevision(revision)),
-        Some(Condition::Etag(v1::Etag { create_revision, version })) => {
-            Ok(Precondition::Etag(Etag { create_revision, version }))
-        }
+        Some(Condition::Etag(etag)) => etag.parse().map(Precondition::Etag),
     }
+}
+
+impl From<Outcome> for v1::PutResponse {
+    fn from(outcome: Outcome) -> v1::PutResponse {
+        v1::PutResponse { version: outcome.version, revision: outcome.revision, etag: etag_of(&outcome) }
+    }
+}
+
+impl From<Outcome> for v1::DeleteResponse {
+    fn from(outcome: Outcome) -> v1::DeleteResponse {
+        v1::DeleteResponse { existed: outcome.existed, revision: outcome.revision }
+    }
+}
+
+impl From<Outcome> for v1::TouchResponse {
+    fn from(outcome: Outcome) -> v1::TouchResponse {
+        v1::TouchResponse { existed: outcome.existed, revision: outcome.revision, etag: etag_of(&outcome) }
+    }
+}
+
+impl From<Outcome> for v1::AddResponse {
+    fn from(outcome: Outcome) -> v1::AddResponse {
+        let Outcome { version, revision, sum, .. } = outcome;
+        v1::AddResponse { value: sum.unwrap_or(0), version, revision, etag: etag_of(&outcome) }
+    }
+}
+
+fn etag_of(outcome: &Outcome) -> String {
+    outcome.etag.map(Etag::to_wire).unwrap_or_default()
 }
 
 #[doc(hidden)]
 impl Outcome {
     /// Returns the response to a write with this action.
     pub fn to_wire(self, action: &Action) -> Response {
-        let Outcome { revision, existed, version, sum } = self;
         match action {
-            Action::Put { .. } | Action::PutKeepingTtl { .. } => {
-                Response::Put(v1::PutResponse { version, revision })
-            }
-            Action::Delete => Response::Delete(v1::DeleteResponse { existed, revision }),
-            Action::Touch { .. } | Action::Persist => {
-                Response::Touch(v1::TouchResponse { existed, revision })
-            }
-            Action::Add { .. } => {
-                Response::Add(v1::AddResponse { value: sum.unwrap_or(0), version, revision })
-            }
+            Action::Put { .. } | Action::PutKeepingTtl { .. } => Response::Put(self.into()),
+            Action::Delete => Response::Delete(self.into()),
+            Action::Touch { .. } | Action::Persist => Response::Touch(self.into()),
+            Action::Add { .. } => Response::Add(self.into()),
         }
     }
 
     /// Converts the response to a write with this action. Returns `None` for an error, or the response to another action.
     pub fn from_wire(response: &Response, action: &Action) -> Option<Outcome> {
-        let with_value = |version, revision, sum| Outcome { revision, existed: version > 1, version, sum };
-        let outcome = match *response {
-            Response::Put(v1::PutResponse { version, revision }) => with_value(version, revision, None),
-            Response::Delete(v1::DeleteResponse { existed, revision })
-            | Response::Touch(v1::TouchResponse { existed, revision }) => {
-                Outcome { revision, existed, ..Outcome::default() }
-            }
-            Response::Add(v1::AddResponse { value, version, revision }) => {
-                with_value(version, revision, Some(value))
-            }
-            Response::Error(_) => return None,
+        let with_value = |version, revision, etag: &str, sum| {
+            Some(Outcome { revision, existed: version > 1, version, etag: Some(Etag::from_wire(etag)?), sum })
         };
-        (outcome.to_wire(action) == *response).then_some(outcome)
+        match (response, action) {
+            (Response::Put(put), Action::Put { .. } | Action::PutKeepingTtl { .. }) => {
+                with_value(put.version, put.revision, &put.etag, None)
+            }
+            (Response::Add(add), Action::Add { .. }) => {
+                with_value(add.version, add.revision, &add.etag, Some(add.value))
+            }
+            (Response::Delete(delete), Action::Delete) => {
+                Some(Outcome { revision: delete.revision, existed: delete.existed, ..Outcome::default() })
+            }
+            (Response::Touch(touch), Action::Touch { .. } | Action::Persist) => {
+                let etag = Etag::from_wire(&touch.etag);
+                Some(Outcome { revision: touch.revision, existed: touch.existed, etag, ..Outcome::default() })
+            }
+            _ => None,
+        }
     }
 }

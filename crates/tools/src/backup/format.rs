@@ -9,7 +9,7 @@ use super::target::Target;
 use super::{Result, blocking};
 use crate::terminal::Fault;
 
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 
 /// No file is larger before compression.
 const CONTENT_BYTES_MAX: usize = 64 << 20;
@@ -71,7 +71,7 @@ fn unpack<M: Message + Default>(name: &str, file: &[u8]) -> std::result::Result<
     let Some((&VERSION, compressed)) =
         body.ok_or("is corrupted: its checksum does not match")?.0.split_last()
     else {
-        return Err("has an unknown format; use a newer rushkvctl".into());
+        return Err("has an unknown format; use the version of rushkvctl that wrote it".into());
     };
     let sized =
         lz4_flex::block::uncompressed_size(compressed).ok().filter(|(size, _)| *size <= CONTENT_BYTES_MAX);

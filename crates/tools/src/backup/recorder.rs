@@ -104,7 +104,7 @@ impl Recorder {
             cut.partitions.iter().map(|state| (state.partition, state.revision)).collect();
         let split = |frame: &mut Frame| {
             let at =
-                frame.changes.partition_point(|it| Some(&it.mod_revision) <= revisions.get(&frame.partition));
+                frame.changes.partition_point(|it| Some(&it.revision) <= revisions.get(&frame.partition));
             Frame { changes: frame.changes.split_off(at), page: Vec::new(), ..*frame }
         };
         let later: Vec<Frame> = self.frames.iter_mut().map(split).collect();

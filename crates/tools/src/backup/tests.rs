@@ -17,7 +17,14 @@ use crate::terminal::text;
 
 /// The only key of the only partition is overwritten at each revision.
 fn record(revision: u64) -> Record {
-    Record { value: "v".into(), version: revision, create_revision: 1, mod_revision: revision, expiry: 0 }
+    Record {
+        value: "v".into(),
+        version: revision,
+        create_revision: 1,
+        mod_revision: revision,
+        etag: Default::default(),
+        expiry: 0,
+    }
 }
 
 fn hash(revision: u64) -> u64 {

@@ -62,7 +62,8 @@ const TXN_EXAMPLES: &str = r"Conditions:
   KEY absent               KEY etag ETAG            KEY create-revision N
   KEY value TEXT           PREFIX empty             PREFIX unchanged COUNT REVISION
 
-  For unchanged, use the number of records and the revision from an earlier txn -o json with a scan.
+  A touch breaks no condition. For unchanged, use the number of records and the revision
+  from an earlier txn -o json with a scan.
 
 Example:
   rushkv-cli txn --if '{u1}/plan value free' \
@@ -120,7 +121,7 @@ pub enum Command {
     #[command(alias = "add")]
     Incr(Incr),
     /// Remove the time to live of a key; exits with 3 if the key does not exist
-    Persist(Ttl),
+    Persist(Persist),
     /// Run several operations, all or none; exits with 4 if a condition does not hold
     ///
     /// All keys must have the same tag in braces, such as {bank}/alice and {bank}/bob. Operations are put, get, delete,
@@ -232,28 +233,34 @@ pub struct Put {
     #[arg(long, conflicts_with = "ttl")]
     pub keep_ttl: bool,
     #[command(flatten)]
-    pub condition: PutCondition,
+    pub condition: OnlyIf,
     /// Whether the command comes from a batch or the prompt. If so, the value `-` does not mean stdin.
     #[arg(skip)]
     pub raw: bool,
 }
 
+// The precondition of a write. clap would take a doc comment for the description of each command.
 #[derive(Debug, Clone, Copy, Default, PartialEq, ClapArgs)]
-pub struct PutCondition {
-    /// Write only if the key has not changed since `get -o json` printed this ETag
-    #[arg(long, value_name = "ETAG", conflicts_with = "if_absent")]
+#[group(multiple = false)]
+pub struct OnlyIf {
+    /// Only if the key still has this ETag; reads and writes print it with -o json
+    #[arg(long, value_name = "ETAG")]
     pub if_match: Option<Etag>,
-    /// Write only if the key does not exist
+    /// Only if the key exists
+    #[arg(long)]
+    pub if_exists: bool,
+    /// Only if the key does not exist
     #[arg(long)]
     pub if_absent: bool,
 }
 
-impl PutCondition {
+impl OnlyIf {
     pub fn precondition(self) -> Precondition {
-        match (self.if_match, self.if_absent) {
-            (Some(etag), _) => Precondition::Etag(etag),
-            (None, true) => Precondition::Absent,
-            (None, false) => Precondition::None,
+        match self {
+            OnlyIf { if_match: Some(etag), .. } => Precondition::Etag(etag),
+            OnlyIf { if_exists: true, .. } => Precondition::Exists,
+            OnlyIf { if_absent: true, .. } => Precondition::Absent,
+            _ => Precondition::None,
         }
     }
 }
@@ -275,11 +282,10 @@ pub struct Delete {
     /// The key
     #[arg(required_unless_present = "prefix")]
     pub key: Option<OsString>,
-    /// Delete only if the key has not changed since `get -o json` printed this ETag
-    #[arg(long, value_name = "ETAG")]
-    pub if_match: Option<Etag>,
+    #[command(flatten)]
+    pub condition: OnlyIf,
     /// Delete all keys with this prefix, and print their number
-    #[arg(long, value_name = "PREFIX", conflicts_with_all = ["key", "if_match"])]
+    #[arg(long, value_name = "PREFIX", conflicts_with_all = ["key", "OnlyIf"])]
     pub prefix: Option<OsString>,
     /// Delete a prefix without confirmation; required in batches and without a terminal
     #[arg(long)]
@@ -299,6 +305,16 @@ pub struct Touch {
     /// Time until the key expires: 500ms, 30s, 12h, 90d
     #[arg(value_name = "TIME", value_parser = text::duration)]
     pub ttl: Duration,
+    #[command(flatten)]
+    pub condition: OnlyIf,
+}
+
+#[derive(Debug, Clone, PartialEq, ClapArgs)]
+pub struct Persist {
+    /// The key
+    pub key: OsString,
+    #[command(flatten)]
+    pub condition: OnlyIf,
 }
 
 #[derive(Debug, Clone, PartialEq, ClapArgs)]
@@ -317,6 +333,8 @@ pub struct Incr {
     /// Time until the key expires if this command creates it: 500ms, 30s, 12h, 90d [default: never]
     #[arg(long, value_name = "TIME", value_parser = text::duration)]
     pub ttl: Option<Duration>,
+    #[command(flatten)]
+    pub condition: OnlyIf,
 }
 
 #[derive(Debug, Clone, PartialEq, ClapArgs)]

@@ -43,7 +43,7 @@ pub fn record(input: &[u8]) -> bool {
 pub fn line_seeds() -> Vec<Vec<u8>> {
     let lines = [
         "put k v; get k; delete k; exists k",
-        "put --if-match 3-1 k \"a;b\"; put --if-absent -- -k \\\"",
+        "put --if-match 0000000000000301 k \"a;b\"; put --if-absent -- -k \\\"",
         "put \"a b\" v; put --value='' 'a b'; scan --prefix=\"a\\nb\"",
         "scan p --limit 3 --keys-only --reverse; scan --start a --end b",
         "get --help; cluster; stats; help; q; bench -c 2 -d 1s; import f.jsonl; export -",

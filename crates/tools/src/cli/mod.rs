@@ -23,7 +23,7 @@ use super::terminal::{Fault, Outcome, Printer, signals};
 use args::{Args, Command, Delete};
 use batch::line::Line;
 use commands::data::bytes;
-use rushkv_client::{Client, Write};
+use rushkv_client::Client;
 
 /// Returns the definition of the command line, for generated documentation.
 pub fn command() -> clap::Command {
@@ -139,21 +139,19 @@ impl Session {
             return Err(Fault::Usage("stdin contains the commands of the batch; use a file".into()));
         }
         let exit = match command {
-            Command::Put(args) => commands::data::put(self, args).await?,
             Command::Get(args) => commands::data::get(self, args).await?,
             Command::Delete(Delete { prefix: Some(prefix), yes, .. }) => {
                 commands::prefix_deletion::run(self, bytes(prefix), yes).await?
             }
-            Command::Delete(args) => commands::data::delete(self, args).await?,
+            Command::Put(_)
+            | Command::Delete(_)
+            | Command::Touch(_)
+            | Command::Persist(_)
+            | Command::Incr(_) => commands::write::run(self, commands::write::of_command(command)?).await?,
             Command::Exists(args) => commands::data::exists(self, args).await?,
-            Command::Touch(args) => {
-                commands::data::touch(self, Write::touch(bytes(args.key), args.ttl)).await?
-            }
-            Command::Persist(args) => commands::data::touch(self, Write::persist(bytes(args.key))).await?,
             Command::Txn(args) => commands::txn::run(self, args).await?,
             Command::Watch(args) => commands::watch::run(self, args).await?,
             Command::Ttl(args) => commands::data::ttl(self, args).await?,
-            Command::Incr(args) => commands::data::incr(self, args).await?,
             Command::Lock(args) => commands::lock::run(self, args).await?,
             Command::Scan(args) => commands::data::scan(self, args).await?,
             Command::Cluster => commands::info::cluster(self).await?,

@@ -23,7 +23,7 @@ async fn subcommands_put_get_and_delete() {
     let output = cli(&fake, &["get", "k", "-o", "table"]).await;
     assert_eq!(output.text(), "v 1\n");
     let output = cli(&fake, &["get", "k", "-o", "json", "--stale"]).await;
-    let want = r#"{"create_revision":1,"etag":"1-1","key":"k","mod_revision":1,"stale":true,"value":"v 1","version":1}"#;
+    let want = r#"{"create_revision":1,"etag":"0000000000001000","key":"k","mod_revision":1,"stale":true,"value":"v 1","version":1}"#;
     assert_eq!(output.text().trim_end(), want);
     let output = cli(&fake, &["exists", "k"]).await;
     assert_eq!((output.text().as_str(), output.exit), ("yes\n", 0));
@@ -68,7 +68,8 @@ async fn counters_are_incremented() {
         assert_eq!(cli(&fake, words).await.text(), sum);
     }
     let output = cli(&fake, &["incr", "n", "-o", "json"]).await;
-    assert_eq!(output.text(), "{\"key\":\"n\",\"revision\":4,\"value\":-7,\"version\":4}\n");
+    let want = r#"{"etag":"0000000000004000","existed":true,"key":"n","revision":4,"value":-7,"version":4}"#;
+    assert_eq!(output.text().trim_end(), want);
     fake.put("text", "v");
     assert_eq!(cli(&fake, &["-batch", "-commands=incr text; incr n -1"]).await.exit, 4);
 }
@@ -119,12 +120,12 @@ async fn preconditions_are_checked() {
     let output = cli(&fake, &["put", "k", "2", "--if-absent"]).await;
     assert_eq!(output.exit, 4);
     insta::assert_snapshot!("conflict", output.err);
-    let output = cli(&fake, &["put", "k", "2", "--if-match", "1-7", "-o", "json"]).await;
+    let output = cli(&fake, &["put", "k", "2", "--if-match", "0000000000000007", "-o", "json"]).await;
     assert_eq!(output.exit, 4);
     insta::assert_snapshot!("conflict_json", output.err.replace(&fake.address, "SERVER"));
-    assert_eq!(cli(&fake, &["put", "k", "2", "-if-match=1-1"]).await.exit, 0);
-    assert_eq!(cli(&fake, &["delete", "k", "--if-match", "1-1"]).await.exit, 4);
-    assert_eq!(cli(&fake, &["delete", "k", "--if-match", "1-2"]).await.exit, 0);
+    assert_eq!(cli(&fake, &["put", "k", "2", "-if-match=0000000000001000"]).await.exit, 0);
+    assert_eq!(cli(&fake, &["delete", "k", "--if-match", "0000000000001000"]).await.exit, 4);
+    assert_eq!(cli(&fake, &["delete", "k", "--if-exists"]).await.exit, 0);
 }
 
 #[tokio::test]

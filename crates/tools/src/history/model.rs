@@ -92,6 +92,8 @@ pub(super) struct Record {
     pub version: u64,
     /// `None` if no response has contained the revision yet.
     pub revision: Option<u64>,
+    /// If the revision is unknown: the last one that was known before the write. Otherwise 0.
+    pub written_after: u64,
     /// The time after which the record may disappear, or `u64::MAX` if it does not expire.
     pub expires_ns: u64,
 }
@@ -118,7 +120,8 @@ impl State {
     }
 
     fn put(self, value: u64, revision: Option<u64>, expires_ns: u64) -> State {
-        let record = Record { value, version: self.version() + 1, revision, expires_ns };
+        let written_after = if revision.is_none() { self.revision } else { 0 };
+        let record = Record { value, version: self.version() + 1, revision, written_after, expires_ns };
         State { record: Some(record), revision: revision.unwrap_or(self.revision) }
     }
 
@@ -146,11 +149,14 @@ impl State {
                     self.record.filter(|record| record.value == value && record.version == version)?;
                 match record.revision {
                     Some(known) => (known == revision).then_some(self),
-                    None if is_newer(revision) => {
-                        let record = Some(Record { revision: Some(revision), ..record });
-                        Some(State { record, revision })
+                    None => {
+                        // A later revision is that of a touch, which came after the write.
+                        let is_before_touch =
+                            self.revision == record.written_after || revision < self.revision;
+                        let known = Record { revision: Some(revision), written_after: 0, ..record };
+                        (revision > record.written_after && is_before_touch)
+                            .then_some(State { record: Some(known), revision: revision.max(self.revision) })
                     }
-                    None => None,
                 }
             }
             (
@@ -170,16 +176,11 @@ impl State {
             }
             (Call::Touch { .. }, Answer::Touched { existed, revision }) => {
                 let is_possible = self.record.is_some() == existed && is_newer(revision);
-                let touched = |record: Record| Record {
-                    revision: Some(revision),
-                    expires_ns: call.expires_ns(),
-                    ..record
-                };
+                let touched = |record: Record| Record { expires_ns: call.expires_ns(), ..record };
                 is_possible.then_some(State { record: self.record.map(touched), revision })
             }
             (Call::Touch { .. }, Answer::Unknown) => {
-                let touched =
-                    |record: Record| Record { revision: None, expires_ns: call.expires_ns(), ..record };
+                let touched = |record: Record| Record { expires_ns: call.expires_ns(), ..record };
                 self.record.map(|record| State { record: Some(touched(record)), ..self })
             }
             (Call::Add { delta }, Answer::Added { value, version, revision }) => {

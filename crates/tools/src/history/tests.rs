@@ -127,10 +127,16 @@ fn records_may_expire_late_but_never_early() {
     assert!(is_valid(&[operation(2, (202, 203), put(2), written(1, 2))]), "nobody saw that it had expired");
 
     assert!(!is_valid(&[touched.clone(), get(198, Answer::Missing)]));
-    assert!(is_valid(&[touched.clone(), get(150, found(1, 1, 2)), get(199, Answer::Missing)]));
+    assert!(is_valid(&[touched.clone(), get(150, found(1, 1, 1)), get(199, Answer::Missing)]));
+    assert!(!is_valid(&[touched.clone(), get(150, found(1, 1, 2))]), "a touch keeps the revision");
     assert!(!is_valid(&[touch(Answer::Touched { existed: false, revision: 2 })]));
     assert!(is_valid(&[touch(Answer::Unknown), get(150, Answer::Missing)]), "the touch had no effect");
-    assert!(is_valid(&[touch(Answer::Unknown), get(150, found(1, 1, 2))]));
+    assert!(is_valid(&[touch(Answer::Unknown), get(150, found(1, 1, 1))]));
+    let (unknown, late) =
+        (operation(2, (30, 31), put(2), Answer::Unknown), Answer::Touched { existed: true, revision: 5 });
+    for (revision, expected) in [(1, false), (3, true)] {
+        assert_eq!(is_valid(&[unknown.clone(), touch(late), get(150, found(2, 2, revision))]), expected);
+    }
     let put_again = operation(2, (30, 31), put(2), written(2, 2));
     assert!(!is_valid(&[put_again, get(5000, Answer::Missing)]), "a put removes the expiry");
 }

@@ -12,13 +12,12 @@ use prost_reflect::{
     DynamicMessage, EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor, ReflectMessage as _,
     Value as Field,
 };
-use rushkv_protocol::{Etag, units};
+use rushkv_protocol::units;
 use serde_json::{Map, Value};
 
 use super::{OPAQUE, dynamic, fields, short_name};
 use crate::api::wire::invalid;
 use crate::error::{Error, Result, excerpt};
-use crate::proto::v1;
 
 /// Sets the fields in `object` on `message`, which has this descriptor. Fields that are named in `refused` count as
 /// unknown.
@@ -164,19 +163,14 @@ fn decode_value(field: &FieldDescriptor, spelling: Spelling, value: Value, path:
 fn decode_scalar(field: &FieldDescriptor, spelling: Spelling, value: &Value) -> Result<Field, String> {
     let text = text_of(value);
     match field.kind() {
-        Kind::Bytes if !value.is_string() => Err("a string".to_string()),
+        Kind::Bytes | Kind::String if !value.is_string() => Err("a string".to_string()),
+        Kind::String => Ok(Field::String(text.into_owned())),
         Kind::Bytes => decode_bytes(field, spelling, &text).map(|bytes| Field::Bytes(Bytes::from(bytes))),
         Kind::Bool => parse::<bool>(&text, "true or false").map(Field::Bool),
         Kind::Uint32 => parse::<u32>(&text, "an unsigned 32-bit integer").map(Field::U32),
         Kind::Uint64 => parse::<u64>(&text, "an unsigned 64-bit integer").map(Field::U64),
         Kind::Sint64 => parse::<i64>(&text, "a 64-bit integer").map(Field::I64),
         Kind::Enum(descriptor) => decode_enum(&descriptor, &text),
-        Kind::Message(descriptor) if descriptor.name() == "Etag" => {
-            // The quotes allow a client to copy the header `ETag`.
-            let etag = parse::<Etag>(text.trim_matches('"'), "an ETag such as 42-3")?;
-            let message = v1::Etag { create_revision: etag.create_revision, version: etag.version };
-            Ok(Field::Message(dynamic(&descriptor, &message)))
-        }
         _ => Err("a JSON object".to_string()),
     }
 }
@@ -218,6 +212,7 @@ fn text_of(value: &Value) -> Cow<'_, str> {
 mod tests {
     use super::*;
     use crate::api::http::json;
+    use crate::proto::v1;
 
     fn request<M: Message>(method: &str, text: &str, defaults: M) -> Result<M> {
         let descriptor = json::messages(&format!("/rushkv.v1.Kv/{method}")).input();

@@ -6,7 +6,6 @@ use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use prost::Message;
 use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, ReflectMessage as _, Value as Field};
-use rushkv_protocol::Etag;
 use serde::ser::{Serialize, SerializeMap as _, Serializer};
 
 use super::{OPAQUE, OPTIONAL, dynamic, fields, short_name};
@@ -80,17 +79,7 @@ fn serialize_message<S: Serializer>(message: &DynamicMessage, out: S) -> Result<
             (value, _) => object.serialize_entry(name, &Json(value))?,
         }
     }
-    if let Some(etag) = etag_of(message) {
-        object.serialize_entry("etag", &etag.to_string())?;
-    }
     object.end()
-}
-
-/// Returns the ETag if the message is a record that has one. Clients pass it back as a precondition.
-fn etag_of(message: &DynamicMessage) -> Option<Etag> {
-    let create_revision = message.get_field_by_name("create_revision")?.as_u64()?;
-    let version = message.get_field_by_name("version")?.as_u64()?;
-    (create_revision > 0 && version > 0).then_some(Etag { create_revision, version })
 }
 
 #[cfg(test)]
@@ -116,13 +105,14 @@ mod tests {
             version: 3,
             create_revision: 42,
             mod_revision: 50,
+            etag: "5f0c1d2e3a4b7000".into(),
             ttl_ms: 0,
         };
         let page = v1::ScanResponse { records: vec![record], page_token: Bytes::from_static(b"\xff") };
         let expected = json!({
             "records": [{
                 "key": "a\nb", "value_base64": "AA==", "version": 3, "create_revision": 42, "mod_revision": 50,
-                "etag": "42-3",
+                "etag": "5f0c1d2e3a4b7000",
             }],
             "page_token": "_w",
         });

@@ -41,7 +41,8 @@ const GRPC_FIELDS: [&str; 3] = [
 pub const OPAQUE: [&str; 2] = ["page_token", "position"];
 
 /// Fields that responses omit if they are 0, false or empty.
-pub const OPTIONAL: [&str; 6] = ["ttl_ms", "page_token", "position", "results_lost", "reset", "synced"];
+pub const OPTIONAL: [&str; 7] =
+    ["ttl_ms", "etag", "page_token", "position", "results_lost", "reset", "synced"];
 
 /// Fields that the routes of single keys take from the path, the body and the headers.
 pub const NOT_PARAMETERS: [&str; 3] = ["key", "value", "precondition"];

@@ -223,6 +223,7 @@ pub fn closed_assignment(state: &State, split: &Split) -> Assignment {
         last: split.last,
         generation,
         revision_base: state.revision_base,
+        etag_seed: state.etag_seed(),
         is_open: false,
         child: None,
     }

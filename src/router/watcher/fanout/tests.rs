@@ -52,7 +52,7 @@ fn started_at(revision: u64) -> Fanout {
 }
 
 fn change(key: &'static str, revision: u64) -> Change {
-    Change { key: key.into(), revision, effect: Effect::Delete, replaced: None }
+    Change { key: key.into(), revision, mod_revision: revision, effect: Effect::Delete, replaced: None }
 }
 
 #[test]

@@ -278,7 +278,9 @@ fn is_misspelt_condition(word: &str) -> bool {
     let name = word.trim_start_matches('-').split('=').next().unwrap_or_default();
     word.starts_with('-')
         && name.starts_with("if")
-        && ["if-absent", "if-match", "if-version"].iter().any(|flag| strsim::osa_distance(name, flag) <= 2)
+        && ["if-absent", "if-exists", "if-match", "if-version"]
+            .iter()
+            .any(|flag| strsim::osa_distance(name, flag) <= 2)
 }
 
 /// Returns whether a word is probably meant to be `--ttl`, given the word after it. Without the flag, the key would
@@ -297,10 +299,9 @@ fn is_misspelt_ttl(word: &str, next: Option<&str>) -> bool {
 pub const HELP: &str = "\
 Commands:
   put KEY VALUE        set a key; the value is the rest of the command, quotes included
-                       flags go before KEY     (--ttl TIME, --keep-ttl, --if-absent, --if-match ETAG, --value TEXT,
-                                                --value-file FILE)
+                       flags go before KEY     (--ttl TIME, --keep-ttl, --value TEXT, --value-file FILE)
   get KEY              print the value         (--stale, --touch TIME)
-  delete KEY, del KEY  delete a key            (--if-match ETAG, --prefix PREFIX)
+  delete KEY, del KEY  delete a key            (--prefix PREFIX)
   exists KEY           check whether a key exists
   touch KEY TIME       make a key expire after a time, such as 30s
   ttl KEY              print the time until a key expires
@@ -318,6 +319,7 @@ Commands:
   help, h              show this help
   exit, quit, q        exit
 
+  put --if-absent K V  each write takes --if-absent, --if-exists or --if-match ETAG
   get \"my key\"         quote a key that contains spaces
   get -- -key          write -- before a key that starts with a dash
   put --value \"\" KEY   set an empty value, or one that starts or ends with spaces";

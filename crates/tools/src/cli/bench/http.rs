@@ -71,10 +71,17 @@ impl HttpClient {
             other => other?,
         };
         let header = |name| response.headers().get(name).and_then(|it| it.to_str().ok()).unwrap_or_default();
-        let Etag { create_revision, version } = header("etag").trim_matches('"').parse()?;
-        let mod_revision = header("rushkv-revision").parse().map_err(unknown)?;
-        let value = response.into_body();
-        Ok(Some(v1::Record { key, value, version, create_revision, mod_revision, ttl_ms: 0 }.into()))
+        let number = |name| header(name).parse::<u64>().map_err(unknown);
+        let record = v1::Record {
+            key,
+            value: response.body().clone(),
+            version: number("rushkv-version")?,
+            create_revision: number("rushkv-create-revision")?,
+            mod_revision: number("rushkv-mod-revision")?,
+            etag: header("etag").trim_matches('"').into(),
+            ttl_ms: 0,
+        };
+        Ok(Some(record.into()))
     }
 
     pub async fn write(&self, write: Write) -> Result<Outcome> {
@@ -135,6 +142,7 @@ fn outcome(fields: &Value) -> Result<Outcome> {
     outcome.revision = fields["revision"].as_u64().ok_or_else(|| unknown("the response has no revision"))?;
     outcome.existed = fields["existed"] == true;
     outcome.version = fields["version"].as_u64().unwrap_or(0);
+    outcome.etag = fields["etag"].as_str().and_then(Etag::from_wire);
     outcome.sum = fields["value"].as_i64();
     Ok(outcome)
 }

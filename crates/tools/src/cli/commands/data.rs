@@ -1,22 +1,18 @@
-//! Implements the commands `put`, `get`, `delete`, `exists`, `touch`, `persist`, `ttl`, `incr` and `scan`.
+//! Implements the commands that read keys: `get`, `exists`, `ttl` and `scan`.
 
 use std::ffi::OsString;
-use std::io::Read as _;
 use std::os::unix::ffi::OsStringExt as _;
-use std::path::Path;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use serde_json::{Map, Value, json};
 
 use crate::cli::Session;
-use crate::cli::args::{Delete, Exists, Get, Incr, Put, Scan, Ttl};
+use crate::cli::args::{Exists, Get, Scan, Ttl};
 use crate::terminal::text::{escape, format_ttl, insert_bytes};
 use crate::terminal::{Fault, Format, Outcome, Printer};
-use rushkv_client::error::{Error, Reason};
-use rushkv_client::{Keys, Precondition, PutOptions, Record, ScanOptions, Write};
-use rushkv_protocol::limits;
+use rushkv_client::error::Reason;
+use rushkv_client::{Keys, Record, ScanOptions};
 
 /// Number of records that are used to calculate the column widths of a table. Later records with longer keys are not
 /// aligned.
@@ -33,52 +29,6 @@ pub(in crate::cli) fn bytes(text: OsString) -> Bytes {
 pub(super) fn keys(prefix: Option<OsString>, start: Option<OsString>, end: Option<OsString>) -> Keys {
     let [start, end] = [start, end].map(|bound| bound.map(bytes).unwrap_or_default());
     prefix.map(bytes).map_or(Keys { start, end }, Keys::prefix)
-}
-
-pub(super) fn write_of_put(put: Put) -> Result<Write, Fault> {
-    let key = bytes(put.key);
-    let value = match (put.value, put.text, put.value_file) {
-        (Some(value), _, _) if !put.raw && value == "-" => read_value(Path::new("-"))?,
-        (Some(value), _, _) | (_, Some(value), _) => bytes(value),
-        (_, _, Some(file)) => read_value(&file)?,
-        (None, None, None) => return Err(Fault::Usage("missing value".into())),
-    };
-    let precondition = put.condition.precondition();
-    Ok(match put.keep_ttl {
-        true => Write::put_keeping_ttl(key, value).only_if(precondition),
-        false => Write::put_with(key, value, PutOptions { precondition, ttl: put.ttl }),
-    })
-}
-
-pub(in crate::cli) async fn put(session: &mut Session, put: Put) -> Outcome {
-    let write = write_of_put(put)?;
-    let (key, precondition) = (write.key.clone(), write.precondition);
-    let written = session.client.write(write).await;
-    let written = written.map_err(|error| name_etag(error, precondition))?;
-    match session.printer.format() {
-        Format::Table | Format::Plain => session.printer.line("OK")?,
-        Format::Json => {
-            let mut object = key_object(&key);
-            object.insert("version".into(), written.version.into());
-            object.insert("revision".into(), written.revision.into());
-            session.printer.json(&Value::Object(object))?;
-        }
-    }
-    Ok(0)
-}
-
-/// Reads a value. Stops after the maximum size, so that a large file does not exhaust the memory.
-fn read_value(file: &Path) -> Result<Bytes, Fault> {
-    let mut value = Vec::new();
-    let limit = limits::VALUE_BYTES_MAX as u64 + 1;
-    let read = rushkv_protocol::input::open(file).and_then(|file| file.take(limit).read_to_end(&mut value));
-    read.map_err(|error| Fault::local(format!("reading the value from {}", file.display()), error))?;
-    if value.len() as u64 == limit {
-        let limit = limits::VALUE_BYTES_MAX;
-        let message = format!("the value in {} is too large; the limit is {limit} bytes", file.display());
-        return Err(Fault::Call(rushkv_client::error::Error::new(Reason::TooLarge, message)));
-    }
-    Ok(value.into())
 }
 
 pub(in crate::cli) async fn get(session: &mut Session, get: Get) -> Outcome {
@@ -107,26 +57,6 @@ pub(in crate::cli) async fn get(session: &mut Session, get: Get) -> Outcome {
     Ok(0)
 }
 
-pub(in crate::cli) async fn delete(session: &mut Session, delete: Delete) -> Outcome {
-    let key = bytes(delete.key.unwrap_or_default());
-    let precondition = delete.if_match.map_or(Precondition::None, Precondition::Etag);
-    let deleted = session.client.delete_if(key.clone(), precondition).await;
-    let deleted = deleted.map_err(|error| name_etag(error, precondition))?;
-    if !deleted.existed {
-        return Err(no_such_key(&key));
-    }
-    match session.printer.format() {
-        Format::Table | Format::Plain => session.printer.line("OK")?,
-        Format::Json => {
-            let mut object = key_object(&key);
-            object.insert("deleted".into(), true.into());
-            object.insert("revision".into(), deleted.revision.into());
-            session.printer.json(&Value::Object(object))?;
-        }
-    }
-    Ok(0)
-}
-
 pub(in crate::cli) async fn exists(session: &mut Session, exists: Exists) -> Outcome {
     let key = bytes(exists.key);
     let found = session.client.exists(key.clone()).await?;
@@ -141,23 +71,6 @@ pub(in crate::cli) async fn exists(session: &mut Session, exists: Exists) -> Out
     Ok(if found { 0 } else { Reason::NotFound.row().exit })
 }
 
-pub(in crate::cli) async fn touch(session: &mut Session, touch: Write) -> Outcome {
-    let key = touch.key.clone();
-    let touched = session.client.write(touch).await?;
-    if !touched.existed {
-        return Err(no_such_key(&key));
-    }
-    match session.printer.format() {
-        Format::Table | Format::Plain => session.printer.line("OK")?,
-        Format::Json => {
-            let mut object = key_object(&key);
-            object.insert("revision".into(), touched.revision.into());
-            session.printer.json(&Value::Object(object))?;
-        }
-    }
-    Ok(0)
-}
-
 pub(in crate::cli) async fn ttl(session: &mut Session, ttl: Ttl) -> Outcome {
     let key = bytes(ttl.key);
     let Some(record) = session.client.get(key.clone()).await? else { return Err(no_such_key(&key)) };
@@ -168,23 +81,6 @@ pub(in crate::cli) async fn ttl(session: &mut Session, ttl: Ttl) -> Outcome {
         Format::Json => {
             let mut object = key_object(&key);
             object.insert("ttl_ms".into(), json!(record.ttl.map(ttl_ms)));
-            session.printer.json(&Value::Object(object))?;
-        }
-    }
-    Ok(0)
-}
-
-pub(in crate::cli) async fn incr(session: &mut Session, incr: Incr) -> Outcome {
-    let key = bytes(incr.key);
-    let added = session.client.write(Write::add_with(key.clone(), incr.delta, incr.ttl)).await?;
-    let sum = added.sum.unwrap_or(0);
-    match session.printer.format() {
-        Format::Table | Format::Plain => session.printer.line(&sum.to_string())?,
-        Format::Json => {
-            let mut object = key_object(&key);
-            object.insert("value".into(), sum.into());
-            object.insert("version".into(), added.version.into());
-            object.insert("revision".into(), added.revision.into());
             session.printer.json(&Value::Object(object))?;
         }
     }
@@ -300,15 +196,7 @@ fn escape_value(value: &[u8]) -> String {
     }
 }
 
-/// Explains a failed `--if-match`. The node only reports the version, which can be the same as before.
-fn name_etag(mut error: Error, precondition: Precondition) -> Error {
-    if let (Reason::PreconditionFailed, Precondition::Etag(etag)) = (error.reason, precondition) {
-        error.message += &format!("; it no longer has the ETag {etag}");
-    }
-    error
-}
-
-fn no_such_key(key: &[u8]) -> Fault {
+pub(super) fn no_such_key(key: &[u8]) -> Fault {
     Fault::not_found(format!("key not found: {}", escape(key)))
 }
 
@@ -333,7 +221,7 @@ pub(super) fn record_json(record: &Record, keys_only: bool, is_stale: bool) -> V
     if !keys_only {
         insert_bytes(&mut object, "value", &record.value);
     }
-    object.insert("etag".into(), record.etag().to_string().into());
+    object.insert("etag".into(), record.etag.to_string().into());
     object.insert("version".into(), record.version.into());
     object.insert("create_revision".into(), record.create_revision.into());
     object.insert("mod_revision".into(), json!(record.mod_revision));

@@ -12,3 +12,4 @@ pub(super) mod prefix_deletion;
 mod process_tree;
 pub(super) mod txn;
 pub(super) mod watch;
+pub(super) mod write;

@@ -91,19 +91,19 @@ impl Count {
 }
 
 fn write_key(file: &mut impl io::Write, record: &Record) -> io::Result<()> {
-    let numbers = [record.create_revision, record.version, record.key.len() as u64];
+    let numbers = [record.etag.to_bits(), record.key.len() as u64];
     file.write_all(numbers.map(u64::to_le_bytes).as_flattened())?;
     file.write_all(&record.key)
 }
 
 /// Reads what [`write_key`] has written.
 fn read_delete(file: &mut impl Read) -> io::Result<Write> {
-    let mut numbers = [[0; 8]; 3];
+    let mut numbers = [[0; 8]; 2];
     file.read_exact(numbers.as_flattened_mut())?;
-    let [create_revision, version, length] = numbers.map(u64::from_le_bytes);
+    let [etag, length] = numbers.map(u64::from_le_bytes);
     let mut key = vec![0; length as usize];
     file.read_exact(&mut key)?;
-    Ok(Write::delete(key).only_if(Precondition::Etag(Etag { create_revision, version })))
+    Ok(Write::delete(key).only_if(Precondition::Etag(Etag::from_bits(etag))))
 }
 
 fn file_fault(error: io::Error) -> Fault {

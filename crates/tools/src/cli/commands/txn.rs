@@ -3,22 +3,22 @@
 use bytes::Bytes;
 use serde_json::{Value, json};
 
-use super::data::{bytes, key_object, keys, record_json, record_line, write_of_put};
+use super::data::{bytes, keys, record_json, record_line};
+use super::write;
 use crate::cli::Session;
 use crate::cli::args::{self, Command, Delete, Get};
 use crate::cli::batch::line::{Line, next_word, parse, split};
 use crate::terminal::text::escape;
 use crate::terminal::{Fault, Format, Outcome};
 use rushkv_client::error::{Error, Reason};
-use rushkv_client::{Condition, Etag, Keys, Op, OpResult, Precondition, Txn, TxnOutcome, Write};
+use rushkv_client::{Condition, Keys, Op, OpResult, Txn, TxnOutcome};
 use rushkv_protocol::error::excerpt;
 use rushkv_protocol::rpc::HAS_HINT;
 
 pub(in crate::cli) async fn run(session: &mut Session, args: args::Txn) -> Outcome {
     let ops = |texts: &[String]| texts.iter().map(|text| operation(text)).collect::<Result<_, _>>();
-    let conditions: Vec<_> = args.conditions.iter().map(|text| conditions(text)).collect::<Result<_, _>>()?;
-    let txn =
-        Txn { conditions: conditions.concat(), then: ops(&args.then)?, otherwise: ops(&args.otherwise)? };
+    let conditions = args.conditions.iter().map(|text| condition(text)).collect::<Result<_, _>>()?;
+    let txn = Txn { conditions, then: ops(&args.then)?, otherwise: ops(&args.otherwise)? };
     let TxnOutcome { succeeded, revision, results, .. } =
         session.client.txn(txn.clone()).await.map_err(|error| match error.reason {
             // Scripts repeat a transaction after the exit code for a failed condition, which would not help here.
@@ -52,7 +52,7 @@ fn returns_data(op: &Op) -> bool {
     !matches!(op, Op::Write(write) if !write.action.properties().reveals_value)
 }
 
-fn conditions(text: &str) -> Result<Vec<Condition>, Fault> {
+fn condition(text: &str) -> Result<Condition, Fault> {
     let invalid = || {
         Fault::Usage(format!(
             "invalid condition {:?}; write KEY exists or KEY value TEXT, or see txn --help",
@@ -62,7 +62,7 @@ fn conditions(text: &str) -> Result<Vec<Condition>, Fault> {
     let (key, rest) = next_word(text.trim())?.ok_or_else(invalid)?;
     let (test, rest) = next_word(rest)?.ok_or_else(invalid)?;
     let (key, number) = (Bytes::from(key), |text: &str| text.trim().parse::<u64>().map_err(|_| invalid()));
-    Ok(vec![match (&*test.replace('_', "-"), rest) {
+    Ok(match (&*test.replace('_', "-"), rest) {
         ("exists", "") => Condition::Exists(key),
         ("absent", "") => Condition::Absent(key),
         ("value", value)
@@ -88,15 +88,9 @@ fn conditions(text: &str) -> Result<Vec<Condition>, Fault> {
                 revision: number(revision)?,
             }
         }
-        ("etag", etag) => {
-            let Etag { create_revision, version } = etag.parse()?;
-            return Ok(vec![
-                Condition::CreateRevision(key.clone(), create_revision),
-                Condition::Version(key, version),
-            ]);
-        }
+        ("etag", etag) => Condition::Etag(key, etag.parse()?),
         _ => return Err(invalid()),
-    }])
+    })
 }
 
 fn operation(text: &str) -> Result<Op, Fault> {
@@ -116,14 +110,12 @@ fn operation(text: &str) -> Result<Op, Fault> {
     };
     Ok(match *command {
         _ if command.reads_stdin() => return Err(invalid()),
-        Command::Put(put) => write_of_put(put)?.into(),
         Command::Get(Get { key, stale: false, touch: None }) => Op::Get(bytes(key)),
-        Command::Delete(Delete { key: Some(key), if_match, .. }) => {
-            Write::delete(bytes(key)).only_if(if_match.map_or(Precondition::None, Precondition::Etag)).into()
-        }
-        Command::Touch(it) => Write::touch(bytes(it.key), it.ttl).into(),
-        Command::Persist(it) => Write::persist(bytes(it.key)).into(),
-        Command::Incr(it) => Write::add_with(bytes(it.key), it.delta, it.ttl).into(),
+        Command::Put(_)
+        | Command::Delete(Delete { key: Some(_), .. })
+        | Command::Touch(_)
+        | Command::Persist(_)
+        | Command::Incr(_) => write::of_command(*command)?.into(),
         Command::Scan(it) if !it.stale && !it.print0 => Op::Scan {
             keys: keys(it.prefix.or(it.positional), it.start, it.end),
             limit: it.limit.and_then(|limit| limit.try_into().ok()).unwrap_or(0),
@@ -137,9 +129,7 @@ fn operation(text: &str) -> Result<Op, Fault> {
 fn to_lines((op, result): (&Op, &OpResult)) -> Vec<String> {
     let keys_only = matches!(op, Op::Scan { keys_only: true, .. });
     match result {
-        OpResult::Write(it) if it.existed || it.version > 0 => {
-            vec![it.sum.map_or("OK".into(), |sum| sum.to_string())]
-        }
+        OpResult::Write(outcome) => vec![write::to_line(outcome).unwrap_or_default()],
         OpResult::Get(Some(record)) => vec![escape(&record.value)],
         OpResult::Scan(records) => records.iter().map(|record| record_line(record, keys_only)).collect(),
         // The key does not exist.
@@ -150,13 +140,7 @@ fn to_lines((op, result): (&Op, &OpResult)) -> Vec<String> {
 fn to_json((op, result): (&Op, &OpResult)) -> Value {
     let keys_only = matches!(op, Op::Scan { keys_only: true, .. });
     match (op, result) {
-        (Op::Write(write), OpResult::Write(outcome)) => {
-            let mut object = key_object(&write.key);
-            object.insert("existed".into(), outcome.existed.into());
-            object.extend((outcome.version > 0).then(|| ("version".into(), outcome.version.into())));
-            object.extend(outcome.sum.map(|sum| ("value".into(), sum.into())));
-            object.into()
-        }
+        (Op::Write(op), OpResult::Write(outcome)) => write::to_json(&op.key, outcome),
         (_, OpResult::Get(Some(record))) => record_json(record, false, false),
         (_, OpResult::Scan(records)) => records.iter().map(|it| record_json(it, keys_only, false)).collect(),
         _ => Value::Null,

@@ -35,9 +35,8 @@ pub(in crate::cli) async fn run(session: &mut Session, args: args::Watch) -> Out
         match update {
             Update::Events(events) => {
                 for (at, event) in events.iter().enumerate().take(left as usize) {
-                    let more = events
-                        .get(at + 1)
-                        .is_some_and(|next| next.record.mod_revision == event.record.mod_revision);
+                    let next = events.get(at + 1);
+                    let more = event.revision > 0 && next.is_some_and(|next| next.revision == event.revision);
                     print_event(event, keys_only, more, printer)?;
                     left -= 1;
                 }
@@ -65,7 +64,7 @@ fn print_state(state: &str, printer: &mut Printer) -> Result<(), Fault> {
 }
 
 fn print_event(
-    Event { kind, record, .. }: &Event,
+    Event { kind, record, revision, .. }: &Event,
     keys_only: bool,
     more: bool,
     printer: &mut Printer,
@@ -84,6 +83,7 @@ fn print_event(
     let mut object =
         if exists { record_json(record, keys_only, false) } else { Value::from(key_object(&record.key)) };
     object["mod_revision"] = record.mod_revision.into();
+    object["revision"] = (*revision).into();
     object["event"] = name.into();
     if more {
         object["more"] = true.into();

@@ -17,7 +17,14 @@ fn split(phase: SplitPhase) -> Split {
 }
 
 fn record(value: &'static str) -> Record {
-    Record { value: value.into(), version: 1, create_revision: 1, mod_revision: 1, expiry: 0 }
+    Record {
+        value: value.into(),
+        version: 1,
+        create_revision: 1,
+        mod_revision: 1,
+        etag: Default::default(),
+        expiry: 0,
+    }
 }
 
 #[test]
@@ -127,6 +134,7 @@ fn a_child_that_was_open_before_a_recovery_copies_again_only_before_the_switch()
         last: u64::MAX,
         generation,
         revision_base: 0,
+        etag_seed: 0,
         is_open,
         child: None,
     };

@@ -1,7 +1,7 @@
 //! Tests the parser with lines that users and scripts typically write.
 
 use super::*;
-use crate::cli::args::{Get, Put, PutCondition, Scan};
+use crate::cli::args::{Get, OnlyIf, Put, Scan};
 use proptest::prelude::*;
 
 #[test]
@@ -34,7 +34,7 @@ fn only_balanced_quotes_protect_a_semicolon() {
     }
 }
 
-fn put(key: &str, value: &str, condition: PutCondition) -> Line {
+fn put(key: &str, value: &str, condition: OnlyIf) -> Line {
     let value = Some(value.into());
     Line::Run(Box::new(Command::Put(Put {
         keep_ttl: false,
@@ -50,9 +50,9 @@ fn put(key: &str, value: &str, condition: PutCondition) -> Line {
 
 #[test]
 fn a_value_is_the_rest_of_the_command() {
-    let none = PutCondition::default();
-    let version = PutCondition { if_match: "7-1".parse().ok(), if_absent: false };
-    let absent = PutCondition { if_match: None, if_absent: true };
+    let none = OnlyIf::default();
+    let version = OnlyIf { if_match: "00000000000007a1".parse().ok(), ..none };
+    let absent = OnlyIf { if_absent: true, ..none };
     for (line, key, value, condition) in [
         ("put k v", "k", "v", none),
         ("  PUT   k   two  words  ", "k", "two  words", none),
@@ -65,8 +65,8 @@ fn a_value_is_the_rest_of_the_command() {
         ("put k --verbose -x", "k", "--verbose -x", none),
         ("put - v", "-", "v", none),
         ("put --if-absent k v", "k", "v", absent),
-        ("put -if-match 7-1 k v", "k", "v", version),
-        ("put --if-match=7-1 k v", "k", "v", version),
+        ("put -if-match 00000000000007a1 k v", "k", "v", version),
+        ("put --if-match=00000000000007a1 k v", "k", "v", version),
         ("put -- --if-absent v", "--if-absent", "v", none),
         ("put -- k v --if-absent", "k", "v --if-absent", none),
         ("put --if-absent -- -k --if-absent", "-k", "--if-absent", absent),
@@ -171,7 +171,14 @@ fn other_commands_are_split_into_words() {
     }
     assert!(matches!(parse("get --help"), Ok(Some(Line::Text(_)))));
     assert!(matches!(parse("put --help"), Ok(Some(Line::Text(_)))));
-    for line in ["benchmark", "bench put -n 5", "del k", "delete k --if-match 2-2", "export f", "import f"] {
+    for line in [
+        "benchmark",
+        "bench put -n 5",
+        "del k",
+        "delete k --if-match 0000000000000202",
+        "export f",
+        "import f",
+    ] {
         assert!(matches!(parse(line), Ok(Some(Line::Run(_)))), "{line}");
     }
 }
@@ -183,7 +190,7 @@ fn an_invalid_command_is_an_error() {
         ("put --", "<KEY>"),
         ("put k", "<VALUE>"),
         ("put --if-match x k v", "invalid value 'x'"),
-        ("put --if-match 1-1 --if-absent k v", "cannot be used with"),
+        ("put --if-match 0000000000000101 --if-absent k v", "cannot be used with"),
         ("put --value x k v", "cannot be used with"),
         ("get", "required"),
         ("get a b", "unexpected argument"),
@@ -231,7 +238,7 @@ proptest! {
         let segments = split(&line);
         prop_assert_eq!(segments.len(), puts.len());
         for (segment, (key, value)) in segments.into_iter().zip(puts) {
-            prop_assert_eq!(parse(segment).unwrap(), Some(put(&key, &value, PutCondition::default())));
+            prop_assert_eq!(parse(segment).unwrap(), Some(put(&key, &value, OnlyIf::default())));
         }
     }
 }
