@@ -202,6 +202,9 @@ impl Node {
         });
         node.membership.resume(identity, bootstrap).await?;
         open::catch_up(&node.reconciler).await?;
+        let (replicas, data_dir) = (node.replicas.clone(), node.data_dir.clone());
+        let loaded = tokio::task::spawn_blocking(move || replicas.load_feed(data_dir.path())).await;
+        loaded.map_err(|error| Error::new(Reason::Internal, error.to_string()))?;
         // The first calls may arrive before the task below runs.
         let mut lag = Lag::new(Instant::now());
         node.users.publish_users(&mut lag);
@@ -292,15 +295,17 @@ impl Node {
         if tokio::time::timeout_at(deadline, stopping).await.is_err() {
             return Err(refused("the groups did not stop before the deadline; the next start will recover"));
         }
-        let (store, wal, data_dir) =
-            (self.replicas.store.clone(), self.replicas.wal.clone(), self.data_dir.clone());
+        let (replicas, data_dir) = (self.replicas.clone(), self.data_dir.clone());
         let closing = tokio::task::spawn_blocking(move || -> Result<()> {
-            store.checkpoint().map_err(refused)?;
-            store.engine().close().map_err(refused)?;
-            wal.close().map_err(refused)?;
+            replicas.store.checkpoint().map_err(refused)?;
+            replicas.store.engine().close().map_err(refused)?;
+            replicas.wal.close().map_err(refused)?;
             if whole {
                 data_dir.mark_clean_stop().map_err(refused)?;
             }
+            // Use only half of the remaining time, so that the stop does not count as failed.
+            let now = std::time::Instant::now();
+            replicas.save_feed(data_dir.path(), now + deadline.into_std().saturating_duration_since(now) / 2);
             Ok(())
         });
         match tokio::time::timeout_at(deadline, closing).await {

@@ -38,8 +38,8 @@ pub fn record(input: &[u8]) -> bool {
         assert_eq!(assignments.encode(), bytes);
     }
     let summary = decode_value(Some(bytes.clone()), Summary::decode);
-    if let Ok(Some((summary, tombstones))) = &summary {
-        assert_eq!(summary.encode(*tombstones), bytes);
+    if let Ok(Some((summary, bookkeeping))) = &summary {
+        assert_eq!(summary.encode(*bookkeeping), bytes);
     }
     let time = decode_value(Some(bytes.clone()), Time::decode);
     if let Ok(Some(time)) = &time {

@@ -33,7 +33,7 @@ use super::expiry::{Expired, Time, index_key, index_value};
 use super::feed::{Recorder, Ring};
 use super::read::{check_assigned, live, verify};
 use super::seals::Seals;
-use super::totals::{Summary, count};
+use super::totals::{Bookkeeping, Summary, count};
 use super::{
     Command, Decided, Import, Imported, Mark, Outcome, Record, Rejection, Response, Totals, Verdict, Write,
 };
@@ -62,6 +62,8 @@ pub struct Machine {
     totals: Arc<Totals>,
     summary: Summary,
     changed: bool,
+    /// See [`Bookkeeping::last_change`].
+    last_change: u64,
     /// Whether totals are already stored or will be stored by the next `finish`.
     written: bool,
     /// Whether the stored totals and the stored records may reflect different log indexes.
@@ -97,6 +99,7 @@ impl Machine {
             totals: Arc::new(Totals::default()),
             summary: Summary::default(),
             changed: false,
+            last_change: 0,
             written: false,
             inconsistent: false,
             assignments: Assignments::default(),
@@ -236,6 +239,9 @@ impl Machine {
     ) {
         let replaced = old.as_ref().map(|old| (old, self.summary.subtract(&key, old) as u64));
         self.feed.record(&key, replaced, new.as_ref(), self.moment(index, batch));
+        if old.is_some() || new.is_some() {
+            self.last_change = self.last_change.max(index);
+        }
         if let Some(old) = &old {
             self.changed = true;
             if old.expiry != 0 {
@@ -366,6 +372,14 @@ impl Machine {
         encode(&Response::Mark(Mark { index, hash }))
     }
 
+    fn store_totals(&mut self, batch: &mut ApplyBatch<'_>) {
+        if std::mem::take(&mut self.changed) {
+            let bookkeeping =
+                Bookkeeping { tombstones: self.tombstones.len() as u64, last_change: self.last_change };
+            batch.put(batch.key([TOTALS]), self.summary.encode(bookkeeping));
+        }
+    }
+
     fn drop_tombstones(&mut self, batch: &mut ApplyBatch<'_>) -> Result<(), ApplyError> {
         for _ in 0..TOMBSTONES_PER_BATCH {
             match self.tombstones.front() {
@@ -401,19 +415,21 @@ impl crate::raft::Machine for Machine {
         self.halts = decode_value(space.get(HALTS)?, Seals::decode)?.unwrap_or_default();
         self.marks = decode_value(space.get(MARKS)?, Marks::decode)?.unwrap_or_default();
         self.imported = Imported::decode(space.get(IMPORT)?)?;
-        let mut tombstones = 0;
+        let mut bookkeeping = Bookkeeping::default();
         if let Some(totals) = decode_value(space.get(TOTALS)?, Summary::decode)? {
-            (self.summary, tombstones) = totals;
+            (self.summary, bookkeeping) = totals;
             self.written = true;
             check_assigned(&self.assignments, replay)?;
         }
         self.time = decode_value(space.get(TIME)?, Time::decode)?.unwrap_or_default();
         self.stored_time = self.time;
+        self.last_change = bookkeeping.last_change;
         self.summary.expiring = self.time.expiring;
         // Count the records again if the engine may have lost some of them: sled silently omits records that it cannot
         // read.
-        if replay || tombstones > 0 || self.keep_tombstones {
+        if replay || bookkeeping.tombstones > 0 || self.keep_tombstones {
             let newest = self.recount(space, replay)?;
+            self.last_change = self.last_change.max(newest);
             self.replay_until = if replay { newest.max(self.time.index) } else { 0 };
             // Totals are only stored if a write has ever taken effect.
             self.changed = self.written || newest > 0;
@@ -446,7 +462,8 @@ impl crate::raft::Machine for Machine {
     }
 
     fn resumed(&mut self, applied: u64) {
-        self.feed.resume(self.assignments.revision(applied));
+        let floor = self.assignments.revision(self.last_change.min(applied));
+        self.feed.resume(floor, self.assignments.revision(applied));
     }
 
     fn apply(&mut self, index: u64, command: Bytes, batch: &mut ApplyBatch<'_>) -> Result<Bytes, ApplyError> {
@@ -526,9 +543,7 @@ impl crate::raft::Machine for Machine {
     fn finish(&mut self, batch: &mut ApplyBatch<'_>) -> Result<(), ApplyError> {
         self.drop_tombstones(batch)?;
         self.inconsistent = false;
-        if std::mem::take(&mut self.changed) {
-            batch.put(batch.key([TOTALS]), self.summary.encode(self.tombstones.len() as u64));
-        }
+        self.store_totals(batch);
         self.time.expiring = self.summary.expiring;
         if self.time != self.stored_time {
             batch.put(batch.key([TIME]), self.time.encode());
@@ -575,9 +590,7 @@ impl crate::raft::Machine for Machine {
             return self.remove_locally(batch);
         }
         self.drop_tombstones(batch)?;
-        if std::mem::take(&mut self.changed) {
-            batch.put(batch.key([TOTALS]), self.summary.encode(self.tombstones.len() as u64));
-        }
+        self.store_totals(batch);
         Ok(())
     }
 }

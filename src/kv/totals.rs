@@ -36,6 +36,14 @@ pub struct Summary {
     pub expiring: u64,
 }
 
+/// What a replica stores next to its [`Summary`]. It can differ between replicas with the same records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) struct Bookkeeping {
+    pub tombstones: u64,
+    /// No record has changed after this log index. A watcher that has got this far needs nothing from before a restart.
+    pub last_change: u64,
+}
+
 impl Summary {
     pub(super) fn add(&mut self, key: &[u8], record: &Record) {
         self.keys += 1;
@@ -77,25 +85,26 @@ impl Summary {
         Malformed::new("records", problem)
     }
 
-    pub(super) fn encode(&self, tombstones: u64) -> Bytes {
-        let mut out = BytesMut::with_capacity(48);
+    pub(super) fn encode(&self, Bookkeeping { tombstones, last_change }: Bookkeeping) -> Bytes {
+        let mut out = BytesMut::with_capacity(56);
         // The number may have wrapped around, see `subtract`.
         out.put_u64_le(self.keys & FIRST_NUMBER_MAX);
         out.put_u64_le(self.bytes);
         out.put_u64_le(tombstones);
         out.put_u128_le(self.hash);
         out.put_u64_le(self.large);
+        out.put_u64_le(last_change);
         out.freeze()
     }
 
-    /// Decodes the totals without [`Summary::expiring`], and the number of tombstones.
-    pub(super) fn decode(bytes: Bytes) -> Result<(Summary, u64), Malformed> {
+    /// Decodes the totals without [`Summary::expiring`].
+    pub(super) fn decode(bytes: Bytes) -> Result<(Summary, Bookkeeping), Malformed> {
         let mut input = Reader::new("totals", bytes);
         let (keys, bytes, tombstones) = (input.u64()?, input.u64()?, input.u64()?);
         let hash = input.u128()?;
-        let large = input.u64()?;
+        let (large, last_change) = (input.u64()?, input.u64()?);
         input.end()?;
-        Ok((Summary { keys, bytes, hash, large, expiring: 0 }, tombstones))
+        Ok((Summary { keys, bytes, hash, large, expiring: 0 }, Bookkeeping { tombstones, last_change }))
     }
 }
 
@@ -140,7 +149,7 @@ mod tests {
     #[test]
     fn totals_that_have_wrapped_around_are_not_taken_for_a_newer_version() {
         let totals = Summary { keys: u64::MAX, ..Summary::default() };
-        assert!(decode_value(Some(totals.encode(0)), Summary::decode).is_ok());
+        assert!(decode_value(Some(totals.encode(Bookkeeping::default())), Summary::decode).is_ok());
     }
 
     /// These hashes must never change, because consistency checks also compare replicas that run different releases.

@@ -21,6 +21,7 @@ pub mod problem;
 pub mod read_budget;
 pub mod reconnection;
 pub mod requests;
+mod saved_feed;
 mod scan;
 pub mod scrub_requests;
 mod txn;

@@ -6,9 +6,9 @@ use futures_util::StreamExt as _;
 use rushkv::proto::v1::WatchRequest;
 use rushkv::proto::v1::kv_client::KvClient;
 use rushkv::storage::Kind;
-use rushkv_client::{Event, EventKind, Keys, Txn, Update, Watch, WatchOptions, Write};
+use rushkv_client::{Client, Event, EventKind, Keys, Txn, Update, Watch, WatchOptions, Write};
 use rushkv_testkit::cluster::WAIT_MAX;
-use rushkv_testkit::in_process::ENGINES;
+use rushkv_testkit::in_process::{ENGINES, TestNode};
 use tokio::time::timeout;
 
 use crate::api_txn::start;
@@ -96,4 +96,38 @@ async fn unread_watches_block_no_other_call_and_lose_nothing() {
         assert!(events(&mut watch, 100).await.iter().map(|event| event.record.version).eq(1..=100));
     }
     node.stop().await;
+}
+
+/// Only the last write to the partition is certain to be known after a crash, which a missing or corrupted file stands for.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restart_resets_only_watchers_whose_changes_are_gone() {
+    for (engine, is_file_intact) in ENGINES.into_iter().flat_map(|engine| [(engine, true), (engine, false)]) {
+        let (dir, node, client) = start(engine).await;
+        client.write(Write::add_with("{t}session", 1, Some(Duration::from_secs(3600)))).await.unwrap();
+        let mut watch = client.watch(Keys::one("{t}config"));
+        assert_eq!(next(&mut watch).await, Update::Synced);
+        let behind = WatchOptions { position: watch.position(), ..WatchOptions::default() };
+        client.put("{t}other", "").await.unwrap();
+        client.put("{t}config", "new").await.unwrap();
+        let missed = events(&mut watch, 1).await;
+        let current = WatchOptions { position: watch.position(), ..WatchOptions::default() };
+        // This raises the revision, but changes nothing.
+        client.delete("{t}missing").await.unwrap();
+        node.stop().await;
+        let file = dir.path().join("FEED");
+        if !is_file_intact {
+            let mut content = std::fs::read(&file).unwrap();
+            let value = content.windows(3).position(|bytes| bytes == b"new").unwrap();
+            content[value] ^= 1;
+            std::fs::write(&file, content).unwrap();
+        }
+
+        let node = TestNode::start(dir.path(), engine).await;
+        assert!(!file.exists());
+        let client = Client::connect(&node.grpc.to_string()).unwrap().with_timeout(WAIT_MAX);
+        assert_eq!(next(&mut client.watch_with(Keys::one("{t}config"), current)).await, Update::Synced);
+        let expected = if is_file_intact { Update::Events(missed) } else { Update::Reset };
+        assert_eq!(next(&mut client.watch_with(Keys::one("{t}config"), behind)).await, expected);
+        node.stop().await;
+    }
 }

@@ -132,6 +132,7 @@ const HOMES: &[(&str, &[&str])] = &[
             "src/cluster/membership/bootstrap/intent.rs",
             "src/cluster/changes/plan.rs",
             "src/replicas/identity.rs",
+            "src/replicas/saved_feed.rs",
             "src/cluster/recovery/stopped.rs",
             "crates/tools/src/cli/commands/framing.rs",
         ],
@@ -194,6 +195,7 @@ const SIMULATED: &[(&str, &[(&str, &str)])] = &[
         "replicas",
         &[
             ("src/replicas/identity.rs", "reads and writes a file; the simulation creates the value"),
+            ("src/replicas/saved_feed.rs", "reads and writes a file; simulated nodes stop without it"),
             ("src/replicas/memory.rs", "reads the limit of the process; the simulation uses the default"),
         ],
     ),

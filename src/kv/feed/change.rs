@@ -1,12 +1,13 @@
 //! One change to one key. Watchers, backups and splits all read this type, with more or less [detail](super::Detail).
 
+use borsh::{BorshDeserialize, BorshSerialize};
 use bytes::Bytes;
 use rushkv_protocol::Etag;
 
 use crate::kv::Record;
 
 /// What a log entry has done to a key. `B` is `&[u8]` while the change is packed or unpacked.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Change<B = Bytes> {
     pub key: B,
     /// The place of the change in the feed, or 0 for a record of a page.
@@ -18,7 +19,7 @@ pub struct Change<B = Bytes> {
     pub replaced: Option<Replaced>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum Effect<B = Bytes> {
     Put(Written<B>),
     /// Only the expiry has changed.
@@ -28,7 +29,7 @@ pub enum Effect<B = Bytes> {
 }
 
 /// The record after a put or a touch.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Written<B = Bytes> {
     pub value: Value<B>,
     pub version: u64,
@@ -40,7 +41,7 @@ pub struct Written<B = Bytes> {
     pub ttl_ms: u64,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum Value<B = Bytes> {
     Present(B),
     /// The reader does not need the value, or the ring has evicted it.
@@ -50,7 +51,7 @@ pub enum Value<B = Bytes> {
 }
 
 /// The hash and the expiry of a stored record.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Replaced {
     pub hash: u64,
     pub expiry: u64,

@@ -43,15 +43,15 @@ impl Recorder {
         self.pending = None;
     }
 
-    /// Starts again with an empty ring.
-    pub fn resume(&mut self, revision: u64) {
+    /// Starts again with an empty ring, at the revision `newest`. Nothing has changed after `floor`.
+    pub fn resume(&mut self, floor: u64, newest: u64) {
         let Some(ring) = &self.ring else { return };
         let is_kept = match ring.newest() {
             0 => injected!(RingKeptAfterReplay),
             _ => injected!(RingKeptAfterSnapshot),
         };
         if !is_kept {
-            ring.restart(revision);
+            ring.restart(floor, newest);
         }
         self.pending = Some(ChunkWriter::default());
     }

@@ -156,6 +156,14 @@ impl Ring {
         self.state.lock().newest
     }
 
+    pub fn floor(&self) -> u64 {
+        self.state.lock().floor
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.state.lock().chunks.is_empty()
+    }
+
     /// Waits until `ranges` may have a change after `after`, at most until the deadline. Returns a revision up to which they
     /// have none, so that the changes of other keys can't push the reader below the floor.
     pub async fn wait(&self, ranges: Arc<[Keys]>, after: u64, deadline: Instant) -> u64 {
@@ -176,12 +184,13 @@ impl Ring {
         self.state.lock().wake_all();
     }
 
-    pub(super) fn restart(&self, revision: u64) {
+    pub(super) fn restart(&self, floor: u64, newest: u64) {
         let mut state = self.state.lock();
         state.shrink_to(0, &self.memory);
-        (state.floor, state.newest) = (revision, revision);
+        state.floor = floor;
+        state.newest = newest;
         state.wake_all();
-        state.backfill_until = (revision > 0).then(|| Instant::now() + BACKFILL_TIME);
+        state.backfill_until = (floor > 0).then(|| Instant::now() + BACKFILL_TIME);
     }
 
     pub(super) fn append(&self, changes: &mut ChunkWriter, revision: u64) {

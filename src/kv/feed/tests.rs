@@ -10,7 +10,7 @@ const KIB: usize = 1024;
 fn started(memory: &Arc<FeedMemory>) -> (Arc<Ring>, Recorder) {
     let ring = memory.ring();
     let mut recorder = Recorder::new(ring.clone());
-    recorder.resume(0);
+    recorder.resume(0, 0);
     (ring, recorder)
 }
 
@@ -144,6 +144,6 @@ async fn a_reader_wakes_only_for_its_keys_or_a_restart() {
     put(&mut recorder, 100, "a", 1);
     put(&mut recorder, 101, "other", 1);
     assert_eq!((a.now_or_never(), wait("late").now_or_never()), (Some(99), Some(0)));
-    recorder.resume(200);
+    recorder.resume(200, 200);
     assert_eq!(b.now_or_never(), Some(101));
 }
