@@ -248,17 +248,16 @@ impl Reader<'_> {
 
     /// Reads the large values that the ring lacks from the engine. It is a gap only if one was overwritten since.
     async fn add_omitted_values(&self, read: Read) -> Result<Read> {
+        let detail = self.detail;
         let mut batch = match read {
-            Read::Batch(batch) if self.detail == Detail::Stored && batch.changes.iter().any(lacks_value) => {
-                batch
-            }
+            Read::Batch(batch) if batch.changes.iter().any(|change| lacks_value(change, detail)) => batch,
             read => return Ok(read),
         };
         let permit = self.replicas.work.start(Kind::Scan, costs::PAGE, self.deadline).await?;
         let (view, _) = self.replicas.leader_view(self.partition, self.replica, self.deadline).await?;
         let read = move |view: &SpaceView| {
             let _permit = permit;
-            for change in batch.changes.iter_mut().filter(|change| lacks_value(change)) {
+            for change in batch.changes.iter_mut().filter(|change| lacks_value(change, detail)) {
                 match (change.effect.written_mut(), kv::stored_in(view, &change.key)?) {
                     (Some(written), Some(stored)) if stored.etag == written.etag => {
                         written.value = Value::Present(stored.value);
@@ -272,8 +271,9 @@ impl Reader<'_> {
     }
 }
 
-fn lacks_value(change: &Change) -> bool {
-    change.effect.written().is_some_and(|written| matches!(written.value, Value::Omitted { .. }))
+fn lacks_value(change: &Change, detail: Detail) -> bool {
+    detail.needs_value(&change.effect)
+        && change.effect.written().is_some_and(|written| matches!(written.value, Value::Omitted { .. }))
 }
 
 /// Reads the first records of `keys`. After a split, the view also has records with other hashes for a while.

@@ -32,25 +32,18 @@ pub(super) struct Packed<'a> {
 }
 
 impl Packed<'_> {
-    /// Copies the change. Returns `None` if the reader can't do without a value that was evicted.
-    pub fn unpack(&self, detail: Detail) -> Option<Change> {
+    /// Copies the change. A value that was evicted stays omitted.
+    pub fn unpack(&self, detail: Detail) -> Change {
         let Change { key, revision, mod_revision, ref effect, replaced } = self.change;
-        let needs_value = match detail {
-            Detail::Keys => false,
-            Detail::Events => matches!(effect, Effect::Put(_)),
-            Detail::Stored => true,
-        };
+        let needs_value = detail.needs_value(effect);
         let large = self.large.filter(|_| needs_value).and_then(Weak::upgrade);
-        if detail == Detail::Events && needs_value && self.large.is_some() && large.is_none() {
-            return None;
-        }
         let effect = effect.map_value(|value| match (value, large) {
             (_, Some(large)) => Value::Present(Bytes::clone(&large)),
             (Value::Present(value), None) if needs_value => Value::Present(Bytes::copy_from_slice(value)),
             (value, None) => Value::Omitted { bytes: value.size() },
         });
         let replaced = replaced.filter(|_| detail == Detail::Stored);
-        Some(Change { key: Bytes::copy_from_slice(key), revision, mod_revision, effect, replaced })
+        Change { key: Bytes::copy_from_slice(key), revision, mod_revision, effect, replaced }
     }
 }
 

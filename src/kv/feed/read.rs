@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::Change;
+use super::{Change, Effect};
 use crate::kv::Keys;
 use crate::types::PartitionId;
 
@@ -32,9 +32,20 @@ pub enum Detail {
     Keys,
     /// What a watcher sees: the values of puts, and no expired records in pages.
     Events,
-    /// The stored records, including expired ones. A ring omits the values that it has evicted, and the leader adds them
-    /// from the engine.
+    /// The stored records, including expired ones.
     Stored,
+}
+
+impl Detail {
+    /// Returns whether the reader needs the value of a change. A ring omits those that it has evicted, and the leader adds
+    /// them from the engine.
+    pub fn needs_value<B>(self, effect: &Effect<B>) -> bool {
+        match self {
+            Detail::Keys => false,
+            Detail::Events => matches!(effect, Effect::Put(_)),
+            Detail::Stored => effect.written().is_some(),
+        }
+    }
 }
 
 /// The result of a read.

@@ -19,7 +19,7 @@ use crate::runtime::injected;
 /// Younger changes are evicted last, even from the largest ring, so that current watchers can read a burst.
 const YOUNG: Duration = Duration::from_secs(1);
 
-/// After this time, a large value no longer takes memory from other changes.
+/// After this time, a large value is evicted before any other change.
 const LARGE_AGE_MAX: Duration = Duration::from_secs(30);
 
 /// For how long after its start a ring may still get older changes from other replicas.
@@ -70,7 +70,8 @@ impl FeedMemory {
         self.large_bytes.fetch_add(new.iter().map(|value| value.len()).sum(), Relaxed);
         large.extend(new.into_iter().map(|value| (now, value)));
         while let Some((since, value)) = large.front()
-            && (self.large_bytes.load(Relaxed) > self.bytes_max / 2 || now - *since > LARGE_AGE_MAX)
+            && (self.large_bytes.load(Relaxed) > self.bytes_max / 2
+                || (self.bytes() > self.bytes_max && now - *since > LARGE_AGE_MAX))
         {
             self.large_bytes.fetch_sub(value.len(), Relaxed);
             large.pop_front();
@@ -239,14 +240,10 @@ impl Ring {
             if !contains(ranges, packed.change.key) {
                 continue;
             }
-            let Some(change) = packed.unpack(detail) else { return Read::Gap { revision: batch.revision } };
-            bytes += match (detail, change.effect.written()) {
-                // An omitted value counts, because the leader adds it.
-                (Detail::Stored, Some(written)) => {
-                    size_of::<Change>() + change.key.len() + written.value.size()
-                }
-                _ => change.bytes(),
-            };
+            let change = packed.unpack(detail);
+            // An omitted value counts, because the leader adds it.
+            let value = change.effect.written().filter(|_| detail.needs_value(&change.effect));
+            bytes += size_of::<Change>() + change.key.len() + value.map_or(0, |written| written.value.size());
             batch.changes.push(change);
         }
         Read::Batch(Batch { revision: until, ..batch })

@@ -113,7 +113,7 @@ async fn a_busy_partition_evicts_only_its_own_changes() {
 }
 
 #[test]
-fn large_values_reset_only_their_own_watchers() {
+fn large_values_displace_no_other_change() {
     let memory = FeedMemory::new(256 * KIB);
     let (ring, mut recorder) = started(&memory);
     put(&mut recorder, 1, "small", chunk::INLINE_BYTES_MAX);
@@ -122,12 +122,22 @@ fn large_values_reset_only_their_own_watchers() {
     let events = |key: &'static str, after| read(&ring, Keys::one(key), after, Detail::Events);
     assert_eq!(events("small", 0).unwrap().changes.len(), 1);
     assert_eq!(events("small", 1).unwrap().revision, 20);
-    assert!(events("large", 0).is_err());
     assert!(events("large", 19).unwrap().changes[0].bytes() > 50 * KIB);
     assert_eq!(read(&ring, Keys::one("large"), 0, Detail::Keys).unwrap().changes.len(), 19);
-    let stored = read(&ring, Keys::one("large"), 0, Detail::Stored).unwrap();
-    assert_eq!(stored.changes[0].effect.written().unwrap().value, Value::Omitted { bytes: 50 * KIB });
-    assert_eq!(stored.stop, Stop::Full, "the omitted value counts");
+    for detail in [Detail::Events, Detail::Stored] {
+        let batch = read(&ring, Keys::one("large"), 0, detail).unwrap();
+        assert_eq!(batch.changes[0].effect.written().unwrap().value, Value::Omitted { bytes: 50 * KIB });
+        assert_eq!(batch.stop, Stop::Full, "the omitted value counts");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_old_large_value_stays_while_there_is_room() {
+    let (ring, mut recorder) = started(&FeedMemory::new(256 * KIB));
+    put(&mut recorder, 1, "old", 50 * KIB);
+    tokio::time::advance(std::time::Duration::from_secs(3600)).await;
+    put(&mut recorder, 2, "new", 50 * KIB);
+    assert!(read(&ring, Keys::one("old"), 0, Detail::Events).unwrap().changes[0].bytes() > 50 * KIB);
 }
 
 #[tokio::test(start_paused = true)]
