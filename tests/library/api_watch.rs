@@ -1,5 +1,6 @@
 //! Tests watches with the client library, a generated client and real nodes.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -9,6 +10,7 @@ use rushkv::storage::Kind;
 use rushkv_client::{Client, Event, EventKind, Keys, Txn, Update, Watch, WatchOptions, Write};
 use rushkv_testkit::cluster::WAIT_MAX;
 use rushkv_testkit::in_process::{ENGINES, TestNode};
+use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use crate::api_txn::start;
@@ -130,4 +132,53 @@ async fn a_restart_resets_only_watchers_whose_changes_are_gone() {
         assert_eq!(next(&mut client.watch_with(Keys::one("{t}config"), behind)).await, expected);
         node.stop().await;
     }
+}
+
+/// The watcher stops after its first page, while other keys displace all changes in the ring.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slow_first_copy_survives_heavy_writes_to_other_keys() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = TestNode::start_with_feed_bytes(dir.path(), 64 * 1024).await;
+    let client = Client::connect(&node.grpc.to_string()).unwrap().with_timeout(WAIT_MAX);
+    let puts: Vec<_> =
+        (0..10).map(|number| Write::put(format!("{{t}}config/{number}"), vec![1; 4000])).collect();
+    client.batch_write(&puts).await.unwrap();
+    let turns = Arc::new(Semaphore::new(1));
+    let mut watcher =
+        node.node.router.watch(&Keys::prefix("{t}config/"), WatchOptions::default(), turns).unwrap();
+    let mut events = watcher.next().await.unwrap().events;
+    assert!(events.len() < 9);
+    for key in ["{t}config/0", "{t}config/9"] {
+        client.put(key, "changed").await.unwrap();
+    }
+    for _ in 0..20 {
+        client.put("{t}noise", vec![1; 15_000]).await.unwrap();
+    }
+    loop {
+        let response = watcher.next().await.unwrap();
+        assert!(!response.reset);
+        events.extend(response.events);
+        if response.synced {
+            break;
+        }
+    }
+    let changed = events.iter().flat_map(|event| &event.record).filter(|record| record.value == "changed");
+    assert_eq!((events.len(), changed.count()), (11, 2));
+    drop(watcher);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dropped_large_value_is_read_from_the_engine() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = TestNode::start_with_feed_bytes(dir.path(), 64 * 1024).await;
+    let client = Client::connect(&node.grpc.to_string()).unwrap().with_timeout(WAIT_MAX);
+    let mut watch = client.watch(Keys::one("k"));
+    assert_eq!(next(&mut watch).await, Update::Synced);
+    let options = WatchOptions { position: watch.position(), ..WatchOptions::default() };
+    drop(watch);
+    client.put("k", vec![1; 100_000]).await.unwrap();
+    let missed = events(&mut client.watch_with(Keys::one("k"), options), 1).await;
+    assert_eq!(missed[0].record.value.len(), 100_000);
+    node.stop().await;
 }

@@ -41,7 +41,16 @@ async fn bind() -> Listeners {
 impl TestNode {
     /// Starts a node on `data_dir` and waits until it is ready.
     pub async fn start(data_dir: &Path, engine: storage::Kind) -> TestNode {
-        let node = TestNode::open("node1", data_dir, engine, bind().await, &[], 4).await;
+        let node = TestNode::open("node1", data_dir, engine, bind().await, &[], 4, Memory::default()).await;
+        node.wait_until_ready().await;
+        node
+    }
+
+    /// Starts a node that keeps only this many bytes of changes for watchers.
+    pub async fn start_with_feed_bytes(data_dir: &Path, feed_bytes: usize) -> TestNode {
+        let memory = Memory { feed_bytes, ..Memory::default() };
+        let node =
+            TestNode::open("node1", data_dir, storage::Kind::Fjall, bind().await, &[], 1, memory).await;
         node.wait_until_ready().await;
         node
     }
@@ -55,7 +64,10 @@ impl TestNode {
         let mut nodes = Vec::new();
         for (number, listeners) in (1..).zip(listeners) {
             let name = format!("node{number}");
-            nodes.push(TestNode::open(&name, &dir.join(&name), engine, listeners, &peers, 1).await);
+            nodes.push(
+                TestNode::open(&name, &dir.join(&name), engine, listeners, &peers, 1, Memory::default())
+                    .await,
+            );
         }
         for node in &nodes {
             node.wait_until_ready().await;
@@ -70,6 +82,7 @@ impl TestNode {
         (grpc_listener, http_listener): Listeners,
         peers: &[String],
         partitions: u32,
+        memory: Memory,
     ) -> TestNode {
         crate::logs::capture();
         let metrics = Metrics::new();
@@ -84,7 +97,7 @@ impl TestNode {
             zone: String::new(),
             weight: 1,
             engine,
-            memory: Memory::default(),
+            memory,
             is_newly_secured: false,
             bootstrap: BootstrapOptions {
                 cluster_name: "test".into(),

@@ -26,6 +26,14 @@ impl Cursor {
         matches!(self, Cursor::Following { .. })
     }
 
+    /// Returns the revision at which the reader has its keys, unless it has none.
+    pub fn revision(&self) -> Option<u64> {
+        match self {
+            Cursor::Start => None,
+            Cursor::Copying { revision, .. } | Cursor::Following { revision } => Some(*revision),
+        }
+    }
+
     /// Returns the query for the next page of `keys`, or `None` after the last one.
     pub fn next_page(&self, keys: &Keys) -> Option<Query> {
         Some(Query::Page { copied: self.copied(keys), rest: self.rest(keys)? })

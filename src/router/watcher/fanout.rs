@@ -101,6 +101,11 @@ impl Fanout {
         !self.uncovered.is_empty()
     }
 
+    /// Returns whether the changes of a subscriber are being requested.
+    pub fn covers(&self, id: u64) -> bool {
+        !self.uncovered.contains(&id)
+    }
+
     /// Adds a subscriber, and returns its id.
     pub fn subscribe(&mut self, keys: Keys, wake: Arc<Notify>) -> u64 {
         self.next_id += 1;
@@ -157,8 +162,11 @@ impl Fanout {
     /// Adds the changes from the old head up to a new one. Keeps up to `kept_bytes` of earlier ones.
     pub fn add(&mut self, head: Head, changes: Vec<Change>, kept_bytes: usize) {
         let before = self.move_head(head);
-        // An idle tail frees its buffer. The watchers have had the time of a whole call to read it.
-        self.evict(if changes.is_empty() { 0 } else { kept_bytes });
+        // An idle tail frees its buffer, unless a slow watcher still needs it. The leader may no longer have these changes.
+        let is_unread = |subscriber: &Subscriber| matches!(subscriber.state, State::Unread { .. });
+        let is_needed =
+            !changes.is_empty() || (!self.recent.is_empty() && self.subscribers.values().any(is_unread));
+        self.evict(if is_needed { kept_bytes } else { 0 });
         for change in changes {
             self.wake_readers_of(&change.key, before);
             self.recent_bytes += change.bytes();

@@ -10,6 +10,9 @@
 //! longer has the changes after the cursor, the watcher asks the leader again. If the leader has lost them, too, the watcher
 //! tells its client to forget everything, and starts again.
 //!
+//! The leader keeps the changes of all keys, so heavy writes can displace them while a slow client reads one page. The tail
+//! only has those of watched keys. Therefore, it also keeps an incomplete copy current between two pages.
+//!
 //! A split changes the keys that a partition owns, and increases its *generation*. A cursor is valid for one generation.
 //! The feed stops where the split took effect, and the watcher continues there with a cursor each for parent and child.
 //!
@@ -250,9 +253,8 @@ impl Watcher {
     /// Returns the next changes of a part, or `None` if it has to be read from its leader. There are no changes if the tail
     /// has nothing new, or if it is not yet the part's turn to be copied.
     fn read_tail(&mut self, index: usize) -> Option<Vec<Change>> {
-        let source = &self.sources[index];
-        if source.is_confirmed {
-            source.subscription.read(&mut self.position.parts[index])
+        if self.sources[index].is_confirmed {
+            self.follow_tail(index)
         } else if self.position.must_wait(index) {
             Some(Vec::new())
         } else {
@@ -263,23 +265,63 @@ impl Watcher {
     /// Returns the next changes and records of a part, or `None` if the leader has lost some.
     async fn read_leader(&mut self, index: usize) -> Result<Option<Vec<Change>>> {
         self.check_contact()?;
-        let Read::Batch(batch) = self.ask_leader(index).await? else { return Ok(None) };
+        let deadline = Instant::now() + CONTACT_TIMEOUT;
+        let mut changes = self.follow_tail(index).unwrap_or_default();
+        let batch = loop {
+            match self.ask_leader(index, deadline).await? {
+                Read::Batch(batch) => break batch,
+                Read::Gap { revision } => match self.bridge_gap(index, revision, deadline).await {
+                    Some(bridged) => changes.extend(bridged),
+                    None => return Ok(None),
+                },
+            }
+        };
         if self.position.advance(index, &batch, &self.scope) {
             self.sources[index].is_confirmed = true;
         }
         self.subscribe()?;
-        Ok(Some(batch.into_changes()))
+        changes.extend(batch.into_changes());
+        // From this read on, the tail remembers for how long the keys stay unchanged.
+        changes.extend(self.follow_tail(index).unwrap_or_default());
+        Ok(Some(changes))
     }
 
-    /// Repeats the next request of a part until its leader responds, for up to [`CONTACT_TIMEOUT`].
-    async fn ask_leader(&self, index: usize) -> Result<Read> {
-        let deadline = Instant::now() + CONTACT_TIMEOUT;
+    fn follow_tail(&mut self, index: usize) -> Option<Vec<Change>> {
+        self.sources[index].subscription.read(&mut self.position.parts[index])
+    }
+
+    /// Follows the tail up to the end of a gap in the leader's feed, and returns the changes. A quiet tail advances only once a
+    /// second. Returns `None` if it lacks the changes, too.
+    async fn bridge_gap(&mut self, index: usize, end: u64, deadline: Instant) -> Option<Vec<Change>> {
+        let revision = |watcher: &Watcher| watcher.position.parts[index].cursor.revision();
+        if revision(self)? >= end {
+            return None;
+        }
+        let mut changes = self.follow_tail(index)?;
+        while revision(self)? < end {
+            // Leave time to ask the leader again.
+            if Instant::now() + CONTACT_TIMEOUT / 4 >= deadline {
+                return None;
+            }
+            sleep(PAUSE).await;
+            changes.extend(self.follow_tail(index)?);
+        }
+        Some(changes)
+    }
+
+    /// Repeats the next request of a part until its leader responds.
+    async fn ask_leader(&self, index: usize, deadline: Instant) -> Result<Read> {
         let detail = if self.options.keys_only { Detail::Keys } else { Detail::Events };
         let partition = self.position.parts[index].partition;
         let mut cause = None;
         while Instant::now() < deadline {
             // Calls to an unreachable leader would occupy the turns that watchers of other partitions need.
             cause = self.sources[index].subscription.failure();
+            if cause.is_none() && !self.sources[index].subscription.is_covered() {
+                // The tail has to start before the copy, or it could not continue it.
+                let _ = timeout_at(Instant::now() + PAUSE, self.wake.notified()).await;
+                continue;
+            }
             if cause.is_none() {
                 let Ok(_turn) = timeout_at(deadline, self.turns.acquire()).await else {
                     cause = Some(Error::new(Reason::Overloaded, "too many watches are catching up"));

@@ -135,8 +135,20 @@ impl Subscription {
 
     /// Returns the changes after the position, and advances it. Returns `None` if only the leader has them.
     pub fn read(&self, part: &mut Part) -> Option<Vec<Change>> {
-        let Cursor::Following { revision } = &mut part.cursor else { return None };
-        self.tail.fanout.lock().read(self.id, part.generation, revision)
+        let (revision, next_key) = match &mut part.cursor {
+            Cursor::Start => return None,
+            Cursor::Copying { revision, next_key } => (revision, Some(&*next_key)),
+            Cursor::Following { revision } => (revision, None),
+        };
+        let mut changes = self.tail.fanout.lock().read(self.id, part.generation, revision)?;
+        // Later pages include the other changes.
+        changes.retain(|change| next_key.is_none_or(|next_key| change.key < next_key));
+        Some(changes)
+    }
+
+    /// Returns whether the tail will have all later changes of the keys.
+    pub fn is_covered(&self) -> bool {
+        self.tail.fanout.lock().covers(self.id)
     }
 
     /// Returns the error of the last call to the leader, if it failed.

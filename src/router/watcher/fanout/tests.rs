@@ -103,6 +103,10 @@ fn eviction_sends_only_those_to_the_leader_who_miss_a_change() {
     assert_eq!(slow.revision, 10);
     assert_eq!(quiet.read(&mut fanout), Some(vec![20]));
     fanout.add(head(21), vec![], PLENTY);
+    assert!(fanout.recent_bytes > 0, "the slow watcher may still need the changes");
+    slow.revision = 21;
+    assert_eq!(slow.read(&mut fanout), Some(vec![]));
+    fanout.add(head(22), vec![], PLENTY);
     assert_eq!(fanout.recent_bytes, 0, "an idle tail keeps no changes");
 }
 
