@@ -131,7 +131,6 @@ impl Router {
         let resumed = if given.is_empty() { None } else { Position::decode(&given, &scope)? };
         let phase = if resumed.is_some() || given.is_empty() { Phase::CatchingUp } else { Phase::Lost };
         let position = resumed.unwrap_or_else(|| Position::start(&cluster, &scope));
-        check_size("the keys have no common tag, and are in", position.parts.len(), TAILS_MAX, "partitions")?;
         // The position can come from a node that already knows of a split.
         if let Some(unknown) =
             position.parts.iter().find(|part| !cluster.state.partitions.contains_key(&part.partition))
@@ -232,6 +231,12 @@ impl Watcher {
 
     /// Makes the sources match the parts of the position, which change with a split or a reset.
     fn subscribe(&mut self) -> Result<()> {
+        check_size(
+            "the keys have no common tag, and are in",
+            self.position.parts.len(),
+            TAILS_MAX,
+            "partitions",
+        )?;
         let pairs = self.sources.iter().zip(&self.position.parts);
         let kept =
             pairs.take_while(|(source, part)| source.subscription.partition() == part.partition).count();

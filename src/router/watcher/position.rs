@@ -1,10 +1,11 @@
 //! How far a watcher has read, and what it has to request next. This is all the state that a watch needs to resume.
 
 use bytes::Bytes;
+use prost::encoding::{decode_varint, encode_varint};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::tail::TAILS_MAX;
-use crate::codec::{decode, encode};
+use crate::codec::encode;
 use crate::error::{Error, Reason, Result};
 use crate::kv::Keys;
 use crate::kv::feed::{Batch, Child, Cursor, Detail, Stop};
@@ -15,6 +16,16 @@ use crate::replicas::Cluster;
 use crate::request::{FeedRequest, Span};
 use crate::runtime::injected;
 use crate::types::PartitionId;
+
+/// The maximum size of an encoded position. In Base64, and with the name of its header, it fits into the 8 KiB that nginx
+/// allows for a line of a request.
+const ENCODED_BYTES_MAX: usize = 5900;
+
+/// The kinds of cursors in an encoded position.
+const START: u64 = 0;
+const COPYING: u64 = 1;
+const FOLLOWING: u64 = 2;
+const KINDS: u64 = 3;
 
 /// What a position is valid for.
 #[derive(Debug, Clone)]
@@ -37,7 +48,7 @@ impl Scope {
 }
 
 /// The position in one partition.
-#[derive(Debug, Clone, PartialEq, Eq, borsh::BorshSerialize, borsh::BorshDeserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Part {
     pub partition: PartitionId,
     /// The cursor is valid only for this generation of the partition's range.
@@ -46,7 +57,7 @@ pub(super) struct Part {
 }
 
 /// The positions in all partitions that can have keys of the scope.
-#[derive(Debug, Clone, Default, PartialEq, Eq, borsh::BorshSerialize, borsh::BorshDeserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Position {
     pub parts: Vec<Part>,
 }
@@ -63,19 +74,25 @@ impl Position {
         Position { parts }
     }
 
+    /// Returns a checksum, followed by the parts. They need about 6 bytes each, and one of them can have a key. If that
+    /// is too long, they are left out, so that resuming causes a reset instead of an error in a proxy.
     pub fn encode(&self, scope: &Scope) -> Bytes {
-        encode(&(self.checksum(scope), self))
-    }
-
-    fn checksum(&self, scope: &Scope) -> u64 {
-        xxh3_64_with_seed(&encode(self), scope.hash)
+        let mut body = encode_parts(&self.parts);
+        if size_of::<u64>() + body.len() > ENCODED_BYTES_MAX {
+            body = encode_parts(&[]);
+        }
+        [&xxh3_64_with_seed(&body, scope.hash).to_le_bytes()[..], &body].concat().into()
     }
 
     /// Returns `None` for a position of another scope.
     pub fn decode(bytes: &[u8], scope: &Scope) -> Result<Option<Position>> {
-        let message = "the position is malformed; use one from a response, or none to start again";
-        let (checksum, position): (u64, Position) =
-            decode("position", bytes).map_err(|_| Error::new(Reason::InvalidArgument, message))?;
+        let malformed = || {
+            let message = "the position is malformed; use one from a response, or none to start again";
+            Error::new(Reason::InvalidArgument, message)
+        };
+        let (checksum, body) =
+            bytes.split_first_chunk().filter(|_| bytes.len() <= ENCODED_BYTES_MAX).ok_or_else(malformed)?;
+        let position = Position { parts: decode_parts(body).ok_or_else(malformed)? };
         // Anyone can compute the checksum, and a cursor must not widen the keys that the user may read.
         let is_valid = |part: &Part| match &part.cursor {
             _ if part.generation == 0 => false,
@@ -84,7 +101,7 @@ impl Position {
             }
             Cursor::Start | Cursor::Following { .. } => true,
         };
-        let fits = checksum == position.checksum(scope)
+        let fits = u64::from_le_bytes(*checksum) == xxh3_64_with_seed(body, scope.hash)
             && (1..=TAILS_MAX).contains(&position.parts.len())
             && position.parts.iter().all(is_valid);
         Ok(fits.then_some(position))
@@ -143,6 +160,53 @@ impl Position {
     }
 }
 
+/// All numbers are varints. Revisions are relative to the lowest one, because a restore makes all of them very large.
+fn encode_parts(parts: &[Part]) -> Vec<u8> {
+    let lowest = parts.iter().filter_map(|part| part.cursor.revision()).min().unwrap_or(0);
+    let mut out = Vec::with_capacity(16 + 8 * parts.len());
+    encode_varint(parts.len() as u64, &mut out);
+    encode_varint(lowest, &mut out);
+    for Part { partition, generation, cursor } in parts {
+        let kind = match cursor {
+            Cursor::Start => START,
+            Cursor::Copying { .. } => COPYING,
+            Cursor::Following { .. } => FOLLOWING,
+        };
+        encode_varint(partition.0.into(), &mut out);
+        encode_varint(generation.saturating_mul(KINDS).saturating_add(kind), &mut out);
+        if let Some(revision) = cursor.revision() {
+            encode_varint(revision - lowest, &mut out);
+        }
+        if let Cursor::Copying { next_key, .. } = cursor {
+            encode_varint(next_key.len() as u64, &mut out);
+            out.extend_from_slice(next_key);
+        }
+    }
+    out
+}
+
+fn decode_parts(mut input: &[u8]) -> Option<Vec<Part>> {
+    let number = |input: &mut &[u8]| decode_varint(input).ok();
+    let count = number(&mut input)?;
+    let lowest = number(&mut input)?;
+    let mut parts = Vec::new();
+    for _ in 0..count {
+        let partition = PartitionId(number(&mut input)?.try_into().ok()?);
+        let packed = number(&mut input)?;
+        let cursor = match packed % KINDS {
+            START => Cursor::Start,
+            COPYING => {
+                let revision = lowest.checked_add(number(&mut input)?)?;
+                let length = usize::try_from(number(&mut input)?).ok()?;
+                Cursor::Copying { revision, next_key: Bytes::copy_from_slice(input.split_off(..length)?) }
+            }
+            _ => Cursor::Following { revision: lowest.checked_add(number(&mut input)?)? },
+        };
+        parts.push(Part { partition, generation: packed / KINDS, cursor });
+    }
+    input.is_empty().then_some(parts)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -164,12 +228,30 @@ mod tests {
         assert_eq!(Position::decode(&bytes, &scope("c1", "a/")), Ok(Some(position)));
         for other in [scope("c2", "a/"), scope("c1", "a")] {
             assert_eq!(Position::decode(&bytes, &other), Ok(None));
-            assert_eq!(Position::decode(&bytes[1..], &other).unwrap_err().reason, Reason::InvalidArgument);
+            assert_eq!(
+                Position::decode(&bytes[..bytes.len() - 1], &other).unwrap_err().reason,
+                Reason::InvalidArgument
+            );
         }
     }
 
     fn part(partition: u32, generation: u64, cursor: Cursor) -> Part {
         Part { partition: PartitionId(partition), generation, cursor }
+    }
+
+    #[test]
+    fn a_position_of_512_partitions_fits_into_a_header() {
+        let scope = scope("c1", "");
+        // The cluster was restored, and its partitions have had up to 2^41 writes since.
+        let following = |id: u32| Cursor::Following { revision: (1 << 51) + (u64::from(id) << 32) };
+        let mut position = Position { parts: (0..512).map(|id| part(id, 20, following(id))).collect() };
+        for (key_bytes, is_resumable) in [(1024, true), (KEY_BYTES_MAX, false)] {
+            position.parts[7].cursor =
+                Cursor::Copying { revision: 1 << 51, next_key: vec![1; key_bytes].into() };
+            let bytes = position.encode(&scope);
+            assert!(bytes.len().div_ceil(3) * 4 < 8000);
+            assert_eq!(Position::decode(&bytes, &scope), Ok(is_resumable.then(|| position.clone())));
+        }
     }
 
     #[test]
