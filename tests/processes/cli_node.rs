@@ -393,3 +393,34 @@ fn a_watch_marks_transactions_and_ends_with_its_reader() {
     assert!(lines.take(2).map(|line| line.contains(r#""more":true"#)).eq([true, false]));
     assert!(watch.wait().unwrap().success());
 }
+
+#[test]
+fn a_dry_run_writes_nothing_and_a_pipe_says_how_far_it_got() {
+    use std::io::Write as _;
+    use std::process::Stdio;
+    let node = Node::start();
+    let line = "{\"key\":\"a\",\"value\":\"1\"}\n";
+    let import = |input: &str, flags: &[&str]| {
+        let mut command = cli_command(&node, &["import", "-"]);
+        let mut child = command.args(flags).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
+        parts(child.wait_with_output().unwrap())
+    };
+    assert_eq!(import(line, &["--dry-run"]).0, 0);
+    assert_eq!(parts(cli(&node, &["get", "a"])).0, 3);
+    let (exit, _, err) = import(&format!("{line}nonsense\n"), &[]);
+    assert!(exit == 2 && err.contains("all lines up to line 1 are written"), "{err}");
+    assert_eq!(ok(cli(&node, &["get", "a"])), "1");
+}
+
+#[test]
+fn a_watch_continues_from_its_position_file() {
+    let node = Node::start();
+    let file = node.dir().join("position");
+    let watch = || ok(cli(&node, &["watch", "--limit", "1", "--position-file", file.to_str().unwrap()]));
+    ok(cli(&node, &["put", "old", "1"]));
+    assert!(watch().contains("old"));
+    ok(cli(&node, &["put", "new", "2"]));
+    let printed = watch();
+    assert!(printed.contains("new") && !printed.contains("old") && !printed.contains("reset"), "{printed}");
+}

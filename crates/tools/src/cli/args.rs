@@ -376,7 +376,12 @@ pub struct Watch {
     /// Also print changes of a time to live
     #[arg(long)]
     pub touches: bool,
-    /// Exit after this many records and changes
+    /// Continue from the position in this file, if it exists, and keep it current
+    ///
+    /// The position is saved after each output. If the process is killed in between, these lines are printed again.
+    #[arg(long, value_name = "FILE")]
+    pub position_file: Option<PathBuf>,
+    /// Exit after this many records and changes; with --position-file, at the next position after them
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub limit: Option<u64>,
 }

@@ -8,6 +8,7 @@ pub(super) mod import_progress;
 pub(super) mod info;
 pub(super) mod jsonl;
 pub(super) mod lock;
+mod position_file;
 pub(super) mod prefix_deletion;
 mod process_tree;
 pub(super) mod txn;

@@ -1,6 +1,7 @@
 //! Implements the command `watch`.
 
 use std::os::fd::AsFd as _;
+use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
 use serde_json::{Value, json};
@@ -8,10 +9,14 @@ use tokio::io::Interest;
 use tokio::net::unix::pipe;
 
 use super::data::{bytes, key_object, keys, record_json, record_line};
+use super::position_file::PositionFile;
 use crate::cli::{Session, args};
 use crate::terminal::{Fault, Format, Outcome, Printer};
 use rushkv_client::{Event, EventKind, Keys, Update, WatchOptions};
 use rushkv_protocol::limits::check_key;
+
+/// How often the position is saved while nothing changes. An old one could no longer be resumed.
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(in crate::cli) async fn run(session: &mut Session, args: args::Watch) -> Outcome {
     let args::Watch { changes_only, keys_only, touches, .. } = args;
@@ -19,39 +24,54 @@ pub(in crate::cli) async fn run(session: &mut Session, args: args::Watch) -> Out
         Some(key) => check_key(&key).map(|()| Keys::one(key))?,
         None => keys(args.prefix.or(args.positional), args.start, args.end),
     };
-    let options = WatchOptions { changes_only, keys_only, touches, ..WatchOptions::default() };
-    let (mut watch, printer) = (session.client.watch_with(keys, options), &mut session.printer);
-    let (mut left, mut has_started) = (args.limit.unwrap_or(u64::MAX), false);
+    let mut file = args.position_file.map(PositionFile::open).transpose()?;
+    let position = file.as_ref().map(PositionFile::position).unwrap_or_default();
+    let mut watch =
+        session.client.watch_with(keys, WatchOptions { position, changes_only, keys_only, touches });
+    let printer = &mut session.printer;
+    if file.as_ref().is_some_and(PositionFile::is_lost) {
+        print_state("reset", printer)?;
+    }
+    let mut left = args.limit.map_or(usize::MAX, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
+    let mut has_started = false;
     // A reader such as `grep -m 1` can exit while there is nothing to write.
     // Nothing is written through this handle, so the pipe can stay in blocking mode.
     let stdout =
         std::io::stdout().as_fd().try_clone_to_owned().and_then(pipe::Sender::from_owned_fd_unchecked).ok();
     while left > 0 {
         let update = tokio::select! {
-            update = watch.try_next() => update?,
+            update = watch.try_next() => match update? {
+                Some(update) => Some(update),
+                None => break,
+            },
+            () = tokio::time::sleep(SAVE_INTERVAL), if file.is_some() => None,
             Some(_) = async { stdout.as_ref()?.ready(Interest::ERROR).await.ok() } => return Err(Fault::Pipe),
         };
-        let Some(update) = update else { break };
-        match update {
-            Update::Events(events) => {
-                for (at, event) in events.iter().enumerate().take(left as usize) {
+        match &update {
+            Some(Update::Events(events)) => {
+                // There is no position within an update.
+                let count = if file.is_some() { events.len() } else { events.len().min(left) };
+                for (at, event) in events.iter().enumerate().take(count) {
                     let next = events.get(at + 1);
                     let more = event.revision > 0 && next.is_some_and(|next| next.revision == event.revision);
                     print_event(event, keys_only, more, printer)?;
-                    left -= 1;
                 }
+                left = left.saturating_sub(count);
             }
-            Update::Synced => print_state("synced", printer)?,
-            Update::Reset => print_state("reset", printer)?,
-            Update::Stale(error) if !has_started => return Err(error.into()),
-            Update::Stale(error) => {
+            Some(Update::Synced) => print_state("synced", printer)?,
+            Some(Update::Reset) => print_state("reset", printer)?,
+            Some(Update::Stale(error)) if !has_started => return Err(error.clone().into()),
+            Some(Update::Stale(error)) => {
                 printer.message(&format!("resuming the watch: {error}"));
                 print_state("stale", printer)?;
             }
             _ => {}
         }
-        has_started = true;
+        has_started |= update.is_some();
         printer.flush()?;
+        if let Some(file) = &mut file {
+            file.save(watch.position())?;
+        }
     }
     Ok(0)
 }
