@@ -48,7 +48,7 @@ pub(in crate::api) fn batch(mut request: v1::BatchWriteRequest) -> Result<WriteB
             (_, Some(_)) => Err(invalid("only the whole batch can have a request id")),
         }
     };
-    let attempts = match Attempt::from_wire(&id, 0)? {
+    let attempts = match Attempt::from_wire(&id, u64::from(!known_revisions.is_empty()))? {
         None => Vec::new(),
         Some(Attempt { id, .. }) if known_revisions.len() == request.operations.len() => {
             known_revisions.into_iter().map(|known_revision| Attempt { id, known_revision }).collect()

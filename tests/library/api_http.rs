@@ -183,6 +183,8 @@ async fn mistakes_and_foreign_pages_are_refused_without_an_effect() {
         (400, "PUT /v1/kv/k\nContent-Encoding: gzip", ""),
         (400, "DELETE /v1/kv/k", r#"{"precondition":{"version":1}}"#),
         (400, "POST /v1/add/k", "5"),
+        (400, "POST /v1/add/k\nIdempotency-Key: 1", ""),
+        (400, "POST /v1/txn", r#"{"then":[{"get":{"key":"k","consistency":"stale"}}]}"#),
         (400, "POST /v1/add/k?delta=1.5", ""),
         (400, "PUT /v1/kv/k\nTransfer-Encoding: gzip, chunked", "v"),
         (400, "GET /v1/watch?key=", ""),

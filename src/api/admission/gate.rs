@@ -9,7 +9,7 @@ use super::caller::{Authenticator, Origin, connection_closing};
 use super::connection_state::{Connection, Remote};
 use super::request_body::CallGrants;
 use super::response;
-use crate::access::{Lifetime, Method};
+use crate::access::{Effect, Lifetime, Method};
 use crate::api::{Backend, ControlPlane};
 use crate::error::{Error, Reason, Result, excerpt};
 use crate::metrics;
@@ -49,11 +49,25 @@ impl Gate {
             (self.check_cluster)(&String::from_utf8_lossy(cluster.as_bytes()))?;
         }
         let caller = self.authenticator.identify(method, headers, connection)?;
+        if method.effect == Effect::Write {
+            check_idempotency_key(headers)?;
+        }
         let share = caller.share(connection).clone();
         response::check_room(method, &share)?;
         let grants = Arc::new(CallGrants::new(method, &share, headers)?);
         Ok(Origin { connection: connection.clone(), caller, share, grants, is_forwarded: false })
     }
+}
+
+/// A client that sends such a header repeats its write, and relies on the server to notice. A key alone is not enough for that
+/// (`docs/decisions/0034-safe-retries.md`).
+fn check_idempotency_key(headers: &HeaderMap) -> Result<()> {
+    if !headers.keys().any(|name| name.as_str().ends_with("idempotency-key")) {
+        return Ok(());
+    }
+    let message = "the header Idempotency-Key is not supported, so a repeated write would take effect twice; use the ETag \
+                   of the key as a precondition instead";
+    Err(Error::new(Reason::InvalidArgument, message))
 }
 
 /// Returns an error if the call is addressed to another cluster.

@@ -132,7 +132,8 @@ fn a_batch_is_refused_as_a_whole_and_the_error_names_the_operation() {
 #[test]
 fn request_ids() {
     let of = |id: &'static [u8]| Attempt::from_wire(id, 7);
-    assert_eq!(of(b""), Ok(None));
+    assert_eq!(Attempt::from_wire(b"", 0), Ok(None));
+    assert_eq!(reason(of(b"")), Some(Reason::InvalidArgument), "the revision would be ignored");
     let id = *b"0123456789abcdef";
     assert_eq!(of(b"0123456789abcdef"), Ok(Some(Attempt { id, known_revision: 7 })));
     assert_eq!(reason(of(b"short")), Some(Reason::InvalidArgument));

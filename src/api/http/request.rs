@@ -171,6 +171,7 @@ fn check_headers(headers: &HeaderMap, subject: Subject) -> Result<()> {
         let hint = match name.as_str() {
             "transfer-encoding" if value.as_bytes().eq_ignore_ascii_case(b"chunked") => continue,
             "content-encoding" | "transfer-encoding" => "send the body uncompressed",
+            "x-http-method-override" => "send the request with that method",
             "content-range" => "send the whole body in one request",
             "if-unmodified-since" => "use the ETag of the key as a precondition",
             "if-match" | "if-none-match" if subject != Subject::Key => {

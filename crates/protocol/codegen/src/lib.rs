@@ -3,6 +3,8 @@
 //! The generated code is committed, so that users of `rushkv-client` don't need a protobuf compiler or its
 //! dependencies. `make generate` updates it; a test fails if it is stale.
 
+mod schemas;
+
 use std::error::Error;
 use std::path::{Path, PathBuf};
 
@@ -17,8 +19,9 @@ const PROTOS: [&str; 8] = [
     "rushkv/v1/peer.proto",
 ];
 
-/// The generated files: one for each protobuf package, and the conversions between the messages of batches and pipelines.
-pub const FILES: [&str; 3] = ["rushkv.rs", "rushkv.v1.rs", "writes.rs"];
+/// The generated files: one for each protobuf package, the conversions between the messages of batches and pipelines, and
+/// the fields of requests.
+pub const FILES: [&str; 4] = ["rushkv.rs", "rushkv.v1.rs", "writes.rs", "schemas.rs"];
 
 /// Returns the root directory of the repository.
 pub fn repository() -> PathBuf {
@@ -39,6 +42,7 @@ pub fn generate(out: &Path) -> Result<(), Box<dyn Error>> {
     let variant = |name: &str| name.split('_').map(|word| word[..1].to_uppercase() + &word[1..]).collect();
     let writes: Vec<String> = fields.map(|field| variant(field.name())).collect();
     std::fs::write(out.join("writes.rs"), conversions(&writes))?;
+    std::fs::write(out.join("schemas.rs"), schemas::generate(&descriptors.file))?;
     tonic_prost_build::configure()
         .bytes(".")
         .codec_path("crate::proto::codec::ProstCodec")

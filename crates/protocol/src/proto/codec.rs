@@ -1,4 +1,4 @@
-//! A codec for Prost messages whose buffers suit small messages, and which limits the lists in requests.
+//! A codec for Prost messages whose buffers suit small messages, and which checks requests before it decodes them.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -9,7 +9,7 @@ use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder};
 use tonic_prost::{ProstDecoder, ProstEncoder};
 
-use super::lists;
+use super::{lists, unknown_fields};
 use crate::error::to_status;
 
 /// The initial size of the buffers for a request and its response, in bytes. Most messages are smaller. With tonic's
@@ -55,7 +55,7 @@ where
     }
 }
 
-/// Checks the lengths of the lists in a message before it decodes the message.
+/// Checks the fields of a message, and the lengths of its lists, before it decodes the message.
 #[derive(Debug)]
 pub struct LimitedDecoder<U>(ProstDecoder<U>);
 
@@ -66,6 +66,7 @@ impl<U: Message + Default + 'static> Decoder for LimitedDecoder<U> {
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
         // tonic passes each message as a single chunk.
         lists::check::<U>(buffer.chunk()).map_err(|error| to_status(&error))?;
+        unknown_fields::check::<U>(buffer.chunk()).map_err(|error| to_status(&error))?;
         self.0.decode(buffer)
     }
 

@@ -5,6 +5,7 @@
 pub(crate) mod codec;
 mod copy_position;
 mod lists;
+mod unknown_fields;
 
 /// The original API of the Go version, with its six calls: `rushkv.RushKV`.
 pub mod original {

@@ -94,7 +94,10 @@ fn op_to_wire(op: &Op) -> v1::TxnOperation {
 
 fn op_from_wire(operation: v1::TxnOperation) -> Result<Op> {
     match operation.operation {
-        Some(Operation::Get(get)) => Ok(Op::Get(get.key)),
+        Some(Operation::Get(v1::GetRequest { key, consistency: 0 })) => Ok(Op::Get(key)),
+        Some(Operation::Get(_)) => {
+            invalid("a get in a transaction is always linearizable; omit its consistency")
+        }
         Some(Operation::Scan(v1::TxnScan { prefix, start, end, limit, keys_only, reverse })) => {
             Ok(Op::Scan { keys: Keys::from_wire(prefix, start, end)?, limit, keys_only, reverse })
         }

@@ -98,7 +98,11 @@ impl Attempt {
     pub fn from_wire(request_id: &[u8], known_revision: u64) -> Result<Option<Attempt>> {
         match request_id.try_into() {
             Ok(id) => Ok(Some(Attempt { id, known_revision })),
-            Err(_) if request_id.is_empty() => Ok(None),
+            Err(_) if request_id.is_empty() && known_revision == 0 => Ok(None),
+            // The client would repeat the write, and expect it to take effect only once.
+            Err(_) if request_id.is_empty() => {
+                invalid("known_revision needs a request_id; set both or neither")
+            }
             Err(_) => invalid(format!("the request id has {} bytes; it must have 16", request_id.len())),
         }
     }

@@ -118,7 +118,7 @@ fn operation(text: &str) -> Result<Op, Fault> {
         | Command::Incr(_) => write::of_command(*command)?.into(),
         Command::Scan(it) if !it.stale && !it.print0 => Op::Scan {
             keys: keys(it.prefix.or(it.positional), it.start, it.end),
-            limit: it.limit.and_then(|limit| limit.try_into().ok()).unwrap_or(0),
+            limit: it.limit.map_or(0, |limit| limit.try_into().unwrap_or(u32::MAX)),
             keys_only: it.keys_only,
             reverse: it.reverse,
         },
