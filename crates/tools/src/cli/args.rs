@@ -165,11 +165,11 @@ pub enum Command {
     /// Import keys and values from a file
     ///
     /// Reads JSON lines: {"key":"k","value":"v"}. Keys and values that are not UTF-8 are in "key_base64" and
-    /// "value_base64". A key with "ttl_ms" expires after this time. Other fields are ignored. If a key occurs twice,
+    /// "value_base64". A key with "ttl_ms" expires after this time. Any other field is an error. If a key occurs twice,
     /// the last value is kept.
     ///
-    /// The import fails if an export is incomplete or was changed. A file is checked before anything is written, and a
-    /// pipe at its end. The age of an export is subtracted from each time to live.
+    /// The import fails if a line is invalid, or if an export is incomplete or was changed. A file is checked before anything
+    /// is written. A pipe is written as it arrives, and the command says how far it got. The age of an export is subtracted from each time to live.
     ///
     /// Failed batches are retried, even if their outcome is unknown, because writing the same value twice changes only
     /// the version of the key. A retry may overwrite newer values from other clients, so do not import keys that others
@@ -531,6 +531,9 @@ pub struct Import {
     /// How long to retry a failing batch
     #[arg(long, default_value = "60s", value_name = "TIME", value_parser = text::duration)]
     pub retry_for: Duration,
+    /// Check the input and count its keys, but write nothing; needs no cluster
+    #[arg(long, conflicts_with = "resume")]
+    pub dry_run: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, ClapArgs)]

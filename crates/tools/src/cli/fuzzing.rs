@@ -59,7 +59,7 @@ pub fn record_seeds() -> Vec<Vec<u8>> {
     let lines = [
         r#"{"key":"k","value":"v"}"#,
         r#"{"key_base64":"AP8=","value_base64":"","ttl_ms":1500}"#,
-        r#"{"key":"\ud83d\ude00\n","value":"v","more":[1,{"a":null}]}"#,
+        r#"{"key":"\ud83d\ude00\n","value":"v"}"#,
     ];
     lines.iter().map(|line| line.as_bytes().to_vec()).collect()
 }

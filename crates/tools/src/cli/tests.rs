@@ -612,20 +612,22 @@ async fn a_failed_import_can_be_resumed() {
 }
 
 #[tokio::test]
-async fn an_import_reports_an_invalid_line_and_writes_those_before_it() {
+async fn an_import_reports_an_invalid_line_and_writes_nothing() {
     let good = lines(120);
     for (invalid, why) in [
         ("{\"key\":\"k\"}\n", "neither value"),
         ("nonsense\n", "expected"),
+        ("{\"key\":\"k\",\"value\":\"v\",\"ttl\":5}\n", "ttl"),
         ("{\"key\":\"\",\"value\":\"v\"}\n", "at least 1 byte"),
     ] {
         let files = files(&format!("{good}\n{invalid}{good}"));
         let fake = Fake::start().await;
-        let output = cli(&fake, &["import", &files.input, "--batch-keys", "7"]).await;
-        assert_eq!(output.exit, 2, "{output:?}");
-        assert!(output.err.contains("in.jsonl: line 122: ") && output.err.contains(why), "{output:?}");
-        assert!(output.err.contains("all lines up to line 120 are written"), "{output:?}");
-        assert_eq!(records(&fake).len(), 120);
+        for flag in ["--batch-keys=7", "--dry-run"] {
+            let output = cli(&fake, &["import", &files.input, flag]).await;
+            assert_eq!(output.exit, 2, "{output:?}");
+            assert!(output.err.contains("in.jsonl: line 122: ") && output.err.contains(why), "{output:?}");
+            assert_eq!(records(&fake).len(), 0);
+        }
     }
 }
 

@@ -6,7 +6,7 @@
 //! concurrently. Each lane has at most three batches: one being filled, one waiting, and one in flight.
 
 use std::fs::File;
-use std::io::{BufRead as _, BufReader, Read as _, Seek as _};
+use std::io::{BufRead as _, BufReader, Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,20 +58,21 @@ pub(in crate::cli) async fn run(session: &mut Session, args: Import) -> Outcome 
     let opening = |error| Fault::local(format!("opening {}", args.file.display()), error);
     let mut file = input::open(&args.file).map_err(opening)?;
     let metadata = file.metadata().map_err(opening)?;
-    // A pipe can be read only once.
+    if args.dry_run {
+        return dry_run(session, file, &args.file);
+    }
+    // Only a file with a name can have a progress file.
     let size = (metadata.is_file() && !input::is_stdin(&args.file)).then_some(metadata.len());
     if size.is_none() && args.resume {
         return Err(Fault::Usage("--resume can't be used with stdin or a pipe; import a file".into()));
     }
     let cluster_id = session.client.cluster_id().await?;
     let progress_file = size.map(|_| ProgressFile::new(&args.file, cluster_id));
-    if size.is_some() {
-        session.printer.progress("checking the file");
-        let mut lines = Lines::new(file.try_clone().map_err(opening)?, &args.file);
-        let checked = std::iter::from_fn(|| lines.next_record().transpose()).try_for_each(|record| record);
-        session.printer.progress("");
-        checked?;
-        file.rewind().map_err(opening)?;
+    // A pipe can be read only once.
+    if metadata.is_file() {
+        let offset = file.stream_position().map_err(opening)?;
+        check(session, file.try_clone().map_err(opening)?, &args.file)?;
+        file.seek(SeekFrom::Start(offset)).map_err(opening)?;
     }
     let mut start = Position::default();
     if let Some(progress_file) = &progress_file
@@ -145,6 +146,28 @@ pub(in crate::cli) async fn run(session: &mut Session, args: Import) -> Outcome 
     result.map(|()| 0)
 }
 
+fn dry_run(session: &mut Session, input: File, name: &Path) -> Outcome {
+    let count = check(session, input, name)?;
+    session.printer.message(&format!("{count} keys are valid; nothing was written"));
+    if session.printer.format() == Format::Json {
+        session.printer.json(&json!({ "key_count": count }))?;
+    }
+    Ok(0)
+}
+
+/// Reads the whole input as an import would, and returns the number of records.
+fn check(session: &mut Session, input: File, name: &Path) -> Result<u64, Fault> {
+    session.printer.progress("checking the input");
+    let mut lines = Lines::new(input, name);
+    let counted = std::iter::from_fn(|| lines.next_record().transpose())
+        .try_fold(0, |count: u64, record| record.map(|_| count + 1));
+    session.printer.progress("");
+    counted.map_err(|fault| match fault {
+        Fault::Usage(problem) => Fault::Usage(format!("{problem}; nothing was written")),
+        other => other,
+    })
+}
+
 /// Reads the lines of the input, and checks the exports in it.
 struct Lines {
     input: BufReader<File>,
@@ -167,8 +190,8 @@ impl Lines {
         }
     }
 
-    /// Reads up to the next line with a record. Returns `None` at the end of the input.
-    fn next_record(&mut self) -> Result<Option<()>, Fault> {
+    /// Reads up to the next line with a record, and checks that it can be written. Returns `None` at the end of the input.
+    fn next_record(&mut self) -> Result<Option<jsonl::Line>, Fault> {
         loop {
             self.line.clear();
             let limit = jsonl::LINE_BYTES_MAX as u64;
@@ -187,7 +210,11 @@ impl Lines {
                 return Err(self.invalid(&format!("the line is too long; the limit is {limit} bytes")));
             }
             if self.checker.accept(&self.line).map_err(|why| self.invalid(&why))? {
-                return Ok(Some(()));
+                let (key, value, ttl) = jsonl::decode(&self.line).map_err(|why| self.invalid(&why))?;
+                let put =
+                    Write::put_with(key.clone(), value.clone(), PutOptions { ttl, ..PutOptions::default() });
+                put.check().map_err(|error| self.invalid(&error.message))?;
+                return Ok(Some((key, value, ttl)));
             }
         }
     }
@@ -313,13 +340,11 @@ impl Reader {
 
     /// Reads until the end of the input or the first invalid line, or until a lane fails.
     fn read_all(&mut self) -> Result<(), Fault> {
-        while self.lines.next_record()?.is_some() {
+        while let Some((key, value, ttl)) = self.lines.next_record()? {
             // A resumed import reads the earlier lines again, for the header and the checksum.
             if self.lines.end <= self.position {
                 continue;
             }
-            let (key, value, ttl) =
-                jsonl::decode(&self.lines.line).map_err(|why| self.lines.invalid(&why))?;
             let export = self.lines.checker.export.as_ref().filter(|_| ttl.is_some() && !self.keep_ttl);
             let age =
                 export.map(|export| Duration::from_millis(unix_ms().saturating_sub(export.time_unix_ms)));
@@ -327,7 +352,6 @@ impl Reader {
             let has_expired = age.is_some() && ttl == Some(Duration::ZERO);
             if !has_expired {
                 let op = Write::put_with(key, value, PutOptions { ttl, ..PutOptions::default() });
-                op.check().map_err(|error| self.lines.invalid(&error.message))?;
                 if !self.add(op, self.lines.end.lines) {
                     return Ok(());
                 }

@@ -18,6 +18,7 @@ use rushkv_protocol::limits;
 pub(super) const LINE_BYTES_MAX: usize = 6 * (limits::KEY_BYTES_MAX + limits::VALUE_BYTES_MAX) + 64 * 1024;
 
 #[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
 struct DecodedLine<'a> {
     #[serde(borrow)]
     key: Option<Cow<'a, str>>,
@@ -53,8 +54,9 @@ pub(in crate::cli) fn decode(line: &[u8]) -> Result<Line, String> {
         // serde_json adds "at line 1 column N", which would look like a position in the file.
         let text = error.to_string();
         let text = text.split(" at line ").next().unwrap_or(&text).to_string();
+        // The text can repeat the name of a field, which may be as long as the line.
         format!(
-            "{text} (column {}); expected a line such as {}",
+            "{text:.200} (column {}); expected a line such as {}",
             error.column(),
             r#"{"key":"k","value":"v"}"#
         )
@@ -102,7 +104,7 @@ mod tests {
     fn lines_are_decoded() {
         let good: [(&str, &[u8], &[u8]); 5] = [
             (r#"{"key":"k","value":"v"}"#, b"k", b"v"),
-            (r#" {"value":"","version":7,"key":"k"} "#, b"k", b""),
+            (r#" {"value":"","key":"k"} "#, b"k", b""),
             (r#"{"key":"\u00e9\n","value":"\""}"#, "é\n".as_bytes(), b"\""),
             (r#"{"key_base64":"/w==","value_base64":"AAE="}"#, b"\xff", b"\0\x01"),
             (r#"{"key":"k","value":"{\"a\":1}"}"#, b"k", br#"{"a":1}"#),
@@ -117,6 +119,7 @@ mod tests {
             ("", "EOF"),
             ("{", "EOF"),
             ("[]", "invalid"),
+            (r#"{"key":"k","value":"v","ttl":60}"#, "unknown field `ttl`"),
             (r#"{"key":"k"}"#, "neither value"),
             (r#"{"value":"v"}"#, "neither key"),
             (r#"{"key":"k","key_base64":"aw==","value":"v"}"#, "both key"),
