@@ -113,3 +113,22 @@ async fn waiters_get_a_lock_in_the_order_of_their_arrival() {
     assert!(join_all(waiters).await.into_iter().map(Result::unwrap).chain([last]).is_sorted());
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn keys_that_are_no_tickets_block_no_lock() {
+    let (_dir, node, client) = start(Kind::Fjall).await;
+    let ticket = |name: &str, number: usize, value: Vec<u8>, seconds| {
+        let options = PutOptions { ttl: Some(Duration::from_secs(seconds)), ..PutOptions::default() };
+        Write::put_with(format!("{name}/line{{{name}}}/{number}"), value, options)
+    };
+    client.write(ticket("long", 0, Vec::new(), 300 * 86_400)).await.unwrap();
+    // Together, these are too large for a transaction to read.
+    for number in 1..=17 {
+        client.write(ticket("large", number, vec![0; 1 << 20], 3600)).await.unwrap();
+    }
+    for name in ["long", "large"] {
+        let options = LockOptions { wait: Some(Duration::from_secs(20)), ..LockOptions::default() };
+        client.lock_with(name, Duration::from_secs(60), options).await.unwrap().release().await.unwrap();
+    }
+    node.stop().await;
+}

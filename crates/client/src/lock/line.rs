@@ -3,7 +3,11 @@
 //!
 //! Each waiter holds a ticket, which is a lock of its own, and watches the ticket before it. The first one watches the
 //! lock.
+//!
+//! Anyone with the right can put other keys into the line, so a waiter checks the limits of a ticket itself. It ignores a key
+//! that exceeds them, and the whole line if that is too large to read.
 
+use std::collections::HashSet;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -45,7 +49,8 @@ pub(super) async fn acquire(
     let started = Instant::now();
     let (over, cancelled) = (pin!(sleep(wait.unwrap_or(Duration::MAX))), pin!(cancelled));
     let mut give_up = select(over, cancelled);
-    let mut waiter = Waiter { line: line_of(&contender.name), contender, id: holder_id()?, ticket: None };
+    let line = line_of(&contender.name);
+    let mut waiter = Waiter { line, contender, id: holder_id()?, ticket: None, foreign: HashSet::new() };
     let mut result = waiter.arrive().await;
     while let Err(error) = &result
         && is_temporary(error)
@@ -55,8 +60,10 @@ pub(super) async fn acquire(
         // Only reads are cancelled, because a cancelled put could leave a lock or a ticket without a holder.
         let joined = if error.reason == Reason::PreconditionFailed { waiter.join().await } else { Ok(()) };
         let is_failing = joined.is_err() || error.reason != Reason::PreconditionFailed;
-        let turn = pin!(waiter.wait_for_turn(is_failing));
-        let Either::Right((turn, _)) = select(&mut give_up, turn).await else { break };
+        let turn = match select(&mut give_up, pin!(waiter.wait_for_turn(is_failing))).await {
+            Either::Left(_) => break,
+            Either::Right((turn, _)) => turn,
+        };
         result = match joined.and(turn) {
             Ok(true) => match waiter.contender.create().await {
                 Err(error) if error.reason == Reason::PreconditionFailed => {
@@ -93,12 +100,20 @@ struct Waiter<'a> {
     line: Option<Keys>,
     id: Bytes,
     ticket: Option<Lock>,
+    /// The keys in the line that were no tickets when this waiter last read it. Such a key would otherwise look like one
+    /// during its last seconds, and a series of them could block the line for ever.
+    foreign: HashSet<Bytes>,
+}
+
+fn has_ttl_of_ticket(record: &Record) -> bool {
+    record.ttl.is_some_and(|ttl| ttl <= TICKET_TTL_MAX)
 }
 
 impl Waiter<'_> {
-    async fn arrive(&self) -> Result<Lock> {
+    async fn arrive(&mut self) -> Result<Lock> {
         rushkv_protocol::limits::check_key(&self.contender.name)?;
-        self.contender.attempt(self.tickets(ARRIVAL_KEYS_MAX).await?.is_empty()).await
+        let is_first = self.tickets(ARRIVAL_KEYS_MAX).await?.is_empty();
+        self.contender.attempt(is_first).await
     }
 
     fn has_ticket(&self) -> bool {
@@ -127,19 +142,28 @@ impl Waiter<'_> {
         Ok(())
     }
 
-    async fn tickets(&self, limit: usize) -> Result<Vec<Record>> {
+    async fn tickets(&mut self, limit: usize) -> Result<Vec<Record>> {
         let Some(keys) = self.line.clone() else { return Ok(Vec::new()) };
         let scan = Op::Scan { keys, limit: limit as u32, keys_only: true, reverse: false };
-        match self.contender.client.txn(Txn::default().then(scan)).await?.results.and_then(|mut it| it.pop())
-        {
-            // A key without a time to live would block the line forever.
-            Some(OpResult::Scan(found)) => Ok(found.into_iter().filter(|it| it.ttl.is_some()).collect()),
-            _ => Err(mismatched()),
+        let results = match self.contender.client.txn(Txn::default().then(scan)).await {
+            // Tickets have no values.
+            Err(error) if error.reason == Reason::TooLarge => return Ok(Vec::new()),
+            outcome => outcome?.results,
+        };
+        let Some(OpResult::Scan(found)) = results.and_then(|mut results| results.pop()) else {
+            return Err(mismatched());
+        };
+        if found.len() == TXN_READS_MAX {
+            return Ok(Vec::new());
         }
+        let is_ticket = |record: &Record| has_ttl_of_ticket(record) && !self.foreign.contains(&record.key);
+        let (tickets, foreign): (Vec<Record>, Vec<Record>) = found.into_iter().partition(is_ticket);
+        self.foreign = foreign.into_iter().map(|record| record.key).collect();
+        Ok(tickets)
     }
 
     /// Returns true when this waiter is the first and the lock is free. After a failure, only pauses.
-    async fn wait_for_turn(&self, is_failing: bool) -> Result<bool> {
+    async fn wait_for_turn(&mut self, is_failing: bool) -> Result<bool> {
         if is_failing {
             sleep(jittered(PAUSE)).await;
             return Ok(false);
@@ -148,9 +172,14 @@ impl Waiter<'_> {
         loop {
             let ahead = self.tickets(TXN_READS_MAX).await?.into_iter().filter(|it| it.create_revision < own);
             match ahead.max_by_key(|ticket| ticket.create_revision) {
-                Some(ticket) => self.wait_until_gone(ticket.key, own).await?,
+                // A waiter that has lost its ticket creates the same key again, at the end of the line.
+                Some(ticket) => {
+                    let is_ahead =
+                        |record: &Record| record.create_revision < own && has_ttl_of_ticket(record);
+                    self.wait_until_gone(ticket.key, is_ahead).await?;
+                }
                 None => {
-                    return self.wait_until_gone(self.contender.name.clone(), u64::MAX).await.map(|()| true);
+                    return self.wait_until_gone(self.contender.name.clone(), |_| true).await.map(|()| true);
                 }
             }
             if !self.has_ticket() {
@@ -159,10 +188,8 @@ impl Waiter<'_> {
         }
     }
 
-    /// Waits until the key has no record that was created before the revision `own`. A waiter that has lost its ticket
-    /// creates the same key again, at the end of the line.
-    async fn wait_until_gone(&self, key: Bytes, own: u64) -> Result<()> {
-        let is_ahead = |record: &Record| record.create_revision < own;
+    /// Waits until the key has no record that `is_ahead` of this waiter.
+    async fn wait_until_gone(&self, key: Bytes, is_ahead: impl Fn(&Record) -> bool) -> Result<()> {
         let client = self.contender.client;
         let watched = pin!(async {
             let (mut watch, mut exists) = (client.watch(Keys::one(key.clone())), false);
@@ -183,7 +210,7 @@ impl Waiter<'_> {
             pending().await
         });
         let polled = pin!(async {
-            while client.get(key.clone()).await?.as_ref().is_some_and(is_ahead) {
+            while client.get(key.clone()).await?.as_ref().is_some_and(&is_ahead) {
                 sleep(jittered(PAUSE)).await;
             }
             Ok(())

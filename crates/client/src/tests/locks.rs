@@ -159,7 +159,7 @@ async fn a_waiter_keeps_its_place_in_an_outage_and_passes_one_that_has_rejoined(
     }))
     .await;
     let (client, other, ttl) = (client(&fake.address), "l/line{l}/!", Duration::from_secs(1));
-    let join = Write::put_with(other, "", PutOptions { ttl: Some(LONG), ..PutOptions::default() });
+    let join = Write::put_with(other, "", PutOptions { ttl: Some(5 * ttl), ..PutOptions::default() });
     client.write(join.clone()).await.unwrap();
     let waiter = client.with_timeout(ttl / 2);
     let waiter = tokio::spawn(async move { waiter.lock("l", ttl).await });
@@ -176,4 +176,13 @@ async fn a_waiter_keeps_its_place_in_an_outage_and_passes_one_that_has_rejoined(
 
     client.txn(crate::Txn::default().then(Write::delete(other)).then(join)).await.unwrap();
     tokio::time::timeout(WAIT_MAX, waiter).await.unwrap().unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn a_key_in_the_line_that_lives_longer_than_a_ticket_blocks_nobody() {
+    let fake = Fake::start().await;
+    let client = client(&fake.address);
+    let foreign = Write::put_with("l/line{l}/!", "", PutOptions { ttl: Some(LONG), ..PutOptions::default() });
+    client.write(foreign).await.unwrap();
+    tokio::time::timeout(WAIT_MAX, client.lock("l", LONG)).await.unwrap().unwrap();
 }
