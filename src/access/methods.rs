@@ -148,6 +148,7 @@ pub const METHODS: &[Method] = {
         row("/rushkv.v1.Peer/CutPartition",            Nodes,       Read,  Small, Calls,     Unary),
         row("/rushkv.v1.Peer/Describe",                Nodes,       Read,  Small, Calls,     Unary),
         row("/rushkv.v1.Peer/Dissolve",                Nodes,       Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Peer/Forward",                 Nodes,       Write, Small, Streams,   Pipelined),
         row("/rushkv.v1.Peer/HashAt",                  Nodes,       Read,  Small, Calls,     Unary),
         row("/rushkv.v1.Peer/Hello",                   Nodes,       Read,  Small, Calls,     Unary),
         row("/rushkv.v1.Peer/Membership",              Nodes,       Read,  Small, Calls,     Unary),

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use rushkv_protocol::pipeline::User;
 use tokio::time::Instant;
 
 use super::peers::{Hop, Peers, kind_of};
@@ -265,9 +266,8 @@ impl GrpcPeers {
     ) -> Result<Option<Response>> {
         let Hop { node, users_revision, user_hash, deadline } = hop;
         let timeout = deadline.saturating_duration_since(Instant::now()).saturating_sub(MARGIN);
-        let request =
-            || v1::PipelineRequest { call: Some(call()), users_revision, user_hash, ..Default::default() };
-        let Some(pending) = self.transport.forward(node, request, bytes, timeout) else {
+        let user = User { users_revision, user_hash };
+        let Some(pending) = self.transport.forward(node, call, user, bytes, timeout) else {
             return Ok(None);
         };
         let Some(result) = pending.response(kind, SEND_TIMEOUT, deadline).await else { return Ok(None) };

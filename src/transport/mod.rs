@@ -47,7 +47,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
-use rushkv_protocol::pipeline::{PendingCall, Pipeline};
+use rushkv_protocol::pipeline::{PendingCall, Pipeline, Service, User};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tonic::metadata::{MetadataMap, MetadataValue};
@@ -55,7 +55,7 @@ use tonic::transport::Channel;
 
 use crate::error::Result;
 use crate::limits::{FORWARDED_CALLS_MAX, PEER_FRAME_BYTES_MAX};
-use crate::proto::v1::PipelineRequest;
+use crate::proto::v1::pipeline_request::Call;
 use crate::proto::v1::transport_server::TransportServer;
 use crate::raft::{Carrier, CarrierError, Class, Inbox, Route};
 use crate::tls::Tls;
@@ -71,8 +71,8 @@ pub use handshake::{PROTOCOL_MAX, PROTOCOL_MIN};
 pub use metrics::Metrics;
 pub use options::Options;
 pub use rushkv_protocol::rpc::{
-    CLUSTER, FORWARDED, Failed, Gate, GatedChannel, Kind, KnownRevision, Leader, Limit, NODE,
-    REQUESTED_CLUSTER, attempt, judge, late, resolve,
+    CLUSTER, Failed, Gate, GatedChannel, Kind, KnownRevision, Leader, Limit, NODE, REQUESTED_CLUSTER,
+    attempt, judge, late, resolve,
 };
 pub use server::{Answers, Server};
 pub use users_revision::UsersRevision;
@@ -248,7 +248,7 @@ impl Transport {
             tasks,
             dialer: self.dialer.clone(),
             channel: OnceLock::new(),
-            pipeline: Pipeline::new(FORWARDED_CALLS_MAX),
+            pipeline: Pipeline::new(Service::Peer, FORWARDED_CALLS_MAX),
         }
     }
 
@@ -293,7 +293,8 @@ impl Transport {
     pub fn forward(
         &self,
         node: NodeId,
-        request: impl FnOnce() -> PipelineRequest,
+        call: impl FnOnce() -> Call,
+        user: User,
         bytes: usize,
         timeout: Duration,
     ) -> Option<PendingCall> {
@@ -303,13 +304,12 @@ impl Transport {
         let channel = peer.channel()?;
         let open = || {
             let mut metadata = MetadataMap::new();
-            metadata.insert(FORWARDED, MetadataValue::from_static("1"));
             if let Ok(cluster_id) = local.cluster_id.parse() {
                 metadata.insert(CLUSTER, cluster_id);
             }
             (GatedChannel(channel.clone()), metadata)
         };
-        peer.pipeline.start(request, bytes, timeout, open)
+        peer.pipeline.start(call, user, bytes, timeout, open)
     }
 
     /// Returns the `host:port` of a peer.

@@ -1,4 +1,4 @@
-//! Pipelines: many concurrent calls for single keys on one stream (`Kv.Pipeline`).
+//! Pipelines: many concurrent calls for single keys on one stream (`Kv.Pipeline`, or `Peer.Forward` between nodes).
 //!
 //! A separate HTTP/2 stream for each call costs the client and the server several times as much as the call itself.
 //!
@@ -15,16 +15,18 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use futures_util::Stream;
+use futures_util::{Stream, StreamExt as _};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use tonic::metadata::MetadataMap;
-use tonic::{Code, Request, Status};
+use tonic::{Code, Extensions, Request, Response, Status, Streaming};
 
 use crate::error::{Error, Happened, Reason, Result};
-use crate::limits::PIPELINE_CALLS_MAX;
+use crate::limits::{DECODE_BYTES_MAX, PIPELINE_CALLS_MAX};
 use crate::proto::v1;
+use crate::proto::v1::peer_client::PeerClient;
+use crate::proto::v1::pipeline_request::Call;
 use crate::proto::v1::pipeline_response::Outcome;
 use crate::rpc::{self, Failed, GatedChannel, Kind, kv_client};
 
@@ -68,11 +70,27 @@ type CallResult = Result<v1::PipelineResponse, CallError>;
 pub struct Pipeline {
     shared: Arc<Shared>,
     calls_max: usize,
+    service: Service,
+}
+
+/// Where a pipeline sends its calls.
+#[derive(Debug, Clone, Copy)]
+pub enum Service {
+    Kv,
+    /// Each call says for which [`User`] it is made.
+    Peer,
+}
+
+/// The user for whom a node forwards a call. The fields are those of `ForwardRequest`.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct User {
+    pub users_revision: u64,
+    pub user_hash: u64,
 }
 
 impl Default for Pipeline {
     fn default() -> Pipeline {
-        Pipeline::new(PIPELINE_CALLS_MAX)
+        Pipeline::new(Service::Kv, PIPELINE_CALLS_MAX)
     }
 }
 
@@ -88,7 +106,7 @@ struct State {
     calls: u32,
     last_id: u64,
     /// The requests that have not been passed to the HTTP/2 connection yet.
-    queue: VecDeque<v1::PipelineRequest>,
+    queue: VecDeque<(v1::PipelineRequest, User)>,
     /// The calls without a response, by request id.
     in_flight: HashMap<u64, CallInFlight>,
     /// The total size of the calls in flight.
@@ -139,18 +157,19 @@ impl Shared {
 impl Pipeline {
     /// Creates a pipeline with room for `calls_max` calls in flight. The server must accept at least that many
     /// concurrent calls. Otherwise, some calls could remain unread, and their outcome would be unknown.
-    pub fn new(calls_max: usize) -> Pipeline {
-        Pipeline { shared: Arc::default(), calls_max }
+    pub fn new(service: Service, calls_max: usize) -> Pipeline {
+        Pipeline { shared: Arc::default(), calls_max, service }
     }
 
     /// Sends a call of approximately `bytes` bytes. Returns `None` if no pipeline is open, if the pipeline is full, or
     /// if the call is too large. The call then needs a stream of its own.
     ///
     /// Opens a pipeline when necessary. `channel` returns its connection and the metadata for all calls. Must be called
-    /// within a Tokio runtime. The pipeline sets the id and the timeout of the request.
+    /// within a Tokio runtime.
     pub fn start(
         &self,
-        request: impl FnOnce() -> v1::PipelineRequest,
+        call: impl FnOnce() -> Call,
+        user: User,
         bytes: usize,
         timeout: Duration,
         channel: impl FnOnce() -> (GatedChannel, MetadataMap),
@@ -170,7 +189,7 @@ impl Pipeline {
                     Session { shared: self.shared.clone(), number: state.session, has_ended: false };
                 drop(state);
                 let (channel, metadata) = channel();
-                tokio::spawn(run(session, channel, metadata));
+                tokio::spawn(run(session, self.service, channel, metadata));
                 return None;
             }
             Phase::Opening => return None,
@@ -184,7 +203,7 @@ impl Pipeline {
         state.last_id += 1;
         let id = state.last_id;
         let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1);
-        state.queue.push_back(v1::PipelineRequest { id, timeout_ms, ..request() });
+        state.queue.push_back((v1::PipelineRequest { id, timeout_ms, call: Some(call()) }, user));
         let (sender, result) = oneshot::channel();
         state.in_flight.insert(id, CallInFlight { result: sender, bytes, sent: Happened::No });
         state.bytes += bytes;
@@ -276,7 +295,7 @@ impl PendingCall {
             return false;
         }
         // The queue is sorted by id.
-        if let Ok(at) = state.queue.binary_search_by_key(&self.id, |request| request.id) {
+        if let Ok(at) = state.queue.binary_search_by_key(&self.id, |(request, _)| request.id) {
             state.queue.remove(at);
         }
         drop(state);
@@ -313,18 +332,18 @@ impl Drop for PendingCall {
 struct Requests(Arc<Shared>, u64);
 
 impl Stream for Requests {
-    type Item = v1::PipelineRequest;
+    type Item = (v1::PipelineRequest, User);
 
-    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<v1::PipelineRequest>> {
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let mut state = self.0.lock();
         if state.session != self.1 {
             return Poll::Ready(None);
         }
-        if let Some(request) = state.queue.pop_front() {
+        if let Some((request, user)) = state.queue.pop_front() {
             if let Some(call) = state.in_flight.get_mut(&request.id) {
                 call.sent = Happened::Unknown;
             }
-            return Poll::Ready(Some(request));
+            return Poll::Ready(Some((request, user)));
         }
         if state.closed && state.in_flight.is_empty() {
             return Poll::Ready(None);
@@ -334,13 +353,32 @@ impl Stream for Requests {
     }
 }
 
+async fn open(
+    service: Service,
+    channel: GatedChannel,
+    request: Request<Requests>,
+) -> Result<Response<Streaming<v1::PipelineResponse>>, Status> {
+    match service {
+        Service::Kv => {
+            kv_client(channel).pipeline(request.map(|calls| calls.map(|(request, _)| request))).await
+        }
+        Service::Peer => {
+            let wrap = |(request, User { users_revision, user_hash })| v1::ForwardRequest {
+                request: Some(request),
+                users_revision,
+                user_hash,
+            };
+            let mut peer = PeerClient::new(channel).max_decoding_message_size(DECODE_BYTES_MAX);
+            peer.forward(request.map(|calls| calls.map(wrap))).await
+        }
+    }
+}
+
 /// Opens a pipeline, and passes the responses to their callers until the pipeline ends.
-async fn run(session: Session, channel: GatedChannel, metadata: MetadataMap) {
+async fn run(session: Session, service: Service, channel: GatedChannel, metadata: MetadataMap) {
     let shared = session.shared.clone();
-    let mut request = Request::new(Requests(shared.clone(), session.number));
-    *request.metadata_mut() = metadata;
-    let mut client = kv_client(channel);
-    let opened = tokio::time::timeout(OPEN_TIMEOUT, client.pipeline(request)).await;
+    let request = Request::from_parts(metadata, Extensions::new(), Requests(shared.clone(), session.number));
+    let opened = tokio::time::timeout(OPEN_TIMEOUT, open(service, channel, request)).await;
     let mut responses = match opened {
         Ok(Ok(response)) => response.into_inner(),
         Ok(Err(status)) => {

@@ -31,7 +31,6 @@ use crate::meta::{ANONYMOUS, Actor, Login, TokenError, TokenIndex};
 use crate::metrics;
 use crate::replicas::read_budget::{ReadBudget, within_budget};
 use crate::runtime::unix_ms;
-use crate::transport::FORWARDED;
 
 /// How often to check whether the token of an open connection has expired.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -475,7 +474,7 @@ impl Authenticator {
         let (remote, client) = (connection.remote, connection.address);
         // During a transition, nodes may connect without TLS, so they can't prove that they are nodes.
         let may_be_node = matches!(remote, Remote::Node | Remote::Unknown) || self.mode == Mode::Open;
-        if !may_be_node && (*right == Right::Nodes || headers.contains_key(FORWARDED)) {
+        if !may_be_node && *right == Right::Nodes {
             let message = format!("{path}: only other nodes may send this request");
             return Err(self.refuse("not_a_node", client, Reason::PermissionDenied, message));
         }

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::TryStreamExt as _;
 use futures_util::stream::{self, MapErr};
+use futures_util::{StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
+use rushkv_protocol::pipeline::{self, User};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::pipeline::Pipeline;
@@ -123,7 +124,8 @@ impl<N: Backend> Kv for Service<N> {
     type PipelineStream = Pipeline;
 
     async fn pipeline(&self, request: Request<Streaming<v1::PipelineRequest>>) -> RpcResult<Pipeline> {
-        respond(Pipeline::new(self.api.clone(), self.metrics.clone(), request).into())
+        let request = request.map(|calls| calls.map_ok(|call| (call, User::default())).boxed());
+        respond(Pipeline::new(self.api.clone(), self.metrics.clone(), pipeline::Service::Kv, request).into())
     }
 
     async fn batch_write(

@@ -2,13 +2,17 @@
 
 use std::sync::Arc;
 
-use tonic::{Request, Response, Status};
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use rushkv_protocol::pipeline::{self, User};
+use tonic::{Request, Response, Status, Streaming};
 
+use super::pipeline::Pipeline;
 use crate::api::admission::caller::{Caller, Origin};
 use crate::api::deadline::Clock;
 use crate::api::entry;
 use crate::api::wire as validate;
 use crate::error::{Error, Reason, Result, to_status};
+use crate::metrics;
 use crate::node::Node;
 use crate::proto::v1;
 use crate::proto::v1::peer_server::Peer;
@@ -19,11 +23,12 @@ use crate::types::{GroupId, PartitionId};
 #[derive(Debug)]
 pub(in crate::api) struct Service {
     node: Arc<Node>,
+    metrics: Arc<metrics::Grpc>,
 }
 
 impl Service {
-    pub fn new(node: Arc<Node>) -> Service {
-        Service { node }
+    pub fn new(node: Arc<Node>, metrics: Arc<metrics::Grpc>) -> Service {
+        Service { node, metrics }
     }
 }
 
@@ -73,6 +78,17 @@ impl Peer for Service {
         let limit = Clock::of(&request).unary();
         let dissolved = self.node.membership.dissolve(request.into_inner(), limit.node);
         respond(limit.write(dissolved).await.map(|()| v1::DissolveResponse {}))
+    }
+
+    type ForwardStream = Pipeline;
+
+    async fn forward(&self, request: Request<Streaming<v1::ForwardRequest>>) -> RpcResult<Pipeline> {
+        let unwrap = |v1::ForwardRequest { request, users_revision, user_hash }| {
+            (request.unwrap_or_default(), User { users_revision, user_hash })
+        };
+        let request = request.map(|calls| calls.map_ok(unwrap).boxed());
+        let api = entry::Api { node: self.node.clone() };
+        respond(Pipeline::new(api, self.metrics.clone(), pipeline::Service::Peer, request))
     }
 
     async fn propose(&self, request: Request<v1::ProposeRequest>) -> RpcResult<v1::ProposeResponse> {

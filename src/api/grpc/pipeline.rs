@@ -1,4 +1,4 @@
-//! `Kv.Pipeline`: many concurrent calls on one stream, each answered as soon as it finishes.
+//! `Kv.Pipeline` and `Peer.Forward`: many concurrent calls on one stream, each answered as soon as it finishes.
 //!
 //! Each stream has its own task, which runs the calls even if the client doesn't read the responses. A slow client
 //! therefore can't block resources that its calls use elsewhere, such as permits or buffer space in a connection to
@@ -19,9 +19,10 @@ use futures_util::stream::{self, BoxStream, FuturesUnordered};
 use futures_util::task::AtomicWaker;
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use prost::Message as _;
+use rushkv_protocol::pipeline::{Service, User};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
-use tonic::{Code, Request, Status, Streaming};
+use tonic::{Code, Request, Status};
 
 use super::kv;
 use crate::api::Backend;
@@ -47,7 +48,7 @@ use crate::proto::v1::pipeline_response::Outcome;
 use crate::proto::v1::write_operation::Operation;
 use crate::replicas::current_user::forwarded_for;
 use crate::request::{Attempt, Routed};
-use crate::transport::{CLUSTER, FORWARDED, Leader};
+use crate::transport::{CLUSTER, Leader};
 
 /// Signals to a long-lived stream that the server is stopping. The dispatcher adds the signal to the request's
 /// extensions.
@@ -55,6 +56,9 @@ use crate::transport::{CLUSTER, FORWARDED, Leader};
 pub(in crate::api) struct ShutdownSignal(pub watch::Receiver<bool>);
 
 type Response = v1::PipelineResponse;
+
+/// The calls of a stream. Only those of other nodes have a user.
+type Requests = BoxStream<'static, Result<(v1::PipelineRequest, User), Status>>;
 
 /// The response stream of one pipeline.
 #[derive(Debug)]
@@ -99,7 +103,8 @@ impl Pipeline {
     pub(in crate::api) fn new<N: Backend>(
         api: Api<N>,
         metrics: Arc<metrics::Grpc>,
-        request: Request<Streaming<v1::PipelineRequest>>,
+        service: Service,
+        request: Request<Requests>,
     ) -> Result<Pipeline> {
         let Origin { connection, caller, share, .. } = Origin::of(&request).clone();
         let permit = connection.pipelines.clone().try_acquire_owned().map_err(|_| {
@@ -115,7 +120,7 @@ impl Pipeline {
         };
         let stopping = select(stopping, caller.rejected()).map(drop).boxed();
         let cluster_id = request.metadata().get(CLUSTER);
-        let is_forwarded = request.metadata().contains_key(FORWARDED);
+        let is_forwarded = matches!(service, Service::Peer);
         let calls_max = if is_forwarded { FORWARDED_CALLS_MAX } else { PIPELINE_CALLS_MAX };
         // The channel has room for the responses to all admitted calls and for the final `Closed` message. If a request
         // makes the stream fail, the error takes that request's slot.
@@ -132,7 +137,7 @@ impl Pipeline {
             calls_max,
             cluster_id: cluster_id.map(|id| String::from_utf8_lossy(id.as_bytes()).into_owned()),
             partial: request.extensions().get::<Arc<PartialMessage>>().cloned(),
-            requests: request.into_inner().boxed(),
+            requests: request.into_inner(),
             stopping,
             is_stopping: false,
             last_id: 0,
@@ -176,7 +181,7 @@ struct Worker<N> {
     cluster_id: Option<String>,
     /// Counts the bytes of a request that has only partially arrived.
     partial: Option<Arc<PartialMessage>>,
-    requests: BoxStream<'static, Result<v1::PipelineRequest, Status>>,
+    requests: Requests,
     /// Resolves when the server stops, or when the caller's token is no longer accepted.
     stopping: BoxFuture<'static, ()>,
     is_stopping: bool,
@@ -271,7 +276,7 @@ impl<N: Backend> Worker<N> {
                 return Poll::Pending;
             };
             let started = match request {
-                Some(Ok(request)) => self.start(request),
+                Some(Ok((request, user))) => self.start(request, user),
                 Some(Err(status)) => Err(status),
                 None => return Poll::Ready(StopReason::Read),
             };
@@ -325,12 +330,13 @@ impl<N: Backend> Worker<N> {
         self.in_flight.len() + self.unread.count.load(Ordering::Relaxed) < self.calls_max
     }
 
-    fn start(&mut self, request: v1::PipelineRequest) -> Result<(), Status> {
+    fn start(&mut self, request: v1::PipelineRequest, user: User) -> Result<(), Status> {
         let received = self.partial.as_ref().map_or(0, |partial| partial.decoded());
         if let Some(backlog) = &mut self.backlog {
             backlog.read_bytes_max += received + FRAME_BYTES;
         }
-        let v1::PipelineRequest { id, timeout_ms, call, users_revision, user_hash } = request;
+        let v1::PipelineRequest { id, timeout_ms, call } = request;
+        let User { users_revision, user_hash } = user;
         if id <= self.last_id {
             let message = format!("request id {id} follows {}; ids must increase", self.last_id);
             return Err(to_status(&Error::new(Reason::InvalidArgument, message)));

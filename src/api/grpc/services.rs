@@ -58,7 +58,7 @@ macro_rules! handler {
 
 impl Services {
     /// Returns the services for administrators and other nodes. They use the parts of a real node.
-    pub fn of_node(node: Arc<Node>) -> Services {
+    pub fn of_node(node: Arc<Node>, metrics: Arc<metrics::Grpc>) -> Services {
         let max = limits::DECODE_BYTES_MAX;
         let mut services: Vec<(&'static str, Handler)> = Vec::new();
         let transport = node.transport.server(node.replicas.clone());
@@ -70,7 +70,7 @@ impl Services {
         services.push(("rushkv.v1.Users", handler!(users)));
         let backup = BackupServer::new(backup::Service { node: node.clone() }).max_decoding_message_size(max);
         services.push(("rushkv.v1.Backup", handler!(backup)));
-        let peers = PeerServer::new(peer::Service::new(node.clone())).max_decoding_message_size(max);
+        let peers = PeerServer::new(peer::Service::new(node.clone(), metrics)).max_decoding_message_size(max);
         let peers = handler!(peers);
         let checked_peers = move |request: Request<Body>| {
             let number = request.headers().get(crate::transport::NODE).map(|value| value.to_str());

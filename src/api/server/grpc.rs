@@ -68,7 +68,7 @@ pub async fn serve(
     shutdown: impl Future<Output = ()> + Send,
 ) -> io::Result<()> {
     node.status.port_metrics.get_or_init(|| metrics.clone());
-    let services = Services::of_node(node.clone());
+    let services = Services::of_node(node.clone(), metrics.clone());
     serve_with(listeners.into(), node, services, metrics, options, shutdown).await
 }
 

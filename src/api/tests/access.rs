@@ -29,7 +29,6 @@ use crate::proto::{original, v1};
 use crate::runtime::unix_ms;
 use crate::tls::testing::{client_channel, connect_client, node_tls};
 use crate::tls::{Tls, Transition};
-use crate::transport::FORWARDED;
 
 /// Returns a user whose token expires at `expires_at`, in milliseconds since the Unix epoch.
 fn user(name: &str, rules: &[&str], token: &Token, expires_at: Option<u64>) -> User {
@@ -219,9 +218,8 @@ async fn calls_without_the_necessary_right_are_rejected_and_have_no_effect() {
     }
     assert_eq!(over_http(&server, "GET /v1/kv/app/1", Some(&reader), "", async {}).await, "200");
 
-    let mut forwarded = with_token(put("app/1", "w").encode_to_vec(), &reader);
-    forwarded.metadata_mut().insert(FORWARDED, "1".parse().unwrap());
-    let status = call(&channel, "/rushkv.v1.Kv/Put", forwarded).await.unwrap_err();
+    let forwarded = with_token(Vec::new(), &reader);
+    let status = call(&channel, "/rushkv.v1.Peer/Forward", forwarded).await.unwrap_err();
     assert_status(&status, Code::PermissionDenied, "PERMISSION_DENIED", "no");
 
     assert_eq!(*server.node.records.lock(), records, "a rejected call had an effect");
@@ -348,10 +346,7 @@ async fn an_open_pipeline_loses_rights_with_its_user() {
     let mut id = 0;
     let mut send = async |call: Call| {
         id += 1;
-        requests
-            .send(v1::PipelineRequest { id, timeout_ms: 0, call: Some(call), ..Default::default() })
-            .await
-            .unwrap();
+        requests.send(v1::PipelineRequest { id, timeout_ms: 0, call: Some(call) }).await.unwrap();
         match responses.message().await.unwrap().unwrap().outcome.unwrap() {
             Outcome::Error(error) => Err((error.reason, error.happened)),
             _ => Ok(()),

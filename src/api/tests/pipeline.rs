@@ -34,9 +34,7 @@ impl Stream {
     }
 
     fn send(&self, id: u64, call: impl Into<Option<Call>>) {
-        self.requests
-            .try_send(v1::PipelineRequest { id, timeout_ms: 0, call: call.into(), ..Default::default() })
-            .unwrap();
+        self.requests.try_send(v1::PipelineRequest { id, timeout_ms: 0, call: call.into() }).unwrap();
     }
 
     async fn response(&mut self) -> v1::PipelineResponse {

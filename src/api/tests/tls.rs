@@ -27,7 +27,7 @@ use crate::proto::v1::peer_client::PeerClient;
 use crate::replicas::problem::{Problem, kinds};
 use crate::tls::testing::{client_channel, connect_client, node_tls, refresh};
 use crate::tls::{Tls, Transition};
-use crate::transport::{self, Dialer, FORWARDED, GatedChannel, Kind, Limit};
+use crate::transport::{self, Dialer, GatedChannel, Kind, Limit};
 
 /// Makes a call that needs no token.
 async fn check(channel: Channel) -> Result<(), Status> {
@@ -110,9 +110,11 @@ async fn clients_can_not_pose_as_nodes() {
         PeerClient::new(channel).hello(HelloRequest::default()).await.unwrap_err().code()
     };
     let forwarded = async |channel: Channel| {
-        let mut request = Request::new(put("k", "v"));
-        request.metadata_mut().insert(FORWARDED, "1".parse().unwrap());
-        KvClient::new(channel).put(request).await.map_err(|status| status.code()).map(drop)
+        PeerClient::new(channel)
+            .forward(futures_util::stream::empty())
+            .await
+            .map_err(|status| status.code())
+            .map(drop)
     };
     let client = client_channel(server.tls(), server.address).await;
     for channel in [client, server.anonymous_channel().await] {
@@ -122,7 +124,7 @@ async fn clients_can_not_pose_as_nodes() {
     // During a transition, nodes without TLS can't prove that they are nodes.
     for channel in [server.node_channel(server.tls()), server.channel().await] {
         assert_eq!(hello(channel.clone()).await, Code::Unimplemented, "the fake node has no such service");
-        assert_eq!(forwarded(channel).await, Ok(()));
+        assert_eq!(forwarded(channel).await, Err(Code::Unimplemented));
     }
 }
 

@@ -21,7 +21,7 @@ fn convert<T: Into<U>, U>(items: Vec<T>) -> Vec<U> {
     items.into_iter().map(T::into).collect()
 }
 
-fn decode_changes(changes: Vec<v1::Change>) -> Result<Vec<Change>> {
+fn decode_changes(changes: Vec<v1::FeedChange>) -> Result<Vec<Change>> {
     changes.into_iter().map(Change::try_from).collect()
 }
 
@@ -182,24 +182,32 @@ impl From<Change> for v1::Change {
             message.create_revision = written.create_revision;
             message.etag = written.etag.to_bits();
             message.expiry = written.expiry;
-            message.ttl_ms = written.ttl_ms;
-            match written.value {
-                Value::Present(value) => message.value = value,
-                Value::Omitted { bytes } => message.omitted_bytes = bytes as u32,
-            }
+            message.value = written.value.into_bytes();
         }
         message
     }
 }
 
-impl TryFrom<v1::Change> for Change {
+impl From<Change> for v1::FeedChange {
+    fn from(change: Change) -> v1::FeedChange {
+        let (ttl_ms, omitted_bytes) = match change.effect.written() {
+            Some(Written { value: Value::Omitted { bytes }, ttl_ms, .. }) => (*ttl_ms, *bytes as u32),
+            Some(written) => (written.ttl_ms, 0),
+            None => (0, 0),
+        };
+        v1::FeedChange { change: Some(change.into()), ttl_ms, omitted_bytes }
+    }
+}
+
+impl TryFrom<v1::FeedChange> for Change {
     type Error = Error;
 
-    fn try_from(message: v1::Change) -> Result<Change> {
+    fn try_from(v1::FeedChange { change, ttl_ms, omitted_bytes }: v1::FeedChange) -> Result<Change> {
+        let message = change.ok_or_else(|| missing("change"))?;
         let kind = message.kind();
-        let v1::Change { revision, mod_revision, version, create_revision, expiry, ttl_ms, .. } = message;
+        let v1::Change { revision, mod_revision, version, create_revision, expiry, .. } = message;
         let etag = Etag::from_bits(message.etag);
-        let value = match message.omitted_bytes {
+        let value = match omitted_bytes {
             0 => Value::Present(message.value),
             bytes => Value::Omitted { bytes: bytes as usize },
         };

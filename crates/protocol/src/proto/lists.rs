@@ -45,6 +45,7 @@ pub(super) fn check<M: 'static>(message: &[u8]) -> Result<()> {
         let txn = |of, path: &[u32]| list(of, path, Records, "the transaction has", TXN_ITEMS_MAX, unit);
         txn(TypeId::of::<v1::TxnRequest>(), &[field])?;
         txn(TypeId::of::<v1::PipelineRequest>(), &[9, field])?;
+        txn(TypeId::of::<v1::ForwardRequest>(), &[1, 9, field])?;
         txn(TypeId::of::<v1::RunTxnRequest>(), &[2, field])?;
     }
     list(TypeId::of::<v1::ReadFeedRequest>(), &[7, 1], Records, "the feed has", FEED_RANGES_MAX, "ranges")?;

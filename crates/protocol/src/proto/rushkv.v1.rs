@@ -556,12 +556,6 @@ pub struct PipelineRequest {
     /// Timeout in milliseconds. If 0, the default for calls without a deadline applies.
     #[prost(uint32, tag = "2")]
     pub timeout_ms: u32,
-    /// Only for calls that a node forwards: see ProposeRequest. Ignored if a client sets it.
-    #[prost(uint64, tag = "8")]
-    pub users_revision: u64,
-    /// Like `users_revision`.
-    #[prost(fixed64, tag = "10")]
-    pub user_hash: u64,
     #[prost(oneof = "pipeline_request::Call", tags = "3, 4, 5, 6, 7, 9")]
     pub call: ::core::option::Option<pipeline_request::Call>,
 }
@@ -5536,17 +5530,11 @@ pub struct Change {
     pub replaced_hash: u64,
     #[prost(uint64, tag = "9")]
     pub replaced_expiry: u64,
-    /// The time to live when the change was made.
-    #[prost(uint64, tag = "10")]
-    pub ttl_ms: u64,
-    /// Only between nodes: the size of a value that is omitted.
-    #[prost(uint32, tag = "11")]
-    pub omitted_bytes: u32,
     /// The number that the digits of Record.etag stand for.
-    #[prost(fixed64, tag = "12")]
+    #[prost(fixed64, tag = "10")]
     pub etag: u64,
     /// As in Event.
-    #[prost(uint64, tag = "13")]
+    #[prost(uint64, tag = "11")]
     pub revision: u64,
 }
 /// The reader's copy of the keys below the cursor equals the partition at the revision.
@@ -6628,6 +6616,17 @@ pub struct JoinIntent {
     #[prost(string, tag = "3")]
     pub left_disk_id: ::prost::alloc::string::String,
 }
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ForwardRequest {
+    #[prost(message, optional, tag = "1")]
+    pub request: ::core::option::Option<PipelineRequest>,
+    /// As in ProposeRequest.
+    #[prost(uint64, tag = "2")]
+    pub users_revision: u64,
+    /// As in ProposeRequest.
+    #[prost(fixed64, tag = "3")]
+    pub user_hash: u64,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProposeRequest {
     #[prost(string, tag = "1")]
@@ -6833,7 +6832,7 @@ pub struct FeedRead {
     #[prost(uint64, tag = "2")]
     pub revision: u64,
     #[prost(message, repeated, tag = "3")]
-    pub changes: ::prost::alloc::vec::Vec<Change>,
+    pub changes: ::prost::alloc::vec::Vec<FeedChange>,
     /// Not set if the changes stop before the revision of the page.
     #[prost(message, optional, tag = "4")]
     pub page: ::core::option::Option<FeedPage>,
@@ -6841,10 +6840,21 @@ pub struct FeedRead {
     #[prost(message, optional, tag = "5")]
     pub child: ::core::option::Option<Child>,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FeedChange {
+    #[prost(message, optional, tag = "1")]
+    pub change: ::core::option::Option<Change>,
+    /// The time to live when the change was made, which watchers see.
+    #[prost(uint64, tag = "2")]
+    pub ttl_ms: u64,
+    /// The size of a value that is omitted.
+    #[prost(uint32, tag = "3")]
+    pub omitted_bytes: u32,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct FeedPage {
     #[prost(message, repeated, tag = "1")]
-    pub records: ::prost::alloc::vec::Vec<Change>,
+    pub records: ::prost::alloc::vec::Vec<FeedChange>,
     /// The start of the next page. Not set after the last one.
     #[prost(bytes = "bytes", optional, tag = "2")]
     pub next_key: ::core::option::Option<::prost::bytes::Bytes>,
@@ -7277,6 +7287,28 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Peer", "Dissolve"));
             self.inner.unary(req, path, codec).await
         }
+        /// Like Kv.Pipeline, for the calls that a node forwards to the leader of their key.
+        pub async fn forward(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<Message = super::ForwardRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::PipelineResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::codec::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/rushkv.v1.Peer/Forward");
+            let mut req = request.into_streaming_request();
+            req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Peer", "Forward"));
+            self.inner.streaming(req, path, codec).await
+        }
         /// Proposes a command to a group whose leader is the called node.
         pub async fn propose(
             &mut self,
@@ -7602,6 +7634,17 @@ pub mod peer_server {
             tonic::Response<super::DissolveResponse>,
             tonic::Status,
         >;
+        /// Server streaming response type for the Forward method.
+        type ForwardStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::PipelineResponse, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Like Kv.Pipeline, for the calls that a node forwards to the leader of their key.
+        async fn forward(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::ForwardRequest>>,
+        ) -> std::result::Result<tonic::Response<Self::ForwardStream>, tonic::Status>;
         /// Proposes a command to a group whose leader is the called node.
         async fn propose(
             &self,
@@ -7933,6 +7976,52 @@ pub mod peer_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/rushkv.v1.Peer/Forward" => {
+                    #[allow(non_camel_case_types)]
+                    struct ForwardSvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::StreamingService<super::ForwardRequest>
+                    for ForwardSvc<T> {
+                        type Response = super::PipelineResponse;
+                        type ResponseStream = T::ForwardStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                tonic::Streaming<super::ForwardRequest>,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::forward(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ForwardSvc(inner);
+                        let codec = crate::proto::codec::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.streaming(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

@@ -31,9 +31,6 @@ pub const CLUSTER: &str = "rushkv-cluster-id";
 /// because a different node may have taken over the address.
 pub const NODE: &str = "rushkv-node-number";
 
-/// Marks a request that another node has forwarded. The recipient executes or rejects it, and never forwards it again.
-pub const FORWARDED: &str = "rushkv-forwarded";
-
 /// The metadata key that a node sets on the error when it rejects a request meant for another cluster. Its value is the
 /// id of the requested cluster.
 pub const REQUESTED_CLUSTER: &str = "requested_cluster_id";
