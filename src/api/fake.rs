@@ -26,7 +26,7 @@ use crate::replicas::work::WorkBudget;
 use crate::request::{Attempt, Consistency, Deadline, Routed, RoutedBatch, ScanPage, ScanQuery, WriteBatch};
 use crate::router::watcher::Watcher;
 use crate::tls::Tls;
-use crate::transport::Leader;
+use crate::transport::{KnownRevision, Leader};
 use crate::types::{Epoch, NodeId, PartitionId, ReplicaId};
 
 #[derive(Debug)]
@@ -110,7 +110,14 @@ impl Fake {
 }
 
 impl Backend for Fake {
-    async fn write(&self, write: Write, _attempt: Option<Attempt>, _deadline: Deadline) -> Routed<Outcome> {
+    async fn write(&self, write: Write, attempt: Option<Attempt>, _deadline: Deadline) -> Routed<Outcome> {
+        // A leader rejects this before it would wait for its disk.
+        if self.stalled.load(Ordering::Relaxed) && attempt.is_some_and(|attempt| attempt.known_revision == 0)
+        {
+            let known = KnownRevision { revision: 1, first_hash: 0, last_hash: u64::MAX };
+            let error = known.write(Error::new(Reason::RequestForgotten, "the revision is too old"));
+            return Routed { result: Err(error), leader: None };
+        }
         self.ready().await;
         Routed { result: self.apply(&write), leader: self.leader.lock().clone() }
     }

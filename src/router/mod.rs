@@ -252,9 +252,10 @@ impl Router {
         let written = parts.into_iter().map(|(partition, (positions, ops))| async move {
             let mut last_target = None;
             // All operations on the partition are one request. Any of their known revisions can be used, and the newest
-            // is the most likely to be accepted.
+            // is the most likely to be accepted. But a client relies on a write with revision 0 having no effect.
             let attempts = positions.iter().filter_map(|position| attempts.get(*position));
-            let attempt = attempts.max_by_key(|attempt| attempt.known_revision).copied();
+            let attempt =
+                attempts.max_by_key(|attempt| (attempt.known_revision == 0, attempt.known_revision)).copied();
             let written = self.write_partition(partition, &ops, attempt, deadline, &mut last_target);
             let results = match written.await {
                 Ok(outcomes) if outcomes.len() == ops.len() => Ok(outcomes),

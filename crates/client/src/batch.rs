@@ -56,6 +56,7 @@ async fn write_part(
     while let Some(least) = pending.iter().map(|&at| &progress[at]).min_by_key(|one| one.known_revision) {
         let caller = client.caller();
         let until = caller.attempt_deadline(least, deadline);
+        let allowed = until.saturating_duration_since(Instant::now());
         let request = v1::BatchWriteRequest {
             operations: pending.iter().map(|&at| to_wire(&ops[part[at]])).collect(),
             request_id: request_id.clone(),
@@ -77,18 +78,19 @@ async fn write_part(
             failed => {
                 let count = |response: &v1::BatchWriteResponse| response.outcomes.len();
                 let error = request_error(failed, pending.len(), count);
-                let mut worst = error.clone();
+                let error = caller.judge_unreached(error, allowed, until, deadline);
+                let mut worst: Option<Error> = None;
                 for &at in &pending {
-                    let (of_operation, own) = progress[at].fail_call(error.clone(), revisions);
+                    let (of_operation, own) = progress[at].fail(error.clone(), revisions);
                     next = next.max(own);
-                    if worst.happened() == Happened::No {
-                        worst = of_operation;
+                    if worst.as_ref().is_none_or(|worst| worst.happened() == Happened::No) {
+                        worst = Some(of_operation);
                     }
                 }
                 if pause(next, &mut backoff, deadline).await {
                     continue;
                 }
-                fail_pending(&mut outcomes, &pending, worst)?;
+                fail_pending(&mut outcomes, &pending, worst.unwrap_or(error))?;
                 break;
             }
         };

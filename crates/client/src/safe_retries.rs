@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use rushkv_protocol::backoff::{Backoff, jittered};
-use rushkv_protocol::error::Result;
+use rushkv_protocol::error::{Error, Result, UNREACHED};
 use rushkv_protocol::partitioning;
 use rushkv_protocol::proto::v1::write_operation::Operation;
 use rushkv_protocol::proto::v1::write_outcome::Outcome as WriteResponse;
@@ -49,26 +49,37 @@ impl Caller<'_> {
         loop {
             message.1.known_revision = progress.known_revision;
             let until = limit_attempt(self.attempt_deadline(&progress, deadline), deadline);
+            let allowed = until.saturating_duration_since(Instant::now());
             let error = match self.call_leader(Kind::Write, hash, message, until, &send).await {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
-            let (error, next) = progress.fail_call(error, revisions);
+            let (error, next) =
+                progress.fail(self.judge_unreached(error, allowed, until, deadline), revisions);
             if !pause(next, &mut backoff, deadline).await {
                 return Err(error);
             }
         }
     }
 
-    /// Returns the deadline of the next attempt. If the write can be repeated, this leaves time for other endpoints.
+    /// Returns the deadline of the next attempt. This leaves time for other endpoints.
     /// The last attempt gets all of the remaining time, because large values can need it on a slow connection.
     pub(super) fn attempt_deadline(self, progress: &Progress, deadline: Instant) -> Instant {
-        match progress.is_repeatable() {
-            true => {
-                divide_deadline(deadline, self.inner.pool.usable(&[]).saturating_sub(progress.unanswered()))
-            }
-            false => deadline,
+        divide_deadline(deadline, self.inner.pool.usable(&[]).saturating_sub(progress.unanswered()))
+    }
+
+    /// An attempt that has reached no node ends the call, unless it was `allowed` less time than the call may try for.
+    pub(super) fn judge_unreached(
+        self,
+        mut error: Error,
+        allowed: Duration,
+        until: Instant,
+        deadline: Instant,
+    ) -> Error {
+        if until < deadline && allowed < self.inner.settings.unreachable_after {
+            error.metadata.remove(UNREACHED);
         }
+        error
     }
 }
 
@@ -103,7 +114,7 @@ pub(super) async fn pause(next: Next, backoff: &mut Backoff, deadline: Instant) 
 
 #[cfg(test)]
 mod tests {
-    use rushkv_protocol::error::{Error, Reason};
+    use rushkv_protocol::error::Reason;
 
     use super::*;
 

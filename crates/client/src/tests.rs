@@ -100,18 +100,23 @@ async fn a_write_that_did_not_happen_is_retried() {
     }
 }
 
+/// Returns a client whose writes can take effect at their first attempt, and which gives up after a second.
+fn with_revision(client: Client) -> Client {
+    let known = rushkv_protocol::rpc::KnownRevision { revision: 1, first_hash: 0, last_hash: u64::MAX };
+    let rejection = known.write(rushkv_protocol::error::Error::new(Reason::RequestForgotten, ""));
+    rushkv_protocol::safe_retries::Progress::new(0).fail(rejection, &client.inner.revisions);
+    client.with_timeout(Duration::from_secs(1))
+}
+
 #[tokio::test]
-async fn an_ambiguous_write_is_not_repeated_if_nodes_do_not_recognize_it() {
+async fn an_ambiguous_write_stays_unknown_if_no_attempt_is_answered() {
     // The last status is from a proxy and has no details, so the write may have happened.
     for status in [status(Reason::OutcomeUnknown), status(Reason::Internal), Status::unavailable("proxy")] {
-        let answer = status.clone();
-        let fake = Fake::with(Box::new(move |_, _| Act::ExecuteThenFail(answer.clone()))).await;
-        let other = Fake::start().await;
-        let client = client(&format!("{},{}", fake.address, other.address));
-        let error = client.put("k", "v").await.unwrap_err();
+        let fake = Fake::with(Box::new(move |_, _| Act::ExecuteThenFail(status.clone()))).await;
+        fake.state.requests.are_recognized.store(true, Ordering::SeqCst);
+        let error = with_revision(client(&fake.address)).put("k", "v").await.unwrap_err();
         assert_eq!(error.happened(), rushkv_protocol::error::Happened::Unknown, "{error:?}");
-        assert_eq!(fake.calls(), ["put"]);
-        assert!(other.calls().is_empty());
+        assert_eq!(fake.state.records.lock()[&b"k"[..]].version, 1);
     }
 }
 
@@ -152,11 +157,10 @@ async fn a_connection_that_never_opens_leaves_a_write_undone() {
 async fn a_connection_closed_after_sending_leaves_a_write_unknown() {
     // The connection preface and the settings take about 60 bytes, and the headers about 150. After 300 bytes, part of
     // the value has therefore been sent.
-    let (address, connections) = closing_after(300).await;
-    let error = client(&address).put("k", vec![7; 4096]).await.unwrap_err();
+    let (address, _) = closing_after(300).await;
+    let error = with_revision(client(&address)).put("k", vec![7; 4096]).await.unwrap_err();
     assert_eq!(error.reason, Reason::OutcomeUnknown, "{error:?}");
     assert!(error.message.contains(&address), "{error}");
-    assert_eq!(connections.load(Ordering::SeqCst), 1, "sent once");
 }
 
 #[tokio::test]
@@ -172,7 +176,7 @@ async fn a_read_is_retried_if_its_connection_closes() {
 #[tokio::test]
 async fn without_a_response_writes_are_unknown_and_reads_time_out() {
     let fake = Fake::with(Box::new(|_, _| Act::Hang)).await;
-    let client = client(&fake.address).with_timeout(Duration::from_secs(1));
+    let client = with_revision(client(&fake.address));
     let start = Instant::now();
     assert_eq!(client.put("k", "v").await.unwrap_err().reason, Reason::OutcomeUnknown);
     assert_eq!(client.get("k").await.unwrap_err().reason, Reason::DeadlineExceeded);

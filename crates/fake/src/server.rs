@@ -53,6 +53,7 @@ impl State {
         let (write, attempt) = Write::from_wire(operation).unwrap();
         let ((id, known), action) = (Attempt::to_wire(attempt), write.action.clone());
         let call = action.properties().path.rsplit('/').next().unwrap().to_lowercase().leak();
+        self.requests.screen(&[known])?;
         self.act(call, |state| Ok((state.requests.once(id, known, || state.buggy_write(write))?, action)))
             .await
     }
@@ -211,6 +212,7 @@ impl v1::kv_server::Kv for State {
     ) -> Result<Response<v1::BatchWriteResponse>, Status> {
         use v1::write_outcome::Outcome;
         let v1::BatchWriteRequest { operations, request_id, known_revisions } = request.into_inner();
+        self.requests.screen(&known_revisions)?;
         self.act("batch_write", |state| {
             let outcomes = operations.into_iter().enumerate().map(|(at, operation)| {
                 let is_disconnected = state.is_disconnected.load(Ordering::SeqCst);

@@ -1,7 +1,8 @@
 //! Makes writes safe to repeat: nodes recognize a repeated write by its request id, and respond with its first outcome.
 //!
 //! Each attempt contains a revision that the partition had before the first attempt. The client takes it from the
-//! routing table. If it has none, a node rejects its first write, with an error that contains a revision.
+//! routing table. If it has none, a node rejects its first write, with an error that contains a revision. Such an
+//! attempt never takes effect, so it can be repeated even if its response is lost.
 //! `docs/decisions/0034-safe-retries.md` explains the protocol.
 
 use std::collections::BTreeMap;
@@ -50,9 +51,9 @@ impl Revisions {
     pub fn of(&self, hash: u64) -> u64 {
         let partitions = self.lock();
         match partitions.range(hash..).next() {
-            // Revision 1 is older than all writes.
-            Some((_, known)) if known.first_hash <= hash => known.revision.max(1),
-            _ => u64::from(!partitions.is_empty()),
+            Some((_, known)) if known.first_hash <= hash => known.revision,
+            // A guess could be accepted by one leader, and be too old for the next.
+            _ => 0,
         }
     }
 
@@ -115,18 +116,13 @@ impl Progress {
         Progress { known_revision, unknown: None, unanswered: 0, refusals: 0 }
     }
 
-    /// Returns whether nodes recognize the write if it is repeated.
-    pub fn is_repeatable(&self) -> bool {
-        self.known_revision > 0
-    }
-
     /// Returns the number of attempts without a response.
     pub fn unanswered(&self) -> usize {
         self.unanswered
     }
 
     /// Records a failed attempt. Also returns the error to report if the write is not retried.
-    pub fn fail(&mut self, error: Error, revisions: &Revisions) -> (Error, Next) {
+    pub fn fail(&mut self, mut error: Error, revisions: &Revisions) -> (Error, Next) {
         if let Some(newer) = KnownRevision::read(&error) {
             revisions.learn(newer);
             // The node did not carry out this attempt, but it has forgotten earlier ones.
@@ -140,25 +136,24 @@ impl Progress {
         let may_repeat = match error.reason {
             // A failed precondition is the write's final outcome, no matter which attempt produced it.
             Reason::PreconditionFailed => return (error, Next::Never),
-            Reason::OutcomeUnknown if self.is_repeatable() => {
+            Reason::OutcomeUnknown if self.known_revision == 0 => {
+                self.unanswered += 1;
+                let node = error.metadata.get("endpoint").map_or("the leader", String::as_str);
+                error.message = format!("{node} did not respond; the write had no effect");
+                error.reason = Reason::Unavailable;
+                true
+            }
+            Reason::OutcomeUnknown => {
                 self.unanswered += 1;
                 self.unknown.get_or_insert_with(|| error.clone());
                 true
             }
             // The expired deadline may be this attempt's rather than the call's.
-            Reason::DeadlineExceeded => self.is_repeatable(),
+            Reason::DeadlineExceeded => true,
             _ => may_retry(Kind::Write, &error) && !error.metadata.contains_key(UNREACHED),
         };
         let next = if may_repeat { Next::AfterPause } else { Next::Never };
         (self.unknown.clone().unwrap_or(error), next)
-    }
-
-    /// Records a failed call. The call has already been retried if that was safe.
-    pub fn fail_call(&mut self, error: Error, revisions: &Revisions) -> (Error, Next) {
-        match self.fail(error, revisions) {
-            (error, Next::AfterPause) if !self.is_repeatable() => (error, Next::Never),
-            other => other,
-        }
     }
 }
 
@@ -194,9 +189,9 @@ mod tests {
         revisions.learn(KnownRevision { revision: 4, first_hash: 20, last_hash: u64::MAX });
         revisions.advance(19, 8);
         revisions.advance(10, 6);
-        assert_eq!([9, 10, 19, 20, u64::MAX].map(|hash| revisions.of(hash)), [1, 8, 8, 4, 4]);
+        assert_eq!([9, 10, 19, 20, u64::MAX].map(|hash| revisions.of(hash)), [0, 8, 8, 4, 4]);
         revisions.learn(KnownRevision { revision: 2, first_hash: 0, last_hash: 20 });
-        assert_eq!([0, 15, 20, 21].map(|hash| revisions.of(hash)), [2, 2, 2, 1]);
+        assert_eq!([0, 15, 20, 21].map(|hash| revisions.of(hash)), [2, 2, 2, 0]);
     }
 
     #[test]
@@ -212,15 +207,19 @@ mod tests {
         let revisions = Revisions::default();
         revisions.learn(KnownRevision { revision: 7, first_hash: 0, last_hash: 9 });
         revisions.learn_all(&topology);
-        assert_eq!([0, 9, 10, 20].map(|hash| revisions.of(hash)), [7, 7, 6, 1]);
+        assert_eq!([0, 9, 10, 20].map(|hash| revisions.of(hash)), [7, 7, 6, 0]);
     }
 
     #[test]
     fn writes_are_only_repeated_if_nodes_recognize_them() {
         let revisions = Revisions::default();
         let mut progress = Progress::new(0);
-        assert_eq!(progress.fail(error(Reason::OutcomeUnknown), &revisions).1, Next::Never);
-        let mut progress = Progress::new(0);
+        let (reported, next) = progress.fail(error(Reason::OutcomeUnknown), &revisions);
+        assert_eq!(
+            (reported.reason, next),
+            (Reason::Unavailable, Next::AfterPause),
+            "no node accepts revision 0"
+        );
         assert_eq!(progress.fail(refusal(7), &revisions).1, Next::Immediately);
         assert_eq!((progress.known_revision, revisions.of(5)), (7, 7));
         assert_eq!(progress.fail(error(Reason::OutcomeUnknown), &revisions).1, Next::AfterPause);

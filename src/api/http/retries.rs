@@ -122,8 +122,7 @@ impl<N: Backend> Retries<N> {
     }
 
     fn start(&self, key: &[u8]) -> Progress {
-        // With 0, a write could not be repeated, unlike others in its batch. Revision 1 is older than all writes.
-        Progress::new(self.revisions.of(hash(key)).max(1))
+        Progress::new(self.revisions.of(hash(key)))
     }
 
     /// Records the result of an attempt. Returns the result to report if there is no further attempt, and whether to
@@ -141,9 +140,11 @@ impl<N: Backend> Retries<N> {
                 (Ok(response), Next::Never)
             }
             Err(error) => {
+                let was_unanswered = error.happened() == Happened::Unknown;
                 let (error, next) = progress.fail(error, &self.revisions);
                 // If the write certainly has not happened, the client can repeat it safely.
-                let next = if error.happened() == Happened::Unknown { next } else { Next::Never };
+                let next =
+                    if was_unanswered || error.happened() == Happened::Unknown { next } else { Next::Never };
                 (Err(error), next)
             }
         }
@@ -173,7 +174,7 @@ mod tests {
     /// Fails the attempts at a write for these reasons. Returns the reported reason and the next step after the last.
     fn after(reasons: &[Reason]) -> (Reason, Next) {
         let retries = Retries::new(Api { node: Arc::new(Fake::default()) }).unwrap();
-        let mut progress = retries.start(b"k");
+        let mut progress = Progress::new(7);
         let mut last = None;
         for reason in reasons {
             let (result, next) =

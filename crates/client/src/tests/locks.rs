@@ -132,7 +132,8 @@ async fn an_unknown_outcome_does_not_leave_a_lock_without_a_holder() {
         _ => Act::Work,
     }))
     .await;
-    let lock = client(&fake.address).lock("lock", LONG).await.unwrap();
+    fake.state.requests.are_recognized.store(true, Ordering::SeqCst);
+    let lock = super::with_revision(client(&fake.address)).lock("lock", LONG).await.unwrap();
     assert!(lock.is_held());
     let record = fake.state.records.lock()[&b"lock"[..]].clone();
     assert_eq!(record.create_revision, lock.fencing_token());

@@ -1,7 +1,7 @@
 //! Tests pipelines with a server that breaks them, stops or does not respond.
 
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rushkv_fake::{Act, Fake, Plan};
 use rushkv_protocol::error::{Happened, Reason};
@@ -91,12 +91,10 @@ async fn a_server_without_pipelines_is_tried_once() {
 #[tokio::test]
 async fn writes_on_a_broken_pipeline_have_an_unknown_outcome() {
     let fake = with_pipelines(for_puts(|| Act::Break)).await;
-    let client = client_with_pipeline(&fake).await;
-    let start = Instant::now();
+    let client = super::with_revision(client_with_pipeline(&fake).await);
     let error = client.put("k", "v").await.unwrap_err();
     assert_eq!((error.reason, error.happened()), (Reason::OutcomeUnknown, Happened::Unknown), "{error:?}");
-    assert!(start.elapsed() < Duration::from_secs(1), "the write should fail before its deadline");
-    assert_eq!(fake.count("put"), 1);
+    assert!(fake.count("put") > 1, "the first attempt should fail before its deadline");
 }
 
 #[tokio::test]
@@ -141,7 +139,7 @@ async fn unread_calls_are_sent_to_the_same_server_without_a_pipeline() {
 #[tokio::test]
 async fn calls_on_a_pipeline_time_out() {
     let fake = with_pipelines(for_puts(|| Act::Hang)).await;
-    let client = client_with_pipeline(&fake).await.with_timeout(Duration::from_secs(1));
+    let client = super::with_revision(client_with_pipeline(&fake).await);
     let error = client.put("k", "v").await.unwrap_err();
     assert_eq!(error.reason, Reason::OutcomeUnknown, "{error:?}");
     assert_eq!(client.inner.pool.all()[0].pipelined_calls(), 1, "the call counts until its response");
@@ -149,10 +147,11 @@ async fn calls_on_a_pipeline_time_out() {
 }
 
 #[tokio::test]
-async fn writes_with_an_unknown_outcome_are_not_retried() {
+async fn writes_with_an_unknown_outcome_take_effect_once() {
     let fake = with_pipelines(for_puts(|| Act::ExecuteThenFail(Status::unavailable("proxy")))).await;
-    let client = client_with_pipeline(&fake).await;
+    fake.state.requests.are_recognized.store(true, Ordering::SeqCst);
+    let client = super::with_revision(client_with_pipeline(&fake).await);
     let error = client.put("k", "v").await.unwrap_err();
     assert_eq!(error.happened(), Happened::Unknown, "{error:?}");
-    assert_eq!(fake.count("put"), 1);
+    assert_eq!(fake.state.records.lock()[&b"k"[..]].version, 1);
 }

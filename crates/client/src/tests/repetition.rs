@@ -27,6 +27,22 @@ async fn a_write_takes_effect_once_although_responses_are_lost() {
 }
 
 #[tokio::test]
+async fn the_first_write_of_a_client_is_repeated_too() {
+    for is_batch in [false, true] {
+        let plan =
+            |_, number| if number == 0 { Act::Fail(status(Reason::OutcomeUnknown)) } else { Act::Work };
+        let fake = Fake::with(Box::new(plan)).await;
+        fake.state.requests.are_recognized.store(true, Ordering::SeqCst);
+        let (client, add) = (client(&fake.address), Write::add("n", 1));
+        let outcome = match is_batch {
+            true => client.batch_write(&[add]).await.unwrap().remove(0),
+            false => client.write(add).await,
+        };
+        assert_eq!((outcome.unwrap().sum, fake.calls().len()), (Some(1), 3));
+    }
+}
+
+#[tokio::test]
 async fn a_batch_takes_effect_once_although_its_response_is_lost() {
     let fake = losing_responses(&[1]).await;
     let add = |key: &'static str| Write::new(key, rushkv_protocol::Action::Add { delta: 1, ttl_ms: None });
@@ -59,17 +75,13 @@ async fn a_client_learns_the_revisions_of_all_partitions_together_with_their_lea
 
 #[tokio::test]
 async fn a_closure_does_not_run_again_after_an_unknown_outcome() {
-    for (are_recognized, lost, expected) in [(true, &[1], Ok(())), (false, &[0], Err(Reason::OutcomeUnknown))]
-    {
-        let (fake, mut runs) = (losing_responses(lost).await, 0);
-        fake.state.requests.are_recognized.store(are_recognized, Ordering::SeqCst);
-        let client = client(&fake.address);
-        let result = client.transact("n", |tx| {
-            runs += 1;
-            tx.write(Write::add("n", 1));
-            async { Ok(()) }
-        });
-        assert_eq!(result.await.map_err(|error| error.reason), expected);
-        assert_eq!((runs, client.get("n").await.unwrap().unwrap().version), (1, 1));
-    }
+    let (fake, mut runs) = (losing_responses(&[1]).await, 0);
+    let client = client(&fake.address);
+    let result = client.transact("n", |tx| {
+        runs += 1;
+        tx.write(Write::add("n", 1));
+        async { Ok(()) }
+    });
+    result.await.unwrap();
+    assert_eq!((runs, client.get("n").await.unwrap().unwrap().version), (1, 1));
 }

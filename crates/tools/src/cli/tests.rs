@@ -140,6 +140,7 @@ async fn errors_have_different_exit_codes() {
     ] {
         let fake =
             Fake::with(Box::new(move |_, _| Act::Fail(to_status(&Error::new(reason, "reason"))))).await;
+        fake.state.requests.are_screened.store(true, std::sync::atomic::Ordering::SeqCst);
         let output = cli(&fake, &["put", "k", "v"]).await;
         assert_eq!(output.exit, exit, "{reason:?}");
         assert!(output.err.contains("SERVER: reason"), "{output:?}");
@@ -650,6 +651,7 @@ async fn an_import_retries_failures_and_unknown_outcomes() {
         _ => Act::Work,
     }))
     .await;
+    dead.state.requests.are_screened.store(true, std::sync::atomic::Ordering::SeqCst);
     let words = ["--timeout=2s", "import", &files.input, "--retry-for", "500ms"];
     let output = cli(&dead, &words).await;
     assert_eq!(output.exit, 6, "{output:?}");

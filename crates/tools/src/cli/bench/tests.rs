@@ -41,6 +41,7 @@ async fn bench_prints_results_and_deletes_its_keys() {
 
     let dead =
         Fake::with(Box::new(|_, _| Act::Fail(to_status(&Error::new(Reason::OutcomeUnknown, ""))))).await;
+    dead.state.requests.are_screened.store(true, std::sync::atomic::Ordering::SeqCst);
     let output = cli(&dead, &["bench", "put", "-n", "5", "--keys", "2", "--reuse"]).await;
     assert_eq!(output.exit, 6, "{output:?}");
     assert!(output.text().contains("OUTCOME_UNKNOWN\t5"), "{output:?}");
@@ -129,7 +130,11 @@ async fn bench_checks_the_responses() {
         }
         _ => Act::Work,
     };
-    let output = cli(&Fake::with(Box::new(uncertain)).await, &load).await;
+    let fake = Fake::with(Box::new(uncertain)).await;
+    for flag in [&fake.state.requests.are_recognized, &fake.state.requests.are_forgotten] {
+        flag.store(true, std::sync::atomic::Ordering::SeqCst);
+    }
+    let output = cli(&fake, &load).await;
     assert_eq!(output.exit, 0, "{output:?}");
     assert!(
         !output.text().contains("\"unknown\": 0") && output.text().contains("OUTCOME_UNKNOWN"),
