@@ -117,6 +117,7 @@ fn errors() -> String {
         "\nThe metadata of the `ErrorInfo` contains more details, as far as the node knows them:\n\n\
          | metadata | reason | value |\n|---|---|---|\n\
          | `current_version` | `PRECONDITION_FAILED` | Version of the key, or 0 if the key does not exist. |\n\
+         | `index` | `PRECONDITION_FAILED` | Position of the failed operation in a transaction, starting at 0. |\n\
          | `partition` | `MOVED` | Number of the partition that holds the key now. |\n\
          | `partition` | `UNAVAILABLE` | Number of the partition that can't be used. |\n\
          | `leader_number` | `UNAVAILABLE` | Number of the node that leads this partition. If there is no `partition`, \

@@ -468,6 +468,9 @@ pub struct TxnResponse {
     /// 1 KiB of results, if it is repeated or if the node has no memory for them.
     #[prost(bool, tag = "4")]
     pub results_lost: bool,
+    /// The position of the first condition that does not hold, starting at 0. Not set if all hold.
+    #[prost(uint32, optional, tag = "5")]
+    pub failed_condition: ::core::option::Option<u32>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TxnResult {

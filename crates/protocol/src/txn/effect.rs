@@ -85,14 +85,18 @@ fn size(key: &[u8], record: Option<&Record>) -> usize {
 
 impl Evaluation<'_> {
     fn run(&mut self, txn: &Txn) -> Result<v1::TxnResponse> {
-        let mut succeeded = true;
-        for condition in &txn.conditions {
-            succeeded = succeeded && self.holds(condition)?;
+        let mut failed_condition = None;
+        for (position, condition) in (0..).zip(&txn.conditions) {
+            if !self.holds(condition)? {
+                failed_condition = Some(position);
+                break;
+            }
         }
+        let succeeded = failed_condition.is_none();
         let ops = txn.branch(succeeded).iter().enumerate();
         let results = ops.map(|(position, op)| self.execute(op, position)).collect::<Result<_>>()?;
         let revision = self.at.revision;
-        Ok(v1::TxnResponse { succeeded, revision, results, results_lost: false })
+        Ok(v1::TxnResponse { succeeded, revision, results, results_lost: false, failed_condition })
     }
 
     fn holds(&mut self, condition: &Condition) -> Result<bool> {
@@ -127,7 +131,7 @@ impl Evaluation<'_> {
                 let stored = self.stored(&write.key)?;
                 let (outcome, effect) =
                     write.clone().apply(stored.as_ref(), self.at, position).map_err(|rejection| {
-                        let error = Error::from(rejection);
+                        let error = Error::from(rejection).with("index", position);
                         Error {
                             message: format!(
                                 "{}: {error}; the transaction had no effect",

@@ -97,6 +97,8 @@ pub enum OpResult {
 pub struct TxnOutcome {
     /// Whether all conditions held.
     pub succeeded: bool,
+    /// The index of the first of the [conditions](Txn::conditions) that does not hold.
+    pub failed_condition: Option<usize>,
     /// The revision of all writes of the transaction, at which it also read.
     pub revision: u64,
     /// One result for each operation that ran. If the transaction contains a write, results of more than 1 KiB can be

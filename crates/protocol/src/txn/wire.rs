@@ -32,7 +32,8 @@ impl Txn {
 
     /// Returns `None` if the response does not match this transaction.
     pub fn outcome(&self, response: v1::TxnResponse) -> Option<TxnOutcome> {
-        let v1::TxnResponse { succeeded, revision, results, results_lost } = response;
+        let v1::TxnResponse { succeeded, revision, results, results_lost, failed_condition } = response;
+        let failed_condition = failed_condition.map(|position| position as usize);
         let mut results = results.into_iter();
         let convert = |op: &Op| match (op, results.next()?.result?) {
             (Op::Get(_), Response::Get(it)) => Some(OpResult::Get(it.record.map(Record::from))),
@@ -43,7 +44,12 @@ impl Txn {
             _ => None,
         };
         let results: Option<Vec<OpResult>> = self.branch(succeeded).iter().map(convert).collect();
-        (results.is_some() || results_lost).then_some(TxnOutcome { succeeded, revision, results })
+        (results.is_some() || results_lost).then_some(TxnOutcome {
+            succeeded,
+            failed_condition,
+            revision,
+            results,
+        })
     }
 }
 

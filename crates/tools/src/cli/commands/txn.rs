@@ -19,7 +19,7 @@ pub(in crate::cli) async fn run(session: &mut Session, args: args::Txn) -> Outco
     let ops = |texts: &[String]| texts.iter().map(|text| operation(text)).collect::<Result<_, _>>();
     let conditions = args.conditions.iter().map(|text| condition(text)).collect::<Result<_, _>>()?;
     let txn = Txn { conditions, then: ops(&args.then)?, otherwise: ops(&args.otherwise)? };
-    let TxnOutcome { succeeded, revision, results, .. } =
+    let TxnOutcome { succeeded, failed_condition, revision, results, .. } =
         session.client.txn(txn.clone()).await.map_err(|error| match error.reason {
             // Scripts repeat a transaction after the exit code for a failed condition, which would not help here.
             Reason::PreconditionFailed => Fault::Local(error.message),
@@ -30,10 +30,14 @@ pub(in crate::cli) async fn run(session: &mut Session, args: args::Txn) -> Outco
     let is_lost = results.is_none() && txn.then.iter().any(returns_data);
     let printed = if printer.format() == Format::Json {
         let results = results.map(|results| results.map(to_json).collect::<Value>());
-        printer.json(&json!({"succeeded": succeeded, "revision": revision, "results": results}))
+        let mut object = json!({"succeeded": succeeded, "revision": revision, "results": results});
+        if let Some(position) = failed_condition {
+            object["failed_condition"] = position.into();
+        }
+        printer.json(&object)
     } else {
-        if !succeeded {
-            printer.message("a condition does not hold");
+        if let Some(text) = failed_condition.and_then(|position| args.conditions.get(position)) {
+            printer.message(&format!("the condition {:?} does not hold", excerpt(text)));
         }
         results.into_iter().flatten().flat_map(to_lines).try_for_each(|line| printer.line(&line))
     };
