@@ -122,7 +122,7 @@ fn errors() -> String {
          | `partition` | `UNAVAILABLE` | Number of the partition that can't be used. |\n\
          | `leader_number` | `UNAVAILABLE` | Number of the node that leads this partition. If there is no `partition`, \
          the node leads the metadata group. |\n\
-         | `requested_cluster_id` | `UNAVAILABLE` | Id of the cluster that the request is for. The node belongs to a \
+         | `requested_cluster_id` | `WRONG_CLUSTER` | Id of the cluster that the request is for. The node belongs to a \
          different one. |\n\
          | `outdated_plan` | `CLUSTER_REFUSED` | Set if the cluster has changed since the plan was made. |\n\
          | `size`, `limit` | `TOO_LARGE` | Actual size and its limit, in the unit that the message names. |\n\

@@ -278,7 +278,10 @@ impl GrpcPeers {
             None => return Err(mismatched(&self.view.member_name(node))),
         };
         self.learn_users_revision(&error);
-        error.metadata.remove(REQUESTED_CLUSTER);
+        // The client has addressed the right cluster, and its node has forwarded the call to a wrong address.
+        if error.metadata.remove(REQUESTED_CLUSTER).is_some() {
+            error.reason = Reason::Unavailable;
+        }
         Err(with_node(&self.view.member_name(node), error))
     }
 

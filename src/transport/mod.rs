@@ -50,7 +50,7 @@ use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use rushkv_protocol::pipeline::{PendingCall, Pipeline, Service, User};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tonic::metadata::{MetadataMap, MetadataValue};
+use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 
 use crate::error::Result;

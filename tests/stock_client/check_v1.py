@@ -326,7 +326,7 @@ def across(checks, nodes, prefix, cluster_stub, addresses):
             kv_pb2.GetRequest(key=keys[0]), timeout=DEADLINE_S, metadata=[("rushkv-cluster-id", "another")]
         ),
         StatusCode.UNAVAILABLE,
-        "UNAVAILABLE",
+        "WRONG_CLUSTER",
         requested_cluster_id="another",
     )
     for number, key in enumerate(keys):

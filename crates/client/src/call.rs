@@ -17,7 +17,7 @@ use rushkv_protocol::backoff::{Backoff, jittered};
 use rushkv_protocol::error::{Error, Reason, Result, UNREACHED};
 use rushkv_protocol::rpc;
 pub(super) use rushkv_protocol::rpc::Kind;
-use rushkv_protocol::rpc::{Failed, GatedChannel, Leader, Limit, REQUESTED_CLUSTER};
+use rushkv_protocol::rpc::{Failed, GatedChannel, Leader, Limit};
 pub(super) use rushkv_protocol::safe_retries::may_retry;
 use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
@@ -367,7 +367,7 @@ impl<'a> Rounds<'a> {
 /// Returns whether the error means that the server can't be used for a while, because it is stopping or belongs to a
 /// different cluster.
 fn is_unusable(error: &Error) -> bool {
-    error.reason == Reason::ShuttingDown || error.metadata.contains_key(REQUESTED_CLUSTER)
+    matches!(error.reason, Reason::ShuttingDown | Reason::WrongCluster)
 }
 
 /// Returns whether only the leader of the key's partition can return this error.
@@ -382,6 +382,7 @@ fn may_succeed_elsewhere(error: &Error) -> bool {
     matches!(
         error.reason,
         Reason::Unavailable
+            | Reason::WrongCluster
             | Reason::Moved
             | Reason::ShuttingDown
             | Reason::ReplicaCorrupted

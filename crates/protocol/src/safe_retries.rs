@@ -160,7 +160,11 @@ impl Progress {
 /// Returns whether a failed call can safely be retried, and may then succeed.
 pub fn may_retry(kind: Kind, error: &Error) -> bool {
     match error.reason {
-        Reason::Unavailable | Reason::Moved | Reason::Overloaded | Reason::ShuttingDown => true,
+        Reason::Unavailable
+        | Reason::WrongCluster
+        | Reason::Moved
+        | Reason::Overloaded
+        | Reason::ShuttingDown => true,
         // The expired deadline may be the attempt's rather than the call's. The caller checks whether there is time for
         // another attempt.
         Reason::DeadlineExceeded => kind == Kind::Read,

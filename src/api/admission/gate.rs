@@ -74,5 +74,5 @@ fn check_idempotency_key(headers: &HeaderMap) -> Result<()> {
 pub(in crate::api) fn check_cluster(node: &impl Backend, cluster: Option<&str>) -> Result<()> {
     let Some(cluster) = cluster.filter(|id| !node.belongs_to_cluster(id)) else { return Ok(()) };
     let message = "the call is addressed to a cluster that this node does not belong to";
-    Err(Error::new(Reason::Unavailable, message).with(REQUESTED_CLUSTER, excerpt(cluster)))
+    Err(Error::new(Reason::WrongCluster, message).with(REQUESTED_CLUSTER, excerpt(cluster)))
 }

@@ -431,7 +431,7 @@ async fn responses_carry_the_leader_and_calls_for_another_cluster_are_refused() 
                 *request.metadata_mut() = with(Default::default());
                 let response = kv.$call(request).await.map(drop);
                 if let Err(status) = &response {
-                    assert_status(status, Code::Unavailable, "UNAVAILABLE", "no");
+                    assert_status(status, Code::Unavailable, "WRONG_CLUSTER", "no");
                 }
                 assert_eq!(
                     response.is_ok(),

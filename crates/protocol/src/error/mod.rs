@@ -36,9 +36,12 @@ pub enum Reason {
     PreconditionFailed,
     /// The cluster can't make this change in its current state. The message says why.
     ClusterRefused,
-    /// The partition has no leader that is connected to a majority, or the node can't be reached. The metadata contains
-    /// the numbers of the `partition` and of the node that leads it (`leader_number`), if they are known.
+    /// The node can't be reached, or can't serve the call now. Usually, the partition has no leader that is connected to a
+    /// majority. The metadata then contains the numbers of the `partition` and of the node that leads it (`leader_number`),
+    /// if they are known.
     Unavailable,
+    /// The call is addressed to another cluster than that of the node.
+    WrongCluster,
     /// The key belongs to a different partition now. Nodes forward the call again in this case, and return the error
     /// only if the deadline expires first. The `partition` metadata contains the number of the new partition, if the
     /// node knows it.
@@ -127,7 +130,7 @@ pub const DOMAIN: &str = "rushkv";
 ///
 /// A reason with an unknown outcome never uses the status `UNAVAILABLE` (invariant 10), because proxies and gRPC's own
 /// retry policies retry calls that fail with this status. The write could then happen twice.
-pub const TABLE: [Row; 19] = {
+pub const TABLE: [Row; 20] = {
     use Happened::{No, Unknown};
     use Reason::*;
     use tonic::Code;
@@ -194,7 +197,7 @@ pub const TABLE: [Row; 19] = {
             Code::FailedPrecondition,
             No,
             4,
-            "the precondition of the write does not hold",
+            "a precondition does not hold, or an addition is impossible",
             "read the key again before you retry; metadata current_version is its version (0: no such key)",
         ),
         row(
@@ -212,8 +215,17 @@ pub const TABLE: [Row; 19] = {
             Code::Unavailable,
             No,
             5,
-            "the partition has no leader with a majority, or the node can't be reached",
+            "the node can't be reached, or can't serve the call now",
             "retry; if the error persists, run rushkvctl cluster health",
+        ),
+        row(
+            WrongCluster,
+            "WRONG_CLUSTER",
+            Code::Unavailable,
+            No,
+            5,
+            "the node belongs to another cluster than the call names",
+            "use another node; after a recovery or a restore, use the new cluster id",
         ),
         row(
             Moved,
@@ -230,7 +242,7 @@ pub const TABLE: [Row; 19] = {
             Code::ResourceExhausted,
             No,
             5,
-            "the node has too many requests in flight",
+            "the node has too much work in flight",
             "retry later, with fewer concurrent requests",
         ),
         row(
@@ -338,9 +350,8 @@ impl Reason {
             Overloaded => StatusCode::TOO_MANY_REQUESTS,
             OutcomeUnknown | RequestForgotten | Internal => StatusCode::INTERNAL_SERVER_ERROR,
             Unimplemented => StatusCode::NOT_IMPLEMENTED,
-            Unavailable | Moved | ShuttingDown | DeadlineExceeded | ReplicaCorrupted | PartitionHalted => {
-                StatusCode::SERVICE_UNAVAILABLE
-            }
+            Unavailable | WrongCluster | Moved | ShuttingDown | DeadlineExceeded | ReplicaCorrupted
+            | PartitionHalted => StatusCode::SERVICE_UNAVAILABLE,
             DiskLow => StatusCode::INSUFFICIENT_STORAGE,
         }
     }

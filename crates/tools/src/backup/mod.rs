@@ -59,10 +59,12 @@ async fn describe(client: &Client) -> Result<v1::Cut> {
 }
 
 fn is_transient(error: &Error) -> bool {
-    use Reason::{DeadlineExceeded, Moved, OutcomeUnknown, Overloaded, ShuttingDown, Unavailable};
+    use Reason::{
+        DeadlineExceeded, Moved, OutcomeUnknown, Overloaded, ShuttingDown, Unavailable, WrongCluster,
+    };
     matches!(
         error.reason,
-        DeadlineExceeded | Moved | OutcomeUnknown | Overloaded | ShuttingDown | Unavailable
+        DeadlineExceeded | Moved | OutcomeUnknown | Overloaded | ShuttingDown | Unavailable | WrongCluster
     )
 }
 

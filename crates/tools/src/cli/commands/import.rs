@@ -478,6 +478,7 @@ fn is_transient(error: &Error) -> bool {
     matches!(
         error.reason,
         Unavailable
+            | WrongCluster
             | Overloaded
             | ShuttingDown
             | DeadlineExceeded
