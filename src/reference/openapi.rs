@@ -4,8 +4,8 @@
 use prost_reflect::{FieldDescriptor, FileDescriptor, Kind, MessageDescriptor};
 use serde_json::{Map, Value, json};
 
-use crate::api::http::ROUTES;
 use crate::api::http::json::{NOT_PARAMETERS, OPAQUE, OPTIONAL, fields, messages, short_name};
+use crate::api::http::{ROUTES, SINGLE_KEY_METHODS};
 use crate::error::TABLE;
 use crate::limits::SCAN_MESSAGE_RECORDS;
 
@@ -63,7 +63,8 @@ struct Schemas {
 
 impl Schemas {
     fn operation(&mut self, is_post: bool, path: &str, name: &str) -> Value {
-        let (method, has_key) = (messages(&format!("/rushkv.v1.Kv/{name}")), path.ends_with('}'));
+        let method = messages(&format!("/rushkv.v1.Kv/{name}"));
+        let (has_key, is_in_path) = (SINGLE_KEY_METHODS.contains(&name), path.ends_with('}'));
         let about = match name {
             "Get" => "Reads a value. If the key does not exist, the status is 404.".into(),
             "Scan" => "Returns one page of a range in key order. Continue until there is no page_token.".into(),
@@ -74,6 +75,9 @@ impl Schemas {
             _ => comment(&method.parent_file(), method.path()).unwrap(),
         };
         let mut operation = json!({"operationId": name, "description": about});
+        if is_in_path {
+            operation["operationId"] = format!("{name}ByPath").into();
+        }
         let mut parameters = vec![
             text_parameter("query", "timeout", "Such as 2s. Except for watches, 10s by default."),
             text_parameter(
@@ -84,9 +88,20 @@ impl Schemas {
         ];
         let raw = json!({"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}});
         self.is_request = true;
+        if is_in_path {
+            let about = "1 to 4096 bytes, percent-encoded. Clients and proxies rewrite .. and //, so use the route with the \
+                         parameter key for keys that come from users.";
+            parameters.push(text_parameter("path", "key", about));
+        } else if has_key {
+            parameters.push(text_parameter(
+                "query",
+                "key",
+                "1 to 4096 bytes. Required, unless key_base64 is set.",
+            ));
+            parameters.push(text_parameter("query", "key_base64", "The key in URL-safe Base64."));
+        }
         if has_key {
             parameters.extend([
-                text_parameter("path", "key", "1 to 4096 bytes, percent-encoded."),
                 text_parameter(
                     "header",
                     "If-Match",

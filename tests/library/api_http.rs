@@ -118,6 +118,13 @@ async fn all_routes_work_as_described() {
             assert_eq!(api.call(200, &format!("POST /v1/add/n{query}"), "").await.json()["value"], sum);
         }
         assert_eq!(api.call(200, "POST /v1/touch/n?ttl=1h", "").await.json()["existed"], true);
+        let dotted = "?key=s%2F..%2F%2Fn+%2B%ff";
+        api.call(200, &format!("PUT /v1/value{dotted}"), "4").await;
+        api.call(200, &format!("POST /v1/add{dotted}"), "").await;
+        api.call(200, &format!("POST /v1/touch{dotted}&ttl=1h"), "").await;
+        assert_eq!(api.call(200, &format!("GET /v1/value{dotted}"), "").await.body, "5");
+        assert!(grpc.exists(&b"s/..//n +\xff"[..]).await.unwrap());
+        assert_eq!(api.call(200, &format!("DELETE /v1/value{dotted}"), "").await.json()["existed"], true);
 
         let mut watch = api.http.events("GET /v1/watch?prefix=%7Bt%7D").await;
         assert_eq!(watch.next().await["synced"], true);
@@ -170,6 +177,11 @@ async fn mistakes_and_foreign_pages_are_refused_without_an_effect() {
     let (many, deep) = (format!(r#"{{"keys":[{}0]}}"#, "0,".repeat(40_000)), "[".repeat(1000));
     let mut details = String::new();
     for (status, head, body) in [
+        (400, "PUT /v1/value", ""),
+        (400, "PUT /v1/value?key=", ""),
+        (400, "PUT /v1/value?key=k&key_base64=aw==", ""),
+        (400, "PUT /v1/kv/k?key=other", ""),
+        (400, "POST /v1/add?key=k", r#"{"key":"other"}"#),
         (400, "PUT /v1/kv/k?tll=1s", ""),
         (400, "PUT /v1/kv/k?ttl=0", ""),
         (400, "PUT /v1/kv/k?ttl=", ""),

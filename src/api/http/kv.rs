@@ -24,7 +24,15 @@ use crate::proto::v1::write_operation::Operation;
 use crate::proto::v1::write_outcome::Outcome;
 
 /// Each route with its method of `rushkv.v1.Kv`. The OpenAPI file is generated from this table.
-pub const ROUTES: [(Verb, &str, &str); 10] = [
+///
+/// Clients and proxies rewrite paths that contain `..` or `//`, but leave parameters alone. So each operation on one key has
+/// a route that takes the key as a parameter, and a shorter one for keys that people type.
+pub const ROUTES: [(Verb, &str, &str); 15] = [
+    (Verb::GET, "/v1/value", "Get"),
+    (Verb::PUT, "/v1/value", "Put"),
+    (Verb::DELETE, "/v1/value", "Delete"),
+    (Verb::POST, "/v1/add", "Add"),
+    (Verb::POST, "/v1/touch", "Touch"),
     (Verb::GET, "/v1/kv/{*key}", "Get"),
     (Verb::PUT, "/v1/kv/{*key}", "Put"),
     (Verb::DELETE, "/v1/kv/{*key}", "Delete"),
@@ -67,8 +75,8 @@ impl<N: Backend> Service<N> {
     }
 
     async fn get(self: Arc<Self>, mut call: Call) -> Result<Reply> {
+        let key = call.take_key()?;
         let request = call.message(v1::GetRequest::default())?;
-        let key = call.key();
         let get = Get(key.clone(), consistency(request.consistency)?);
         let found = self.api.execute(&call.origin, get, call.clock.unary()).await.result?;
         let Some(record) = found else {
@@ -91,10 +99,11 @@ impl<N: Backend> Service<N> {
     }
 
     async fn write(self: Arc<Self>, name: &str, mut call: Call) -> Result<Reply> {
+        let key = call.take_key()?;
         let operation = operation(name, &mut call)?;
         let precondition = etags::precondition(&call.head.headers)?;
         let (write, _) = Write::from_wire(operation)?;
-        let write = Write { key: call.key(), precondition, ..write };
+        let write = Write { key, precondition, ..write };
         let outcome = self.retries.one(&call, &write.key, &write, |outcome| outcome.revision).await?;
         let mut reply = match outcome.to_wire(&write.action) {
             Outcome::Put(response) => call.reply(&response),

@@ -50,6 +50,8 @@ pub(crate) use kv::ROUTES;
 use port::Port;
 pub(super) use port::Shared;
 pub(super) use problem::tls_required;
+#[cfg(test)]
+pub(crate) use request::SINGLE_KEY_METHODS;
 use routing::{Lookup, Route, Table};
 
 use super::Backend;
@@ -127,7 +129,7 @@ impl Routes {
 
 fn no_route(request: &Request, port: &Port, status: StatusCode) -> Response {
     let message = format!(
-        "there is no route {} {}; to read a key, use GET /v1/kv/KEY, and to write it, PUT",
+        "there is no route {} {}; to read a key, use GET /v1/value?key=KEY, and to write it, PUT",
         excerpt(request.method().as_str()),
         excerpt(request.uri().path())
     );

@@ -11,15 +11,19 @@ use serde_json::{Map, Value};
 use super::port::Port;
 use super::reply::{self, Reply};
 use super::{body, json};
-use crate::access::{Method, Right};
+use crate::access::Method;
 use crate::api::admission::caller::Origin;
 use crate::api::deadline::Clock;
 use crate::api::wire::invalid;
 use crate::error::{Error, Reason, Result, excerpt};
 use crate::limits::check_size;
+use crate::proto::v1::GetRequest;
 use crate::replicas::current_user;
 use crate::replicas::work::{Kind, Permit};
 use crate::request::Deadline;
+
+/// The methods whose routes name one key in their URL.
+pub const SINGLE_KEY_METHODS: [&str; 5] = ["Get", "Put", "Delete", "Add", "Touch"];
 
 /// No route has more parameters.
 const PARAMETERS_MAX: usize = 16;
@@ -46,7 +50,7 @@ pub(super) struct Call {
 /// What a route acts on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Subject {
-    /// The key in the path. The headers hold its precondition.
+    /// The key in the URL. The headers hold its precondition.
     Key,
     /// Whatever the parameters and the body name.
     Message,
@@ -87,9 +91,27 @@ impl Call {
         Ok(call)
     }
 
-    /// Returns the key in the path. axum's extractor would reject keys that are not UTF-8.
-    pub fn key(&self) -> Bytes {
-        percent_decode_str(encoded_key(&self.head.uri).unwrap_or_default()).collect()
+    /// Returns the key in the path, or else removes it from the parameters. axum's extractor would reject keys that are not
+    /// UTF-8.
+    pub fn take_key(&mut self) -> Result<Bytes> {
+        if let Some(encoded) = encoded_key(&self.head.uri) {
+            return Ok(percent_decode_str(encoded).collect());
+        }
+        let key: Map<String, Value> =
+            ["key", "key_base64"].iter().filter_map(|name| self.query.remove_entry(*name)).collect();
+        if key.is_empty() {
+            return Err(invalid("the parameter key is missing; add ?key=KEY to the URL"));
+        }
+        match key.get("key") {
+            Some(Value::String(text)) if key.len() == 1 => Ok(Bytes::copy_from_slice(text.as_bytes())),
+            _ => Ok(json::decode(
+                &json::messages("/rushkv.v1.Kv/Get").input(),
+                key,
+                &[],
+                GetRequest::default(),
+            )?
+            .key),
+        }
     }
 
     /// Returns the gRPC request: `defaults`, with the fields from the parameters and from the JSON in the body. This
@@ -114,8 +136,8 @@ impl Call {
     }
 
     fn subject(&self) -> Subject {
-        match (self.method.right, encoded_key(&self.head.uri)) {
-            (Right::Keys, Some(_)) => Subject::Key,
+        match self.method.path.strip_prefix("/rushkv.v1.Kv/") {
+            Some(name) if SINGLE_KEY_METHODS.contains(&name) => Subject::Key,
             _ => Subject::Message,
         }
     }
@@ -130,7 +152,7 @@ async fn wait_to_parse(body: &[u8], origin: &Origin, port: &Port, deadline: Dead
     Ok(permit)
 }
 
-/// The routes of single keys have the form `/v1/OPERATION/KEY`, and the other routes of `Kv` are shorter.
+/// The routes with a key in their path have the form `/v1/OPERATION/KEY`, and the other routes of `Kv` are shorter.
 fn encoded_key(uri: &Uri) -> Option<&str> {
     uri.path().splitn(4, '/').nth(3)
 }

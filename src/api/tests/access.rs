@@ -195,8 +195,10 @@ async fn calls_without_the_necessary_right_are_rejected_and_have_no_effect() {
     let answer = original::DeleteResponse::decode(answer).unwrap();
     assert!(!answer.success && answer.error.starts_with("PERMISSION_DENIED: "), "{answer:?}");
 
-    let data = crate::api::http::ROUTES
-        .map(|(verb, path, name)| (format!("{verb} {}", path.replace("{*key}", "other")), name));
+    let data = crate::api::http::ROUTES.map(|(verb, path, name)| match path {
+        "/v1/value" | "/v1/add" | "/v1/touch" => (format!("{verb} {path}?key=other"), name),
+        _ => (format!("{verb} {}", path.replace("{*key}", "other")), name),
+    });
     let administrative =
         METHODS.iter().filter(|it| matches!(it.right, Right::Monitor | Right::Admin | Right::ChangeUsers));
     let administrative = administrative

@@ -110,7 +110,7 @@ fn decode_object(
 fn unknown_field(path: &str, allowed: &[FieldDescriptor]) -> Error {
     let names: Vec<&str> = allowed.iter().map(|field| field.name().trim_end_matches("_ms")).collect();
     let hint = match names.is_empty() {
-        true => "this route has no fields, and takes its precondition from If-Match".to_string(),
+        true => "this route has no other fields, and takes its precondition from If-Match".to_string(),
         false => format!("use one of: {}", names.join(", ")),
     };
     invalid(format!("{path}: unknown field; {hint}"))

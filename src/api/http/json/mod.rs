@@ -44,7 +44,7 @@ pub const OPAQUE: [&str; 2] = ["page_token", "position"];
 pub const OPTIONAL: [&str; 7] =
     ["ttl_ms", "etag", "page_token", "position", "results_lost", "reset", "synced"];
 
-/// Fields that the routes of single keys take from the path, the body and the headers.
+/// Fields that the routes of single keys take from the URL, the body and the headers.
 pub const NOT_PARAMETERS: [&str; 3] = ["key", "value", "precondition"];
 
 /// Returns the descriptor of a gRPC method of RushKV. `path` has the form `/service/method`.
