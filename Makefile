@@ -42,7 +42,7 @@ ADVISORIES         := https://github.com/rustsec/advisory-db
 # them as one package.
 DEBS := binutils cpio debootstrap dpkg-dev iproute2 lintian mandoc nftables openssl procps prometheus python3 \
         python3-venv rpm rpmlint shellcheck systemd systemd-container util-linux e2fsprogs libfaketime \
-        buildah chromium curl golang-go golang-github-golang-protobuf-1-5-dev golang-google-grpc-dev protoc-gen-go protoc-gen-go-grpc
+        buildah chromium curl nginx-light golang-go golang-github-golang-protobuf-1-5-dev golang-google-grpc-dev protoc-gen-go protoc-gen-go-grpc
 
 .DEFAULT_GOAL := build
 .SUFFIXES:

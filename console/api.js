@@ -1,4 +1,5 @@
 // Calls the HTTP API of the node that served this page. Errors from the node have a `reason`; others have none.
+// All URLs are relative, because a proxy may serve the page under a path.
 
 import { keep, redraw, update } from "./dom.js";
 
@@ -18,7 +19,7 @@ function lost() {
 async function send(path, options) {
   const token = sessionStorage.getItem(TOKEN);
   const headers = token ? { authorization: `Bearer ${token}` } : {};
-  const response = await fetch(`/v1/${path}`, { headers, ...options }).catch(lost);
+  const response = await fetch(`v1/${path}`, { headers, ...options }).catch(lost);
   if (!response.ok) throw failure(await response.json().catch(lost));
   return response;
 }
@@ -34,7 +35,7 @@ const query = (parameters) => String(new URLSearchParams(parameters)).replaceAll
 export const rpc = (method, body = {}, timeoutMs) => call(`rpc/${method}`, body, timeoutMs);
 export const scan = (parameters) => call(`kv?${query({ timeout: "4s", ...parameters })}`);
 
-// Single keys go into batches, because browsers can't put the keys "." and ".." into a path.
+// Single keys go into batches, whose JSON carries binary keys and the whole record.
 
 export async function read(key) {
   const [{ record, error }] = (await call("batch-get?timeout=4s", { keys_base64: [btoa(key)] })).results;

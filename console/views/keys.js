@@ -36,7 +36,7 @@ export function emptyStore() {
   return placeholder(
     "The store is empty",
     h("p", "Write a first key in a terminal. It appears here immediately."),
-    command(`curl${token} -X PUT ${location.origin}/v1/kv/greeting -d hello`),
+    command(`curl${token} -X PUT ${new URL("v1/kv/greeting", location.href)} -d hello`),
   );
 }
 

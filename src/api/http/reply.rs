@@ -9,12 +9,13 @@ use crate::api::admission::response::{CallState, Content, ResponseBody};
 
 pub(super) type Reply = Response<Content>;
 
-/// Returns a reply that browsers neither interpret, nor cache, nor give to other sites.
+/// Returns a reply that browsers neither interpret, nor cache, nor give to other sites. Some proxies drop the ETag of a
+/// response that they compress, unless they are told to leave it alone.
 pub(super) fn new(content_type: &'static str, content: impl Into<Content>) -> Reply {
     let mut reply = Response::new(content.into());
     let headers = [
         (header::CONTENT_TYPE, content_type),
-        (header::CACHE_CONTROL, "no-store"),
+        (header::CACHE_CONTROL, "no-store, no-transform"),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (const { HeaderName::from_static("cross-origin-resource-policy") }, "same-origin"),
     ];
