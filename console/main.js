@@ -54,7 +54,7 @@ function header(current) {
       "div.row",
       h("strong.line", h("img", { src: "console/icon.svg", alt: "", width: 24, height: 24 }), "RushKV"),
       h("nav", { "aria-label": "Views" }, VIEWS.map(tab)),
-      h("span.muted.end", place, overview && ` · ${overview.info.clusterName}`),
+      h("span.muted.end", place, overview && ` · ${overview.info.cluster_name}`),
       sessionStorage.getItem(TOKEN) && h("button", { onclick: () => setToken() }, "Sign out"),
     ),
   );

@@ -43,25 +43,25 @@ export function setToken(token) {
 /** Estimates a latency in milliseconds from a cumulative histogram. */
 function quantile(rank, atMost, bounds) {
   const at = atMost.findIndex((count) => count >= rank);
-  if (at < 0) return bounds.at(-1) / 1000;
-  const [below, lower] = [atMost[at - 1] ?? 0, Number(bounds[at - 1] ?? 0)];
-  return (lower + ((bounds[at] - lower) * (rank - below)) / (atMost[at] - below)) / 1000;
+  if (at < 0) return bounds.at(-1);
+  const [below, lower] = [atMost[at - 1] ?? 0, bounds[at - 1] ?? 0];
+  return lower + ((bounds[at] - lower) * (rank - below)) / (atMost[at] - below);
 }
 
 /** Returns a point for the charts. Nodes that have restarted or did not respond have no comparable counters. */
 function point(nodes, earlier, seconds) {
-  const before = (node) => earlier.find((it) => it.name === node.name && it.startedAtUnixMs === node.startedAtUnixMs);
+  const before = (node) => earlier.find((it) => it.name === node.name && it.started_at_unix_ms === node.started_at_unix_ms);
   const counted = nodes.filter((node) => node.calls && before(node)?.calls);
   const increase = (of) => sum(counted, (node) => of(node.calls) - of(before(node).calls));
   const calls = increase((it) => it.total);
-  const bounds = counted[0]?.calls.boundMicros ?? [];
-  const atMost = bounds.map((_, at) => increase((it) => it.atMost[at]));
+  const bounds = counted[0]?.calls.bounds_ms ?? [];
+  const atMost = bounds.map((_, at) => increase((it) => it.at_most[at]));
   return {
     at: Date.now(),
     calls: calls / seconds,
     errors: increase((it) => it.failed) / seconds,
     latency: calls ? quantile(0.99 * calls, atMost, bounds) : undefined,
-    disk: sum(nodes, (node) => Number(node.engineDiskBytes) + Number(node.walBytes)),
+    disk: sum(nodes, (node) => Number(node.engine_disk_bytes) + Number(node.wal_bytes)),
   };
 }
 
@@ -69,13 +69,13 @@ function point(nodes, earlier, seconds) {
 const holders = new Map();
 
 function findFinishedMoves(partitions, moves) {
-  for (const { id, leader, replicas, dataBytes } of partitions) {
+  for (const { id, leader, replicas, data_bytes } of partitions) {
     const isMoving = moves.some((it) => it.partition === id) || replicas.some((it) => it.role === "REPLICA_ROLE_LEARNER");
     if (!leader || isMoving) continue;
     const now = replicas.map((it) => it.node);
     const before = holders.get(id) ?? now;
     const [from, to] = [before.filter((it) => !now.includes(it)), now.filter((it) => !before.includes(it))];
-    if (from.length || to.length) session.finishedMoves.set(id, { partition: id, from, to, dataBytes, at: Date.now() });
+    if (from.length || to.length) session.finishedMoves.set(id, { partition: id, from, to, data_bytes, at: Date.now() });
     holders.set(id, now);
   }
 }

@@ -105,14 +105,14 @@ export function confirmation({ title, verb, tone, action, onclose }, ...content)
   return h("dialog.card", { key: title, onclose, "aria-label": title }, parts);
 }
 
-export function nodeState({ name, isReachable, state }) {
-  if (!isReachable) return badge("bad", "down");
+export function nodeState({ name, is_reachable, state }) {
+  if (!is_reachable) return badge("bad", "down");
   if (session.overview.info.problems.some((it) => it.reason === "DISK_LOW" && it.nodes.includes(name))) return badge("bad", "low disk");
   const word = state.replace("NODE_STATE_", "").toLowerCase();
   return badge(word === "active" ? "good" : "warn", word);
 }
 
 /** Counts like the grid: a leader without a majority leads nothing. */
-export function replicasOf({ name, replicaCount }) {
-  return `${replicaCount}, leads ${session.overview.partitions.filter((it) => it.leader === name).length}`;
+export function replicasOf({ name, replica_count }) {
+  return `${replica_count}, leads ${session.overview.partitions.filter((it) => it.leader === name).length}`;
 }

@@ -22,7 +22,7 @@ function role(node, partition, move) {
   const replica = partition.replicas.find((it) => it.node === node.name);
   const [arrives, leaves] = [move?.to.includes(node.name), move?.from.includes(node.name)];
   if (!replica && !arrives && !leaves) return undefined;
-  if (!node.isReachable) return "down";
+  if (!node.is_reachable) return "down";
   if (partition.leader === node.name) return "leader";
   if (arrives || replica?.role === "REPLICA_ROLE_LEARNER") return leaves ? "leaving" : "arriving";
   if (leaves) return "leaving";
@@ -30,11 +30,11 @@ function role(node, partition, move) {
 }
 
 function grid(nodes, partitions) {
-  const moves = new Map(session.moves.filter((move) => !move.isSplit).map((move) => [move.partition, move]));
+  const moves = new Map(session.moves.filter((move) => !move.is_split).map((move) => [move.partition, move]));
   const cell = (node) => (partition) => {
     const name = role(node, partition, moves.get(partition.id));
     if (!name) return h("td.cell");
-    const title = `${node.name}, partition ${partition.id}: ${name}; ${count(partition.keyCount, "key")}, ${size(partition.dataBytes)}`;
+    const title = `${node.name}, partition ${partition.id}: ${name}; ${count(partition.key_count, "key")}, ${size(partition.data_bytes)}`;
     return h(`td.cell.${CELLS[name][0]}`, { title, "aria-label": name }, CELLS[name][1]);
   };
   const sorted = partitions.toSorted((a, b) => a.id - b.id);
@@ -49,7 +49,7 @@ function grid(nodes, partitions) {
 }
 
 function nodeRow(node) {
-  const known = (text) => (node.isReachable ? text : "–");
+  const known = (text) => (node.is_reachable ? text : "–");
   const isAlone = session.overview.nodes.length === 1 && node.state === "NODE_STATE_ACTIVE";
   const disabled = !may("admin") || isAlone || !!session.error || node.state === "NODE_STATE_LEAVING";
   const button = (verb) => {
@@ -62,28 +62,28 @@ function nodeRow(node) {
     nodeState(node),
     node.address,
     known(replicasOf(node)),
-    known(`${node.bytesPercent} % / ${node.callsPercent} %`),
-    known(`${size(node.diskFreeBytes)} of ${size(node.diskTotalBytes)}`),
-    known(`${node.version}, ${node.engine}`),
+    known(`${node.bytes_percent} % / ${node.calls_percent} %`),
+    known(`${size(node.disk_free_bytes)} of ${size(node.disk_total_bytes)}`),
+    known(`${node.program_version}, ${node.engine}`),
     h("div.line", button(node.state === "NODE_STATE_DRAINED" ? "Undrain" : "Drain"), button("Remove")),
   ];
 }
 
 const route = (partition, from, to) => `Partition ${partition}: ${from.join(", ") || "new"} → ${to.join(", ") || "removed"}`;
 
-function moveRow({ partition, from, to, state, copiedBytes, totalBytes, problem, isSplit }) {
-  const bar = h("progress", { value: Math.min(1, copiedBytes / Math.max(totalBytes, 1)), "aria-label": "Copied" });
+function moveRow({ partition, from, to, state, copied_bytes, total_bytes, problem, is_split }) {
+  const bar = h("progress", { value: Math.min(1, copied_bytes / Math.max(total_bytes, 1)), "aria-label": "Copied" });
   const status = state.replace("MOVE_STATE_", "").toLowerCase() + (problem && `: ${problem}`);
-  const copied = [bar, `${size(copiedBytes)} of ${size(totalBytes)}`];
-  if (isSplit) return [`split ${partition}`, `Partition ${partition}: split in two`, copied, status];
+  const copied = [bar, `${size(copied_bytes)} of ${size(total_bytes)}`];
+  if (is_split) return [`split ${partition}`, `Partition ${partition}: split in two`, copied, status];
   // The replica of a failed node has no target until its move can start.
   if (state === "MOVE_STATE_WAITING" && !to.length) return [partition, route(partition, from, ["not decided"]), "–", status];
   return [partition, route(partition, from, to), copied, status];
 }
 
-function finishedRow({ partition, from, to, dataBytes, at }) {
+function finishedRow({ partition, from, to, data_bytes, at }) {
   const status = [badge("good", "moved"), ` ${duration(session.updatedAt - at)} ago`];
-  return [`finished ${partition}`, route(partition, from, to), size(dataBytes * to.length), status];
+  return [`finished ${partition}`, route(partition, from, to), size(data_bytes * to.length), status];
 }
 
 function draw({ nodes, partitions }, parameters) {

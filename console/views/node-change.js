@@ -9,12 +9,12 @@ import { command, confirmation, facts, link, notice } from "../widgets.js";
 const onclose = () => location.replace(link("cluster"));
 const equivalent = (words) => h("div", { key: "command" }, h("p.muted", "The same in a terminal:"), command(`rushkvctl ${words}`));
 
-function drain({ name, leaderCount }) {
-  const blocker = new Map(Object.entries(session.overview.assessments)).get(name)?.mustKeepRunning.join("; ");
+function drain({ name, leader_count }) {
+  const blocker = new Map(Object.entries(session.overview.assessments)).get(name)?.must_keep_running.join("; ");
   const action = () => rpc("Maintenance/Drain", { node: name });
   return confirmation(
     { title: `Drain ${name}?`, verb: "Drain", tone: "info", action, onclose },
-    h("p", `${name} leads ${count(leaderCount, "partition")}. Other nodes take over where they can. No data moves.`),
+    h("p", `${name} leads ${count(leader_count, "partition")}. Other nodes take over where they can. No data moves.`),
     h("p", "Until you undrain it, it is not ready for load balancers, and is not replaced while it is down."),
     blocker ? notice("warn", `Don't stop it now: ${blocker}`) : notice("good", "You can then stop it without an outage."),
     equivalent(`node drain ${name}`),
@@ -34,9 +34,9 @@ function describe(plan) {
   if (plan.obstacles.length) return plan.obstacles.map((text) => notice("bad", `Not possible: ${text}`));
   const moves = plan.moves.map((it) => `partition ${it.partition}: ${it.from.join(", ")} → ${it.to.join(", ") || "removed"}`);
   return [
-    facts({ "Partitions to move": plan.moves.length, "Data to copy": size(plan.bytes), "Estimated time": duration(plan.seconds * 1000) }),
+    facts({ "Partitions to move": plan.moves.length, "Data to copy": size(plan.total_bytes), "Estimated time": duration(Number(plan.duration_ms)) }),
     moves.length > 0 && h("pre", { tabindex: 0 }, moves.join("\n")),
-    h("p", `Tolerated failures: ${plan.toleratedBefore} now, ${plan.toleratedDuring} meanwhile, ${plan.toleratedAfter} afterwards.`),
+    h("p", `Tolerated failures: ${plan.tolerated_before} now, ${plan.tolerated_during} meanwhile, ${plan.tolerated_after} afterwards.`),
     [plan.risk, ...plan.warnings].filter(Boolean).map((text) => notice("warn", `Warning: ${text}`)),
   ];
 }

@@ -11,8 +11,8 @@ import { emptyStore } from "./keys.js";
 const COMMANDS = /(rushkv recover --help|rushkvctl (?:node \w+|cluster leave|moves|partition) [\w.-]*\w)/;
 const SEVERITIES = { bad: "critical", warn: "warning", info: "notice" };
 
-function problemCard({ tone, title, detail, fix, sinceUnixMs }) {
-  const age = sinceUnixMs > 0 && `for ${duration(session.updatedAt - sinceUnixMs)}`;
+function problemCard({ tone, title, detail, fix, since_unix_ms }) {
+  const age = since_unix_ms > 0 && `for ${duration(session.updatedAt - since_unix_ms)}`;
   return h(
     `section.card.problem.${tone}`,
     h("div.line", badge(tone, SEVERITIES[tone]), h("h2.grow", title), h("span.muted", age)),
@@ -22,21 +22,21 @@ function problemCard({ tone, title, detail, fix, sinceUnixMs }) {
 }
 
 function nodeRow(node) {
-  const known = (text) => (node.isReachable ? text : "–");
-  return [node.name, node.name, nodeState(node), known(replicasOf(node)), known(size(node.diskFreeBytes))];
+  const known = (text) => (node.is_reachable ? text : "–");
+  return [node.name, node.name, nodeState(node), known(replicasOf(node)), known(size(node.disk_free_bytes))];
 }
 
-function draw({ info, nodes, partitions, toleratedFailures }) {
+function draw({ info, nodes, partitions, tolerated_failures }) {
   const [tone, headline, sentence] = verdict(session.overview);
-  const isComplete = info.partitionsWithLeader === info.partitionCount;
-  const keys = sum(partitions, (it) => it.keyCount);
+  const isComplete = info.partitions_with_leader === info.partition_count;
+  const keys = sum(partitions, (it) => it.key_count);
   const totals = facts({
-    "Nodes up": `${nodes.filter((node) => node.isReachable).length} of ${nodes.length}`,
-    "Partitions up": `${info.partitionsWithLeader} of ${info.partitionCount}`,
-    "Tolerated failures": toleratedFailures,
+    "Nodes up": `${nodes.filter((node) => node.is_reachable).length} of ${nodes.length}`,
+    "Partitions up": `${info.partitions_with_leader} of ${info.partition_count}`,
+    "Tolerated failures": tolerated_failures,
     Keys: isComplete ? number(keys) : "unknown",
-    Data: isComplete ? size(sum(partitions, (it) => it.dataBytes)) : "unknown",
-    Backup: info.backupAtUnixMs > 0 ? `${duration(session.updatedAt - info.backupAtUnixMs)} old` : "none",
+    Data: isComplete ? size(sum(partitions, (it) => it.data_bytes)) : "unknown",
+    Backup: info.backup_at_unix_ms > 0 ? `${duration(session.updatedAt - info.backup_at_unix_ms)} old` : "none",
   });
   return [
     h(

@@ -12,7 +12,7 @@ function page(title, about, method, draw) {
   return [h("div", heading(title), h("p.muted", about)), h("section.card", content)];
 }
 
-function token({ id, expiresAtUnixMs: at }) {
+function token({ id, expires_at_unix_ms: at }) {
   const expiry = at > 0 ? `${at > Date.now() ? "expires" : "expired"} ${time(at)}` : "does not expire";
   return h("p", h("code", id), h("span.muted", ` ${expiry}`));
 }
@@ -32,7 +32,7 @@ export function users() {
 
 export function audit() {
   const who = ({ user, token, address }) => [user, h("p.muted", token && `token ${token} `, address && `from ${address}`)];
-  const row = (it) => [it.number, [h("span.muted", `#${it.number} `), time(it.atUnixMs)], h("code", it.action), who(it)];
+  const row = (it) => [it.number, [h("span.muted", `#${it.number} `), time(it.at_unix_ms)], h("code", it.change), who(it)];
   return page("Audit log", "The last 1,000 changes to users, nodes and settings, newest first.", "Users/ListAuditLog", ({ entries }) =>
     entries.length
       ? table("Audit log", ["When", "Change", "By"], entries.toReversed().map(row))

@@ -313,7 +313,7 @@ pub(super) fn cluster_info() -> ClusterInfo {
         zone: String::new(),
         weight: 1,
         is_group0_leader: true,
-        version: "0.0.0".into(),
+        program_version: "0.0.0".into(),
         engine: "memory".into(),
         started_at_unix_ms: 1,
         disk_free_bytes: 2,

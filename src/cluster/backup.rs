@@ -113,7 +113,8 @@ impl Backups {
 }
 
 fn check_empty(cut: &Cut) -> Result<()> {
-    let keys: u64 = cut.partitions.iter().filter(|it| it.import_position.is_empty()).map(|it| it.keys).sum();
+    let keys: u64 =
+        cut.partitions.iter().filter(|it| it.import_position.is_empty()).map(|it| it.key_count).sum();
     if keys == 0 {
         return Ok(());
     }

@@ -250,7 +250,7 @@ impl Integrity {
         let unreachable: Vec<String> =
             futures_util::future::join_all(asked).await.into_iter().flatten().collect();
         let nodes = u32::try_from(state.state.members.len()).unwrap_or(u32::MAX);
-        Ok(v1::ScrubResponse { nodes, unreachable })
+        Ok(v1::ScrubResponse { node_count: nodes, unreachable_nodes: unreachable })
     }
 
     pub fn peer_scrub(&self, cluster_id: &str) -> Result<()> {

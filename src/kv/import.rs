@@ -60,7 +60,7 @@ impl Imported {
 
 impl From<ImportRecordsRequest> for Import {
     fn from(request: ImportRecordsRequest) -> Import {
-        let ImportRecordsRequest { generation, after, position, time, changes, .. } = request;
+        let ImportRecordsRequest { generation, after, position, time_ms: time, changes, .. } = request;
         let mut records = Changed::new();
         records.extend(changes.iter().map(|change| (change.key.clone(), Record::after(change))));
         Import { index: 0, generation, after, position, time, records, moved: Tally::default() }

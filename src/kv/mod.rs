@@ -33,7 +33,9 @@ pub use machine::Machine;
 pub use published::Totals;
 #[cfg(test)]
 pub use read::assignment;
-pub use read::{ReadError, get, get_in, hash_at, page, scan, state, stored_in, time_in, value_bytes, verify};
+pub use read::{
+    ReadError, get, get_in, hash_at, is_splitting, page, scan, state, stored_in, time_in, value_bytes, verify,
+};
 pub use removal_turns::RemovalTurns;
 pub use totals::{LARGE_VALUE_BYTES, Summary};
 

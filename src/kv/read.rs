@@ -67,13 +67,19 @@ pub fn state(view: &SpaceView, partition: u32, index: u64) -> Result<Option<Part
         first_hash: assignment.first,
         last_hash: assignment.last,
         revision: assignments.revision(index),
-        time: time_in(view)?,
-        keys: summary.keys.saturating_sub(moved.keys),
-        bytes: summary.bytes.saturating_sub(moved.bytes),
+        time_ms: time_in(view)?,
+        key_count: summary.keys.saturating_sub(moved.keys),
+        data_bytes: summary.bytes.saturating_sub(moved.bytes),
         set_hash: (summary.hash as u64).wrapping_sub(moved.hash),
-        is_splitting: assignment.child.is_some() && position.is_empty(),
         import_position: position,
     }))
+}
+
+/// Returns whether the totals in `view` still include the records that a split has just moved.
+pub fn is_splitting(view: &SpaceView) -> Result<bool, ReadError> {
+    let assignments = decode_value(view.get(ASSIGNMENTS)?, Assignments::decode)?.unwrap_or_default();
+    let Some(assignment) = assignments.newest().filter(|it| it.child.is_some()) else { return Ok(false) };
+    Ok(Imported::read(view)?.during(assignment.generation).position.is_empty())
 }
 
 /// Returns the partition time in `view`.

@@ -155,9 +155,8 @@ impl Grpc {
     /// Sums up the reads and writes of clients. Forwarded calls are not included, because they count as methods of `Peer`.
     pub fn client_calls(&self) -> CallCounters {
         use Code::*;
-        let bound_micros: Vec<u64> = LATENCY_SECONDS.iter().map(|it| (it * 1e6).round() as u64).collect();
-        let mut sum =
-            CallCounters { at_most: vec![0; bound_micros.len()], bound_micros, total: 0, failed: 0 };
+        let bounds_ms: Vec<f64> = LATENCY_SECONDS.iter().map(|it| (it * 1e6).round() / 1e3).collect();
+        let mut sum = CallCounters { at_most: vec![0; bounds_ms.len()], bounds_ms, total: 0, failed: 0 };
         let methods = METHODS.iter().zip(&self.methods);
         for (_, method) in
             methods.filter(|(row, _)| (row.right, row.lifetime) == (Right::Keys, Lifetime::Unary))

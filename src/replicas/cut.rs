@@ -32,10 +32,13 @@ impl Replicas {
         }
         let (view, index) = self.leader_view(partition, &replica, deadline).await?;
         drop(hold);
-        let state = self.read_view(partition, view, move |view| kv::state(view, partition.0, index)).await?;
+        let read = move |view: &_| {
+            if kv::is_splitting(view)? { Ok(None) } else { kv::state(view, partition.0, index) }
+        };
+        let state = self.read_view(partition, view, read).await?;
         if !replica.group.leads() || !replica.is_intact() {
             return Err(self.view.no_leader(partition.group()));
         }
-        state.filter(|state| state.generation == generation && !state.is_splitting).ok_or_else(moved)
+        state.filter(|state| state.generation == generation).ok_or_else(moved)
     }
 }

@@ -116,7 +116,7 @@ async fn every_reachable_node_knows_a_user_when_the_call_returns() {
     let mut nodes = TestNode::start_cluster(dir.path(), ENGINES[0]).await;
     let mut client = UsersClient::new(nodes[0].channel().await);
     let token = Token::generate().unwrap().hash();
-    let new_token = v1::NewToken { hash: token.as_bytes().to_vec().into(), ttl_seconds: 0 };
+    let new_token = v1::NewToken { hash: token.as_bytes().to_vec().into(), ttl_ms: 0 };
     let add = |name: &str| v1::AddUserRequest {
         name: name.into(),
         rules: vec!["read,write app/*".into()],
@@ -152,7 +152,7 @@ async fn every_reachable_node_knows_a_user_when_the_call_returns() {
     let removed = client.remove_user(v1::RemoveUserRequest { user: "app".into() }).await.unwrap();
     assert_eq!(removed.into_inner().outdated_nodes, ["node3"]);
     let log = client.list_audit_log(v1::ListAuditLogRequest {}).await.unwrap().into_inner().entries;
-    let log: Vec<(&str, &str)> = log.iter().map(|entry| (&*entry.user, &*entry.action)).collect();
+    let log: Vec<(&str, &str)> = log.iter().map(|entry| (&*entry.user, &*entry.change)).collect();
     let id = token.id();
     let expected = [
         format!("user add app: read,write app/*; token {id}"),

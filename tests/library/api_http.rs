@@ -259,7 +259,7 @@ async fn the_console_gets_its_files_and_all_administrative_calls() {
         let is_served = method.lifetime == Lifetime::Unary
             && !method.path.contains(".Backup/")
             && !matches!(method.right, Right::Keys | Right::Nodes);
-        let reply = http.call(&format!("POST /v1/rpc{}", method.path), r#"{"unknown":1}"#).await;
+        let reply = http.call(&method.path.replace("/rushkv.v1.", "POST /v1/rpc/"), r#"{"unknown":1}"#).await;
         assert_eq!(reply.status, if is_served { 400 } else { 404 }, "{}", method.path);
     }
     assert_eq!(

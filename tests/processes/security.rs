@@ -87,7 +87,7 @@ async fn the_local_administrator_creates_users_whose_url_is_sufficient() {
     let request = v1::AddUserRequest {
         name: "app".into(),
         rules: vec!["read,write app/*".into()],
-        token: Some(v1::NewToken { hash, ttl_seconds: 0 }),
+        token: Some(v1::NewToken { hash, ttl_ms: 0 }),
     };
     let added = admin.add_user(request).await.unwrap();
     assert!(added.outdated_nodes.is_empty(), "{added:?}");
@@ -146,7 +146,7 @@ mod slow {
     }
 
     fn administrator(name: &str, token: &Token) -> v1::AddUserRequest {
-        let token = Some(v1::NewToken { hash: token.hash().as_bytes().to_vec().into(), ttl_seconds: 0 });
+        let token = Some(v1::NewToken { hash: token.hash().as_bytes().to_vec().into(), ttl_ms: 0 });
         v1::AddUserRequest { name: name.into(), rules: vec!["read,write *".into(), "admin".into()], token }
     }
 
@@ -216,11 +216,11 @@ mod slow {
         }
         let log = root.audit_log().await.unwrap();
         for action in ["user add backdoor", "node compact node1"] {
-            let entry = log.iter().find(|entry| entry.action.starts_with(action)).expect(action);
+            let entry = log.iter().find(|entry| entry.change.starts_with(action)).expect(action);
             assert_eq!((entry.user.as_str(), &entry.token), ("alice", &token.hash().id()));
             assert!(entry.address.starts_with("127."), "{entry:?}");
         }
-        assert!(log.iter().any(|entry| entry.action.starts_with("secret rotate")), "{log:?}");
+        assert!(log.iter().any(|entry| entry.change.starts_with("secret rotate")), "{log:?}");
     }
 
     #[tokio::test(flavor = "multi_thread")]

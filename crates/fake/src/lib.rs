@@ -339,7 +339,7 @@ impl State {
             zone: "default".into(),
             weight: 1,
             is_group0_leader: true,
-            version: "0.1.0".into(),
+            program_version: "0.1.0".into(),
             engine: "fjall".into(),
             started_at_unix_ms: 1_700_000_000_000,
             disk_free_bytes: 40 << 30,

@@ -440,8 +440,8 @@ impl v1::maintenance_server::Maintenance for State {
             Ok(v1::Plan {
                 id: format!("{}/3f2a91c0", change.replace(' ', "/")),
                 moves: vec![State::planned_move()],
-                bytes: 1 << 30,
-                seconds: 90,
+                total_bytes: 1 << 30,
+                duration_ms: 90_000,
                 tolerated_before: 1,
                 tolerated_during: after,
                 tolerated_after: after,
@@ -491,7 +491,7 @@ impl v1::maintenance_server::Maintenance for State {
                     *moves = v1::ListMovesResponse::default();
                 }
                 v1::MoveControl::Cancel => {}
-                control => moves.paused = control == v1::MoveControl::Pause,
+                control => moves.is_paused = control == v1::MoveControl::Pause,
             }
             Ok(v1::ControlMovesResponse {})
         })

@@ -11,13 +11,13 @@ const NOW: u64 = 1_700_000_000_000;
 
 type Changed = Result<Response<v1::ChangeUserResponse>, Status>;
 
-fn after(seconds: u64) -> u64 {
-    if seconds == 0 { 0 } else { NOW + seconds * 1000 }
+fn after(ttl_ms: u64) -> u64 {
+    if ttl_ms == 0 { 0 } else { NOW + ttl_ms }
 }
 
 fn stored(token: v1::NewToken) -> v1::Token {
     let id = token.hash[..4].iter().map(|byte| format!("{byte:02x}")).collect();
-    v1::Token { id, created_at_unix_ms: NOW, expires_at_unix_ms: after(token.ttl_seconds) }
+    v1::Token { id, created_at_unix_ms: NOW, expires_at_unix_ms: after(token.ttl_ms) }
 }
 
 impl State {
@@ -83,9 +83,9 @@ impl v1::users_server::Users for State {
     }
 
     async fn add_token(&self, request: Request<v1::AddTokenRequest>) -> Changed {
-        let v1::AddTokenRequest { user: name, token, others_ttl_seconds } = request.into_inner();
+        let v1::AddTokenRequest { user: name, token, others_ttl_ms } = request.into_inner();
         self.change("add_token", &name, |user| {
-            match others_ttl_seconds {
+            match others_ttl_ms {
                 Some(0) => user.tokens.clear(),
                 Some(ttl) => user.tokens.iter_mut().for_each(|other| other.expires_at_unix_ms = after(ttl)),
                 None => {}
@@ -108,7 +108,7 @@ impl v1::users_server::Users for State {
             let entry = |at_unix_ms, user: &str, action: &str| v1::AuditEntry {
                 at_unix_ms,
                 user: user.into(),
-                action: action.into(),
+                change: action.into(),
                 ..v1::AuditEntry::default()
             };
             let (token, address) = ("3f2a91c0".into(), "10.0.0.9:51000".into());

@@ -86,10 +86,10 @@ impl Users for Service {
     }
 
     async fn add_token(&self, request: Request<v1::AddTokenRequest>) -> RpcResult<v1::ChangeUserResponse> {
-        self.change(request, |v1::AddTokenRequest { user, token, others_ttl_seconds }| {
+        self.change(request, |v1::AddTokenRequest { user, token, others_ttl_ms }| {
             let now = unix_ms();
             let token = token.ok_or_else(|| invalid("the request has no token"))?;
-            let others_expire_at = others_ttl_seconds.map(|ttl| after(now, ttl));
+            let others_expire_at = others_ttl_ms.map(|ttl| now.saturating_add(ttl));
             Ok((user, UserChange::AddToken { token: new_token(token, now)?, others_expire_at }))
         })
         .await
@@ -121,7 +121,7 @@ impl Users for Service {
             user: entry.actor.name.clone(),
             token: entry.token_id(),
             address: entry.actor.address.clone(),
-            action: entry.action.clone(),
+            change: entry.action.clone(),
         };
         let entries = self.node.view.metadata().map(|state| state.audit_log.iter().map(entry).collect());
         respond(entries.map(|entries| v1::ListAuditLogResponse { entries }))
@@ -144,15 +144,10 @@ pub(super) fn token_hash(hash: &[u8]) -> Result<TokenHash> {
 }
 
 fn new_token(token: v1::NewToken, now: u64) -> Result<Token> {
-    let v1::NewToken { hash, ttl_seconds } = token;
+    let v1::NewToken { hash, ttl_ms } = token;
     let hash = token_hash(&hash)?;
-    let expires_at = (ttl_seconds > 0).then(|| after(now, ttl_seconds));
+    let expires_at = (ttl_ms > 0).then(|| now.saturating_add(ttl_ms));
     Ok(Token { hash, created_at: now, expires_at })
-}
-
-/// Returns the time `seconds` after `now`, in milliseconds.
-fn after(now: u64, seconds: u64) -> u64 {
-    now.saturating_add(seconds.saturating_mul(1000))
 }
 
 fn user(user: &Arc<User>) -> v1::User {
@@ -193,12 +188,12 @@ mod tests {
 
     #[test]
     fn tokens_need_a_complete_hash_and_may_expire() {
-        let token = |bytes: usize, ttl_seconds| {
+        let token = |bytes: usize, ttl_ms| {
             let hash = vec![7u8; bytes].into();
-            new_token(v1::NewToken { hash, ttl_seconds }, 1000).map(|token| token.expires_at)
+            new_token(v1::NewToken { hash, ttl_ms }, 1000).map(|token| token.expires_at)
         };
         assert_eq!(token(32, 0), Ok(None));
-        assert_eq!(token(32, 60), Ok(Some(61_000)));
+        assert_eq!(token(32, 60_000), Ok(Some(61_000)));
         assert_eq!(token(31, 0).unwrap_err().message, "the hash of the token is 31 bytes; it must be 32");
     }
 }

@@ -90,7 +90,6 @@ impl Routes {
         }
         for (name, method) in rpc::methods() {
             let target = Target::Endpoint(Endpoint::new(method, Box::new(|call| rpc::call(call).boxed())));
-            routes.push(Route::new(Verb::POST, &format!("/v1/rpc{}", method.path), target.clone()));
             routes.push(Route::new(Verb::POST, &format!("/v1/rpc/{name}"), target));
         }
         if has_console {

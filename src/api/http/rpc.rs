@@ -71,8 +71,8 @@ fn from_json(descriptor: &MessageDescriptor, body: &[u8]) -> Result<Vec<u8>> {
 /// Converts an encoded message to one line of JSON, with its line feed.
 fn to_json(descriptor: MessageDescriptor, encoded: &[u8]) -> Result<Vec<u8>> {
     let message = DynamicMessage::decode(descriptor, encoded).map_err(internal)?;
-    // Scripts should find a field even if it is 0 or empty.
-    let options = SerializeOptions::new().skip_default_fields(false);
+    // Scripts should find a field even if it is 0 or empty, and under the name that it has everywhere else.
+    let options = SerializeOptions::new().skip_default_fields(false).use_proto_field_name(true);
     let mut serializer = serde_json::Serializer::new(Vec::<u8>::new());
     message.serialize_with_options(&mut serializer, &options).map_err(internal)?;
     let mut line = serializer.into_inner();

@@ -203,7 +203,7 @@ async fn calls_without_the_necessary_right_are_rejected_and_have_no_effect() {
         METHODS.iter().filter(|it| matches!(it.right, Right::Monitor | Right::Admin | Right::ChangeUsers));
     let administrative = administrative
         .filter(|it| it.path.contains(".v1.") && !it.path.contains(".Backup/"))
-        .map(|it| (format!("POST /v1/rpc{}", it.path), ""));
+        .map(|it| (format!("POST /v1/rpc/{}", &it.path["/rushkv.v1.".len()..]), ""));
     for (route, name) in data.into_iter().chain(administrative) {
         let body = match name {
             "Touch" => r#"{"ttl":"1s"}"#,

@@ -422,7 +422,7 @@ impl Changes {
         }
         moves.sort_by_key(|it| it.partition);
         let change = state.last_change().map_or(0, |epoch| epoch.0);
-        Ok(v1::ListMovesResponse { moves, paused: state.is_paused(), change })
+        Ok(v1::ListMovesResponse { moves, is_paused: state.is_paused(), change })
     }
 
     /// Returns the moves of the partitions that this node leads.

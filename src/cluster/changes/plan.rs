@@ -128,8 +128,11 @@ pub fn plan(change: &Change, inputs: &Inputs<'_>) -> v1::Plan {
     let assumptions = format!("{} {change} {joining:?} {risk}", state.basis());
     v1::Plan {
         id: change.plan_id(crc32c::crc32c(assumptions.as_bytes())),
-        bytes: moves.iter().chain(&splits).map(Moved::total_bytes).sum(),
-        seconds: [&moves, &splits].map(|all| seconds(all, &leaders, inputs.bytes_per_second)).iter().sum(),
+        total_bytes: moves.iter().chain(&splits).map(Moved::total_bytes).sum(),
+        duration_ms: [&moves, &splits]
+            .iter()
+            .map(|all| seconds(all, &leaders, inputs.bytes_per_second).saturating_mul(1000))
+            .sum(),
         moves: moves
             .iter()
             .map(|it| it.describe(&after))

@@ -251,7 +251,7 @@ impl ClusterStatus {
             .collect();
         let mut info = member_info(&cluster.state, number, member);
         info.is_group0_leader = local_member.meta.status().role == raft::Role::Leader;
-        info.version = env!("CARGO_PKG_VERSION").to_string();
+        info.program_version = env!("CARGO_PKG_VERSION").to_string();
         info.is_unoptimised = dev_build::IS_UNOPTIMISED;
         info.engine = self.replicas.store.engine().kind().to_string();
         info.started_at_unix_ms = self.router.started_at_unix_ms;

@@ -174,14 +174,14 @@ impl From<Change> for v1::Change {
             revision: change.revision,
             mod_revision: change.mod_revision,
             replaced_hash: replaced.hash,
-            replaced_expiry: replaced.expiry,
+            replaced_expiry_ms: replaced.expiry,
             ..v1::Change::default()
         };
         if let Effect::Put(written) | Effect::Touch(written) = change.effect {
             message.version = written.version;
             message.create_revision = written.create_revision;
             message.etag = written.etag.to_bits();
-            message.expiry = written.expiry;
+            message.expiry_ms = written.expiry;
             message.value = written.value.into_bytes();
         }
         message
@@ -205,7 +205,7 @@ impl TryFrom<v1::FeedChange> for Change {
     fn try_from(v1::FeedChange { change, ttl_ms, omitted_bytes }: v1::FeedChange) -> Result<Change> {
         let message = change.ok_or_else(|| missing("change"))?;
         let kind = message.kind();
-        let v1::Change { revision, mod_revision, version, create_revision, expiry, .. } = message;
+        let v1::Change { revision, mod_revision, version, create_revision, expiry_ms: expiry, .. } = message;
         let etag = Etag::from_bits(message.etag);
         let value = match omitted_bytes {
             0 => Value::Present(message.value),
@@ -219,7 +219,7 @@ impl TryFrom<v1::FeedChange> for Change {
             EventKind::Expire => Effect::Expire,
             EventKind::Unspecified => return Err(missing("kind")),
         };
-        let replaced = Replaced { hash: message.replaced_hash, expiry: message.replaced_expiry }.if_any();
+        let replaced = Replaced { hash: message.replaced_hash, expiry: message.replaced_expiry_ms }.if_any();
         Ok(Change { key: message.key, revision, mod_revision, effect, replaced })
     }
 }

@@ -215,7 +215,9 @@ pub async fn with_wrong_copy(seed: u64) {
     let totals = async || {
         let cut = async |process: Process, deadline| process.backups().cut(false, deadline).await;
         let states = call(rng, cut).await.partitions;
-        Vec::from_iter(states.iter().map(|state| (state.partition, state.keys, state.bytes, state.set_hash)))
+        Vec::from_iter(
+            states.iter().map(|state| (state.partition, state.key_count, state.data_bytes, state.set_hash)),
+        )
     };
     let during_mismatch = totals().await;
 

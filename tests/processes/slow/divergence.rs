@@ -115,7 +115,7 @@ async fn detect_and_repair(engine: &'static str, leads: bool, detection: Detecti
     }
     match detection {
         Detection::Start => {}
-        Detection::Scrub => assert!(client.scrub().await.unwrap().unreachable.is_empty()),
+        Detection::Scrub => assert!(client.scrub().await.unwrap().unreachable_nodes.is_empty()),
         Detection::Comparison => {
             // An automatic comparison may have found the difference first. If so, the replica has already stopped or
             // been replaced.

@@ -115,7 +115,7 @@ def disaster(scratch):
             fails("the user app exists already", *root, "restore", url)
             ctl(*root, "user", "remove", "app")
             for flags in (["--dry-run"], []):
-                assert data(*root, "restore", url, "--at", at, *flags) == {"point": at, "keys": 1, "expired": 1, "users": ["app", "saver"]}
+                assert data(*root, "restore", url, "--at", at, *flags) == {"point": at, "key_count": 1, "expired": 1, "users": ["app", "saver"]}
             assert cli("scan", "--keys-only") == "long" and 3400 < int(cli("ttl", "long").rstrip("s")) <= 3592
             assert int(cli(*token)) > old_token and "17m" in ctl(*root, "cluster", "settings").stdout
             cli("get", "long", env=former, ok=range(1, 7))
@@ -207,7 +207,7 @@ def damage(node, target):
             fails(f"{segment} {problem}", "backup", "verify", target)
             fails(f"{segment} {problem}", "-s", new.address, "restore", target)
             assert data("-s", node.address, "backup", "prune", target, "--keep=1ms") == []
-        assert data("-s", new.address, "restore", target, "--at", good["point"])["keys"] == good["keys"]
+        assert data("-s", new.address, "restore", target, "--at", good["point"])["key_count"] == good["key_count"]
 
 
 def main():

@@ -182,7 +182,7 @@ async fn one_node_grows_to_six() {
     assert_eq!(watcher.await.unwrap(), writes as u64);
     check_data(&writer, mib).await;
     cluster.compare_replicas().await;
-    let growths = writer.audit_log().await.unwrap().into_iter().filter(|it| it.action.starts_with("split"));
+    let growths = writer.audit_log().await.unwrap().into_iter().filter(|it| it.change.starts_with("split"));
     assert_eq!(growths.count(), 2, "nodes that join one by one cause one round of splits");
     let list = || -> serde_json::Value {
         serde_json::from_str(&ok(ctl(&cluster, &["backup", "list", url]).wait_with_output().unwrap()))

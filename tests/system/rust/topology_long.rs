@@ -267,7 +267,7 @@ impl Scenario<'_> {
         self.inject_fault().await;
         tokio::time::sleep(Duration::from_secs(3)).await;
         let listed = self.client.moves().await.unwrap();
-        assert!(listed.paused && listed.change > 0 && !listed.moves.is_empty(), "{listed:?}");
+        assert!(listed.is_paused && listed.change > 0 && !listed.moves.is_empty(), "{listed:?}");
         assert!(waiting(&listed) >= paused, "{listed:?}\n{}", self.cluster.logs());
         self.cancel_and_resume(listed.change, &before).await;
     }

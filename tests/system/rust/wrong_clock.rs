@@ -32,7 +32,7 @@ async fn add_user(admin: &Client) -> ClusterUrl {
     let request = v1::AddUserRequest {
         name: "app".into(),
         rules: vec!["read,write *".into()],
-        token: Some(v1::NewToken { hash, ttl_seconds: TOKEN_SECONDS }),
+        token: Some(v1::NewToken { hash, ttl_ms: TOKEN_SECONDS * 1000 }),
     };
     let url: ClusterUrl = admin.add_user(request).await.unwrap().cluster_url.parse().unwrap();
     ClusterUrl { token: Some(token), ..url }

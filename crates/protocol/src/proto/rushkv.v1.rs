@@ -371,10 +371,10 @@ pub struct Condition {
 pub mod condition {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Test {
-        /// The key exists.
+        /// The key exists. False means the opposite.
         #[prost(bool, tag = "2")]
         Exists(bool),
-        /// The key does not exist.
+        /// The key does not exist. False means the opposite.
         #[prost(bool, tag = "8")]
         Absent(bool),
         /// The key exists and has this etag.
@@ -1881,7 +1881,7 @@ pub struct Problem {
     #[prost(string, tag = "8")]
     pub fix: ::prost::alloc::string::String,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Node {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
@@ -1896,8 +1896,9 @@ pub struct Node {
     pub weight: u32,
     #[prost(bool, tag = "6")]
     pub is_group0_leader: bool,
+    /// The release of the program, such as 0.1.0.
     #[prost(string, tag = "7")]
-    pub version: ::prost::alloc::string::String,
+    pub program_version: ::prost::alloc::string::String,
     #[prost(string, tag = "8")]
     pub engine: ::prost::alloc::string::String,
     #[prost(uint64, tag = "9")]
@@ -1912,6 +1913,7 @@ pub struct Node {
     pub leader_count: u32,
     #[prost(uint64, tag = "14")]
     pub engine_disk_bytes: u64,
+    /// The files of the write-ahead log. They are allocated in advance and reused, so even an empty node has them.
     #[prost(uint64, tag = "15")]
     pub wal_bytes: u64,
     #[prost(enumeration = "NodeState", tag = "16")]
@@ -1938,16 +1940,16 @@ pub struct Node {
     pub calls_percent: u32,
 }
 /// The reads and writes that clients have sent to a node since its start, without scans and watches.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CallCounters {
     #[prost(uint64, tag = "1")]
     pub total: u64,
     /// Those that failed for another reason than their request, rights, precondition or cancellation.
     #[prost(uint64, tag = "2")]
     pub failed: u64,
-    /// A cumulative histogram: at_most\[i\] calls took at most bound_micros\[i\] microseconds.
-    #[prost(uint64, repeated, tag = "3")]
-    pub bound_micros: ::prost::alloc::vec::Vec<u64>,
+    /// A cumulative histogram: at_most\[i\] calls took at most bounds_ms\[i\] milliseconds.
+    #[prost(double, repeated, tag = "3")]
+    pub bounds_ms: ::prost::alloc::vec::Vec<f64>,
     #[prost(uint64, repeated, tag = "4")]
     pub at_most: ::prost::alloc::vec::Vec<u64>,
 }
@@ -3446,9 +3448,9 @@ pub struct Plan {
     pub moves: ::prost::alloc::vec::Vec<Move>,
     /// Size of the data that would be copied, and an estimate of how long this would take.
     #[prost(uint64, tag = "3")]
-    pub bytes: u64,
+    pub total_bytes: u64,
     #[prost(uint64, tag = "4")]
-    pub seconds: u64,
+    pub duration_ms: u64,
     /// How many nodes can fail before some keys can't be written: now, while replicas move, and afterwards.
     #[prost(uint32, tag = "5")]
     pub tolerated_before: u32,
@@ -3515,7 +3517,7 @@ pub struct ListMovesResponse {
     #[prost(message, repeated, tag = "1")]
     pub moves: ::prost::alloc::vec::Vec<Move>,
     #[prost(bool, tag = "2")]
-    pub paused: bool,
+    pub is_paused: bool,
     /// Identifies the last change. 0 if it can't be cancelled any more.
     #[prost(uint64, tag = "3")]
     pub change: u64,
@@ -3539,9 +3541,9 @@ pub struct ScrubRequest {}
 pub struct ScrubResponse {
     /// The number of nodes in the cluster, and the names of those that did not respond.
     #[prost(uint32, tag = "1")]
-    pub nodes: u32,
+    pub node_count: u32,
     #[prost(string, repeated, tag = "2")]
-    pub unreachable: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    pub unreachable_nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -4591,9 +4593,9 @@ pub struct NewToken {
     /// The SHA-256 hash of the token's text.
     #[prost(bytes = "bytes", tag = "1")]
     pub hash: ::prost::bytes::Bytes,
-    /// The token expires after this time. If 0, it does not expire.
+    /// The token expires after this many milliseconds. If 0, it does not expire.
     #[prost(uint64, tag = "2")]
-    pub ttl_seconds: u64,
+    pub ttl_ms: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListUsersRequest {}
@@ -4633,9 +4635,9 @@ pub struct AddTokenRequest {
     pub user: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "2")]
     pub token: ::core::option::Option<NewToken>,
-    /// If set, all other tokens of the user expire after this time at the latest. If 0, they are revoked immediately.
+    /// If set, all other tokens of the user expire after this many milliseconds at the latest. If 0, they are revoked immediately.
     #[prost(uint64, optional, tag = "3")]
-    pub others_ttl_seconds: ::core::option::Option<u64>,
+    pub others_ttl_ms: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RevokeTokenRequest {
@@ -4674,7 +4676,7 @@ pub struct AuditEntry {
     pub user: ::prost::alloc::string::String,
     /// The change, similar to a command of rushkvctl.
     #[prost(string, tag = "3")]
-    pub action: ::prost::alloc::string::String,
+    pub change: ::prost::alloc::string::String,
     /// Entries are numbered from 1, without gaps. Each node also writes them to its log.
     #[prost(uint64, tag = "4")]
     pub number: u64,
@@ -5473,21 +5475,18 @@ pub struct PartitionState {
     pub revision: u64,
     /// The partition time in milliseconds.
     #[prost(uint64, tag = "6")]
-    pub time: u64,
+    pub time_ms: u64,
     /// The number of records, and the size of their keys and values. Expired records count until they are removed.
     #[prost(uint64, tag = "7")]
-    pub keys: u64,
+    pub key_count: u64,
     #[prost(uint64, tag = "8")]
-    pub bytes: u64,
+    pub data_bytes: u64,
     /// The sum of the hashes of these records, modulo 2^64.
     #[prost(fixed64, tag = "9")]
     pub set_hash: u64,
     /// The position of the last import since the partition was closed. Empty if there is none.
     #[prost(bytes = "bytes", tag = "10")]
     pub import_position: ::prost::bytes::Bytes,
-    /// For a moment after a split, the totals still include the records of the other half. Never set in a cut.
-    #[prost(bool, tag = "11")]
-    pub is_splitting: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SavedUser {
@@ -5527,12 +5526,12 @@ pub struct Change {
     pub mod_revision: u64,
     /// The partition time at which the record expires, or 0.
     #[prost(uint64, tag = "7")]
-    pub expiry: u64,
+    pub expiry_ms: u64,
     /// The hash of the previous record, or 0 if there was none, and its expiry.
     #[prost(fixed64, tag = "8")]
     pub replaced_hash: u64,
     #[prost(uint64, tag = "9")]
-    pub replaced_expiry: u64,
+    pub replaced_expiry_ms: u64,
     /// The number that the digits of Record.etag stand for.
     #[prost(fixed64, tag = "10")]
     pub etag: u64,
@@ -5651,7 +5650,7 @@ pub struct ImportRecordsRequest {
     pub position: ::prost::bytes::Bytes,
     /// Advances the partition time to this value.
     #[prost(uint64, tag = "5")]
-    pub time: u64,
+    pub time_ms: u64,
     /// In order. The limits of a batch apply.
     #[prost(message, repeated, tag = "6")]
     pub changes: ::prost::alloc::vec::Vec<Change>,

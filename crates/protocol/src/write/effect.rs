@@ -74,7 +74,7 @@ impl Record {
             create_revision,
             mod_revision,
             etag: etag.to_bits(),
-            expiry,
+            expiry_ms: expiry,
             revision: mod_revision,
             ..v1::Change::default()
         }
@@ -82,7 +82,8 @@ impl Record {
 
     /// Returns the stored record after a change, or `None` after a removal.
     pub fn after(change: &v1::Change) -> Option<Record> {
-        let v1::Change { ref value, version, create_revision, mod_revision, etag, expiry, .. } = *change;
+        let v1::Change { ref value, version, create_revision, mod_revision, etag, expiry_ms: expiry, .. } =
+            *change;
         let etag = Etag::from_bits(etag);
         (version > 0).then(|| Record {
             value: value.clone(),

@@ -89,7 +89,7 @@ impl Capture {
         if let Err(fault) = Catalog::read_own(target, &cluster).await {
             return target.delete(&catalog::marker(&name)).await.and(Err(fault));
         }
-        setup.bar.set_length(cluster.partitions.iter().map(|state| state.bytes).sum());
+        setup.bar.set_length(cluster.partitions.iter().map(|state| state.data_bytes).sum());
         Ok(Capture {
             setup,
             name,

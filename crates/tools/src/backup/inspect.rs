@@ -53,8 +53,8 @@ pub async fn list(target: &Target, printer: &mut Printer) -> Outcome {
         column("FROM", "from"),
         column("TO", "to"),
         column("STATE", "state"),
-        column("POINTS", "points"),
-        column("SIZE", "bytes"),
+        column("POINTS", "point_count"),
+        column("SIZE", "total_bytes"),
         column("BACKUP", "backup"),
     ];
     printer.rows(&columns, &rows.into_iter().map(|(_, row)| row).collect::<Vec<_>>()).map(|()| 0)
@@ -72,8 +72,8 @@ pub async fn print_point(target: &Target, name: &PointName, printer: &mut Printe
         (column("Point", "point"), name.time().into()),
         (column("Backup", "backup"), Cell::name(&name.backup)),
         (column("Cluster ID", "cluster_id"), Cell::name(&cut.cluster_id)),
-        (column("Keys", "keys"), Cell::Number(cut.partitions.iter().map(|it| it.keys).sum())),
-        (column("Data", "data_bytes"), Cell::Size(cut.partitions.iter().map(|it| it.bytes).sum())),
+        (column("Keys", "key_count"), Cell::Number(cut.partitions.iter().map(|it| it.key_count).sum())),
+        (column("Data", "data_bytes"), Cell::Size(cut.partitions.iter().map(|it| it.data_bytes).sum())),
         (column("Revision by partition", "revisions"), Cell::List(revisions.collect())),
         (column("Users", "users"), Cell::List(cut.users.iter().map(|it| it.name.clone()).collect())),
         (column("Settings", "settings"), Cell::List(settings.collect())),

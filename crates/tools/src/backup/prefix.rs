@@ -83,7 +83,7 @@ pub async fn restore(replay: Replay, args: Restore, client: &Client, printer: &m
                     if !is_newest || change.version == 0 {
                         continue;
                     }
-                    let Some(expiry) = replay.expiry(&change.key, change.expiry, now) else {
+                    let Some(expiry) = replay.expiry(&change.key, change.expiry_ms, now) else {
                         expired += 1;
                         continue;
                     };
@@ -125,7 +125,7 @@ pub async fn restore(replay: Replay, args: Restore, client: &Client, printer: &m
     }
     printer.record(&[
         (column("Point", "point"), replay.name.time().into()),
-        (column("Keys", "keys"), Cell::Number(keys)),
+        (column("Keys", "key_count"), Cell::Number(keys)),
         (column("Written", "written"), Cell::Number(writer.written)),
         (column("Left as they are", "existing"), Cell::Number(writer.existing)),
         (column("Expired keys", "expired"), Cell::Number(expired)),

@@ -42,7 +42,7 @@ pub async fn command(
         if dry_run { "would be" } else { "were" },
         rows.len()
     ));
-    printer.rows(&[column("BACKUP", "backup"), column("SIZE", "bytes")], &rows).map(|()| 0)
+    printer.rows(&[column("BACKUP", "backup"), column("SIZE", "total_bytes")], &rows).map(|()| 0)
 }
 
 pub async fn plan(target: &Target, cluster: &Cut, keep: Duration, bar: &ProgressBar) -> Result<Plan> {

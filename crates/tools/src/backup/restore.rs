@@ -69,7 +69,7 @@ impl Replay {
             return Some(0);
         }
         let partitions = &self.point.cut.partitions;
-        let left = expiry.checked_sub(partitions.get(place_of(partitions, key))?.time)?;
+        let left = expiry.checked_sub(partitions.get(place_of(partitions, key))?.time_ms)?;
         Some(left.saturating_add(self.name.at_unix_ms)).filter(|expiry| *expiry >= limit)
     }
 }
@@ -115,7 +115,7 @@ pub async fn restore(args: Restore, client: &Client, printer: &mut Printer) -> O
 
     let mut expired = 0u64;
     let is_expired = |change: &Change, expiry| i64::from(replay.expiry(&change.key, expiry, limit).is_none());
-    let count = |it: &Change| is_expired(it, it.expiry) - is_expired(it, it.replaced_expiry);
+    let count = |it: &Change| is_expired(it, it.expiry_ms) - is_expired(it, it.replaced_expiry_ms);
     replay
         .verify(printer, |frame| expired = expired.wrapping_add_signed(frame.all().map(count).sum()))
         .await?;
@@ -153,7 +153,7 @@ pub async fn restore(args: Restore, client: &Client, printer: &mut Printer) -> O
     });
     printer.record(&[
         (column("Point", "point"), replay.name.time().into()),
-        (column("Keys", "keys"), Cell::Number(keys)),
+        (column("Keys", "key_count"), Cell::Number(keys)),
         (column("Expired keys", "expired"), Cell::Number(expired)),
         (column("Users", "users"), Cell::List(users)),
     ])?;
@@ -161,7 +161,7 @@ pub async fn restore(args: Restore, client: &Client, printer: &mut Printer) -> O
 }
 
 fn keys_in(cut: &Cut) -> u64 {
-    cut.partitions.iter().map(|partition| partition.keys).sum()
+    cut.partitions.iter().map(|partition| partition.key_count).sum()
 }
 
 /// Returns the point of an interrupted restore, unless the arguments ask for something else.
@@ -266,13 +266,14 @@ async fn import(replay: &Replay, limit: u64, closed: &Cut, client: &Client, prin
             else {
                 continue;
             };
-            let change = match replay.expiry(&change.key, change.expiry, limit) {
+            let change = match replay.expiry(&change.key, change.expiry_ms, limit) {
                 // The time of a partition never goes back, and an earlier restore may have advanced it.
                 Some(expiry) if expiry > 0 && limit == 0 => Change {
-                    expiry: expiry.saturating_add(partition.time.saturating_sub(replay.name.at_unix_ms)),
+                    expiry_ms: expiry
+                        .saturating_add(partition.time_ms.saturating_sub(replay.name.at_unix_ms)),
                     ..change
                 },
-                Some(expiry) => Change { expiry, ..change },
+                Some(expiry) => Change { expiry_ms: expiry, ..change },
                 None => Change { key: change.key, ..Change::default() },
             };
             parts[at].push((number, change));
@@ -311,7 +312,7 @@ async fn send(
         generation: to.generation,
         after,
         position,
-        time,
+        time_ms: time,
         changes,
     };
     patiently(|| client.import_records(to.first_hash, &request)).await

@@ -233,8 +233,8 @@ fn is_split(plan: &v1::Plan) -> bool {
 
 fn fields(plan: &v1::Plan, format: Format) -> Vec<(Column, Cell)> {
     let time = match format {
-        Format::Json | Format::Plain => Cell::Number(plan.seconds),
-        Format::Table => rounded(Duration::from_secs(plan.seconds)).into(),
+        Format::Json | Format::Plain => Cell::Number(plan.duration_ms),
+        Format::Table => rounded(Duration::from_millis(plan.duration_ms)).into(),
     };
     vec![
         (column("Plan", "plan"), Cell::name(&plan.id)),
@@ -245,8 +245,8 @@ fn fields(plan: &v1::Plan, format: Format) -> Vec<(Column, Cell)> {
             ),
             Cell::Number(plan.moves.len() as u64),
         ),
-        (column("Data to copy", "bytes"), Cell::Size(plan.bytes)),
-        (column("Estimated time", "seconds"), time),
+        (column("Data to copy", "total_bytes"), Cell::Size(plan.total_bytes)),
+        (column("Estimated time", "duration_ms"), time),
         (column("Tolerated failures", "tolerated_before"), Cell::Number(plan.tolerated_before.into())),
         (column("- while moving", "tolerated_during"), Cell::Number(plan.tolerated_during.into())),
         (column("- afterwards", "tolerated_after"), Cell::Number(plan.tolerated_after.into())),

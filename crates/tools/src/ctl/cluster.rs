@@ -43,7 +43,7 @@ fn summary(overview: &v1::OverviewResponse) -> Vec<(Column, Cell)> {
     let without_leader = overview.partitions.len() as u64 - with_leader;
     let lag = overview.assessments.values().map(|assessment| assessment.lag).max().unwrap_or(0);
     let mut fields = vec![
-        (column("Cluster", "cluster"), Cell::name(&info.cluster_name)),
+        (column("Cluster", "cluster_name"), Cell::name(&info.cluster_name)),
         (column("ID", "cluster_id"), Cell::name(&info.cluster_id)),
         (column("Version", "cluster_version"), Cell::Number(u64::from(info.cluster_version))),
         (column("Epoch", "epoch"), Cell::Number(info.epoch)),
@@ -60,7 +60,7 @@ fn summary(overview: &v1::OverviewResponse) -> Vec<(Column, Cell)> {
         (column("- without leader", "partitions_without_leader"), Cell::Number(without_leader)),
         (column("Replication lag", "replication_lag"), Cell::Number(lag)),
         (column("Reported by", "answered_by"), Cell::name(&answered_by.name)),
-        (column("Release", "program_version"), Cell::name(&answered_by.version)),
+        (column("Release", "program_version"), Cell::name(&answered_by.program_version)),
         (column("Engine", "engine"), Cell::name(&answered_by.engine)),
         (column("Problems", "problem_count"), Cell::Number(info.problems.len() as u64)),
     ];

@@ -59,7 +59,7 @@ fn rows(comparison: &v1::Comparison) -> Vec<Vec<Cell>> {
 }
 
 pub(super) async fn scrub(client: &Client, printer: &mut Printer) -> Outcome {
-    let v1::ScrubResponse { nodes, unreachable } = client.scrub().await?;
+    let v1::ScrubResponse { node_count: nodes, unreachable_nodes: unreachable } = client.scrub().await?;
     for node in &unreachable {
         printer.message(&format!("{node} did not respond; no scrub was started there"));
     }

@@ -25,7 +25,7 @@ pub(super) async fn health(client: &Client, printer: &mut Printer) -> Outcome {
     match printer.format() {
         Format::Json => {
             let problems: Vec<_> = info.problems.iter().map(problem_json).collect();
-            printer.json(&json!({ "healthy": is_healthy, "problems": problems }))?;
+            printer.json(&json!({ "is_healthy": is_healthy, "problems": problems }))?;
         }
         Format::Table if info.problems.is_empty() => printer.line(&format!(
             "healthy: {} of {} partitions have a leader, {} node{}",

@@ -27,7 +27,7 @@ const COLUMNS: [Column; 9] = [
     column("COPIED", "copied_bytes"),
     column("SIZE", "total_bytes"),
     column("RATE/S", "bytes_per_second"),
-    column("TIME LEFT", "seconds_left"),
+    column("TIME LEFT", "time_left_ms"),
     column("PROBLEM", "problem"),
 ];
 
@@ -41,7 +41,7 @@ pub(super) async fn list(client: &Client, printer: &mut Printer) -> Outcome {
         let rows: Vec<Vec<Cell>> = listed.moves.iter().map(|it| row(it, format)).collect();
         printer.rows(&COLUMNS, &rows)?;
     }
-    if listed.paused {
+    if listed.is_paused {
         printer.message(PAUSED);
     }
     Ok(0)
@@ -55,7 +55,7 @@ fn row(it: &v1::Move, format: Format) -> Vec<Cell> {
     let time_left = match (seconds, format) {
         (None, _) => Cell::Unknown,
         (Some(seconds), Format::Table) => rounded(Duration::from_secs(seconds)).into(),
-        (Some(seconds), Format::Json | Format::Plain) => Cell::Number(seconds),
+        (Some(seconds), Format::Json | Format::Plain) => Cell::Number(seconds.saturating_mul(1000)),
     };
     let state = match it.state() {
         v1::MoveState::Waiting => "waiting",
@@ -120,7 +120,7 @@ pub(super) async fn wait(client: &Client, printer: &mut Printer) -> Result<(), F
         bar.set_message(format!("{count} partition{} left", if count == 1 { "" } else { "s" }));
         let stuck = listed.moves.iter().filter(|it| !it.problem.is_empty());
         let stuck = stuck.map(|it| format!("partition {}: {}", it.partition, it.problem));
-        let current = stuck.chain(listed.paused.then(|| PAUSED.to_string())).collect();
+        let current = stuck.chain(listed.is_paused.then(|| PAUSED.to_string())).collect();
         for problem in problems.update(current, Instant::now()) {
             bar.suspend(|| printer.message(&problem));
         }
@@ -136,12 +136,12 @@ pub(super) async fn pause(client: &Client, printer: &mut Printer) -> Outcome {
     client.control_moves(v1::MoveControl::Pause).await?;
     let text = "all moves are paused, and failed nodes are not replaced; copies of replicas are completed; to \
                 continue, use rushkvctl moves resume";
-    report(text, "paused", true, printer)
+    report(text, "is_paused", true, printer)
 }
 
 pub(super) async fn resume(client: &Client, printer: &mut Printer) -> Outcome {
     client.control_moves(v1::MoveControl::Resume).await?;
-    report("moves are resumed", "paused", false, printer)
+    report("moves are resumed", "is_paused", false, printer)
 }
 
 /// Undoes the last change while its replicas are moving.

@@ -36,7 +36,7 @@ pub(super) async fn list(client: &Client, printer: &mut Printer) -> Outcome {
         column("WAL", "wal_bytes"),
         column("FREE", "disk_free_bytes"),
         column("DISK", "disk_total_bytes"),
-        column("VERSION", "version"),
+        column("VERSION", "program_version"),
     ];
     let rows: Vec<_> = nodes
         .into_iter()
@@ -55,7 +55,7 @@ pub(super) async fn list(client: &Client, printer: &mut Printer) -> Outcome {
                 Cell::Size(node.wal_bytes).known(node.is_reachable),
                 Cell::Size(node.disk_free_bytes).known(node.is_reachable),
                 Cell::Size(node.disk_total_bytes).known(node.is_reachable),
-                Cell::name(&node.version),
+                Cell::name(&node.program_version),
             ]
         })
         .collect();

@@ -46,9 +46,9 @@ pub(super) async fn show(client: &Client, printer: &mut Printer) -> Outcome {
     let backup_at = Some(info.backup_at_unix_ms).filter(|at| *at > 0);
     if printer.format() == Format::Json {
         printer.json(&json!({
-            "cluster": info.cluster_name, "healthy": is_healthy, "tolerated_failures": tolerated,
+            "cluster_name": info.cluster_name, "is_healthy": is_healthy, "tolerated_failures": tolerated,
             "nodes": table::rows_json(&NODE_COLUMNS, &rows),
-            "moves": { "partitions": moves.moves.len(), "bytes_left": left, "paused": moves.paused },
+            "moves": { "partition_count": moves.moves.len(), "remaining_bytes": left, "is_paused": moves.is_paused },
             "backup_at": backup_at.map(text::time),
             "problems": problems.iter().map(health::problem_json).collect::<Vec<_>>(),
         }))?;
@@ -66,7 +66,7 @@ pub(super) async fn show(client: &Client, printer: &mut Printer) -> Outcome {
             (rows.len() > NODES_MAX).then(|| format!("rushkvctl node list shows all {} nodes", rows.len())),
         );
         lines.push(String::new());
-        lines.push(match (moves.moves.len(), if moves.paused { " (paused)" } else { "" }) {
+        lines.push(match (moves.moves.len(), if moves.is_paused { " (paused)" } else { "" }) {
             (0, paused) => format!("Moves:     none{paused}"),
             (count, paused) => {
                 format!("Moves:     {count}{paused}, with {} left; rushkvctl moves lists them", size(left))

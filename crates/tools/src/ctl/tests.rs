@@ -150,7 +150,7 @@ async fn a_drain_warns_if_the_node_must_keep_running() {
 async fn a_dry_run_prints_a_plan_that_can_be_carried_out() {
     let fake = Fake::start().await;
     let output = ctl(&fake, &["cluster", "leave", "node1", "--dry-run", "-o", "plain"]).await;
-    let expected = "plan\tleave/node1/3f2a91c0\npartitions\t1\nbytes\t1073741824\nseconds\t90\n\
+    let expected = "plan\tleave/node1/3f2a91c0\npartitions\t1\ntotal_bytes\t1073741824\nduration_ms\t90000\n\
                     tolerated_before\t1\ntolerated_during\t1\ntolerated_after\t1\n\
                     move\t0\tnode1\tnode2\t1073741824\n";
     assert_eq!((output.exit, output.text().as_str()), (0, expected), "{output:?}");
@@ -225,10 +225,10 @@ async fn moves_can_be_paused_and_cancelled() {
     assert_eq!(ctl(&fake, &["cluster", "rebalance"]).await.exit, 0);
     assert_eq!(ctl(&fake, &["moves", "pause"]).await.exit, 0);
     let output = ctl(&fake, &["moves", "-o", "plain"]).await;
-    let expected = "0\tnode1\tnode2\tcopying\t268435456\t1073741824\t67108864\t12\t\n";
+    let expected = "0\tnode1\tnode2\tcopying\t268435456\t1073741824\t67108864\t12000\t\n";
     assert_eq!(output.text(), expected, "{output:?}");
     assert!(output.err.contains("rushkvctl moves resume"), "{output:?}");
-    assert_eq!(ctl(&fake, &["moves", "resume", "-o", "json"]).await.text(), "{\"paused\":false}\n");
+    assert_eq!(ctl(&fake, &["moves", "resume", "-o", "json"]).await.text(), "{\"is_paused\":false}\n");
     assert_eq!(ctl(&fake, &["moves", "cancel", "-o", "json"]).await.text(), "{\"cancelled\":true}\n");
     assert_eq!(ctl(&fake, &["moves", "-o", "table"]).await.text(), "no replicas are moving\n");
 }

@@ -9,6 +9,7 @@ use serde_json::json;
 
 use super::args::User;
 use crate::terminal::table::column;
+use crate::terminal::text::milliseconds;
 use crate::terminal::text::time;
 use crate::terminal::{Cell, Fault, Format, Outcome, Printer};
 use rushkv_client::Client;
@@ -37,8 +38,8 @@ pub(super) async fn run(command: User, client: &Client, printer: &mut Printer) -
         }
         User::Rotate { name, grace, keep, expires_in } => {
             let (token, new_token) = generate(expires_in)?;
-            let others_ttl_seconds = (!keep).then_some(grace.as_secs());
-            let request = v1::AddTokenRequest { user: name, token: Some(new_token), others_ttl_seconds };
+            let others_ttl_ms = (!keep).then_some(milliseconds(grace));
+            let request = v1::AddTokenRequest { user: name, token: Some(new_token), others_ttl_ms };
             let changed = client.add_token(request).await?;
             print_token(&token, &changed, printer)
         }
@@ -64,7 +65,7 @@ fn rules(texts: Vec<OsString>) -> Vec<Bytes> {
 fn generate(expires_in: Option<Duration>) -> Result<(Token, v1::NewToken), Fault> {
     let token = Token::generate().map_err(|error| Fault::local("generating a token", error))?;
     let hash = Bytes::copy_from_slice(token.hash().as_bytes());
-    Ok((token, v1::NewToken { hash, ttl_seconds: expires_in.map_or(0, |time| time.as_secs()) }))
+    Ok((token, v1::NewToken { hash, ttl_ms: expires_in.map_or(0, |time| milliseconds(time).max(1)) }))
 }
 
 /// Reports the nodes that have not applied a change yet.
@@ -116,8 +117,8 @@ async fn list(client: &Client, printer: &mut Printer) -> Outcome {
         column("USER", "user"),
         column("RULES", "rules"),
         column("TOKEN", "token"),
-        column("CREATED", "created"),
-        column("EXPIRES", "expires"),
+        column("CREATED", "created_at"),
+        column("EXPIRES", "expires_at"),
     ];
     let row = |user: &v1::User, [token, created, expires]: [Cell; 3]| {
         vec![Cell::name(&user.name), Cell::name(&rule_texts(user).join("; ")), token, created, expires]
@@ -139,7 +140,7 @@ async fn list(client: &Client, printer: &mut Printer) -> Outcome {
 fn user_json(user: &v1::User) -> serde_json::Value {
     let token = |token: &v1::Token| {
         let created = time(token.created_at_unix_ms);
-        json!({ "id": token.id, "created": created, "expires": expiry(token) })
+        json!({ "id": token.id, "created_at": created, "expires_at": expiry(token) })
     };
     let tokens: Vec<_> = user.tokens.iter().map(token).collect();
     json!({ "user": user.name, "rules": rule_texts(user), "tokens": tokens })
@@ -157,16 +158,16 @@ fn expiry(token: &v1::Token) -> Option<String> {
 pub(super) async fn audit(client: &Client, printer: &mut Printer) -> Outcome {
     let columns = [
         column("NUMBER", "number"),
-        column("TIME", "time"),
+        column("TIME", "at"),
         column("USER", "user"),
         column("TOKEN", "token"),
-        column("CLIENT", "client"),
+        column("CLIENT", "address"),
         column("CHANGE", "change"),
     ];
     let optional = |text: String| if text.is_empty() { Cell::Missing } else { text.into() };
-    let row = |v1::AuditEntry { number, at_unix_ms, user, token, address, action }| {
+    let row = |v1::AuditEntry { number, at_unix_ms, user, token, address, change }| {
         let (token, address) = (optional(token), optional(address));
-        vec![Cell::Number(number), time(at_unix_ms).into(), user.into(), token, address, action.into()]
+        vec![Cell::Number(number), time(at_unix_ms).into(), user.into(), token, address, change.into()]
     };
     let rows: Vec<Vec<Cell>> = client.audit_log().await?.into_iter().map(row).collect();
     printer.rows(&columns, &rows)?;

@@ -120,6 +120,11 @@ pub fn past(text: &str) -> Result<u64, String> {
         .ok_or_else(|| format!("this is in the future; it is {} now", time(unix_ms())))
 }
 
+/// Returns a duration in the unit of all messages and of JSON.
+pub fn milliseconds(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

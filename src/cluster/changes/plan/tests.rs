@@ -87,9 +87,9 @@ fn a_plan_lists_the_moves_that_follow() {
     let state = cluster(&["a", "b", "c", "d"]);
     let plan = plan_with(&state, &reports(&state, &[]), "leave d");
     assert_eq!(plan.obstacles, [""; 0]);
-    assert_eq!((plan.moves.len(), plan.bytes), (12, 12 * GIB));
+    assert_eq!((plan.moves.len(), plan.total_bytes), (12, 12 * GIB));
     // Node a receives 4 replicas, and sends 8 as the leader of their partitions.
-    assert_eq!(plan.seconds, 123);
+    assert_eq!(plan.duration_ms, 123_000);
     assert_eq!(tolerated_failures(&plan), [1, 1, 1]);
     let mut after = state.clone();
     after.apply(Command::Leave(NodeId(4))).unwrap();
@@ -105,7 +105,7 @@ fn a_plan_lists_the_moves_that_follow() {
 fn more_replicas_tolerate_more_failures() {
     let state = cluster(&["a", "b", "c", "d", "e"]);
     let plan = plan_with(&state, &reports(&state, &[]), "set replicas=5");
-    assert_eq!((plan.moves.len(), plan.bytes), (16, 32 * GIB));
+    assert_eq!((plan.moves.len(), plan.total_bytes), (16, 32 * GIB));
     assert_eq!(tolerated_failures(&plan), [1, 1, 2]);
     let plan = plan_with(&state, &reports(&state, &[]), "set replicas=1");
     assert_eq!(tolerated_failures(&plan), [1, 0, 0]);
@@ -218,7 +218,7 @@ fn a_joining_node_receives_the_replicas_of_a_lost_one() {
     let inputs = Inputs { state: &state, planner, reports: &reports, joining, bytes_per_second: GIB };
     let plan = plan(&Change::Join("d:1".into()), &inputs);
     assert_eq!(plan.obstacles, [""; 0]);
-    assert_eq!((plan.moves.len(), plan.bytes), (16, 16 * GIB));
+    assert_eq!((plan.moves.len(), plan.total_bytes), (16, 16 * GIB));
     assert_eq!(tolerated_failures(&plan), [0, 0, 1]);
     assert_eq!(plan_with(&state, &reports, "rebalance").obstacles, [""; 0], "lost replicas can wait");
 }

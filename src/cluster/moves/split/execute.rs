@@ -127,7 +127,7 @@ impl Job {
         let revision = self.copy(closed, cursor).await?;
         crash_point::reached("split.ended");
         let own = self.read(|view| kv::state(view, 0, 0)).await?.unwrap_or_default();
-        let totals = Tally { keys: own.keys, bytes: own.bytes, hash: own.set_hash };
+        let totals = Tally { keys: own.key_count, bytes: own.data_bytes, hash: own.set_hash };
         self.import(&Progress::Copied { revision, totals }, Changed::new()).await?;
         Ok((revision, totals))
     }

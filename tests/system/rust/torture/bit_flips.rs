@@ -300,7 +300,7 @@ pub async fn wait_until_repaired(testbed: &mut Testbed<'_>, node: usize) {
         passes.push(one.sample("rushkv_node_scrub_passes_total").await.unwrap());
     }
     let client = client(testbed);
-    assert_eq!(client.scrub().await.unwrap().unreachable, [""; 0]);
+    assert_eq!(client.scrub().await.unwrap().unreachable_nodes, [""; 0]);
     let started = Instant::now();
     let mut last = String::new();
     loop {

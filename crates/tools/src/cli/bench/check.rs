@@ -420,7 +420,7 @@ pub(super) fn to_json(report: &Report) -> serde_json::Value {
     json!({
         "linearizable": report.is_linearizable(),
         "operations": report.operations,
-        "keys": report.keys,
+        "key_count": report.keys,
         "unknown": report.unknown,
         "transactions": report.transactions,
         "events": report.events,

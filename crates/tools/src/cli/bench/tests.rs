@@ -74,7 +74,7 @@ async fn bench_supports_batches_scans_and_histograms() {
 
     let result = json(&["scan", "-n", "10", "--keys", "50", "--records", "7"]).await;
     let row = &result["results"][0];
-    assert_eq!((&row["work"], &row["calls"], &result["keys"]), (&"scan".into(), &10.into(), &50.into()));
+    assert_eq!((&row["work"], &row["calls"], &result["key_count"]), (&"scan".into(), &10.into(), &50.into()));
     assert!(row["records_per_s"].as_f64() > row["calls_per_s"].as_f64(), "{result}");
     let result = json(&["mixed", "-n", "300", "--keys", "50", "--zipf", "--read-percent", "80"]).await;
     assert_eq!((result["results"].as_array().unwrap().len(), &result["zipf"]), (2, &true.into()), "{result}");
@@ -111,7 +111,7 @@ async fn bench_checks_the_responses() {
     assert_eq!(output.exit, 0, "{output:?}");
     let result: serde_json::Value = serde_json::from_str(&output.text()).unwrap();
     let check = &result["check"];
-    assert_eq!((&check["linearizable"], &check["keys"]), (&true.into(), &10.into()), "{result}");
+    assert_eq!((&check["linearizable"], &check["key_count"]), (&true.into(), &10.into()), "{result}");
     assert!(check["operations"].as_u64().unwrap() > 1900 && check["unknown"] == 0, "{result}");
     assert_eq!(records(&fake).len(), 0, "the keys are deleted");
 

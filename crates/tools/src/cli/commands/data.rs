@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 
 use crate::cli::Session;
 use crate::cli::args::{Exists, Get, Scan, Ttl};
-use crate::terminal::text::{escape, format_ttl, insert_bytes};
+use crate::terminal::text::{escape, format_ttl, insert_bytes, milliseconds};
 use crate::terminal::{Fault, Format, Outcome, Printer};
 use rushkv_client::error::Reason;
 use rushkv_client::{Keys, Record, ScanOptions};
@@ -80,16 +80,11 @@ pub(in crate::cli) async fn ttl(session: &mut Session, ttl: Ttl) -> Outcome {
         }
         Format::Json => {
             let mut object = key_object(&key);
-            object.insert("ttl_ms".into(), json!(record.ttl.map(ttl_ms)));
+            object.insert("ttl_ms".into(), json!(record.ttl.map(milliseconds)));
             session.printer.json(&Value::Object(object))?;
         }
     }
     Ok(0)
-}
-
-/// Returns a time to live in milliseconds, for JSON.
-pub(super) fn ttl_ms(ttl: Duration) -> u64 {
-    u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)
 }
 
 pub(in crate::cli) async fn scan(session: &mut Session, scan: Scan) -> Outcome {
@@ -226,7 +221,7 @@ pub(super) fn record_json(record: &Record, keys_only: bool, is_stale: bool) -> V
     object.insert("create_revision".into(), record.create_revision.into());
     object.insert("mod_revision".into(), json!(record.mod_revision));
     if let Some(ttl) = record.ttl {
-        object.insert("ttl_ms".into(), ttl_ms(ttl).into());
+        object.insert("ttl_ms".into(), milliseconds(ttl).into());
     }
     if is_stale {
         object.insert("stale".into(), true.into());

@@ -50,8 +50,9 @@ pub(in crate::cli) async fn run(session: &mut Session, args: Export) -> Outcome 
     let rate = count as f64 / seconds.max(0.001);
     session.printer.message(&format!("{count} keys read in {seconds:.1} s ({rate:.0}/s)"));
     if session.printer.format() == Format::Json {
-        let seconds = (seconds * 1000.0).round() / 1000.0;
-        session.printer.json(&json!({ "read": count, "complete": result.is_ok(), "seconds": seconds }))?;
+        session.printer.json(
+            &json!({ "read": count, "complete": result.is_ok(), "duration_ms": (seconds * 1000.0) as u64 }),
+        )?;
     }
     result.map(|()| 0)
 }

@@ -139,8 +139,7 @@ pub(in crate::cli) async fn run(session: &mut Session, args: Import) -> Outcome 
         None => {}
     }
     if session.printer.format() == Format::Json {
-        let seconds = (seconds * 1000.0).round() / 1000.0;
-        let object = json!({ "written": written, "expired": expired, "lines": position.lines, "complete": is_done, "seconds": seconds });
+        let object = json!({ "written": written, "expired": expired, "lines": position.lines, "complete": is_done, "duration_ms": (seconds * 1000.0) as u64 });
         session.printer.json(&object)?;
     }
     result.map(|()| 0)

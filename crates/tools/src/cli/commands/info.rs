@@ -30,7 +30,7 @@ pub(in crate::cli) async fn stats(session: &mut Session) -> Outcome {
         (partitions.iter().all(|it| !it.leader.is_empty()), nodes.iter().all(|it| it.is_reachable));
     let problems: Vec<String> = info.problems.iter().map(|problem| problem.reason.clone()).collect();
     session.printer.record(&[
-        (column("Cluster", "cluster"), Cell::name(&info.cluster_name)),
+        (column("Cluster", "cluster_name"), Cell::name(&info.cluster_name)),
         (column("Leader", "leader"), Cell::name(&info.leader)),
         (column("Nodes", "node_count"), Cell::Number(u64::from(info.node_count))),
         (column("Replicas", "replicas"), Cell::Number(u64::from(info.replicas))),

@@ -10,7 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::data::ttl_ms;
+use crate::terminal::text::milliseconds;
 use rushkv_protocol::limits;
 
 /// Maximum length of a line in bytes. A line can contain a key and a value of maximum size, with every byte as a
@@ -82,7 +82,7 @@ fn field(name: &str, text: Option<Cow<'_, str>>, base64: Option<Cow<'_, str>>) -
 pub(in crate::cli) fn encode(key: &[u8], value: &[u8], ttl: Option<Duration>, out: &mut Vec<u8>) {
     let (key, key_base64) = text_or_base64(key);
     let (value, value_base64) = text_or_base64(value);
-    let line = EncodedLine { key, key_base64, value, value_base64, ttl_ms: ttl.map(ttl_ms) };
+    let line = EncodedLine { key, key_base64, value, value_base64, ttl_ms: ttl.map(milliseconds) };
     serde_json::to_writer(&mut *out, &line)
         .expect("strings can always be serialized, and writing to a Vec can't fail");
     out.push(b'\n');
