@@ -1,16 +1,17 @@
 //! Generates the OpenAPI file from the table of routes and the messages in `proto/`. `tests/library/api_http.rs` compares a
 //! real node with it.
 
-use prost_reflect::{FieldDescriptor, FileDescriptor, Kind, MessageDescriptor};
+use prost_reflect::{EnumValueDescriptor, FieldDescriptor, FileDescriptor, Kind, MessageDescriptor};
 use serde_json::{Map, Value, json};
 
 use crate::api::http::json::{NOT_PARAMETERS, OPAQUE, OPTIONAL, fields, messages, short_name};
-use crate::api::http::{ROUTES, SINGLE_KEY_METHODS};
+use crate::api::http::{ROUTES, SINGLE_KEY_METHODS, rpc_methods};
 use crate::error::TABLE;
 use crate::limits::SCAN_MESSAGE_RECORDS;
 
 const ABOUT: &str = "Reads and writes keys on any node; docs/http.md has examples. In JSON, keys and values are text, or else \
-    Base64 in a field whose name ends with _base64. A secured cluster needs https and a token.";
+    Base64 in a field whose name ends with _base64. The administrative calls under /v1/rpc/ use protobuf's JSON mapping instead. \
+    Responses may get more fields. A secured cluster needs https and a token.";
 
 pub fn file() -> String {
     let (mut paths, mut schemas) = (json!({}), Schemas::default());
@@ -18,11 +19,15 @@ pub fn file() -> String {
         paths[path.replace('*', "")][verb.as_str().to_lowercase()] =
             schemas.operation(verb == "POST", path, name);
     }
+    schemas.is_protobuf = true;
+    for (name, method) in rpc_methods() {
+        paths[format!("/v1/rpc/{name}")]["post"] = schemas.rpc(name, method.path);
+    }
     let text = json!({"type": "string"});
     schemas.all.insert(
-        "Problem".into(),
+        "Error".into(),
         json!({
-            "type": "object", "additionalProperties": false, "required": ["title", "detail", "reason", "happened"],
+            "type": "object", "required": ["title", "detail", "reason", "happened"],
             "properties": {
                 "title": text, "detail": text, "metadata": {"type": "object", "additionalProperties": text},
                 "reason": {"type": "string", "enum": TABLE.map(|row| row.name)},
@@ -55,10 +60,30 @@ fn reference(name: &str) -> Value {
     json!({"$ref": format!("#/components/schemas/{name}")})
 }
 
+fn common_parameters() -> Vec<Value> {
+    vec![
+        text_parameter("query", "timeout", "Such as 2s. Except for watches, 10s by default."),
+        text_parameter(
+            "header",
+            "RushKV-Cluster-Id",
+            "Fail with 503 unless the node belongs to this cluster.",
+        ),
+    ]
+}
+
+fn responses(output: &Value) -> Value {
+    json!({
+        "200": {"description": "Success.", "content": {"application/json": {"schema": output}}},
+        "default": {"description": "An error.", "content": {"application/problem+json": {"schema": reference("Error")}}},
+    })
+}
+
 #[derive(Default)]
 struct Schemas {
     all: Map<String, Value>,
     is_request: bool,
+    /// Whether to follow protobuf's JSON mapping. No message has both forms.
+    is_protobuf: bool,
 }
 
 impl Schemas {
@@ -78,14 +103,7 @@ impl Schemas {
         if is_in_path {
             operation["operationId"] = format!("{name}ByPath").into();
         }
-        let mut parameters = vec![
-            text_parameter("query", "timeout", "Such as 2s. Except for watches, 10s by default."),
-            text_parameter(
-                "header",
-                "RushKV-Cluster-Id",
-                "Fail with 503 unless the node belongs to this cluster.",
-            ),
-        ];
+        let mut parameters = common_parameters();
         let raw = json!({"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}});
         self.is_request = true;
         if is_in_path {
@@ -134,11 +152,8 @@ impl Schemas {
             }
         }
         self.is_request = false;
-        let (output, problem) = (self.message(&method.output()), reference("Problem"));
-        let mut responses = json!({
-            "200": {"description": "Success.", "content": {"application/json": {"schema": output}}},
-            "default": {"description": "An error.", "content": {"application/problem+json": {"schema": problem}}},
-        });
+        let output = self.message(&method.output());
+        let mut responses = responses(&output);
         let header = |about: &str| json!({"description": about, "schema": {"type": "string"}});
         match name {
             "Get" => {
@@ -168,19 +183,38 @@ impl Schemas {
         operation
     }
 
+    /// Describes an administrative call. `name` has the form `Cluster/Info`.
+    fn rpc(&mut self, name: &str, path: &str) -> Value {
+        let method = messages(path);
+        self.is_request = true;
+        let input = self.message(&method.input());
+        self.is_request = false;
+        json!({
+            "operationId": name.replace('/', ""),
+            "description": comment(&method.parent_file(), method.path()).unwrap_or_default(),
+            "tags": [method.parent_service().name()],
+            "parameters": common_parameters(),
+            "requestBody": {"content": {"application/json": {"schema": input}}},
+            "responses": responses(&self.message(&method.output())),
+        })
+    }
+
     /// Adds the schema of a message, and returns a reference to it.
     fn message(&mut self, of: &MessageDescriptor) -> Value {
         let properties: Map<_, _> = fields(of).flat_map(|it| self.field(&it)).collect();
-        let mut schema = json!({"type": "object", "additionalProperties": false, "properties": properties});
-        if !self.is_request {
-            let is_optional = |it: &FieldDescriptor| {
-                it.supports_presence() || it.kind() == Kind::Bytes || OPTIONAL.contains(&it.name())
-            };
+        let mut schema = json!({"type": "object", "properties": properties});
+        if self.is_request {
+            schema["additionalProperties"] = false.into();
+        } else {
+            let is_omitted = |it: &FieldDescriptor| it.kind() == Kind::Bytes || OPTIONAL.contains(&it.name());
+            let is_optional =
+                |it: &FieldDescriptor| it.supports_presence() || (!self.is_protobuf && is_omitted(it));
             schema["required"] =
                 fields(of).filter(|it| !is_optional(it)).map(|it| it.name().to_string()).collect();
         }
         let mut about = Vec::from_iter(comment(&of.parent_file(), of.path()));
-        for choice in of.oneofs() {
+        // Protobuf represents an optional field as a choice of one.
+        for choice in of.oneofs().filter(|choice| choice.fields().len() > 1) {
             let names: Vec<_> = choice.fields().map(|it| it.name().to_string()).collect();
             about.push(format!("Has exactly one of: {}.", names.join(", ")));
         }
@@ -195,20 +229,19 @@ impl Schemas {
     fn field(&mut self, field: &FieldDescriptor) -> Vec<(String, Value)> {
         let (name, list) =
             (field.name(), |it| if field.is_list() { json!({"type": "array", "items": it}) } else { it });
-        let mut schema = list(match field.kind() {
-            _ if field.is_map() => json!({"type": "object", "additionalProperties": {"type": "string"}}),
-            Kind::Message(of) => self.message(&of),
-            Kind::Bytes | Kind::String => json!({"type": "string"}),
-            Kind::Enum(of) => {
-                json!({"type": "string", "enum": of.values().map(short_name).collect::<Value>()})
+        let mut schema = match field.kind() {
+            Kind::Message(entry) if field.is_map() => {
+                json!({"type": "object", "additionalProperties": self.value(entry.map_entry_value_field().kind())})
             }
-            Kind::Bool => json!({"type": "boolean"}),
-            _ => json!({"type": "integer", "format": "int64"}),
-        });
+            kind => list(self.value(kind)),
+        };
         if let Some(about) = comment(&field.parent_file(), field.path()) {
             schema["description"] = about.into();
         }
         let mut all = vec![(name.to_string(), schema)];
+        if self.is_protobuf {
+            return all;
+        }
         if field.kind() == Kind::Bytes && !OPAQUE.contains(&name) {
             all.push((
                 format!("{name}_base64"),
@@ -222,5 +255,23 @@ impl Schemas {
             ));
         }
         all
+    }
+
+    fn value(&mut self, kind: Kind) -> Value {
+        match kind {
+            Kind::Message(of) => self.message(&of),
+            Kind::Bytes if self.is_protobuf => json!({"type": "string", "contentEncoding": "base64"}),
+            Kind::Bytes | Kind::String => json!({"type": "string"}),
+            Kind::Enum(of) => {
+                let name = |value: EnumValueDescriptor| {
+                    if self.is_protobuf { value.name().into() } else { short_name(value) }
+                };
+                json!({"type": "string", "enum": of.values().map(name).collect::<Value>()})
+            }
+            Kind::Bool => json!({"type": "boolean"}),
+            Kind::Double => json!({"type": "number"}),
+            Kind::Uint64 | Kind::Fixed64 if self.is_protobuf => json!({"type": "string", "format": "uint64"}),
+            _ => json!({"type": "integer", "format": "int64"}),
+        }
     }
 }

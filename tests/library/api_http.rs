@@ -45,7 +45,7 @@ impl Checked {
             (Some("string"), Value::String(_)) => {
                 assert!(schema["enum"].as_array().is_none_or(|it| it.contains(value)))
             }
-            (Some("integer"), Value::Number(_)) | (Some("boolean"), Value::Bool(_)) => {}
+            (Some("integer" | "number"), Value::Number(_)) | (Some("boolean"), Value::Bool(_)) => {}
             _ => panic!("{value} does not match {schema}"),
         }
     }
@@ -59,8 +59,10 @@ impl Checked {
         );
         let mut words = head.split(['?', '&', '\n']);
         let (verb, path) = words.next().unwrap().split_once(' ').unwrap();
-        let route =
-            path.match_indices('/').nth(2).map_or(path.into(), |(at, _)| format!("{}/{{key}}", &path[..at]));
+        let route = match path.match_indices('/').nth(2) {
+            Some((at, _)) if !path.starts_with("/v1/rpc/") => format!("{}/{{key}}", &path[..at]),
+            _ => path.into(),
+        };
         let operation = &self.file["paths"][route][verb.to_lowercase()];
         let response =
             operation["responses"].get(status.to_string()).unwrap_or(&operation["responses"]["default"]);
@@ -161,7 +163,8 @@ async fn all_routes_work_as_described() {
         api.validate(&missed, &api.file["components"]["schemas"]["WatchResponse"]);
         assert_eq!(
             api.succeeded.len() + 1,
-            api.file.to_string().matches("operationId").count(),
+            api.file.to_string().matches("operationId").count()
+                - api.file.to_string().matches("\"tags\"").count(),
             "test the new route"
         );
         drop((api, grpc));
@@ -255,12 +258,26 @@ async fn mistakes_and_foreign_pages_are_refused_without_an_effect() {
 async fn the_console_gets_its_files_and_all_administrative_calls() {
     let (_dir, node, _) = start(Kind::Fjall).await;
     let http = Http::new(node.grpc, false);
+    let mut api = Checked::new(http.clone());
     for method in METHODS.iter().filter(|it| it.path.starts_with("/rushkv.v1.")) {
         let is_served = method.lifetime == Lifetime::Unary
             && !method.path.contains(".Backup/")
             && !matches!(method.right, Right::Keys | Right::Nodes);
         let reply = http.call(&method.path.replace("/rushkv.v1.", "POST /v1/rpc/"), r#"{"unknown":1}"#).await;
         assert_eq!(reply.status, if is_served { 400 } else { 404 }, "{}", method.path);
+        let is_described = api.file["paths"].get(method.path.replace("/rushkv.v1.", "/v1/rpc/")).is_some();
+        assert_eq!(is_described, is_served, "{}", method.path);
+    }
+    for (name, request) in [
+        ("Cluster/Identify", json!({})),
+        ("Cluster/Overview", json!({})),
+        ("Cluster/LocateKey", json!({"key": "aw=="})),
+        ("Maintenance/CheckConsistency", json!({"partitions": [0]})),
+        ("Maintenance/PlanChange", json!({"change": "rebalance"})),
+        ("Maintenance/ListMoves", json!({})),
+        ("Users/ListAuditLog", json!({})),
+    ] {
+        api.post(&format!("rpc/{name}"), request).await;
     }
     assert_eq!(
         http.call("POST /v1/rpc/Maintenance/Drain", r#"{"node":"none"}"#).await.json()["reason"],

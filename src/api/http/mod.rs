@@ -53,6 +53,8 @@ pub(super) use problem::tls_required;
 #[cfg(test)]
 pub(crate) use request::SINGLE_KEY_METHODS;
 use routing::{Lookup, Route, Table};
+#[cfg(test)]
+pub(crate) use rpc::methods as rpc_methods;
 
 use super::Backend;
 use super::admission::connection_state::Connection;

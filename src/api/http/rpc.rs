@@ -21,7 +21,7 @@ use crate::error::{Error, Happened, Reason, Result, excerpt, from_status};
 const PREFIX_BYTES: usize = 5;
 
 /// Returns the administrative methods, with names such as `Cluster/Info`.
-pub(super) fn methods() -> Vec<(&'static str, &'static Method)> {
+pub(crate) fn methods() -> Vec<(&'static str, &'static Method)> {
     let mut served = Vec::new();
     for method in METHODS.iter() {
         let Some(name) = method.path.strip_prefix("/rushkv.v1.") else { continue };
