@@ -3,7 +3,7 @@
 import { TOKEN } from "./api.js";
 import { h, keep, mount } from "./dom.js";
 import { duration } from "./format.js";
-import { keepSampling, needsToken, session, setToken } from "./session.js";
+import { keepSampling, may, needsToken, session, setToken } from "./session.js";
 import { cluster } from "./views/cluster.js";
 import { keys } from "./views/keys.js";
 import { overview } from "./views/overview.js";
@@ -53,7 +53,7 @@ function header(current) {
     h(
       "div.row",
       h("strong.line", h("img", { src: "console/icon.svg", alt: "", width: 24, height: 24 }), "RushKV"),
-      h("nav", { "aria-label": "Views" }, VIEWS.map(tab)),
+      h("nav", { "aria-label": "Views" }, VIEWS.filter((view) => view.name || may("monitor")).map(tab)),
       h("span.muted.end", place, overview && ` · ${overview.info.cluster_name}`),
       sessionStorage.getItem(TOKEN) && h("button", { onclick: () => setToken() }, "Sign out"),
     ),
@@ -73,7 +73,9 @@ function offline() {
 }
 
 mount(() => {
-  const [name, ...query] = location.hash.slice(2).split("?");
+  const [requested, ...query] = location.hash.slice(2).split("?");
+  // The overview would only tell this user about a missing right.
+  const name = requested === "" && !may("monitor") ? "keys" : requested;
   const view = VIEWS.find((view) => view.name === name) ?? NOT_FOUND;
   const isStale = session.updatedAt && session.error && !needsToken();
   document.title = `${view.title} · RushKV`;

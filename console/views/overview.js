@@ -30,12 +30,14 @@ function draw({ info, nodes, partitions, tolerated_failures }) {
   const [tone, headline, sentence] = verdict(session.overview);
   const isComplete = info.partitions_with_leader === info.partition_count;
   const keys = sum(partitions, (it) => it.key_count);
+  const log = sum(nodes, (it) => it.wal_bytes);
   const totals = facts({
     "Nodes up": `${nodes.filter((node) => node.is_reachable).length} of ${nodes.length}`,
     "Partitions up": `${info.partitions_with_leader} of ${info.partition_count}`,
     "Tolerated failures": tolerated_failures,
     Keys: isComplete ? number(keys) : "unknown",
     Data: isComplete ? size(sum(partitions, (it) => it.data_bytes)) : "unknown",
+    Disk: `${size(log + sum(nodes, (it) => it.engine_disk_bytes))}, of which ${size(log)} is reserved for the log`,
     Backup: info.backup_at_unix_ms > 0 ? `${duration(session.updatedAt - info.backup_at_unix_ms)} old` : "none",
   });
   return [

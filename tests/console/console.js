@@ -63,6 +63,7 @@ async function signingIn() {
 async function anEmptyStore() {
   await see("Everything is fine");
   await see("1 node can fail");
+  await see(/of which .* is reserved for the log/);
   await inspect("empty-overview");
   await follow("Keys");
   await see(`-X PUT ${base}/v1/kv/greeting`);
@@ -199,8 +200,10 @@ async function usersWithFewerRights() {
   await follow("Cluster");
   await see("Needs the right admin");
   for (const name of ["Drain node2", "Remove node2"]) assert(await button(name).isDisabled(), name);
+  await follow("Overview");
   await signIn(tokens.app);
-  for (const [view, right] of [["Overview", "monitor"], ["Users", "admin"], ["Cluster", "monitor"], ["Audit log", "admin"]]) {
+  await page.getByRole("heading", { name: "Keys", exact: true }).waitFor();
+  for (const [view, right] of [["Users", "admin"], ["Cluster", "monitor"], ["Audit log", "admin"]]) {
     await follow(view);
     await see(`lacks the right ${right}`);
   }
