@@ -9,6 +9,7 @@ mod config_program;
 mod crash;
 mod ctl_node;
 mod daemon_process;
+mod interfaces;
 mod salvage;
 mod security;
 mod slow;
