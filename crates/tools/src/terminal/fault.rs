@@ -24,6 +24,9 @@ pub const EXIT_PIPE: u8 = 128 + 13;
 pub enum Fault {
     /// A request to the cluster failed.
     Call(Error),
+    /// An operation of a transaction failed, so it had no effect. Scripts repeat a transaction after the exit code for a
+    /// failed condition, which would not help here.
+    Operation(Error),
     /// The command or its arguments are invalid.
     Usage(String),
     /// A local operation failed, such as reading a file.
@@ -51,7 +54,7 @@ impl Fault {
         match self {
             Fault::Call(error) => error.reason.row().exit,
             Fault::Usage(_) => EXIT_USAGE,
-            Fault::Local(_) => EXIT_LOCAL,
+            Fault::Local(_) | Fault::Operation(_) => EXIT_LOCAL,
             Fault::Pipe => 0,
             Fault::Signal(number) => u8::try_from(128 + number).unwrap_or(u8::MAX),
         }
@@ -60,7 +63,7 @@ impl Fault {
     /// Returns the name of the reason. Failed requests use the names in [`TABLE`].
     pub fn reason(&self) -> &'static str {
         match self {
-            Fault::Call(error) => error.reason.row().name,
+            Fault::Call(error) | Fault::Operation(error) => error.reason.row().name,
             Fault::Usage(_) => Reason::InvalidArgument.row().name,
             Fault::Local(_) => "LOCAL",
             Fault::Pipe => "PIPE",
@@ -94,7 +97,7 @@ impl Fault {
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Fault::Call(error) => write!(f, "{error}"),
+            Fault::Call(error) | Fault::Operation(error) => write!(f, "{error}"),
             Fault::Usage(message) | Fault::Local(message) => f.write_str(message),
             Fault::Pipe => f.write_str("stdout was closed"),
             Fault::Signal(number) => {

@@ -201,7 +201,7 @@ impl Printer {
             if let Some(command) = &self.command {
                 error["command"] = command.as_str().into();
             }
-            if let Fault::Call(call) = fault {
+            if let Fault::Call(call) | Fault::Operation(call) = fault {
                 error["happened"] = call.happened().as_str().into();
                 error["metadata"] = json!(call.metadata);
             }

@@ -21,8 +21,7 @@ pub(in crate::cli) async fn run(session: &mut Session, args: args::Txn) -> Outco
     let txn = Txn { conditions, then: ops(&args.then)?, otherwise: ops(&args.otherwise)? };
     let TxnOutcome { succeeded, failed_condition, revision, results, .. } =
         session.client.txn(txn.clone()).await.map_err(|error| match error.reason {
-            // Scripts repeat a transaction after the exit code for a failed condition, which would not help here.
-            Reason::PreconditionFailed => Fault::Local(error.message),
+            Reason::PreconditionFailed => Fault::Operation(error),
             _ => error.into(),
         })?;
     let printer = &mut session.printer;
