@@ -424,3 +424,19 @@ fn a_watch_continues_from_its_position_file() {
     let printed = watch();
     assert!(printed.contains("new") && !printed.contains("old") && !printed.contains("reset"), "{printed}");
 }
+
+#[test]
+fn a_watch_that_is_killed_in_its_first_copy_starts_with_a_reset() {
+    let node = Node::start();
+    let file = node.dir().join("position");
+    let words = ["watch", "--limit", "1", "--position-file", file.to_str().unwrap()];
+    // The second record does not fit into the pipe.
+    ok(cli(&node, &["put", "a", "1"]));
+    ok(cli(&node, &["put", "b", &"v".repeat(100_000)]));
+    let mut watch = cli_command(&node, &words).stdout(Stdio::piped()).spawn().unwrap();
+    watch.stdout.as_mut().unwrap().read_exact(&mut [0; 8]).unwrap();
+    watch.kill().unwrap();
+    watch.wait().unwrap();
+    ok(cli(&node, &["delete", "a"]));
+    assert!(ok(cli(&node, &words)).starts_with("reset\n"));
+}

@@ -378,7 +378,8 @@ pub struct Watch {
     pub touches: bool,
     /// Continue from the position in this file, if it exists, and keep it current
     ///
-    /// The position is saved after each output. If the process is killed in between, these lines are printed again.
+    /// The position is saved after each output. If the process is killed in between, these changes are printed again,
+    /// or the watch starts with a reset.
     #[arg(long, value_name = "FILE")]
     pub position_file: Option<PathBuf>,
     /// Exit after this many records and changes; with --position-file, at the next position after them

@@ -48,11 +48,18 @@ impl PositionFile {
         self.saved.as_ref().is_some_and(Bytes::is_empty)
     }
 
-    /// Replaces the file in one step, unless it has this position already.
+    /// Saves a position, unless the file has it already.
     pub fn save(&mut self, position: Bytes) -> Result<(), Fault> {
-        if position == self.position() {
-            return Ok(());
-        }
+        if position == self.position() { Ok(()) } else { self.write(position) }
+    }
+
+    /// Makes the next watch start with a reset, unless a position is saved before.
+    pub fn mark_lost(&mut self) -> Result<(), Fault> {
+        if self.is_lost() { Ok(()) } else { self.write(Bytes::new()) }
+    }
+
+    /// Replaces the file in one step.
+    fn write(&mut self, position: Bytes) -> Result<(), Fault> {
         let replace = || -> std::io::Result<()> {
             let dir = self.path.parent().filter(|dir| *dir != Path::new("")).unwrap_or(Path::new("."));
             let mut file = tempfile::NamedTempFile::new_in(dir)?;

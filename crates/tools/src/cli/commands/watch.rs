@@ -47,6 +47,9 @@ pub(in crate::cli) async fn run(session: &mut Session, args: args::Watch) -> Out
             () = tokio::time::sleep(SAVE_INTERVAL), if file.is_some() => None,
             Some(_) = async { stdout.as_ref()?.ready(Interest::ERROR).await.ok() } => return Err(Fault::Pipe),
         };
+        if let Some(file) = file.as_mut().filter(|_| update.as_ref().is_some_and(outdates_position)) {
+            file.mark_lost()?;
+        }
         match &update {
             Some(Update::Events(events)) => {
                 // There is no position within an update.
@@ -74,6 +77,15 @@ pub(in crate::cli) async fn run(session: &mut Session, args: args::Watch) -> Out
         }
     }
     Ok(0)
+}
+
+/// Returns whether a reader that has seen a part of this update can't continue from the position before it. Changes are
+/// printed again. But a record of the first copy is not if it was deleted, and no event would say so.
+fn outdates_position(update: &Update) -> bool {
+    match update {
+        Update::Events(events) => events.iter().any(|event| event.revision == 0),
+        update => *update == Update::Reset,
+    }
 }
 
 fn print_state(state: &str, printer: &mut Printer) -> Result<(), Fault> {
