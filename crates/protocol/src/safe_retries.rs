@@ -150,7 +150,11 @@ impl Progress {
             }
             // The expired deadline may be this attempt's rather than the call's.
             Reason::DeadlineExceeded => true,
-            _ => may_retry(Kind::Write, &error) && !error.metadata.contains_key(UNREACHED),
+            _ => {
+                // If an earlier attempt has reached a node, the address is right, and the node may be restarting.
+                let has_reached = self.unanswered > 0 || self.refusals > 0;
+                may_retry(Kind::Write, &error) && (has_reached || !error.metadata.contains_key(UNREACHED))
+            }
         };
         let next = if may_repeat { Next::AfterPause } else { Next::Never };
         (self.unknown.clone().unwrap_or(error), next)
@@ -247,5 +251,15 @@ mod tests {
         let (one, other) = (RequestIds::new().unwrap(), RequestIds::new().unwrap());
         let ids = [one.next(), one.next(), other.next()];
         assert!(ids[0] != ids[1] && ids[0] != ids[2]);
+    }
+
+    #[test]
+    fn a_write_that_was_sent_waits_for_its_node() {
+        let (unreached, revisions) =
+            (|| error(Reason::Unavailable).with(UNREACHED, true), Revisions::default());
+        let mut progress = Progress::new(7);
+        assert_eq!(progress.clone().fail(unreached(), &revisions).1, Next::Never);
+        progress.fail(error(Reason::OutcomeUnknown), &revisions);
+        assert_eq!(progress.fail(unreached(), &revisions).1, Next::AfterPause);
     }
 }
