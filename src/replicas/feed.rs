@@ -1,5 +1,6 @@
 //! Reads the feed of a local replica: changes, and the pages of a first copy.
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +14,7 @@ use crate::error::{Error, Reason, Result};
 use crate::kv::feed::{Batch, Change, Child, Copied, Detail, Page, Query, Read, Stop, Value};
 use crate::kv::{self, Assignment, Keys};
 use crate::placement;
-use crate::raft::SpaceView;
+use crate::raft::{Space, SpaceView};
 use crate::request::{BackfillRequest, Consistency, Deadline, FeedRequest, FeedResponse, Span};
 use crate::runtime::{self, injected};
 use crate::types::PartitionId;
@@ -255,10 +256,19 @@ impl Reader<'_> {
         };
         let permit = self.replicas.work.start(Kind::Scan, costs::PAGE, self.deadline).await?;
         let (view, _) = self.replicas.leader_view(self.partition, self.replica, self.deadline).await?;
+        let lacking = batch.changes.iter().filter(|change| lacks_value(change, detail));
+        let split_off = self.split_off(lacking.map(|change| &change.key[..]));
         let read = move |view: &SpaceView| {
             let _permit = permit;
             for change in batch.changes.iter_mut().filter(|change| lacks_value(change, detail)) {
-                match (change.effect.written_mut(), kv::stored_in(view, &change.key)?) {
+                let stored = match (kv::stored_in(view, &change.key)?, split_off.get(&change.key[..])) {
+                    // That replica may be behind or damaged, which the ETag shows.
+                    (None, Some(other)) => {
+                        other.view().ok().and_then(|it| kv::stored_in(&it, &change.key).ok()?)
+                    }
+                    (stored, _) => stored,
+                };
+                match (change.effect.written_mut(), stored) {
                     (Some(written), Some(stored)) if stored.etag == written.etag => {
                         written.value = Value::Present(stored.value);
                     }
@@ -268,6 +278,16 @@ impl Reader<'_> {
             Ok(Read::Batch(batch))
         };
         self.replicas.read_view(self.partition, view, read).await
+    }
+
+    /// Returns the local replica of each key that a split has moved to another partition.
+    fn split_off<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) -> BTreeMap<Vec<u8>, Space> {
+        let space = |key: &[u8]| {
+            let (_, holder) =
+                self.replicas.view.locate(key).ok().filter(|(_, holder)| *holder != self.partition)?;
+            Some((key.to_vec(), self.replicas.replica(holder)?.group.stale().ok()?))
+        };
+        keys.filter_map(space).collect()
     }
 }
 

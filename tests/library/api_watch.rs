@@ -182,3 +182,27 @@ async fn a_dropped_large_value_is_read_from_the_engine() {
     assert_eq!(missed[0].record.value.len(), 100_000);
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dropped_large_value_is_found_after_a_split() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = TestNode::start_with_feed_bytes(dir.path(), 64 * 1024).await;
+    let client = Client::connect(&node.grpc.to_string()).unwrap().with_timeout(WAIT_MAX);
+    let mut watch = client.watch(Keys::prefix("k"));
+    assert_eq!(next(&mut watch).await, Update::Synced);
+    let options = WatchOptions { position: watch.position(), ..WatchOptions::default() };
+    drop(watch);
+    for number in 0..8 {
+        client.put(format!("k{number}"), vec![1; 100_000]).await.unwrap();
+    }
+    let count = 2 * client.partitions().await.unwrap().len();
+    let plan = client.plan_change(&format!("set partitions={count}")).await.unwrap();
+    client.apply_plan(&plan.id).await.unwrap();
+    while client.partitions().await.unwrap().len() < count || !client.moves().await.unwrap().moves.is_empty()
+    {
+        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+    }
+    let missed = events(&mut client.watch_with(Keys::prefix("k"), options), 8).await;
+    assert!(missed.iter().all(|event| event.revision > 0 && event.record.value.len() == 100_000));
+    node.stop().await;
+}
