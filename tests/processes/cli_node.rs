@@ -440,3 +440,16 @@ fn a_watch_that_is_killed_in_its_first_copy_starts_with_a_reset() {
     ok(cli(&node, &["delete", "a"]));
     assert!(ok(cli(&node, &words)).starts_with("reset\n"));
 }
+
+#[test]
+fn an_import_writes_the_lines_of_a_pipe_that_stays_open() {
+    let node = Node::start();
+    let mut import =
+        cli_command(&node, &["import", "-"]).stdin(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    writeln!(import.stdin.as_mut().unwrap(), r#"{{"key":"a","value":"1"}}"#).unwrap();
+    let started = Instant::now();
+    while !cli(&node, &["exists", "a"]).status.success() {
+        assert!(started.elapsed() < Duration::from_secs(60), "the line was held back");
+    }
+    assert!(import.wait().unwrap().success());
+}

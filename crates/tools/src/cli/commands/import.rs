@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use indicatif::ProgressBar;
 use parking_lot::Mutex;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -37,6 +38,9 @@ const BATCH_BYTES: usize = 1024 * 1024;
 
 /// Interval between two updates of the progress file.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long the lines from a pipe wait for their batches to fill.
+const PIPE_WAIT_MAX: Duration = Duration::from_millis(200);
 
 /// Maximum time that a request can spend in the network.
 const NETWORK_DELAY_MAX: Duration = Duration::from_secs(2);
@@ -218,6 +222,18 @@ impl Lines {
         }
     }
 
+    /// Returns whether more input arrives before `deadline`.
+    fn has_input_before(&self, deadline: Instant) -> bool {
+        if self.input.buffer().contains(&b'\n') {
+            return true;
+        }
+        let Some(Ok(wait)) = deadline.checked_duration_since(Instant::now()).map(Timespec::try_from) else {
+            return false;
+        };
+        poll(&mut [PollFd::new(self.input.get_ref(), PollFlags::IN)], Some(&wait))
+            .is_ok_and(|ready| ready > 0)
+    }
+
     fn invalid(&self, why: &str) -> Fault {
         Fault::Usage(format!("{}: line {}: {why}", self.file.display(), self.end.lines))
     }
@@ -329,17 +345,27 @@ impl Reader {
     fn run(&mut self) -> Result<(), Fault> {
         let result = self.read_all();
         // If there is an invalid line, the lines before it are still written.
-        for lane in 0..self.senders.len() {
-            if !self.send(lane) {
-                break;
-            }
-        }
+        self.send_all();
         result
+    }
+
+    /// Returns false if a lane has failed.
+    fn send_all(&mut self) -> bool {
+        (0..self.senders.len()).all(|lane| self.send(lane))
     }
 
     /// Reads until the end of the input or the first invalid line, or until a lane fails.
     fn read_all(&mut self) -> Result<(), Fault> {
-        while let Some((key, value, ttl)) = self.lines.next_record()? {
+        let is_pipe = !self.lines.input.get_ref().metadata().is_ok_and(|it| it.is_file());
+        let mut send_at = Instant::now() + PIPE_WAIT_MAX;
+        loop {
+            if is_pipe && !self.lines.has_input_before(send_at) {
+                if !self.send_all() {
+                    return Ok(());
+                }
+                send_at = Instant::now() + PIPE_WAIT_MAX;
+            }
+            let Some((key, value, ttl)) = self.lines.next_record()? else { break };
             // A resumed import reads the earlier lines again, for the header and the checksum.
             if self.lines.end <= self.position {
                 continue;
