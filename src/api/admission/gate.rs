@@ -51,6 +51,7 @@ impl Gate {
         let caller = self.authenticator.identify(method, headers, connection)?;
         if method.effect == Effect::Write {
             check_idempotency_key(headers)?;
+            check_grpc_conditions(headers)?;
         }
         let share = caller.share(connection).clone();
         response::check_room(method, &share)?;
@@ -68,6 +69,18 @@ fn check_idempotency_key(headers: &HeaderMap) -> Result<()> {
     let message = "the header Idempotency-Key is not supported, so a repeated write would take effect twice; use the ETag \
                    of the key as a precondition instead";
     Err(Error::new(Reason::InvalidArgument, message))
+}
+
+/// gRPC has its preconditions in the request. Ignoring those of HTTP would make a write unconditional.
+fn check_grpc_conditions(headers: &HeaderMap) -> Result<()> {
+    let has_condition = headers.contains_key("if-match") || headers.contains_key("if-none-match");
+    if has_condition
+        && headers.get("content-type").is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"))
+    {
+        let message = "If-Match and If-None-Match are headers of the HTTP API; in gRPC, set the precondition of the request";
+        return Err(Error::new(Reason::InvalidArgument, message));
+    }
+    Ok(())
 }
 
 /// Returns an error if the call is addressed to another cluster.

@@ -542,3 +542,12 @@ async fn local_administrators_need_no_token() {
         .unwrap()
         .unwrap();
 }
+
+#[tokio::test]
+async fn a_condition_in_the_metadata_is_not_ignored() {
+    let server = Server::start(Options::default()).await;
+    let mut request = Request::new(put("k", "v"));
+    request.metadata_mut().insert("if-match", "*".parse().unwrap());
+    let mut client = KvClient::connect(format!("http://{}", server.address)).await.unwrap();
+    assert_eq!(client.put(request).await.unwrap_err().code(), Code::InvalidArgument);
+}

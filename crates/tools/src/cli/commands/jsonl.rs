@@ -50,6 +50,10 @@ pub(in crate::cli) type Line = (Bytes, Bytes, Option<Duration>);
 
 /// Decodes a line. The error does not contain the line number, which only the caller knows.
 pub(in crate::cli) fn decode(line: &[u8]) -> Result<Line, String> {
+    // serde would take the items of an array for the fields.
+    if line.trim_ascii_start().starts_with(b"[") {
+        return Err(r#"the line is an array; expected a line such as {"key":"k","value":"v"}"#.into());
+    }
     let decoded: DecodedLine<'_> = serde_json::from_slice(line).map_err(|error| {
         // serde_json adds "at line 1 column N", which would look like a position in the file.
         let text = error.to_string();
@@ -101,6 +105,11 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
+    fn an_array_is_no_record() {
+        decode(br#" ["k",null,"v",null,null]"#).unwrap_err();
+    }
+
+    #[test]
     fn lines_are_decoded() {
         let good: [(&str, &[u8], &[u8]); 5] = [
             (r#"{"key":"k","value":"v"}"#, b"k", b"v"),
@@ -118,7 +127,7 @@ mod tests {
         for (line, part) in [
             ("", "EOF"),
             ("{", "EOF"),
-            ("[]", "invalid"),
+            ("[]", "is an array"),
             (r#"{"key":"k","value":"v","ttl":60}"#, "unknown field `ttl`"),
             (r#"{"key":"k"}"#, "neither value"),
             (r#"{"value":"v"}"#, "neither key"),
