@@ -48,8 +48,8 @@ impl Etag {
 
     /// Returns the text. Each put and get needs it, and `to_string` takes several times as long.
     pub fn to_wire(self) -> String {
-        let digit = |place: usize| b"0123456789abcdef"[(self.0 >> (4 * (DIGITS - 1 - place))) as usize & 15];
-        String::from_utf8(Vec::from(std::array::from_fn::<u8, DIGITS, _>(digit))).expect("digits are ASCII")
+        let digits = |byte: u8| [byte >> 4, byte & 15].map(|half| b"0123456789abcdef"[usize::from(half)]);
+        String::from_utf8(self.0.to_be_bytes().map(digits).as_flattened().to_vec()).expect("digits are ASCII")
     }
 
     /// Converts the field of a response, which is empty if the key has no value.

@@ -485,8 +485,8 @@ impl Op {
                     api.execute(&origin, Get(key.clone(), consistency), limit).await;
                 let held = result.and_then(|found| {
                     let record = found.map(|found| found.to_wire(key));
-                    let bytes =
-                        size_of::<BufferedResponse>() + record.as_ref().map_or(0, v1::Record::encoded_len);
+                    let bytes = size_of::<BufferedResponse>()
+                        + record.as_ref().map_or(0, |it| it.key.len() + it.value.len() + it.etag.len());
                     Ok((Outcome::Get(v1::GetResponse { record }), share.reserve(Resource::Responses, bytes)?))
                 });
                 match held {
