@@ -68,7 +68,7 @@ impl Backups {
     pub async fn check_restore(&self, deadline: Deadline) -> Result<Cut> {
         let cut = self.describe(self.view.metadata()?, deadline).await?;
         if cut.metadata.backups.restore.is_none() {
-            check_empty(&cut)?;
+            check_empty(&cut, cut.partitions.iter())?;
         }
         Ok(cut)
     }
@@ -86,7 +86,7 @@ impl Backups {
         let begin = BackupCommand::BeginRestore { restore: restore.clone(), revision_base };
         let cut = self.change(begin, &format!("restore {}", restore.point), by, deadline).await?;
         // Each caller sees the same keys here, so nobody has imported anything if there are some.
-        if let Err(error) = check_empty(&cut) {
+        if let Err(error) = check_only_imports(&cut) {
             self.change(BackupCommand::AbortRestore(restore), "restore aborted", by, deadline).await?;
             return Err(error);
         }
@@ -112,9 +112,13 @@ impl Backups {
     }
 }
 
-fn check_empty(cut: &Cut) -> Result<()> {
-    let keys: u64 =
-        cut.partitions.iter().filter(|it| it.import_position.is_empty()).map(|it| it.key_count).sum();
+/// Fails if a closed cluster has keys of clients. In an open one, an import position can also come from a split.
+fn check_only_imports(cut: &Cut) -> Result<()> {
+    check_empty(cut, cut.partitions.iter().filter(|it| it.import_position.is_empty()))
+}
+
+fn check_empty<'a>(cut: &Cut, partitions: impl Iterator<Item = &'a PartitionState>) -> Result<()> {
+    let keys: u64 = partitions.map(|it| it.key_count).sum();
     if keys == 0 {
         return Ok(());
     }
