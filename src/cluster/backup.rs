@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use crate::error::{Error, Reason, Result, excerpt};
-use crate::meta::{Actor, BackupCommand, Command, Restore, SplitPhase, State};
+use crate::meta::{Actor, BackupCommand, Command, Response, Restore, SplitPhase, State};
 use crate::proto::v1::PartitionState;
 use crate::replicas::{ClusterView, Local, RESTORING, refused};
 use crate::request::Deadline;
@@ -85,6 +85,9 @@ impl Backups {
         let revision_base = revision_after_loss(revision_by_clock(), revision_max);
         let begin = BackupCommand::BeginRestore { restore: restore.clone(), revision_base };
         let cut = self.change(begin, &format!("restore {}", restore.point), by, deadline).await?;
+        if cut.metadata.backups.restore.as_ref() != Some(&restore) {
+            return Err(Error::new(Reason::ClusterRefused, "another caller has ended this restore"));
+        }
         // Each caller sees the same keys here, so nobody has imported anything if there are some.
         if let Err(error) = check_only_imports(&cut) {
             self.change(BackupCommand::AbortRestore(restore), "restore aborted", by, deadline).await?;
@@ -101,11 +104,13 @@ impl Backups {
         by: &Actor,
         deadline: Deadline,
     ) -> Result<Cut> {
-        let closes = matches!(command, BackupCommand::BeginRestore { .. });
-        self.router.change_audited(by, action, Command::Backup(command), deadline).await?;
+        let response = self.router.change_audited(by, action, Command::Backup(command), deadline).await?;
+        let Response::Epoch(epoch) = response else {
+            return Err(Error::new(Reason::Internal, format!("group 0 has responded with {response:?}")));
+        };
+        // Don't wait for the state that the command creates: another caller may have changed it again.
         let mut clusters = self.view.cluster.subscribe();
-        let applied = clusters
-            .wait_for(|it| it.as_ref().is_some_and(|it| it.state.backups.restore.is_some() == closes));
+        let applied = clusters.wait_for(|it| it.as_ref().is_some_and(|it| it.state.epoch >= epoch));
         let unknown = |why: &str| Error::new(Reason::OutcomeUnknown, format!("{}: {why}", excerpt(action)));
         drop(tokio::time::timeout_at(deadline, applied).await.map_err(|_| unknown("this node lags behind"))?);
         self.describe(self.view.metadata()?, deadline).await.map_err(|error| unknown(&error.message))

@@ -185,6 +185,8 @@ pub enum Response {
     Users(u64),
     /// Nothing has changed, because the actor may no longer administer the cluster.
     Denied,
+    /// The epoch after the change. A node whose state has reached it has applied the change.
+    Epoch(Epoch),
 }
 
 impl State {
@@ -250,7 +252,10 @@ impl State {
             Command::ControlMoves(control) => self.control_moves(control)?,
             Command::Approve | Command::Record => {}
             Command::Split(command) => self.apply_split(command)?,
-            Command::Backup(command) => self.apply_backup(command)?,
+            Command::Backup(command) => {
+                self.apply_backup(command)?;
+                return Ok(Response::Epoch(self.epoch));
+            }
             Command::Planned { basis, command } if basis == self.basis() => return self.apply(*command),
             Command::Planned { command, .. } => {
                 // A repeated command has changed the basis itself.

@@ -189,14 +189,8 @@ pub async fn restore(seed: u64) {
     faults::heal();
     sim().network.lost_percent.set(0);
     sleep(15 * SECOND).await;
-    let finish = BackupCommand::FinishRestore {
-        point: "p".into(),
-        ancestors: vec![],
-        users: vec![],
-        settings: [].into(),
-    };
     call(rng, async move |it, deadline| {
-        it.backups().change(finish, "restore", &Actor::local(0), deadline).await
+        it.backups().change(finish(), "restore", &Actor::local(0), deadline).await
     })
     .await;
     for key in KEYS {
@@ -209,4 +203,30 @@ pub async fn restore(seed: u64) {
     }
     sleep(15 * SECOND).await;
     sim().check_removals();
+}
+
+/// Another caller finishes a restore before the one that has begun it sees the closed cluster.
+pub async fn restore_ends_as_it_begins() {
+    healing::start_nodes(3, false, Duration::ZERO).await;
+    let race = async |it: Process, deadline| {
+        let (backups, by) = (it.backups(), Actor::local(0));
+        let restore = Restore { point: "p".into(), expired_before: 0 };
+        let mut first = Box::pin(backups.begin_restore(restore, 0, &by, deadline));
+        // The first caller continues only until its command has taken effect.
+        while it.view.metadata()?.backups.restore.is_none() {
+            let polled = futures_util::poll!(&mut first);
+            assert!(polled.is_pending(), "{polled:?}");
+            sleep(SECOND / 100).await;
+        }
+        backups.change(finish(), "restore", &by, deadline).await?;
+        Ok(first.await.unwrap_err())
+    };
+    let rng = Rng::new(1, "restore");
+    call(&rng, async |it, deadline| it.backups().check_restore(deadline).await).await;
+    let error = once(&rng, race).await.expect("the second caller succeeds");
+    assert_eq!(error.message, "another caller has ended this restore");
+}
+
+fn finish() -> BackupCommand {
+    BackupCommand::FinishRestore { point: "p".into(), ancestors: vec![], users: vec![], settings: [].into() }
 }

@@ -5,7 +5,7 @@ mod slow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
-use super::scenarios::{healing, watch};
+use super::scenarios::{backup, healing, watch};
 use super::{Summary, run, simulate};
 
 fn number(name: &str) -> Option<u64> {
@@ -96,4 +96,9 @@ fn run_seeds(scenario: Scenario, from: u64, count: u64) {
         sum(|it| it.snapshots),
         sum(|it| it.compared)
     );
+}
+
+#[test]
+fn a_caller_learns_that_another_one_has_ended_its_restore() {
+    simulate(1, None, false, backup::restore_ends_as_it_begins());
 }
