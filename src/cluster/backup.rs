@@ -1,7 +1,12 @@
 //! The cluster's part of backups and restores: cuts, and closing and opening all partitions.
 //! `docs/decisions/0047-backups.md` explains the design.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::error::{Error, Reason, Result, excerpt};
 use crate::meta::{Actor, BackupCommand, Command, Response, Restore, SplitPhase, State};
@@ -12,11 +17,20 @@ use crate::router::Router;
 use crate::runtime::{self, unix_ms};
 use rushkv_protocol::write::effect::revision_after_loss;
 
+/// A node records each start of a copy, but at most one per reader in this time. A copy starts once for each partition.
+const START_RECORD_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A node records a reader that only continues a copy again after this time. Most start a new one every day.
+const READ_RECORD_INTERVAL: Duration = Duration::from_hours(25);
+
 /// Returns a revision that no earlier cluster has reached if the clock is right, because no partition logs a million entries
 /// per second.
 pub(crate) fn revision_by_clock() -> u64 {
     unix_ms().saturating_mul(1000)
 }
+
+/// The name of a user, and the hash of its token.
+type Reader = (String, Option<[u8; 32]>);
 
 /// The states of group 0 and of all partitions.
 #[derive(Debug)]
@@ -30,11 +44,32 @@ pub struct Cut {
 pub struct Backups {
     view: Arc<ClusterView>,
     router: Arc<Router>,
+    /// When this node has last recorded each reader, and whether that started a copy.
+    readers: Mutex<BTreeMap<(Reader, bool), Instant>>,
 }
 
 impl Backups {
     pub(crate) fn new(local: &Local, router: Arc<Router>) -> Backups {
-        Backups { view: local.view.clone(), router }
+        Backups { view: local.view.clone(), router, readers: Mutex::default() }
+    }
+
+    /// Returns once the audit log names the reader of a cut or a copy. The reader chooses its position, so a read that
+    /// does not start a copy needs an entry, too.
+    pub async fn record_reader(&self, by: &Actor, starts_copy: bool, deadline: Deadline) -> Result<()> {
+        let reader = ((by.name.clone(), by.token.map(|token| *token.as_bytes())), starts_copy);
+        let interval = if starts_copy { START_RECORD_INTERVAL } else { READ_RECORD_INTERVAL };
+        if self.readers.lock().get(&reader).is_some_and(|at| at.elapsed() < interval) {
+            return Ok(());
+        }
+        self.router.change_audited(by, "backup: read all data", Command::RecordOnce, deadline).await?;
+        if starts_copy {
+            // Unlike the audit log, this has the copies that follow each other closely, too.
+            tracing::info!(user = by.name, client = by.address, "copy of all data started");
+        }
+        let mut readers = self.readers.lock();
+        readers.retain(|_, at| at.elapsed() < READ_RECORD_INTERVAL);
+        readers.insert(reader, Instant::now());
+        Ok(())
     }
 
     /// Answers `Backup.TakeCut`.

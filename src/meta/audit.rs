@@ -14,6 +14,9 @@ use crate::limits::AUDIT_ACTION_BYTES_MAX;
 /// version.
 const ENTRIES_MAX: usize = 1000;
 
+/// For this many milliseconds, [`Command::RecordOnce`](super::Command::RecordOnce) does not repeat an entry.
+const RECENT_MS: u64 = 600_000;
+
 /// The name of someone who has used the cluster secret.
 const SECRET_HOLDER: &str = "cluster-secret";
 
@@ -98,6 +101,14 @@ impl State {
         self.users.by_name.get(&actor.name).is_some_and(|user| {
             user.rules.allow(Action::Admin)
                 && user.tokens.iter().any(|it| it.hash == hash && !it.is_expired(*at))
+        })
+    }
+
+    /// Returns whether the same user has recently done the same thing with the same token.
+    pub(super) fn has_recent(&self, new: &AuditEntry) -> bool {
+        self.audit_log.iter().any(|old| {
+            (&old.actor.name, old.actor.token, &old.action) == (&new.actor.name, new.actor.token, &new.action)
+                && old.at.abs_diff(new.at) < RECENT_MS
         })
     }
 

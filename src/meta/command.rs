@@ -164,6 +164,9 @@ pub enum Command {
     Record,
     Backup(BackupCommand),
     Split(SplitCommand),
+    /// Like [`Command::Record`], unless the actor has a recent entry with the same action. So users who are no administrators
+    /// can't quickly push other entries out of the audit log.
+    RecordOnce,
 }
 
 /// Decodes the command inside the variant with the number `OUTER`. It must be a later variant, because unlimited nesting
@@ -250,7 +253,7 @@ impl State {
             }
             Command::StartMoves(ids) => self.start_waiting(&ids)?,
             Command::ControlMoves(control) => self.control_moves(control)?,
-            Command::Approve | Command::Record => {}
+            Command::Approve | Command::Record | Command::RecordOnce => {}
             Command::Split(command) => self.apply_split(command)?,
             Command::Backup(command) => {
                 self.apply_backup(command)?;
@@ -266,10 +269,15 @@ impl State {
                     .ok_or("the cluster has changed since the plan was made".into());
             }
             Command::Audited { entry, command } => {
-                if *command != Command::Record && !self.authorizes(&entry) {
+                let has_happened = matches!(*command, Command::Record | Command::RecordOnce);
+                if !has_happened && !self.authorizes(&entry) {
                     return Ok(Response::Denied);
                 }
-                let is_note = matches!(*command, Command::Approve | Command::Record);
+                let is_note = match *command {
+                    Command::Approve | Command::Record => true,
+                    Command::RecordOnce => !self.has_recent(&entry),
+                    _ => false,
+                };
                 let before = (self.epoch, self.users.revision);
                 let answer = self.apply(*command)?;
                 if is_note || (self.epoch, self.users.revision) != before {

@@ -70,6 +70,7 @@ pub fn check_bounds(command: &Command) -> Result<(), String> {
         | Command::Unseal
         | Command::Approve
         | Command::Record
+        | Command::RecordOnce
         | Command::Split(_)
         | Command::SetVersion { .. }
         | Command::SetPresence { .. }

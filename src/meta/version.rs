@@ -36,6 +36,7 @@ impl Command {
             | Command::StartMoves(_)
             | Command::Approve
             | Command::Record
+            | Command::RecordOnce
             | Command::Split(_)
             | Command::Backup(_)
             | Command::ControlMoves(_) => FIRST_VERSION,

@@ -30,21 +30,30 @@ type RpcResult<T> = std::result::Result<Response<T>, Status>;
 #[tonic::async_trait]
 impl Backup for Service {
     async fn take_cut(&self, request: Request<v1::TakeCutRequest>) -> RpcResult<v1::Cut> {
-        let limit = Clock::of(&request).unary();
-        let cut = limit.read(self.node.backups.cut(request.get_ref().dry_run, limit.node)).await;
-        respond(cut.map(|cut| self.to_wire(cut)))
+        let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
+        let cut = limit.read(async {
+            // A cut contains the hashes of all tokens.
+            self.node.backups.record_reader(&by, false, limit.node).await?;
+            self.node.backups.cut(request.get_ref().dry_run, limit.node).await
+        });
+        respond(cut.await.map(|cut| self.to_wire(cut)))
     }
 
     async fn read_changes(
         &self,
         request: Request<v1::ReadChangesRequest>,
     ) -> RpcResult<v1::ReadChangesResponse> {
-        let (limit, request, router) = (Clock::of(&request).unary(), request.into_inner(), &self.node.router);
+        let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
+        let (request, router) = (request.into_inner(), &self.node.router);
         let (partition, bytes) =
             request.position.as_ref().map_or((0, 0), |it| (it.partition, it.cursor.len()));
         check_size("the cursor is", bytes, KEY_BYTES_MAX, "bytes").map_err(|error| to_status(&error))?;
-        let read = limit.read(router.read_changes(request, limit.node)).await;
-        respond_routed(router.with_leader(PartitionId(partition), read))
+        let starts_copy = request.position.as_ref().is_none_or(|it| it.revision.is_none());
+        let read = limit.read(async {
+            self.node.backups.record_reader(&by, starts_copy, limit.node).await?;
+            router.read_changes(request, limit.node).await
+        });
+        respond_routed(router.with_leader(PartitionId(partition), read.await))
     }
 
     async fn lease_target(

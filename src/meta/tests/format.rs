@@ -47,6 +47,7 @@ fn other_commands() -> Vec<Command> {
         Command::Split(SplitCommand::Opened(partition, Tally { keys: 2, bytes: 3, hash: 4 })),
         Command::Split(SplitCommand::Compared(partition, Tally { keys: 2, bytes: 3, hash: 4 })),
         Command::Split(SplitCommand::Done(partition)),
+        Command::RecordOnce,
     ]
 }
 

@@ -280,3 +280,16 @@ fn a_state_with_users_round_trips() {
     apply(&mut state, Command::Seal(target)).unwrap();
     assert_eq!(decode_state(encode_state(&state, 11)).unwrap(), (state.clone(), 11));
 }
+
+#[test]
+fn a_reader_of_backups_can_not_flood_the_audit_log() {
+    let mut state = State::default();
+    apply(&mut state, Command::CreateCluster(form("a", &["n1"]))).unwrap();
+    for (name, at) in
+        [("saver", 1000), ("saver", 2000), ("other", 3000), ("saver", 600_999), ("saver", 601_000)]
+    {
+        let entry = AuditEntry::new(at, Actor::named(name), "backup");
+        state.apply(Command::Audited { entry, command: Box::new(Command::RecordOnce) }).unwrap();
+    }
+    assert_eq!(state.audit_log.iter().map(|entry| entry.at).collect::<Vec<_>>(), [1000, 3000, 601_000]);
+}

@@ -1756,6 +1756,9 @@ pub struct IdentifyResponse {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
+    /// Whether the node has a cluster secret.
+    #[prost(bool, tag = "6")]
+    pub has_secret: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OverviewRequest {}
@@ -1938,6 +1941,9 @@ pub struct Node {
     pub bytes_percent: u32,
     #[prost(uint32, tag = "23")]
     pub calls_percent: u32,
+    /// The node rejects puts if less disk space than this is free.
+    #[prost(uint64, tag = "24")]
+    pub disk_reserve_bytes: u64,
 }
 /// The reads and writes that clients have sent to a node since its start, without scans and watches.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -5457,6 +5463,25 @@ pub struct Cut {
     /// As in NodeSecurity. The secret can't be derived from them.
     #[prost(bytes = "bytes", repeated, tag = "7")]
     pub ca_hashes: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Increases with each change of the members, users or settings, and with each reported backup. It orders the cuts whose
+    /// partitions have the same revisions.
+    #[prost(uint64, tag = "8")]
+    pub metadata_revision: u64,
+    #[prost(message, repeated, tag = "9")]
+    pub targets: ::prost::alloc::vec::Vec<BackupTarget>,
+}
+/// A target that the cluster has used.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupTarget {
+    /// The id that the target holds.
+    #[prost(uint32, tag = "1")]
+    pub id: u32,
+    /// A hash of the URL at which it was found.
+    #[prost(fixed64, tag = "2")]
+    pub url_hash: u64,
+    /// The file of the point that counts as verified. Empty if there is none.
+    #[prost(string, tag = "3")]
+    pub point: ::prost::alloc::string::String,
 }
 /// A partition between two log entries.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5586,9 +5611,11 @@ pub struct ReadChangesResponse {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeaseTargetRequest {
-    /// A hash of the target's URL.
-    #[prost(uint64, tag = "1")]
-    pub target: u64,
+    /// Both as in BackupTarget.
+    #[prost(uint32, tag = "1")]
+    pub target: u32,
+    #[prost(fixed64, tag = "4")]
+    pub url_hash: u64,
     /// A unique name of the process: up to 64 letters, digits, '.', '_' and '-'.
     #[prost(string, tag = "2")]
     pub runner: ::prost::alloc::string::String,
@@ -5599,23 +5626,62 @@ pub struct LeaseTargetRequest {
 pub struct LeaseTargetResponse {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReportBackupRequest {
-    /// Both as in the cut.
+    /// As in the cut.
     #[prost(string, tag = "1")]
     pub cluster_id: ::prost::alloc::string::String,
+    /// Both as in BackupTarget.
+    #[prost(uint32, tag = "2")]
+    pub target: u32,
+    #[prost(fixed64, tag = "3")]
+    pub url_hash: u64,
+    #[prost(oneof = "report_backup_request::Finding", tags = "4, 5")]
+    pub finding: ::core::option::Option<report_backup_request::Finding>,
+}
+/// Nested message and enum types in `ReportBackupRequest`.
+pub mod report_backup_request {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Finding {
+        #[prost(message, tag = "4")]
+        Verified(super::VerifiedPoint),
+        /// What is wrong, for the operator: up to 512 bytes, without control characters.
+        #[prost(string, tag = "5")]
+        Problem(::prost::alloc::string::String),
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VerifiedPoint {
+    /// The name of its file in the target.
+    #[prost(string, tag = "1")]
+    pub point: ::prost::alloc::string::String,
+    /// As in the cut.
     #[prost(uint64, tag = "2")]
     pub at_unix_ms: u64,
+    /// When the next point is due, or 0 after a single backup.
+    #[prost(uint64, tag = "3")]
+    pub interval_ms: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReportBackupResponse {}
 /// What a restore needs to resume with the same result.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Restore {
-    /// The name of the point in its target.
-    #[prost(string, tag = "1")]
+    /// A random number other than 0.
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    /// The id of the unfinished restore that this one replaces, or 0.
+    #[prost(fixed64, tag = "2")]
+    pub replaces: u64,
+    /// The name of the point in its target, and the time that the tool takes it to have.
+    #[prost(string, tag = "3")]
     pub point: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "4")]
+    pub point_unix_ms: u64,
     /// Keys that expire before this time are left out. In milliseconds since the Unix epoch, or 0 to keep all.
-    #[prost(uint64, tag = "2")]
+    #[prost(uint64, tag = "5")]
     pub expired_before_unix_ms: u64,
+    /// Whether damaged files are left out.
+    #[prost(bool, tag = "6")]
+    pub is_salvage: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BeginRestoreRequest {
@@ -5636,6 +5702,38 @@ pub struct BeginRestoreResponse {
     /// The state of this cluster, without the tokens of its users.
     #[prost(message, optional, tag = "2")]
     pub cluster: ::core::option::Option<Cut>,
+    /// The nodes that have responded. Only after a dry run.
+    #[prost(message, repeated, tag = "3")]
+    pub nodes: ::prost::alloc::vec::Vec<NodeRoom>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeRoom {
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub engine: ::prost::alloc::string::String,
+    /// The free disk space above storage.disk_reserve.
+    #[prost(uint64, tag = "3")]
+    pub free_bytes: u64,
+    /// The partitions of which the node has a replica.
+    #[prost(uint32, repeated, tag = "4")]
+    pub partitions: ::prost::alloc::vec::Vec<u32>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClearPartitionRequest {
+    #[prost(uint32, tag = "1")]
+    pub partition: u32,
+    #[prost(uint64, tag = "2")]
+    pub generation: u64,
+    /// Empty in the first call.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub start_key: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClearPartitionResponse {
+    /// Where the next call starts. Not set after the last record.
+    #[prost(bytes = "bytes", optional, tag = "1")]
+    pub next_key: ::core::option::Option<::prost::bytes::Bytes>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ImportRecordsRequest {
@@ -5644,6 +5742,7 @@ pub struct ImportRecordsRequest {
     #[prost(uint64, tag = "2")]
     pub generation: u64,
     /// The import takes effect only if the partition's import position equals `after`, and replaces it with `position`.
+    /// Positions that start with the byte 0 belong to ClearPartition.
     #[prost(bytes = "bytes", tag = "3")]
     pub after: ::prost::bytes::Bytes,
     #[prost(bytes = "bytes", tag = "4")]
@@ -5659,9 +5758,10 @@ pub struct ImportRecordsRequest {
 pub struct ImportRecordsResponse {}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct FinishRestoreRequest {
-    #[prost(string, tag = "1")]
-    pub point: ::prost::alloc::string::String,
-    /// The clusters whose backup targets this one may use from now on. Up to 64.
+    /// The id of the restore.
+    #[prost(fixed64, tag = "1")]
+    pub restore: u64,
+    /// The clusters whose backup targets this one may take over. Up to 64.
     #[prost(string, repeated, tag = "2")]
     pub ancestors: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// A user is skipped if its name is taken.
@@ -5834,7 +5934,7 @@ pub mod backup_client {
                 .insert(GrpcMethod::new("rushkv.v1.Backup", "LeaseTarget"));
             self.inner.unary(req, path, codec).await
         }
-        /// Records that the backup of a cut is stored and verified.
+        /// Records that a point is stored and verified, or that the last such point of a target can no longer be restored.
         pub async fn report_backup(
             &mut self,
             request: impl tonic::IntoRequest<super::ReportBackupRequest>,
@@ -5859,7 +5959,7 @@ pub mod backup_client {
                 .insert(GrpcMethod::new("rushkv.v1.Backup", "ReportBackup"));
             self.inner.unary(req, path, codec).await
         }
-        /// Closes a cluster without keys to its clients. Repeat the call to resume. Like the next two calls, it also needs the
+        /// Closes a cluster without keys to its clients. Repeat the call to resume. Like the next three calls, it also needs the
         /// rule "write *".
         pub async fn begin_restore(
             &mut self,
@@ -5883,6 +5983,31 @@ pub mod backup_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("rushkv.v1.Backup", "BeginRestore"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Removes some of the records that a replaced restore has left in a partition. Fails after the partition's first import.
+        pub async fn clear_partition(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ClearPartitionRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ClearPartitionResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::codec::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/rushkv.v1.Backup/ClearPartition",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("rushkv.v1.Backup", "ClearPartition"));
             self.inner.unary(req, path, codec).await
         }
         /// Stores records in a closed partition. Repeating the last call has no effect.
@@ -5973,7 +6098,7 @@ pub mod backup_server {
             tonic::Response<super::LeaseTargetResponse>,
             tonic::Status,
         >;
-        /// Records that the backup of a cut is stored and verified.
+        /// Records that a point is stored and verified, or that the last such point of a target can no longer be restored.
         async fn report_backup(
             &self,
             request: tonic::Request<super::ReportBackupRequest>,
@@ -5981,13 +6106,21 @@ pub mod backup_server {
             tonic::Response<super::ReportBackupResponse>,
             tonic::Status,
         >;
-        /// Closes a cluster without keys to its clients. Repeat the call to resume. Like the next two calls, it also needs the
+        /// Closes a cluster without keys to its clients. Repeat the call to resume. Like the next three calls, it also needs the
         /// rule "write *".
         async fn begin_restore(
             &self,
             request: tonic::Request<super::BeginRestoreRequest>,
         ) -> std::result::Result<
             tonic::Response<super::BeginRestoreResponse>,
+            tonic::Status,
+        >;
+        /// Removes some of the records that a replaced restore has left in a partition. Fails after the partition's first import.
+        async fn clear_partition(
+            &self,
+            request: tonic::Request<super::ClearPartitionRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ClearPartitionResponse>,
             tonic::Status,
         >;
         /// Stores records in a closed partition. Repeating the last call has no effect.
@@ -6306,6 +6439,51 @@ pub mod backup_server {
                     };
                     Box::pin(fut)
                 }
+                "/rushkv.v1.Backup/ClearPartition" => {
+                    #[allow(non_camel_case_types)]
+                    struct ClearPartitionSvc<T: Backup>(pub Arc<T>);
+                    impl<
+                        T: Backup,
+                    > tonic::server::UnaryService<super::ClearPartitionRequest>
+                    for ClearPartitionSvc<T> {
+                        type Response = super::ClearPartitionResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ClearPartitionRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Backup>::clear_partition(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ClearPartitionSvc(inner);
+                        let codec = crate::proto::codec::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/rushkv.v1.Backup/ImportRecords" => {
                     #[allow(non_camel_case_types)]
                     struct ImportRecordsSvc<T: Backup>(pub Arc<T>);
@@ -6445,6 +6623,8 @@ pub struct ClusterSettings {
     pub replicas: u32,
     #[prost(uint32, tag = "3")]
     pub partitions: u32,
+    #[prost(bool, tag = "4")]
+    pub awaits_restore: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Member {

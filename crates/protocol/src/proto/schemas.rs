@@ -8,6 +8,7 @@ static BATCH_WRITE_REQUEST: Schema = Schema { name: "BatchWriteRequest", fields:
 static BEGIN_RESTORE_REQUEST: Schema = Schema { name: "BeginRestoreRequest", fields: &[(1, Some(&RESTORE)), (2, None), (3, None)] };
 static CHANGE: Schema = Schema { name: "Change", fields: &[(1, None), (2, None), (3, None), (4, None), (5, None), (6, None), (7, None), (8, None), (9, None), (10, None), (11, None)] };
 static CHECK_CONSISTENCY_REQUEST: Schema = Schema { name: "CheckConsistencyRequest", fields: &[(1, None)] };
+static CLEAR_PARTITION_REQUEST: Schema = Schema { name: "ClearPartitionRequest", fields: &[(1, None), (2, None), (3, None)] };
 static COMPACT_REQUEST: Schema = Schema { name: "CompactRequest", fields: &[(1, None)] };
 static CONDITION: Schema = Schema { name: "Condition", fields: &[(1, None), (2, None), (8, None), (9, None), (3, None), (4, None), (5, None), (6, None), (7, Some(&UNCHANGED))] };
 static CONTROL_MOVES_REQUEST: Schema = Schema { name: "ControlMovesRequest", fields: &[(1, None), (2, None), (3, None)] };
@@ -20,7 +21,7 @@ static IDENTIFY_REQUEST: Schema = Schema { name: "IdentifyRequest", fields: &[] 
 static IMPORT_RECORDS_REQUEST: Schema = Schema { name: "ImportRecordsRequest", fields: &[(1, None), (2, None), (3, None), (4, None), (5, None), (6, Some(&CHANGE))] };
 static INFO_REQUEST: Schema = Schema { name: "InfoRequest", fields: &[] };
 static JOIN_REQUEST: Schema = Schema { name: "JoinRequest", fields: &[(1, None)] };
-static LEASE_TARGET_REQUEST: Schema = Schema { name: "LeaseTargetRequest", fields: &[(1, None), (2, None), (3, None)] };
+static LEASE_TARGET_REQUEST: Schema = Schema { name: "LeaseTargetRequest", fields: &[(1, None), (4, None), (2, None), (3, None)] };
 static LEAVE_REQUEST: Schema = Schema { name: "LeaveRequest", fields: &[(1, None)] };
 static LIST_AUDIT_LOG_REQUEST: Schema = Schema { name: "ListAuditLogRequest", fields: &[] };
 static LIST_MOVES_REQUEST: Schema = Schema { name: "ListMovesRequest", fields: &[] };
@@ -34,8 +35,8 @@ static PRECONDITION: Schema = Schema { name: "Precondition", fields: &[(1, None)
 static PUT_REQUEST: Schema = Schema { name: "PutRequest", fields: &[(1, None), (2, None), (3, Some(&PRECONDITION)), (4, None), (5, None), (6, None), (7, None)] };
 static READ_CHANGES_REQUEST: Schema = Schema { name: "ReadChangesRequest", fields: &[(1, Some(&COPY_POSITION)), (2, None), (3, None)] };
 static REMOVE_USER_REQUEST: Schema = Schema { name: "RemoveUserRequest", fields: &[(1, None)] };
-static REPORT_BACKUP_REQUEST: Schema = Schema { name: "ReportBackupRequest", fields: &[(1, None), (2, None)] };
-static RESTORE: Schema = Schema { name: "Restore", fields: &[(1, None), (2, None)] };
+static REPORT_BACKUP_REQUEST: Schema = Schema { name: "ReportBackupRequest", fields: &[(1, None), (2, None), (3, None), (4, Some(&VERIFIED_POINT)), (5, None)] };
+static RESTORE: Schema = Schema { name: "Restore", fields: &[(1, None), (2, None), (3, None), (4, None), (5, None), (6, None)] };
 static REVOKE_TOKEN_REQUEST: Schema = Schema { name: "RevokeTokenRequest", fields: &[(1, None), (2, None)] };
 static SAVED_TOKEN: Schema = Schema { name: "SavedToken", fields: &[(1, None), (2, None), (3, None)] };
 static SAVED_USER: Schema = Schema { name: "SavedUser", fields: &[(1, None), (2, None), (3, Some(&SAVED_TOKEN))] };
@@ -50,6 +51,7 @@ static TXN_REQUEST: Schema = Schema { name: "TxnRequest", fields: &[(1, Some(&CO
 static TXN_SCAN: Schema = Schema { name: "TxnScan", fields: &[(1, None), (2, None), (3, None), (4, None), (5, None), (6, None)] };
 static UNCHANGED: Schema = Schema { name: "Unchanged", fields: &[(1, None), (2, None), (3, None), (4, None), (5, None)] };
 static UNFENCE_REQUEST: Schema = Schema { name: "UnfenceRequest", fields: &[(1, None)] };
+static VERIFIED_POINT: Schema = Schema { name: "VerifiedPoint", fields: &[(1, None), (2, None), (3, None)] };
 static WATCH_REQUEST: Schema = Schema { name: "WatchRequest", fields: &[(1, None), (2, None), (3, None), (4, None), (5, None), (6, None), (7, None), (8, None)] };
 static WATCH_TOPOLOGY_REQUEST: Schema = Schema { name: "WatchTopologyRequest", fields: &[] };
 static WRITE_OPERATION: Schema = Schema { name: "WriteOperation", fields: &[(1, Some(&PUT_REQUEST)), (2, Some(&DELETE_REQUEST)), (3, Some(&TOUCH_REQUEST)), (4, Some(&ADD_REQUEST))] };
@@ -94,6 +96,7 @@ fn schema_of<M: 'static>() -> Option<&'static Schema> {
     if TypeId::of::<M>() == TypeId::of::<v1::LeaseTargetRequest>() { return Some(&LEASE_TARGET_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::ReportBackupRequest>() { return Some(&REPORT_BACKUP_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::BeginRestoreRequest>() { return Some(&BEGIN_RESTORE_REQUEST); }
+    if TypeId::of::<M>() == TypeId::of::<v1::ClearPartitionRequest>() { return Some(&CLEAR_PARTITION_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::ImportRecordsRequest>() { return Some(&IMPORT_RECORDS_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::FinishRestoreRequest>() { return Some(&FINISH_RESTORE_REQUEST); }
     None
