@@ -2,6 +2,9 @@
 //!
 //! Anyone who can open it has full access, even if the node requires tokens. Administrators use it to create the first
 //! user, and to regain access after losing a token. Only its file permissions protect it.
+//!
+//! A service has a second socket, on which callers have only the rule `backup`. The packages create its directory, which
+//! gives it the group `rushkv-backup`.
 
 use std::ffi::OsStr;
 use std::fs::{self, Permissions};
@@ -26,6 +29,8 @@ pub struct AdminSocket {
     mode: u32,
     /// Whether the path comes from the configuration.
     is_configured: bool,
+    /// The directory of the socket for backups.
+    backup_dir: Option<PathBuf>,
 }
 
 impl AdminSocket {
@@ -33,12 +38,21 @@ impl AdminSocket {
     /// colons.
     pub fn new(configured: Option<&Path>, runtime_dir: Option<&OsStr>, data_dir: &Path) -> AdminSocket {
         let runtime_dir = runtime_dir.and_then(|dirs| std::env::split_paths(dirs).next());
+        let backup_dir = runtime_dir.as_ref().map(|dir| dir.with_file_name("rushkv-backup"));
         let (path, mode) = match (configured, runtime_dir) {
             (Some(path), _) => (path.to_path_buf(), GROUP_MODE),
             (None, Some(dir)) => (dir.join("rushkv.sock"), GROUP_MODE),
             (None, None) => (data_dir.join("admin.sock"), OWNER_MODE),
         };
-        AdminSocket { path, mode, is_configured: configured.is_some() }
+        AdminSocket { path, mode, is_configured: configured.is_some(), backup_dir }
+    }
+
+    /// Creates the socket for backups if its directory exists. The node works without it.
+    pub async fn listen_for_backups(&self) -> Option<UnixListener> {
+        let path = self.backup_dir.as_ref().filter(|dir| dir.is_dir())?.join("rushkv.sock");
+        let failed =
+            |error: &io::Error| warn!(path = %path.display(), %error, "failed to listen for local backups");
+        bind(&path, GROUP_MODE).await.inspect_err(failed).ok()
     }
 
     /// Creates the socket and starts accepting connections. If the default path can't be used, returns `None` rather

@@ -105,7 +105,9 @@ pub fn start(
         if let Some(Ok(addr)) = plaintext.as_ref().map(TcpListener::local_addr) {
             info!(%addr, "listening for gRPC without TLS: clients act as the user anonymous");
         }
-        let listeners = grpc::Listeners { port, plaintext, local: admin_socket.listen().await? };
+        let local_backup = admin_socket.listen_for_backups().await;
+        let listeners =
+            grpc::Listeners { port, plaintext, local: admin_socket.listen().await?, local_backup };
         let served = grpc::serve(listeners, node, metrics, options, stopped(stop)).await;
         served.map_err(|error| format!("the gRPC server failed: {error}"))
     };

@@ -68,7 +68,7 @@ impl Origin {
             Caller::User(session) => {
                 Actor { token: session.login.token, ..Actor::named(&session.login.user.name) }
             }
-            Caller::LocalAdministrator(user_id) => Actor::local(*user_id),
+            Caller::LocalAdministrator(user_id) | Caller::LocalBackup(user_id) => Actor::local(*user_id),
             Caller::Node => Actor::secret_holder(),
             Caller::Anyone | Caller::Unidentified => Actor::named(ANONYMOUS),
         };
@@ -98,6 +98,8 @@ pub(in crate::api) enum Caller {
     Node,
     /// The administrator of this machine, with the ID of the local user. Has full access.
     LocalAdministrator(u32),
+    /// The backup service of this machine, with the ID of the local user. Has only the rule `backup`.
+    LocalBackup(u32),
     User(Arc<Session>),
     /// A client that was not identified, because its call needs no rights, such as a health check. Has no access to
     /// keys.
@@ -114,7 +116,11 @@ impl Caller {
     pub fn login(&self) -> Option<&Login> {
         match self {
             Caller::User(session) => Some(&session.login),
-            Caller::Anyone | Caller::Node | Caller::LocalAdministrator(_) | Caller::Unidentified => None,
+            Caller::Anyone
+            | Caller::Node
+            | Caller::LocalAdministrator(_)
+            | Caller::LocalBackup(_)
+            | Caller::Unidentified => None,
         }
     }
 
@@ -122,6 +128,7 @@ impl Caller {
     pub fn may(&self, action: Action) -> bool {
         match self {
             Caller::Anyone | Caller::Node | Caller::LocalAdministrator(_) => true,
+            Caller::LocalBackup(_) => action == Action::Backup,
             Caller::User(session) => session.login.user.rules.allow(action),
             Caller::Unidentified => false,
         }
@@ -148,6 +155,8 @@ impl Caller {
     fn check(&self, action: Action, is_allowed: impl FnOnce(&Rules) -> bool, keys: Keys<'_>) -> Result<()> {
         let session = match self {
             Caller::Anyone | Caller::Node | Caller::LocalAdministrator(_) => return Ok(()),
+            Caller::LocalBackup(_) if action == Action::Backup => return Ok(()),
+            Caller::LocalBackup(_) => return Err(Error::new(Reason::PermissionDenied, ONLY_BACKUPS)),
             Caller::Unidentified => return Err(Error::new(Reason::Unauthenticated, NO_TOKEN)),
             Caller::User(session) => session,
         };
@@ -196,7 +205,9 @@ impl Caller {
     pub fn share<'a>(&'a self, connection: &'a Connection) -> &'a Arc<Share> {
         match self {
             Caller::User(session) => &session.share,
-            Caller::Anyone | Caller::Node | Caller::LocalAdministrator(_) => &connection.share,
+            Caller::Anyone | Caller::Node | Caller::LocalAdministrator(_) | Caller::LocalBackup(_) => {
+                &connection.share
+            }
             Caller::Unidentified => connection.probes(),
         }
     }
@@ -207,7 +218,10 @@ impl Caller {
         match self {
             Caller::User(session) => Some(Credential::Token(session.clone())),
             Caller::Node => Some(Credential::Secret(stopping.clone())),
-            Caller::Anyone | Caller::LocalAdministrator(_) | Caller::Unidentified => None,
+            Caller::Anyone
+            | Caller::LocalAdministrator(_)
+            | Caller::LocalBackup(_)
+            | Caller::Unidentified => None,
         }
     }
 }
@@ -240,6 +254,8 @@ impl Credential {
 pub(in crate::api) fn connection_closing() -> Error {
     Error::new(Reason::ShuttingDown, "the node is closing this connection")
 }
+
+const ONLY_BACKUPS: &str = "this socket is only for backups; use the socket for administrators, or a token";
 
 const NO_TOKEN: &str =
     "the call has no token; to create a user with a token, run: rushkvctl user add NAME --allow RULE";
@@ -450,7 +466,7 @@ impl Authenticator {
         match remote {
             Remote::Client => self.mode == Mode::Secured,
             Remote::Anonymous => self.mode != Mode::Open,
-            Remote::Node | Remote::Local(_) | Remote::Unknown => false,
+            Remote::Node | Remote::Local(_) | Remote::LocalBackup(_) | Remote::Unknown => false,
         }
     }
 
@@ -484,6 +500,7 @@ impl Authenticator {
             (_, Remote::Local(user_id), Mode::Open) | (None, Remote::Local(user_id), _) => {
                 Caller::LocalAdministrator(user_id)
             }
+            (_, Remote::LocalBackup(user_id), _) => Caller::LocalBackup(user_id),
             (_, _, Mode::Open) => Caller::Anyone,
             // Ignore the token: it was sent without encryption, so others may have read it.
             (_, Remote::Anonymous, _) => Caller::User(self.session(None, connection)?),

@@ -36,6 +36,8 @@ pub(in crate::api) enum Remote {
     Anonymous,
     /// A program on the same machine that uses the Unix socket, with the ID of its user.
     Local(u32),
+    /// Like [`Remote::Local`], on the socket for backups.
+    LocalBackup(u32),
     /// A client or a node that does not use TLS. Since it may be a node, all calls are allowed. A secured node does not
     /// accept such connections.
     Unknown,

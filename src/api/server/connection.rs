@@ -85,9 +85,10 @@ pub(super) async fn serve(
     }
 }
 
-/// Serves one connection to the Unix socket until it closes.
+/// Serves one connection to a Unix socket until it closes. `remote` takes the ID of the local user.
 pub(super) async fn serve_local(
     stream: UnixStream,
+    remote: fn(u32) -> Remote,
     dispatch: Arc<Dispatch>,
     stopping: watch::Receiver<bool>,
 ) {
@@ -95,7 +96,7 @@ pub(super) async fn serve_local(
     let deadline = Instant::now() + dispatch.options.handshake;
     let mut stream: AnyStream = Box::new(stream);
     if let Some(start) = read_start(&mut stream, deadline, &dispatch, &stopping).await {
-        let state = Connection::new(&dispatch.pools, (Remote::Local(peer.uid()), None), false, None);
+        let state = Connection::new(&dispatch.pools, (remote(peer.uid()), None), false, None);
         serve_requests(stream, start, state, dispatch, stopping).await;
     }
 }

@@ -48,11 +48,13 @@ pub struct Listeners {
     pub plaintext: Option<TcpListener>,
     /// The socket for the administrators of this machine.
     pub local: Option<UnixListener>,
+    /// The socket for the backup service of this machine.
+    pub local_backup: Option<UnixListener>,
 }
 
 impl From<TcpListener> for Listeners {
     fn from(port: TcpListener) -> Listeners {
-        Listeners { port, plaintext: None, local: None }
+        Listeners { port, plaintext: None, local: None, local_backup: None }
     }
 }
 
@@ -81,7 +83,7 @@ pub(in crate::api) async fn serve_with<N: ControlPlane>(
     options: Options,
     shutdown: impl Future<Output = ()> + Send,
 ) -> io::Result<()> {
-    let Listeners { port, plaintext, local } = listeners;
+    let Listeners { port, plaintext, local, local_backup } = listeners;
     let health = health::Health::new(node.clone()).await;
     services.add_for_clients(node.clone(), &health, &metrics)?;
     let dispatch = Arc::new(Dispatch::new(node, services, metrics, options)?);
@@ -102,13 +104,12 @@ pub(in crate::api) async fn serve_with<N: ControlPlane>(
             None => 0,
         }
     };
-    let accept_local = async {
-        if let Some(listener) = local {
-            local_socket::serve(listener, dispatch.clone(), stopping.clone()).await;
-        }
-    };
+    let accept_local = local_socket::serve(local, Remote::Local, dispatch.clone(), stopping.clone());
+    let accept_backup =
+        local_socket::serve(local_backup, Remote::LocalBackup, dispatch.clone(), stopping.clone());
     let accept_port = accept(port, Remote::Unknown, &dispatch, stopping.clone());
-    let ((), on_port, on_plaintext, ()) = tokio::join!(shutdown, accept_port, accept_plaintext, accept_local);
+    let ((), on_port, on_plaintext, (), ()) =
+        tokio::join!(shutdown, accept_port, accept_plaintext, accept_local, accept_backup);
     let unfinished = on_port + on_plaintext;
     if unfinished > 0 {
         tracing::warn!(

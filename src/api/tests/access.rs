@@ -524,7 +524,7 @@ async fn local_administrators_need_no_token() {
     let local = UnixListener::bind(&socket).unwrap();
     let tokens = watch::Sender::new(index([user("reader", &["read *"], &token, None)]));
     let node = Fake { tls: Some(node_tls(dir.path(), None)), tokens, ..Fake::default() };
-    let server = Server::start_with_socket(Options::default(), node, Some(local)).await;
+    let server = Server::start_with_sockets(Options::default(), node, Some(local), None).await;
     let endpoint = Endpoint::from_shared(format!("unix:{}", socket.display())).unwrap();
     let channel = endpoint.connect().await.unwrap();
     let mut client = KvClient::new(channel.clone());
@@ -550,4 +550,24 @@ async fn a_condition_in_the_metadata_is_not_ignored() {
     request.metadata_mut().insert("if-match", "*".parse().unwrap());
     let mut client = KvClient::connect(format!("http://{}", server.address)).await.unwrap();
     assert_eq!(client.put(request).await.unwrap_err().code(), Code::InvalidArgument);
+}
+
+#[tokio::test]
+async fn the_socket_for_backups_gives_no_other_right() {
+    let dir = tempfile::tempdir().unwrap();
+    let socket = dir.path().join("backup.sock");
+    let listener = UnixListener::bind(&socket).unwrap();
+    let node = Fake { tls: Some(node_tls(dir.path(), None)), ..Fake::default() };
+    let _server = Server::start_with_sockets(Options::default(), node, None, Some(listener)).await;
+    let channel =
+        Endpoint::from_shared(format!("unix:{}", socket.display())).unwrap().connect().await.unwrap();
+    let status = KvClient::new(channel.clone()).put(put("k", "v")).await.unwrap_err();
+    assert_status(&status, Code::PermissionDenied, "PERMISSION_DENIED", "no");
+    for method in
+        METHODS.iter().filter(|it| !matches!(it.right, Right::Anyone | Right::AnyUser | Right::Keys))
+    {
+        let response = call(&channel, method.path, Request::new(Vec::new())).await;
+        let is_denied = response.is_err_and(|status| status.code() == Code::PermissionDenied);
+        assert_eq!(is_denied, method.right != Right::Backup, "{}", method.path);
+    }
 }

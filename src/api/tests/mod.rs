@@ -44,18 +44,24 @@ impl Server {
     }
 
     async fn start_node(options: Options, node: Fake) -> Server {
-        Server::start_with_socket(options, node, None).await
+        Server::start_with_sockets(options, node, None, None).await
     }
 
-    /// Starts a server that also accepts connections from local administrators.
-    async fn start_with_socket(options: Options, node: Fake, local: Option<UnixListener>) -> Server {
+    /// Starts a server that also accepts connections from local administrators and backups.
+    async fn start_with_sockets(
+        options: Options,
+        node: Fake,
+        local: Option<UnixListener>,
+        local_backup: Option<UnixListener>,
+    ) -> Server {
         let metrics = Metrics::new();
         let grpc_metrics = metrics::Grpc::register(&metrics.registry).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let for_plaintext = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let plaintext = for_plaintext.local_addr().unwrap();
-        let listeners = grpc::Listeners { port: listener, plaintext: Some(for_plaintext), local };
+        let listeners =
+            grpc::Listeners { port: listener, plaintext: Some(for_plaintext), local, local_backup };
         let node = Arc::new(node);
         let (stop, stopped) = oneshot::channel();
         let shutdown = async {
