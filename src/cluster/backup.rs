@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use crate::error::{Error, Reason, Result, excerpt};
 use crate::meta::{Actor, BackupCommand, Command, Response, Restore, SplitPhase, State};
 use crate::proto::v1::PartitionState;
-use crate::replicas::{ClusterView, Local, RESTORING, refused};
+use crate::replicas::{ClusterView, Local, refused, why_closed};
 use crate::request::Deadline;
 use crate::router::Router;
 use crate::runtime::{self, unix_ms};
@@ -75,8 +75,8 @@ impl Backups {
     /// Answers `Backup.TakeCut`.
     pub async fn cut(&self, dry_run: bool, deadline: Deadline) -> Result<Cut> {
         let metadata = self.view.metadata()?;
-        if metadata.backups.restore.is_some() {
-            return Err(Error::new(Reason::ClusterRefused, RESTORING));
+        if let Some(why) = why_closed(&metadata) {
+            return Err(Error::new(Reason::ClusterRefused, why));
         } else if dry_run {
             return self.describe(metadata, deadline).await;
         }

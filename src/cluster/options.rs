@@ -110,6 +110,8 @@ pub struct BootstrapOptions {
     pub replicas: u32,
     /// Number of partitions. A power of two, or 0 for as many as needed.
     pub partitions: u32,
+    /// Whether a new cluster stays closed until a restore has finished.
+    pub awaits_restore: bool,
     /// The values of all other cluster settings. They may differ between the initial members.
     pub settings: Settings,
 }

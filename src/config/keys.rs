@@ -175,6 +175,10 @@ settings! {
     /// Name of the cluster, shown in tools and dashboards. It must be the same on all nodes.
     "cluster.name" = "rushkv" => cluster_name: String, Kind::Name, Reload::Bootstrap;
 
+    /// Create the cluster closed: it serves no keys until rushkvctl restore has finished, so applications never see it
+    /// empty. It must be the same on all initial nodes, and has no effect on a cluster that exists.
+    "cluster.await_restore" = false => awaits_restore: bool, Kind::Bool, Reload::Bootstrap;
+
     /// Number of replicas of each partition, 1 to 7. It is limited by the number of nodes.
     "cluster.replicas" = 3 => replicas: u32, Kind::Number { min: 1, max: REPLICAS_MAX as u64 }, Reload::Cluster;
 

@@ -35,6 +35,7 @@ impl Config {
                 cluster_name: self.cluster_name.clone(),
                 replicas: self.replicas,
                 partitions: self.partitions,
+                awaits_restore: self.awaits_restore,
                 settings: Settings::from([
                     (Setting::ReplaceAfter, self.replace_after_seconds),
                     (Setting::ScrubInterval, self.scrub_interval_seconds),

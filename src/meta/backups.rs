@@ -20,7 +20,8 @@ pub struct Backups {
     pub verified_at: u64,
     /// For each target, the runner and the time of its last renewal.
     leases: BTreeMap<u64, (String, u64)>,
-    /// While this is set, all partitions are closed.
+    /// Whether the cluster was created closed, and no restore has begun since.
+    pub awaits_restore: bool,
     pub restore: Option<Restore>,
     /// The point of the last finished restore.
     pub restored: Option<String>,
@@ -61,6 +62,11 @@ pub enum BackupCommand {
 }
 
 impl Backups {
+    /// Returns whether all partitions are closed to clients.
+    pub fn is_closed(&self) -> bool {
+        self.awaits_restore || self.restore.is_some()
+    }
+
     pub(super) fn add_ancestor(&mut self, cluster_id: String) {
         self.ancestors.retain(|known| *known != cluster_id);
         self.ancestors.push(cluster_id);
@@ -125,6 +131,7 @@ impl State {
 
     /// Closes or opens all partitions.
     fn set_restore(&mut self, restore: Option<Restore>) {
+        self.backups.awaits_restore = false;
         self.backups.restore = restore;
         self.partitions.values_mut().for_each(|partition| partition.generation += 1);
         self.epoch.0 += 1;

@@ -37,6 +37,8 @@ pub struct CreateCluster {
     pub replicas: u32,
     /// A power of two, or 0 for as many as the members need.
     pub partitions: u32,
+    /// Whether the cluster stays closed until a restore has finished.
+    pub awaits_restore: bool,
     /// The initial members, numbered by [`number_members`](super::number_members).
     pub members: BTreeMap<NodeId, Member>,
 }
@@ -304,6 +306,7 @@ impl State {
         self.cluster_name = form.cluster_name;
         self.version = form.version.max(FIRST_VERSION);
         self.replicas = form.replicas;
+        self.backups.awaits_restore = form.awaits_restore;
         self.members = form.members;
         self.next_number = NodeId(count + 1);
         self.epoch = Epoch(1);

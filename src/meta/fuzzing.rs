@@ -114,6 +114,7 @@ fn form(names: &[&str]) -> CreateCluster {
         version: FIRST_VERSION,
         replicas: 2,
         partitions: 4,
+        awaits_restore: false,
         members,
     }
 }

@@ -206,7 +206,7 @@ impl State {
             return Ok(());
         };
         self.check_not_paused()?;
-        if self.sealed.is_some() || self.backups.restore.is_some() {
+        if self.sealed.is_some() || self.backups.is_closed() {
             return Err("the cluster is being dissolved or restored".into());
         }
         let nodes: Vec<NodeId> =

@@ -38,6 +38,7 @@ fn form(cluster_id: &str, names: &[&str]) -> CreateCluster {
         version: FIRST_VERSION,
         replicas: 3,
         partitions: 16,
+        awaits_restore: false,
         members: number_members(names.iter().map(|name| member(name))),
     }
 }

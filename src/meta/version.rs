@@ -143,6 +143,7 @@ mod tests {
             version: FIRST_VERSION,
             replicas: 3,
             partitions: 4,
+            awaits_restore: false,
             members: number_members(["a", "b", "c"].map(member)),
         };
         state.apply(Command::CreateCluster(form)).unwrap();

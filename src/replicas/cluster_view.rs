@@ -20,8 +20,18 @@ use crate::types::{Epoch, GroupId, NodeId, PartitionId};
 /// apply it after the next heartbeat.
 pub(crate) const APPLY_TIMEOUT: Duration = Duration::from_millis(500);
 
-pub(crate) const RESTORING: &str = "the cluster is being restored from a backup, and serves no keys; if rushkvctl restore \
-    was interrupted, run it again";
+/// Returns why a cluster serves no keys, if it is closed.
+pub(crate) fn why_closed(state: &meta::State) -> Option<&'static str> {
+    if state.backups.awaits_restore {
+        return Some(
+            "the cluster was created with cluster.await_restore, and serves no keys until rushkvctl restore has finished",
+        );
+    }
+    state.backups.is_closed().then_some(
+        "the cluster is being restored from a backup, and serves no keys; if rushkvctl restore was interrupted, run it \
+         again",
+    )
+}
 
 /// Keys in the metadata of errors, which tell the calling node why a member does not answer as one.
 pub(crate) const NO_CLUSTER_YET: &str = "no_cluster_yet";
@@ -230,8 +240,8 @@ impl ClusterView {
         partition: PartitionId,
         keys: impl Iterator<Item = &'a Bytes>,
     ) -> Error {
-        if self.cluster().is_some_and(|cluster| cluster.state.backups.restore.is_some()) {
-            return refused(RESTORING).with(HAS_HINT, true);
+        if let Some(why) = self.cluster().and_then(|cluster| why_closed(&cluster.state)) {
+            return refused(why).with(HAS_HINT, true);
         }
         let mut holders = keys.filter_map(|key| self.locate(key).ok()).map(|(_, holder)| holder);
         match holders.find(|holder| *holder != partition) {

@@ -43,7 +43,7 @@ use crate::request::{Consistency, Deadline};
 use crate::supervisor::Supervisor;
 use crate::types::{GroupId, LogId, LogKey, PartitionId, ReplicaId};
 use crate::{kv, wal};
-pub(crate) use cluster_view::{APPLY_TIMEOUT, IN_OTHER_CLUSTER, NO_CLUSTER_YET, RESTORING};
+pub(crate) use cluster_view::{APPLY_TIMEOUT, IN_OTHER_CLUSTER, NO_CLUSTER_YET, why_closed};
 pub use cluster_view::{Cluster, ClusterView};
 use copy_rate::CopyRate;
 use disk_space::Disk;

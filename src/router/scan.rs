@@ -44,7 +44,9 @@ impl Router {
             match self.scan_all(&cluster, generations, &query, deadline).await {
                 Err(error)
                     if (is_worth_repeating(&error) || error.reason == Reason::Moved)
-                        && Instant::now() + PAUSE < retry_until =>
+                        && Instant::now() + PAUSE < retry_until
+                        // A restore takes long, and the client should learn why it waits.
+                        && !cluster.state.backups.is_closed() =>
                 {
                     tokio::time::sleep(PAUSE).await;
                 }

@@ -76,6 +76,7 @@ pub(crate) async fn start(dir: &Path, metrics: &Registry) -> Arc<Node> {
             cluster_name: "test".into(),
             replicas: 1,
             partitions: 2,
+            awaits_restore: false,
             settings: meta::Settings::default(),
         },
         disk_reserve_bytes: 0,

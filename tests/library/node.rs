@@ -38,6 +38,7 @@ fn options(dir: &Path, engine: Kind) -> Options {
             cluster_name: "test".into(),
             replicas: 3,
             partitions: 4,
+            awaits_restore: false,
             settings: Settings::default(),
         },
         disk_reserve_bytes: 0,

@@ -103,6 +103,7 @@ impl TestNode {
                 cluster_name: "test".into(),
                 replicas: 3,
                 partitions,
+                awaits_restore: false,
                 settings: Settings::default(),
             },
             disk_reserve_bytes: 0,

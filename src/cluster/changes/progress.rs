@@ -185,6 +185,7 @@ mod tests {
             version: crate::meta::FIRST_VERSION,
             replicas: 3,
             partitions: 1,
+            awaits_restore: false,
             members: number_members(["a", "b", "c", "d"].map(member)),
         };
         let mut state = State::default();

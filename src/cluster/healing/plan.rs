@@ -279,7 +279,7 @@ impl View<'_> {
     fn bytes_to_split(&self, id: PartitionId, leaders: &Leaders<'_>, load: &Load) -> Result<u64, String> {
         if self.state.is_paused() {
             return Err(PAUSED.into());
-        } else if self.state.backups.restore.is_some() {
+        } else if self.state.backups.is_closed() {
             return Err("the cluster is being restored".into());
         }
         let (_, copies) = leaders.get(&id).ok_or_else(|| without_majority(id))?;

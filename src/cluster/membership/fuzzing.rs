@@ -38,7 +38,8 @@ fn peer_state(name: &str, cluster_id: &str) -> v1::PeerState {
         disk_id: name.repeat(2),
         ..Default::default()
     };
-    let settings = v1::ClusterSettings { cluster_name: "n".into(), replicas: 3, partitions: 4 };
+    let settings =
+        v1::ClusterSettings { cluster_name: "n".into(), replicas: 3, partitions: 4, awaits_restore: false };
     let members = if cluster_id.is_empty() { vec![] } else { vec![node.clone()] };
     v1::PeerState {
         node: Some(node),

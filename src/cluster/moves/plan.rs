@@ -296,7 +296,7 @@ pub fn missing_range(
         generation,
         revision_base: if crate::runtime::injected!(BaseNotRaised) { 0 } else { state.revision_base },
         etag_seed: state.etag_seed(),
-        is_open: state.backups.restore.is_none(),
+        is_open: !state.backups.is_closed(),
         child: state.splits.get(&partition).copied().filter(is_switching).map(|split| split.child.0),
     };
     let is_allowed = state.allows(kv::Command::Assign(range).needed_version()).is_ok();

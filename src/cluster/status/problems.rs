@@ -324,13 +324,7 @@ impl ClusterStatus {
             Problem::new(kinds::EXPIRY_INDEX_CORRUPTED, message).in_partitions([id])
         });
         let of_port = self.port_problems.get().map(|port| port.problems()).unwrap_or_default();
-        let is_restoring = self.view.cluster().is_some_and(|it| it.state.backups.restore.is_some());
-        let restore = is_restoring.then(|| {
-            Problem::new(
-                kinds::CLUSTER_RESTORING,
-                "the cluster is being restored from a backup, and serves no keys",
-            )
-        });
+        let restore = self.view.cluster().and_then(|cluster| restore_problem(&cluster.state.backups));
         let of_cluster = restore.into_iter().chain(self.split_mismatches());
         let reads = self.replicas.all().into_iter().filter_map(|(id, replica)| read_failure(id, &replica));
         self.security
@@ -407,6 +401,15 @@ impl ClusterStatus {
         };
         state.absent.iter().filter_map(problem).collect()
     }
+}
+
+fn restore_problem(backups: &crate::meta::Backups) -> Option<Problem> {
+    if backups.awaits_restore {
+        let message = "the cluster was created with cluster.await_restore, and serves no keys";
+        return Some(Problem::new(kinds::CLUSTER_AWAITS_RESTORE, message));
+    }
+    let message = "the cluster is being restored from a backup, and serves no keys";
+    backups.is_closed().then(|| Problem::new(kinds::CLUSTER_RESTORING, message))
 }
 
 #[cfg(test)]

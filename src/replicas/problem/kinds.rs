@@ -144,6 +144,13 @@ pub const MOVES_PAUSED: Kind = Kind {
     fix: "to continue, use rushkvctl moves resume",
 };
 
+pub const CLUSTER_AWAITS_RESTORE: Kind = Kind {
+    reason: "CLUSTER_AWAITS_RESTORE",
+    severity: Severity::Critical,
+    title: "The cluster waits for its restore",
+    fix: "run rushkvctl restore URL; for an empty cluster, start with new data directories, and without the setting",
+};
+
 pub const CLUSTER_RESTORING: Kind = Kind {
     reason: "CLUSTER_RESTORING",
     severity: Severity::Critical,

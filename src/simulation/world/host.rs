@@ -183,6 +183,7 @@ impl Host {
             cluster_name: CLUSTER_ID.into(),
             replicas: REPLICAS,
             partitions: PARTITIONS,
+            awaits_restore: false,
             settings: [(Setting::ReplaceAfter, self.replace_after.as_secs())].into(),
         };
         let settings = ClusterSettings::new(&local, router.clone(), configured, 1);

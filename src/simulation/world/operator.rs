@@ -47,6 +47,7 @@ pub async fn bootstrap_with(nodes: u32, replicas: u32, partitions: u32) {
         version: meta::FIRST_VERSION,
         replicas,
         partitions,
+        awaits_restore: false,
         members,
     };
     change(NodeId(1), &Command::CreateCluster(form), REQUEST_TIMEOUT).await.unwrap();

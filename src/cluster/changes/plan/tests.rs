@@ -32,6 +32,7 @@ fn cluster(names: &[&str]) -> State {
         version: FIRST_VERSION,
         replicas: 3,
         partitions: 16,
+        awaits_restore: false,
         members: number_members(names.iter().map(|name| member(name))),
     };
     let mut state = State::default();

@@ -58,6 +58,7 @@ impl Model {
             version: FIRST_VERSION,
             replicas: 3,
             partitions,
+            awaits_restore: false,
             members: number_members(members),
         };
         let mut state = State::default();

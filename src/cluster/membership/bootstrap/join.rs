@@ -98,6 +98,7 @@ impl Membership {
             cluster_name: wanted.cluster_name.clone(),
             replicas: wanted.replicas,
             partitions: wanted.partitions,
+            awaits_restore: wanted.awaits_restore,
         }
     }
 
@@ -262,6 +263,7 @@ impl Membership {
             version,
             replicas: settings.replicas,
             partitions: settings.partitions,
+            awaits_restore: settings.awaits_restore,
             members: members.collect(),
         }
     }

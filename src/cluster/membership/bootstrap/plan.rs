@@ -317,6 +317,9 @@ fn differing_settings(me: &v1::PeerState, other: &v1::PeerState) -> Option<Strin
         let show = |count: u32| crate::meta::Setting::Partitions.show(count.into());
         return Some(differs("partitions", &show(mine.partitions), &show(theirs.partitions)));
     }
+    if mine.awaits_restore != theirs.awaits_restore {
+        return Some(differs("await_restore", &mine.awaits_restore, &theirs.awaits_restore));
+    }
     None
 }
 
@@ -341,6 +344,7 @@ mod tests {
                 cluster_name: "rushkv".into(),
                 replicas: 3,
                 partitions: 16,
+                awaits_restore: false,
             }),
             seen: seen.iter().map(|name| format!("disk-{name}")).collect(),
             members: vec![v1::Member::default()],

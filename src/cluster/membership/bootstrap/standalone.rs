@@ -276,6 +276,7 @@ mod tests {
             version: crate::meta::FIRST_VERSION,
             replicas: 3,
             partitions: 4,
+            awaits_restore: false,
             members: meta::number_members([member("a")]),
         };
         state.apply(Command::CreateCluster(form)).unwrap();

@@ -268,6 +268,7 @@ mod tests {
             version: crate::meta::FIRST_VERSION,
             replicas: 3,
             partitions: 4,
+            awaits_restore: false,
             members: meta::number_members(members),
         };
         state.apply(meta::Command::CreateCluster(form)).unwrap();
@@ -279,7 +280,12 @@ mod tests {
         let node = v1::Member { name: name.into(), disk_id: format!("disk-{name}"), ..v1::Member::default() };
         v1::PeerState {
             node: Some(node.clone()),
-            settings: Some(v1::ClusterSettings { cluster_name: "rushkv".into(), replicas: 3, partitions: 4 }),
+            settings: Some(v1::ClusterSettings {
+                cluster_name: "rushkv".into(),
+                replicas: 3,
+                partitions: 4,
+                awaits_restore: false,
+            }),
             cluster_id: "own".into(),
             members: vec![node],
             ..v1::PeerState::default()

@@ -159,6 +159,7 @@ fn state(names: &[&str]) -> State {
         version: crate::meta::FIRST_VERSION,
         replicas: 3,
         partitions: 4,
+        awaits_restore: false,
         members,
     };
     state.apply(Command::CreateCluster(form)).unwrap();
