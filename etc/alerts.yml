@@ -213,14 +213,17 @@ groups:
           description: "A scrub should finish once a day. Without it, corrupted records are only found when they are read."
           runbook_url: https://github.com/rushkv/rushkv/blob/main/docs/operations/alerts.md#rushkvscruboverdue
 
-      # This suits daily backups. With rushkvctl backup run, you can lower the age to a few minutes.
+      # The interval is that of rushkvctl backup run, or a day. A backup that is dated in the future counts as overdue.
       - alert: RushKVBackupOverdue
         expr: |
-          time() - max by (job) (rushkv_cluster_backup_timestamp_seconds) > 25 * 3600
-          and max by (job) (rushkv_node_keys) > 0
-        for: 1h
+          (
+            min by (job) (abs(time() - rushkv_cluster_backup_timestamp_seconds) - 1.05 * rushkv_cluster_backup_interval_seconds) > 120
+            and max by (job) (rushkv_node_keys) > 0
+          )
+          or max by (job) (rushkv_cluster_backup_failing_targets) > 0
+        for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "The cluster {{ $labels.job }} has no backup from the last day"
+          summary: "The cluster {{ $labels.job }} has no recent backup that can be restored"
           description: "Replicas do not protect against deleted keys, or against the loss of the whole cluster."
           runbook_url: https://github.com/rushkv/rushkv/blob/main/docs/operations/alerts.md#rushkvbackupoverdue

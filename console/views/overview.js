@@ -38,7 +38,7 @@ function draw({ info, nodes, partitions, tolerated_failures }) {
     Keys: isComplete ? number(keys) : "unknown",
     Data: isComplete ? size(sum(partitions, (it) => it.data_bytes)) : "unknown",
     Disk: `${size(log + sum(nodes, (it) => it.engine_disk_bytes))}, of which ${size(log)} is reserved for the log`,
-    Backup: info.backup_at_unix_ms > 0 ? `${duration(session.updatedAt - info.backup_at_unix_ms)} old` : "none",
+    Backup: backup(info, session.updatedAt),
   });
   return [
     h(
@@ -67,3 +67,9 @@ function draw({ info, nodes, partitions, tolerated_failures }) {
 }
 
 export const overview = () => withOverview("Overview", draw);
+
+/** Describes the newest backup. */
+function backup({ backup_at_unix_ms: at, problems }, now) {
+  if (problems.some((it) => it.reason === "BACKUP_FAILING")) return "failing";
+  return at > 0 ? `${duration(Math.max(0, now - at))} old` : "none";
+}

@@ -105,6 +105,7 @@ pub const METHODS: &[Method] = {
         row("/rushkv.RushKV/Leave",                    Admin,       Write, Small, Calls,     Unary),
         row("/rushkv.RushKV/Put",                      Keys,        Write, Small, Calls,     Unary),
         row("/rushkv.v1.Backup/BeginRestore",          ChangeUsers, Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Backup/ClearPartition",        ChangeUsers, Write, Small, Calls,     Unary),
         row("/rushkv.v1.Backup/FinishRestore",         ChangeUsers, Write, Small, Calls,     Unary),
         row("/rushkv.v1.Backup/ImportRecords",         ChangeUsers, Write, Small, Calls,     Unary),
         row("/rushkv.v1.Backup/LeaseTarget",           Backup,      Write, Small, Calls,     Unary),
@@ -200,7 +201,8 @@ mod tests {
             let is_internal = is_in("/rushkv.v1.Peer/") || is_in("/rushkv.v1.Transport/");
             assert_eq!(*right == Right::Nodes, is_internal, "{path}");
             let changes_users = is_in("/rushkv.v1.Users/") && *effect == Effect::Write;
-            let restores = path.ends_with("Restore") || path.ends_with("/ImportRecords");
+            let restores =
+                ["Restore", "/ClearPartition", "/ImportRecords"].iter().any(|end| path.ends_with(end));
             assert_eq!(*right == Right::ChangeUsers, changes_users || restores, "{path}");
             let has_deadline = matches!(lifetime, Lifetime::Unary | Lifetime::Finite);
             assert!(has_deadline || !matches!(pool, Pool::Calls | Pool::Scans), "{path}");

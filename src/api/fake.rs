@@ -318,6 +318,7 @@ pub(super) fn cluster_info() -> ClusterInfo {
         started_at_unix_ms: 1,
         disk_free_bytes: 2,
         disk_total_bytes: 3,
+        disk_reserve_bytes: 1,
         replica_count: 2,
         leader_count: 2,
         engine_disk_bytes: 4,

@@ -5,16 +5,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::error::{Error, Reason, Result, excerpt};
+use crate::kv::Import;
 use crate::meta::{Actor, BackupCommand, Command, Response, Restore, SplitPhase, State};
 use crate::proto::v1::PartitionState;
 use crate::replicas::{ClusterView, Local, refused, why_closed};
 use crate::request::Deadline;
 use crate::router::Router;
 use crate::runtime::{self, unix_ms};
+use crate::types::PartitionId;
 use rushkv_protocol::write::effect::revision_after_loss;
 
 /// A node records each start of a copy, but at most one per reader in this time. A copy starts once for each partition.
@@ -61,7 +64,8 @@ impl Backups {
         if self.readers.lock().get(&reader).is_some_and(|at| at.elapsed() < interval) {
             return Ok(());
         }
-        self.router.change_audited(by, "backup: read all data", Command::RecordOnce, deadline).await?;
+        let action = if starts_copy { "backup: copy all data" } else { "backup: read the users, or changes" };
+        self.router.change_audited(by, action, Command::RecordOnce, deadline).await?;
         if starts_copy {
             // Unlike the audit log, this has the copies that follow each other closely, too.
             tracing::info!(user = by.name, client = by.address, "copy of all data started");
@@ -116,19 +120,57 @@ impl Backups {
         by: &Actor,
         deadline: Deadline,
     ) -> Result<Cut> {
-        self.check_restore(deadline).await?;
+        let before = self.check_restore(deadline).await?;
+        if let Some(replaced) = restore.replaces {
+            match &before.metadata.backups.restore {
+                Some(running) if *running == restore => {}
+                // That restore may have been interrupted before it found the keys of a client.
+                Some(running) if running.id == replaced => check_only_imports(&before, running)?,
+                _ => return Err(ended()),
+            }
+        }
         let revision_base = revision_after_loss(revision_by_clock(), revision_max);
         let begin = BackupCommand::BeginRestore { restore: restore.clone(), revision_base };
         let cut = self.change(begin, &format!("restore {}", restore.point), by, deadline).await?;
         if cut.metadata.backups.restore.as_ref() != Some(&restore) {
-            return Err(Error::new(Reason::ClusterRefused, "another caller has ended this restore"));
+            return Err(ended());
         }
         // Each caller sees the same keys here, so nobody has imported anything if there are some.
-        if let Err(error) = check_only_imports(&cut) {
-            self.change(BackupCommand::AbortRestore(restore), "restore aborted", by, deadline).await?;
+        if let Err(error) = check_only_imports(&cut, &restore) {
+            self.change(BackupCommand::AbortRestore(restore.id), "restore aborted", by, deadline).await?;
             return Err(error);
         }
         Ok(cut)
+    }
+
+    /// Answers `Backup.ClearPartition`. Returns where the next call starts.
+    pub async fn clear(
+        &self,
+        partition: PartitionId,
+        generation: u64,
+        start: Bytes,
+        deadline: Deadline,
+    ) -> Result<Option<Bytes>> {
+        let states = self.router.states(&[(partition, generation)].into(), deadline).await?;
+        let is_clearing =
+            |state: &&PartitionState| state.import_position.first().is_none_or(|byte| *byte == 0);
+        let Some(state) = states.first().filter(is_clearing) else {
+            return Err(Error::new(
+                Reason::ClusterRefused,
+                "the partition has imports; is another restore running?",
+            ));
+        };
+        let (keys, next_key) = self.router.stored_keys(partition, generation, start, deadline).await?;
+        let import = Import {
+            generation,
+            after: state.import_position.clone(),
+            // Each import raises the revision, so this is a new position.
+            position: [&[0], &state.revision.to_be_bytes()[..]].concat().into(),
+            records: keys.into_iter().map(|key| (key, None)).collect(),
+            ..Import::default()
+        };
+        self.router.import(partition, import, deadline).await?;
+        Ok(next_key)
     }
 
     /// Closes or opens the cluster, and waits until all partitions have followed.
@@ -152,8 +194,16 @@ impl Backups {
     }
 }
 
+fn ended() -> Error {
+    Error::new(Reason::ClusterRefused, "another caller has ended this restore")
+}
+
 /// Fails if a closed cluster has keys of clients. In an open one, an import position can also come from a split.
-fn check_only_imports(cut: &Cut) -> Result<()> {
+fn check_only_imports(cut: &Cut, restore: &Restore) -> Result<()> {
+    if restore.replaces.is_some() {
+        // The cluster has been closed since it passed this check.
+        return Ok(());
+    }
     check_empty(cut, cut.partitions.iter().filter(|it| it.import_position.is_empty()))
 }
 

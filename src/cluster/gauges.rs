@@ -46,6 +46,8 @@ pub(crate) struct Gauges {
     members: IntGauge,
     epoch: IntGauge,
     backup_time: IntGauge,
+    backup_interval: IntGauge,
+    backup_failing_targets: IntGauge,
     partitions: IntGauge,
     partitions_wanted: IntGauge,
     has_leader: IntGauge,
@@ -138,7 +140,15 @@ impl Gauges {
             )?,
             backup_time: gauge(
                 "rushkv_cluster_backup_timestamp_seconds",
-                "Unix time of the newest verified backup, or 0 if there is none.",
+                "Unix time of the newest verified backup, or 0 if there is none or it was lost.",
+            )?,
+            backup_interval: gauge(
+                "rushkv_cluster_backup_interval_seconds",
+                "Time after the newest backup at which the next one is due: --point-every, or a day.",
+            )?,
+            backup_failing_targets: gauge(
+                "rushkv_cluster_backup_failing_targets",
+                "Backup targets whose newest point can't be restored.",
             )?,
             partitions: gauge("rushkv_cluster_partitions", "Partitions that serve keys.")?,
             partitions_wanted: gauge(
@@ -224,7 +234,11 @@ impl Gauges {
         set(&self.epoch, epoch);
         set(&self.partitions, state.map_or(0, |state| state.generations().len() as u64));
         set(&self.partitions_wanted, state.map_or(0, |state| state.partitions_wanted.into()));
-        set(&self.backup_time, state.map_or(0, |state| state.backups.verified_at / 1000));
+        let backup = state.and_then(|state| state.backups.newest());
+        set(&self.backup_time, backup.map_or(0, |point| point.at / 1000));
+        let interval = backup.map(|point| point.interval_ms / 1000).filter(|seconds| *seconds > 0);
+        set(&self.backup_interval, interval.unwrap_or(86_400));
+        set(&self.backup_failing_targets, state.map_or(0, |state| state.backups.problems().count() as u64));
         let meta = local_member.map(|local_member| (local_member.meta.key(), local_member.meta.status()));
         let has_leader = meta.as_ref().is_some_and(|(_, status)| status.live_leader().is_some());
         set(&self.has_leader, u64::from(has_leader));

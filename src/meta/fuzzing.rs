@@ -154,12 +154,20 @@ pub fn history_seeds() -> Vec<Vec<u8>> {
         Command::ControlMoves(MoveControl::Pause),
         Command::Backup(super::BackupCommand::Lease {
             target: 1,
+            url_hash: 3,
             runner: "r".into(),
             release: false,
             now: 2,
         }),
         Command::Backup(super::BackupCommand::BeginRestore {
-            restore: super::Restore { point: "p".into(), expired_before: 1 },
+            restore: super::Restore {
+                id: 3,
+                replaces: None,
+                point: "p".into(),
+                point_at: 4,
+                expired_before: 1,
+                losses_hash: 5,
+            },
             revision_base: 2,
         }),
     ];

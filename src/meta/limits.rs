@@ -6,11 +6,12 @@
 //! [`super::users`].
 
 use super::audit::{Actor, AuditEntry};
-use super::backups::BackupCommand;
+use super::backups::{BackupCommand, Finding};
 use super::command::{Command, CreateCluster, Join};
 use super::state::{JoinTarget, Member};
 use super::users::{ANONYMOUS, UserChange};
 use crate::access::{Action, Rules};
+use crate::limits::BACKUP_TEXT_BYTES_MAX;
 use crate::limits::{
     ADDRESS_BYTES_MAX, AUDIT_ACTION_BYTES_MAX, ID_BYTES_MAX, MEMBERS_MAX, NAME_BYTES_MAX, PARTITIONS_MAX,
     RULES_BYTES_MAX, RULES_PER_USER_MAX, TOKENS_PER_USER_MAX,
@@ -97,7 +98,7 @@ pub fn check_id(what: &str, id: &str) -> Result<(), String> {
 }
 
 fn check_backup(command: &BackupCommand) -> Result<(), String> {
-    let check_point = |point| check_length("the name of the point", point, ADDRESS_BYTES_MAX);
+    let check_point = |point| check_length("the name of the point", point, BACKUP_TEXT_BYTES_MAX);
     match command {
         BackupCommand::Lease { runner, .. } => check_name("the name of the runner", runner),
         // JSON numbers are exact up to 2^53.
@@ -105,7 +106,7 @@ fn check_backup(command: &BackupCommand) -> Result<(), String> {
             Err(format!("revisions would start at {revision_base}, which is too high; is the clock right?"))
         }
         BackupCommand::BeginRestore { restore, .. } => check_point(&restore.point),
-        BackupCommand::FinishRestore { point, ancestors, users, settings } => {
+        BackupCommand::FinishRestore { ancestors, users, settings, .. } => {
             for user in users {
                 let add = UserChange::Add { rules: user.rules.clone(), token: user.tokens.first().copied() };
                 check_user_change(&user.name, &add)?;
@@ -114,10 +115,17 @@ fn check_backup(command: &BackupCommand) -> Result<(), String> {
                 }
             }
             settings.iter().try_for_each(|(setting, value)| setting.check(*value).map(drop))?;
-            ancestors.iter().try_for_each(|id| check_id("the cluster id", id))?;
-            check_point(point)
+            ancestors.iter().try_for_each(|id| check_id("the cluster id", id))
         }
-        BackupCommand::Verified { .. } | BackupCommand::AbortRestore(_) => Ok(()),
+        BackupCommand::Report { finding: Finding::Verified(verified), .. } => check_point(&verified.point),
+        BackupCommand::Report { finding: Finding::Problem(problem), .. } => {
+            // It is shown on the terminals of operators.
+            if problem.contains(char::is_control) {
+                return Err("the problem contains control characters".into());
+            }
+            check_length("the problem", problem, BACKUP_TEXT_BYTES_MAX)
+        }
+        BackupCommand::AbortRestore(_) => Ok(()),
     }
 }
 

@@ -27,7 +27,7 @@ mod version;
 
 pub use crate::version::{FIRST_VERSION, supported_version};
 pub use audit::{Actor, AuditEntry};
-pub use backups::{BackupCommand, Backups, Restore};
+pub use backups::{BackupCommand, Backups, Finding, Restore, VerifiedPoint};
 pub use codec::{decode_command, decode_response, encode_command};
 pub use command::{Command, CreateCluster, Join, Response};
 pub use limits::{check_bounds, check_id, check_member};

@@ -30,9 +30,7 @@ pub(super) fn set_time(command: &mut Command, now: u64) {
             entry.at = now;
             return set_time(command, now);
         }
-        Command::Backup(
-            BackupCommand::Lease { now: time, .. } | BackupCommand::Verified { now: time, .. },
-        ) => {
+        Command::Backup(BackupCommand::Lease { now: time, .. } | BackupCommand::Report { now: time, .. }) => {
             *time = now;
             return;
         }

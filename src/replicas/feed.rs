@@ -214,7 +214,13 @@ impl Reader<'_> {
     /// Brings the keys that the caller has up to the revision of a new view, and adds the next ones from that view.
     async fn page(&self, bounds: &Bounds, copied: Option<Copied>, rest: Keys) -> Result<Read> {
         rest.check()?;
-        self.confirm().await?;
+        if self.detail == Detail::Stored && copied.is_none() && matches!(bounds, Bounds::Generation(_)) {
+            // A restore finds the records that it replaces in this way, so the partition may be closed. A backup gets no
+            // further than this page then.
+            self.replicas.intact_replica(self.partition, Consistency::Linearizable, self.deadline).await?;
+        } else {
+            self.confirm().await?;
+        }
         let permit = self.replicas.work.start(Kind::Scan, costs::PAGE, self.deadline).await?;
         let (view, mut index) =
             self.replicas.leader_view(self.partition, self.replica, self.deadline).await?;

@@ -33,7 +33,8 @@ impl Replicas {
             return Err(unexpected());
         }
         import.check(&assignment)?;
-        match assignment.is_open {
+        let only_removes = import.records.iter().all(|(_, record)| record.is_none());
+        match assignment.is_open || (only_removes && !import.records.is_empty()) {
             true => self.disk.check_delete()?,
             false => self.disk.check_added(import.bytes())?,
         }

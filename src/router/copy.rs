@@ -1,12 +1,14 @@
 //! Copies stored records out of partitions and into them. `docs/decisions/0047-backups.md` explains the design.
 
+use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
 use super::feed::wire::{cursor_of, with_cursor};
 use super::{PAUSE, Router, Target, is_worth_repeating};
 use crate::error::{Reason, Result};
-use crate::kv::feed::{Change, Child, Cursor, Detail, Read, Stop};
+use crate::kv::feed::{Batch, Change, Child, Cursor, Detail, Query, Read, Stop};
 use crate::kv::{self, Keys};
+use crate::limits::BATCH_OPERATIONS_MAX;
 use crate::meta::CHILD_GENERATION;
 use crate::proto::v1::{self, CopyPosition, ReadChangesRequest, ReadChangesResponse};
 use crate::request::{Deadline, FeedRequest, Routed, Span};
@@ -51,6 +53,26 @@ impl Router {
             next,
             more: batch.stop != Stop::Current,
         })
+    }
+
+    /// Returns as many keys of stored records as one import can remove, and the next key unless these are the last ones.
+    pub(crate) async fn stored_keys(
+        &self,
+        partition: PartitionId,
+        generation: u64,
+        start: Bytes,
+        deadline: Deadline,
+    ) -> Result<(Vec<Bytes>, Option<Bytes>)> {
+        let query = Query::Page { copied: None, rest: Keys { start, ..Keys::default() } };
+        let request =
+            FeedRequest { partition, span: Span::Generation(generation), detail: Detail::Stored, query };
+        let response = until_led(deadline, || self.read_feed(request.clone())).await?;
+        let Read::Batch(Batch { page: Some(page), .. }) = response.read else {
+            return Err(self.view.moved_error(partition, [].iter()));
+        };
+        let mut all = page.records.into_iter().map(|record| record.key);
+        let keys = all.by_ref().take(BATCH_OPERATIONS_MAX).collect();
+        Ok((keys, all.next().or(page.next_key)))
     }
 
     /// Stores records in a closed partition.

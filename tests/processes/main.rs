@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)] // a panic fails the test
 
+mod backup;
 mod bad_input;
 mod cli_node;
 mod cluster;

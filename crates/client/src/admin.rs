@@ -85,9 +85,13 @@ impl Client {
 
     /// Returns the id of the cluster. Unlike [`cluster_info`](Client::cluster_info), this needs no rule.
     pub async fn cluster_id(&self) -> Result<String> {
+        Ok(self.identify().await?.cluster_id)
+    }
+
+    /// Returns who the cluster, the responding node and the caller are. This needs no rule.
+    pub async fn identify(&self) -> Result<v1::IdentifyResponse> {
         let send = |channel, request| async move { cluster_client(channel).identify(request).await };
-        let answer: v1::IdentifyResponse = self.query(v1::IdentifyRequest {}, send).await?;
-        Ok(answer.cluster_id)
+        self.query(v1::IdentifyRequest {}, send).await
     }
 
     /// Returns the plan for a change to the cluster, such as `leave node4`, without applying it.

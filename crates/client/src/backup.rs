@@ -48,6 +48,13 @@ impl Client {
         self.query(request, |channel, it| async move { client(channel).begin_restore(it).await }).await
     }
 
+    pub async fn clear_partition(
+        &self,
+        request: v1::ClearPartitionRequest,
+    ) -> Result<v1::ClearPartitionResponse> {
+        self.query(request, |channel, it| async move { client(channel).clear_partition(it).await }).await
+    }
+
     /// Prefers the leader of the partition that holds `hash`.
     pub async fn import_records(&self, hash: u64, request: &v1::ImportRecordsRequest) -> Result<()> {
         let (deadline, send) =

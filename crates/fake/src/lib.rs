@@ -344,6 +344,7 @@ impl State {
             started_at_unix_ms: 1_700_000_000_000,
             disk_free_bytes: 40 << 30,
             disk_total_bytes: 100 << 30,
+            disk_reserve_bytes: 512 << 20,
             replica_count: 2,
             leader_count: 2,
             engine_disk_bytes: 5 << 20,

@@ -51,6 +51,9 @@ pub const FEED_RESPONSE_BYTES_MAX: usize = 3 * DECODE_BYTES_MAX + BATCH_TOUCHES_
 /// How many of the clusters that it was restored or recovered from a cluster remembers.
 pub const ANCESTORS_MAX: usize = 64;
 
+/// Maximum length in bytes of the name of a point of a backup, and of a reported problem.
+pub const BACKUP_TEXT_BYTES_MAX: usize = 512;
+
 /// Maximum duration of the stream of a watch. The client then resumes it.
 pub const WATCH_DEADLINE_MAX: Duration = Duration::from_hours(365 * 24);
 

@@ -14,10 +14,13 @@ use crate::api::wire::invalid;
 use crate::cluster::backup::Cut;
 use crate::error::{Result, excerpt, to_status};
 use crate::limits::{KEY_BYTES_MAX, check_size};
-use crate::meta::{Actor, BackupCommand, Command, Restore, Setting, Settings, Token, User};
+use crate::meta::{
+    Actor, BackupCommand, Command, Finding, Restore, Setting, Settings, Token, User, VerifiedPoint,
+};
 use crate::node::Node;
 use crate::proto::v1;
 use crate::proto::v1::backup_server::Backup;
+use crate::proto::v1::report_backup_request::Finding as WireFinding;
 use crate::types::PartitionId;
 
 #[derive(Debug)]
@@ -61,8 +64,8 @@ impl Backup for Service {
         request: Request<v1::LeaseTargetRequest>,
     ) -> RpcResult<v1::LeaseTargetResponse> {
         let limit = Clock::of(&request).unary();
-        let v1::LeaseTargetRequest { target, runner, release } = request.into_inner();
-        let lease = Command::Backup(BackupCommand::Lease { target, runner, release, now: 0 });
+        let v1::LeaseTargetRequest { target, url_hash, runner, release } = request.into_inner();
+        let lease = Command::Backup(BackupCommand::Lease { target, url_hash, runner, release, now: 0 });
         respond(
             limit
                 .write(self.node.router.change(&lease, limit.node))
@@ -77,7 +80,15 @@ impl Backup for Service {
     ) -> RpcResult<v1::ReportBackupResponse> {
         let (limit, request) = (Clock::of(&request).unary(), request.into_inner());
         self.node.view.check_cluster_id(&request.cluster_id).map_err(|error| to_status(&error))?;
-        let report = Command::Backup(BackupCommand::Verified { at: request.at_unix_ms, now: 0 });
+        let v1::ReportBackupRequest { target, url_hash, finding, .. } = request;
+        let finding = match finding {
+            Some(WireFinding::Verified(v1::VerifiedPoint { point, at_unix_ms, interval_ms })) => {
+                Finding::Verified(VerifiedPoint { point, at: at_unix_ms, interval_ms })
+            }
+            Some(WireFinding::Problem(problem)) => Finding::Problem(problem),
+            None => return Err(to_status(&invalid("the report has no finding"))),
+        };
+        let report = Command::Backup(BackupCommand::Report { target, url_hash, finding, now: 0 });
         respond(
             limit
                 .write(self.node.router.change(&report, limit.node))
@@ -92,20 +103,36 @@ impl Backup for Service {
     ) -> RpcResult<v1::BeginRestoreResponse> {
         let (limit, by, backups) = (Clock::of(&request).unary(), restorer(&request)?, &self.node.backups);
         let v1::BeginRestoreRequest { restore, revision_max, dry_run } = request.into_inner();
-        let v1::Restore { point, expired_before_unix_ms: expired_before } = restore.unwrap_or_default();
-        let restore = Restore { point, expired_before };
-        let cut = match dry_run {
-            true => limit.read(backups.check_restore(limit.node)).await,
-            false => limit.write(backups.begin_restore(restore, revision_max, &by, limit.node)).await,
+        let begun = match dry_run {
+            true => {
+                limit.read(async { tokio::try_join!(backups.check_restore(limit.node), self.room()) }).await
+            }
+            false => {
+                let restore = restore_from_wire(restore.unwrap_or_default());
+                let cut = limit.write(backups.begin_restore(restore, revision_max, &by, limit.node)).await;
+                cut.map(|cut| (cut, Vec::new()))
+            }
         };
-        respond(cut.map(|cut| {
-            let restore = cut.metadata.backups.restore.clone();
-            let restore =
-                restore.map(|it| v1::Restore { point: it.point, expired_before_unix_ms: it.expired_before });
+        respond(begun.map(|(cut, nodes)| {
+            let restore = cut.metadata.backups.restore.clone().map(restore_to_wire);
             let mut cluster = self.to_wire(cut);
             cluster.users.iter_mut().for_each(|user| user.tokens.clear());
-            v1::BeginRestoreResponse { restore, cluster: Some(cluster) }
+            v1::BeginRestoreResponse { restore, cluster: Some(cluster), nodes }
         }))
+    }
+
+    async fn clear_partition(
+        &self,
+        request: Request<v1::ClearPartitionRequest>,
+    ) -> RpcResult<v1::ClearPartitionResponse> {
+        let (limit, _) = (Clock::of(&request).unary(), restorer(&request)?);
+        let v1::ClearPartitionRequest { partition, generation, start_key } = request.into_inner();
+        let cleared = limit.write(async {
+            check_size("the start key is", start_key.len(), KEY_BYTES_MAX, "bytes")?;
+            self.check_restoring(PartitionId(partition))?;
+            self.node.backups.clear(PartitionId(partition), generation, start_key, limit.node).await
+        });
+        respond(cleared.await.map(|next_key| v1::ClearPartitionResponse { next_key }))
     }
 
     async fn import_records(
@@ -115,12 +142,7 @@ impl Backup for Service {
         let (limit, _, router) = (Clock::of(&request).unary(), restorer(&request)?, &self.node.router);
         let partition = PartitionId(request.get_ref().partition);
         let imported = limit.write(async {
-            let state = self.node.view.metadata()?;
-            if state.backups.restore.is_none() {
-                return Err(crate::replicas::refused("no restore is in progress"));
-            } else if !state.partitions.contains_key(&partition) {
-                return Err(invalid(format!("there is no partition {partition}")));
-            }
+            self.check_restoring(partition)?;
             router.import(partition, request.into_inner().into(), limit.node).await
         });
         respond_routed(router.with_leader(partition, imported.await.map(|()| v1::ImportRecordsResponse {})))
@@ -131,13 +153,13 @@ impl Backup for Service {
         request: Request<v1::FinishRestoreRequest>,
     ) -> RpcResult<v1::FinishRestoreResponse> {
         let (limit, by) = (Clock::of(&request).unary(), restorer(&request)?);
-        let v1::FinishRestoreRequest { point, ancestors, users, settings } = request.into_inner();
+        let v1::FinishRestoreRequest { restore: id, ancestors, users, settings } = request.into_inner();
         let finished = limit.write(async {
             let names: Vec<&str> = users.iter().map(|user| &*user.name).collect();
             let action =
                 excerpt(&format!("restore finished; users in the backup: {}", names.join(","))).to_string();
             let (users, settings) = (users.into_iter().map(user).collect::<Result<_>>()?, parse(&settings)?);
-            let finish = BackupCommand::FinishRestore { point, ancestors, users, settings };
+            let finish = BackupCommand::FinishRestore { id, ancestors, users, settings };
             self.node.backups.change(finish, &action, &by, limit.node).await
         });
         respond(finished.await.map(|_| v1::FinishRestoreResponse {}))
@@ -145,6 +167,32 @@ impl Backup for Service {
 }
 
 impl Service {
+    fn check_restoring(&self, partition: PartitionId) -> Result<()> {
+        let state = self.node.view.metadata()?;
+        if state.backups.restore.is_none() {
+            return Err(crate::replicas::refused("no restore is in progress"));
+        } else if !state.partitions.contains_key(&partition) {
+            return Err(invalid(format!("there is no partition {partition}")));
+        }
+        Ok(())
+    }
+
+    /// Returns the disk space and the partitions of each node that responds.
+    async fn room(&self) -> Result<Vec<v1::NodeRoom>> {
+        let info = self.node.status.cluster_info().await?;
+        let room = |node: &v1::Node| {
+            let has_replica =
+                |it: &&v1::Partition| it.replicas.iter().any(|replica| replica.node == node.name);
+            v1::NodeRoom {
+                node: node.name.clone(),
+                engine: node.engine.clone(),
+                free_bytes: node.disk_free_bytes.saturating_sub(node.disk_reserve_bytes),
+                partitions: info.partitions.iter().filter(has_replica).map(|it| it.id).collect(),
+            }
+        };
+        Ok(info.nodes.iter().filter(|node| node.is_reachable).map(room).collect())
+    }
+
     fn to_wire(&self, Cut { metadata, mut partitions, at_unix_ms }: Cut) -> v1::Cut {
         let token = |token: &Token| v1::SavedToken {
             hash: Bytes::copy_from_slice(token.hash.as_bytes()),
@@ -157,6 +205,11 @@ impl Service {
             tokens: user.tokens.iter().map(token).collect(),
         };
         let ca_hashes = self.node.tls.iter().flat_map(|tls| tls.ca_hashes());
+        let targets = metadata.backups.targets.iter().map(|(&id, target)| v1::BackupTarget {
+            id,
+            url_hash: target.url_hash,
+            point: target.verified().map(|it| it.point.clone()).unwrap_or_default(),
+        });
         partitions.sort_by_key(|partition| partition.first_hash);
         v1::Cut {
             cluster_id: metadata.cluster_id.clone(),
@@ -166,7 +219,31 @@ impl Service {
             users: metadata.users.by_name.values().map(user).collect(),
             settings: self.node.settings.current_settings(),
             ca_hashes: ca_hashes.map(|hash| Bytes::copy_from_slice(&hash)).collect(),
+            metadata_revision: metadata.metadata_revision(),
+            targets: targets.collect(),
         }
+    }
+}
+
+fn restore_from_wire(restore: v1::Restore) -> Restore {
+    Restore {
+        id: restore.id,
+        replaces: Some(restore.replaces).filter(|id| *id != 0),
+        point: restore.point,
+        point_at: restore.point_unix_ms,
+        expired_before: restore.expired_before_unix_ms,
+        losses_hash: restore.losses_hash,
+    }
+}
+
+fn restore_to_wire(restore: Restore) -> v1::Restore {
+    v1::Restore {
+        id: restore.id,
+        replaces: restore.replaces.unwrap_or(0),
+        point: restore.point,
+        point_unix_ms: restore.point_at,
+        expired_before_unix_ms: restore.expired_before,
+        losses_hash: restore.losses_hash,
     }
 }
 

@@ -47,6 +47,7 @@ impl<N: ControlPlane> Cluster for Service<N> {
         let mut response = v1::IdentifyResponse {
             node: self.node.name().into(),
             addresses: self.node.member_addresses().into_iter().collect(),
+            has_secret: self.node.tls().is_some(),
             ..Default::default()
         };
         if let Some(login) = Caller::of(&request).login() {

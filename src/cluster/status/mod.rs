@@ -195,7 +195,7 @@ impl ClusterStatus {
             is_healthy: assessment::is_healthy(&problems),
             problems,
             settings: self.settings.current_settings(),
-            backup_at_unix_ms: state.backups.verified_at,
+            backup_at_unix_ms: state.backups.newest().map_or(0, |point| point.at),
             cluster_url: self.cluster_url().map(|url| url.expose()).unwrap_or_default(),
         };
         Ok(ClusterInfo { summary, nodes, partitions })
@@ -257,6 +257,7 @@ impl ClusterStatus {
         info.started_at_unix_ms = self.router.started_at_unix_ms;
         info.disk_free_bytes = self.replicas.disk.free_bytes();
         info.disk_total_bytes = self.replicas.disk.total_bytes();
+        info.disk_reserve_bytes = self.replicas.disk.reserve_bytes();
         info.replica_count = count(replicas.len());
         info.leader_count = count(led.len());
         info.engine_disk_bytes = self.replicas.store.engine().sizes().map_or(0, |sizes| sizes.disk_bytes);

@@ -188,6 +188,8 @@ impl ClusterStatus {
             let since = self.problem_tracker.since(Subject::Paused);
             problems.push(Problem::new(kinds::MOVES_PAUSED, message).report(&[], since));
         }
+        let backups = cluster.state.backups.problems();
+        problems.extend(backups.map(|problem| Problem::new(kinds::BACKUP_FAILING, problem).report(&[], 0)));
         let led = self.led_groups();
         if self.has_moving_replicas(&led) {
             let since = self.problem_tracker.since(Subject::Moving);

@@ -19,6 +19,7 @@ fn other_commands() -> Vec<Command> {
         partitions: [(partition, replica)].into(),
         revision_base: 4,
     };
+    let report = |finding| Command::Backup(BackupCommand::Report { target: 1, url_hash: 2, finding, now: 3 });
     vec![
         Command::Planned { basis: 1, command: Box::new(Command::CancelLeave(NodeId(2))) },
         Command::CancelLeave(NodeId(2)),
@@ -33,10 +34,11 @@ fn other_commands() -> Vec<Command> {
         Command::ControlMoves(MoveControl::FinishSplit(partition)),
         Command::Approve,
         Command::Record,
-        Command::Backup(BackupCommand::Verified { at: 1, now: 2 }),
-        Command::Backup(BackupCommand::AbortRestore(Restore { point: "p".into(), expired_before: 1 })),
+        report(Finding::Verified(VerifiedPoint { point: "p".into(), at: 4, interval_ms: 5 })),
+        report(Finding::Problem("gone".into())),
+        Command::Backup(BackupCommand::AbortRestore(1)),
         Command::Backup(BackupCommand::FinishRestore {
-            point: "p".into(),
+            id: 1,
             ancestors: vec!["old".into()],
             users: vec![User { name: "app".into(), rules, tokens: Vec::new() }],
             settings: Settings::default(),

@@ -144,6 +144,13 @@ pub const MOVES_PAUSED: Kind = Kind {
     fix: "to continue, use rushkvctl moves resume",
 };
 
+pub const BACKUP_FAILING: Kind = Kind {
+    reason: "BACKUP_FAILING",
+    severity: Severity::Warning,
+    title: "The newest backup can't be restored",
+    fix: "repair the target; backup run then makes a new backup, and its log says how far it is",
+};
+
 pub const CLUSTER_AWAITS_RESTORE: Kind = Kind {
     reason: "CLUSTER_AWAITS_RESTORE",
     severity: Severity::Critical,

@@ -134,7 +134,7 @@ pub async fn restore(seed: u64) {
     let begin = async |it: Process, deadline| {
         it.backups()
             .begin_restore(
-                Restore { point: "p".into(), expired_before: 0 },
+                Restore { id: 1, point: "p".into(), ..Restore::default() },
                 1 << 30,
                 &Actor::local(0),
                 deadline,
@@ -210,7 +210,7 @@ pub async fn restore_ends_as_it_begins() {
     healing::start_nodes(3, false, Duration::ZERO).await;
     let race = async |it: Process, deadline| {
         let (backups, by) = (it.backups(), Actor::local(0));
-        let restore = Restore { point: "p".into(), expired_before: 0 };
+        let restore = Restore { id: 1, point: "p".into(), ..Restore::default() };
         let mut first = Box::pin(backups.begin_restore(restore, 0, &by, deadline));
         // The first caller continues only until its command has taken effect.
         while it.view.metadata()?.backups.restore.is_none() {
@@ -228,5 +228,5 @@ pub async fn restore_ends_as_it_begins() {
 }
 
 fn finish() -> BackupCommand {
-    BackupCommand::FinishRestore { point: "p".into(), ancestors: vec![], users: vec![], settings: [].into() }
+    BackupCommand::FinishRestore { id: 1, ancestors: vec![], users: vec![], settings: [].into() }
 }

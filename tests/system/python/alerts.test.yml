@@ -371,19 +371,42 @@ tests:
           - labels: 'ALERTS{alertname="RushKVScrubOverdue", alertstate="firing", severity="warning", job="rushkv", instance="kv1"}'
             value: 1
 
-  # The second cluster has a recent backup, and the third one has no keys.
-  - name: a backup that is overdue
-    interval: 5m
+  # "rushkv" has no backup, "daily" and "running" have recent ones, and "empty" has no keys. The runner of "stopped" ended
+  # 7 minutes ago, "failing" has a second target with a problem, and "ahead" had a wrong clock.
+  - name: backups that are overdue
+    interval: 1m
     input_series:
-      - {series: 'rushkv_cluster_backup_timestamp_seconds{job="rushkv", instance="kv1"}', values: '0x330'}
-      - {series: 'rushkv_cluster_backup_timestamp_seconds{job="second", instance="kv2"}', values: '0+300x330'}
-      - {series: 'rushkv_cluster_backup_timestamp_seconds{job="third", instance="kv3"}', values: '0x330'}
-      - {series: 'rushkv_node_keys{job="rushkv", instance="kv1"}', values: '1x330'}
-      - {series: 'rushkv_node_keys{job="second", instance="kv2"}', values: '1x330'}
-      - {series: 'rushkv_node_keys{job="third", instance="kv3"}', values: '0x330'}
+      - {series: 'rushkv_cluster_backup_timestamp_seconds{job="rushkv", instance="kv1"}', values: '0x1600'}
+      - {series: 'rushkv_cluster_backup_interval_seconds{job="rushkv", instance="kv1"}', values: '86400x1600'}
+      - {series: 'rushkv_node_keys{job="rushkv", instance="kv1"}', values: '1x1600'}
+      - {series: 'rushkv_cluster_backup_timestamp_seconds{job="daily", instance="kv1"}', values: '0x1439 86400x160'}
+      - {series: 'rushkv_cluster_backup_interval_seconds{job="daily", instance="kv1"}', values: '86400x1600'}
+      - {series: 'rushkv_node_keys{job="daily", instance="kv1"}', values: '1x1600'}
+      - {series: 'rushkv_cluster_backup_timestamp_seconds{job="running", instance="kv1"}', values: '0+60x1600'}
+      - {series: 'rushkv_cluster_backup_interval_seconds{job="running", instance="kv1"}', values: '10x1600'}
+      - {series: 'rushkv_node_keys{job="running", instance="kv1"}', values: '1x1600'}
+      - {series: 'rushkv_cluster_backup_timestamp_seconds{job="empty", instance="kv1"}', values: '0x1600'}
+      - {series: 'rushkv_cluster_backup_interval_seconds{job="empty", instance="kv1"}', values: '86400x1600'}
+      - {series: 'rushkv_node_keys{job="empty", instance="kv1"}', values: '0x1600'}
+      - {series: 'rushkv_cluster_backup_timestamp_seconds{job="stopped", instance="kv1"}', values: '0+60x1590 95400x10'}
+      - {series: 'rushkv_cluster_backup_interval_seconds{job="stopped", instance="kv1"}', values: '10x1600'}
+      - {series: 'rushkv_node_keys{job="stopped", instance="kv1"}', values: '1x1600'}
+      - {series: 'rushkv_cluster_backup_timestamp_seconds{job="failing", instance="kv1"}', values: '0+60x1600'}
+      - {series: 'rushkv_cluster_backup_interval_seconds{job="failing", instance="kv1"}', values: '10x1600'}
+      - {series: 'rushkv_node_keys{job="failing", instance="kv1"}', values: '1x1600'}
+      - {series: 'rushkv_cluster_backup_timestamp_seconds{job="ahead", instance="kv1"}', values: '31536000x1600'}
+      - {series: 'rushkv_cluster_backup_interval_seconds{job="ahead", instance="kv1"}', values: '86400x1600'}
+      - {series: 'rushkv_node_keys{job="ahead", instance="kv1"}', values: '1x1600'}
+      - {series: 'rushkv_cluster_backup_failing_targets{job="failing", instance="kv1"}', values: '0x1590 1x10'}
     promql_expr_test:
       - expr: ALERTS{alertstate="firing"}
-        eval_time: 27h
+        eval_time: 1597m
         exp_samples:
           - labels: 'ALERTS{alertname="RushKVBackupOverdue", alertstate="firing", severity="warning", job="rushkv"}'
+            value: 1
+          - labels: 'ALERTS{alertname="RushKVBackupOverdue", alertstate="firing", severity="warning", job="stopped"}'
+            value: 1
+          - labels: 'ALERTS{alertname="RushKVBackupOverdue", alertstate="firing", severity="warning", job="failing"}'
+            value: 1
+          - labels: 'ALERTS{alertname="RushKVBackupOverdue", alertstate="firing", severity="warning", job="ahead"}'
             value: 1

@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 """Backups as an operator uses them: to real S3 servers and to directories, with everything that can go wrong."""
 
+import base64
 import contextlib
 import datetime
 import json
@@ -8,8 +9,12 @@ import os
 import pathlib
 import shutil
 import signal
+import socket
+import socketserver
+import ssl
 import subprocess
 import tempfile
+import threading
 import time
 
 from harness import REPO, Node, binary, check, finish, free_port, live_node, note, poll, run
@@ -38,7 +43,7 @@ def data(*words, **options):
 
 
 def fails(text, *words, **options):
-    done = ctl(*words, ok=range(1, 7), **options)
+    done = ctl(*words, ok=range(1, 10), **options)
     assert text in done.stderr, done.stderr
 
 
@@ -109,17 +114,19 @@ def disaster(scratch):
             for words in (["create"], ["run"], ["prune", "--keep", "1s"]):
                 fails("has backups of cluster", *root, "backup", *words, url)
             assert states(url) == ["complete", "complete"]
-        with check("after a restore, old URLs work, fencing tokens rise, and the target is usable"):
+        with check("after a restore, old URLs work, fencing tokens rise, and the target can be taken over"):
             fails("may not write", "restore", url, env=user("operator", "admin"))
             user("app", "monitor")
             fails("the user app exists already", *root, "restore", url)
             ctl(*root, "user", "remove", "app")
             for flags in (["--dry-run"], []):
-                assert data(*root, "restore", url, "--at", at, *flags) == {"point": at, "key_count": 1, "expired": 1, "users": ["app", "saver"]}
+                restored = data(*root, "restore", url, "--at", at, *flags)
+                assert {"point": at, "key_count": 1, "expired": 1, "users": ["app", "saver"], "administrators": []}.items() <= restored.items()
             assert cli("scan", "--keys-only") == "long" and 3400 < int(cli("ttl", "long").rstrip("s")) <= 3592
             assert int(cli(*token)) > old_token and "17m" in ctl(*root, "cluster", "settings").stdout
             cli("get", "long", env=former, ok=range(1, 7))
-            ctl("backup", "create", url, env=saver)
+            fails("--take-over", "backup", "create", url, env=saver)
+            ctl("backup", "create", url, "--take-over", env=saver)
             assert len(data("backup", "prune", url, "--keep", "1ms", "--dry-run", env=saver)) == 2
     with live_node() as node, check("--keep-ttl brings expired keys back, and a missing secret is reported"):
         assert "this one has none" in ctl("-s", node.address, "restore", url, "--at", at, "--keep-ttl").stderr
@@ -150,6 +157,56 @@ def slow_target(server):
             runner.says("the buffer is full")
             poll("a gap is listed", lambda: states(url) == ["complete", "gap", "running"], 60)
             ctl("backup", "verify", url)
+
+
+@contextlib.contextmanager
+def listening(handle):
+    """Run `handle` on a thread for each connection to a new port, and return that port."""
+
+    class Handler(socketserver.BaseRequestHandler):
+        def handle(self):
+            with contextlib.suppress(OSError):
+                handle(self.request)
+
+    with socketserver.ThreadingTCPServer(("127.0.0.1", 0), Handler) as server:
+        server.daemon_threads = True
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            yield server.server_address[1]
+        finally:
+            server.shutdown()
+
+
+def slow_link():
+    port = int(os.environ["AWS_ENDPOINT_URL"].rsplit(":", 1)[1])
+
+    def copy(source, sink):
+        with contextlib.suppress(OSError):
+            while chunk := source.recv(8192):
+                time.sleep(len(chunk) / 80_000)
+                sink.sendall(chunk)
+            sink.shutdown(socket.SHUT_WR)
+
+    def relay(client):
+        with socket.create_connection(("127.0.0.1", port)) as server:
+            threading.Thread(target=copy, args=(client, server), daemon=True).start()
+            copy(server, client)
+
+    with live_node() as node, listening(relay) as slow, check("a file that takes over 30 s in each direction is stored and read back"):
+        records = (json.dumps({"key": str(it), "value_base64": base64.b64encode(os.urandom(100_000)).decode()}) for it in range(28))
+        with tempfile.NamedTemporaryFile("w") as file:
+            print(*records, sep="\n", file=file, flush=True)
+            node.cli("import", file.name)
+        ctl("-s", node.address, "backup", "create", "s3://bucket/link", env={"AWS_ENDPOINT_URL": f"http://127.0.0.1:{slow}"})
+
+
+def untrusted_certificate(node, scratch):
+    pem = scratch / "server.pem"
+    run(["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=localhost", "-keyout", pem, "-out", pem])
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(pem)
+    with listening(lambda client: context.wrap_socket(client, server_side=True).close()) as port, check("a certificate error says so"):
+        fails("SSL_CERT_FILE", "-s", node.address, "backup", "create", "s3://bucket/tls", env={"AWS_ENDPOINT_URL": f"https://127.0.0.1:{port}"})
 
 
 def runners(node):
@@ -216,10 +273,14 @@ def main():
     ctl.path = tool_with_s3()
     with tempfile.TemporaryDirectory(dir="/var/tmp") as scratch, live_node() as node:
         scratch = pathlib.Path(scratch)
+        ctl("backup", "generate-key", scratch / "backup.key")
+        os.environ["RUSHKV_BACKUP_KEY_FILE"] = str(scratch / "backup.key")
         with s3("minio", scratch / "minio") as server:
             disaster(scratch)
             repeated_restores()
             slow_target(server)
+            slow_link()
+            untrusted_certificate(node, scratch)
         # This server silently overwrites on "put if absent".
         with s3("rclone", scratch / "rclone"):
             runners(node)

@@ -354,7 +354,8 @@ def _processes(machine):
 
 def backup(node):
     machine = node.machine
-    with check("rushkv-backup.service needs only its URL, and the server can't read its settings"):
+    with check("rushkv-backup.service needs only its key and its URL, and the server can read neither"):
+        machine.run(["rushkvctl", "backup", "generate-key", "/etc/rushkv/backup.key"])
         machine.run(["install", "-d", "-o", "rushkv-backup", "/mnt/backups"])
         machine.run(["sed", "-i", "s|^BACKUP_URL=|&/mnt/backups|", "/etc/rushkv/backup.env"])
         machine.run(["runuser", "-u", "rushkv", "cat", "/etc/rushkv/backup.env"], ok=(1,))
@@ -365,6 +366,21 @@ def backup(node):
         node.systemctl("stop", "rushkv-backup")
         expect(machine.journal("rushkv-backup"), "warning" not in machine.journal("rushkv-backup"))
         machine.run(["runuser", "-u", "rushkv-backup", "rushkvctl", "backup", "verify", "/mnt/backups"])
+        machine.run(["runuser", "-u", "rushkv", "cat", "/etc/rushkv/backup.key"], ok=(1,))
+    with check("the backup service is no administrator, and the audit log names it"):
+        node.systemctl("start", "rushkv-backup")
+        pid = machine.show("rushkv-backup", "MainPID")["MainPID"]
+        own_group = machine.run(["id", "-g", "rushkv-backup"]).stdout.strip()
+        groups = machine.read_proc(pid, "status")["Groups"].split()
+        expect(f"{groups}", set(groups) <= {own_group})
+        node.systemctl("stop", "rushkv-backup")
+        as_service = ["runuser", "-u", "rushkv-backup", "--"]
+        for socket in (SOCKET, "/run/rushkv-backup/rushkv.sock"):
+            machine.run([*as_service, "rushkvctl", "-s", f"unix:{socket}", "user", "add", "mallory", "--allow", "admin"], ok=range(1, 7))
+            machine.run([*as_service, "rushkv-cli", "-s", f"unix:{socket}", "put", "first", "forged"], ok=range(1, 7))
+        machine.run([*as_service, "cat", SECRET], ok=(1,))
+        user = "uid-" + machine.run(["id", "-u", "rushkv-backup"]).stdout.strip()
+        expect(f"{user} is not in the audit log", user in machine.run(["rushkvctl", "audit"]).stdout)
 
 
 def main():

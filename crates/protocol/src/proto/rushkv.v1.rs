@@ -5679,9 +5679,9 @@ pub struct Restore {
     /// Keys that expire before this time are left out. In milliseconds since the Unix epoch, or 0 to keep all.
     #[prost(uint64, tag = "5")]
     pub expired_before_unix_ms: u64,
-    /// Whether damaged files are left out.
-    #[prost(bool, tag = "6")]
-    pub is_salvage: bool,
+    /// A hash of the damaged files that are left out, or 0 if there are none.
+    #[prost(fixed64, tag = "6")]
+    pub losses_hash: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BeginRestoreRequest {

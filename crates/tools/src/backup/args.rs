@@ -1,6 +1,7 @@
 //! Defines the command lines of `rushkvctl backup` and `rushkvctl restore`.
 
 use std::ffi::OsString;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use rushkv_protocol::units;
@@ -8,6 +9,7 @@ use rushkv_protocol::units;
 use crate::terminal::text;
 
 pub const BACKUP_EXAMPLES: &str = "Examples:
+  rushkvctl backup generate-key /etc/rushkv/backup.key
   rushkvctl backup create /mnt/backups/rushkv
   rushkvctl backup run s3://backups/rushkv --keep 7d
   rushkvctl backup list s3://backups/rushkv
@@ -15,7 +17,7 @@ pub const BACKUP_EXAMPLES: &str = "Examples:
 
 create, run and prune need the rule `backup`, which reads all data. The others need no cluster.
 S3 uses AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL.
-A backup never contains the cluster secret. Keep a copy of that file in another place.";
+A backup contains neither its key nor the cluster secret. Keep copies of both in another place.";
 
 pub const RESTORE_EXAMPLES: &str = "Examples:
   rushkvctl restore s3://backups/rushkv
@@ -27,46 +29,66 @@ If a restore is interrupted, run it again.";
 
 #[derive(Debug, Clone, PartialEq, clap::Subcommand)]
 pub enum Command {
-    /// Save the whole cluster as of one instant, while it serves
-    Create {
-        #[command(flatten)]
-        source: Source,
+    /// Create the key that encrypts and authenticates backups
+    GenerateKey {
+        /// The file to create; the other commands use /etc/rushkv/backup.key if it exists
+        file: PathBuf,
     },
+    /// Save the whole cluster as of one instant, while it serves
+    Create(Create),
     /// Back up continuously, and remove old backups
     Run(Run),
     /// List the backups in a target, and the gaps between them
-    List {
-        #[command(flatten)]
-        place: Place,
-    },
+    List(Place),
     /// Show what a restore would bring back
-    Show {
-        #[command(flatten)]
-        point: PointInTime,
-    },
+    Show(PointInTime),
     /// Read all backups, and compare them with the hashes that the cluster computed
-    Verify {
-        #[command(flatten)]
-        place: Place,
-    },
+    Verify(Place),
     /// Remove old and incomplete backups, but never the newest intact one
-    Prune {
-        #[command(flatten)]
-        place: Place,
-        /// Keep all points that are younger than this: 12h, 7d
-        #[arg(long, value_name = "TIME", value_parser = text::with_unit)]
-        keep: Duration,
-        /// Only list the backups that would be removed
-        #[arg(long)]
-        dry_run: bool,
-    },
+    Prune(Prune),
 }
 
-#[derive(Debug, Clone, PartialEq, clap::Args)]
+#[derive(Debug, Clone, Default, PartialEq, clap::Args)]
 pub struct Place {
     /// A directory, or s3://BUCKET/PREFIX
     #[arg(value_name = "URL")]
     pub target: String,
+    #[command(flatten)]
+    pub key: KeyArgs,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, clap::Args)]
+pub struct KeyArgs {
+    /// The backup key [default: $RUSHKV_BACKUP_KEY_FILE, or /etc/rushkv/backup.key if it exists]
+    #[arg(long, value_name = "FILE")]
+    pub key_file: Option<PathBuf>,
+    /// Use no key, even on a secured cluster: whoever has access to the target can read and forge backups
+    #[arg(long, conflicts_with = "key_file")]
+    pub no_key: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, clap::Args)]
+pub struct Create {
+    #[command(flatten)]
+    pub source: Source,
+    /// Make this the target of this cluster, which was restored or recovered, and lock the old cluster out
+    #[arg(long)]
+    pub take_over: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, clap::Args)]
+pub struct Prune {
+    #[command(flatten)]
+    pub place: Place,
+    /// Keep all points up to this long before the newest one: 12h, 7d
+    #[arg(long, value_name = "TIME", value_parser = text::with_unit)]
+    pub keep: Duration,
+    /// Only list the backups that would be removed
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Don't ask before removing more than half of the backups
+    #[arg(long, short = 'y')]
+    pub yes: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, clap::Args)]
@@ -93,13 +115,16 @@ pub struct Run {
     pub point_every: Duration,
 }
 
-#[derive(Debug, Clone, PartialEq, clap::Args)]
+#[derive(Debug, Clone, Default, PartialEq, clap::Args)]
 pub struct PointInTime {
     #[command(flatten)]
     pub place: Place,
     /// Use the last point up to this time: 2026-12-24T18:00:00Z, or 10m for ten minutes ago [default: the newest]
     #[arg(long, value_name = "TIME", value_parser = text::past)]
     pub at: Option<u64>,
+    /// Use only the points of this backup
+    #[arg(long, value_name = "NAME")]
+    pub backup: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, clap::Args)]
@@ -115,6 +140,15 @@ pub struct Restore {
     /// Continue if users of the backup exist already; their old tokens then stay invalid
     #[arg(long, conflicts_with = "prefix")]
     pub keep_users: bool,
+    /// Leave out damaged files, say which keys may be missing or outdated, and exit with 9
+    #[arg(long)]
+    pub salvage: bool,
+    /// Discard an unfinished restore instead of resuming it
+    #[arg(long, conflicts_with = "prefix")]
+    pub replace: bool,
+    /// Continue although the disks seem too small; values that compress well need less than the estimate
+    #[arg(long, conflicts_with = "prefix")]
+    pub ignore_space: bool,
     /// Put the missing keys with this prefix back into a running cluster, as ordinary writes
     #[arg(long)]
     pub prefix: Option<OsString>,
@@ -124,6 +158,9 @@ pub struct Restore {
     /// Also replace the keys that exist
     #[arg(long, requires = "prefix")]
     pub overwrite: bool,
+    /// Don't ask before overwriting from a point that is more than a day older than --at
+    #[arg(long, short = 'y')]
+    pub yes: bool,
 }
 
 fn rate(text: &str) -> Result<u64, String> {

@@ -2,7 +2,7 @@
 //! limit and for the upload. Changes never do, because the nodes keep them only for seconds.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -15,11 +15,14 @@ use rushkv_protocol::proto::v1::{Cut, ReadChangesRequest, TakeCutRequest};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
-use super::catalog::{self, Catalog, PointName};
+use super::catalog::Catalog;
+use super::format::Point;
+use super::names::{BackupName, PointName, Position, TargetId};
 use super::recorder::{Output, Recorder};
 use super::target::Target;
+use super::timeline::CLOCK_TOLERANCE_MS;
 use super::upload::{self, Upload};
-use super::{PATIENCE, Result, is_transient, patiently, prune, refused};
+use super::{PATIENCE, Result, is_transient, patiently, random, refused};
 use crate::terminal::{Fault, text};
 
 /// If more bytes wait for the upload, the backup ends. Pages wait above a quarter of this.
@@ -62,11 +65,12 @@ impl Setup {
 
 pub struct Capture {
     pub setup: Setup,
-    pub name: String,
+    pub name: BackupName,
     pub cluster: Cut,
     /// The newest point that is stored and verified.
     pub newest: Mutex<Option<PointName>>,
-    pub may_have_point: AtomicBool,
+    /// The newest point whose file may exist.
+    pub attempted: Mutex<Option<(PointName, Point)>>,
     pub buffered_bytes: AtomicUsize,
 }
 
@@ -79,23 +83,43 @@ struct Schedule {
 }
 
 impl Capture {
-    /// Claims a name in the target.
-    pub async fn begin(setup: Setup) -> Result<Capture> {
+    /// Claims a name in the target, which must have the id if one is given. With `take_over`, it may belong to another cluster so far.
+    pub async fn begin(setup: Setup, id: Option<TargetId>, take_over: bool) -> Result<Capture> {
+        let target = &setup.target;
+        // In this order, the cluster is at least as far as each point.
+        let catalog = Catalog::read(target, None).await?;
         let cluster = super::describe(&setup.client).await?;
-        let (name, target) = (catalog::new_backup(&cluster)?, &setup.target);
-        Catalog::read_own(target, &cluster).await?;
-        target.put(&catalog::marker(&name), "This backup is running, or was killed.\n".into()).await?;
-        // Of two clusters that start at the same moment, at least one sees the other now.
-        if let Err(fault) = Catalog::read_own(target, &cluster).await {
-            return target.delete(&catalog::marker(&name)).await.and(Err(fault));
+        let identity = &catalog.identity;
+        id.map_or(Ok(()), |id| identity.check_id(id))?;
+        let claim = match identity
+            .claim_for(&cluster)
+            .and_then(|it| check_history(&catalog, &cluster, it.term).map(|()| it))
+        {
+            Err(_) if take_over => identity.take_over(&cluster)?,
+            claim => claim?,
+        };
+        if identity.claim.is_none() && cluster.targets.iter().any(|known| known.url_hash == target.url_hash())
+        {
+            setup.note(format!("warning: the earlier backups in {target} are gone; if it is not mounted, this one is not there either"));
         }
-        setup.bar.set_length(cluster.partitions.iter().map(|state| state.data_bytes).sum());
+        if cluster.at_unix_ms.abs_diff(text::unix_ms()) > CLOCK_TOLERANCE_MS {
+            let (theirs, own) = (text::time(cluster.at_unix_ms), text::time(text::unix_ms()));
+            setup.note(format!(
+                "warning: it is {theirs} in the cluster, but {own} on this machine; check the clocks"
+            ));
+        }
+
+        identity.establish(target, &claim).await?;
+        let name = BackupName::new(&target.key, &cluster, claim.target, claim.term, random()? as u32);
+        target.create_directory(name.as_str()).await?;
+        target.write(&name.marker(&target.key), &()).await?;
+        setup.bar.set_length(super::data_bytes(&cluster));
         Ok(Capture {
             setup,
             name,
             cluster,
             newest: Mutex::default(),
-            may_have_point: false.into(),
+            attempted: Mutex::default(),
             buffered_bytes: 0.into(),
         })
     }
@@ -103,22 +127,6 @@ impl Capture {
     pub async fn run(&self) -> Result<()> {
         let (queue, uploads) = mpsc::channel(BUFFER_FILES);
         tokio::try_join!(self.read(queue), upload::run(self, uploads)).map(drop)
-    }
-
-    /// Marks the backup as finished, or frees its space if it has no point. If this fails, `prune` does it later.
-    pub async fn end(&self) {
-        let target = &self.setup.target;
-        let end = async {
-            if self.may_have_point.load(Relaxed) {
-                return target.delete(&catalog::marker(&self.name)).await;
-            }
-            let own =
-                Catalog::read(target).await?.backups.into_iter().find(|backup| backup.name == self.name);
-            prune::remove(target, &own.unwrap_or_default()).await
-        };
-        if let Err(fault) = end.await {
-            self.setup.note(format!("warning: {fault}"));
-        }
     }
 
     async fn read(&self, queue: mpsc::Sender<Upload>) -> Result<()> {
@@ -231,5 +239,22 @@ impl Capture {
             )));
         }
         Ok(())
+    }
+}
+
+/// Fails if the cluster is behind its own backups, as after its disks were reset to a snapshot. Its new points would count
+/// as older than those.
+fn check_history(catalog: &Catalog, cluster: &Cut, term: u32) -> Result<()> {
+    let is_ahead = |point: &PointName| {
+        point.backup.term == term && point.position.revisions > Position::of(cluster).revisions
+    };
+    match catalog.timeline.0.last() {
+        Some(newest) if is_ahead(&newest.name) => Err(refused(format!(
+            "the point {} in {} has writes that this cluster does not have; if the cluster was reset on purpose, run \
+             rushkvctl backup create --take-over; if it is a copy, use another directory or prefix",
+            newest.time(),
+            catalog.target
+        ))),
+        _ => Ok(()),
     }
 }

@@ -2,23 +2,35 @@
 //!
 //! A *target* holds backups. A *backup* is a sequence of *segments*: first a copy of all partitions, then their changes. A
 //! *point* says that the first segments add up to a cut of the cluster.
+//!
+//! - Writing: [`create`] or the [`runner`] starts a [`capture`], which reads the cluster. The [`recorder`] orders the
+//!   responses, [`upload`] stores them, and [`report`] tells the cluster.
+//! - Reading: [`identity`] says which target this is, the [`catalog`] what it holds, and the [`timeline`] in which order.
+//!   [`inspect`], [`prune`] and [`mod@restore`] act on that, once [`verify`] has read the files.
+//! - Files: a [`target`] stores them. [`names`], [`mod@format`] and [`key`] make them impossible to forge.
 
 pub mod args;
 mod capture;
 mod catalog;
+mod create;
 mod format;
+mod identity;
 mod inspect;
-mod prefix;
+mod key;
+mod names;
 mod prune;
 mod recorder;
+mod report;
 mod restore;
 mod runner;
 mod target;
 #[cfg(test)]
 mod tests;
+mod timeline;
 mod upload;
 mod verify;
 
+use std::path::Path;
 use std::time::Duration;
 
 use indicatif::ProgressBar;
@@ -27,7 +39,7 @@ use rushkv_client::error::{Error, Reason};
 use rushkv_protocol::proto::v1;
 use tokio::time::{Instant, sleep};
 
-use crate::terminal::{Common, Fault, Outcome, Printer};
+use crate::terminal::{Common, Fault, Format, Outcome, Printer};
 use args::Command;
 pub use restore::restore;
 use target::Target;
@@ -40,17 +52,45 @@ const PATIENCE: Duration = Duration::from_mins(1);
 /// Runs a command. Those that only read a target create no client, because the cluster may be gone.
 pub async fn run(command: Command, common: &Common, printer: &mut Printer) -> Outcome {
     match command {
-        Command::Create { source } => runner::create(source, common.client()?, printer).await,
-        Command::Run(args) => runner::run(args, common.client()?, printer).await,
-        Command::List { place } => inspect::list(&Target::open(&place.target)?, printer).await,
-        Command::Show { point } => {
-            inspect::show(&Target::open(&point.place.target)?, point.at, printer).await
-        }
-        Command::Verify { place } => inspect::verify(&Target::open(&place.target)?, printer).await,
-        Command::Prune { place, keep, dry_run } => {
-            prune::command(&Target::open(&place.target)?, &common.client()?, keep, dry_run, printer).await
-        }
+        Command::GenerateKey { file } => generate_key(&file, printer),
+        Command::Create(args) => create::create(args, common.client()?, printer).await,
+        Command::Run(args) => Box::pin(runner::run(args, common.client()?, printer)).await,
+        Command::List(place) => inspect::list(&Target::open(&place)?, printer).await,
+        Command::Show(point) => inspect::show(&point, printer).await,
+        Command::Verify(place) => inspect::verify(&Target::open(&place)?, printer).await,
+        Command::Prune(args) => prune::command(args, &common.client()?, printer).await,
     }
+}
+
+fn generate_key(file: &Path, printer: &mut Printer) -> Outcome {
+    key::generate(file)?;
+    let name = file.display().to_string();
+    match printer.format() {
+        Format::Json => printer.json(&serde_json::json!({ "file": name }))?,
+        Format::Table | Format::Plain => printer.line(&format!("created {name}"))?,
+    }
+    printer.flush()?;
+    printer.message(
+        "If you lose this key, you lose the backups. Keep a copy away from the cluster and the target.",
+    );
+    Ok(0)
+}
+
+/// Asks on the terminal whether to go on. Scripts need `--yes` instead.
+fn confirm(printer: &mut Printer, effect: &str) -> Result<()> {
+    match printer.confirm(&format!("{effect}. Continue?"))? {
+        None => Err(Fault::Usage(format!("{effect}; confirm with --yes"))),
+        Some(true) => Ok(()),
+        Some(false) => Err(Fault::Local("not confirmed; nothing was changed".into())),
+    }
+}
+
+fn key_count(cut: &v1::Cut) -> u64 {
+    cut.partitions.iter().map(|partition| partition.key_count).fold(0, u64::saturating_add)
+}
+
+fn data_bytes(cut: &v1::Cut) -> u64 {
+    cut.partitions.iter().map(|partition| partition.data_bytes).fold(0, u64::saturating_add)
 }
 
 /// Describes the cluster without delaying its writes.
@@ -91,8 +131,8 @@ fn refused(message: String) -> Fault {
     Error::new(Reason::ClusterRefused, message).into()
 }
 
-fn random_id() -> Result<String> {
-    getrandom::u64().map(|id| format!("{id:016x}")).map_err(|error| Fault::Local(error.to_string()))
+fn random() -> Result<u64> {
+    getrandom::u64().map_err(|error| Fault::Local(error.to_string()))
 }
 
 /// Returns a bar that disappears when it is dropped.

@@ -8,82 +8,138 @@ use indicatif::ProgressBar;
 use rushkv_client::Client;
 use rushkv_protocol::proto::v1::Cut;
 
-use super::catalog::{self, Backup, Catalog};
+use super::args::Prune;
+use super::catalog::{Backup, Catalog, describe_strangers};
+use super::names::{BackupName, PointName};
+use super::report::Reporter;
 use super::target::Target;
-use super::{Result, bar, describe, verify};
+use super::timeline::{Aging, CLOCK_TOLERANCE_MS};
+use super::{Result, bar, confirm, describe, verify};
 use crate::terminal::table::column;
 use crate::terminal::{Cell, Outcome, Printer, text};
 
+const DELETES_MAX: usize = 16;
+
 #[derive(Debug, Default)]
 pub struct Plan {
+    /// Newest first.
     pub obsolete: Vec<Backup>,
     /// The problem of each damaged backup that was noticed.
-    pub damaged: BTreeMap<String, String>,
+    pub damaged: BTreeMap<BackupName, String>,
 }
 
-pub async fn command(
-    target: &Target,
-    client: &Client,
-    keep: Duration,
-    dry_run: bool,
-    printer: &mut Printer,
-) -> Outcome {
-    let plan = plan(target, &describe(client).await?, keep, &bar(printer, 0, "verifying")).await?;
-    for (name, problem) in &plan.damaged {
-        printer.message(&format!("warning: backup {name} is damaged: {problem}"));
+impl Plan {
+    pub fn warnings(&self, catalog: &Catalog) -> Vec<String> {
+        let damaged =
+            self.damaged.iter().map(|(name, problem)| format!("backup {name} is damaged: {problem}"));
+        let all = damaged.chain(describe_strangers(&catalog.target, &catalog.strangers()));
+        all.map(|warning| format!("warning: {warning}")).collect()
     }
-    for backup in plan.obsolete.iter().filter(|_| !dry_run) {
-        remove(target, backup).await?;
+}
+
+pub async fn command(args: Prune, client: &Client, printer: &mut Printer) -> Outcome {
+    let (target, cluster) = (Target::open(&args.place)?, describe(client).await?);
+    let catalog = Catalog::read(&target, None).await?;
+    let plan = plan(&catalog, &cluster, args.keep, Aging::Dates, &bar(printer, 0, "verifying")).await?;
+    plan.warnings(&catalog).iter().for_each(|warning| printer.message(warning));
+    if !args.dry_run {
+        report_damage(&plan, &catalog, &cluster, client).await?;
+        let complete = |backups: &[Backup]| backups.iter().filter(|it| it.last_point().is_some()).count();
+        let (removed, all) = (complete(&plan.obsolete), complete(&catalog.backups));
+        if 2 * removed > all && !args.yes {
+            let keep = text::rounded(args.keep);
+            confirm(
+                printer,
+                &format!("--keep {keep} removes {removed} of {all} backups; --dry-run lists them"),
+            )?;
+        }
+        for backup in plan.obsolete.iter().rev() {
+            remove(&target, backup).await?;
+        }
     }
     let rows: Vec<_> =
-        plan.obsolete.into_iter().map(|it| vec![it.name.into(), Cell::Size(it.bytes)]).collect();
+        plan.obsolete.iter().map(|it| vec![it.name.as_str().into(), Cell::Size(it.bytes)]).collect();
     printer.message(&format!(
         "Backups that {} removed: {}",
-        if dry_run { "would be" } else { "were" },
+        if args.dry_run { "would be" } else { "were" },
         rows.len()
     ));
     printer.rows(&[column("BACKUP", "backup"), column("SIZE", "total_bytes")], &rows).map(|()| 0)
 }
 
-pub async fn plan(target: &Target, cluster: &Cut, keep: Duration, bar: &ProgressBar) -> Result<Plan> {
-    // One clock that is ahead must not remove anything.
-    let now = cluster.at_unix_ms.min(text::unix_ms());
-    let is_old = |backup: &Backup| {
-        let is_kept = backup.points.last().is_some_and(|it| it.at_unix_ms + keep.as_millis() as u64 >= now);
-        !is_kept && !backup.may_be_running(now)
-    };
-    // One listing can miss both the marker and the point of a backup that finishes meanwhile.
-    let earlier = Catalog::read_own(target, cluster).await?.backups.into_iter().filter(is_old);
-    let earlier: Vec<String> = earlier.map(|backup| backup.name).collect();
-    let is_obsolete = |backup: &Backup| earlier.contains(&backup.name) && is_old(backup);
-    let (mut plan, mut backups) = (Plan::default(), Catalog::read_own(target, cluster).await?.backups);
-    backups.sort_by_key(|backup| backup.points.last().cloned());
-    // From the newest on, keep all backups until one has proved to be intact now.
-    let mut needs_proof = backups.iter().any(|backup| is_obsolete(backup) && !backup.points.is_empty());
-    for backup in backups.into_iter().rev() {
-        if let Some(last) = backup.points.last().filter(|_| needs_proof) {
-            bar.inc_length(last.segments);
-            match verify::backup(target, &backup, bar).await.1 {
-                Ok(()) => needs_proof = false,
-                Err(fault) => drop(plan.damaged.insert(backup.name, fault.to_string())),
+/// Corrects the status of the cluster if the point that it calls verified is in a damaged backup.
+async fn report_damage(plan: &Plan, catalog: &Catalog, cluster: &Cut, client: &Client) -> Result<()> {
+    let Some(id) = catalog.identity.id() else { return Ok(()) };
+    let reporter = Reporter::new(client, cluster, &catalog.target, id);
+    match reporter.verified_in(cluster).and_then(|point| plan.damaged.get(&point.backup)) {
+        Some(problem) => reporter.problem(problem).await,
+        None => Ok(()),
+    }
+}
+
+/// Decides which backups to remove. From the newest on, it keeps all until one has proved to be intact now.
+pub async fn plan(
+    catalog: &Catalog,
+    cluster: &Cut,
+    keep: Duration,
+    aging: Aging,
+    bar: &ProgressBar,
+) -> Result<Plan> {
+    catalog.identity.claim_for(cluster)?;
+    let backups = by_age(catalog, text::milliseconds(keep), aging, [cluster.at_unix_ms, text::unix_ms()]);
+    let mut needs_proof = backups.iter().any(|(backup, is_old)| *is_old && backup.last_point().is_some());
+    let mut plan = Plan::default();
+    for (backup, is_old) in backups {
+        let damage = match backup.last_point() {
+            Some(last) if needs_proof => {
+                bar.inc_length(last.segments);
+                let verdict = verify::backup(&catalog.target, backup, bar).await?;
+                needs_proof = verdict.damage.is_some();
+                verdict.damage
             }
-        } else if is_obsolete(&backup) {
-            plan.obsolete.push(backup);
-        } else if backup.is_damaged(target).await? {
-            plan.damaged.insert(backup.name, "files are missing".into());
-        }
+            _ if is_old => {
+                plan.obsolete.push(backup.clone());
+                None
+            }
+            _ => backup.check(&catalog.target).err().map(|fault| fault.to_string()),
+        };
+        plan.damaged.extend(damage.map(|problem| (backup.name.clone(), problem)));
     }
     Ok(plan)
 }
 
-/// Removes the marker first, so that no point is added, and the points before the segments that they need.
+/// Returns all backups, newest first, and for each whether it is too old to keep. Those without a point come last.
+fn by_age(catalog: &Catalog, keep_ms: u64, aging: Aging, clocks: [u64; 2]) -> Vec<(&Backup, bool)> {
+    // One wrong clock must not remove anything.
+    let now = clocks[0].min(clocks[1]);
+    let may_be_running = |backup: &Backup| clocks.iter().any(|now| backup.may_be_running(*now));
+    // Both the later points and its own date must say that a point is old, unless that date is in the future.
+    let is_old = |point: &PointName, age: u64| {
+        age > keep_ms && (point.at_unix_ms + keep_ms < now || point.at_unix_ms > now + CLOCK_TOLERANCE_MS)
+    };
+    let mut rest: BTreeMap<&BackupName, &Backup> = catalog.backups.iter().map(|it| (&it.name, it)).collect();
+    let mut backups = Vec::new();
+    for (point, age) in catalog.timeline.ages(aging) {
+        backups.extend(rest.remove(&point.name.backup).map(|backup| (backup, is_old(&point.name, age))));
+    }
+    // A directory that has only the files of others stays as it is.
+    backups.extend(rest.into_values().map(|backup| (backup, backup.bytes > 0)));
+    backups.into_iter().map(|(backup, is_old)| (backup, is_old && !may_be_running(backup))).collect()
+}
+
+/// Removes the files of a backup that the key vouches for: the marker first, so that no point is added, and the points
+/// before the segments that they need.
 pub async fn remove(target: &Target, backup: &Backup) -> Result<()> {
-    let marker = catalog::marker(&backup.name);
-    for round in 0..3 {
-        let round_of =
-            |file: &String| if *file == marker { 0 } else { 2 - u8::from(file.ends_with(".point")) };
-        let files = stream::iter(backup.files.iter().rev().filter(|file| round_of(file) == round));
-        files.map(Ok).try_for_each_concurrent(16, |file| target.delete(file)).await?;
+    let (key, forged) = (&target.key, verify::forged_segments(target, backup).await?);
+    let ends = backup.end.iter().map(|point| point.end_file(key));
+    let segments = backup.segments.keys().rev().filter(|number| forged.binary_search(number).is_err());
+    let rounds: [Vec<String>; 3] = [
+        vec![backup.name.marker(key)],
+        ends.chain(backup.points.iter().rev().map(|point| point.file(key))).collect(),
+        segments.map(|number| backup.name.segment(*number)).chain(backup.partial.clone()).collect(),
+    ];
+    for files in &rounds {
+        stream::iter(files).map(Ok).try_for_each_concurrent(DELETES_MAX, |file| target.delete(file)).await?;
     }
     Ok(())
 }

@@ -6,9 +6,7 @@ use std::mem::take;
 
 use rushkv_protocol::proto::v1::{CopyPosition, Cut, PartitionState, ReadChangesResponse};
 
-use super::format::{Frame, Point, Segment};
-
-const SEGMENT_BYTES: usize = 4 << 20;
+use super::format::{Frame, Point, SEGMENT_BYTES, Segment};
 
 /// A cut is abandoned if this many bytes wait for it.
 const HELD_BYTES_MAX: usize = 32 << 20;

@@ -1,5 +1,6 @@
-//! Implements `backup create` and `backup run`.
+//! Implements `backup run`: keeps one backup running while it has the lease, prunes, and keeps the status of the cluster true.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,60 +10,76 @@ use parking_lot::Mutex;
 use rushkv_client::Client;
 use rushkv_client::error::Reason;
 use rushkv_protocol::backoff::Backoff;
-use rushkv_protocol::proto::v1::{LeaseTargetRequest, ReportBackupRequest};
+use rushkv_protocol::proto::v1::{Cut, LeaseTargetRequest, TakeCutRequest};
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
-use xxhash_rust::xxh3::xxh3_64;
 
-use super::args::{Run, Source};
+use super::args::Run;
 use super::capture::{Capture, Setup};
-use super::catalog::{Catalog, PointName};
+use super::catalog::{Backup, Catalog};
+use super::create::{NOTES_MAX, until_signal, with_notes};
+use super::format::Segment;
+use super::identity::Identity;
+use super::names::{BackupName, PointName, TargetId};
+use super::report::Reporter;
 use super::target::Target;
-use super::{Result, bar, describe, inspect, patiently, prune, random_id};
-use crate::terminal::signals::Listener;
-use crate::terminal::{Fault, Outcome, Printer};
+use super::timeline::Aging;
+use super::{Result, describe, key, patiently, prune, random, refused, upload};
+use crate::terminal::{Fault, Outcome, Printer, text};
 
 /// A lease lasts for 30 seconds.
 const LEASE_INTERVAL: Duration = Duration::from_secs(5);
 const PRUNE_INTERVAL: Duration = Duration::from_hours(1);
-const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+const TICK: Duration = Duration::from_millis(200);
 
-pub async fn create(source: Source, client: Client, printer: &mut Printer) -> Outcome {
-    let (target, (notes, unread)) = (Target::open(&source.place.target)?, mpsc::channel(64));
-    let setup =
-        Setup { client, target, rate: source.rate, interval: None, bar: bar(printer, 0, "copying"), notes };
-    let capture = Capture::begin(setup).await?;
-    let work = async {
-        let result = until_signal(capture.run()).await;
-        capture.end().await;
-        result
-    };
-    let result = with_notes(work, unread, &capture.setup.bar, printer).await;
-    capture.setup.bar.finish_and_clear();
-    let point = result?.and(capture.newest.lock().clone());
-    let point = point.ok_or_else(|| Fault::Local("the backup was interrupted".into()))?;
-    inspect::print_point(&capture.setup.target, &point, printer).await?;
-    printer.flush()?;
-    printer.message("The backup is stored and verified.");
-    if !capture.cluster.ca_hashes.is_empty() {
-        printer.message("It does not contain the cluster secret. Keep a copy of that file in another place.");
-    }
-    report(&capture, &point).await.map(|()| 0)
-}
+/// How often the target is checked. That lists all files of one backup.
+const CHECK_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Runners that start together may each give a new target an id. After this time, they all read the same one.
+const SETTLE_TIME: Duration = Duration::from_secs(1);
 
 pub async fn run(args: Run, client: Client, printer: &mut Printer) -> Outcome {
-    let (target, (notes, unread)) = (Target::open(&args.source.place.target)?, mpsc::channel(64));
-    Catalog::read_own(&target, &describe(&client).await?).await?;
+    let (target, cluster) = (Target::open(&args.source.place)?, describe(&client).await?);
+    key::require(&target.key, &args.source.place.key, !cluster.ca_hashes.is_empty())?;
+    let id = match open(&target, &cluster).await {
+        Ok(id) => id,
+        Err(fault) => {
+            // Whatever was at this URL no longer counts as verified.
+            for known in cluster.targets.iter().filter(|it| it.url_hash == target.url_hash()) {
+                Reporter::new(&client, &cluster, &target, known.id).problem(&fault.to_string()).await?;
+            }
+            return Err(fault);
+        }
+    };
     let host = rustix::system::uname()
         .nodename()
         .to_string_lossy()
         .replace(|it: char| !it.is_ascii_alphanumeric(), "-");
-    let runner = format!("{host:.40}.{}.{:.8}", std::process::id(), random_id()?);
-    let lease = LeaseTargetRequest { target: xxh3_64(target.to_string().as_bytes()), runner, release: false };
-    let (rate, interval) = (args.source.rate, Some(args.point_every));
-    let setup = Setup { client, target, rate, interval, bar: ProgressBar::hidden(), notes };
-    let runner = Runner { setup, args, lease, damaged: Mutex::default(), prune_now: Notify::new() };
+    let lease = LeaseTargetRequest {
+        target: id,
+        url_hash: target.url_hash(),
+        runner: format!("{host:.40}.{}.{:08x}", std::process::id(), random()? as u32),
+        release: false,
+    };
+    let (notes, unread) = mpsc::channel(NOTES_MAX);
+    let setup = Setup {
+        client,
+        target,
+        rate: args.source.rate,
+        interval: Some(args.point_every),
+        bar: ProgressBar::hidden(),
+        notes,
+    };
+    let runner = Runner {
+        setup,
+        args,
+        cluster,
+        lease,
+        damaged: Mutex::default(),
+        reported_at: Mutex::new(Instant::now()),
+        prune_now: Notify::new(),
+    };
     let work = async {
         let mut jobs = Vec::new();
         let result = until_signal(runner.run(&mut jobs)).await;
@@ -72,21 +89,44 @@ pub async fn run(args: Run, client: Client, printer: &mut Printer) -> Outcome {
             .client
             .lease_target(LeaseTargetRequest { release: true, ..runner.lease.clone() })
             .await;
-        end_all(jobs.into_iter()).await;
+        end_all(jobs).await;
         result.map(|_| 0)
     };
     with_notes(work, unread, &runner.setup.bar, printer).await
 }
 
+/// Returns the id of the target. It creates one only at a URL that the cluster has not used.
+async fn open(target: &Target, cluster: &Cut) -> Result<TargetId> {
+    let mut identity = Identity::read(target, None).await?;
+    if identity.claim.is_none() {
+        if cluster.targets.iter().any(|known| known.url_hash == target.url_hash()) {
+            return Err(refused(format!(
+                "{target} is missing or empty, but this cluster has made backups there; mount it again; if they are gone, \
+                 start again with rushkvctl backup create"
+            )));
+        }
+        identity.establish(target, &identity.claim_for(cluster)?).await?;
+        sleep(SETTLE_TIME).await;
+        identity = Identity::read(target, None).await?;
+    }
+    let claim = identity.claim_for(cluster)?;
+    identity.establish(target, &claim).await.map(|()| claim.target)
+}
+
 struct Runner {
     setup: Setup,
     args: Run,
+    /// The cluster when the runner started.
+    cluster: Cut,
     lease: LeaseTargetRequest,
-    /// The backups that must not continue, because they have lost or corrupted files.
-    damaged: Mutex<Vec<String>>,
+    /// The problem of each backup that the last prune has found to be damaged.
+    damaged: Mutex<BTreeMap<BackupName, String>>,
+    /// When the newest point was reported, or the lease acquired.
+    reported_at: Mutex<Instant>,
     prune_now: Notify,
 }
 
+/// A backup that is running.
 struct Job {
     capture: Arc<Capture>,
     task: JoinHandle<Result<()>>,
@@ -94,24 +134,49 @@ struct Job {
     reported: Option<PointName>,
 }
 
+/// What the cluster says about the target.
+struct Status {
+    /// The point that was last reported as verified.
+    point: Option<PointName>,
+    /// The problem that was reported since.
+    problem: Option<String>,
+    /// The files that the last check has found to be good.
+    listing: Option<Backup>,
+}
+
+/// The result of a check of the target.
+enum Health {
+    Good,
+    /// The target can't be read. A backup can wait for it.
+    Unreadable(Fault),
+    /// It is another target now, or belongs to another cluster.
+    Foreign(Fault),
+    Damaged(BackupName, Fault),
+}
+
 impl Runner {
+    fn reporter(&self) -> Reporter<'_> {
+        Reporter::new(&self.setup.client, &self.cluster, &self.setup.target, self.lease.target)
+    }
+
     async fn run(&self, jobs: &mut Vec<Job>) -> Result<Infallible> {
-        let mut noted = false;
+        let mut is_noted = false;
         loop {
             if let Some(why) = self.lease().await? {
-                if !std::mem::replace(&mut noted, true) {
+                if !std::mem::replace(&mut is_noted, true) {
                     self.setup.note(format!("standing by: {why}"));
                 }
                 sleep(LEASE_INTERVAL).await;
                 continue;
             }
+            *self.reported_at.lock() = Instant::now();
             tokio::select! {
                 lost = self.keep_lease() => lost?,
                 failed = self.supervise(jobs) => return failed,
-                () = self.prune() => {}
+                () = self.prune_regularly() => {}
             }
-            end_all(jobs.drain(..)).await;
-            noted = false;
+            end_all(std::mem::take(jobs)).await;
+            is_noted = false;
         }
     }
 
@@ -133,76 +198,179 @@ impl Runner {
     /// Keeps one backup running. A new one replaces it only once it has a point, so that there is no gap.
     async fn supervise(&self, jobs: &mut Vec<Job>) -> Result<Infallible> {
         let new_backoff = || Backoff::new(Duration::from_secs(1), Duration::from_mins(5));
-        let (mut backoff, mut start_at) = (new_backoff(), Instant::now());
+        let (mut backoff, mut start_at, mut check_at) = (new_backoff(), Instant::now(), Instant::now());
+        // Until there is a new point, the cluster relies on that of an earlier runner.
+        let cluster = patiently(|| self.setup.client.take_cut(TakeCutRequest { dry_run: true })).await?;
+        let mut status =
+            Status { point: self.reporter().verified_in(&cluster), problem: None, listing: None };
+        let mut may_start = false;
         loop {
-            let is_over =
-                |job: &Job| job.task.is_finished() || self.damaged.lock().contains(&job.capture.name);
-            while let Some(at) = jobs.iter().position(is_over) {
-                end_all(jobs.drain(at..=at)).await;
+            if self.report_points(jobs, &mut status).await? {
+                (backoff, check_at) = (new_backoff(), Instant::now());
+            }
+            let replaced = jobs.iter().rposition(|job| job.reported.is_some()).unwrap_or(0);
+            end_all(jobs.drain(..replaced).collect()).await;
+
+            let mut failed: Vec<Job> = jobs.extract_if(.., |job| job.task.is_finished()).collect();
+            if !failed.is_empty() || Instant::now() >= check_at {
+                let health = self.check(&mut status).await;
+                self.report_health(&health, &mut status).await?;
+                failed.extend(jobs.extract_if(.., |job| health.ends(&job.capture.name)));
+                may_start = matches!(health, Health::Good | Health::Damaged(..));
+                check_at = Instant::now() + CHECK_INTERVAL;
+            }
+            if !failed.is_empty() {
+                end_all(failed).await;
                 start_at = Instant::now() + backoff.fail();
                 // The target may be full.
                 self.prune_now.notify_one();
             }
-            for job in &mut *jobs {
-                let newest = job.capture.newest.lock().clone();
-                let Some(point) = newest.filter(|it| Some(it) != job.reported.as_ref()) else { continue };
-                report(&job.capture, &point).await?;
-                if job.reported.replace(point).is_none() {
-                    self.setup.note(format!(
-                        "full backup {} is stored and verified; following changes",
-                        job.capture.name
-                    ));
-                    self.prune_now.notify_one();
-                    backoff = new_backoff();
-                }
-            }
-            let replaced = jobs.iter().rposition(|job| job.reported.is_some()).unwrap_or(0);
-            end_all(jobs.drain(..replaced)).await;
+
             let is_old = |job: &Job| job.reported.is_some() && job.started.elapsed() >= self.args.full_every;
-            if jobs.iter().all(is_old) && Instant::now() >= start_at {
-                match Capture::begin(self.setup.clone()).await.map(Arc::new) {
-                    Ok(capture) => {
-                        self.setup
-                            .note(format!("starting full backup {} in {}", capture.name, self.setup.target));
-                        let running = capture.clone();
-                        let task = tokio::spawn(async move { running.run().await });
-                        jobs.push(Job { capture, task, started: Instant::now(), reported: None });
-                    }
+            if may_start && jobs.iter().all(is_old) && Instant::now() >= start_at {
+                match self.start().await {
+                    Ok(job) => jobs.push(job),
                     Err(fault) => {
                         self.setup.note(format!("warning: can't start a full backup; trying again: {fault}"));
                         start_at = Instant::now() + backoff.fail();
                     }
                 }
             }
-            sleep(CHECK_INTERVAL).await;
+            sleep(TICK).await;
         }
     }
 
-    async fn prune(&self) {
-        let Setup { target, client, bar, .. } = &self.setup;
-        loop {
-            let prune = async {
-                let plan = prune::plan(target, &describe(client).await?, self.args.keep, bar).await?;
-                for (name, problem) in &plan.damaged {
-                    self.setup.note(format!("warning: backup {name} is damaged: {problem}"));
-                }
-                *self.damaged.lock() = plan.damaged.into_keys().collect();
-                for backup in plan.obsolete {
-                    prune::remove(target, &backup).await?;
-                    self.setup.note(format!("removed backup {}", backup.name));
-                }
-                Result::Ok(())
+    async fn start(&self) -> Result<Job> {
+        // The cluster may have been secured since the runner started.
+        let has_secret = self.setup.client.identify().await?.has_secret;
+        key::require(&self.setup.target.key, &self.args.source.place.key, has_secret)?;
+        let capture = Arc::new(Capture::begin(self.setup.clone(), Some(self.lease.target), false).await?);
+        self.setup.note(format!("starting full backup {} in {}", capture.name, self.setup.target));
+        let running = capture.clone();
+        let task = tokio::spawn(async move { running.run().await });
+        Ok(Job { capture, task, started: Instant::now(), reported: None })
+    }
+
+    /// Reports the new points. Returns whether one is the first of its backup.
+    async fn report_points(&self, jobs: &mut [Job], status: &mut Status) -> Result<bool> {
+        let mut has_first = false;
+        for job in jobs {
+            let newest = job.capture.newest.lock().clone();
+            let Some(point) = newest.filter(|it| Some(it) != job.reported.as_ref()) else { continue };
+            self.reporter().verified(&point).await?;
+            *self.reported_at.lock() = Instant::now();
+            (status.point, status.problem) = (Some(point.clone()), None);
+            if job.reported.replace(point).is_none() {
+                self.setup.note(format!(
+                    "full backup {} is stored and verified; following changes",
+                    job.capture.name
+                ));
+                self.prune_now.notify_one();
+                has_first = true;
+            }
+        }
+        Ok(has_first)
+    }
+
+    /// Checks that the target is still the same, and has all files of the point that counts as verified.
+    async fn check(&self, status: &mut Status) -> Health {
+        let target = &self.setup.target;
+        let identity = match Identity::read(target, None).await {
+            Ok(identity) => identity,
+            Err(fault @ Fault::Local(_)) => return Health::Unreadable(fault),
+            Err(fault) => return Health::Foreign(fault),
+        };
+        let claim =
+            match identity.check_id(self.lease.target).and_then(|()| identity.claim_for(&self.cluster)) {
+                Ok(claim) => claim,
+                Err(fault) => return Health::Foreign(fault),
             };
-            if let Err(fault) = prune.await {
+        if let Err(fault) = identity.establish(target, &claim).await {
+            self.setup.note(format!("warning: {fault}"));
+        }
+        let Some(point) = &status.point else { return Health::Good };
+        match self.check_point(point, &mut status.listing).await {
+            Ok(()) => Health::Good,
+            Err(fault @ Fault::Damage(_)) => Health::Damaged(point.backup.clone(), fault),
+            Err(fault) => Health::Unreadable(fault),
+        }
+    }
+
+    /// Reads only the segments that have changed since the last good listing, and then replaces that.
+    async fn check_point(&self, point: &PointName, listing: &mut Option<Backup>) -> Result<()> {
+        let target = &self.setup.target;
+        if let Some(problem) = self.damaged.lock().get(&point.backup) {
+            return Err(Fault::Damage(problem.clone()));
+        }
+        let backup = Backup::read(target, &point.backup).await?;
+        backup.check_segments(target, point)?;
+        if !backup.all_points().any(|it| it == point) {
+            return Err(target.damage(&point.file(&target.key), "is missing"));
+        }
+        backup.check(target)?;
+        let before = listing
+            .iter()
+            .filter(|it| it.name == backup.name)
+            .flat_map(|it| it.segments.range(..point.segments));
+        for (number, _) in before.filter(|(number, stamp)| backup.segments.get(number) != Some(stamp)) {
+            target.read::<Segment>(backup.name.segment(*number)).await?;
+        }
+        *listing = Some(backup);
+        Ok(())
+    }
+
+    async fn report_health(&self, health: &Health, status: &mut Status) -> Result<()> {
+        let problem = match health {
+            Health::Good => return Ok(()),
+            Health::Unreadable(fault) | Health::Foreign(fault) => fault.to_string(),
+            Health::Damaged(_, fault) => format!("the newest backup is damaged: {fault}"),
+        };
+        if status.problem.as_ref() != Some(&problem) {
+            self.reporter().problem(&problem).await?;
+            self.setup.note(format!("warning: {problem}"));
+            status.problem = Some(problem);
+        }
+        Ok(())
+    }
+
+    async fn prune_regularly(&self) {
+        loop {
+            if let Err(fault) = self.prune().await {
                 self.setup.note(format!("warning: can't remove old backups: {fault}"));
             }
             let _ = timeout(PRUNE_INTERVAL, self.prune_now.notified()).await;
         }
     }
+
+    async fn prune(&self) -> Result<()> {
+        let Setup { target, client, bar, .. } = &self.setup;
+        let aging = Aging::Observed { waited_ms: text::milliseconds(self.reported_at.lock().elapsed()) };
+        let catalog = Catalog::read(target, None).await?;
+        catalog.identity.check_id(self.lease.target)?;
+        let plan = prune::plan(&catalog, &describe(client).await?, self.args.keep, aging, bar).await?;
+        plan.warnings(&catalog).into_iter().for_each(|warning| self.setup.note(warning));
+        *self.damaged.lock() = plan.damaged;
+        for backup in plan.obsolete.iter().rev() {
+            prune::remove(target, backup).await?;
+            self.setup.note(format!("removed backup {}", backup.name));
+        }
+        Ok(())
+    }
 }
 
-async fn end_all(jobs: impl Iterator<Item = Job>) {
-    let jobs: Vec<Job> = jobs.inspect(|job| job.task.abort()).collect();
+impl Health {
+    /// Returns whether a backup must not continue.
+    fn ends(&self, backup: &BackupName) -> bool {
+        match self {
+            Health::Good | Health::Unreadable(_) => false,
+            Health::Foreign(_) => true,
+            Health::Damaged(damaged, _) => damaged == backup,
+        }
+    }
+}
+
+async fn end_all(jobs: Vec<Job>) {
+    jobs.iter().for_each(|job| job.task.abort());
     for Job { capture, task, .. } in jobs {
         if let Ok(Err(fault)) = task.await {
             capture.setup.note(format!(
@@ -210,39 +378,9 @@ async fn end_all(jobs: impl Iterator<Item = Job>) {
                 capture.name
             ));
         }
-        capture.end().await;
-    }
-}
-
-async fn report(capture: &Capture, point: &PointName) -> Result<()> {
-    let request =
-        ReportBackupRequest { cluster_id: capture.cluster.cluster_id.clone(), at_unix_ms: point.at_unix_ms };
-    patiently(|| capture.setup.client.report_backup(request.clone())).await.map(drop)
-}
-
-/// Returns `None` after a signal.
-async fn until_signal<T>(work: impl Future<Output = Result<T>>) -> Result<Option<T>> {
-    let mut signals = Listener::interrupts();
-    tokio::select! {
-        result = work => result.map(Some),
-        _ = signals.next() => Ok(None),
-    }
-}
-
-async fn with_notes<T>(
-    work: impl Future<Output = T>,
-    mut notes: mpsc::Receiver<String>,
-    bar: &ProgressBar,
-    printer: &mut Printer,
-) -> T {
-    let (mut work, mut result) = (Box::pin(work), None);
-    loop {
-        tokio::select! {
-            Some(note) = notes.recv() => bar.suspend(|| printer.message(&note)),
-            done = &mut work, if result.is_none() => result = Some(done),
-        }
-        if let Some(result) = result.take_if(|_| notes.is_empty()) {
-            return result;
+        // If this fails, the backup counts as killed.
+        if let Err(fault) = upload::end(&capture).await {
+            capture.setup.note(format!("warning: {fault}"));
         }
     }
 }

@@ -3,15 +3,19 @@
 
 use std::collections::BTreeMap;
 
-use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{Stream, StreamExt as _, stream};
 use indicatif::ProgressBar;
 use rushkv_protocol::write::effect::Record;
 
 use super::Result;
-use super::catalog::{self, Backup, PointName};
-use super::format::{self, Frame, Point, Segment};
+use super::catalog::Backup;
+use super::format::{Frame, Point, Segment};
+use super::names::{BackupName, PointName};
 use super::target::Target;
 use crate::terminal::Fault;
+
+/// How many segments, and how many points, are read concurrently.
+const READS_MAX: usize = 4;
 
 /// The set hash of each copy.
 #[derive(Debug, Default)]
@@ -34,67 +38,115 @@ impl Sums {
         }
     }
 
-    pub fn check(&self, name: &PointName, point: &Point) -> Result<()> {
-        let (mut expected, mut partitions) =
-            (Sums::default(), point.cut.partitions.iter().zip(&point.copies));
+    /// Returns the partitions whose records differ from those at a point.
+    pub fn mismatches(&self, point: &Point) -> Vec<u32> {
+        let partitions = point.cut.partitions.iter().zip(&point.copies);
+        let mut expected = Sums::default();
         partitions.clone().for_each(|(state, copy)| expected.add_hash(*copy, state.set_hash));
-        match partitions.find(|(_, copy)| self.0.get(copy).unwrap_or(&0) != &expected.0[copy]) {
-            None => Ok(()),
-            Some((state, _)) => Err(Fault::Local(format!(
-                "the backup {} does not match the hash that the cluster had for partition {} at {}: a change is missing or wrong",
-                name.backup,
-                state.partition,
-                name.time()
-            ))),
+        let differs = |copy: &u32| self.0.get(copy).unwrap_or(&0) != &expected.0[copy];
+        partitions.filter(|(_, copy)| differs(copy)).map(|(state, _)| state.partition).collect()
+    }
+
+    pub fn check(&self, name: &PointName, point: &Point) -> Result<()> {
+        let Some(partition) = self.mismatches(point).into_iter().next() else { return Ok(()) };
+        Err(Fault::Damage(format!(
+            "the backup {} does not match the hash that the cluster had for partition {partition} at its point {}: a change \
+             is missing or wrong",
+            name.backup, name.number
+        )))
+    }
+}
+
+/// Reads segments in the given order, a few ahead. Each comes with its number.
+pub fn segments(
+    target: &Target,
+    backup: &BackupName,
+    numbers: impl Iterator<Item = u64>,
+) -> impl Stream<Item = (u64, Result<Segment>)> {
+    let read = move |number| async move { (number, target.read(backup.segment(number)).await) };
+    stream::iter(numbers).map(read).buffered(READS_MAX)
+}
+
+async fn point_in(target: &Target, file: String) -> Result<Point> {
+    let point: Point = target.read(file.clone()).await?;
+    match point.covers_all_keys() {
+        true => Ok(point),
+        false => Err(target.damage(&file, "does not cover all keys")),
+    }
+}
+
+/// Reads a point from its own file, or else from the end of its backup.
+pub async fn point(target: &Target, name: &PointName) -> Result<Point> {
+    match point_in(target, name.file(&target.key)).await {
+        Err(damage @ Fault::Damage(_)) => match point_in(target, name.end_file(&target.key)).await {
+            Err(Fault::Damage(_)) => Err(damage),
+            copy => copy,
+        },
+        own => own,
+    }
+}
+
+/// The result of reading a whole backup.
+#[derive(Debug, Default)]
+pub struct Verdict {
+    /// The last point that can be restored.
+    pub intact: Option<PointName>,
+    /// The first damage.
+    pub damage: Option<String>,
+}
+
+impl Verdict {
+    /// Returns `None` for damage, and records it. A failure to read says nothing about the backup, so it stays an error.
+    fn note<T>(&mut self, result: Result<T>) -> Result<Option<T>> {
+        match result {
+            Err(Fault::Damage(damage)) => {
+                self.damage.get_or_insert(damage);
+                Ok(None)
+            }
+            result => result.map(Some),
         }
     }
 }
 
-/// Reads segments in the given order, a few ahead.
-pub fn segments(
-    target: &Target,
-    backup: &str,
-    numbers: impl Iterator<Item = u64>,
-) -> impl Stream<Item = Result<Segment>> {
-    stream::iter(numbers)
-        .map(move |number| format::read(target, catalog::segment(backup, number)))
-        .buffered(4)
+/// Verifies the points of a backup in order, and advances `bar` for each segment.
+pub async fn backup(target: &Target, backup: &Backup, bar: &ProgressBar) -> Result<Verdict> {
+    let (mut verdict, mut sums, mut read) = (Verdict::default(), Sums::default(), 0);
+    let mut segments = segments(target, &backup.name, 0..backup.last_point().map_or(0, |it| it.segments));
+    let key = &target.key;
+    let files = backup
+        .points
+        .iter()
+        .map(|it| (it, it.file(key)))
+        .chain(backup.end.iter().map(|it| (it, it.end_file(key))));
+    let mut points = stream::iter(files)
+        .map(async |(name, file)| (name, point_in(target, file).await))
+        .buffered(READS_MAX);
+    while let Some((name, point)) = points.next().await {
+        while read < name.segments
+            && let Some((_, segment)) = segments.next().await
+        {
+            let Some(segment) = verdict.note(segment)? else { return Ok(verdict) };
+            sums.add(&segment.frames);
+            read += 1;
+            bar.inc(1);
+        }
+        // No point needs the file of another one.
+        if verdict.note(point.and_then(|point| sums.check(name, &point)))?.is_some() {
+            verdict.intact = Some(name.clone());
+        }
+    }
+    verdict.note(backup.check(target))?;
+    Ok(verdict)
 }
 
-/// Verifies the points of a backup in order, and advances `bar` for each segment. Returns the last intact one, and a problem
-/// if there is any.
-pub async fn backup<'a>(
-    target: &Target,
-    backup: &'a Backup,
-    bar: &ProgressBar,
-) -> (Option<&'a PointName>, Result<()>) {
-    let (mut sums, mut read, mut intact) = (Sums::default(), 0, None);
-    let all = async {
-        let missing = (0..backup.points.len().max(1))
-            .find(|at| backup.points.get(*at).is_none_or(|it| it.number != *at as u64));
-        let mut problem =
-            missing.map(|at| Fault::Local(format!("{target}/{}/{at:09}-*.point is missing", backup.name)));
-        let mut segments =
-            segments(target, &backup.name, 0..backup.points.last().map_or(0, |it| it.segments));
-        let mut points = stream::iter(&backup.points)
-            .map(async |name| (name, format::read(target, name.file()).await))
-            .buffered(8);
-        while let Some((name, point)) = points.next().await {
-            while read < name.segments
-                && let Some(segment) = segments.try_next().await?
-            {
-                sums.add(&segment.frames);
-                read += 1;
-                bar.inc(1);
-            }
-            // No point needs the file of another one.
-            match point.and_then(|point| sums.check(name, &point)) {
-                Ok(()) => intact = Some(name),
-                Err(fault) => problem = problem.or(Some(fault)),
-            }
+/// Returns the numbers of the segments after the last point that the key does not authenticate.
+pub async fn forged_segments(target: &Target, backup: &Backup) -> Result<Vec<u64>> {
+    let (mut forged, mut spare) = (Vec::new(), segments(target, &backup.name, backup.spare_segments()));
+    while let Some((number, segment)) = spare.next().await {
+        match segment {
+            Err(Fault::Damage(_)) => forged.push(number),
+            segment => drop(segment?),
         }
-        problem.map_or(Ok(()), Err)
-    };
-    let result = all.await;
-    (intact, result)
+    }
+    Ok(forged)
 }

@@ -72,11 +72,7 @@ pub(super) async fn show(client: &Client, printer: &mut Printer) -> Outcome {
                 format!("Moves:     {count}{paused}, with {} left; rushkvctl moves lists them", size(left))
             }
         });
-        let age = |at| text::rounded(std::time::Duration::from_millis(text::unix_ms().saturating_sub(at)));
-        lines.push(match backup_at {
-            Some(at) => format!("Backup:    {} old, verified", age(at)),
-            None => "Backup:    none; see rushkvctl backup --help".into(),
-        });
+        lines.push(format!("Backup:    {}", backup(backup_at, &problems)));
     }
     lines.push(format!(
         "Problems:  {}",
@@ -122,4 +118,22 @@ fn wrap(text: &str) -> Vec<String> {
         }
     }
     lines
+}
+
+/// Describes the newest backup.
+fn backup(at: Option<u64>, problems: &[v1::Problem]) -> String {
+    if problems.iter().any(|problem| problem.reason == "BACKUP_FAILING") {
+        return "failing; see the problems".into();
+    }
+    let now = text::unix_ms();
+    match at {
+        None => "none; see rushkvctl backup --help".into(),
+        Some(at) if at > now + 60_000 => {
+            format!("dated {}, which is in the future; check the clocks", text::time(at))
+        }
+        Some(at) => format!(
+            "{} old, verified",
+            text::rounded(std::time::Duration::from_millis(now.saturating_sub(at)))
+        ),
+    }
 }

@@ -205,7 +205,7 @@ mod tests {
         let first = id(added["token"].as_str().unwrap());
         let listed = ok(&fake, &["user", "list", "-o", "json"]).await;
         let created = "2023-11-14T22:13:20Z";
-        let token = format!("{{\"created\":\"{created}\",\"expires\":null,\"id\":\"{first}\"}}");
+        let token = format!("{{\"created_at\":\"{created}\",\"expires_at\":null,\"id\":\"{first}\"}}");
         let rules = "[\"read,write app/*\",\"monitor\"]";
         assert_eq!(listed, format!("[{{\"rules\":{rules},\"tokens\":[{token}],\"user\":\"app\"}}]\n"));
 

@@ -12,6 +12,10 @@ use rushkv_protocol::rpc::HAS_HINT;
 pub const EXIT_USAGE: u8 = 2;
 /// Exit code of `rushkv-cli bench --check` if it found a wrong response.
 pub const EXIT_CHECK_FAILED: u8 = 7;
+/// Exit code if the backups in a target were made with another key.
+pub const EXIT_WRONG_KEY: u8 = 8;
+/// Exit code of `rushkvctl restore --salvage` if it has left out damaged files.
+pub const EXIT_SALVAGED: u8 = 9;
 /// Exit code for a local error, such as an unreadable file.
 pub const EXIT_LOCAL: u8 = 1;
 
@@ -31,6 +35,10 @@ pub enum Fault {
     Usage(String),
     /// A local operation failed, such as reading a file.
     Local(String),
+    /// A file of a backup is missing, corrupted or forged. Unlike a failure to read it, this lasts.
+    Damage(String),
+    /// The backups in a target were made with another key, or without one.
+    WrongKey(String),
     /// Stdout was closed, for example by `head`. This is not reported as an error.
     Pipe,
     /// This signal has ended a batch.
@@ -54,7 +62,8 @@ impl Fault {
         match self {
             Fault::Call(error) => error.reason.row().exit,
             Fault::Usage(_) => EXIT_USAGE,
-            Fault::Local(_) | Fault::Operation(_) => EXIT_LOCAL,
+            Fault::Local(_) | Fault::Operation(_) | Fault::Damage(_) => EXIT_LOCAL,
+            Fault::WrongKey(_) => EXIT_WRONG_KEY,
             Fault::Pipe => 0,
             Fault::Signal(number) => u8::try_from(128 + number).unwrap_or(u8::MAX),
         }
@@ -66,6 +75,8 @@ impl Fault {
             Fault::Call(error) | Fault::Operation(error) => error.reason.row().name,
             Fault::Usage(_) => Reason::InvalidArgument.row().name,
             Fault::Local(_) => "LOCAL",
+            Fault::Damage(_) => "BACKUP_DAMAGED",
+            Fault::WrongKey(_) => "WRONG_BACKUP_KEY",
             Fault::Pipe => "PIPE",
             Fault::Signal(_) => "SIGNAL",
         }
@@ -98,7 +109,10 @@ impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Fault::Call(error) | Fault::Operation(error) => write!(f, "{error}"),
-            Fault::Usage(message) | Fault::Local(message) => f.write_str(message),
+            Fault::Usage(message)
+            | Fault::Local(message)
+            | Fault::Damage(message)
+            | Fault::WrongKey(message) => f.write_str(message),
             Fault::Pipe => f.write_str("stdout was closed"),
             Fault::Signal(number) => {
                 write!(f, "received signal {number}; any remaining commands did not run")
@@ -122,6 +136,8 @@ pub fn exit_code_help() -> String {
         lines.push(format!("  {code}  {}", names.join(", ")));
     }
     lines.push(format!("  {EXIT_CHECK_FAILED}  rushkv-cli bench --check found a wrong response"));
+    lines.push(format!("  {EXIT_WRONG_KEY}  the backups were made with another key"));
+    lines.push(format!("  {EXIT_SALVAGED}  rushkvctl restore --salvage has left out damaged files"));
     lines
         .push(format!("  {EXIT_PIPE}  the output of a rushkv-cli batch or export was closed before the end"));
     lines.join("\n")

@@ -1,16 +1,16 @@
 //! A target in the file system. Only its owner can read the backups.
 
 use std::fs;
-use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, fchown, lchown};
+use std::io::{self, ErrorKind, Read as _, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, fchown, lchown};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use rushkv_protocol::private_file::PrivateFile;
+use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
 
-use super::{File, Store, found};
-use crate::backup::catalog::cluster_of;
+use super::{File, Store, found, too_large};
 
 pub(super) struct Directory(pub PathBuf);
 
@@ -26,20 +26,36 @@ impl Directory {
 }
 
 impl Store for Directory {
-    fn put(&self, name: &str, content: Bytes) -> BoxFuture<'_, io::Result<()>> {
+    fn create_directory(&self, name: &str) -> BoxFuture<'_, io::Result<()>> {
+        self.with(name, if name.is_empty() { create_with_parents } else { create })
+    }
+
+    fn put(&self, name: &str, partial: &str, content: Bytes) -> BoxFuture<'_, io::Result<()>> {
+        let partial = self.0.join(partial);
         self.with(name, move |path| {
-            let owner = create_parent(path)?;
-            let file = PrivateFile::create(path)?;
-            // If root adds a backup to the directory of the service, the service must be able to prune it. For other
-            // users, this fails.
-            let _ = fchown(file.file(), Some(owner), None);
-            file.file().write_all(&content)?;
-            file.replace()
+            let mut file = fs::File::options().write(true).create_new(true).mode(0o600).open(&partial)?;
+            let _ = fchown(&file, Some(owner_of_parent(path)?), None);
+            let written = file
+                .write_all(&content)
+                .and_then(|()| file.sync_all())
+                .and_then(|()| fs::rename(&partial, path));
+            // Free the space. If that fails, prune does it.
+            written.inspect_err(|_| drop(fs::remove_file(&partial)))?;
+            sync_parent(path)
         })
     }
 
-    fn get(&self, name: &str) -> BoxFuture<'_, io::Result<Bytes>> {
-        self.with(name, |path| fs::read(path).map(Bytes::from))
+    fn get(&self, name: &str, bytes_max: usize) -> BoxFuture<'_, io::Result<Vec<u8>>> {
+        self.with(name, move |path| {
+            read(path, bytes_max).map_err(|error| match Errno::from_io_error(&error) {
+                // These are a bad sector, a checksum of the file system, a socket, a loop of links, and a file
+                // of another user.
+                Some(Errno::IO | Errno::BADMSG | Errno::NXIO | Errno::LOOP | Errno::ACCESS) => {
+                    io::Error::new(ErrorKind::InvalidData, error)
+                }
+                _ => error,
+            })
+        })
     }
 
     fn delete(&self, name: &str) -> BoxFuture<'_, io::Result<()>> {
@@ -47,42 +63,92 @@ impl Store for Directory {
         self.with(name, |path| fs::remove_file(path).map(|()| drop(path.parent().map(fs::remove_dir))))
     }
 
-    fn list(&self) -> BoxFuture<'_, io::Result<Vec<File>>> {
+    fn directories(&self) -> BoxFuture<'_, io::Result<Vec<String>>> {
         self.with("", |root| {
+            let mut names = Vec::new();
+            for entry in entries(root)? {
+                // A directory that can't be read counts, too. That is an error only if it is a genuine backup.
+                let is_empty = || fs::read_dir(entry.path()).is_ok_and(|mut files| files.next().is_none());
+                if entry.path().is_dir() && !is_empty() {
+                    names.push(entry.file_name().to_string_lossy().into_owned());
+                }
+            }
+            Ok(names)
+        })
+    }
+
+    fn files(&self, directory: &str) -> BoxFuture<'_, io::Result<Vec<File>>> {
+        let name = directory.to_string();
+        self.with(directory, move |path| {
             let mut files = Vec::new();
-            for backup in entries(root)? {
-                let backup_name = backup.file_name().to_string_lossy().into_owned();
-                // Other directories, such as lost+found, may not be readable.
-                if cluster_of(&backup_name).is_none() || !backup.file_type()?.is_dir() {
+            for entry in entries(path)? {
+                // Follow links, as a read does.
+                let Some(metadata) = found(fs::metadata(entry.path()).or_else(|_| entry.metadata()))? else {
                     continue;
-                }
-                for file in entries(&backup.path())? {
-                    let name = format!("{backup_name}/{}", file.file_name().display());
-                    let metadata = found(file.metadata())?.filter(|it| !it.is_dir());
-                    files.extend(metadata.map(|it| File {
-                        name,
-                        bytes: it.len(),
-                        modified_unix_ms: it.mtime().unsigned_abs().saturating_mul(1000),
-                    }));
-                }
+                };
+                files.push(File {
+                    name: format!("{name}/{}", entry.file_name().display()),
+                    is_regular: metadata.is_file(),
+                    bytes: metadata.len(),
+                    modified_unix_ms: metadata
+                        .mtime()
+                        .unsigned_abs()
+                        .saturating_mul(1000)
+                        .saturating_add(metadata.mtime_nsec().unsigned_abs() / 1_000_000),
+                });
             }
             Ok(files)
         })
     }
 }
 
+fn read(path: &Path, bytes_max: usize) -> io::Result<Vec<u8>> {
+    // Opening a pipe would otherwise wait for ever.
+    let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
+    let file = fs::File::from(rustix::fs::open(path, flags, Mode::empty())?);
+    let metadata = file.metadata()?;
+    if !metadata.is_file() {
+        return Err(io::Error::new(ErrorKind::InvalidData, "it is not a regular file"));
+    } else if metadata.len() > bytes_max as u64 {
+        return Err(too_large());
+    }
+    let mut content = Vec::with_capacity(metadata.len() as usize);
+    file.take(metadata.len()).read_to_end(&mut content)?;
+    Ok(content)
+}
+
 fn entries(path: &Path) -> io::Result<Vec<fs::DirEntry>> {
     found(fs::read_dir(path))?.into_iter().flatten().collect()
 }
 
-/// Durably creates the directory that contains `path`, and returns its owner.
-fn create_parent(path: &Path) -> io::Result<u32> {
-    let dir = path.parent().ok_or(io::ErrorKind::NotFound)?;
-    if !dir.try_exists()? {
-        let owner = create_parent(dir)?;
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-        let _ = lchown(dir, Some(owner), None);
-        fs::File::open(dir.join(".."))?.sync_all()?;
+/// New files and directories get this owner: if root adds a backup to the directory of the service, the service must be
+/// able to prune it. For other users, the change fails, which does no harm.
+fn owner_of_parent(path: &Path) -> io::Result<u32> {
+    Ok(fs::metadata(path.parent().ok_or(ErrorKind::NotFound)?)?.uid())
+}
+
+fn create_with_parents(path: &Path) -> io::Result<()> {
+    if path.try_exists()? {
+        return Ok(());
     }
-    Ok(fs::metadata(dir)?.uid())
+    create_with_parents(path.parent().ok_or(ErrorKind::NotFound)?)?;
+    match create(path) {
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
+        created => created,
+    }
+}
+
+/// Creates a directory durably.
+fn create(path: &Path) -> io::Result<()> {
+    fs::DirBuilder::new().mode(0o700).create(path)?;
+    let _ = lchown(path, Some(owner_of_parent(path)?), None);
+    sync_parent(path)
+}
+
+fn sync_parent(path: &Path) -> io::Result<()> {
+    match fs::File::open(path.parent().ok_or(ErrorKind::NotFound)?).and_then(|parent| parent.sync_all()) {
+        // This process may not read the directory, or its file system can't sync it.
+        Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::InvalidInput) => Ok(()),
+        synced => synced,
+    }
 }

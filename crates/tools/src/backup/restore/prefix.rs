@@ -4,18 +4,19 @@
 use std::collections::HashSet;
 use std::os::unix::ffi::OsStringExt as _;
 
-use futures_util::TryStreamExt as _;
+use futures_util::StreamExt as _;
 use rushkv_client::error::Reason;
 use rushkv_client::{Client, Precondition, Write};
 use rushkv_protocol::Action;
 use rushkv_protocol::limits::BATCH_OPERATIONS_MAX;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::args::Restore;
-use super::restore::{BATCH_BYTES, Replay};
-use super::{Result, bar};
+use super::replay::Replay;
+use super::{BATCH_BYTES, print_losses};
+use crate::backup::args::Restore;
+use crate::backup::{Result, bar};
 use crate::terminal::table::column;
-use crate::terminal::{Cell, Outcome, Printer, text};
+use crate::terminal::{Cell, Printer, text};
 
 /// The keys of changes have to be remembered. If there can be more, the backup is read once for each share of the keys.
 const CHANGES_PER_PASS: u64 = 3_000_000;
@@ -53,25 +54,31 @@ impl Writer {
     }
 }
 
-pub async fn restore(replay: Replay, args: Restore, client: &Client, printer: &mut Printer) -> Outcome {
+pub async fn restore(
+    replay: &mut Replay,
+    args: Restore,
+    client: &Client,
+    printer: &mut Printer,
+) -> Result<()> {
     let prefix = args.prefix.unwrap_or_default().into_vec();
     let into = args.into.map_or(prefix.clone(), |into| into.into_vec());
     let precondition = if args.overwrite { Precondition::None } else { Precondition::Absent };
-    client.cluster_id().await?;
     let mut changes = 0;
     replay
-        .verify(printer, |frame| {
+        .verify(printer, |_, frame| {
             changes += frame.changes.iter().filter(|it| it.key.starts_with(&prefix)).count()
         })
         .await?;
+    print_losses(replay, printer);
     let passes = changes as u64 / CHANGES_PER_PASS + 1;
     let (bar, mut writer, mut expired) =
-        (bar(printer, passes * replay.name.segments, "restoring"), Writer::default(), 0);
+        (bar(printer, passes * replay.segment_count(), "restoring"), Writer::default(), 0);
     let all = async {
         for pass in 0..passes {
-            let (mut seen, mut segments) = (HashSet::new(), replay.frames((0..replay.name.segments).rev()));
-            while let Some(frames) = segments.try_next().await? {
-                let now = if args.keep_ttl { 0 } else { text::unix_ms() }.max(replay.name.at_unix_ms);
+            let (mut seen, mut segments) = (HashSet::new(), replay.frames((0..replay.segment_count()).rev()));
+            while let Some((_, frames)) = segments.next().await {
+                let frames = frames?;
+                let now = if args.keep_ttl { 0 } else { text::unix_ms() }.max(replay.dated.latest);
                 let changes = frames.iter().flat_map(|it| {
                     it.changes.iter().map(|it| (it, false)).chain(it.page.iter().map(|it| (it, true)))
                 });
@@ -111,7 +118,7 @@ pub async fn restore(replay: Replay, args: Restore, client: &Client, printer: &m
         printer.message("Not all keys were put back. It is safe to run the command again.")
     })?;
     let keys = writer.written + writer.existing;
-    if keys + expired == 0 {
+    if keys + expired == 0 && replay.losses().is_none() {
         let message = format!(
             "the point has no key with the prefix \"{}\"; check the prefix, which takes no *, or use an earlier --at",
             text::escape(&prefix)
@@ -124,11 +131,11 @@ pub async fn restore(replay: Replay, args: Restore, client: &Client, printer: &m
         );
     }
     printer.record(&[
-        (column("Point", "point"), replay.name.time().into()),
+        (column("Point", "point"), replay.dated.time().into()),
+        (column("Backup", "backup"), replay.dated.name.backup.as_str().into()),
         (column("Keys", "key_count"), Cell::Number(keys)),
         (column("Written", "written"), Cell::Number(writer.written)),
         (column("Left as they are", "existing"), Cell::Number(writer.existing)),
         (column("Expired keys", "expired"), Cell::Number(expired)),
-    ])?;
-    Ok(0)
+    ])
 }

@@ -1,0 +1,74 @@
+//! Implements `rushkvctl restore`. It selects a point and verifies it, and only then changes the cluster: a [`whole`] new one,
+//! or the keys with a [`prefix`] in one that serves.
+
+mod import;
+mod prefix;
+mod replay;
+mod room;
+mod salvage;
+mod whole;
+
+use std::time::Duration;
+
+use rushkv_client::Client;
+
+use super::args::Restore;
+use super::catalog::Backup;
+use super::target::Target;
+use super::timeline::Dated;
+use super::{Result, confirm, inspect, key};
+use crate::terminal::fault::EXIT_SALVAGED;
+use crate::terminal::{Outcome, Printer, text};
+pub(super) use replay::Replay;
+
+/// A call ends after this many bytes of keys and values.
+const BATCH_BYTES: usize = 512 << 10;
+
+/// A point that is older than the requested time by more than this is probably not what was meant.
+const DISTANCE_MAX: Duration = Duration::from_hours(24);
+
+pub async fn restore(args: Restore, client: &Client, printer: &mut Printer) -> Outcome {
+    let target = Target::open(&args.point.place)?;
+    key::require(&target.key, &args.point.place.key, client.identify().await?.has_secret)?;
+    let catalog = inspect::read_catalog(&target, args.point.backup.as_deref(), printer).await?;
+    let selected = catalog.select(&args.point)?;
+    // A backup that has lost all its points may have been the one to restore.
+    let is_relevant = |backup: &&Backup| backup.name == selected.name.backup || backup.last_point().is_none();
+    for backup in catalog.backups.iter().filter(is_relevant) {
+        if let Err(damage) = backup.check(&target) {
+            printer.message(&format!("warning: a backup is damaged: {damage}"));
+        }
+    }
+    check_distance(&args, selected, printer)?;
+    let replay = match args.prefix {
+        Some(_) => {
+            let mut replay = Replay::open(&catalog, selected, args.salvage, printer).await?;
+            prefix::restore(&mut replay, args, client, printer).await?;
+            replay
+        }
+        None => whole::restore(&catalog, selected, &args, client, printer).await?,
+    };
+    Ok(if replay.losses().is_some() { EXIT_SALVAGED } else { 0 })
+}
+
+fn check_distance(args: &Restore, selected: &Dated, printer: &mut Printer) -> Result<()> {
+    let distance = Duration::from_millis(args.point.at.map_or(0, |at| at.saturating_sub(selected.at)));
+    if distance <= DISTANCE_MAX {
+        return Ok(());
+    }
+    let problem = format!(
+        "the last point up to that time is {}, which is {} earlier",
+        selected.time(),
+        text::rounded(distance)
+    );
+    if args.overwrite && !args.dry_run && !args.yes {
+        return confirm(printer, &format!("{problem}, and --overwrite replaces keys with its values"));
+    }
+    printer.message(&format!("warning: {problem}"));
+    Ok(())
+}
+
+/// Says what a salvage leaves out.
+fn print_losses(replay: &Replay, printer: &mut Printer) {
+    replay.losses().iter().flat_map(|losses| losses.describe()).for_each(|line| printer.message(&line));
+}

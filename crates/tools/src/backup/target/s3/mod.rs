@@ -1,0 +1,179 @@
+//! A target in S3-compatible storage. A slow link is no failure, so calls time out only if they make no progress.
+
+mod listing;
+
+use std::collections::BTreeSet;
+use std::error::Error as _;
+use std::io;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::{TryFutureExt as _, TryStreamExt as _};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::path::Path;
+use object_store::prefix::PrefixStore;
+use object_store::{ClientConfigKey, ObjectStore as _, ObjectStoreExt as _, RetryConfig};
+use tokio::time::timeout;
+
+use super::{File, Store, too_large};
+
+/// How long the server may send nothing.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
+
+/// The kernel ends an upload whose bytes are not acknowledged for 30 seconds. This rate, in bytes per second, only limits
+/// the wait for a server that takes them all and never responds.
+const UPLOAD_RATE_MIN: u64 = 4096;
+
+pub(super) struct Bucket {
+    store: PrefixStore<AmazonS3>,
+    /// Has no limit on silence, because a server is silent during an upload.
+    uploads: PrefixStore<AmazonS3>,
+}
+
+impl Bucket {
+    /// `location` is `BUCKET/PREFIX`.
+    pub fn new(location: &str) -> io::Result<Bucket> {
+        // This fails only if it was done before.
+        let _ = (*rushkv_protocol::tls::provider()).clone().install_default();
+        let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
+        if bucket.is_empty() || !bucket.bytes().all(|it| it.is_ascii_alphanumeric() || b".-_".contains(&it)) {
+            return Err(io::Error::other("the name of the bucket is invalid; use s3://BUCKET/PREFIX"));
+        }
+        for name in ["AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"] {
+            if std::env::var(name)
+                .is_ok_and(|url| !url.parse::<hyper::Uri>().is_ok_and(|it| it.scheme().is_some()))
+            {
+                return Err(io::Error::other(format!("{name} is not a URL such as https://s3.example.com")));
+            }
+        }
+        let prefix = Path::parse(prefix).map_err(io::Error::other)?;
+        let retry = RetryConfig { retry_timeout: SILENCE_MAX, ..RetryConfig::default() };
+        // As in the AWS tools, an endpoint that starts with http:// needs no further permission. The limit on the total
+        // time can't be turned off without losing the options from the environment.
+        let uploads = AmazonS3Builder::from_env()
+            .with_allow_http(true)
+            .with_bucket_name(bucket)
+            .with_retry(retry)
+            .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), "1day");
+        let store = uploads
+            .clone()
+            .with_config(
+                AmazonS3ConfigKey::Client(ClientConfigKey::ReadTimeout),
+                format!("{}s", SILENCE_MAX.as_secs()),
+            )
+            .with_http_connector(listing::Connector);
+        Ok(Bucket {
+            store: PrefixStore::new(store.build()?, prefix.clone()),
+            uploads: PrefixStore::new(uploads.build()?, prefix),
+        })
+    }
+}
+
+impl Store for Bucket {
+    fn create_directory(&self, _: &str) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(async { Ok(()) })
+    }
+
+    fn put(&self, name: &str, _: &str, content: Bytes) -> BoxFuture<'_, io::Result<()>> {
+        let path = Path::from(name);
+        let limit = SILENCE_MAX + Duration::from_secs(content.len() as u64 / UPLOAD_RATE_MIN);
+        Box::pin(async move {
+            match timeout(limit, self.uploads.put(&path, content.into())).await {
+                Ok(result) => result.map(drop).map_err(explain),
+                Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "the server does not respond")),
+            }
+        })
+    }
+
+    fn get(&self, name: &str, bytes_max: usize) -> BoxFuture<'_, io::Result<Vec<u8>>> {
+        let path = Path::from(name);
+        Box::pin(async move {
+            let object = self.store.get(&path).await.map_err(explain)?;
+            if object.meta.size > bytes_max as u64 {
+                return Err(too_large());
+            }
+            let mut content = Vec::with_capacity(object.meta.size as usize);
+            let mut chunks = object.into_stream();
+            while let Some(chunk) = chunks.try_next().await.map_err(explain)? {
+                content.extend_from_slice(&chunk);
+                if content.len() > bytes_max {
+                    return Err(too_large());
+                }
+            }
+            Ok(content)
+        })
+    }
+
+    fn delete(&self, name: &str) -> BoxFuture<'_, io::Result<()>> {
+        let path = Path::from(name);
+        Box::pin(async move { self.store.delete(&path).await }.map_err(explain))
+    }
+
+    fn directories(&self) -> BoxFuture<'_, io::Result<Vec<String>>> {
+        Box::pin(async move {
+            let listing = self.store.list_with_delimiter(None).await.map_err(explain)?;
+            // A simple server ignores the delimiter, and lists all files.
+            let of_files =
+                listing.objects.iter().filter_map(|it| Some(it.location.as_ref().split_once('/')?.0));
+            let names: BTreeSet<&str> =
+                listing.common_prefixes.iter().map(Path::as_ref).chain(of_files).collect();
+            Ok(names.into_iter().map(String::from).collect())
+        })
+    }
+
+    fn files(&self, directory: &str) -> BoxFuture<'_, io::Result<Vec<File>>> {
+        let directory = Path::from(directory);
+        let listing = self.store.list(Some(&directory));
+        let files = listing
+            .try_filter(move |it| std::future::ready(it.location.prefix_matches(&directory)))
+            .map_ok(|it| File {
+                name: it.location.into(),
+                is_regular: true,
+                bytes: it.size,
+                modified_unix_ms: it.last_modified.timestamp_millis().unsigned_abs(),
+            });
+        Box::pin(files.try_collect().map_err(explain))
+    }
+}
+
+/// Replaces the XML in an error with its message, and adds the cause and a hint.
+fn explain(error: object_store::Error) -> io::Error {
+    let text = error.to_string();
+    let field =
+        |name| Some(text.split_once(&format!("<{name}>"))?.1.split_once('<')?.0.trim_end_matches('.'));
+    let cause = std::iter::successors(error.source(), |it| (*it).source()).last();
+    let cause = cause.map_or(String::new(), ToString::to_string);
+    let message = match field("Code").zip(field("Message")) {
+        Some((
+            code @ ("InvalidAccessKeyId" | "SignatureDoesNotMatch" | "AccessDenied" | "ExpiredToken"),
+            message,
+        )) => {
+            format!(
+                "{message} ({code}); check the credentials in AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and their \
+                 permissions"
+            )
+        }
+        Some((code, message)) => format!("{message} ({code})"),
+        None if cause.to_lowercase().contains("certificate") => format!(
+            "the certificate of the server is not accepted ({cause}); check the host in AWS_ENDPOINT_URL and the clock, and \
+             for a private CA, set SSL_CERT_FILE to its certificate"
+        ),
+        None if cause.contains("timed out") => {
+            format!("the connection to the server makes no progress ({cause})")
+        }
+        None => {
+            let cause = if text.contains(&cause) { String::new() } else { format!(": {cause}") };
+            format!(
+                "{text}{cause}; check AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+            )
+        }
+    };
+    // A missing bucket is not an empty target.
+    match error {
+        object_store::Error::NotFound { .. } if field("Code") != Some("NoSuchBucket") => {
+            io::Error::new(io::ErrorKind::NotFound, message)
+        }
+        _ => io::Error::other(message),
+    }
+}
