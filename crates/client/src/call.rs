@@ -355,9 +355,9 @@ impl<'a> Rounds<'a> {
     }
 
     /// Returns the error that best explains why the call failed. If the last attempt ran out of time before it was
-    /// sent, this is the error from the previous attempt.
+    /// sent, or after a node has responded, this is the error from the previous attempt.
     fn most_informative(&mut self, failed: Failed) -> Error {
-        match self.last_error.take_if(|_| !failed.was_sent) {
+        match self.last_error.take_if(|_| !failed.was_sent || self.has_response) {
             Some(earlier) if failed.error.reason == Reason::DeadlineExceeded => earlier,
             _ => failed.error,
         }
