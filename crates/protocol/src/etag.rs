@@ -48,8 +48,16 @@ impl Etag {
 
     /// Returns the text. Each put and get needs it, and `to_string` takes several times as long.
     pub fn to_wire(self) -> String {
-        let digits = |byte: u8| [byte >> 4, byte & 15].map(|half| b"0123456789abcdef"[usize::from(half)]);
-        String::from_utf8(self.0.to_be_bytes().map(digits).as_flattened().to_vec()).expect("digits are ASCII")
+        // Each get needs this, so it converts eight digits at a time: spread the nibbles over bytes, and add '0' or 'a' - 10.
+        let digits = |half: u64| {
+            let half = (half | (half << 16)) & 0x0000_ffff_0000_ffff;
+            let half = (half | (half << 8)) & 0x00ff_00ff_00ff_00ff;
+            let nibbles = (half | (half << 4)) & 0x0f0f_0f0f_0f0f_0f0f;
+            let letters = ((nibbles + 0x0606_0606_0606_0606) >> 4) & 0x0101_0101_0101_0101;
+            (nibbles + 0x3030_3030_3030_3030 + 39 * letters).to_be_bytes()
+        };
+        let text = [digits(self.0 >> 32), digits(self.0 & 0xffff_ffff)];
+        String::from_utf8(text.as_flattened().to_vec()).expect("digits are ASCII")
     }
 
     /// Converts the field of a response, which is empty if the key has no value.

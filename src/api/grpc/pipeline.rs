@@ -75,6 +75,12 @@ struct BufferedResponse {
     _grant: Grant,
 }
 
+/// Returns about the encoded size of a response with this record. The exact size would make a get 2 % slower.
+fn record_bytes(record: &v1::Record) -> usize {
+    const OTHER_FIELDS_BYTES: usize = 128;
+    record.key.len() + record.value.len() + OTHER_FIELDS_BYTES
+}
+
 impl BufferedResponse {
     fn bytes(response: &Response) -> usize {
         size_of::<BufferedResponse>()
@@ -245,7 +251,10 @@ impl<N: Backend> Worker<N> {
 
     fn send(&mut self, response: Result<BufferedResponse, Status>) {
         if let Ok(buffered) = &response {
-            self.count_buffers(buffered.response.encoded_len());
+            self.count_buffers(match &buffered.response.outcome {
+                Some(Outcome::Get(v1::GetResponse { record: Some(record) })) => record_bytes(record),
+                _ => buffered.response.encoded_len(),
+            });
         }
         self.unread.count.fetch_add(1, Ordering::Relaxed);
         // Ignore a failed send. The channel has room for every response, so a send only fails if the receiver has been
@@ -485,8 +494,7 @@ impl Op {
                     api.execute(&origin, Get(key.clone(), consistency), limit).await;
                 let held = result.and_then(|found| {
                     let record = found.map(|found| found.to_wire(key));
-                    let bytes = size_of::<BufferedResponse>()
-                        + record.as_ref().map_or(0, |it| it.key.len() + it.value.len() + it.etag.len());
+                    let bytes = size_of::<BufferedResponse>() + record.as_ref().map_or(0, record_bytes);
                     Ok((Outcome::Get(v1::GetResponse { record }), share.reserve(Resource::Responses, bytes)?))
                 });
                 match held {

@@ -30,7 +30,11 @@ fn find(schema: &Schema, mut rest: &[u8]) -> Option<(&'static str, u32)> {
     while !rest.is_empty() {
         let key = varint(&mut rest)?;
         let number = u32::try_from(key >> 3).ok()?;
-        let Some((_, inner)) = schema.fields.iter().find(|(known, _)| *known == number) else {
+        // Most messages number their fields without gaps.
+        let expected =
+            schema.fields.get((number as usize).wrapping_sub(1)).filter(|(known, _)| *known == number);
+        let Some((_, inner)) = expected.or_else(|| schema.fields.iter().find(|(known, _)| *known == number))
+        else {
             return Some((schema.name, number));
         };
         // These are the wire types of protobuf. No field of ours is a group.
@@ -52,6 +56,10 @@ fn find(schema: &Schema, mut rest: &[u8]) -> Option<(&'static str, u32)> {
 /// The functions of prost are not inlined here, which would make each get 2 % slower.
 #[inline]
 fn varint(rest: &mut &[u8]) -> Option<u64> {
+    if let [byte @ ..0x80, more @ ..] = *rest {
+        *rest = more;
+        return Some(u64::from(*byte));
+    }
     let mut value = 0;
     for shift in 0..10 {
         let byte = *rest.split_off_first()?;
