@@ -207,6 +207,10 @@ def untrusted_certificate(node, scratch):
     context.load_cert_chain(pem)
     with listening(lambda client: context.wrap_socket(client, server_side=True).close()) as port, check("a certificate error says so"):
         fails("SSL_CERT_FILE", "-s", node.address, "backup", "create", "s3://bucket/tls", env={"AWS_ENDPOINT_URL": f"https://127.0.0.1:{port}"})
+    with check("a machine without CA certificates needs them only for https"):
+        bare = {"SSL_CERT_FILE": os.devnull, "SSL_CERT_DIR": ""}
+        ctl("backup", "list", "s3://bucket/tls", env=bare)
+        fails("ca-certificates", "backup", "list", "s3://bucket/tls", env={**bare, "AWS_ENDPOINT_URL": "https://127.0.0.1:1"})
 
 
 def runners(node):

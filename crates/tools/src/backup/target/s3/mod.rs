@@ -40,12 +40,13 @@ impl Bucket {
         if bucket.is_empty() || !bucket.bytes().all(|it| it.is_ascii_alphanumeric() || b".-_".contains(&it)) {
             return Err(io::Error::other("the name of the bucket is invalid; use s3://BUCKET/PREFIX"));
         }
+        let mut is_plain = false;
         for name in ["AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"] {
-            if std::env::var(name)
-                .is_ok_and(|url| !url.parse::<hyper::Uri>().is_ok_and(|it| it.scheme().is_some()))
-            {
+            let Ok(url) = std::env::var(name) else { continue };
+            if !url.parse::<hyper::Uri>().is_ok_and(|it| it.scheme().is_some()) {
                 return Err(io::Error::other(format!("{name} is not a URL such as https://s3.example.com")));
             }
+            is_plain = url.starts_with("http://");
         }
         let prefix = Path::parse(prefix).map_err(io::Error::other)?;
         let retry = RetryConfig { retry_timeout: SILENCE_MAX, ..RetryConfig::default() };
@@ -63,11 +64,22 @@ impl Bucket {
                 format!("{}s", SILENCE_MAX.as_secs()),
             )
             .with_http_connector(listing::Connector);
-        Ok(Bucket {
-            store: PrefixStore::new(store.build()?, prefix.clone()),
-            uploads: PrefixStore::new(uploads.build()?, prefix),
-        })
+        let open = |builder| build(builder, is_plain).map(|store| PrefixStore::new(store, prefix.clone()));
+        Ok(Bucket { store: open(store)?, uploads: open(uploads)? })
     }
+}
+
+/// A minimal system has no CA certificates. An endpoint that `is_plain` needs none.
+fn build(builder: AmazonS3Builder, is_plain: bool) -> io::Result<AmazonS3> {
+    builder.clone().build().or_else(|error| {
+        match builder.with_config(AmazonS3ConfigKey::Client(ClientConfigKey::NoSystemCertificates), "true").build() {
+            Ok(store) if is_plain => Ok(store),
+            Ok(_) => Err(io::Error::other(
+                "this machine has no CA certificates; install the package ca-certificates, or set SSL_CERT_FILE",
+            )),
+            Err(_) => Err(io::Error::other(error)),
+        }
+    })
 }
 
 impl Store for Bucket {
