@@ -146,7 +146,13 @@ fn a_secured_cluster_needs_the_key_and_ignores_forged_backups() {
     old.fails(&["backup", "verify", target, "--key-file", key], 1, &forged);
     assert_eq!(old.json(&["backup", "prune", target, "--key-file", key, "--keep=1ms"]), Value::Array(vec![]));
 
-    let new = Site::start_with(|node| node.with_secret(Path::new(secret)));
+    let new = Site::start_with(|node| {
+        node.with_secret(Path::new(secret)).env("RUSHKV__CLUSTER__AWAIT_RESTORE", "true")
+    });
+    // An application must not conclude that its token was revoked.
+    let mut early = Command::new(program("rushkv-cli"));
+    early.args(["-s", &new.node.address(), "--timeout=500ms", "get", "password"]);
+    assert_eq!(parts(early.env("RUSHKV_URL", saver["url"].as_str().unwrap()).output().unwrap()).0, 5);
     new.fails(&["restore", target], 2, "there is no backup key");
     let restored = new.json(&["restore", target, "--key-file", key]);
     assert_eq!(restored["administrators"], serde_json::json!(["boss"]));

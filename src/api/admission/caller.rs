@@ -593,7 +593,7 @@ impl Authenticator {
         };
         if error == TokenError::Unknown && (index.outdated.is_some() || !(self.knows_all_tokens)()) {
             let message = "this node does not know the user, who may be new: the node can't reach the leader of \
-                           the metadata group, or is catching up";
+                           the metadata group, or is catching up, or the cluster waits for the end of a restore";
             return Err(Error::new(Reason::Unavailable, message));
         }
         let Some(token) = token else {

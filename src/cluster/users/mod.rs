@@ -101,11 +101,13 @@ impl UserDirectory {
     }
 
     /// Returns whether this node has applied all changes to users that were committed before the last message from the
-    /// leader of group 0. Returns false if there is no such leader.
+    /// leader of group 0. Returns false if there is no such leader, and before a restore has added its users.
     pub fn knows_all_tokens(&self) -> bool {
         self.view.local_member().is_some_and(|local_member| {
+            let state = local_member.state.borrow().clone();
             local_member.meta.has_caught_up()
-                && local_member.state.borrow().users.revision == self.users_revision()
+                && state.users.revision == self.users_revision()
+                && !state.backups.is_closed()
         })
     }
 
