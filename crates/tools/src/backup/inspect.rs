@@ -50,7 +50,9 @@ pub async fn list(target: &Target, printer: &mut Printer) -> Outcome {
     }
     let continuous: Vec<_> =
         points.iter().enumerate().filter(|(_, point)| point.name.interval_ms > 0).collect();
-    for (&(place, from), &(_, to)) in continuous.iter().zip(continuous.iter().skip(1)) {
+    // After the last continuous point, the runner has simply ended.
+    for &(place, from) in continuous.iter().rev().skip(1) {
+        let to = &points[place + 1];
         if is_gap(from, to.at) {
             let row = vec![
                 time(Some(from)),
