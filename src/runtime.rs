@@ -214,8 +214,6 @@ mod world {
         ReleaseByVersion,
         /// Lets the router repeat a write without a request id after an unknown outcome.
         UnknownOutcomeRepeated,
-        /// Applies a decided entry at any index.
-        IndexNotChecked,
         /// Hides the writes of a transaction from the next one in its batch.
         NoOverlay,
         /// Does not remember a transaction that wrote nothing, so that a delayed attempt runs again.

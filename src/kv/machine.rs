@@ -143,7 +143,7 @@ impl Machine {
         decided: Decided,
         batch: &mut ApplyBatch<'_>,
     ) -> Result<Response, ApplyError> {
-        if decided.index != index && !injected!(IndexNotChecked) {
+        if decided.index != index {
             return Ok(Response::Misplaced);
         }
         if !self.assignments.at(index).is_some_and(|assignment| assignment.serves(decided.hash)) {

@@ -121,6 +121,25 @@ fn versions_revisions_and_preconditions() {
 }
 
 #[test]
+fn a_transaction_has_no_effect_at_another_index() {
+    let mut bench = Bench::new(Kind::Memory);
+    let mut machine = assigned_machine(&mut bench, false);
+    run(&mut bench, &mut machine, 1, &[put("k", "a", Precondition::None)]);
+    let records = [("k".into(), None)].into();
+    let delete = encode_command(&Command::Decided(Decided {
+        checksum: 0,
+        index: 3,
+        hash: 0,
+        records,
+        reply: "reply".into(),
+    }));
+    for (index, expected, keys) in [(2, Response::Misplaced, 1), (3, Response::Decided("reply".into()), 0)] {
+        assert_eq!(decode_response(&bench.apply(&mut machine, index, delete.clone())).unwrap(), expected);
+        assert_eq!(machine.totals().keys(), keys);
+    }
+}
+
+#[test]
 fn operations_of_one_command_see_each_other() {
     let mut bench = Bench::new(Kind::Memory);
     let mut machine = assigned_machine(&mut bench, false);

@@ -213,15 +213,6 @@ fn assert_detected_in<F: Future + 'static>(scenario: fn(u64) -> F, bug: Injected
 }
 
 #[test]
-fn detects_transactions_at_another_index() {
-    assert_detected_in(
-        watch::during_faults,
-        InjectedBug::IndexNotChecked,
-        &["transaction", "lost or doubled", "same state", "linearizability"],
-    );
-}
-
-#[test]
 fn detects_transactions_without_an_overlay() {
     assert_detected_in(watch::during_faults, InjectedBug::NoOverlay, &["transaction", "lost or doubled"]);
 }
