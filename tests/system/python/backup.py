@@ -198,6 +198,8 @@ def slow_link():
             print(*records, sep="\n", file=file, flush=True)
             node.cli("import", file.name)
         ctl("-s", node.address, "backup", "create", "s3://bucket/link", env={"AWS_ENDPOINT_URL": f"http://127.0.0.1:{slow}"})
+        # This reads the end of the backup ahead, while it waits for the segment.
+        ctl("backup", "verify", "s3://bucket/link", env={"AWS_ENDPOINT_URL": f"http://127.0.0.1:{slow}"})
 
 
 def untrusted_certificate(node, scratch):

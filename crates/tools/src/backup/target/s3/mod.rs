@@ -5,6 +5,7 @@ mod listing;
 use std::collections::BTreeSet;
 use std::error::Error as _;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -26,7 +27,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 const UPLOAD_RATE_MIN: u64 = 4096;
 
 pub(super) struct Bucket {
-    store: PrefixStore<AmazonS3>,
+    store: Arc<PrefixStore<AmazonS3>>,
     /// Has no limit on silence, because a server is silent during an upload.
     uploads: PrefixStore<AmazonS3>,
 }
@@ -65,7 +66,7 @@ impl Bucket {
             )
             .with_http_connector(listing::Connector);
         let open = |builder| build(builder, is_plain).map(|store| PrefixStore::new(store, prefix.clone()));
-        Ok(Bucket { store: open(store)?, uploads: open(uploads)? })
+        Ok(Bucket { store: Arc::new(open(store)?), uploads: open(uploads)? })
     }
 }
 
@@ -99,22 +100,9 @@ impl Store for Bucket {
     }
 
     fn get(&self, name: &str, bytes_max: usize) -> BoxFuture<'_, io::Result<Vec<u8>>> {
-        let path = Path::from(name);
-        Box::pin(async move {
-            let object = self.store.get(&path).await.map_err(explain)?;
-            if object.meta.size > bytes_max as u64 {
-                return Err(too_large());
-            }
-            let mut content = Vec::with_capacity(object.meta.size as usize);
-            let mut chunks = object.into_stream();
-            while let Some(chunk) = chunks.try_next().await.map_err(explain)? {
-                content.extend_from_slice(&chunk);
-                if content.len() > bytes_max {
-                    return Err(too_large());
-                }
-            }
-            Ok(content)
-        })
+        let (store, path) = (self.store.clone(), Path::from(name));
+        // Callers read ahead, and poll that only later. Without a task, the wait would count as silence of the server.
+        Box::pin(async move { tokio::spawn(async move { download(&store, &path, bytes_max).await }).await? })
     }
 
     fn delete(&self, name: &str) -> BoxFuture<'_, io::Result<()>> {
@@ -147,6 +135,22 @@ impl Store for Bucket {
             });
         Box::pin(files.try_collect().map_err(explain))
     }
+}
+
+async fn download(store: &PrefixStore<AmazonS3>, path: &Path, bytes_max: usize) -> io::Result<Vec<u8>> {
+    let object = store.get(path).await.map_err(explain)?;
+    if object.meta.size > bytes_max as u64 {
+        return Err(too_large());
+    }
+    let mut content = Vec::with_capacity(object.meta.size as usize);
+    let mut chunks = object.into_stream();
+    while let Some(chunk) = chunks.try_next().await.map_err(explain)? {
+        content.extend_from_slice(&chunk);
+        if content.len() > bytes_max {
+            return Err(too_large());
+        }
+    }
+    Ok(content)
 }
 
 /// Replaces the XML in an error with its message, and adds the cause and a hint.
