@@ -198,8 +198,10 @@ async fn a_dropped_large_value_is_found_after_a_split() {
     let count = 2 * client.partitions().await.unwrap().len();
     let plan = client.plan_change(&format!("set partitions={count}")).await.unwrap();
     client.apply_plan(&plan.id).await.unwrap();
+    let started = std::time::Instant::now();
     while client.partitions().await.unwrap().len() < count || !client.moves().await.unwrap().moves.is_empty()
     {
+        assert!(started.elapsed() < 4 * WAIT_MAX, "the split does not finish");
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
     let missed = events(&mut client.watch_with(Keys::prefix("k"), options), 8).await;
