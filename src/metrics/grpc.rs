@@ -3,7 +3,6 @@
 //! Method labels come from a fixed list. Other paths are counted as `unknown`, so that clients can't create new time
 //! series with requests for methods that don't exist.
 
-use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
@@ -11,6 +10,7 @@ use prometheus::core::Metric as _;
 use prometheus::{
     Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, Opts, Registry,
 };
+use rustc_hash::FxHashMap;
 use tonic::Code;
 
 use super::LATENCY_SECONDS;
@@ -42,7 +42,8 @@ pub struct Grpc {
     pub(crate) responses_aborted: IntCounter,
     /// One entry for each of [`METHODS`], followed by `unknown`.
     methods: Vec<Method>,
-    by_path: HashMap<&'static str, usize>,
+    /// The default hasher would cost 2 % of a get. Its protection is not needed, because callers can't add keys.
+    by_path: FxHashMap<&'static str, usize>,
 }
 
 /// A request in flight. When this value is dropped, the request is counted. If [`Call::answered`] has not been called

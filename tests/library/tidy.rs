@@ -60,6 +60,7 @@ const HOMES: &[(&str, &[&str])] = &[
     ("fjall", &["src/storage/fjall"]),
     ("lsm_tree", &["src/storage/fjall/internals"]),
     ("crc32fast", &["src/storage/sled/"]),
+    ("rustc_hash", &["src/metrics/grpc.rs"]),
     ("figment", &["src/config/"]),
     ("toml", &["src/config/"]),
     ("clap", &["src/daemon/", "src/reference/", "crates/tools/src/"]),
