@@ -270,14 +270,14 @@ impl Replicas {
     pub(crate) async fn read_local(
         &self,
         partition: PartitionId,
-        keys: Vec<Bytes>,
+        keys: &[Bytes],
         consistency: Consistency,
         deadline: Deadline,
     ) -> Result<Vec<Result<Option<kv::Record>>>> {
         let (replica, space) = self.readable_replica(partition, consistency, deadline).await?;
         replica.calls.add(keys.len());
         let reserve = read_budget::current();
-        if let [key] = &keys[..] {
+        if let [key] = keys {
             // A read from a slow disk takes a thread of its own.
             let permit = match self.is_disk_fast() {
                 true => None,
@@ -292,7 +292,7 @@ impl Replicas {
             }
             if let Some(record) = record {
                 let record = self.found(partition, &replica, record);
-                self.check_key_range(partition, &replica, &keys)?;
+                self.check_key_range(partition, &replica, keys)?;
                 reserve(record.iter().flatten().map(|record| record.value.len()).sum())?;
                 return Ok(vec![record]);
             }
@@ -300,14 +300,14 @@ impl Replicas {
         // `reserve` counts each record as soon as it has been read, so the budget only has to cover one.
         let has_large_values = replica.has_large_values();
         let cost = if has_large_values { costs::LARGE_READ } else { costs::THREAD };
-        let asked = keys.clone();
+        let asked = keys.to_vec();
         let read = Box::pin(async {
             let permit = self.work.start(Kind::Get, cost, deadline).await?;
             permit.run(move || read_keys(&space, &asked, has_large_values, reserve)).await
         });
         let read = read.await?;
         let records = read.map_err(|error| self.read_error(partition, &error))??;
-        self.check_key_range(partition, &replica, &keys)?;
+        self.check_key_range(partition, &replica, keys)?;
         Ok(records.into_iter().map(|record| self.found(partition, &replica, record)).collect())
     }
 

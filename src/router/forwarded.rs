@@ -1,6 +1,7 @@
 //! Executes or refuses the calls that other nodes have forwarded. A call is never forwarded twice.
 
 use std::collections::BTreeMap;
+use std::slice;
 
 use bytes::Bytes;
 
@@ -35,7 +36,7 @@ impl Router {
     ) -> Result<Option<kv::Record>> {
         let _call = self.enter()?;
         let (_, partition) = self.view.locate(&key)?;
-        let read = self.replicas.read_local(partition, vec![key], consistency, deadline).await;
+        let read = self.replicas.read_local(partition, slice::from_ref(&key), consistency, deadline).await;
         let mut found = self.routing_metrics.count_refusal(read)?;
         found.pop().unwrap_or_else(|| Err(missing_results(partition)))
     }
@@ -85,7 +86,7 @@ impl Router {
         for (partition, keys) in parts {
             let read = self
                 .routing_metrics
-                .count_refusal(self.replicas.read_local(partition, keys, how, deadline).await);
+                .count_refusal(self.replicas.read_local(partition, &keys, how, deadline).await);
             found.insert(partition, read?.into_iter());
         }
         let mut records = Vec::with_capacity(keys.len());

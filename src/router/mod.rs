@@ -295,7 +295,7 @@ impl Router {
             let _call = self.enter()?;
             loop {
                 let (_, partition) = self.view.locate(&key)?;
-                let keys = vec![key.clone()];
+                let keys = std::slice::from_ref(&key);
                 match self.read_partition(partition, keys, consistency, deadline, &mut last_target).await {
                     Err(error) if self.wait_to_reroute(&error, deadline).await => {}
                     Err(error) => return Err(error),
@@ -402,7 +402,8 @@ impl Router {
         }
         let reads = parts.into_iter().map(|(partition, (positions, keys))| async move {
             let mut last_target = None;
-            let results = self.read_partition(partition, keys, consistency, deadline, &mut last_target).await;
+            let results =
+                self.read_partition(partition, &keys, consistency, deadline, &mut last_target).await;
             PartitionResults { positions, last_target, results }
         });
         let mut moved = Vec::new();
@@ -486,19 +487,16 @@ impl Router {
     async fn read_partition(
         &self,
         partition: PartitionId,
-        keys: Vec<Bytes>,
+        keys: &[Bytes],
         consistency: Consistency,
         deadline: Deadline,
         last_target: &mut Option<Target>,
     ) -> Result<Vec<Result<Option<kv::Record>>>> {
-        let attempt = |target, deadline| {
-            let keys = keys.clone();
-            async move {
-                match target {
-                    Target::Local => self.replicas.read_local(partition, keys, consistency, deadline).await,
-                    Target::Remote(node) => {
-                        self.read_remote(node, partition, keys, consistency, deadline).await
-                    }
+        let attempt = |target, deadline| async move {
+            match target {
+                Target::Local => self.replicas.read_local(partition, keys, consistency, deadline).await,
+                Target::Remote(node) => {
+                    self.read_remote(node, partition, keys.to_vec(), consistency, deadline).await
                 }
             }
         };
