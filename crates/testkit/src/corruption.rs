@@ -17,9 +17,9 @@ pub enum Corruption {
     RecordAndHash,
 }
 
-/// Length of the fields before the checksum: kind, flags, version, create revision, mod revision, expiry and log index
-/// (`docs/internals/formats/engine.md`).
-const HEADER: usize = 42;
+/// Length of the fields before the checksum: kind, flags, version, create revision, mod revision, ETag, expiry and log
+/// index (`docs/internals/formats/engine.md`).
+const HEADER: usize = 50;
 
 struct LocatedRecord {
     engine: Arc<dyn Engine>,
@@ -61,6 +61,9 @@ pub fn replace_value(data_dir: &Path, engine: &str, key: &str, value: &str, corr
     let LocatedRecord { engine, key: full, stored, _dir } = find(data_dir, engine, key);
     let mut forged = BytesMut::from(&stored[..HEADER]);
     let sum = crc32c::crc32c_append(crc32c::crc32c(key.as_bytes()), &forged);
+    // A wrong checksum would be found by any read, and most tests would pass without a scrub or a comparison.
+    let (stored_sum, old_value) = stored[HEADER..].split_at(4);
+    assert_eq!(stored_sum, crc32c::crc32c_append(sum, old_value).to_le_bytes(), "the layout has changed");
     forged.put_u32_le(crc32c::crc32c_append(sum, value.as_bytes()));
     forged.put_slice(value.as_bytes());
     let forged = forged.freeze();
