@@ -323,7 +323,7 @@ mod slow {
         // Fixing the line changes the file, so `--resume` would not work. The error must not suggest it.
         let (exit, _, err) = import(&node, &["import", "users.jsonl"]);
         assert!(
-            exit == 2 && err.contains("fix the invalid line") && !err.contains("--resume"),
+            exit == 2 && err.contains("nothing was written") && !err.contains("--resume"),
             "{exit}: {err}"
         );
         assert!(err.contains("line 2") && !note.exists(), "{err}");
