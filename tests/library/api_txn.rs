@@ -91,12 +91,13 @@ async fn waiters_get_a_lock_in_the_order_of_their_arrival() {
     let (_dir, node, client) = start(Kind::Fjall).await;
     let holder = client.lock("l", WAIT_MAX).await.unwrap();
     let (mut line, mut waiters) = (client.live_map(Keys::prefix("l/line{l}/")).await.unwrap(), Vec::new());
-    // This waiter has died. Its time to live is shortened below.
-    client
-        .put_with("l/line{l}/dead", "", PutOptions { ttl: Some(WAIT_MAX), ..PutOptions::default() })
-        .await
-        .unwrap();
+    // This waiter has died, but the test keeps its ticket for a while. With a longer time to live, it would be ignored.
+    let ttl = Some(Duration::from_secs(8));
+    let keep_ticket = async || {
+        client.put_with("l/line{l}/dead", "", PutOptions { ttl, ..PutOptions::default() }).await.unwrap();
+    };
     for count in 2..8 {
+        keep_ticket().await;
         let client = client.clone();
         waiters.push(tokio::spawn(async move { client.lock("l", WAIT_MAX).await.unwrap().fencing_token() }));
         while line.snapshot().len() < count {
@@ -105,6 +106,7 @@ async fn waiters_get_a_lock_in_the_order_of_their_arrival() {
     }
     holder.release().await.unwrap();
     for wait in [0, 50].map(Duration::from_millis).map(Some) {
+        keep_ticket().await;
         let overtaking = client.lock_with("l", WAIT_MAX, LockOptions { wait, value: None }).await;
         assert_eq!(overtaking.unwrap_err().reason, Reason::PreconditionFailed);
     }
