@@ -99,6 +99,9 @@ pub struct FeedRequest {
     pub span: Span,
     pub detail: Detail,
     pub query: Query,
+    /// Whether to wait for the transactions that have locked some of the keys. They may have committed, so a watcher that is
+    /// catching up needs their changes.
+    pub awaits_locks: bool,
 }
 
 /// The part of a partition's history that a reader follows. Its changes stop where that part ends.
@@ -155,6 +158,8 @@ pub enum CutRound {
     Probe,
     /// Confirms the leadership, and that a hold is allowed now.
     Prepare,
+    /// Pauses the commits of transactions across partitions, and waits until the committed ones are finished.
+    Drain,
     /// Holds back new writes, and waits for those in flight.
     Hold,
     /// Confirms the leadership, and then lets the writes continue.

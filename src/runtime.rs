@@ -133,6 +133,15 @@ pub fn measured(duration: Duration) -> Duration {
     duration
 }
 
+/// Returns a random number that no other node or run is likely to get, or `None` if the operating system has none.
+pub fn random_id() -> Option<u64> {
+    #[cfg(test)]
+    if let Some(world) = world::current() {
+        return Some(world.random());
+    }
+    getrandom::u64().ok()
+}
+
 /// A random number generator. Don't use it to create secrets.
 #[derive(Debug)]
 pub struct Random<R> {
@@ -266,6 +275,16 @@ mod world {
         CleansUpEarly,
         /// Lets a watcher follow only the old partition after a split.
         ChildNotWatched,
+        /// Lets a get read a key that a transaction has locked.
+        GetIgnoresLocks,
+        /// Lets the coordinator abort the intents of a transaction whose decision may still be committed.
+        AbortAfterUnknownDecide,
+        /// Lets an attempt at a transaction commit in a later term than the one in which it began.
+        RunningSurvivesTerm,
+        /// Deletes a decision before all its intents are finished.
+        DecisionDeletedEarly,
+        /// Takes a cut while a transaction is committed, but not finished.
+        CutIgnoresDecisions,
     }
 
     pub fn is_injected(bug: InjectedBug) -> bool {

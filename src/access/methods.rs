@@ -159,6 +159,7 @@ pub const METHODS: &[Method] = {
         row("/rushkv.v1.Peer/ReadFeed",                Nodes,       Read,  Large, Calls,     Unary),
         row("/rushkv.v1.Peer/ReadKeys",                Nodes,       Read,  Large, Calls,     Unary),
         row("/rushkv.v1.Peer/ReadRange",               Nodes,       Read,  Large, Calls,     Unary),
+        row("/rushkv.v1.Peer/RunStep",                 Nodes,       Write, Small, Calls,     Unary),
         row("/rushkv.v1.Peer/RunTxn",                  Nodes,       Write, Small, Calls,     Unary),
         row("/rushkv.v1.Peer/ScrubHere",               Nodes,       Write, Small, Calls,     Unary),
         row("/rushkv.v1.Transport/Exchange",           Nodes,       Write, Small, Transport, Duplex),

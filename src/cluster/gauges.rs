@@ -43,6 +43,9 @@ pub(crate) struct Gauges {
     disk_low: IntGauge,
     damaged: IntGauge,
     halted: IntGauge,
+    intents: IntGauge,
+    decisions: IntGauge,
+    oldest_lock: IntGauge,
     members: IntGauge,
     epoch: IntGauge,
     backup_time: IntGauge,
@@ -133,6 +136,18 @@ impl Gauges {
                 "rushkv_node_partitions_halted",
                 "Partitions with a replica on this node that are halted because their replicas differ and \
                  no majority agrees.",
+            )?,
+            intents: gauge(
+                "rushkv_transaction_intents",
+                "Prepared parts of transactions in the partitions that this node leads. Each locks its tags.",
+            )?,
+            decisions: gauge(
+                "rushkv_transaction_decisions",
+                "Committed transactions that the partitions led by this node still have to finish in others.",
+            )?,
+            oldest_lock: gauge(
+                "rushkv_transaction_oldest_lock_seconds",
+                "Age of the oldest lock of a transaction in the partitions that this node leads, in whole seconds.",
             )?,
             members: gauge(
                 "rushkv_cluster_members",
@@ -225,6 +240,13 @@ impl Gauges {
             replica.totals.is_halted() && replica.group.damage().is_none()
         };
         set(&self.halted, replicas.iter().filter(|(_, replica)| halted(replica)).count() as u64);
+        let led = replicas.iter().filter(|(_, replica)| replica.group.leads());
+        let pending = led.map(|(_, replica)| &replica.totals.pending);
+        set(&self.intents, pending.clone().map(|pending| pending.locks.count() as u64).sum());
+        set(&self.decisions, pending.clone().map(|pending| pending.home.decision_count() as u64).sum());
+        let oldest =
+            pending.filter_map(|pending| pending.locks.blocker(&crate::raft::Needs::Everything)).min();
+        set(&self.oldest_lock, oldest.map_or(0, |lock| lock.since.elapsed().as_secs()));
         let (cluster, local_member) = (node.view.cluster(), node.view.local_member());
         let state = cluster.as_ref().map(|cluster| &*cluster.state);
         let identity = local_member.as_ref().map(|local_member| &local_member.identity);

@@ -114,6 +114,13 @@ fn describe(plan: &Plan) -> String {
     for partition in &plan.torn_partitions {
         lines.push(format!("Partition {partition} and the metadata group disagree about a split: EVEN OLD KEYS MAY BE LOST. Prefer a backup."));
     }
+    let loses_writes = plan.chosen.iter().any(|(group, choice)| *group > 0 && choice.may_lack_writes);
+    if loses_writes || !plan.lost_partitions.is_empty() {
+        lines.push(
+            "Transactions across partitions may be torn: some of their writes may be lost, and others kept."
+                .into(),
+        );
+    }
     lines.push(USERS_WARNING.into());
     lines.join("\n") + "\n"
 }

@@ -168,6 +168,12 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, Malformed> {
         }
         Command::Writes(ops) => ops.iter().map(|op| op.key.len()).max(),
         Command::Decided(decided) => decided.records.keys().map(Bytes::len).max(),
+        Command::Prepared(prepared) => {
+            prepared.intent.then.keys().chain(prepared.intent.otherwise.keys()).map(Bytes::len).max()
+        }
+        Command::Finished(finished) => {
+            finished.intents.iter().flat_map(|intent| intent.records.keys()).map(Bytes::len).max()
+        }
         Command::Import(import) => import.records.keys().map(Bytes::len).max(),
         Command::RemoveExpired(expired) => expired.iter().map(|one| one.key.len()).max(),
         Command::Seal
@@ -175,6 +181,7 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, Malformed> {
         | Command::Mark
         | Command::Verdict(_)
         | Command::Assign(_)
+        | Command::Forget(_)
         | Command::RaiseRevisions(_) => None,
     };
     match longest_key.unwrap_or(0) {

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::codec::{FIRST_NUMBER_MAX, decode_response, encode_command};
 use super::machine::EXPIRIES;
+use super::txn::Frozen;
 use super::{Command, ReadError, Record, RemovalTurns, Response, Totals};
 use crate::codec::{Malformed, Reader};
 use crate::raft::{ApplyError, Group, ProposeError, Role, Space};
@@ -192,7 +193,9 @@ async fn tick(group: &Group, totals: &Totals, progress: &mut Progress) -> Durati
     // A quarantined replica can't be read, and is about to stop.
     let Ok(space) = group.stale() else { return TICK_PAUSE_MAX };
     let (now, after, boost) = (totals.clock.applied(), progress.removed.clone(), progress.boost);
-    let found = runtime::spawn_blocking(move || find_expired(&space, now, after, boost)).await;
+    // Read this after the time. Any later intent then sees the same records as expired.
+    let frozen = totals.pending.locks.frozen();
+    let found = runtime::spawn_blocking(move || find_expired(&space, now, after, boost, &frozen)).await;
     let due = match found {
         Ok(Ok(due)) => {
             totals.expiry_index_corrupted.store(false, Ordering::Relaxed);
@@ -263,7 +266,13 @@ impl Due {
 ///
 /// Scans only the part of the index between the key `after` and the time of the next tick, because each touch deletes
 /// an index entry, and the engine may have to skip over deleted entries until its next compaction.
-pub(super) fn find_expired(space: &Space, now: u64, after: Bytes, boost: u32) -> Result<Due, ReadError> {
+pub(super) fn find_expired(
+    space: &Space,
+    now: u64,
+    after: Bytes,
+    boost: u32,
+    frozen: &Frozen,
+) -> Result<Due, ReadError> {
     let next_tick = now.saturating_add(TICK_PAUSE_MAX.as_millis() as u64);
     let range = (Bound::Excluded(after), Bound::Excluded(index_key(next_tick, &[])));
     let view = space.view()?;
@@ -274,6 +283,10 @@ pub(super) fn find_expired(space: &Space, now: u64, after: Bytes, boost: u32) ->
         if expiry >= now {
             due.next_expiry = Some(expiry);
             break;
+        }
+        // A transaction has seen this record alive, and may still renew it.
+        if expiry >= frozen.time_of(&key, now) {
+            continue;
         }
         // The index is sorted by expiry, so the first record is the most overdue one.
         if due.expired.is_empty() {
@@ -297,6 +310,8 @@ pub(super) fn find_expired(space: &Space, now: u64, after: Bytes, boost: u32) ->
         Some(last) if due.has_more => index_key(last.expiry, &last.key),
         _ => index_key(now, &[]),
     };
+    // The next search has to find the skipped records, and those that an intent adds late.
+    due.end = due.end.min(index_key(frozen.earliest(now), &[]));
     Ok(due)
 }
 

@@ -3,6 +3,8 @@
 
 use bytes::Bytes;
 
+use rushkv_protocol::txn::effect::Changed;
+
 use super::assignment::{Assignment, Assignments};
 use super::checksums::Marks;
 use super::codec::{
@@ -12,8 +14,10 @@ use super::codec::{
 use super::expiry::{Expired, Time};
 use super::seals::Seals;
 use super::totals::Summary;
+use super::txn::{AttemptId, Decision, Finished, Intent, IntentId, Lock, Prepared, Released};
 use super::{Action, Command, Mark, Outcome, Precondition, Rejection, Response, Verdict, Write};
 use crate::codec::encode;
+use crate::types::PartitionId;
 
 pub fn command(input: &[u8]) -> bool {
     let command = decode_command(input).inspect(|command| assert_eq!(encode_command(command), input));
@@ -96,7 +100,17 @@ pub fn command_seeds() -> Vec<Vec<u8>> {
         etag: Default::default(),
         expiry: 5,
     };
-    let records = [(key.clone(), Some(record)), ("gone".into(), None)].into();
+    let records: Changed = [(key.clone(), Some(record)), ("gone".into(), None)].into();
+    let attempt = AttemptId { cluster: 1, number: 2 };
+    let decision = Decision {
+        attempt,
+        succeeded: true,
+        intents: vec![IntentId { partition: PartitionId(3), index: 4 }],
+    };
+    let tags = [(7, super::Keys::one(key.clone()))].into();
+    let lock = Lock { attempt, home: PartitionId(3), user: 4, revision: 5, stamp: 6, tags };
+    let intent = Intent { lock, then: records.clone(), otherwise: Changed::new() };
+    let released = Released { intent: 2, revision: 3, stamp: 4, records: records.clone() };
     let commands = [
         Command::Writes(ops.to_vec()),
         Command::Writes(Vec::new()),
@@ -118,7 +132,13 @@ pub fn command_seeds() -> Vec<Vec<u8>> {
         Command::Verdict(Verdict::Majority { mark: 9, hash: 1 << 100 }),
         Command::Verdict(Verdict::NoMajority { mark: 9 }),
         Command::Writes(vec![Write::put_keeping_ttl(key.clone(), "value"), Write::persist(key.clone())]),
-        Command::Decided(super::Decided { checksum: 1, index: 2, hash: 3, records, reply: "reply".into() }),
+        Command::Decided(super::Decided {
+            checksum: 1,
+            index: 2,
+            records,
+            reply: "reply".into(),
+            decision: Some(decision),
+        }),
         Command::Import(super::Import {
             index: 1,
             generation: 2,
@@ -127,6 +147,9 @@ pub fn command_seeds() -> Vec<Vec<u8>> {
             ..Default::default()
         }),
         Command::RaiseRevisions(4),
+        Command::Prepared(Box::new(Prepared { index: 1, intent })),
+        Command::Finished(Finished { index: 1, intents: vec![released] }),
+        Command::Forget(vec![attempt]),
     ];
     let answers = [
         Response::Outcomes(outcomes.to_vec()),
@@ -138,5 +161,5 @@ pub fn command_seeds() -> Vec<Vec<u8>> {
 
 pub fn record_seeds() -> Vec<Vec<u8>> {
     let live = |kind: u8| [&[b'k', kind, 0][..], &[1; 32], &[0; 16], &[0; 4], b"value"].concat();
-    vec![live(1), live(2), vec![0; 32], vec![0; 24], vec![0; 56], vec![0; 100]]
+    vec![live(1), live(2), vec![0; 32], vec![0; 24], vec![0; 64], vec![0; 100]]
 }

@@ -12,6 +12,7 @@
 //! - `i`: the position of the last import
 //! - `c`: the partition time; missing until the first entry with a stamp
 //! - `e` followed by an expiry and a key: the expiry index
+//! - `x` and `y`: the intents and the decisions of [transactions](super::txn)
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -34,12 +35,14 @@ use super::feed::{Recorder, Ring};
 use super::read::{check_assigned, live, verify};
 use super::seals::Seals;
 use super::totals::{Bookkeeping, Summary, count};
+use super::txn::apply::Keeper;
+use super::txn::{Finished, Prepared, Released};
 use super::{
     Command, Decided, Import, Imported, Mark, Outcome, Record, Rejection, Response, Totals, Verdict, Write,
 };
 use crate::codec::{Malformed, encode};
 use crate::placement;
-use crate::raft::{ApplyBatch, ApplyError, Clock, Key, Space};
+use crate::raft::{ApplyBatch, ApplyError, Clock, Gate, Key, Space};
 use crate::runtime::injected;
 use rushkv_protocol::write::effect::revision_after_loss;
 
@@ -89,14 +92,17 @@ pub struct Machine {
     /// Otherwise 0.
     replay_until: u64,
     feed: Recorder,
+    txns: Keeper,
 }
 
 impl Machine {
     /// Creates a state machine. `recovers_prefix` is the result of
     /// [`Engine::recovers_prefix`](crate::storage::Engine::recovers_prefix).
     pub fn new(recovers_prefix: bool) -> Machine {
+        let totals = Arc::new(Totals::default());
         Machine {
-            totals: Arc::new(Totals::default()),
+            txns: Keeper::new(totals.pending.clone()),
+            totals,
             summary: Summary::default(),
             changed: false,
             last_change: 0,
@@ -146,11 +152,45 @@ impl Machine {
         if decided.index != index {
             return Ok(Response::Misplaced);
         }
-        if !self.assignments.at(index).is_some_and(|assignment| assignment.serves(decided.hash)) {
-            return Ok(Response::Moved);
+        if let Some(decision) = decided.decision {
+            self.txns.decide(decision, batch)?;
+            self.changed = true;
         }
-        self.store_all(index, decided.records, batch)?;
+        self.store_all(index, decided.records, self.moment(index, batch), batch)?;
         Ok(Response::Decided(decided.reply))
+    }
+
+    fn apply_prepared(
+        &mut self,
+        index: u64,
+        prepared: Prepared,
+        batch: &mut ApplyBatch<'_>,
+    ) -> Result<Response, ApplyError> {
+        if prepared.index != index {
+            return Ok(Response::Misplaced);
+        }
+        self.txns.prepare(index, prepared.intent, batch)?;
+        // The intent may commit elsewhere, so the partition must not be dissolved as empty.
+        self.changed = true;
+        self.written = true;
+        Ok(Response::Done)
+    }
+
+    fn apply_finished(
+        &mut self,
+        index: u64,
+        finished: Finished,
+        batch: &mut ApplyBatch<'_>,
+    ) -> Result<Response, ApplyError> {
+        if finished.index != index {
+            return Ok(Response::Misplaced);
+        }
+        for Released { intent, revision, stamp, records } in finished.intents {
+            self.txns.release(intent, batch)?;
+            self.changed = true;
+            self.store_all(index, records, Moment { revision, now: stamp, ..Moment::default() }, batch)?;
+        }
+        Ok(Response::Done)
     }
 
     fn apply_import(
@@ -167,7 +207,7 @@ impl Machine {
         self.advance_time(index, import.time);
         // For readers of the feed, these keys don't change.
         let feed = (!injected!(ImportsRecorded)).then(|| std::mem::take(&mut self.feed));
-        self.store_all(index, import.records, batch)?;
+        self.store_all(index, import.records, self.moment(index, batch), batch)?;
         if let Some(feed) = feed {
             self.feed = feed;
         }
@@ -192,17 +232,19 @@ impl Machine {
         }
     }
 
+    /// Stores records that were evaluated at the moment `at`.
     fn store_all(
         &mut self,
         index: u64,
         records: Changed,
+        at: Moment,
         batch: &mut ApplyBatch<'_>,
     ) -> Result<(), ApplyError> {
         for (key, new) in records {
             if index > self.replay_until || !has_taken_effect(index, &key, batch)? {
                 let record_key = batch.key([&[RECORD], &key]);
                 let old = live(&key, batch.get(&record_key)?)?;
-                self.replace(index, (key, record_key), old, new, batch);
+                self.replace((index, at), (key, record_key), old, new, batch);
             }
         }
         self.written |= self.changed;
@@ -218,10 +260,13 @@ impl Machine {
         let key = write.key.clone();
         let record_key = batch.key([&[RECORD], &key]);
         let stored = live(&key, batch.get(&record_key)?)?;
-        Ok(write.apply(stored.as_ref(), self.moment(index, batch), position).map(|(outcome, effect)| {
+        let at = self.moment(index, batch);
+        Ok(write.apply(stored.as_ref(), at, position).map(|(outcome, effect)| {
             match effect {
-                Effect::Store(record) => self.replace(index, (key, record_key), stored, Some(record), batch),
-                Effect::Remove => self.replace(index, (key, record_key), stored, None, batch),
+                Effect::Store(record) => {
+                    self.replace((index, at), (key, record_key), stored, Some(record), batch)
+                }
+                Effect::Remove => self.replace((index, at), (key, record_key), stored, None, batch),
                 Effect::Nothing => {}
             }
             outcome
@@ -231,14 +276,14 @@ impl Machine {
     /// Replaces the stored record of a key, and updates the totals, the expiry index and the feed.
     fn replace(
         &mut self,
-        index: u64,
+        (index, at): (u64, Moment),
         (key, record_key): (Bytes, Key),
         old: Option<Record>,
         new: Option<Record>,
         batch: &mut ApplyBatch<'_>,
     ) {
         let replaced = old.as_ref().map(|old| (old, self.summary.subtract(&key, old) as u64));
-        self.feed.record(&key, replaced, new.as_ref(), self.moment(index, batch));
+        self.feed.record(&key, replaced, new.as_ref(), self.assignments.revision(index), at);
         if old.is_some() || new.is_some() {
             self.last_change = self.last_change.max(index);
         }
@@ -283,7 +328,7 @@ impl Machine {
             let stored = live(&key, batch.get(&record_key)?)?;
             let is_due = |record: &Record| record.mod_revision == revision && record.has_expired(now);
             if stored.as_ref().is_some_and(is_due) {
-                self.replace(index, (key, record_key), stored, None, batch);
+                self.replace((index, self.moment(index, batch)), (key, record_key), stored, None, batch);
             } else if stored.is_none_or(|record| record.expiry != expiry) {
                 // A crash can leave such an index entry behind if the engine loses one write but keeps a later one.
                 batch.delete(batch.key([&index_key(expiry, &key)]));
@@ -296,7 +341,7 @@ impl Machine {
     /// times, so their records would differ.
     fn remove_locally(&mut self, batch: &mut ApplyBatch<'_>) -> Result<(), ApplyError> {
         let Time { index, now, .. } = self.time;
-        let due = super::expiry::find_expired(batch.space(), now, index_key(0, &[]), 1)?;
+        let due = super::expiry::find_expired(batch.space(), now, index_key(0, &[]), 1, &Default::default())?;
         batch.set_time(Some(now));
         self.remove_expired(index, due.expired, batch)?;
         crate::raft::Machine::finish(self, batch)
@@ -363,7 +408,7 @@ impl Machine {
     }
 
     fn mark(&mut self, index: u64, batch: &mut ApplyBatch<'_>) -> Bytes {
-        let hash = self.summary.hash_with(self.assignments.at(index));
+        let hash = self.summary.hash_with(self.assignments.at(index)).wrapping_add(self.txns.hash().into());
         // During a replay, the records may be newer than this log entry, so their hash would be wrong.
         if index > self.replay_until {
             self.marks.set(index, hash);
@@ -374,8 +419,11 @@ impl Machine {
 
     fn store_totals(&mut self, batch: &mut ApplyBatch<'_>) {
         if std::mem::take(&mut self.changed) {
-            let bookkeeping =
-                Bookkeeping { tombstones: self.tombstones.len() as u64, last_change: self.last_change };
+            let bookkeeping = Bookkeeping {
+                tombstones: self.tombstones.len() as u64,
+                last_change: self.last_change,
+                txn_hash: self.txns.hash(),
+            };
             batch.put(batch.key([TOTALS]), self.summary.encode(bookkeeping));
         }
     }
@@ -421,6 +469,10 @@ impl crate::raft::Machine for Machine {
             self.written = true;
             check_assigned(&self.assignments, replay)?;
         }
+        self.txns.load(space, replay)?;
+        if !replay {
+            bookkeeping.check_txn_hash(self.txns.hash())?;
+        }
         self.time = decode_value(space.get(TIME)?, Time::decode)?.unwrap_or_default();
         self.stored_time = self.time;
         self.last_change = bookkeeping.last_change;
@@ -449,6 +501,10 @@ impl crate::raft::Machine for Machine {
         Some(self.totals.clock.clone())
     }
 
+    fn gate(&self) -> Option<Arc<dyn Gate>> {
+        Some(self.totals.pending.clone())
+    }
+
     fn needs_time(command: &[u8]) -> bool {
         needs_time(command)
     }
@@ -464,6 +520,7 @@ impl crate::raft::Machine for Machine {
     fn resumed(&mut self, applied: u64) {
         let floor = self.assignments.revision(self.last_change.min(applied));
         self.feed.resume(floor, self.assignments.revision(applied));
+        self.txns.end_replay();
     }
 
     fn apply(&mut self, index: u64, command: Bytes, batch: &mut ApplyBatch<'_>) -> Result<Bytes, ApplyError> {
@@ -476,14 +533,10 @@ impl crate::raft::Machine for Machine {
             self.advance_time(index, now);
         }
         let ops = match decode_command(&command).map_err(ApplyError::Unsupported)? {
-            Command::Writes(_) | Command::RemoveExpired(_) | Command::Decided(_) | Command::Import(_)
-                if self.seals.contains(index) =>
-            {
+            command if self.seals.contains(index) && command.changes_data() => {
                 return Ok(encode(&Response::Sealed));
             }
-            Command::Writes(_) | Command::RemoveExpired(_) | Command::Decided(_) | Command::Import(_)
-                if self.halts.contains(index) =>
-            {
+            command if self.halts.contains(index) && command.changes_data() => {
                 return Ok(encode(&Response::Halted));
             }
             Command::RemoveExpired(expired) => {
@@ -524,6 +577,15 @@ impl crate::raft::Machine for Machine {
                 return Ok(encode(&Response::Done));
             }
             Command::Decided(decided) => return Ok(encode(&self.apply_decided(index, decided, batch)?)),
+            Command::Prepared(prepared) => return Ok(encode(&self.apply_prepared(index, *prepared, batch)?)),
+            Command::Finished(finished) => return Ok(encode(&self.apply_finished(index, finished, batch)?)),
+            Command::Forget(attempts) => {
+                for attempt in attempts {
+                    self.txns.forget(attempt, batch)?;
+                    self.changed = true;
+                }
+                return Ok(encode(&Response::Done));
+            }
             Command::Mark => return Ok(self.mark(index, batch)),
             Command::Verdict(verdict) => {
                 self.apply_verdict(index, verdict, batch)?;
@@ -573,6 +635,7 @@ impl crate::raft::Machine for Machine {
             self.publish_assignment();
         }
         self.feed.publish(self.assignments.revision(index));
+        self.txns.publish();
         if std::mem::take(&mut self.reassigned) {
             self.feed.wake_readers();
         }

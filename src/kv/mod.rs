@@ -31,11 +31,12 @@ pub use expiry::{Expired, expire};
 pub use import::{Import, Imported};
 pub use machine::Machine;
 pub use published::Totals;
-#[cfg(test)]
-pub use read::assignment;
 pub use read::{
-    ReadError, get, get_in, hash_at, is_splitting, page, scan, state, stored_in, time_in, value_bytes, verify,
+    ReadError, get_current, get_in, hash_at, is_splitting, page, scan, state, stored_in, time_in,
+    value_bytes, verify,
 };
+#[cfg(test)]
+pub use read::{assignment, get};
 pub use removal_turns::RemovalTurns;
 pub use totals::{LARGE_VALUE_BYTES, Summary};
 
@@ -69,6 +70,12 @@ pub enum Command {
     Import(Import),
     /// Skips the revisions that lost replicas may have used, and all below this one. `rushkv recover` writes it to the log.
     RaiseRevisions(u64),
+    /// Stores the intent of a transaction across partitions, which locks its tags.
+    Prepared(Box<txn::Prepared>),
+    /// Deletes intents, and stores the records of those that have committed.
+    Finished(txn::Finished),
+    /// Deletes the decisions of transactions that all their partitions have finished.
+    Forget(Vec<txn::AttemptId>),
 }
 
 /// What the leader has decided on the basis of any records. Replicas store it without a check.
@@ -78,12 +85,12 @@ pub struct Decided {
     pub checksum: u32,
     /// The log index for which the leader has decided. At any other, the command has no effect.
     pub index: u64,
-    /// The hash of the tag, which the partition must hold.
-    pub hash: u64,
     /// The new stored record of each changed key.
     pub records: rushkv_protocol::txn::effect::Changed,
     /// The response to a repeated request.
     pub reply: Bytes,
+    /// Set if other partitions have writes of the transaction, too.
+    pub decision: Option<txn::Decision>,
 }
 
 impl Command {
@@ -100,7 +107,29 @@ impl Command {
             | Command::RemoveExpired(_)
             | Command::Import(_)
             | Command::RaiseRevisions(_)
+            | Command::Prepared(_)
+            | Command::Finished(_)
+            | Command::Forget(_)
             | Command::Decided(_) => FIRST_VERSION,
+        }
+    }
+
+    /// Returns whether a sealed or halted partition refuses the command.
+    fn changes_data(&self) -> bool {
+        match self {
+            Command::Writes(_)
+            | Command::RemoveExpired(_)
+            | Command::Decided(_)
+            | Command::Import(_)
+            | Command::Prepared(_)
+            | Command::Finished(_)
+            | Command::Forget(_) => true,
+            Command::Seal
+            | Command::Unseal
+            | Command::Mark
+            | Command::Verdict(_)
+            | Command::Assign(_)
+            | Command::RaiseRevisions(_) => false,
         }
     }
 
@@ -108,9 +137,9 @@ impl Command {
     fn needs_time(&self) -> bool {
         match self {
             Command::Writes(ops) => ops.iter().any(|write| write.action.properties().ttl_ms.is_some()),
-            Command::RemoveExpired(_) => true,
-            // It gets the stamp of its transaction.
-            Command::Decided(_) => false,
+            Command::RemoveExpired(_) | Command::Forget(_) => true,
+            // The result of a program gets the stamp of its request.
+            Command::Decided(_) | Command::Prepared(_) | Command::Finished(_) => false,
             Command::Seal
             | Command::Unseal
             | Command::Mark
@@ -133,7 +162,7 @@ pub fn needed_version(write: &Write) -> u32 {
 pub struct Mark {
     /// Log index of the mark.
     pub index: u64,
-    /// [`Summary::hash`] at that index, combined with the partition's assignment.
+    /// [`Summary::hash`] at that index, combined with the partition's assignment, intents and decisions.
     pub hash: u128,
 }
 
@@ -166,6 +195,6 @@ pub enum Response {
     Done,
     /// [`Decided::reply`].
     Decided(Bytes),
-    /// A [`Decided`] command is not at its index, so it had no effect.
+    /// The result of a program is not at its index, so it had no effect.
     Misplaced,
 }

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use parking_lot::RwLock;
 
 use super::Assignment;
+use super::txn::Pending;
 use crate::raft::Clock;
 
 /// Statistics and status of a partition, which can be read without access to its state machine.
@@ -22,6 +23,8 @@ pub struct Totals {
     pub(super) expiring: AtomicU64,
     pub(super) expiry_index_corrupted: AtomicBool,
     pub(super) clock: Arc<Clock>,
+    /// The transactions across partitions that are in progress.
+    pub pending: Arc<Pending>,
 }
 
 impl Totals {

@@ -13,6 +13,7 @@ use super::expiry::Time;
 use super::machine::{ASSIGNMENTS, HALTS, MARKS, RECORD, SEALS, TIME, TOTALS};
 use super::seals::Seals;
 use super::totals::{Summary, count};
+use super::txn::{Frozen, Locks, entries};
 use super::{Imported, Keys, Record};
 use crate::codec::Malformed;
 use crate::hint::START_NEWER;
@@ -124,7 +125,9 @@ pub fn verify(view: &SpaceView, pace: impl FnMut(usize) -> bool) -> Result<Optio
     decode_value(view.get(SEALS)?, Seals::decode)?;
     let stored = decode_value(view.get(TOTALS)?, Summary::decode)?;
     check_assigned(&assignments, stored.is_none())?;
-    let stored = Summary { expiring, ..stored.map(|(summary, _)| summary).unwrap_or_default() };
+    let (stored, bookkeeping) = stored.unwrap_or_default();
+    bookkeeping.check_txn_hash(entries::read_all(view, drop)?)?;
+    let stored = Summary { expiring, ..stored };
     if counted.summary != stored {
         return Err(stored.mismatch(&counted.summary).into());
     }
@@ -135,7 +138,7 @@ pub fn verify(view: &SpaceView, pace: impl FnMut(usize) -> bool) -> Result<Optio
 ///
 /// A record that is not cached is read from the engine on the caller's thread. In the meantime, the thread's other
 /// tasks can continue on other threads.
-pub fn get(space: &Space, key: &[u8]) -> Result<Option<Record>, ReadError> {
+pub fn get_current(space: &Space, key: &[u8], locks: &Locks) -> Result<Option<Record>, ReadError> {
     let record_key = record_key(key);
     let record = live(key, space.get_in_task(&record_key)?)?;
     if record.as_ref().is_none_or(|record| record.expiry == 0) {
@@ -143,8 +146,14 @@ pub fn get(space: &Space, key: &[u8]) -> Result<Option<Record>, ReadError> {
     }
     // Read the time before the record. Otherwise, a record that was renewed between the two reads would appear to have
     // expired.
-    let now = decode_now(space.get_in_task(TIME)?)?;
+    let now = locks.time_of(key, decode_now(space.get_in_task(TIME)?)?);
     Ok(live(key, space.get_in_task(&record_key)?)?.and_then(|record| record.at(now)))
+}
+
+/// Reads the record of a key as if nothing were locked.
+#[cfg(test)]
+pub fn get(space: &Space, key: &[u8]) -> Result<Option<Record>, ReadError> {
+    get_current(space, key, &Locks::default())
 }
 
 /// Returns about how large the stored value of a key is. If the key can't be read, this returns 0, and leaves it to the real
@@ -153,10 +162,10 @@ pub fn value_bytes(space: &Space, key: &[u8]) -> usize {
     space.value_bytes(&record_key(key)).unwrap_or(0).saturating_sub(HEADER_BYTES)
 }
 
-/// Reads the record of a key from `view`.
-pub fn get_in(view: &SpaceView, key: &[u8]) -> Result<Option<Record>, ReadError> {
+/// Reads the record of a key from `view`, in which the tags of `frozen` are locked.
+pub fn get_in(view: &SpaceView, key: &[u8], frozen: &Frozen) -> Result<Option<Record>, ReadError> {
     match stored_in(view, key)? {
-        Some(record) if record.expiry != 0 => Ok(record.at(decode_now(view.get(TIME)?)?)),
+        Some(record) if record.expiry != 0 => Ok(record.at(frozen.time_of(key, time_in(view)?))),
         record => Ok(record),
     }
 }
@@ -166,11 +175,12 @@ pub(super) fn decode_now(time: Option<Bytes>) -> Result<u64, ReadError> {
     Ok(decode_value(time, Time::decode)?.unwrap_or_default().now)
 }
 
-/// Iterates over the records in `range`.
+/// Iterates over the records in `range`. The tags of `frozen` are locked in the view.
 pub fn scan(
     view: &SpaceView,
     range: KeyRange,
     order: Order,
+    frozen: Frozen,
 ) -> impl Iterator<Item = Result<(Bytes, Record), ReadError>> + '_ {
     let all = storage::prefix_range(&[RECORD]);
     let bound = |bound: Bound<Bytes>, open: Bound<Bytes>| match bound {
@@ -190,7 +200,7 @@ pub fn scan(
                 Some(now) => now,
                 None => *time.insert(decode_now(view.get(TIME)?)?),
             };
-            record = record.and_then(|record| record.at(now));
+            record = record.and_then(|record| record.at(frozen.time_of(&key, now)));
         }
         Ok(record.map(|record| (key, record)))
     };

@@ -13,6 +13,7 @@ use super::codec::{Stored, decode_stored, decode_value};
 use super::expiry::Time;
 use super::machine::{ASSIGNMENTS, RECORD, TIME, TOTALS};
 use super::totals::{Summary, count};
+use super::txn::entries::{self, Item};
 use super::{Assignment, ReadError, Record};
 use crate::codec::Malformed;
 use crate::raft::{Space, strip_range};
@@ -115,6 +116,24 @@ impl Partition {
         // The records may then include originals that a split has not removed yet.
         if self.assignment().is_none() && self.losses.unknown.is_empty() {
             self.losses.unknown.push("it is unknown which keys belong to the partition".into());
+        }
+        self.add_unfinished()
+    }
+
+    /// Counts the keys that intents would write as lost. Only their homes know whether these transactions have committed.
+    fn add_unfinished(&mut self) -> Result<(), ReadError> {
+        let read = entries::read_all(&self.space.long_view()?, |item| {
+            if let Item::Intent { intent, .. } = item {
+                self.losses.keys.extend(intent.then.into_keys().chain(intent.otherwise.into_keys()));
+            }
+        });
+        let expected = self.value(TOTALS, Summary::decode).map(|(_, bookkeeping)| bookkeeping.txn_hash);
+        match read {
+            Ok(found) if expected.is_none_or(|expected| expected == found) => {}
+            Ok(_) | Err(ReadError::Malformed(_)) => {
+                self.losses.unknown.push("an unfinished transaction can't be read".into());
+            }
+            Err(error) => return Err(error),
         }
         Ok(())
     }

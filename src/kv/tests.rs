@@ -62,7 +62,7 @@ fn refused(current_version: u64) -> Applied {
 }
 
 /// An assignment of the whole hash space.
-const WHOLE: Assignment = Assignment {
+pub(super) const WHOLE: Assignment = Assignment {
     first: 0,
     last: u64::MAX,
     generation: 1,
@@ -73,7 +73,7 @@ const WHOLE: Assignment = Assignment {
 };
 
 /// Returns a state machine without records, to which the whole hash space is assigned.
-fn assigned_machine(bench: &mut Bench, recovers_prefix: bool) -> Machine {
+pub(super) fn assigned_machine(bench: &mut Bench, recovers_prefix: bool) -> Machine {
     let mut machine = Machine::new(recovers_prefix);
     bench.load(&mut machine, false);
     bench.apply(&mut machine, 0, encode_command(&Command::Assign(WHOLE)));
@@ -129,7 +129,7 @@ fn a_transaction_has_no_effect_at_another_index() {
     let delete = encode_command(&Command::Decided(Decided {
         checksum: 0,
         index: 3,
-        hash: 0,
+        decision: None,
         records,
         reply: "reply".into(),
     }));
@@ -178,7 +178,7 @@ fn tombstones_are_invisible_and_deleted_after_a_checkpoint() {
     assert_eq!(keys(&bench), 3);
     let view = bench.space().view().unwrap();
     let all = (std::ops::Bound::Unbounded, std::ops::Bound::Unbounded);
-    assert_eq!(scan(&view, all, Order::Descending).count(), 1);
+    assert_eq!(scan(&view, all, Order::Descending, Default::default()).count(), 1);
 }
 
 fn any_op() -> impl Strategy<Value = Write> {
@@ -374,7 +374,7 @@ fn any_command() -> impl Strategy<Value = Bytes> {
 fn records(bench: &Bench) -> BTreeMap<Bytes, Record> {
     let view = bench.space().view().unwrap();
     let all = (std::ops::Bound::Unbounded, std::ops::Bound::Unbounded);
-    scan(&view, all, Order::Ascending).map(Result::unwrap).collect()
+    scan(&view, all, Order::Ascending, Default::default()).map(Result::unwrap).collect()
 }
 
 proptest! {

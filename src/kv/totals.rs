@@ -42,6 +42,8 @@ pub(super) struct Bookkeeping {
     pub tombstones: u64,
     /// No record has changed after this log index. A watcher that has got this far needs nothing from before a restart.
     pub last_change: u64,
+    /// The sum of the hashes of all intents and decisions. Backups add up [`Summary::hash`], so it is not part of that.
+    pub txn_hash: u64,
 }
 
 impl Summary {
@@ -85,8 +87,8 @@ impl Summary {
         Malformed::new("records", problem)
     }
 
-    pub(super) fn encode(&self, Bookkeeping { tombstones, last_change }: Bookkeeping) -> Bytes {
-        let mut out = BytesMut::with_capacity(56);
+    pub(super) fn encode(&self, Bookkeeping { tombstones, last_change, txn_hash }: Bookkeeping) -> Bytes {
+        let mut out = BytesMut::with_capacity(64);
         // The number may have wrapped around, see `subtract`.
         out.put_u64_le(self.keys & FIRST_NUMBER_MAX);
         out.put_u64_le(self.bytes);
@@ -94,6 +96,7 @@ impl Summary {
         out.put_u128_le(self.hash);
         out.put_u64_le(self.large);
         out.put_u64_le(last_change);
+        out.put_u64_le(txn_hash);
         out.freeze()
     }
 
@@ -102,9 +105,25 @@ impl Summary {
         let mut input = Reader::new("totals", bytes);
         let (keys, bytes, tombstones) = (input.u64()?, input.u64()?, input.u64()?);
         let hash = input.u128()?;
-        let (large, last_change) = (input.u64()?, input.u64()?);
+        let (large, last_change, txn_hash) = (input.u64()?, input.u64()?, input.u64()?);
         input.end()?;
-        Ok((Summary { keys, bytes, hash, large, expiring: 0 }, Bookkeeping { tombstones, last_change }))
+        Ok((
+            Summary { keys, bytes, hash, large, expiring: 0 },
+            Bookkeeping { tombstones, last_change, txn_hash },
+        ))
+    }
+}
+
+impl Bookkeeping {
+    /// Fails if an intent or a decision is lost or surplus, given the sum of the hashes of those that were found.
+    pub(super) fn check_txn_hash(&self, found: u64) -> Result<(), Malformed> {
+        match self.txn_hash == found {
+            true => Ok(()),
+            false => Err(Malformed::new(
+                "transactions",
+                format!("expected the hash {:x}, found {found:x}", self.txn_hash),
+            )),
+        }
     }
 }
 

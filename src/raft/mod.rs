@@ -17,6 +17,7 @@ mod clock;
 mod codec;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
+mod gate;
 mod group;
 mod log;
 mod metrics;
@@ -33,6 +34,7 @@ mod tests;
 mod types;
 
 pub use clock::Clock;
+pub use gate::{Demand, Gate, Needs, Queued, Turn};
 pub use group::creation::create_log;
 pub use group::destroy::complete_deletions;
 pub use group::membership::{MembershipError, Removed};

@@ -26,6 +26,8 @@ pub struct Draft {
     pub index: u64,
     /// Its partition time, or 0 if nothing depends on the time.
     pub time: u64,
+    /// The term in which the entry is appended, if it is.
+    pub term: u64,
     space: Space,
     view: Option<SpaceView>,
     overlay: BTreeMap<Bytes, Option<Bytes>>,
@@ -35,7 +37,7 @@ pub struct Draft {
 impl Draft {
     /// Without a view, `space` must not change while it is read.
     pub fn new(space: Space, view: Option<SpaceView>, index: u64) -> Draft {
-        Draft { index, time: 0, space, view, overlay: BTreeMap::new(), cost: 0 }
+        Draft { index, time: 0, term: 0, space, view, overlay: BTreeMap::new(), cost: 0 }
     }
 
     pub(super) fn is_full(&self) -> bool {

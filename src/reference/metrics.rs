@@ -36,7 +36,11 @@ const SECTIONS: [(&str, &str, &str); 12] = [
         "The cluster as this node knows it. A disconnected node exports the last values that it received, and a node \
          without a cluster exports 0.",
     ),
-    ("rushkv_transactions_", "Transactions", "The result is `succeeded`, `condition_failed` or `error`."),
+    (
+        "rushkv_transaction",
+        "Transactions",
+        "The result is `succeeded`, `condition_failed` or `error`. The other metrics are about transactions across partitions.",
+    ),
     (
         "rushkv_watch",
         "Watches",

@@ -124,6 +124,7 @@ fn errors() -> String {
          the node leads the metadata group. |\n\
          | `requested_cluster_id` | `WRONG_CLUSTER` | Id of the cluster that the request is for. The node belongs to a \
          different one. |\n\
+         | `locked` | `UNAVAILABLE` | Set if the call has given up waiting for a key that a transaction has locked. |\n\
          | `outdated_plan` | `CLUSTER_REFUSED` | Set if the cluster has changed since the plan was made. |\n\
          | `size`, `limit` | `TOO_LARGE` | Actual size and its limit, in the unit that the message names. |\n\
          | `index` | `INVALID_ARGUMENT`, `TOO_LARGE` | Position of the invalid operation or key in the batch, starting \

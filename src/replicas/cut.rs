@@ -1,10 +1,19 @@
 //! Takes part in a cut, for a partition that this node leads. The router runs the rounds.
 
-use super::Replicas;
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout};
+
+use super::{Replica, Replicas, refused};
 use crate::error::Result;
 use crate::kv;
 use crate::proto::v1::PartitionState;
 use crate::request::{Consistency, CutRequest, CutRound, Deadline};
+use crate::runtime::injected;
+
+/// How long a cut waits for committed transactions to be finished, and how long it can pause new commits in total.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 impl Replicas {
     /// Runs one round, and returns the state of the partition. Fails unless that has the requested generation, and totals
@@ -23,11 +32,22 @@ impl Replicas {
         match round {
             CutRound::Probe => {}
             CutRound::Prepare => replica.hold.check()?,
+            CutRound::Drain => drain(&replica).await,
             CutRound::Hold => replica.hold.start(&replica.group).await?,
-            CutRound::Release => hold = replica.hold.take(),
+            CutRound::Release => {
+                hold = replica.hold.take();
+                // The caller compares the revisions before and after this, so these are the decisions of the cut.
+                let has_decisions = replica.totals.pending.home.decision_count() > 0;
+                replica.totals.pending.pause_decisions(None);
+                if has_decisions && !injected!(CutIgnoresDecisions) {
+                    return Err(refused(format!(
+                        "partition {partition} has a transaction that is not finished yet"
+                    )));
+                }
+            }
         }
-        // The release confirms the leadership for the hold, too.
-        if round != CutRound::Hold {
+        // The release confirms the leadership for the drain and the hold, too.
+        if !matches!(round, CutRound::Drain | CutRound::Hold) {
             self.intact_replica(partition, Consistency::Linearizable, deadline).await?;
         }
         let (view, index) = self.leader_view(partition, &replica, deadline).await?;
@@ -41,4 +61,21 @@ impl Replicas {
         }
         state.filter(|state| state.generation == generation).ok_or_else(moved)
     }
+}
+
+/// Makes it likely that the partition has no decision during the hold. Without decisions, each transaction is in all partitions
+/// of a cut, or in none.
+async fn drain(replica: &Replica) {
+    if injected!(CutIgnoresDecisions) {
+        return;
+    }
+    let pending = &replica.totals.pending;
+    pending.pause_decisions(Some(Instant::now() + PAUSE_MAX));
+    let drained = async {
+        // Commits that have passed the gate may not be applied yet.
+        replica.group.flush_proposals().await;
+        pending.home.wait_until_empty().await;
+    };
+    // The release fails if this was not enough.
+    let _ = timeout(DRAIN_TIMEOUT, drained).await;
 }

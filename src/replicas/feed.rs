@@ -8,10 +8,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::requests::suspect_error;
+use super::txn::Cleared;
 use super::work::Kind;
 use super::{LocalReplica, Replica, Replicas, costs, refused};
 use crate::error::{Error, Reason, Result};
 use crate::kv::feed::{Batch, Change, Child, Copied, Detail, Page, Query, Read, Stop, Value};
+use crate::kv::txn::{Frozen, Wanted};
 use crate::kv::{self, Assignment, Keys};
 use crate::placement;
 use crate::raft::{Space, SpaceView};
@@ -25,11 +27,11 @@ pub const WAIT_MAX: Duration = Duration::from_secs(1);
 impl Replicas {
     /// Reads the feed of a partition that this node leads.
     pub(crate) async fn feed_local(&self, request: FeedRequest, deadline: Deadline) -> Result<FeedResponse> {
-        let FeedRequest { partition, span, detail, query } = request;
+        let FeedRequest { partition, span, detail, query, awaits_locks } = request;
         let replica = self.replica(partition).ok_or_else(|| self.no_replica(partition))?;
         // Read this first, because a backfill can end during the read.
         let is_backfilling = replica.feed.lacks_until().is_some();
-        let reader = Reader { replicas: self, partition, replica: &replica, detail, deadline };
+        let reader = Reader { replicas: self, partition, replica: &replica, detail, awaits_locks, deadline };
         let current = reader.require_generation(span.generation()).await?;
         let bounds = match span {
             Span::Current => Bounds::Generation(current),
@@ -136,6 +138,7 @@ struct Reader<'a> {
     partition: PartitionId,
     replica: &'a Replica,
     detail: Detail,
+    awaits_locks: bool,
     deadline: Deadline,
 }
 
@@ -150,7 +153,7 @@ impl Reader<'_> {
             Some(current) if least.is_none_or(|least| least <= current) => Ok(current),
             _ => {
                 // If this replica does not lead, the caller needs that error to find the one that does.
-                self.confirm().await?;
+                self.confirm(&[]).await?;
                 Err(self.replicas.view.moved_error(self.partition, [].iter()))
             }
         }
@@ -182,14 +185,22 @@ impl Reader<'_> {
         Read::Batch(batch)
     }
 
-    async fn confirm(&self) -> Result<()> {
-        self.replicas.readable_replica(self.partition, Consistency::Linearizable, self.deadline).await?;
-        Ok(())
+    /// Confirms the leadership, and then waits for the locks in `ranges` if the reader wants that.
+    async fn confirm(&self, ranges: &[Keys]) -> Result<Cleared> {
+        let Reader { replicas, partition, deadline, .. } = *self;
+        let (replica, space) =
+            replicas.readable_replica(partition, Consistency::Linearizable, deadline).await?;
+        match self.awaits_locks {
+            true => {
+                replicas.await_locks(partition, (&replica, &space), Wanted::Ranges(ranges), deadline).await
+            }
+            false => Ok(Cleared::default()),
+        }
     }
 
     async fn confirm_and_read(&self, bounds: &Bounds, wanted: Option<(&[Keys], u64)>) -> Result<Read> {
         if !injected!(UnconfirmedProgress) {
-            self.confirm().await?;
+            self.confirm(wanted.map_or(&[], |(ranges, _)| ranges)).await?;
         }
         Ok(self.read(bounds, wanted, self.replica.feed.newest()))
     }
@@ -214,18 +225,23 @@ impl Reader<'_> {
     /// Brings the keys that the caller has up to the revision of a new view, and adds the next ones from that view.
     async fn page(&self, bounds: &Bounds, copied: Option<Copied>, rest: Keys) -> Result<Read> {
         rest.check()?;
-        if self.detail == Detail::Stored && copied.is_none() && matches!(bounds, Bounds::Generation(_)) {
+        let cleared = if self.detail == Detail::Stored
+            && copied.is_none()
+            && matches!(bounds, Bounds::Generation(_))
+        {
             // A restore finds the records that it replaces in this way, so the partition may be closed. A backup gets no
             // further than this page then.
             self.replicas.intact_replica(self.partition, Consistency::Linearizable, self.deadline).await?;
+            Cleared::default()
         } else {
-            self.confirm().await?;
-        }
+            let copied = copied.iter().map(|copied| copied.keys.clone());
+            self.confirm(&Vec::from_iter(copied.chain([rest.clone()]))).await?
+        };
         let permit = self.replicas.work.start(Kind::Scan, costs::PAGE, self.deadline).await?;
         let (view, mut index) =
             self.replicas.leader_view(self.partition, self.replica, self.deadline).await?;
         if injected!(LateViewRevision) {
-            self.confirm().await?;
+            self.confirm(&[]).await?;
             index = self.replica.feed.newest();
         }
         let assignments = self.replica.totals.assignments();
@@ -247,7 +263,7 @@ impl Reader<'_> {
         let bytes_max = self.replicas.feed_memory.response_bytes();
         let read = move |view: &SpaceView| {
             let _permit = permit;
-            read_page(view, &rest, &hashes, detail, bytes_max)
+            read_page(view, &cleared.frozen_in(view)?, &rest, &hashes, detail, bytes_max)
         };
         let page = self.replicas.read_view(self.partition, view, read).await?;
         Ok(Read::Batch(Batch { page: Some(page), ..batch }))
@@ -305,6 +321,7 @@ fn lacks_value(change: &Change, detail: Detail) -> bool {
 /// Reads the first records of `keys`. After a split, the view also has records with other hashes for a while.
 fn read_page(
     view: &SpaceView,
+    frozen: &Frozen,
     keys: &Keys,
     hashes: &RangeInclusive<u64>,
     detail: Detail,
@@ -318,7 +335,10 @@ fn read_page(
         }
         match detail {
             Detail::Stored => records.push(Change::stored(key, record)),
-            Detail::Keys | Detail::Events => records.extend(Change::visible(key, record, now)),
+            Detail::Keys | Detail::Events => {
+                let now = frozen.time_of(&key, now);
+                records.extend(Change::visible(key, record, now));
+            }
         }
     })?;
     Ok(Page { records, next_key })

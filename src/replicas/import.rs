@@ -3,10 +3,11 @@
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
+use super::txn::demand;
 use super::{Replica, Replicas};
 use crate::error::{Error, Reason, Result};
 use crate::kv::{self, Import};
-use crate::raft::Draft;
+use crate::raft::{Draft, Needs};
 use crate::request::Deadline;
 use crate::types::PartitionId;
 
@@ -48,7 +49,9 @@ impl Replicas {
             let _ = sender.send(result);
             kv::encode_command(&kv::Command::Import(import))
         };
-        let answer = self.replicate(replica, encoded, Some(Box::new(program)), None, deadline).await?;
+        let answer = self
+            .replicate(replica, encoded, Some(Box::new(program)), None, demand(Needs::Nothing), deadline)
+            .await?;
         match decided.try_recv() {
             Ok(Err(error)) => Err(self.read_error(partition, &error)),
             Ok(Ok(false)) => Err(unexpected()),

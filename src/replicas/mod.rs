@@ -49,6 +49,7 @@ use copy_rate::CopyRate;
 use disk_space::Disk;
 use memory::Memory;
 use scrub_requests::ScrubRequests;
+pub(crate) use txn::Commit;
 use work::WorkBudget;
 
 /// An fsync that takes longer than this counts as a hang. The limit is high because disks that stall for half a minute
@@ -239,9 +240,9 @@ impl Replicas {
     }
 
     /// Lets an open replica receive calls and messages.
-    pub(crate) fn insert(self: &Arc<Self>, partition: PartitionId, replica: LocalReplica) {
+    pub(crate) fn insert(self: &Arc<Self>, partition: PartitionId, replica: Replica) {
         let group = replica.group.clone();
-        self.open.write().insert(partition, Arc::new(replica));
+        self.open.write().insert(partition, replica);
         // Watch the group only now: if it stops, the process exits only if the node holds the replica.
         self.watch_group(&group);
     }

@@ -5,15 +5,19 @@ use tokio::time::Instant;
 
 use super::clock::set_time;
 use super::costs::{self, Charge};
+use super::txn::{Cleared, demand};
 use super::work::Kind;
 use super::{Replica, Replicas, read_budget};
 use crate::codec::Malformed;
 use crate::error::{Error, Reason, Result};
+use crate::kv::txn::{Wanted, locked_error};
 use crate::kv::{self, Write};
 use crate::limits::MESSAGE_BYTES_MAX;
-use crate::raft::{Group, Program, ProposeError, ReadError, Recalled, Request, Space, SpaceView};
+use crate::raft::{
+    Demand, Group, Needs, Program, ProposeError, ReadError, Recalled, Request, Space, SpaceView,
+};
 use crate::request::{Attempt, Consistency, Deadline};
-use crate::runtime::unix_ms;
+use crate::runtime::{injected, unix_ms};
 use crate::transport::KnownRevision;
 use crate::types::{GroupId, PartitionId, ReplicaId};
 use crate::{meta, placement, storage};
@@ -82,7 +86,11 @@ impl Replicas {
             let message = "only the leader of a partition removes its expired records";
             return Err(Error::new(Reason::InvalidArgument, message));
         }
-        if let kv::Command::Decided(_) = command {
+        if let kv::Command::Decided(_)
+        | kv::Command::Prepared(_)
+        | kv::Command::Finished(_)
+        | kv::Command::Forget(_) = command
+        {
             return Err(Error::new(
                 Reason::InvalidArgument,
                 "only the leader of a partition decides a transaction",
@@ -99,7 +107,7 @@ impl Replicas {
         }
         // Don't hold a second copy of the values while the write waits.
         drop(command);
-        let answer = self.replicate(&replica, encoded, None, attempt, deadline).await;
+        let answer = self.replicate(&replica, encoded, None, attempt, demand(Needs::Unknown), deadline).await;
         charge.settle(&answer);
         answer
     }
@@ -143,6 +151,7 @@ impl Replicas {
         encoded: Bytes,
         program: Option<Program>,
         attempt: Option<Attempt>,
+        demand: Demand,
         deadline: Deadline,
     ) -> Result<Bytes> {
         let mut request = attempt.map(|Attempt { id, known_revision }| Request {
@@ -158,7 +167,7 @@ impl Replicas {
             }
         }
         let started = Instant::now();
-        let answer = replica.group.propose_request(encoded, program, request, deadline).await;
+        let answer = replica.group.propose_request(encoded, program, request, demand, deadline).await;
         self.copy_rate.record(started.elapsed(), &answer);
         if let (Err(ProposeError::Reused), Some(attempt)) = (&answer, attempt)
             && let Some((since, range)) = replica.totals.assignments().last()
@@ -211,6 +220,16 @@ impl Replicas {
         }
     }
 
+    /// Returns this node's replica of a partition, if it leads as far as it knows, and serves clients.
+    pub(crate) fn led_replica(&self, partition: PartitionId) -> Result<Replica> {
+        let replica = self.replica(partition).ok_or_else(|| self.no_replica(partition))?;
+        self.check_writable(partition, &replica, [].iter())?;
+        match replica.group.leads() {
+            true => Ok(replica),
+            false => Err(self.not_leader(partition.group(), replica.group.live_leader())),
+        }
+    }
+
     /// Opens a view of a partition that this node leads, and returns the index of the last entry in it.
     pub(crate) async fn leader_view(
         &self,
@@ -237,6 +256,7 @@ impl Replicas {
             ProposeError::DeadlineBefore => {
                 Error::new(Reason::DeadlineExceeded, "the deadline passed while the write was queued")
             }
+            ProposeError::Locked(why) => locked_error(why),
             ProposeError::Reused => Error::new(Reason::InvalidArgument, error.to_string()),
             ProposeError::Forgotten { applied } => self.forgotten_error(group, applied),
             ProposeError::Unknown(why) => Error::new(
@@ -277,7 +297,22 @@ impl Replicas {
         let (replica, space) = self.readable_replica(partition, consistency, deadline).await?;
         replica.calls.add(keys.len());
         let reserve = read_budget::current();
+        let locks = &replica.totals.pending.locks;
+        let is_linearizable = consistency == Consistency::Linearizable;
+        // The future is boxed, because each get would otherwise need memory for it.
+        let await_locks = || {
+            Box::pin(async {
+                let tags: Vec<u64> = keys.iter().map(|key| placement::hash(key)).collect();
+                self.await_locks(partition, (&replica, &space), Wanted::Tags(&tags), deadline).await
+            })
+        };
         if let [key] = keys {
+            if is_linearizable
+                && !(locks.is_empty() && locks.belong_to(&space))
+                && !injected!(GetIgnoresLocks)
+            {
+                await_locks().await?;
+            }
             // A read from a slow disk takes a thread of its own.
             let permit = match self.is_disk_fast() {
                 true => None,
@@ -285,7 +320,7 @@ impl Replicas {
             };
             let is_small =
                 replica.totals.large_values() == 0 || kv::value_bytes(&space, key) <= INLINE_VALUE_BYTES_MAX;
-            let record = is_small.then(|| kv::get(&space, key));
+            let record = is_small.then(|| kv::get_current(&space, key, locks));
             if permit.is_some() {
                 // The task keeps that thread until it yields, so the permit has to last as long.
                 tokio::task::yield_now().await;
@@ -297,13 +332,14 @@ impl Replicas {
                 return Ok(vec![record]);
             }
         }
+        let cleared = if is_linearizable { await_locks().await? } else { Cleared::default() };
         // `reserve` counts each record as soon as it has been read, so the budget only has to cover one.
         let has_large_values = replica.has_large_values();
         let cost = if has_large_values { costs::LARGE_READ } else { costs::THREAD };
         let asked = keys.to_vec();
         let read = Box::pin(async {
             let permit = self.work.start(Kind::Get, cost, deadline).await?;
-            permit.run(move || read_keys(&space, &asked, has_large_values, reserve)).await
+            permit.run(move || read_keys(&space, &asked, &cleared, has_large_values, reserve)).await
         });
         let read = read.await?;
         let records = read.map_err(|error| self.read_error(partition, &error))??;
@@ -503,6 +539,7 @@ type Found = std::result::Result<Option<kv::Record>, kv::ReadError>;
 fn read_keys(
     space: &Space,
     keys: &[Bytes],
+    cleared: &Cleared,
     has_large_values: bool,
     reserve: impl Fn(usize) -> Result<()>,
 ) -> std::result::Result<Result<Vec<Found>>, kv::ReadError> {
@@ -512,13 +549,14 @@ fn read_keys(
         return Ok(Err(error));
     }
     let view = space.view()?;
+    let frozen = cleared.frozen_in(&view)?;
     let mut results = Vec::with_capacity(keys.len());
     let mut bytes = 0;
     for key in keys {
         if bytes >= MESSAGE_BYTES_MAX {
             break;
         }
-        let record = kv::get_in(&view, key);
+        let record = kv::get_in(&view, key, &frozen);
         if let Ok(Some(record)) = &record {
             bytes += key.len() + record.value.len();
             match reserve(record.value.len().saturating_sub(std::mem::take(&mut reserved))) {

@@ -7,13 +7,15 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 
 use super::requests::PARTITION;
+use super::txn::Cleared;
 use super::work::Kind;
 use super::{Replicas, costs};
 use crate::error::{Error, Reason, Result};
+use crate::kv::txn::{Frozen, Wanted};
 use crate::limits::{SCAN_MESSAGE_BYTES, SCAN_MESSAGE_RECORDS};
 use crate::meta::Generations;
 use crate::raft::{Space, SpaceView};
-use crate::request::{Deadline, ScanPage, ScanQuery};
+use crate::request::{Consistency, Deadline, ScanPage, ScanQuery};
 use crate::storage::{self, Order};
 use crate::types::PartitionId;
 use crate::{kv, placement, runtime};
@@ -36,6 +38,10 @@ impl Replicas {
         query: &ScanQuery,
         deadline: Deadline,
     ) -> Result<ScanPage> {
+        let keys = &[kv::Keys {
+            start: query.start.clone().unwrap_or_default(),
+            end: query.end.clone().unwrap_or_default(),
+        }];
         for _ in 0..VIEW_ATTEMPTS {
             let reads = partitions.iter().map(|(partition, generation)| async move {
                 let replica = self.readable_replica(*partition, query.consistency, deadline).await;
@@ -46,7 +52,15 @@ impl Replicas {
                 let range = range.ok_or_else(|| {
                     with_partition(self.view.moved_error(*partition, [].iter()), *partition)
                 })?;
-                Ok::<_, Error>(((*partition, space, range), replica))
+                let cleared = match query.consistency {
+                    Consistency::Linearizable => {
+                        let waited =
+                            self.await_locks(*partition, (&replica, &space), Wanted::Ranges(keys), deadline);
+                        waited.await.map_err(|error| with_partition(error, *partition))?
+                    }
+                    Consistency::Stale => Cleared::default(),
+                };
+                Ok::<_, Error>((Source { partition: *partition, space, range, cleared }, replica))
             });
             let (spaces, replicas): (Vec<_>, Vec<_>) = try_join_all(reads).await?.into_iter().unzip();
             let asked = query.clone();
@@ -87,26 +101,38 @@ fn with_partition(error: Error, partition: PartitionId) -> Error {
     error.with(PARTITION, partition.0)
 }
 
+/// A partition that a page is read from.
+struct Source {
+    partition: PartitionId,
+    space: Space,
+    range: kv::Assignment,
+    cleared: Cleared,
+}
+
+impl Source {
+    fn open(&self) -> std::result::Result<(SpaceView, Frozen), kv::ReadError> {
+        let view = self.space.view()?;
+        let frozen = self.cleared.frozen_in(&view)?;
+        Ok((view, frozen))
+    }
+}
+
 /// Merges the records of several partitions in key order.
 fn scan_page(
-    spaces: &[(PartitionId, Space, kv::Assignment)],
+    spaces: &[Source],
     query: &ScanQuery,
 ) -> std::result::Result<ScanPage, (PartitionId, kv::ReadError)> {
-    let views: Vec<(PartitionId, SpaceView)> = spaces
-        .iter()
-        .map(|(partition, space, _)| {
-            Ok((*partition, space.view().map_err(|error| (*partition, error.into()))?))
-        })
-        .collect::<std::result::Result<_, (PartitionId, kv::ReadError)>>()?;
+    let views = spaces.iter().map(|source| source.open().map_err(|error| (source.partition, error)));
+    let views = views.collect::<std::result::Result<Vec<_>, _>>()?;
     let start = query.start.clone().map_or(Bound::Unbounded, Bound::Included);
     let end = query.end.clone().map_or(Bound::Unbounded, Bound::Excluded);
     let order = if query.reverse { Order::Descending } else { Order::Ascending };
     let mut sources: Vec<_> = (views.iter().zip(spaces))
-        .map(|((partition, view), (.., range))| {
+        .map(|((view, frozen), Source { partition, range, .. })| {
             // After a split, the partition has records of the other half for a while.
             let is_own =
                 |key: &Bytes| range.contains(placement::hash(key)) || runtime::injected!(ScanNotFiltered);
-            let records = kv::scan(view, (start.clone(), end.clone()), order);
+            let records = kv::scan(view, (start.clone(), end.clone()), order, frozen.clone());
             (*partition, records.filter(move |record| record.as_ref().map_or(true, |(key, _)| is_own(key))))
         })
         .collect();

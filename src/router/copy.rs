@@ -33,6 +33,7 @@ impl Router {
             span: Span::Generation(position.generation),
             detail: Detail::Stored,
             query: page.unwrap_or_else(|| cursor.changes(&keys, request.wait)),
+            awaits_locks: false,
         };
         let response = until_led(deadline, || self.read_feed(request.clone())).await?;
         self.authorize_again()?;
@@ -64,8 +65,13 @@ impl Router {
         deadline: Deadline,
     ) -> Result<(Vec<Bytes>, Option<Bytes>)> {
         let query = Query::Page { copied: None, rest: Keys { start, ..Keys::default() } };
-        let request =
-            FeedRequest { partition, span: Span::Generation(generation), detail: Detail::Stored, query };
+        let request = FeedRequest {
+            partition,
+            span: Span::Generation(generation),
+            detail: Detail::Stored,
+            query,
+            awaits_locks: false,
+        };
         let response = until_led(deadline, || self.read_feed(request.clone())).await?;
         let Read::Batch(Batch { page: Some(page), .. }) = response.read else {
             return Err(self.view.moved_error(partition, [].iter()));

@@ -30,6 +30,8 @@ impl Router {
         // Don't delay any write for a cut that can't succeed.
         try_join_all(round(CutRound::Prepare)).await?;
         // From here on, a failure in one partition must not keep the others from being released.
+        // A drain that has failed shows in the release.
+        join_all(round(CutRound::Drain)).await;
         let held = join_all(round(CutRound::Hold)).await;
         let at_unix_ms = unix_ms();
         let released = join_all(held.into_iter().map(|held| self.release(held))).await;

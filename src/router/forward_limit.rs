@@ -24,6 +24,8 @@ pub(super) enum CallKind {
     SingleKey,
     /// Calls for several keys. Each has an HTTP/2 stream of its own.
     Batch,
+    /// Steps of transactions that can wait for a lock. They leave streams to those that release it.
+    Step,
 }
 
 impl CallKind {
@@ -31,6 +33,7 @@ impl CallKind {
         match self {
             CallKind::SingleKey => FORWARDED_CALLS_MAX,
             CallKind::Batch => STREAMS_PER_CONNECTION_MAX as usize,
+            CallKind::Step => STREAMS_PER_CONNECTION_MAX as usize / 2,
         }
     }
 }

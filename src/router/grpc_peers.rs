@@ -8,9 +8,11 @@ use futures_util::future::BoxFuture;
 use rushkv_protocol::pipeline::User;
 use tokio::time::Instant;
 
-use super::peers::{Hop, Peers, kind_of};
+use super::peers::{Hop, Peers, kind_of, kind_of_step};
+use crate::codec::{decode, encode};
 use crate::error::{Error, Reason, Result, from_operation};
 use crate::kv::feed::Read;
+use crate::kv::txn::steps::{Answer, Step};
 use crate::kv::{Outcome, Record, Txn, Write};
 use crate::limits::{DECODE_BYTES_MAX, FEED_RESPONSE_BYTES_MAX};
 use crate::meta::Generations;
@@ -182,6 +184,19 @@ impl Peers for GrpcPeers {
             let request = v1::RunTxnRequest { cluster_id, txn, users_revision, user_hash };
             let send = |channel, request| async move { peer(channel).run_txn(request).await };
             Box::pin(self.ask_node(node, kind, request, deadline, &send)).await
+        })
+    }
+
+    fn step<'a>(&'a self, hop: Hop, partition: PartitionId, step: &'a Step) -> BoxFuture<'a, Result<Answer>> {
+        Box::pin(async move {
+            let Hop { node, user_hash, deadline, .. } = hop;
+            let cluster_id = self.view.cluster_id()?;
+            let request =
+                v1::RunStepRequest { cluster_id, partition: partition.0, step: encode(step), user_hash };
+            let send = |channel, request| async move { peer(channel).run_step(request).await };
+            let response: v1::RunStepResponse =
+                self.ask_node(node, kind_of_step(step), request, deadline, &send).await?;
+            decode("answer", &response.answer).map_err(|_| mismatched(&self.view.member_name(node)))
         })
     }
 

@@ -3,7 +3,7 @@
 use prometheus::{IntCounter, IntCounterVec, IntGauge, Opts, Registry};
 
 use super::{Target, is_worth_repeating};
-use crate::error::Result;
+use crate::error::{Reason, Result};
 
 /// Counts the reads and writes that this node ran locally, forwarded to another node, or refused, and its transactions
 /// and watches.
@@ -14,6 +14,8 @@ pub(crate) struct Metrics {
     refused: IntCounter,
     /// Succeeded, failed condition, error.
     txns: [IntCounter; 3],
+    pub txn_attempts: IntCounter,
+    pub txn_aborts: IntCounter,
     pub watchers: IntGauge,
     pub events: IntCounter,
     pub resets: IntCounter,
@@ -37,6 +39,17 @@ impl Metrics {
         let txns =
             Opts::new("rushkv_transactions_total", "Transactions that clients sent to this node, by result.");
         let txns = IntCounterVec::new(txns, &["result"])?;
+        let txn_attempts = IntCounter::new(
+            "rushkv_transaction_attempts_total",
+            "Attempts at transactions that this node has coordinated, and that lock other partitions.",
+        )?;
+        let txn_aborts = IntCounter::new(
+            "rushkv_transaction_aborts_total",
+            "Attempts that were aborted before their commit, because of a conflict or a failure. The node or the client \
+             retries them.",
+        )?;
+        registry.register(Box::new(txn_attempts.clone()))?;
+        registry.register(Box::new(txn_aborts.clone()))?;
         let watchers = IntGauge::new("rushkv_watchers", "Open watches on this node.")?;
         let events =
             IntCounter::new("rushkv_watch_events_total", "Records and changes that were sent to watchers.")?;
@@ -57,6 +70,8 @@ impl Metrics {
             forwarded: counter("forwarded"),
             refused,
             txns,
+            txn_attempts,
+            txn_aborts,
             watchers,
             events,
             resets,
@@ -64,6 +79,10 @@ impl Metrics {
     }
 
     pub fn count_txn(&self, result: &Result<crate::proto::v1::TxnResponse>) {
+        // The first write of a client only learns a revision, and is sent again.
+        if result.as_ref().is_err_and(|error| error.reason == Reason::RequestForgotten) {
+            return;
+        }
         self.txns[result.as_ref().map_or(2, |response| usize::from(!response.succeeded))].inc();
     }
 

@@ -20,7 +20,7 @@ mod scan;
 mod stale_read;
 #[cfg(test)]
 pub(crate) mod tests;
-mod txn;
+pub(crate) mod txn;
 pub mod watcher;
 
 use std::collections::{BTreeMap, HashMap};

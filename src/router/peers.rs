@@ -5,6 +5,7 @@ use futures_util::future::BoxFuture;
 
 use crate::error::Result;
 use crate::kv::feed::Read;
+use crate::kv::txn::steps::{Answer, Step};
 use crate::kv::{Outcome, Record, Txn, Write};
 use crate::meta::Generations;
 use crate::proto::v1;
@@ -15,7 +16,7 @@ use crate::request::{
     ScanQuery,
 };
 use crate::transport::Kind;
-use crate::types::{GroupId, NodeId};
+use crate::types::{GroupId, NodeId, PartitionId};
 
 /// Where a call goes, and on which terms.
 #[derive(Debug, Clone, Copy)]
@@ -82,6 +83,9 @@ pub trait Peers: std::fmt::Debug + Send + Sync {
         attempt: Option<Attempt>,
     ) -> BoxFuture<'a, Result<v1::TxnResponse>>;
 
+    /// Runs a step of a transaction in a partition that the node leads.
+    fn step<'a>(&'a self, hop: Hop, partition: PartitionId, step: &'a Step) -> BoxFuture<'a, Result<Answer>>;
+
     /// Reads the feed of a partition that the node leads.
     fn feed(&self, hop: Hop, request: FeedRequest) -> BoxFuture<'_, Result<FeedResponse>>;
 
@@ -111,4 +115,10 @@ pub trait Peers: std::fmt::Debug + Send + Sync {
 /// Returns whether a lost response to a transaction leaves its outcome unknown.
 pub fn kind_of(txn: &Txn) -> Kind {
     if txn.is_read_only() { Kind::Read } else { Kind::Write }
+}
+
+/// Returns whether a step must not be repeated after a lost response. A second Prepare would wait for the lock of the first, or
+/// commit again after its Finish.
+pub fn kind_of_step(step: &Step) -> Kind {
+    if matches!(step, Step::Prepare(_)) { Kind::Write } else { Kind::Read }
 }

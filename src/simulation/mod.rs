@@ -13,6 +13,7 @@
 
 mod invariants;
 mod scenarios;
+mod store_history;
 mod tests;
 mod world;
 
@@ -527,7 +528,9 @@ impl Simulation {
     }
 
     fn published(&self, key: LogKey, index: u64, space: &Space) {
-        self.invariants.borrow_mut().same_state.published(key, index, space);
+        let mut invariants = self.invariants.borrow_mut();
+        invariants.same_state.published(key, index, space);
+        invariants.balances.published(key.group, index, space);
     }
 
     /// Compares the logs of all running nodes. Called each time the executor is idle.

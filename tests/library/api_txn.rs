@@ -35,7 +35,7 @@ async fn each_job_goes_to_one_worker() {
             .unwrap();
         let workers = jobs.iter().map(|_| {
             let client = client.clone();
-            tokio::spawn(async move { client.transact("q", take_job).await.unwrap() })
+            tokio::spawn(async move { client.transact(take_job).await.unwrap() })
         });
         let mut taken: Vec<_> = join_all(workers).await.into_iter().map(Result::unwrap).collect();
         taken.sort();
@@ -47,7 +47,7 @@ async fn each_job_goes_to_one_worker() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_closure_never_sees_a_state_that_did_not_exist() {
     let (_dir, node, ref client) = start(Kind::Fjall).await;
-    let seen = client.transact("t", |tx| async move {
+    let seen = client.transact(|tx| async move {
         let first = tx.get("{t}1").await?.is_some();
         if !first {
             client.txn(Txn::default().then(Write::put("{t}1", "")).then(Write::put("{t}2", ""))).await?;

@@ -367,7 +367,7 @@ fn a_transaction_tells_a_failed_condition_from_other_failures() {
         ("--if", "{t}text absent", 4),
         ("--if", "{t} empty", 4),
         ("--then", "incr {t}text", 1),
-        ("--then", "get other", 2),
+        ("--if", "other empty", 2),
         ("--then", "put {t}a 1; put {t}b 2", 2),
         ("--if", "{t}text value >= a", 2),
         ("--else", "get {t}text", 2),

@@ -10,7 +10,6 @@ use parking_lot::Mutex;
 use rushkv_protocol::backoff::Backoff;
 use rushkv_protocol::error::{Error, Reason, Result, invalid};
 use rushkv_protocol::keys::quoted;
-use rushkv_protocol::partitioning::hash_tag;
 
 use crate::call::mismatched;
 use crate::safe_retries::{Next, pause};
@@ -21,14 +20,14 @@ const PAUSE_FIRST: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
 impl Client {
-    /// Runs a closure that reads and writes keys with the tag `tag`, as if no other client existed.
+    /// Runs a closure that reads and writes keys, as if no other client existed.
     ///
     /// ```no_run
     /// # async fn example(client: rushkv_client::Client) -> rushkv_client::error::Result<()> {
-    /// let renamed = client.transact("users", |tx| async move {
-    ///     let Some(user) = tx.get("{users}/alice").await? else { return Ok(false) };
-    ///     tx.delete("{users}/alice");
-    ///     tx.put("{users}/alicia", user.value);
+    /// let renamed = client.transact(|tx| async move {
+    ///     let Some(user) = tx.get("users/alice").await? else { return Ok(false) };
+    ///     tx.delete("users/alice");
+    ///     tx.put("users/alicia", user.value);
     ///     Ok(true)
     /// }).await?;
     /// # Ok(())
@@ -43,19 +42,15 @@ impl Client {
     /// - The error of the closure. Nothing was written.
     /// - [`PreconditionFailed`](Reason::PreconditionFailed): other clients kept changing the keys until the timeout.
     /// - All errors that [`txn`](Client::txn) can return.
-    pub async fn transact<T, F>(
-        &self,
-        tag: impl Into<Bytes>,
-        mut body: impl FnMut(Transaction) -> F,
-    ) -> Result<T>
+    pub async fn transact<T, F>(&self, mut body: impl FnMut(Transaction) -> F) -> Result<T>
     where
         F: Future<Output = Result<T>>,
     {
-        let (tag, deadline) = (tag.into(), self.deadline());
+        let deadline = self.deadline();
         let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
         loop {
             let reads = Arc::new(AsyncMutex::new(Some(Vec::new())));
-            let tx = Transaction { client: self.clone(), tag: tag.clone(), reads, writes: Arc::default() };
+            let tx = Transaction { client: self.clone(), reads, writes: Arc::default() };
             let result = body(tx.clone()).await;
             let conditions = tx.reads.lock().await.take();
             if let Some(conditions) = conditions {
@@ -83,7 +78,6 @@ fn conflict() -> Error {
 #[derive(Debug, Clone)]
 pub struct Transaction {
     client: Client,
-    tag: Bytes,
     /// One condition for each read, or `None` once one of them has failed.
     reads: Arc<AsyncMutex<Option<Vec<Condition>>>>,
     writes: Arc<Mutex<Vec<Write>>>,
@@ -97,7 +91,7 @@ impl Transaction {
     /// The same errors as [`scan`](Transaction::scan).
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Record>> {
         let key: Bytes = key.into();
-        let condition = |found: &[Record], _| match found.first() {
+        let condition = |found: &[Record]| match found.first() {
             Some(record) => Condition::Etag(key.clone(), record.etag),
             None => Condition::Absent(key.clone()),
         };
@@ -110,12 +104,15 @@ impl Transaction {
     ///
     /// - [`PreconditionFailed`](Reason::PreconditionFailed): an earlier read is outdated. Return the error, and the
     ///   closure runs again.
-    /// - [`InvalidArgument`](Reason::InvalidArgument): the keys have another tag, or the closure has written one of them.
+    /// - [`InvalidArgument`](Reason::InvalidArgument): the range does not contain a whole tag, or the closure has
+    ///   written one of its keys.
     pub async fn scan(&self, keys: Keys, limit: u32) -> Result<Vec<Record>> {
-        let condition = |found: &[Record], revision| {
+        let condition = |found: &[Record]| {
             // Keys beyond the limit were not read, so they may change.
             let last = found.last().filter(|_| found.len() == limit as usize);
             let end = last.map_or(keys.end.clone(), |last| Keys::one(last.key.clone()).end);
+            // Each later write to the tag has a higher revision than any of its records.
+            let revision = found.iter().map(|record| record.mod_revision).max().unwrap_or(0);
             Condition::Unchanged { keys: Keys { end, ..keys.clone() }, count: found.len() as u64, revision }
         };
         self.read(&keys, Op::Scan { keys: keys.clone(), limit, keys_only: false, reverse: false }, condition)
@@ -142,7 +139,7 @@ impl Transaction {
         &self,
         keys: &Keys,
         op: Op,
-        condition: impl FnOnce(&[Record], u64) -> Condition,
+        condition: impl FnOnce(&[Record]) -> Condition,
     ) -> Result<Vec<Record>> {
         if let Some(write) = self.writes.lock().iter().find(|write| keys.contains(&write.key)) {
             return invalid(format!("the transaction has written {}; read it first", quoted(&write.key)));
@@ -159,17 +156,11 @@ impl Transaction {
             Some(OpResult::Scan(records)) => records,
             _ => return Err(mismatched()),
         };
-        conditions.push(condition(&found, outcome.revision));
+        conditions.push(condition(&found));
         Ok(found)
     }
 
     async fn send(&self, conditions: Vec<Condition>, then: Vec<Op>) -> Result<super::TxnOutcome> {
-        let txn = Txn { conditions, then, otherwise: Vec::new() };
-        let tag = hash_tag(&self.tag);
-        if hash_tag(&txn.key()) != tag {
-            let (key, tag) = (quoted(&txn.key()), tag.escape_ascii());
-            return invalid(format!("the key {key} does not have the tag {tag}; include {{{tag}}} in it"));
-        }
-        self.client.txn(txn).await
+        self.client.txn(Txn { conditions, then, otherwise: Vec::new() }).await
     }
 }

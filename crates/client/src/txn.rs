@@ -1,4 +1,4 @@
-//! Sends a transaction to the leader of its partition.
+//! Sends a transaction to the leader of the partition with its highest hash.
 
 use std::time::Duration;
 
@@ -35,8 +35,21 @@ impl Client {
             true => caller.call_leader(Kind::Read, hash, &message, deadline, &send).await?,
             false => caller.repeat(hash, &mut message, deadline, send).await?,
         };
-        self.inner.revisions.advance(hash, response.revision);
-        message.0.outcome(response).ok_or_else(mismatched)
+        let outcome = message.0.outcome(response).ok_or_else(mismatched)?;
+        self.learn_revisions(&message.0, hash, &outcome);
+        Ok(outcome)
+    }
+
+    /// Keeps the known revisions current, so that later writes can be retried.
+    fn learn_revisions(&self, txn: &Txn, hash: u64, outcome: &TxnOutcome) {
+        if outcome.revision > 0 {
+            return self.inner.revisions.advance(hash, outcome.revision);
+        }
+        for pair in txn.branch(outcome.succeeded).iter().zip(outcome.results.iter().flatten()) {
+            if let (Op::Write(write), OpResult::Write(written)) = pair {
+                self.inner.revisions.advance(partitioning::hash(&write.key), written.revision);
+            }
+        }
     }
 
     /// Reads a key and makes it expire after `ttl`, in one call. Returns `None` if the key does not exist.

@@ -35,7 +35,8 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Update {
-    /// Present records or changes. After the first `Synced`, a transaction is never divided between updates.
+    /// Present records or changes. After the first `Synced`, the writes of a transaction to one tag are never divided between
+    /// updates.
     Events(Vec<Event>),
     /// The events so far include each write that was acknowledged before the watch started, resumed or was reset.
     Synced,
@@ -54,7 +55,7 @@ pub struct Event {
     /// The record after the change. After a delete or an expiry, only its key and `mod_revision` have a meaning.
     pub record: Record,
     /// The revision at which the change took effect in its partition, or 0 for a present record. The events of a transaction
-    /// have the same one.
+    /// in one tag have the same one.
     pub revision: u64,
 }
 

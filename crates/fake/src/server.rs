@@ -142,7 +142,10 @@ impl v1::kv_server::Kv for State {
             };
             let (response, _) = txn.evaluate(&mut copy, at, |_| Ok(())).map_err(|error| to_status(&error))?;
             *records = copy.into_iter().map(|(key, record)| (key.clone(), record.to_wire(key))).collect();
-            Ok(response)
+            Ok(v1::TxnResponse {
+                revision: if txn.has_one_tag() { response.revision } else { 0 },
+                ..response
+            })
         };
         self.act("txn", |state| state.requests.once(id, known, run)).await
     }

@@ -33,6 +33,10 @@ pub const BATCH_TOUCHES_MAX: usize = 16;
 /// Maximum number of conditions in a transaction, and of operations in each of its branches.
 pub const TXN_ITEMS_MAX: usize = 1024;
 
+/// Maximum number of different tags in a transaction. Their partitions are locked one after the other. The limit is not on
+/// partitions, because a split would then break programs.
+pub const TXN_TAGS_MAX: usize = 128;
+
 /// Maximum number of scans and of conditions on ranges in a transaction. Each may have to skip many deleted records.
 pub const TXN_RANGES_MAX: usize = 32;
 

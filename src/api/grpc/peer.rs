@@ -11,6 +11,7 @@ use crate::api::admission::caller::{Caller, Origin};
 use crate::api::deadline::Clock;
 use crate::api::entry;
 use crate::api::wire as validate;
+use crate::codec::{decode, encode};
 use crate::error::{Error, Reason, Result, to_status};
 use crate::metrics;
 use crate::node::Node;
@@ -158,6 +159,18 @@ impl Peer for Service {
             entry::Api { node: self.node.clone() }.execute(&origin, txn, limit).await.result
         };
         respond(forwarded_for(user_hash, ran).await)
+    }
+
+    async fn run_step(&self, request: Request<v1::RunStepRequest>) -> RpcResult<v1::RunStepResponse> {
+        let limit = Clock::of(&request).unary();
+        let v1::RunStepRequest { cluster_id, partition, step, user_hash } = request.into_inner();
+        let ran = async {
+            let step = decode("step", &step)
+                .map_err(|error| Error::new(Reason::InvalidArgument, error.to_string()))?;
+            self.node.router.peer_step(&cluster_id, PartitionId(partition), step, limit.node).await
+        };
+        let answer = limit.write(forwarded_for(user_hash, ran)).await;
+        respond(answer.map(|answer| v1::RunStepResponse { answer: encode(&answer) }))
     }
 
     async fn read_feed(&self, request: Request<v1::ReadFeedRequest>) -> RpcResult<v1::ReadFeedResponse> {

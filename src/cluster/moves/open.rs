@@ -15,6 +15,7 @@ use super::{Reconciler, plan};
 use crate::error::Result;
 use crate::replicas::local_member::LocalMember;
 use crate::replicas::{Cluster, LocalReplica, refused};
+use crate::router::txn::Resolver;
 use crate::types::{LogKey, NodeId, PartitionId, ReplicaId};
 use crate::{crash_point, kv, meta, raft};
 
@@ -145,7 +146,9 @@ impl Reconciler {
             group.elect_if_alone().await;
         }
         self.supervisor.spawn(kv::expire(group.clone(), totals.clone(), self.removal_turns.clone()));
-        self.replicas.insert(id, LocalReplica::new(group, totals, feed));
+        let replica = Arc::new(LocalReplica::new(group, totals, feed));
+        self.supervisor.spawn(Resolver::new(&self.router, id, &replica).run());
+        self.replicas.insert(id, replica);
         Ok(())
     }
 

@@ -84,6 +84,21 @@ fn with_fix_for_last_copy(problem: Problem, replica: &Replica) -> Problem {
     if replica.group.is_last_copy() { problem.with_fix(SAVE_LAST_COPY) } else { problem }
 }
 
+/// A lock of this age has outlasted an election.
+const BLOCKED_AFTER: std::time::Duration = std::time::Duration::from_secs(5);
+
+/// Returns a problem for each home that keeps tags locked in a partition that this node leads.
+fn blocked_transactions(id: PartitionId, replica: &Replica) -> Vec<Problem> {
+    let mut by_home = replica.totals.pending.locks.older_than(BLOCKED_AFTER);
+    by_home.retain(|_, _| replica.group.leads());
+    let problem = |home| {
+        let message =
+            format!("keys in partition {id} are locked by transactions that wait for partition {home}");
+        Problem::new(kinds::TRANSACTION_BLOCKED, message).in_partitions([id, home])
+    };
+    by_home.into_keys().map(problem).collect()
+}
+
 impl ClusterStatus {
     /// Updates the list of current problems. Called once a second.
     pub(crate) fn update_problems(&self) {
@@ -335,6 +350,9 @@ impl ClusterStatus {
             .chain(of_cluster)
             .chain(reads)
             .chain(indexes)
+            .chain(
+                self.replicas.all().into_iter().flat_map(|(id, replica)| blocked_transactions(id, &replica)),
+            )
             .chain(of_port)
             .collect()
     }

@@ -56,12 +56,20 @@ impl Recorder {
         self.pending = Some(ChunkWriter::default());
     }
 
-    /// Records that a stored record is replaced. `old` includes its hash.
-    pub fn record(&mut self, key: &[u8], old: Option<(&Record, u64)>, new: Option<&Record>, at: Moment) {
+    /// Records that a stored record is replaced. `old` includes its hash. `revision` is that of the entry, and `at` is when
+    /// the write was evaluated. They differ only for the records of an intent.
+    pub fn record(
+        &mut self,
+        key: &[u8],
+        old: Option<(&Record, u64)>,
+        new: Option<&Record>,
+        revision: u64,
+        at: Moment,
+    ) {
         let Some(pending) = &mut self.pending else { return };
         let mut push = |effect, mod_revision, replaced: Option<(&Record, u64)>| {
             let replaced = replaced.map(|(old, hash)| Replaced { hash, expiry: old.expiry });
-            pending.push(&Change { key, revision: at.revision, mod_revision, effect, replaced });
+            pending.push(&Change { key, revision, mod_revision, effect, replaced });
         };
         let current = old.filter(|(old, _)| !old.has_expired(at.now));
         if old.is_some() && current.is_none() && !injected!(ExpiryNotRecorded) {

@@ -30,6 +30,7 @@ fn put(recorder: &mut Recorder, index: u64, key: &str, bytes: usize) {
         key.as_bytes(),
         None,
         Some(&record(index, bytes, 0)),
+        index,
         Moment { revision: index, ..Moment::default() },
     );
     recorder.publish(index);
@@ -62,7 +63,7 @@ fn a_write_to_an_expired_record_reports_the_expiry() {
     ] {
         let (ring, mut recorder) = started(&FeedMemory::new(KIB));
         let changes = || read(&ring, Keys::default(), 0, Detail::Events).unwrap().changes;
-        recorder.record(b"k", old.map(|old| (old, 1)), new, Moment { revision: 2, now: 10, etag_seed: 0 });
+        recorder.record(b"k", old.map(|old| (old, 1)), new, 2, Moment { revision: 2, now: 10, etag_seed: 0 });
         assert_eq!(changes(), [], "the engine does not have it yet");
         recorder.publish(2);
         assert_eq!(changes().iter().map(kind).collect::<Vec<_>>(), kinds);
@@ -74,7 +75,7 @@ fn each_reader_gets_only_the_detail_that_it_needs() {
     let (ring, mut recorder) = started(&FeedMemory::new(64 * KIB));
     let old = record(1, 3, 20);
     let new = Record { expiry: 30, ..old.clone() };
-    recorder.record(b"k", Some((&old, 77)), Some(&new), Moment { revision: 2, now: 10, etag_seed: 0 });
+    recorder.record(b"k", Some((&old, 77)), Some(&new), 2, Moment { revision: 2, now: 10, etag_seed: 0 });
     recorder.publish(2);
     let touch = |value, replaced| {
         let written =

@@ -12,7 +12,7 @@ use openraft::metrics::RaftMetrics;
 use openraft::raft::WriteOption;
 use openraft::{Raft, ServerState};
 use tokio::sync::{RwLock, mpsc, oneshot};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::read_index::{Claim, Confirmer, Verdict};
 use super::{ProposeError, ReadError};
@@ -22,7 +22,7 @@ use crate::raft::network::carrier::Carrier;
 use crate::raft::requests::{Caller, Request, RequestId, Requests};
 use crate::raft::state::state_machine::{CurrentSpace, StateMachine};
 use crate::raft::types::{Command, TypeConfig};
-use crate::raft::{Draft, Metrics, Program};
+use crate::raft::{Demand, Draft, Gate, Metrics, Needs, Program, Queued, Turn};
 use crate::runtime;
 use crate::types::ReplicaId;
 
@@ -41,6 +41,7 @@ pub(super) struct Proposal {
     pub command: Bytes,
     pub program: Option<Program>,
     pub request: Option<Request>,
+    pub demand: Demand,
     pub caller: Caller,
     pub deadline: Instant,
 }
@@ -63,6 +64,9 @@ const BATCH_DELAY_MAX: Duration = Duration::from_millis(5);
 /// How long programs wait for the earlier proposals to be applied. After that, the leader has probably lost its majority.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How often the gate is asked again about waiting proposals if no lock is released. It then refuses those that are late.
+const WAITING_CHECK_INTERVAL: Duration = Duration::from_millis(20);
+
 /// Passes queued proposals to the core in batches, with one message per batch.
 pub(super) struct Proposer {
     pub raft: Raft<TypeConfig, StateMachine>,
@@ -71,6 +75,7 @@ pub(super) struct Proposer {
     pub proposal_gate: ProposalGate,
     /// Stamps the commands that depend on the time, if there are any.
     pub stamper: Option<Stamper>,
+    pub gate: Option<Arc<dyn Gate>>,
     pub requests: Arc<Requests>,
     /// The last term in which this replica was the leader and had applied all entries of earlier leaders.
     pub term: u64,
@@ -88,8 +93,13 @@ impl Proposer {
         let raft_metrics = self.raft.metrics();
         let mut batch = Vec::with_capacity(PROPOSALS_PER_MESSAGE);
         let mut unanswered = None;
-        while !batch.is_empty() || queue.recv_many(&mut batch, PROPOSALS_PER_MESSAGE).await > 0 {
-            if batch.iter().any(|one| one.program.is_some()) {
+        // Whether the last batch that went to the core takes locks. The gate sees them only once they are applied.
+        let mut is_locking = false;
+        // Whether all proposals in `batch` have just been told to wait.
+        let mut is_stuck = false;
+        while self.collect(&mut queue, &mut batch, is_stuck).await {
+            is_stuck = false;
+            if is_locking || batch.iter().any(|one| one.program.is_some()) {
                 if !is_leader(&raft_metrics.borrow_watched(), self.term) {
                     unanswered = None;
                 }
@@ -98,14 +108,14 @@ impl Proposer {
                 {
                     unanswered = None;
                 }
-                // Postponed programs must not keep other proposals in the queue.
+                is_locking &= unanswered.is_some();
+                // Postponed and waiting proposals must not keep others in the queue.
                 batch.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(PROPOSALS_PER_MESSAGE));
-                for late in batch.extract_if(.., |one| unanswered.is_some() && one.program.is_some()) {
+                let is_late =
+                    |one: &mut Proposal| unanswered.is_some() && (is_locking || one.program.is_some());
+                for late in batch.extract_if(.., is_late) {
                     let _ = late.caller.answer.send(Err(ProposeError::NotLeader { leader: None }));
                 }
-                // Programs come first, so that they need not know what the other commands will do. All proposals of a
-                // batch are concurrent, so any order is linearizable.
-                batch.sort_by_key(|one| one.program.is_none());
             }
             let in_flight = self.proposal_gate.clone().read_owned().await;
             let is_current = is_leader(&raft_metrics.borrow_watched(), self.term);
@@ -120,10 +130,15 @@ impl Proposer {
                 continue;
             }
             let now = Instant::now();
+            let mut waiting = self.pass_gate(&mut batch);
+            let takes_locks = batch.iter().any(|one| matches!(one.demand.needs, Needs::Lock(_)));
             let (commands, proposed) = self.admit_all(&mut batch, now);
+            batch.append(&mut waiting);
             if commands.is_empty() {
+                is_stuck = true;
                 continue;
             }
+            is_locking = takes_locks;
             self.metrics.proposals_per_message.observe(commands.len() as f64);
             let (this, term) = (self.log.log().key().replica, self.term);
             let results =
@@ -160,8 +175,59 @@ impl Proposer {
         }
     }
 
+    /// Adds new proposals to those that are left from the last batch. Returns false if the group has stopped.
+    async fn collect(
+        &self,
+        queue: &mut mpsc::Receiver<Proposal>,
+        batch: &mut Vec<Proposal>,
+        is_stuck: bool,
+    ) -> bool {
+        if batch.is_empty() {
+            return queue.recv_many(batch, PROPOSALS_PER_MESSAGE).await > 0;
+        }
+        let Some(gate) = self.gate.as_ref().filter(|_| is_stuck) else {
+            batch.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(PROPOSALS_PER_MESSAGE));
+            return true;
+        };
+        tokio::select! {
+            biased;
+            count = queue.recv_many(batch, PROPOSALS_PER_MESSAGE) => count > 0,
+            () = gate.changed().notified() => true,
+            () = sleep(WAITING_CHECK_INTERVAL) => true,
+        }
+    }
+
+    /// Leaves the proposals that may enter the log in `batch`, and returns those that have to wait for a lock.
+    fn pass_gate(&self, batch: &mut Vec<Proposal>) -> Vec<Proposal> {
+        let needs_gate = |one: &Proposal| matches!(one.demand.needs, Needs::Lock(_) | Needs::Decide(_));
+        let Some(gate) = self.gate.as_ref().filter(|gate| !gate.is_open() || batch.iter().any(needs_gate))
+        else {
+            return Vec::new();
+        };
+        batch.retain(|one| !one.caller.answer.is_closed());
+        let mut queue: Vec<Queued<'_>> = batch
+            .iter_mut()
+            .map(|one| Queued { command: &one.command, demand: &mut one.demand, deadline: one.deadline })
+            .collect();
+        let turns = gate.admit(&mut queue);
+        let mut waiting = Vec::new();
+        for (proposal, turn) in std::mem::take(batch).into_iter().zip(turns) {
+            match turn {
+                Turn::Go => batch.push(proposal),
+                Turn::Wait => waiting.push(proposal),
+                Turn::Refuse(error) => drop(proposal.caller.answer.send(Err(error))),
+            }
+        }
+        waiting
+    }
+
     /// Returns the commands for the core. Programs that would take too long stay in `batch`.
     fn admit_all(&mut self, batch: &mut Vec<Proposal>, now: Instant) -> (Vec<Command>, Vec<Proposed>) {
+        // Programs come first, so that they need not know what the other commands will do. All proposals of a batch are
+        // concurrent, so any order is linearizable.
+        if batch.iter().any(|one| one.program.is_some()) {
+            batch.sort_by_key(|one| one.program.is_none());
+        }
         let (mut commands, mut proposed) = (Vec::with_capacity(batch.len()), Vec::with_capacity(batch.len()));
         let (mut draft, mut postponed) = (None, Vec::new());
         for mut proposal in batch.drain(..) {
@@ -178,6 +244,7 @@ impl Proposer {
                 // Read the index before the records. If they are newer, the entry ends up at a later index.
                 let applied = self.requests.applied();
                 let draft = draft.get_or_insert_with(|| Draft::new(self.space.get(), None, applied));
+                draft.term = self.term;
                 command.bytes = draft.run(program, command.stamp.unwrap_or(0));
             }
             commands.push(command);

@@ -31,7 +31,7 @@ use super::clock::Stamper;
 use super::network::snapshot_receive;
 use super::requests::{Caller, Recalled, Request, Requests};
 use super::types::{TypeConfig, log_id};
-use super::{Metrics, Program, SpaceView};
+use super::{Demand, Metrics, Program, SpaceView};
 use crate::limits::{GROUP_PENDING_BYTES_MAX, GROUP_PENDING_MAX};
 use crate::raft::log::retention::{Follower, PurgeInput, Retention};
 use crate::raft::log::storage::LogStore;
@@ -74,6 +74,9 @@ pub enum ProposeError {
     /// The command was not appended, because a different command had the same request id.
     #[error("another write had the same request id")]
     Reused,
+    /// The command was not appended, because the [gate](super::Gate) did not let it through in time.
+    #[error("{0}")]
+    Locked(String),
     /// The command may already be committed, or may still be committed later.
     #[error("the outcome is unknown: {0}")]
     Unknown(String),
@@ -191,6 +194,7 @@ impl Group {
         let open_error = |problem: String| OpenError::new(key, problem);
         let group_store = store.clone();
         let stamper = machine.machine.clock().map(|clock| Stamper::new(clock, machine.needs_time));
+        let gate = machine.machine.gate();
         let verify = machine.verify;
         let OpenedReplica { log_store, state_machine } =
             startup::start(key, store.clone(), log.clone(), machine, metrics).await?;
@@ -216,6 +220,7 @@ impl Group {
             proposal_gate: proposal_gate.clone(),
             space: space.clone(),
             stamper,
+            gate,
             requests: requests.clone(),
             term: 0,
             metrics: metrics.clone(),
@@ -316,7 +321,7 @@ impl Group {
     /// Replicates a command. Returns the state machine's reply once a majority has stored the command durably and this
     /// replica has applied it. Dropping the future does not cancel the command.
     pub async fn propose(&self, command: Bytes, deadline: Instant) -> Result<Bytes, ProposeError> {
-        self.propose_request(command, None, None, deadline).await
+        self.propose_request(command, None, None, Demand::default(), deadline).await
     }
 
     /// Replicates a command like [`Group::propose`]. If an earlier attempt at the same request took effect, returns its
@@ -326,6 +331,7 @@ impl Group {
         command: Bytes,
         program: Option<Program>,
         request: Option<Request>,
+        demand: Demand,
         deadline: Instant,
     ) -> Result<Bytes, ProposeError> {
         if let Some(why) = self.damage() {
@@ -339,7 +345,7 @@ impl Group {
             .map_err(|_| ProposeError::Overloaded)?;
         let (answer, answered) = oneshot::channel();
         let caller = Caller { answer, _permit: permit };
-        let proposal = Proposal { command, program, request, caller, deadline };
+        let proposal = Proposal { command, program, request, demand, caller, deadline };
         match self.proposals.try_send(proposal) {
             Ok(()) => {}
             Err(mpsc::error::TrySendError::Full(_)) => return Err(ProposeError::Overloaded),
@@ -373,6 +379,11 @@ impl Group {
         (self.metrics.hold_seconds.start_timer(), self.proposal_gate.clone().write_owned().await)
     }
 
+    /// Waits for the proposals in flight.
+    pub async fn flush_proposals(&self) {
+        drop(self.proposal_gate.write().await);
+    }
+
     /// Starts a linearizable read. The returned space contains every write that was acknowledged before this call.
     pub async fn read(&self, deadline: Instant) -> Result<Space, ReadError> {
         if let Some(why) = self.damage() {
@@ -404,14 +415,29 @@ impl Group {
     /// Returns whether this replica is the leader as far as it knows, without asking others. If so, each later linearizable
     /// read sees what it has applied. That is not true of a follower, which can apply an entry before its leader.
     pub fn leads(&self) -> bool {
-        Claim::of(&self.raft.metrics().borrow_watched(), &self.log_store).is_some()
+        self.leading_term().is_some()
+    }
+
+    /// Returns the term in which this replica [leads](Group::leads).
+    pub fn leading_term(&self) -> Option<u64> {
+        Claim::of(&self.raft.metrics().borrow_watched(), &self.log_store)
+            .map(|claim| claim.vote.leader_id.term)
     }
 
     /// Opens a view between two applies, and returns the index of the last entry in it. Returns `None` if the replica has
     /// stopped, or is busy until the deadline.
     pub async fn view(&self, deadline: Instant) -> Option<storage::Result<(SpaceView, u64)>> {
-        let view = self.raft.with_state_machine(|machine| Box::pin(std::future::ready(machine.view())));
-        timeout_at(deadline, view).await.ok()?.ok()
+        // `with_state_machine` would log an error whenever the caller has stopped waiting.
+        let (sender, view) = oneshot::channel();
+        let request = self.raft.external_state_machine_request(move |machine| {
+            drop(sender.send(machine.view()));
+            Box::pin(std::future::ready(()))
+        });
+        let opened = async {
+            request.await.ok()?;
+            view.await.ok()
+        };
+        timeout_at(deadline, opened).await.ok()?
     }
 
     /// Returns this replica's records without contacting other replicas. The records may be stale.

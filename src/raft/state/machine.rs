@@ -12,6 +12,7 @@ use super::state_machine::blocking;
 use crate::codec::Malformed;
 use crate::hint::START_NEWER;
 use crate::raft::clock::Clock;
+use crate::raft::gate::Gate;
 use crate::storage::{self, Batch};
 
 /// Why applying a command failed. If the state machine rejects a command, that is not an error: the reply contains the
@@ -67,6 +68,11 @@ pub trait Machine: Send + Sync + 'static {
 
     /// Returns the clock that this state machine updates, if some of its commands depend on [`ApplyBatch::time`].
     fn clock(&self) -> Option<Arc<Clock>> {
+        None
+    }
+
+    /// Returns the gate through which the leader's proposals have to pass, if this state machine has locks.
+    fn gate(&self) -> Option<Arc<dyn Gate>> {
         None
     }
 

@@ -77,7 +77,10 @@ async fn a_leader_that_stops_is_replaced_on_sled() {
 
 async fn send(cluster: &Cluster, request: Request) -> Result<bytes::Bytes, ProposeError> {
     let leader = cluster.leader().await;
-    cluster.group(leader).propose_request("once ".into(), None, Some(request), soon()).await
+    cluster
+        .group(leader)
+        .propose_request("once ".into(), None, Some(request), Default::default(), soon())
+        .await
 }
 
 #[tokio::test(flavor = "multi_thread")]

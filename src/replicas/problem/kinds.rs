@@ -130,6 +130,13 @@ pub const PARTITION_UNBALANCED: Kind = Kind {
     fix: "spread the keys or calls over more tags",
 };
 
+pub const TRANSACTION_BLOCKED: Kind = Kind {
+    reason: "TRANSACTION_BLOCKED",
+    severity: Severity::Critical,
+    title: "Some keys are locked by a blocked transaction",
+    fix: "make the partition that it waits for available again; the locks are then released automatically",
+};
+
 pub const REPLICAS_MOVING: Kind = Kind {
     reason: "REPLICAS_MOVING",
     severity: Severity::Notice,

@@ -53,7 +53,14 @@ impl From<FeedRequest> for v1::ReadFeedRequest {
             }
         };
         let partition = request.partition.0;
-        v1::ReadFeedRequest { partition, detail: detail.into(), span, query, ..Default::default() }
+        v1::ReadFeedRequest {
+            partition,
+            detail: detail.into(),
+            span,
+            query,
+            awaits_locks: request.awaits_locks,
+            ..Default::default()
+        }
     }
 }
 
@@ -89,7 +96,13 @@ impl TryFrom<v1::ReadFeedRequest> for FeedRequest {
                 Query::Page { copied, rest: rest.ok_or_else(|| missing("rest"))?.into() }
             }
         };
-        Ok(FeedRequest { partition: PartitionId(request.partition), span, detail, query })
+        Ok(FeedRequest {
+            partition: PartitionId(request.partition),
+            span,
+            detail,
+            query,
+            awaits_locks: request.awaits_locks,
+        })
     }
 }
 
@@ -280,6 +293,7 @@ impl From<CutRequest> for v1::CutPartitionRequest {
         let round = match round {
             CutRound::Probe => v1::CutRound::Probe,
             CutRound::Prepare => v1::CutRound::Prepare,
+            CutRound::Drain => v1::CutRound::Drain,
             CutRound::Hold => v1::CutRound::Hold,
             CutRound::Release => v1::CutRound::Release,
         };
@@ -299,6 +313,7 @@ impl TryFrom<&v1::CutPartitionRequest> for CutRequest {
         let round = match request.round() {
             v1::CutRound::Probe => CutRound::Probe,
             v1::CutRound::Prepare => CutRound::Prepare,
+            v1::CutRound::Drain => CutRound::Drain,
             v1::CutRound::Hold => CutRound::Hold,
             v1::CutRound::Release => CutRound::Release,
             v1::CutRound::Unspecified => return Err(missing("round")),
@@ -323,10 +338,11 @@ mod tests {
             (Span::Generation(1), Detail::Events, Query::Page { copied: None, rest: Keys::default() }),
             (hashes, Detail::Stored, Query::Page { copied, rest: Keys::prefix("b") }),
         ] {
-            let request = FeedRequest { partition: PartitionId(3), span, detail, query };
+            let request = FeedRequest { partition: PartitionId(3), span, detail, query, awaits_locks: true };
             assert_eq!(v1::ReadFeedRequest::from(request.clone()).try_into(), Ok(request));
         }
-        for round in [CutRound::Probe, CutRound::Prepare, CutRound::Hold, CutRound::Release] {
+        for round in [CutRound::Probe, CutRound::Prepare, CutRound::Drain, CutRound::Hold, CutRound::Release]
+        {
             let request = CutRequest { partition: PartitionId(3), generation: 2, round };
             assert_eq!(CutRequest::try_from(&v1::CutPartitionRequest::from(request)), Ok(request));
         }

@@ -122,7 +122,7 @@ impl Position {
             Some(page) if !scope.changes_only => page,
             _ => cursor.changes(&scope.keys, false),
         };
-        FeedRequest { partition, span: Span::Generation(generation), detail, query }
+        FeedRequest { partition, span: Span::Generation(generation), detail, query, awaits_locks: true }
     }
 
     /// Moves past the result of [`Position::request`]. Returns whether the copy of the partition is now current.

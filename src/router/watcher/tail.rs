@@ -235,9 +235,21 @@ impl Tail {
         match fanout.head() {
             Some(head) if !lag.must_skip(Instant::now()) => {
                 let query = Query::Changes { ranges: fanout.ranges().to_vec(), after: head.revision, wait };
-                FeedRequest { partition, span: Span::Generation(head.generation), detail, query }
+                FeedRequest {
+                    partition,
+                    span: Span::Generation(head.generation),
+                    detail,
+                    query,
+                    awaits_locks: false,
+                }
             }
-            _ => FeedRequest { partition, span: Span::Current, detail, query: Query::Revision },
+            _ => FeedRequest {
+                partition,
+                span: Span::Current,
+                detail,
+                query: Query::Revision,
+                awaits_locks: false,
+            },
         }
     }
 

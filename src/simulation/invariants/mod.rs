@@ -5,6 +5,7 @@
 //! are compared each time before the simulated time advances.
 
 mod acknowledged;
+mod balances;
 mod completeness;
 mod election;
 mod matching;
@@ -14,6 +15,7 @@ mod same_state;
 mod votes;
 
 pub(super) use acknowledged::Acknowledged;
+pub(super) use balances::{ACCOUNTS, Balances};
 pub(super) use election::Election;
 pub(super) use matching::Matching;
 pub(super) use replica_ids::ReplicaIds;
@@ -33,4 +35,5 @@ pub(super) struct Invariants {
     pub(super) same_state: SameState,
     pub(super) replica_ids: ReplicaIds,
     pub(super) votes: Votes,
+    pub(super) balances: Balances,
 }

@@ -35,7 +35,7 @@ fn set_hash(group: GroupId, space: &Space) -> u64 {
     }
     // Scans hide expired records, but replicas must remove these at the same index, too.
     let totals = kv::verify(&view, |_| true).unwrap().expect("nothing stops the verification");
-    let records = kv::scan(&view, all(), Order::Ascending);
+    let records = kv::scan(&view, all(), Order::Ascending, Default::default());
     records.fold(hash_of(&totals.hash.to_le_bytes()), |sum, pair| {
         let (key, record) = pair.unwrap();
         let numbers = [

@@ -25,7 +25,8 @@ const SECOND: Duration = Duration::from_secs(1);
 /// These keys are in the partitions 0 and 1.
 const KEYS: [&str; 2] = ["b", "a"];
 
-async fn once<T: 'static>(
+/// Makes one call on any node.
+pub async fn once<T: 'static>(
     rng: &Rng,
     call: impl AsyncFnOnce(Process, Deadline) -> Result<T> + 'static,
 ) -> Option<T> {

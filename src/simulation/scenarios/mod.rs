@@ -13,4 +13,6 @@ pub mod repetition;
 pub mod routing;
 pub mod settings;
 pub mod splits;
+pub mod transaction_steps;
+pub mod transactions;
 pub mod watch;

@@ -42,7 +42,7 @@ fn check(tags: &Tags) {
     assert!(report.transactions > 0 && report.events > 0, "{report:?}");
 }
 
-fn client(seed: u64, number: u32) -> Client {
+pub fn client(seed: u64, number: u32) -> Client {
     Client::new(number, Rng::new(seed ^ u64::from(number) << 40, "client"))
 }
 
@@ -62,7 +62,7 @@ async fn transact(tags: &Tags, seed: u64, number: u32, pause_ms: u64, end: Insta
 }
 
 /// The client of a watch.
-struct Follower {
+pub struct Follower {
     number: u32,
     keys: Keys,
     tags: Tags,
@@ -73,17 +73,17 @@ struct Follower {
 }
 
 impl Follower {
+    pub fn of_range(number: u32, keys: Keys) -> Rc<Follower> {
+        Follower::with_keys(number, keys, &tags())
+    }
+
     fn new(number: u32, prefix: &'static str, tags: &Tags) -> Rc<Follower> {
+        Follower::with_keys(number, Keys::prefix(prefix), tags)
+    }
+
+    fn with_keys(number: u32, keys: Keys, tags: &Tags) -> Rc<Follower> {
         let (position, copy, is_complete, resets) = Default::default();
-        Rc::new(Follower {
-            number,
-            keys: Keys::prefix(prefix),
-            tags: tags.clone(),
-            position,
-            copy,
-            is_complete,
-            resets,
-        })
+        Rc::new(Follower { number, keys, tags: tags.clone(), position, copy, is_complete, resets })
     }
 
     fn tags(&self) -> impl Iterator<Item = std::cell::RefMut<'_, TagHistory>> {
@@ -91,7 +91,7 @@ impl Follower {
     }
 
     /// Reads one stream until `end`, or else until it is synced. Pauses after each response. Returns false after an error.
-    async fn follow(self: &Rc<Self>, node: NodeId, end: Option<Instant>, pause: Duration) -> bool {
+    pub async fn follow(self: &Rc<Self>, node: NodeId, end: Option<Instant>, pause: Duration) -> bool {
         self.tags().for_each(|mut tag| tag.start_watch(self.number, sim().history_ns()));
         let this = self.clone();
         let followed = sim().run_on(node, async move |process| -> Result<()> {
@@ -178,7 +178,7 @@ impl Follower {
     }
 
     /// Follows one node after another, with pauses of up to `pause_ms`, and sometimes starts again.
-    async fn wander(self: &Rc<Self>, seed: u64, pause_ms: u64, end: Instant) {
+    pub async fn wander(self: &Rc<Self>, seed: u64, pause_ms: u64, end: Instant) {
         let rng = Rng::new(seed ^ u64::from(self.number) << 40, "watcher");
         while Instant::now() < end {
             if rng.chance(15) {
@@ -191,8 +191,28 @@ impl Follower {
         }
     }
 
+    pub fn is_synced(&self) -> bool {
+        self.is_complete.get()
+    }
+
+    pub fn value(&self, key: &str) -> Option<Bytes> {
+        self.copy.borrow().get(key.as_bytes()).map(|record| record.value.clone())
+    }
+
     fn revisions(&self) -> Vec<(Bytes, u64)> {
         self.copy.borrow().iter().map(|(key, record)| (key.clone(), record.mod_revision)).collect()
+    }
+}
+
+/// Checks that watchers end with the same copy as one that starts now. Nothing may change meanwhile.
+pub async fn compare_with_fresh(followers: &[Rc<Follower>]) {
+    let fresh = Follower::new(99, "", &followers[0].tags);
+    fresh.catch_up().await;
+    for follower in followers {
+        follower.catch_up().await;
+        let expected: Vec<_> =
+            fresh.revisions().into_iter().filter(|(key, _)| follower.keys.contains(key)).collect();
+        assert_eq!(follower.revisions(), expected, "a watcher has lost or doubled an event");
     }
 }
 
@@ -220,25 +240,18 @@ pub async fn during_faults(seed: u64) -> Summary {
     faults::heal();
     sim().converge().await;
     sleep(REMOVED_WITHIN).await;
-    let fresh = Follower::new(99, "", &tags);
-    fresh.catch_up().await;
-    for (follower, _) in followers {
-        follower.catch_up().await;
-        let expected: Vec<_> =
-            fresh.revisions().into_iter().filter(|(key, _)| follower.keys.contains(key)).collect();
-        assert_eq!(follower.revisions(), expected, "a watcher has lost or doubled an event");
-    }
+    compare_with_fresh(&Vec::from_iter(followers.into_iter().map(|(follower, _)| follower))).await;
     check(&tags);
     sim().summarize()
 }
 
-async fn start_calm() {
+pub async fn start_calm() {
     healing::start_nodes(3, true, Duration::ZERO).await;
     sim().network.lost_percent.set(0);
     healing::await_healthy().await;
 }
 
-fn isolate(node: NodeId) {
+pub fn isolate(node: NodeId) {
     for other in sim().members() {
         sim().network.cut(node, other);
         sim().network.cut(other, node);

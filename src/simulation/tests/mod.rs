@@ -5,7 +5,7 @@ mod slow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
-use super::scenarios::{backup, healing, watch};
+use super::scenarios::{backup, healing, transactions, watch};
 use super::{Summary, run, simulate};
 
 fn number(name: &str) -> Option<u64> {
@@ -29,6 +29,11 @@ const HEALING: Scenario = Scenario {
 const WATCH: Scenario = Scenario {
     test: "watch_seeds",
     run: |seed, verbose| simulate(seed, None, verbose, watch::during_faults(seed)),
+};
+
+const TRANSACTIONS: Scenario = Scenario {
+    test: "transaction_seeds",
+    run: |seed, verbose| simulate(seed, None, verbose, transactions::during_faults(seed)),
 };
 
 fn message_of(panic: &dyn std::any::Any) -> &str {
@@ -73,6 +78,11 @@ fn healing_seeds() {
 #[test]
 fn watch_seeds() {
     run_selected_seeds(WATCH, 1);
+}
+
+#[test]
+fn transaction_seeds() {
+    run_selected_seeds(TRANSACTIONS, 1);
 }
 
 fn run_seeds(scenario: Scenario, from: u64, count: u64) {

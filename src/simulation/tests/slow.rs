@@ -3,11 +3,11 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use super::{JOIN_AND_LEAVE, WATCH, message_of, run_seeds};
+use super::{JOIN_AND_LEAVE, TRANSACTIONS, WATCH, message_of, run_seeds};
 use crate::runtime::InjectedBug;
 use crate::simulation::scenarios::{
     backup, drain, expiry, healing, healing_limits, healing_rules, moves, repetition, routing, settings,
-    splits, watch,
+    splits, transaction_steps, transactions, watch,
 };
 use crate::simulation::{run, simulate};
 
@@ -367,5 +367,74 @@ fn detects_splits_that_clients_notice() {
             bug,
             &["watcher", "transaction", "linearizability", "expired", "fencing token"],
         );
+    }
+}
+
+#[test]
+fn more_transaction_seeds() {
+    run_seeds(TRANSACTIONS, 2, 3);
+}
+
+#[test]
+fn transactions_are_serializable_with_weak_leaders() {
+    for seed in 1..=super::number("RUSHKV_SIM_SEEDS").unwrap_or(1) {
+        simulate(seed, None, false, transactions::with_weak_leaders(seed));
+    }
+}
+
+#[test]
+fn transactions_release_their_locks_after_the_coordinator_has_failed() {
+    for seed in 1..=8 {
+        let blocked = simulate(seed, None, false, transactions::kill_coordinator());
+        assert!(blocked < Duration::from_secs(3), "seed {seed}: {blocked:?}");
+    }
+}
+
+#[test]
+fn transactions_survive_rare_orders_of_their_steps() {
+    simulate(1, None, false, transaction_steps::step_by_step());
+}
+
+#[test]
+fn transactions_name_the_home_that_blocks_them() {
+    simulate(1, None, false, transactions::lose_home());
+}
+
+#[test]
+fn transactions_on_the_same_keys_all_get_their_turn() {
+    simulate(1, None, false, transactions::contend(1));
+}
+
+#[test]
+fn detects_torn_transactions() {
+    use InjectedBug::{CutIgnoresDecisions, DecisionDeletedEarly, GetIgnoresLocks};
+    for bug in [GetIgnoresLocks, DecisionDeletedEarly, CutIgnoresDecisions] {
+        assert_detected_in(
+            transactions::with_weak_leaders,
+            bug,
+            &["strict serializability", "torn a transfer"],
+        );
+    }
+}
+
+#[test]
+fn detects_transactions_that_outlive_their_term() {
+    assert_detected_in(transactions::regain_leadership, InjectedBug::RunningSurvivesTerm, &["is torn"]);
+}
+
+#[test]
+fn detects_aborts_after_an_unknown_commit() {
+    assert_detected_in(transactions::commit_late, InjectedBug::AbortAfterUnknownDecide, &["is torn"]);
+}
+
+#[test]
+fn transactions_stay_whole_after_an_unknown_commit() {
+    simulate(1, None, false, transactions::commit_late(1));
+}
+
+#[test]
+fn transactions_do_not_outlive_their_term() {
+    for seed in 1..=2 {
+        simulate(seed, None, false, transactions::regain_leadership(seed));
     }
 }

@@ -41,7 +41,7 @@ const ATTEMPTS: usize = 12;
 /// Percentage of writes that carry a request ID, which nodes use to recognize retries.
 const REPEATABLE_PERCENT: u64 = 80;
 
-/// A request for one tag.
+/// A call to the router.
 #[derive(Debug, Clone)]
 pub enum Request {
     Get(Bytes),
@@ -50,16 +50,16 @@ pub enum Request {
 }
 
 impl Request {
-    fn key(&self) -> &Bytes {
+    fn key(&self) -> Bytes {
         match self {
-            Request::Get(key) => key,
-            Request::Write(op) => &op.key,
-            Request::Txn(txn) => txn.accesses().next().unwrap().key(),
+            Request::Get(key) => key.clone(),
+            Request::Write(op) => op.key.clone(),
+            Request::Txn(txn) => txn.key(),
         }
     }
 
     fn group(&self) -> GroupId {
-        RoutingTable::equal(PARTITIONS).partition_of(placement::hash(self.key())).group()
+        RoutingTable::equal(PARTITIONS).partition_of(placement::hash(&self.key())).group()
     }
 }
 
@@ -310,7 +310,9 @@ impl Client {
                         check_committed(group, write, outcome);
                         self.revisions.insert(group, outcome.revision);
                     }
-                    if let Reply::Txn(outcome) = &reply {
+                    if let Reply::Txn(outcome) = &reply
+                        && outcome.revision > 0
+                    {
                         self.revisions.insert(group, outcome.revision);
                     }
                     sleep(self.rng.ms(1, 3)).await;
@@ -340,7 +342,7 @@ impl Client {
 }
 
 /// Calls the router of a node. Returns `None` if there is no response.
-async fn send_to<T: 'static>(
+pub async fn send_to<T: 'static>(
     node: NodeId,
     call: impl AsyncFnOnce(&Router, Deadline) -> T + 'static,
 ) -> Option<T> {

@@ -12,4 +12,5 @@ pub mod observed_machine;
 pub mod operator;
 pub mod peers;
 pub mod rng;
+pub mod store_client;
 pub mod trace;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::trace::hash_of;
-use crate::raft::{ApplyBatch, ApplyError, Clock, Machine, Space};
+use crate::raft::{ApplyBatch, ApplyError, Clock, Gate, Machine, Space};
 use crate::simulation::sim;
 use crate::types::LogKey;
 
@@ -37,6 +37,10 @@ impl<M: Machine> Machine for ObservedMachine<M> {
 
     fn clock(&self) -> Option<Arc<Clock>> {
         self.machine.clock()
+    }
+
+    fn gate(&self) -> Option<Arc<dyn Gate>> {
+        self.machine.gate()
     }
 
     fn needs_time(command: &[u8]) -> bool {

@@ -12,8 +12,10 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::host::Process;
 use super::network::wait_while_cut;
 use super::trace::Event;
+use crate::codec::{decode, encode};
 use crate::error::{Error, Reason, Result};
 use crate::kv::feed::Read;
+use crate::kv::txn::steps::{Answer, Step};
 use crate::kv::{Outcome, Record, Txn, Write};
 use crate::meta::Generations;
 use crate::proto::v1;
@@ -22,10 +24,10 @@ use crate::request::{
     Attempt, BackfillRequest, Consistency, CutRequest, CutRound, Deadline, FeedRequest, FeedResponse,
     ScanPage, ScanQuery,
 };
-use crate::router::peers::{Hop, Peers, kind_of};
+use crate::router::peers::{Hop, Peers, kind_of, kind_of_step};
 use crate::simulation::{CLUSTER_ID, sim};
 use crate::transport::Kind;
-use crate::types::{GroupId, NodeId};
+use crate::types::{GroupId, NodeId, PartitionId};
 
 /// The other nodes, as this one reaches them.
 #[derive(Debug)]
@@ -146,6 +148,15 @@ impl Peers for SimulatedPeers {
         let txn = txn.clone();
         self.call(hop.node, kind_of(&txn), hop.deadline, async move |process, deadline| {
             process.router.txn_forwarded(txn, attempt, deadline).await
+        })
+    }
+
+    fn step<'a>(&'a self, hop: Hop, partition: PartitionId, step: &'a Step) -> BoxFuture<'a, Result<Answer>> {
+        let encoded = encode(step);
+        self.call(hop.node, kind_of_step(step), hop.deadline, async move |process, deadline| {
+            let step = decode("step", &encoded).unwrap();
+            let answer = process.router.peer_step(CLUSTER_ID, partition, step, deadline).await?;
+            Ok(decode("answer", &encode(&answer)).unwrap())
         })
     }
 

@@ -77,7 +77,7 @@ async fn a_client_learns_the_revisions_of_all_partitions_together_with_their_lea
 async fn a_closure_does_not_run_again_after_an_unknown_outcome() {
     let (fake, mut runs) = (losing_responses(&[1]).await, 0);
     let client = client(&fake.address);
-    let result = client.transact("n", |tx| {
+    let result = client.transact(|tx| {
         runs += 1;
         tx.write(Write::add("n", 1));
         async { Ok(()) }

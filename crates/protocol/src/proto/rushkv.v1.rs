@@ -458,7 +458,8 @@ pub struct TxnResponse {
     /// Whether all conditions held.
     #[prost(bool, tag = "1")]
     pub succeeded: bool,
-    /// The revision of all writes of the transaction, at which it also read.
+    /// The revision of all writes of the transaction, at which it also read. 0 if the keys have several tags, because each
+    /// tag then has its own.
     #[prost(uint64, tag = "2")]
     pub revision: u64,
     /// One result for each operation of the list that ran.
@@ -526,7 +527,8 @@ pub struct WatchResponse {
     /// The cluster no longer has the changes after the last position. Forget all records: the present ones follow.
     #[prost(bool, tag = "1")]
     pub reset: bool,
-    /// The present records are puts, and are not sorted. After "synced", the events of a transaction arrive together.
+    /// The present records are puts, and are not sorted. After "synced", the events of a transaction in one tag
+    /// arrive together.
     #[prost(message, repeated, tag = "2")]
     pub events: ::prost::alloc::vec::Vec<Event>,
     /// The events so far include each write that was acknowledged before this call. Set once, and again after each reset.
@@ -546,8 +548,8 @@ pub struct Event {
     /// The record after the change. For a delete or an expiry, only key and mod_revision are set.
     #[prost(message, optional, tag = "2")]
     pub record: ::core::option::Option<Record>,
-    /// The revision at which the change took effect in its partition. The events of a transaction have the same one. Use it,
-    /// and not mod_revision, to order events. 0 for a present record.
+    /// The revision at which the change took effect in its partition. The events of a transaction in one tag have the same
+    /// one. Use it, and not mod_revision, to order events. 0 for a present record.
     #[prost(uint64, tag = "3")]
     pub revision: u64,
 }
@@ -954,8 +956,8 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Kv", "BatchGet"));
             self.inner.unary(req, path, codec).await
         }
-        /// Checks conditions, and runs one of two lists of operations: all of them or none, at one instant. All keys must have
-        /// the same tag, which is the text in the first pair of braces, or else the whole key. A failed condition is not an
+        /// Checks conditions, and runs one of two lists of operations: all of them or none, at one instant. The keys can have up
+        /// to 128 tags. A tag is the text in the first pair of braces, or else the whole key. A failed condition is not an
         /// error. If an operation fails, such as an addition to a value that is not a number, the call fails and has no effect.
         /// Each condition, get, scan and add needs the right to read, in both lists.
         pub async fn txn(
@@ -1102,8 +1104,8 @@ pub mod kv_server {
             tonic::Response<super::BatchGetResponse>,
             tonic::Status,
         >;
-        /// Checks conditions, and runs one of two lists of operations: all of them or none, at one instant. All keys must have
-        /// the same tag, which is the text in the first pair of braces, or else the whole key. A failed condition is not an
+        /// Checks conditions, and runs one of two lists of operations: all of them or none, at one instant. The keys can have up
+        /// to 128 tags. A tag is the text in the first pair of braces, or else the whole key. A failed condition is not an
         /// error. If an operation fails, such as an addition to a value that is not a number, the call fails and has no effect.
         /// Each condition, get, scan and add needs the right to read, in both lists.
         async fn txn(
@@ -6911,6 +6913,24 @@ pub struct RunTxnRequest {
     pub user_hash: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RunStepRequest {
+    #[prost(string, tag = "1")]
+    pub cluster_id: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "2")]
+    pub partition: u32,
+    /// Encoded like a command.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub step: ::prost::bytes::Bytes,
+    /// As in ProposeRequest.
+    #[prost(fixed64, tag = "4")]
+    pub user_hash: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RunStepResponse {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub answer: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeyRange {
     #[prost(bytes = "bytes", tag = "1")]
     pub start: ::prost::bytes::Bytes,
@@ -6929,6 +6949,9 @@ pub struct ReadFeedRequest {
     pub users_revision: u64,
     #[prost(enumeration = "FeedDetail", tag = "4")]
     pub detail: i32,
+    /// Wait for the transactions that have locked some of the keys, because they may have committed.
+    #[prost(bool, tag = "9")]
+    pub awaits_locks: bool,
     /// Where the changes stop. If this is not set, it is the end of the current generation.
     #[prost(oneof = "read_feed_request::Span", tags = "5, 6")]
     pub span: ::core::option::Option<read_feed_request::Span>,
@@ -7268,6 +7291,8 @@ pub enum CutRound {
     Hold = 3,
     /// Confirm the leadership, and then let the writes continue.
     Release = 4,
+    /// Before the hold: pause the commits of transactions across partitions, and wait until the committed ones are finished.
+    Drain = 5,
 }
 impl CutRound {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -7281,6 +7306,7 @@ impl CutRound {
             Self::Prepare => "CUT_ROUND_PREPARE",
             Self::Hold => "CUT_ROUND_HOLD",
             Self::Release => "CUT_ROUND_RELEASE",
+            Self::Drain => "CUT_ROUND_DRAIN",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -7291,6 +7317,7 @@ impl CutRound {
             "CUT_ROUND_PREPARE" => Some(Self::Prepare),
             "CUT_ROUND_HOLD" => Some(Self::Hold),
             "CUT_ROUND_RELEASE" => Some(Self::Release),
+            "CUT_ROUND_DRAIN" => Some(Self::Drain),
             _ => None,
         }
     }
@@ -7557,7 +7584,7 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Peer", "ReadRange"));
             self.inner.unary(req, path, codec).await
         }
-        /// Runs a transaction in a partition that the called node leads.
+        /// Runs a transaction whose highest hash is in a partition that the called node leads.
         pub async fn run_txn(
             &mut self,
             request: impl tonic::IntoRequest<super::RunTxnRequest>,
@@ -7574,6 +7601,28 @@ pub mod peer_client {
             let path = http::uri::PathAndQuery::from_static("/rushkv.v1.Peer/RunTxn");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Peer", "RunTxn"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Runs one step of a transaction across partitions, in a partition that the called node leads.
+        pub async fn run_step(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RunStepRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RunStepResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::codec::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/rushkv.v1.Peer/RunStep");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Peer", "RunStep"));
             self.inner.unary(req, path, codec).await
         }
         /// Reads the recent changes, and pages of the records, of a partition that the called node leads.
@@ -7848,11 +7897,16 @@ pub mod peer_server {
             tonic::Response<super::ReadRangeResponse>,
             tonic::Status,
         >;
-        /// Runs a transaction in a partition that the called node leads.
+        /// Runs a transaction whose highest hash is in a partition that the called node leads.
         async fn run_txn(
             &self,
             request: tonic::Request<super::RunTxnRequest>,
         ) -> std::result::Result<tonic::Response<super::TxnResponse>, tonic::Status>;
+        /// Runs one step of a transaction across partitions, in a partition that the called node leads.
+        async fn run_step(
+            &self,
+            request: tonic::Request<super::RunStepRequest>,
+        ) -> std::result::Result<tonic::Response<super::RunStepResponse>, tonic::Status>;
         /// Reads the recent changes, and pages of the records, of a partition that the called node leads.
         async fn read_feed(
             &self,
@@ -8365,6 +8419,49 @@ pub mod peer_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RunTxnSvc(inner);
+                        let codec = crate::proto::codec::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/rushkv.v1.Peer/RunStep" => {
+                    #[allow(non_camel_case_types)]
+                    struct RunStepSvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::UnaryService<super::RunStepRequest>
+                    for RunStepSvc<T> {
+                        type Response = super::RunStepResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RunStepRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::run_step(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RunStepSvc(inner);
                         let codec = crate::proto::codec::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -14,6 +14,9 @@ use crate::proto::v1;
 use crate::proto::v1::txn_result::Result as Response;
 use crate::write::effect::{Effect, Moment, Record};
 
+/// The key in an error's metadata for the position of the operation that has failed.
+pub const POSITION: &str = "index";
+
 /// Receives the records of a scan until it returns false.
 pub type Visitor<'a> = &'a mut dyn FnMut(Bytes, Record) -> Result<bool>;
 
@@ -36,18 +39,57 @@ impl Txn {
         at: Moment,
         accept: impl FnOnce(&v1::TxnResponse) -> Result<()>,
     ) -> Result<(v1::TxnResponse, Changed)> {
-        let (used, before, after) = Default::default();
-        let mut evaluation = Evaluation { records, at, used, before, after };
+        let mut evaluation = Evaluation::new(records, at);
         match evaluation.run(self).and_then(|response| accept(&response).map(|()| response)) {
             Ok(response) => Ok((response, evaluation.after)),
             Err(error) => {
-                for (key, record) in evaluation.before {
-                    evaluation.records.set(&key, record);
-                }
+                evaluation.undo();
                 Err(error)
             }
         }
     }
+
+    /// Runs both branches, each on `records` as they are now, and leaves them unchanged. This is for a part of a transaction,
+    /// whose branch depends on the conditions in other partitions, too.
+    #[doc(hidden)]
+    pub fn evaluate_both(&self, records: &mut dyn Records, at: Moment) -> Branches {
+        let mut evaluation = Evaluation::new(records, at);
+        let failed_condition = match evaluation.first_failed(&self.conditions) {
+            Ok(failed_condition) => failed_condition,
+            Err(error) => {
+                return Branches { failed_condition: None, then: Err(error.clone()), otherwise: Err(error) };
+            }
+        };
+        let of_conditions = evaluation.used;
+        let then = match failed_condition {
+            None => evaluation.try_out(&self.then, of_conditions),
+            Some(_) => Ok(Branch::default()),
+        };
+        let otherwise = evaluation.try_out(&self.otherwise, of_conditions).and_then(|otherwise| {
+            // Both branches share a log entry and a response.
+            let first = then.as_ref().map_or(Usage::default(), |then| then.usage);
+            Usage { reads: 0, read_bytes: 0, ..first }.plus(otherwise.usage).map(|_| otherwise)
+        });
+        Branches { failed_condition, then, otherwise }
+    }
+}
+
+/// The result of [`Txn::evaluate_both`].
+#[derive(Debug, Clone)]
+pub struct Branches {
+    pub failed_condition: Option<u32>,
+    /// Empty if a condition has failed.
+    pub then: Result<Branch>,
+    pub otherwise: Result<Branch>,
+}
+
+/// What a list of operations would do.
+#[derive(Debug, Clone, Default)]
+pub struct Branch {
+    pub results: Vec<v1::TxnResult>,
+    pub changed: Changed,
+    /// This includes the conditions.
+    pub usage: Usage,
 }
 
 struct Evaluation<'a> {
@@ -58,8 +100,10 @@ struct Evaluation<'a> {
     after: Changed,
 }
 
-#[derive(Default)]
-struct Usage {
+/// How much of its limits a transaction has used.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "server", derive(borsh::BorshSerialize, borsh::BorshDeserialize))]
+pub struct Usage {
     reads: usize,
     read_bytes: usize,
     written_bytes: usize,
@@ -67,36 +111,79 @@ struct Usage {
 }
 
 impl Usage {
-    fn count_read(&mut self, bytes: usize) -> Result<()> {
-        (self.reads, self.read_bytes) = (self.reads + 1, self.read_bytes + bytes);
+    /// Adds what another part of the transaction has used. Fails if the sum exceeds a limit.
+    pub fn plus(mut self, other: Usage) -> Result<Usage> {
+        self.count_read(other.reads, other.read_bytes)?;
+        self.count_written(other.written_bytes)?;
+        self.count_returned(other.returned_bytes)?;
+        Ok(self)
+    }
+
+    fn count_read(&mut self, records: usize, bytes: usize) -> Result<()> {
+        self.reads = self.reads.saturating_add(records);
+        self.read_bytes = self.read_bytes.saturating_add(bytes);
         check_size("the transaction reads at least", self.reads, TXN_READS_MAX, "records")?;
         check_size("the transaction reads at least", self.read_bytes, TXN_READ_BYTES_MAX, "bytes")
     }
 
-    fn count_returned(&mut self, records: &[v1::Record]) -> Result<()> {
-        self.returned_bytes += records.iter().map(|it| it.key.len() + it.value.len()).sum::<usize>();
+    fn count_written(&mut self, bytes: usize) -> Result<()> {
+        self.written_bytes = self.written_bytes.saturating_add(bytes);
+        check_size("the transaction writes at least", self.written_bytes, MESSAGE_BYTES_MAX, "bytes")
+    }
+
+    fn count_returned(&mut self, bytes: usize) -> Result<()> {
+        self.returned_bytes = self.returned_bytes.saturating_add(bytes);
         check_size("the transaction returns at least", self.returned_bytes, MESSAGE_BYTES_MAX, "bytes")
     }
+}
+
+fn total_size(records: &[v1::Record]) -> usize {
+    records.iter().map(|record| record.key.len() + record.value.len()).sum()
 }
 
 fn size(key: &[u8], record: Option<&Record>) -> usize {
     key.len() + record.map_or(0, |record| record.value.len())
 }
 
-impl Evaluation<'_> {
+impl<'a> Evaluation<'a> {
+    fn new(records: &'a mut dyn Records, at: Moment) -> Evaluation<'a> {
+        Evaluation { records, at, used: Usage::default(), before: Changed::new(), after: Changed::new() }
+    }
+
     fn run(&mut self, txn: &Txn) -> Result<v1::TxnResponse> {
-        let mut failed_condition = None;
-        for (position, condition) in (0..).zip(&txn.conditions) {
-            if !self.holds(condition)? {
-                failed_condition = Some(position);
-                break;
-            }
-        }
+        let failed_condition = self.first_failed(&txn.conditions)?;
         let succeeded = failed_condition.is_none();
-        let ops = txn.branch(succeeded).iter().enumerate();
-        let results = ops.map(|(position, op)| self.execute(op, position)).collect::<Result<_>>()?;
+        let results = self.execute_all(txn.branch(succeeded))?;
         let revision = self.at.revision;
         Ok(v1::TxnResponse { succeeded, revision, results, results_lost: false, failed_condition })
+    }
+
+    /// Runs operations, and undoes them.
+    fn try_out(&mut self, ops: &[Op], used_before: Usage) -> Result<Branch> {
+        self.used = used_before;
+        let results = self.execute_all(ops);
+        self.undo();
+        let changed = std::mem::take(&mut self.after);
+        Ok(Branch { results: results?, changed, usage: self.used })
+    }
+
+    fn undo(&mut self) {
+        for (key, record) in std::mem::take(&mut self.before) {
+            self.records.set(&key, record);
+        }
+    }
+
+    fn first_failed(&mut self, conditions: &[Condition]) -> Result<Option<u32>> {
+        for (position, condition) in (0..).zip(conditions) {
+            if !self.holds(condition)? {
+                return Ok(Some(position));
+            }
+        }
+        Ok(None)
+    }
+
+    fn execute_all(&mut self, ops: &[Op]) -> Result<Vec<v1::TxnResult>> {
+        ops.iter().enumerate().map(|(position, op)| self.execute(op, position)).collect()
     }
 
     fn holds(&mut self, condition: &Condition) -> Result<bool> {
@@ -119,19 +206,19 @@ impl Evaluation<'_> {
         let result = match op {
             Op::Get(key) => {
                 let record = self.get(key)?;
-                self.used.count_returned(record.as_slice())?;
+                self.used.count_returned(total_size(record.as_slice()))?;
                 Response::Get(v1::GetResponse { record })
             }
             Op::Scan { keys, limit, keys_only, reverse } => {
                 let records = self.scan(keys, u64::from(*limit), *keys_only, *reverse)?;
-                self.used.count_returned(&records)?;
+                self.used.count_returned(total_size(&records))?;
                 Response::Scan(v1::ScanResponse { records, page_token: Bytes::new() })
             }
             Op::Write(write) => {
                 let stored = self.stored(&write.key)?;
                 let (outcome, effect) =
                     write.clone().apply(stored.as_ref(), self.at, position).map_err(|rejection| {
-                        let error = Error::from(rejection).with("index", position);
+                        let error = Error::from(rejection).with(POSITION, position);
                         Error {
                             message: format!(
                                 "{}: {error}; the transaction had no effect",
@@ -153,7 +240,7 @@ impl Evaluation<'_> {
 
     fn stored(&mut self, key: &Bytes) -> Result<Option<Record>> {
         let stored = self.records.get(key)?;
-        self.used.count_read(size(key, stored.as_ref())).map(|()| stored)
+        self.used.count_read(1, size(key, stored.as_ref())).map(|()| stored)
     }
 
     fn get(&mut self, key: &Bytes) -> Result<Option<v1::Record>> {
@@ -166,7 +253,7 @@ impl Evaluation<'_> {
         let mut found = Vec::new();
         self.records.scan(keys, reverse, &mut |key, stored| {
             let Some(mut record) = stored.at(self.at.now) else { return Ok(true) };
-            self.used.count_read(size(&key, Some(&record)))?;
+            self.used.count_read(1, size(&key, Some(&record)))?;
             if keys_only {
                 record.value = Bytes::new();
             }
@@ -178,8 +265,7 @@ impl Evaluation<'_> {
     }
 
     fn set(&mut self, key: &Bytes, old: Option<Record>, new: Option<Record>) -> Result<()> {
-        self.used.written_bytes += size(key, new.as_ref());
-        check_size("the transaction writes at least", self.used.written_bytes, MESSAGE_BYTES_MAX, "bytes")?;
+        self.used.count_written(size(key, new.as_ref()))?;
         self.before.entry(key.clone()).or_insert(old);
         self.after.insert(key.clone(), new.clone());
         self.records.set(key, new);

@@ -8,14 +8,14 @@ mod wire;
 
 use bytes::Bytes;
 
-use crate::error::{Result, invalid};
-use crate::keys::quoted;
-use crate::limits::{MESSAGE_BYTES_MAX, TXN_ITEMS_MAX, TXN_RANGES_MAX, check_key, check_size};
-use crate::partitioning::hash_tag;
+use crate::error::{Error, Result, invalid};
+use crate::limits::{MESSAGE_BYTES_MAX, TXN_ITEMS_MAX, TXN_RANGES_MAX, TXN_TAGS_MAX, check_key, check_size};
+use crate::partitioning::{hash, hash_tag};
 use crate::{Etag, Keys, Outcome, Record, Write};
 
-/// Conditions, and the operations to run if they hold or if they don't. All keys must have the same
-/// [tag](crate::partitioning::hash_tag). Run it with `Client::txn`.
+/// Conditions, and the operations to run if they hold or if they don't. Run it with `Client::txn`.
+///
+/// The keys can have up to 128 different [tags](crate::partitioning::hash_tag). With only one, the transaction is fastest.
 ///
 /// ```
 /// # use rushkv_protocol::{Condition, Op, Txn, Write};
@@ -27,7 +27,7 @@ use crate::{Etag, Keys, Outcome, Record, Write};
 /// assert!(upgrade.check().is_ok());
 /// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "server", derive(borsh::BorshSerialize))]
+#[cfg_attr(feature = "server", derive(borsh::BorshSerialize, borsh::BorshDeserialize))]
 pub struct Txn {
     /// Up to 1024 conditions.
     pub conditions: Vec<Condition>,
@@ -39,7 +39,7 @@ pub struct Txn {
 
 /// A condition of a [`Txn`]. A missing key has version 0 and revisions 0. A touch breaks no condition.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[cfg_attr(feature = "server", derive(borsh::BorshSerialize))]
+#[cfg_attr(feature = "server", derive(borsh::BorshSerialize, borsh::BorshDeserialize))]
 #[non_exhaustive]
 pub enum Condition {
     /// The key exists.
@@ -62,7 +62,7 @@ pub enum Condition {
 
 /// An operation of a [`Txn`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[cfg_attr(feature = "server", derive(borsh::BorshSerialize))]
+#[cfg_attr(feature = "server", derive(borsh::BorshSerialize, borsh::BorshDeserialize))]
 #[non_exhaustive]
 pub enum Op {
     /// If the write fails, for example because of its precondition, the whole transaction fails.
@@ -99,7 +99,8 @@ pub struct TxnOutcome {
     pub succeeded: bool,
     /// The index of the first of the [conditions](Txn::conditions) that does not hold.
     pub failed_condition: Option<usize>,
-    /// The revision of all writes of the transaction, at which it also read.
+    /// The revision of all writes of the transaction, at which it also read. It is 0 if the keys have several tags, because
+    /// each tag then has its own.
     pub revision: u64,
     /// One result for each operation that ran. If the transaction contains a write, results of more than 1 KiB can be
     /// lost together with the first response, or because the node has no memory for them. This is `None` then.
@@ -151,8 +152,8 @@ impl Txn {
     ///
     /// # Errors
     ///
-    /// - [`InvalidArgument`](crate::error::Reason::InvalidArgument): the transaction is empty, its keys have different
-    ///   tags, or a write is invalid.
+    /// - [`InvalidArgument`](crate::error::Reason::InvalidArgument): the transaction is empty, a range does not contain a
+    ///   whole tag, or a write is invalid.
     /// - [`TooLarge`](crate::error::Reason::TooLarge): it exceeds a [limit](crate::limits).
     pub fn check(&self) -> Result<()> {
         check_size("the transaction has", self.conditions.len(), TXN_ITEMS_MAX, "conditions")?;
@@ -165,10 +166,9 @@ impl Txn {
         check_size("the transaction is", self.bytes(), MESSAGE_BYTES_MAX, "bytes")?;
         let ranges = self.accesses().filter(|access| matches!(access, Access::Scan(_))).count();
         check_size("the transaction has", ranges, TXN_RANGES_MAX, "ranges")?;
-        let Some(first) = self.accesses().next().map(Access::key) else {
+        if self.accesses().next().is_none() {
             return invalid("the transaction is empty; add a condition or an operation");
-        };
-        let tag = hash_tag(first);
+        }
         for access in self.accesses() {
             match access {
                 Access::Read(key) => check_key(key)?,
@@ -176,21 +176,45 @@ impl Txn {
                 Access::Scan(keys) if keys.tag().is_some() => keys.check()?,
                 Access::Scan(keys) => {
                     return invalid(format!(
-                        "{keys} can contain keys with different tags; in a transaction, it must contain the whole \
-                         tag, as in {{jobs}}/ready/"
+                        "{keys} can contain keys with any tag; in a transaction, a range must contain a whole tag, as in \
+                         {{jobs}}/ready/; or else scan before the transaction, and name each key in it"
                     ));
                 }
             }
-            if hash_tag(access.key()) != tag {
-                return invalid(format!(
-                    "the keys {} and {} have different tags; all keys of a transaction need the same text in \
-                     braces, as in {{bank}}/alice and {{bank}}/bob",
-                    quoted(first),
-                    quoted(access.key())
-                ));
-            }
         }
-        Ok(())
+        if self.has_one_tag() {
+            return Ok(());
+        }
+        check_size("the keys of the transaction have", self.tags().len(), TXN_TAGS_MAX, "tags").map_err(
+            |error| {
+                let hint =
+                    "use fewer keys, or give some the same tag in braces, as in {bank}/alice and {bank}/bob";
+                Error { message: format!("{error}; {hint}"), ..error }
+            },
+        )
+    }
+}
+
+#[doc(hidden)]
+impl Condition {
+    pub fn access(&self) -> Access<'_> {
+        use Condition::{Absent, CreateRevision, Etag, Exists, ModRevision, Unchanged, Value, Version};
+        match self {
+            Exists(key) | Absent(key) | Etag(key, _) | Value(key, _) => Access::Read(key),
+            Version(key, _) | CreateRevision(key, _) | ModRevision(key, _) => Access::Read(key),
+            Unchanged { keys, .. } => Access::Scan(keys),
+        }
+    }
+}
+
+#[doc(hidden)]
+impl Op {
+    pub fn access(&self) -> Access<'_> {
+        match self {
+            Op::Write(write) => Access::Write(write),
+            Op::Get(key) => Access::Read(key),
+            Op::Scan { keys, .. } => Access::Scan(keys),
+        }
     }
 }
 
@@ -198,17 +222,8 @@ impl Txn {
 impl Txn {
     /// Returns the accesses of the conditions and of both branches.
     pub fn accesses(&self) -> impl Iterator<Item = Access<'_>> {
-        use Condition::{Absent, CreateRevision, Etag, Exists, ModRevision, Unchanged, Value, Version};
-        let conditions = self.conditions.iter().map(|condition| match condition {
-            Exists(key) | Absent(key) | Etag(key, _) | Value(key, _) => Access::Read(key),
-            Version(key, _) | CreateRevision(key, _) | ModRevision(key, _) => Access::Read(key),
-            Unchanged { keys, .. } => Access::Scan(keys),
-        });
-        conditions.chain(self.then.iter().chain(&self.otherwise).map(|op| match op {
-            Op::Write(write) => Access::Write(write),
-            Op::Get(key) => Access::Read(key),
-            Op::Scan { keys, .. } => Access::Scan(keys),
-        }))
+        let ops = self.then.iter().chain(&self.otherwise);
+        self.conditions.iter().map(Condition::access).chain(ops.map(Op::access))
     }
 
     pub fn writes(&self) -> impl Iterator<Item = &Write> {
@@ -224,9 +239,33 @@ impl Txn {
         if succeeded { &self.then } else { &self.otherwise }
     }
 
-    /// Returns a key with the tag of the transaction.
+    pub fn has_one_tag(&self) -> bool {
+        let mut keys = self.accesses().map(Access::key);
+        let Some(first) = keys.next() else { return true };
+        let tag = hash_tag(first);
+        keys.all(|key| key == first || hash_tag(key) == tag)
+    }
+
+    /// Returns the [hashes](hash) of the tags, in ascending order.
+    pub fn tags(&self) -> Vec<u64> {
+        // Neighbours often have the same tag, which then needs no new hash.
+        let mut previous = None;
+        let keys = self.accesses().map(Access::key);
+        let different = keys.filter(|key| {
+            let tag = Some(hash_tag(key));
+            std::mem::replace(&mut previous, tag) != tag
+        });
+        let mut tags: Vec<u64> = different.map(|key| hash(key)).collect();
+        tags.sort_unstable();
+        tags.dedup();
+        tags
+    }
+
+    /// Returns a key with the highest hash. The leader of its partition runs the transaction.
     pub fn key(&self) -> Bytes {
-        self.accesses().next().map(Access::key).cloned().unwrap_or_default()
+        let mut keys = self.accesses().map(Access::key);
+        let key = if self.has_one_tag() { keys.next() } else { keys.max_by_key(|key| hash(key)) };
+        key.cloned().unwrap_or_default()
     }
 
     /// Returns the size of all keys and values.

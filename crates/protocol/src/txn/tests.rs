@@ -125,14 +125,41 @@ fn a_failed_operation_undoes_the_earlier_ones() {
 }
 
 #[test]
-fn both_branches_need_the_same_whole_tag() {
+fn a_range_needs_a_whole_tag_in_both_branches() {
     let with = |op: Op| Txn::default().then(Write::put("t", "")).otherwise(op).check();
-    assert_eq!((with(Op::Get("x{t}y".into())), with(scan("{t}"))), (Ok(()), Ok(())));
-    for op in [Op::Get("u".into()), Write::delete("{u}").into(), scan("t"), scan("{t"), scan("{u}"), scan("")]
-    {
+    for op in [Op::Get("x{t}y".into()), Op::Get("u".into()), scan("{t}"), scan("{u}")] {
+        assert_eq!(with(op), Ok(()));
+    }
+    for op in [scan("t"), scan("{t"), scan("")] {
         assert!(with(op).unwrap_err().message.contains(", as in {"));
     }
     Txn::default().check().unwrap_err();
+}
+
+#[test]
+fn tags_are_limited_and_keys_are_not() {
+    let with = |tags: usize| {
+        let get = |number: usize| Op::Get(format!("{{{}}}{number}", number % tags).into());
+        Txn { then: (0..1000).map(get).collect(), ..Txn::default() }
+    };
+    assert_eq!(with(TXN_TAGS_MAX).check(), Ok(()));
+    assert_eq!(with(TXN_TAGS_MAX).tags().last(), Some(&hash(&with(TXN_TAGS_MAX).key())));
+    let error = with(TXN_TAGS_MAX + 1).check().unwrap_err();
+    assert_eq!(error.reason, Reason::TooLarge);
+    assert!(error.message.contains("129 tags; the limit is 128; use fewer keys"), "{error}");
+}
+
+#[test]
+fn both_branches_start_from_the_same_records_and_leave_them() {
+    let mut store = Store::default();
+    store.write(Write::put("n", "1"));
+    let before = store.records.clone();
+    let txn = Txn::default().then(Write::add("n", 10)).otherwise(Write::add("n", 100));
+    let branches = txn.evaluate_both(&mut store.records, Moment::default());
+    let value =
+        |branch: Result<super::effect::Branch>| branch.unwrap().changed[&b"n"[..]].clone().unwrap().value;
+    assert_eq!([value(branches.then), value(branches.otherwise)], ["11", "101"]);
+    assert_eq!(store.records, before);
 }
 
 #[test]

@@ -37,7 +37,7 @@ const EXAMPLES: &str = r#"Examples:
   rushkv-cli put photo --value-file photo.jpg --if-absent
   rushkv-cli put session:1 Alice --ttl 30m
   rushkv-cli incr visits
-  rushkv-cli txn --then 'incr {bank}/alice -10' --then 'incr {bank}/bob 10'
+  rushkv-cli txn --then 'incr accounts/alice -10' --then 'incr accounts/bob 10'
   rushkv-cli watch app/ -o json
   rushkv-cli lock report -- ./write-report.sh
   rushkv-cli scan --prefix user: --limit 10 -o json
@@ -62,8 +62,8 @@ const TXN_EXAMPLES: &str = r"Conditions:
   KEY absent               KEY etag ETAG            KEY create-revision N
   KEY value TEXT           PREFIX empty             PREFIX unchanged COUNT REVISION
 
-  A touch breaks no condition. For unchanged, use the number of records and the revision
-  from an earlier txn -o json with a scan.
+  A touch breaks no condition. For unchanged, use the number of records in an earlier
+  txn -o json with a scan, and the highest mod_revision among them.
 
 Example:
   rushkv-cli txn --if '{u1}/plan value free' \
@@ -124,8 +124,9 @@ pub enum Command {
     Persist(Persist),
     /// Run several operations, all or none; exits with 4 if a condition does not hold
     ///
-    /// All keys must have the same tag in braces, such as {bank}/alice and {bank}/bob. Operations are put, get, delete,
-    /// touch, persist, incr and scan, written as in a batch. If one of them fails, none has an effect, and the exit code is 1.
+    /// Up to 128 keys can be anywhere; keys with the same tag in braces, such as {bank}/alice, count as one.
+    /// Operations are put, get, delete, touch, persist, incr and scan, written as in a batch.
+    /// If one of them fails, none has an effect, and the exit code is 1.
     ///
     /// Prints one line for each operation, and for each record of a scan. The line for a missing key is empty. Values are
     /// escaped as by scan; -o json prints them exactly.

@@ -196,7 +196,8 @@ impl Job {
         let started = Instant::now();
         let generation = state.partitions[&self.parent].generation;
         let span = Span::Hashes { generation, hashes: closed.first..=closed.last };
-        let request = FeedRequest { partition: self.parent, span, detail: Detail::Stored, query };
+        let request =
+            FeedRequest { partition: self.parent, span, detail: Detail::Stored, query, awaits_locks: false };
         child.last_read = LastRead::Behind;
         let response = self.router.read_feed(request).await?;
         let Read::Batch(batch) = response.read else {

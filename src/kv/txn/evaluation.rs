@@ -1,20 +1,21 @@
-//! Evaluates a transaction on the leader, and turns its result into a [`Decided`] command.
+//! Evaluates a transaction or a slice on the records of the leader, within an allowance.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
-use rushkv_protocol::txn::effect::{Changed, Records, Visitor};
+use rushkv_protocol::txn::effect::{Branches, Changed, Records, Visitor};
 use tokio::time::Instant;
 
-use super::assignment::{Assignment, moment};
-use super::codec::encode_stored;
-use super::machine::TIME;
-use super::read::{decode_now, live, record_key, record_range};
-use super::{Decided, Keys, ReadError, Record, Txn};
+use super::Frozen;
 use crate::codec::{decode, encode};
 use crate::error::{Error, Reason, Result};
+use crate::kv::assignment::{Assignment, moment};
+use crate::kv::codec::encode_stored;
+use crate::kv::machine::TIME;
+use crate::kv::read::{decode_now, live, record_key, record_range};
+use crate::kv::{Keys, ReadError, Record, Txn};
 use crate::limits::{TXN_REMEMBERED_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::placement;
 use crate::proto::v1::TxnResponse;
@@ -63,8 +64,11 @@ pub fn exceeds_allowance(error: &Error) -> bool {
 pub type Evaluated<T> = Result<Result<T>, ReadError>;
 
 /// Encodes a transaction as a request. As in a command, the first byte says whether it needs a stamp.
-pub fn encode_request(txn: &Txn) -> Bytes {
-    encode(&(txn.writes().any(|write| write.action.properties().ttl_ms.is_some()), txn))
+///
+/// Each entry of a transaction with several tags has one. Stamps show a replay up to where it has to go, and an intent or a
+/// decision has no other way to do so.
+pub fn encode_request(txn: &Txn, has_several_tags: bool) -> Bytes {
+    encode(&(has_several_tags || txn.writes().any(|write| write.action.properties().ttl_ms.is_some()), txn))
 }
 
 /// Returns the memory that the results of a transaction need, in bytes.
@@ -85,67 +89,57 @@ pub fn shortened(response: &TxnResponse) -> TxnResponse {
     }
 }
 
-/// Runs a transaction without writes on a view. `reserve` charges the memory for the results.
+/// Runs a transaction with one tag and without writes on a view. `frozen` has the locks in that view, and `reserve` charges
+/// the memory for the results.
 pub fn read(
     txn: &Txn,
+    frozen: &Frozen,
     draft: &mut Draft,
     assignment: Option<Assignment>,
     reserve: impl Fn(usize) -> Result<()>,
 ) -> Evaluated<TxnResponse> {
-    draft.time = decode_now(draft.get(TIME)?)?;
-    Ok(evaluate(txn, draft, assignment, Allowance::Reader, reserve)?.map(|(response, _)| response))
-}
-
-/// Runs a transaction that may write. Its result only counts if the command takes effect.
-///
-/// There is a command even if a condition or an operation fails. Otherwise, a delayed attempt at the same request could
-/// succeed after the client has learned of the failure. Only after a problem of this node, the command has no valid index,
-/// so that a retry runs again.
-pub fn decide(
-    txn: &Txn,
-    checksum: u32,
-    draft: &mut Draft,
-    assignment: Option<Assignment>,
-    allowance: Allowance,
-    reserve: impl Fn(usize) -> Result<()>,
-) -> (Decided, Evaluated<TxnResponse>) {
-    if injected!(EvaluatedAtAppliedTime) {
-        draft.time = decode_now(draft.get(TIME).unwrap_or_default()).unwrap_or_default();
-    }
-    let (result, records) = match evaluate(txn, draft, assignment, allowance, reserve) {
-        Err(error) => return (Decided::default(), Err(error)),
-        Ok(Err(error)) if error.reason == Reason::Overloaded => return (Decided::default(), Ok(Err(error))),
-        Ok(Ok((response, records))) if records.is_empty() && injected!(EmptyEntryLeftOut) => {
-            return (Decided::default(), Ok(Ok(response)));
-        }
-        Ok(Ok((response, records))) => (Ok(response), records),
-        Ok(Err(error)) => (Err(error), Changed::new()),
+    let lock = txn.accesses().next().and_then(|access| frozen.get(placement::hash(access.key())));
+    draft.time = match lock {
+        Some(lock) => lock.stamp,
+        None => decode_now(draft.get(TIME)?)?,
     };
-    let reply: Reply = match &result {
-        Ok(response) => Ok(shortened(response).encode_to_vec()),
-        Err(error) => Err((error.reason.row().name.into(), error.message.clone(), error.metadata.clone())),
-    };
-    let hash = placement::hash(&txn.key());
-    (Decided { checksum, index: draft.index, hash, records, reply: encode(&reply) }, Ok(result))
+    let evaluated = evaluate(txn, draft, assignment, Allowance::Reader, reserve)?;
+    Ok(evaluated.map(|(response, _)| {
+        // The records of the intent will have its revision, and must count as newer than this read.
+        let revision = lock.map_or(response.revision, |lock| lock.revision.saturating_sub(1));
+        TxnResponse { revision, ..response }
+    }))
 }
 
 /// An encoded response, or the reason, the message and the metadata of an error.
-type Reply = Result<Vec<u8>, (String, String, BTreeMap<String, String>)>;
+pub(super) type Reply = Result<Vec<u8>, (String, String, BTreeMap<String, String>)>;
 
-/// Decodes [`Decided::reply`].
-pub fn decode_reply(reply: &[u8]) -> Result<TxnResponse> {
-    let malformed = || Error::new(Reason::Internal, "the remembered result of the transaction is malformed");
-    match decode::<Reply>("reply", reply).map_err(|_| malformed())? {
-        Ok(response) => TxnResponse::decode(&response[..]).map_err(|_| malformed()),
+pub(super) fn to_reply(result: Result<Vec<u8>, &Error>) -> Reply {
+    result.map_err(|error| (error.reason.row().name.into(), error.message.clone(), error.metadata.clone()))
+}
+
+pub(super) fn from_reply(reply: Reply) -> Result<TxnResponse> {
+    match reply {
+        Ok(response) => TxnResponse::decode(Bytes::from(response)).map_err(|_| malformed_reply()),
         Err((name, message, metadata)) => {
-            let mut error = Error::new(Reason::from_name(&name).ok_or_else(malformed)?, message);
+            let mut error = Error::new(Reason::from_name(&name).ok_or_else(malformed_reply)?, message);
             error.metadata = metadata;
             Err(error)
         }
     }
 }
 
-fn evaluate(
+/// Decodes [`Decided::reply`](crate::kv::Decided::reply).
+pub fn decode_reply(reply: &[u8]) -> Result<TxnResponse> {
+    from_reply(decode("reply", reply).map_err(|_| malformed_reply())?)
+}
+
+fn malformed_reply() -> Error {
+    Error::new(Reason::Internal, "the result of the transaction is malformed")
+}
+
+/// Runs a transaction, and leaves its writes in the draft.
+pub(super) fn evaluate(
     txn: &Txn,
     draft: &mut Draft,
     assignment: Option<Assignment>,
@@ -153,7 +147,7 @@ fn evaluate(
     reserve: impl Fn(usize) -> Result<()>,
 ) -> Evaluated<(TxnResponse, Changed)> {
     let at = moment(assignment.as_ref(), draft.index, draft.time);
-    let mut records = DraftRecords { draft, meter: Meter::new(allowance), failure: None };
+    let mut records = DraftRecords::new(draft, allowance);
     let result = txn.evaluate(&mut records, at, |response| reserve(response_bytes(response)));
     if result.is_err() && injected!(FailedWritesKept) {
         let _ = Txn::default().then(txn.then[0].clone()).evaluate(&mut records, at, |_| Ok(()));
@@ -161,10 +155,56 @@ fn evaluate(
     records.failure.map_or(Ok(result), Err)
 }
 
+/// Runs both branches of a slice, and leaves neither in the draft. Also returns the last partition time at which all records
+/// that it has seen are alive.
+pub(super) fn evaluate_both(
+    slice: &Txn,
+    draft: &mut Draft,
+    assignment: Option<Assignment>,
+    allowance: Allowance,
+) -> Evaluated<(Branches, u64)> {
+    let at = moment(assignment.as_ref(), draft.index, draft.time);
+    let mut records = DraftRecords::new(draft, allowance);
+    let branches = slice.evaluate_both(&mut records, at);
+    if let Some(failure) = records.failure {
+        return Err(failure);
+    }
+    // Unlike other errors, this one is not the result of the branch, but a reason to run it again.
+    let exceeded = [&branches.then, &branches.otherwise]
+        .into_iter()
+        .find_map(|branch| branch.as_ref().err().filter(|error| exceeds_allowance(error)).cloned());
+    Ok(exceeded.map_or(Ok((branches, records.alive_until)), Err))
+}
+
+/// Writes records to the draft.
+pub(super) fn store(records: &Changed, draft: &mut Draft) {
+    for (key, record) in records {
+        set(draft, key, record.as_ref());
+    }
+}
+
+fn set(draft: &mut Draft, key: &[u8], record: Option<&Record>) {
+    draft.set(record_key(key), record.map(|record| encode_stored(key, 0, Some(record))));
+}
+
 struct DraftRecords<'a> {
     draft: &'a mut Draft,
     meter: Meter,
     failure: Option<ReadError>,
+    alive_until: u64,
+}
+
+impl<'a> DraftRecords<'a> {
+    fn new(draft: &'a mut Draft, allowance: Allowance) -> DraftRecords<'a> {
+        DraftRecords { draft, meter: Meter::new(allowance), failure: None, alive_until: u64::MAX }
+    }
+}
+
+/// Returns the last partition time at which a record looks as it does at `now`.
+fn same_until(record: Option<&Record>, now: u64) -> u64 {
+    record
+        .filter(|record| record.expiry != 0 && !record.has_expired(now))
+        .map_or(u64::MAX, |record| record.expiry)
 }
 
 /// Counts what an evaluation has read.
@@ -208,20 +248,26 @@ impl Records for DraftRecords<'_> {
     fn get(&mut self, key: &Bytes) -> Result<Option<Record>> {
         let stored = self.draft.get(&record_key(key)).map_err(|error| abort(&mut self.failure, error))?;
         self.meter.count(key, stored.as_ref())?;
-        live(key, stored).map_err(|error| abort(&mut self.failure, error))
+        let record = live(key, stored).map_err(|error| abort(&mut self.failure, error))?;
+        self.alive_until = self.alive_until.min(same_until(record.as_ref(), self.draft.time));
+        Ok(record)
     }
 
     fn set(&mut self, key: &Bytes, record: Option<Record>) {
-        self.draft.set(record_key(key), record.map(|record| encode_stored(key, 0, Some(&record))));
+        set(self.draft, key, record.as_ref());
     }
 
     fn scan(&mut self, keys: &Keys, reverse: bool, visit: Visitor<'_>) -> Result<()> {
         let order = if reverse { Order::Descending } else { Order::Ascending };
+        let now = self.draft.time;
         let mut continues = Ok(true);
         let scanned = self.draft.scan(record_range(keys), order, |(key, stored)| {
             continues = self.meter.count_scanned(&key, stored.as_ref()).and_then(|()| {
                 match live(&key[1..], stored) {
-                    Ok(record) => record.map_or(Ok(true), |record| visit(key.slice(1..), record)),
+                    Ok(record) => {
+                        self.alive_until = self.alive_until.min(same_until(record.as_ref(), now));
+                        record.map_or(Ok(true), |record| visit(key.slice(1..), record))
+                    }
                     Err(error) => Err(abort(&mut self.failure, error)),
                 }
             });

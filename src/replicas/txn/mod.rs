@@ -1,0 +1,323 @@
+//! Makes one attempt at a transaction, or at one of its steps, in a partition that this node leads.
+//!
+//! All other writes to the partition wait while the leader evaluates a transaction, and nobody knows before how much it will
+//! read. So it first runs with a small allowance. If that is not enough, it has no effect, and runs again once the
+//! [work budget](super::work) has room for the worst case.
+
+mod reads;
+
+pub(super) use reads::Cleared;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use super::work::Kind;
+use super::{Replica, Replicas, current_user, read_budget};
+use crate::error::{Error, Reason, Result};
+use crate::kv::txn::steps::{self, Answer, Conclusion, Context, Decide, Others, Planned, Prepare, Step};
+use crate::kv::txn::{Allowance, AttemptId, Frozen};
+use crate::kv::{self, Txn};
+use crate::limits::check_size;
+use crate::proto::v1::TxnResponse;
+use crate::raft::{self, Demand, Draft, Needs, Recalled, Request};
+use crate::request::{Attempt, Deadline};
+use crate::runtime::injected;
+use crate::types::PartitionId;
+
+/// The request of a Finish or an Ask. It only says that the entry needs a stamp, which starts the partition's clock if a
+/// finished record expires.
+const STAMPED: Bytes = Bytes::from_static(&[1]);
+
+/// How much longer than for a lock a step waits for the work budget. Unlike a conflict, that error reaches the client.
+const BUDGET_PATIENCE: Duration = Duration::from_millis(500);
+
+/// A program, and on which terms it enters the log.
+struct Proposal<F> {
+    request: Bytes,
+    attempt: Option<Attempt>,
+    demand: Demand,
+    program: F,
+}
+
+/// The result of a program.
+enum Ran<T> {
+    Now(T),
+    /// The program did not run, because an earlier attempt at the request has. This is its reply.
+    Before(Bytes),
+}
+
+/// The last step of a transaction, which commits it.
+#[derive(Debug)]
+pub(crate) struct Commit {
+    /// The [encoded](kv::txn::encode_request) transaction, by which a retry is recognized.
+    pub request: Bytes,
+    pub attempt: Option<Attempt>,
+    /// The whole transaction, or else the slice of this partition.
+    pub txn: Arc<Txn>,
+    pub tags: Vec<u64>,
+    pub others: Option<Others>,
+    /// When to stop waiting for locks, if that is before the deadline.
+    pub until: Option<Instant>,
+}
+
+impl Replicas {
+    /// Runs a transaction, or completes one whose other slices are prepared. Even one without writes gets an entry.
+    pub(crate) async fn commit(
+        &self,
+        partition: PartitionId,
+        commit: Commit,
+        deadline: Deadline,
+    ) -> Result<Conclusion> {
+        let Commit { request, attempt, txn, tags, others, until } = commit;
+        let replica = &self.replica(partition).ok_or_else(|| self.no_replica(partition))?;
+        self.check_writable(partition, replica, txn.writes())?;
+        let decide = &Arc::new(Decide { txn, tags, checksum: raft::checksum(&request), others });
+        let run = |allowance| {
+            let needs = if decide.others.is_some() { Needs::Decide } else { Needs::Write };
+            let demand = Demand { until, ..demand(needs(decide.tags.clone())) };
+            let (decide, reserve) = (decide.clone(), read_budget::current());
+            let program = move |context: Context<'_>, draft: &mut Draft| {
+                steps::decide(&decide, allowance, reserve, context, draft)
+            };
+            self.run_program(
+                partition,
+                replica,
+                Proposal { request: request.clone(), attempt, demand, program },
+                deadline,
+            )
+        };
+        Ok(match self.within_allowance(replica, &decide.txn, budget_deadline(until, deadline), run).await? {
+            Ran::Now(conclusion) => conclusion,
+            Ran::Before(reply) => Conclusion { result: kv::txn::decode_reply(&reply), has_decision: false },
+        })
+    }
+
+    /// Returns the result of an earlier attempt at a request, or the error that keeps it from running. This only saves the work
+    /// of locking other partitions: the commit checks the same.
+    pub(crate) async fn recall_txn(
+        &self,
+        partition: PartitionId,
+        replica: &Replica,
+        request: &Bytes,
+        attempt: Attempt,
+        deadline: Deadline,
+    ) -> Result<Option<TxnResponse>> {
+        let known = attempt.known_revision.saturating_sub(replica.totals.revision_base());
+        if replica.group.recall(Request { id: attempt.id, known }, request, 0) == Recalled::NeverApplied {
+            return Ok(None);
+        }
+        // Only the proposer knows the rest. If it runs this program, there is nothing to recall.
+        let program = |_: &mut Draft| void_command();
+        let (program, demand) = (Some(Box::new(program) as raft::Program), demand(Needs::Nothing));
+        let answer =
+            self.replicate(replica, request.clone(), program, Some(attempt), demand, deadline).await?;
+        match kv::decode_response(&answer) {
+            Ok(kv::Response::Decided(reply)) => kv::txn::decode_reply(&reply).map(Some),
+            Ok(kv::Response::Misplaced) => Ok(None),
+            other => Err(self.refusal(partition, other, [].iter())),
+        }
+    }
+
+    /// Runs a step for the home or for a participant of a transaction. It may come from another node.
+    pub(crate) async fn step_local(
+        &self,
+        partition: PartitionId,
+        step: Step,
+        deadline: Deadline,
+    ) -> Result<Answer> {
+        let replica = &self.replica(partition).ok_or_else(|| self.no_replica(partition))?;
+        let check_count = |count| check_size("the step has", count, steps::INTENTS_PER_STEP_MAX, "intents");
+        match step {
+            Step::Prepare(prepare) => self.prepare(partition, replica, Arc::new(prepare), deadline).await,
+            Step::Finish(finishes) => {
+                check_count(finishes.len())?;
+                self.settle(partition, replica, deadline, move |_, draft| steps::finish(&finishes, draft))
+                    .await
+            }
+            Step::Ask(intents) => {
+                check_count(intents.len())?;
+                // Telling the caller to wait is always safe, so it needs no entry.
+                if intents.iter().all(|(attempt, _)| replica.totals.pending.home.is_running(*attempt)) {
+                    return Ok(Answer::Fates(vec![None; intents.len()]));
+                }
+                let ask = move |context: Context<'_>, draft: &mut Draft| steps::ask(&intents, context, draft);
+                self.settle(partition, replica, deadline, ask).await
+            }
+            Step::Read(slice) => self.read_slice(partition, slice, deadline).await,
+            Step::Validate(validity) => self.validate(partition, validity, deadline).await,
+        }
+    }
+
+    /// Deletes decisions whose intents are all finished.
+    pub(crate) async fn forget(
+        &self,
+        partition: PartitionId,
+        replica: &Replica,
+        attempts: Vec<AttemptId>,
+        deadline: Deadline,
+    ) -> Result<()> {
+        self.check_intact(partition, replica)?;
+        let command = kv::encode_command(&kv::Command::Forget(attempts));
+        let answer = self.replicate(replica, command, None, None, demand(Needs::Nothing), deadline).await?;
+        match kv::decode_response(&answer) {
+            Ok(kv::Response::Done) => Ok(()),
+            other => Err(self.refusal(partition, other, [].iter())),
+        }
+    }
+
+    async fn prepare(
+        &self,
+        partition: PartitionId,
+        replica: &Replica,
+        prepare: Arc<Prepare>,
+        deadline: Deadline,
+    ) -> Result<Answer> {
+        let slice = &prepare.slice;
+        slice.check()?;
+        // The records are written twice: in the intent, and when it is finished.
+        self.check_writable(partition, replica, slice.writes().chain(slice.writes()))?;
+        let until = Some(Instant::now() + Duration::from_millis(prepare.patience_ms.into()));
+        let since = Instant::now().checked_sub(Duration::from_millis(prepare.age_ms.into()));
+        let run = |allowance| {
+            let demand = Demand { until, since, ..demand(Needs::Lock(slice.tags())) };
+            let (prepare, user) = (prepare.clone(), demand.user);
+            let program = move |context: Context<'_>, draft: &mut Draft| {
+                steps::prepare(&prepare, user, allowance, context, draft)
+            };
+            let request = kv::txn::encode_request(slice, true);
+            self.run_program(
+                partition,
+                replica,
+                Proposal { request, attempt: None, demand, program },
+                deadline,
+            )
+        };
+        self.within_allowance(replica, slice, budget_deadline(until, deadline), run).await?.now()
+    }
+
+    /// Runs a Finish or an Ask. They release locks, so they wait for none, and neither a low disk nor a closed partition
+    /// stops them.
+    async fn settle(
+        &self,
+        partition: PartitionId,
+        replica: &Replica,
+        deadline: Deadline,
+        program: impl FnOnce(Context<'_>, &mut Draft) -> Planned<Answer> + Send + 'static,
+    ) -> Result<Answer> {
+        self.check_intact(partition, replica)?;
+        let proposal = Proposal { request: STAMPED, attempt: None, demand: demand(Needs::Nothing), program };
+        self.run_program(partition, replica, proposal, deadline).await?.now()
+    }
+
+    /// Returns the result of a program once its entry has taken effect.
+    async fn run_program<T, F>(
+        &self,
+        partition: PartitionId,
+        replica: &Replica,
+        Proposal { request, attempt, demand, program }: Proposal<F>,
+        deadline: Deadline,
+    ) -> Result<Ran<T>>
+    where
+        T: Send + 'static,
+        F: FnOnce(Context<'_>, &mut Draft) -> Planned<T> + Send + 'static,
+    {
+        let totals = replica.totals.clone();
+        let (sender, mut planned) = oneshot::channel();
+        let program = move |draft: &mut Draft| {
+            let context = Context { assignment: totals.assignment(), pending: &totals.pending };
+            let mut command = None;
+            let result = program(context, draft).map(|planned| {
+                planned.map(|(entry, result)| {
+                    command = Some(kv::encode_command(&entry));
+                    result
+                })
+            });
+            // Ignore a failed send: the caller has stopped waiting.
+            let _ = sender.send(result);
+            command.unwrap_or_else(void_command)
+        };
+        let answer =
+            self.replicate(replica, request, Some(Box::new(program)), attempt, demand, deadline).await?;
+        match (kv::decode_response(&answer), planned.try_recv()) {
+            (_, Ok(Err(error))) => Err(self.read_error(partition, &error)),
+            (_, Ok(Ok(Err(error)))) if error.reason == Reason::Moved => {
+                Err(self.view.moved_error(partition, [].iter()))
+            }
+            (_, Ok(Ok(Err(error)))) => Err(error),
+            (Ok(kv::Response::Decided(_) | kv::Response::Done), Ok(Ok(Ok(result)))) => Ok(Ran::Now(result)),
+            (_, Ok(Ok(Ok(result)))) if injected!(EmptyEntryLeftOut) => Ok(Ran::Now(result)),
+            (Ok(kv::Response::Decided(reply)), Err(_)) => Ok(Ran::Before(reply)),
+            (other, _) => Err(self.refusal(partition, other, [].iter())),
+        }
+    }
+
+    /// Calls `run` with the small allowance, and with the large one if `txn` needs it. `deadline` is for the work budget.
+    async fn within_allowance<T, F: Future<Output = Result<T>>>(
+        &self,
+        replica: &Replica,
+        txn: &Arc<Txn>,
+        deadline: Deadline,
+        run: impl Fn(Allowance) -> F,
+    ) -> Result<T> {
+        let charge = self.charge_txn(replica, txn, deadline).await?;
+        let result = run(Allowance::Small).await;
+        charge.settle(&result);
+        if !result.as_ref().is_err_and(kv::txn::exceeds_allowance) {
+            return result;
+        }
+
+        Box::pin(self.rehearse(replica, txn.clone(), deadline)).await?;
+        let charge = self.charge_large_txn(replica, txn, deadline).await?;
+        let result = run(Allowance::Large).await;
+        charge.settle(&result);
+        result
+    }
+
+    /// Evaluates a transaction without an effect, where it holds up no write. fjall then knows which deleted keys the next
+    /// scans can jump over. With sled, they are tombstones until the next checkpoint. Overwritten values also go away here.
+    async fn rehearse(&self, replica: &Replica, txn: Arc<Txn>, deadline: Deadline) -> Result<()> {
+        if !self.store.engine().recovers_prefix() {
+            self.wants_checkpoint.store(true, Ordering::Relaxed);
+        }
+        // The real attempt reports any problem.
+        let Ok(space) = replica.group.stale() else { return Ok(()) };
+        let permit = self.work.start(Kind::Scan, usize::MAX, deadline).await?;
+        let rehearse = move || {
+            drop(space.drop_old_values());
+            drop(kv::txn::read(&txn, &Frozen::default(), &mut Draft::new(space, None, 0), None, |_| Ok(())));
+        };
+        permit.run(rehearse).await
+    }
+}
+
+impl<T> Ran<T> {
+    /// Returns the result of a program without a request id, which is never answered from memory.
+    fn now(self) -> Result<T> {
+        match self {
+            Ran::Now(result) => Ok(result),
+            Ran::Before(_) => {
+                Err(Error::new(Reason::Internal, "a step of a transaction was taken for a retry"))
+            }
+        }
+    }
+}
+
+/// Returns until when a step waits for the work budget. A user could otherwise use up its own budget to hold locks for long.
+fn budget_deadline(until: Option<Instant>, deadline: Deadline) -> Deadline {
+    until.map_or(deadline, |until| deadline.min(until + BUDGET_PATIENCE))
+}
+
+/// Returns the demand of the current user.
+pub(super) fn demand(needs: Needs) -> Demand {
+    Demand { needs, user: current_user::hash(), ..Demand::default() }
+}
+
+/// Returns a command that has no effect at any index.
+fn void_command() -> Bytes {
+    kv::encode_command(&kv::Command::Decided(kv::Decided::default()))
+}

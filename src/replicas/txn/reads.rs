@@ -1,0 +1,140 @@
+//! Reads that respect the locks of transactions, and transactions that only read.
+
+use std::sync::Arc;
+
+use crate::error::{Result, invalid};
+use crate::kv::feed::{Detail, Read, Stop};
+use crate::kv::txn::steps::{self, Answer, Validity};
+use crate::kv::txn::{Evaluated, Frozen, Waited, Wanted};
+use crate::kv::{self, Assignment, Keys, Txn};
+use crate::placement;
+use crate::proto::v1::TxnResponse;
+use crate::raft::{Draft, Needs, Space, SpaceView};
+use crate::replicas::work::Kind;
+use crate::replicas::{Replica, Replicas, costs, read_budget};
+use crate::request::{Consistency, Deadline};
+use crate::types::PartitionId;
+
+/// A read that has waited for the locks in its way. The default is for stale reads, which ignore locks.
+#[derive(Debug, Default)]
+pub(in crate::replicas) struct Cleared(Option<(Replica, Waited)>);
+
+impl Cleared {
+    /// Returns the tags that were locked after the wait, and still are in `view`.
+    pub fn frozen_in(&self, view: &SpaceView) -> Result<Frozen, kv::ReadError> {
+        match &self.0 {
+            Some((replica, waited)) => replica.totals.pending.locks.frozen_in(view, *waited),
+            None => Ok(Frozen::default()),
+        }
+    }
+}
+
+impl Replicas {
+    /// Waits for the transactions that have locked what a linearizable read wants from `space`, because they may have
+    /// committed. Call this after the leadership was confirmed.
+    pub(in crate::replicas) async fn await_locks(
+        &self,
+        partition: PartitionId,
+        (replica, space): (&Replica, &Space),
+        wanted: Wanted<'_>,
+        deadline: Deadline,
+    ) -> Result<Cleared> {
+        let locks = &replica.totals.pending.locks;
+        let waited = locks.wait(wanted, deadline).await?;
+        match locks.belong_to(space) {
+            true => Ok(Cleared(Some((replica.clone(), waited)))),
+            false => Err(self.view.no_leader(partition.group())),
+        }
+    }
+
+    /// Runs a transaction that has one tag, and no writes.
+    pub(crate) async fn read_txn(
+        &self,
+        partition: PartitionId,
+        txn: Arc<Txn>,
+        deadline: Deadline,
+    ) -> Result<TxnResponse> {
+        let (tags, reserve) = (txn.tags(), read_budget::current());
+        let read = move |frozen: &Frozen, assignment, draft: &mut Draft| {
+            kv::txn::read(&txn, frozen, draft, assignment, reserve)
+        };
+        self.read_tags(partition, &tags, deadline, read).await
+    }
+
+    pub(super) async fn read_slice(
+        &self,
+        partition: PartitionId,
+        slice: Arc<Txn>,
+        deadline: Deadline,
+    ) -> Result<Answer> {
+        slice.check()?;
+        if !slice.is_read_only() {
+            return invalid("a slice with a write has to be prepared");
+        }
+        let tags = slice.tags();
+        let read = move |frozen: &Frozen, assignment, draft: &mut Draft| {
+            steps::read_slice(&slice, frozen, assignment, draft)
+        };
+        self.read_tags(partition, &tags, deadline, read).await
+    }
+
+    /// Evaluates something on a view, once the earlier locks of its tags are gone.
+    async fn read_tags<T: Send + 'static>(
+        &self,
+        partition: PartitionId,
+        tags: &[u64],
+        deadline: Deadline,
+        read: impl FnOnce(&Frozen, Option<Assignment>, &mut Draft) -> Evaluated<T> + Send + 'static,
+    ) -> Result<T> {
+        let (replica, space) = self.readable_replica(partition, Consistency::Linearizable, deadline).await?;
+        let cleared = self.await_locks(partition, (&replica, &space), Wanted::Tags(tags), deadline).await?;
+        // Like a page of a scan, the results can be large before they are counted.
+        let permit = self.work.start(Kind::Scan, costs::PAGE, deadline).await?;
+        let (view, index) = self.leader_view(partition, &replica, deadline).await?;
+        let assignment = replica.totals.assignment();
+        let read = move || {
+            let frozen = cleared.frozen_in(&view)?;
+            read(&frozen, assignment, &mut Draft::new(space, Some(view), index))
+        };
+        let result = permit.run(read).await?;
+        self.check_tags(partition, &replica, tags)?;
+        result.map_err(|error| self.read_error(partition, &error))?
+    }
+
+    /// Checks that the result of a Read has been true ever since, and that no transaction is about to change it.
+    pub(super) async fn validate(
+        &self,
+        partition: PartitionId,
+        validity: Validity,
+        deadline: Deadline,
+    ) -> Result<Answer> {
+        let Validity { tags, revision, alive_until } = validity;
+        let (replica, _) = self.readable_replica(partition, Consistency::Linearizable, deadline).await?;
+        // Look at the locks first. One that is gone has left its changes in the feed.
+        let is_locked = replica.totals.pending.locks.blocker(&Needs::Write(tags.clone())).is_some();
+        // With this view, the feed has all that any reader can have seen.
+        let (view, _) = self.leader_view(partition, &replica, deadline).await?;
+        let now = self.read_view(partition, view, kv::time_in).await?;
+        self.check_tags(partition, &replica, &tags)?;
+        // Comparing the records would miss a key that was created and deleted again.
+        let is_unchanged = match replica.feed.read(&[Keys::default()], revision, u64::MAX, Detail::Keys) {
+            Read::Batch(batch) if batch.stop == Stop::Current => {
+                batch.changes.iter().all(|change| !tags.contains(&placement::hash(&change.key)))
+            }
+            Read::Batch(_) | Read::Gap { .. } => false,
+        };
+        Ok(if is_unchanged && !is_locked && now <= alive_until { Answer::Valid } else { Answer::Conflict })
+    }
+
+    /// Checks after a read that the partition still holds the tags.
+    fn check_tags(&self, partition: PartitionId, replica: &Replica, tags: &[u64]) -> Result<()> {
+        match replica
+            .totals
+            .assignment()
+            .is_some_and(|assignment| tags.iter().all(|tag| assignment.serves(*tag)))
+        {
+            true => Ok(()),
+            false => Err(self.view.moved_error(partition, [].iter())),
+        }
+    }
+}

@@ -1,0 +1,276 @@
+//! Runs a transaction with several tags, on the leader of its home.
+//!
+//! After any failure, an attempt releases all its locks before the next one starts. Retrying a step while holding locks
+//! could wait for a split that waits for these locks.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use futures_util::stream::{self, StreamExt as _};
+use tokio::time::Instant;
+
+use super::mismatched;
+use crate::error::{Error, Happened, Reason, Result};
+use crate::kv::Txn;
+use crate::kv::txn::steps::{Answer, Others, Prepare, Step};
+use crate::kv::txn::{self, AttemptId, IntentId, Merger, Slice, is_locked_error};
+use crate::proto::v1::TxnResponse;
+use crate::replicas::requests::LEADER;
+use crate::replicas::{Commit, Replica, read_budget, refused};
+use crate::request::{Attempt, Deadline};
+use crate::router::Router;
+use crate::runtime::{self, injected};
+use crate::types::PartitionId;
+
+/// How long an attempt that holds a lock waits for others in one partition. Calls for its own keys are waiting meanwhile, so
+/// it then releases them, and starts again.
+const PATIENCE: Duration = Duration::from_millis(250);
+
+/// The same for all partitions together. It is shorter than the age at which calls stop waiting for a lock, so contention alone
+/// makes nobody lose its place in a queue for that reason.
+const PATIENCE_TOTAL: Duration = Duration::from_millis(1500);
+
+/// The steps before the commit end up to this long before the deadline. Only the coordinator can tell that the transaction has
+/// had no effect then, so its response has to arrive in time.
+const MARGIN_MAX: Duration = Duration::from_millis(250);
+
+/// How long an attempt that holds a lock waits for the response of one partition.
+const STEP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How many slices are read concurrently. Each can return a whole message.
+const READS_MAX: usize = 8;
+
+/// An attempt that may hold locks. Dropping it ends the attempt, also if the client has gone.
+struct Running<'a> {
+    replica: &'a Replica,
+    id: AttemptId,
+    intents: Vec<IntentId>,
+    /// Whether a decision names the intents, or may do so later.
+    may_have_decision: bool,
+    aborted: &'a prometheus::IntCounter,
+}
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        let home = &self.replica.totals.pending.home;
+        // If Decide has not ended the attempt, it now never will.
+        let was_running = home.end(self.id).is_some();
+        if was_running || !self.may_have_decision {
+            home.abort(self.id, &self.intents);
+        }
+        if was_running {
+            self.aborted.inc();
+        }
+    }
+}
+
+/// Decides how long the steps of a transaction may wait.
+#[derive(Debug)]
+struct Patience {
+    started: Instant,
+    /// The deadline for the steps before the commit.
+    deadline: Deadline,
+    /// When the current attempt got its first lock.
+    locked_at: Option<Instant>,
+}
+
+impl Patience {
+    fn new(deadline: Deadline) -> Patience {
+        let started = Instant::now();
+        let margin = MARGIN_MAX.min(deadline.saturating_duration_since(started) / 4);
+        Patience { started, deadline: deadline - margin, locked_at: None }
+    }
+
+    /// Returns until when the next step waits for locks, and for its response. Without a lock, the attempt is in nobody's way.
+    fn of_next_step(&self) -> (Instant, Deadline) {
+        let Some(locked_at) = self.locked_at else { return (self.deadline, self.deadline) };
+        let now = Instant::now();
+        let until = (now + PATIENCE).min(locked_at + PATIENCE_TOTAL);
+        (self.deadline.min(until), self.deadline.min(now + STEP_TIMEOUT))
+    }
+
+    /// Returns whether to start another attempt after one that has given up on a lock.
+    fn restart(&mut self) -> bool {
+        // Behind an old lock, it has given up at once. The caller pauses then.
+        let has_waited = self.locked_at.take().is_some_and(|locked_at| locked_at.elapsed() >= PATIENCE);
+        has_waited && Instant::now() + PATIENCE < self.deadline
+    }
+}
+
+fn millis(duration: Duration) -> u32 {
+    u32::try_from(duration.as_millis()).unwrap_or(u32::MAX)
+}
+
+impl Router {
+    pub(super) async fn coordinate(
+        &self,
+        home: PartitionId,
+        txn: &Txn,
+        attempt: Option<Attempt>,
+        deadline: Deadline,
+    ) -> Result<TxnResponse> {
+        let replica = self.replicas.led_replica(home)?;
+        let cluster = self.view.require_cluster()?;
+        let mut slices = txn::divide(txn, |hash| cluster.routing.partition_of(hash));
+        if txn.is_read_only()
+            && let Some(result) = self.read_without_locks(&slices, deadline).await?
+        {
+            return result;
+        }
+        let own = slices.pop().filter(|own| own.partition == home);
+        let own = own.ok_or_else(|| self.view.moved_error(home, [txn.key()].iter()))?;
+        let request = txn::encode_request(txn, true);
+        let mut patience = Patience::new(deadline);
+        let result = loop {
+            let commit = Commit {
+                request: request.clone(),
+                // Reading again is harmless, and returns all results.
+                attempt: attempt.filter(|_| !txn.is_read_only()),
+                tags: own.txn.tags(),
+                txn: own.txn.clone(),
+                others: None,
+                until: None,
+            };
+            if slices.is_empty() {
+                let conclusion = self.replicas.commit(home, commit, deadline).await;
+                break conclusion.and_then(|conclusion| conclusion.result);
+            }
+            match self.commit_all(&replica, (&slices, &own), commit, &mut patience, deadline).await {
+                Err(error) if is_locked_error(&error) && patience.restart() => {}
+                result => break result,
+            }
+        };
+        match result {
+            Err(error) if txn.is_read_only() && error.reason == Reason::OutcomeUnknown => {
+                Err(without_effect(home, error))
+            }
+            result => result,
+        }
+    }
+
+    /// Returns the result of a transaction without writes, or `None` if other transactions were in its way.
+    ///
+    /// Each slice is as it was read until it is validated, so all of them are at the instant between the two rounds.
+    async fn read_without_locks(
+        &self,
+        slices: &[Slice],
+        deadline: Deadline,
+    ) -> Result<Option<Result<TxnResponse>>> {
+        let read = |at: usize| async move {
+            let slice = &slices[at];
+            (slice, self.step(slice.partition, Step::Read(slice.txn.clone()), deadline).await)
+        };
+        let mut reads = stream::iter(0..slices.len()).map(read).buffer_unordered(READS_MAX);
+        let reserve = read_budget::current();
+        let mut results = Merger::default();
+        let mut validities = Vec::new();
+        while let Some((slice, answer)) = reads.next().await {
+            match answer.map_err(|error| without_effect(slice.partition, error))? {
+                Answer::Read(validity, report) => {
+                    reserve(report.bytes())?;
+                    results.add(&slice.positions, report);
+                    validities.push((slice.partition, validity));
+                }
+                Answer::Conflict => return Ok(None),
+                _ => return Err(mismatched(slice.partition)),
+            }
+        }
+        if slices.len() > 1 {
+            let validations = validities.into_iter().map(|(partition, validity)| async move {
+                let answer = self.step(partition, Step::Validate(validity), deadline).await;
+                answer.map_err(|error| without_effect(partition, error))
+            });
+            if try_join_all(validations).await?.iter().any(|answer| *answer != Answer::Valid) {
+                return Ok(None);
+            }
+        }
+        Ok(Some(results.into_response()))
+    }
+
+    /// Prepares the other slices, and then commits with the home's own.
+    async fn commit_all(
+        &self,
+        replica: &Replica,
+        (slices, own): (&[Slice], &Slice),
+        commit: Commit,
+        patience: &mut Patience,
+        deadline: Deadline,
+    ) -> Result<TxnResponse> {
+        let home = own.partition;
+        if let Some(attempt) = commit.attempt
+            && let Some(earlier) =
+                self.replicas.recall_txn(home, replica, &commit.request, attempt, deadline).await?
+        {
+            return Ok(earlier);
+        }
+        let mut running = self.begin(home, replica)?;
+        let reserve = read_budget::current();
+        let mut results = Merger::default();
+        for &Slice { partition, ref txn, ref positions } in slices {
+            let (until, step_deadline) = patience.of_next_step();
+            let prepare = Step::Prepare(Prepare {
+                attempt: running.id,
+                home,
+                slice: Arc::clone(txn),
+                patience_ms: millis(until.saturating_duration_since(Instant::now())),
+                age_ms: millis(patience.started.elapsed()),
+            });
+            let answer = self.step(partition, prepare, step_deadline).await;
+            let Answer::Prepared(index, report) = answer.map_err(|error| without_effect(partition, error))?
+            else {
+                return Err(mismatched(partition));
+            };
+            running.intents.push(IntentId { partition, index });
+            patience.locked_at.get_or_insert_with(Instant::now);
+            reserve(report.bytes())?;
+            results.add(positions, report);
+        }
+
+        // The user may have lost its rights while the attempt was waiting.
+        self.authorize_again()?;
+        let others = Others {
+            attempt: running.id,
+            intents: running.intents.clone(),
+            results,
+            positions: own.positions.clone(),
+        };
+        let until = Some(patience.of_next_step().0);
+        running.may_have_decision = true;
+        match self.replicas.commit(home, Commit { others: Some(others), until, ..commit }, deadline).await {
+            Ok(conclusion) => {
+                running.may_have_decision = conclusion.has_decision;
+                conclusion.result
+            }
+            Err(error) => {
+                // The other partitions will ask whoever leads the home then.
+                running.may_have_decision =
+                    error.happened() == Happened::Unknown && !injected!(AbortAfterUnknownDecide);
+                Err(error)
+            }
+        }
+    }
+
+    fn begin<'a>(&'a self, home: PartitionId, replica: &'a Replica) -> Result<Running<'a>> {
+        let term = replica.group.leading_term().ok_or_else(|| self.view.no_leader(home.group()))?;
+        let number =
+            runtime::random_id().ok_or_else(|| refused("the operating system has no random numbers"))?;
+        let id = AttemptId { cluster: self.cluster_hash()?, number };
+        replica.totals.pending.home.begin(id, term);
+        self.routing_metrics.txn_attempts.inc();
+        let aborted = &self.routing_metrics.txn_aborts;
+        Ok(Running { replica, id, intents: Vec::new(), may_have_decision: false, aborted })
+    }
+}
+
+/// Converts the error of a step before the commit. Whatever has become of the step, the transaction has had no effect.
+fn without_effect(partition: PartitionId, mut error: Error) -> Error {
+    // This names the leader of the other partition, and the caller would take it for that of the home.
+    error.metadata.remove(LEADER);
+    match error.reason {
+        Reason::OutcomeUnknown | Reason::DeadlineExceeded | Reason::ShuttingDown => {
+            refused(format!("partition {partition} has not responded in time; the transaction had no effect"))
+        }
+        _ => error,
+    }
+}

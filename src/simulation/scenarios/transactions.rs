@@ -1,0 +1,335 @@
+//! Transactions across partitions, mixed with gets, writes, scans, watches and cuts. The history of the whole store is checked.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::{join, join_all, join3, join4};
+use rushkv_protocol::{Op, OpResult};
+use tokio::time::{Instant, sleep};
+
+use super::watch::{self, Follower};
+use super::{backup, healing, settings};
+use crate::kv::{Keys, Txn, Write};
+use crate::meta::Setting;
+use crate::replicas::Replica;
+use crate::replicas::work::Kind;
+use crate::request::Consistency;
+use crate::simulation::invariants::ACCOUNTS;
+use crate::simulation::store_history::{self, Entry};
+use crate::simulation::world::client::{REMOVED_WITHIN, Reply, Request};
+use crate::simulation::world::rng::Rng;
+use crate::simulation::world::store_client::StoreClient;
+use crate::simulation::world::{faults, operator};
+use crate::simulation::{INITIAL_NODES, REPLICAS, Summary, sim};
+use crate::types::{NodeId, PartitionId};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+fn transfer(from: &'static str, to: &'static str) -> Txn {
+    Txn::default().then(Write::add(from, -7)).then(Write::add(to, 7))
+}
+
+/// Pays one or two others. Only with two can transactions lock partitions in different orders.
+fn random_transfer(rng: &Rng) -> Txn {
+    let mut accounts = Vec::from(ACCOUNTS);
+    let mut draw = || accounts.swap_remove(rng.below(accounts.len() as u64) as usize);
+    let (from, first, second) = (draw(), draw(), draw());
+    match rng.chance(50) {
+        true => transfer(from, first),
+        false => {
+            Txn::default().then(Write::add(from, -7)).then(Write::add(first, 3)).then(Write::add(second, 4))
+        }
+    }
+}
+
+/// Moves money between accounts, and sometimes adds them all up.
+async fn bank(seed: u64, number: u32, pause_ms: u64, end: Instant) {
+    let (mut client, rng) = (watch::client(seed, number), Rng::new(seed ^ u64::from(number) << 40, "bank"));
+    while Instant::now() < end {
+        sleep(rng.ms(1, pause_ms)).await;
+        if rng.chance(75) {
+            client.request(Request::Txn(random_transfer(&rng))).await;
+            continue;
+        }
+        let audit = Txn { then: ACCOUNTS.map(|key| Op::Get(key.into())).into(), ..Txn::default() };
+        let Some(Reply::Txn(outcome)) = client.request(Request::Txn(audit)).await else { continue };
+        let balance = |result: &OpResult| match result {
+            OpResult::Get(Some(record)) => str::from_utf8(&record.value).unwrap().parse().unwrap(),
+            _ => 0,
+        };
+        assert_eq!(
+            outcome.results.unwrap().iter().map(balance).sum::<i64>(),
+            0,
+            "a read has torn a transfer"
+        );
+    }
+}
+
+/// Takes cuts as often as the cluster allows.
+async fn take_cuts(seed: u64, end: Instant) {
+    let rng = Rng::new(seed, "cuts");
+    while Instant::now() < end {
+        sleep(SECOND / 4).await;
+        if let Some(cut) =
+            backup::once(&rng, async |it, deadline| it.backups().cut(false, deadline).await).await
+        {
+            sim().invariants.borrow().balances.check_cut(&cut.partitions);
+        }
+    }
+}
+
+/// Runs all kinds of clients until `end`. Then calls `calm_down`, and checks the history and that nothing is left.
+async fn run_clients(seed: u64, pause_ms: u64, end: Instant, calm_down: impl AsyncFnOnce()) -> usize {
+    sim().invariants.borrow_mut().balances.is_enabled = true;
+    let history: Rc<RefCell<Vec<Entry>>> = Rc::default();
+    let mut clients: Vec<StoreClient> =
+        (1..=5).map(|number| StoreClient::new(seed, number, history.clone())).collect();
+    let followers = [0, 1].map(|number| Follower::of_range(number, Keys::default()));
+    join4(
+        join_all(clients.iter_mut().map(|client| client.run(pause_ms, end))),
+        join_all((11..=12).map(|number| bank(seed, number, pause_ms, end))),
+        join_all(followers.iter().map(|follower| follower.wander(seed, 1000, end))),
+        take_cuts(seed, end),
+    )
+    .await;
+    calm_down().await;
+    sleep(REMOVED_WITHIN).await;
+    check_at_rest();
+    sim().check_removals();
+    for client in &mut clients {
+        client.finish().await;
+    }
+    watch::compare_with_fresh(&followers).await;
+    if let Err(violation) = store_history::check(&history.borrow()) {
+        panic!("strict serializability: {violation}");
+    }
+    history.borrow().len()
+}
+
+fn check_at_rest() {
+    for process in sim().members().into_iter().filter_map(|node| sim().process(node)) {
+        for (id, replica) in process.replicas.all() {
+            let pending = &replica.totals.pending;
+            let left = (pending.locks.count(), pending.home.decision_count());
+            assert_eq!(left, (0, 0), "intents or decisions are left in partition {id}");
+        }
+    }
+}
+
+/// Nodes fail, join and leave, and in most runs the partitions split.
+pub async fn during_faults(seed: u64) -> Summary {
+    let recovers_prefix = seed.is_multiple_of(2);
+    healing::start_nodes(INITIAL_NODES, recovers_prefix, Duration::ZERO).await;
+    let end = Instant::now() + 40 * SECOND;
+    sim().spawn_outside(faults::run(Rng::new(seed, "faults"), end - 3 * SECOND));
+    sim().spawn_outside(operator::run(Rng::new(seed, "operator"), recovers_prefix));
+    if !seed.is_multiple_of(3) {
+        sim().partitions.set(4);
+        sim().spawn_outside(async move {
+            let rng = Rng::new(seed, "splits");
+            sleep(rng.ms(1000, 15_000)).await;
+            settings::set(&rng, Setting::Partitions, 4).await;
+        });
+    }
+    let calm_down = async || {
+        faults::heal();
+        sim().converge().await;
+    };
+    let operations = run_clients(seed, 300, end, calm_down).await;
+    Summary { operations, ..sim().summarize() }
+}
+
+/// Leaders lose their followers for a moment, while other calls still reach them, and get them back. Random faults rarely
+/// make a leader lose its term and win the next one during one transaction.
+pub async fn with_weak_leaders(seed: u64) {
+    sim().partitions.set(4);
+    healing::start_in_zones(&["", "", ""], REPLICAS, 4, Duration::ZERO).await;
+    let (rng, end) = (Rng::new(seed, "weak"), Instant::now() + 25 * SECOND);
+    let faults = async {
+        while Instant::now() < end - 3 * SECOND {
+            let node = *rng.pick(&sim().members());
+            match rng.below(3) {
+                0 => faults::set_disk_slowness(node, *rng.pick(&[30, 300])),
+                1 => watch::isolate(node),
+                _ => sim().executor.stall(node),
+            }
+            sleep(rng.ms(300, 2000)).await;
+            faults::heal();
+            sleep(rng.ms(100, 1000)).await;
+        }
+    };
+    join(faults, run_clients(seed, 80, end, async || {})).await;
+}
+
+/// These keys are in the partitions 0 and 1, so the second one is in the home.
+pub(super) const PAIR: [&str; 2] = ["b", "a"];
+
+pub(super) fn leader_of(partition: u32) -> Option<NodeId> {
+    let leads = |node: &NodeId| {
+        let replica =
+            sim().process(*node).and_then(|process| process.replicas.replica(PartitionId(partition)));
+        replica.is_some_and(|replica| replica.group.leads())
+    };
+    sim().members().into_iter().find(leads)
+}
+
+/// Starts a transfer on the leader of its home, and returns that node once the other partition is locked.
+async fn lock_first_key(txn: Txn, timeout: Duration) -> NodeId {
+    let (coordinator, participant) = (leader_of(1).unwrap(), leader_of(0).unwrap());
+    drop(sim().run_on(coordinator, async move |it| it.router.txn(txn, None, Instant::now() + timeout).await));
+    let replica = sim().process(participant).unwrap().replicas.replica(PartitionId(0)).unwrap();
+    while replica.totals.pending.locks.is_empty() {
+        sleep(SECOND / 10_000).await;
+    }
+    coordinator
+}
+
+/// Returns the values of the pair, or the error of the first get that fails.
+pub(super) async fn read_pair(
+    node: NodeId,
+    within: Duration,
+) -> crate::error::Result<[Option<bytes::Bytes>; 2]> {
+    let read = sim().run_on(node, async move |it| {
+        let get = async |key: &'static str| {
+            let found = it.router.get(key.into(), Consistency::Linearizable, Instant::now() + within).await?;
+            Ok::<_, crate::error::Error>(found.map(|record| record.value))
+        };
+        Ok([get(PAIR[0]).await?, get(PAIR[1]).await?])
+    });
+    read.await.unwrap()
+}
+
+/// Returns how long a locked key is unusable after its coordinator has failed.
+pub async fn kill_coordinator() -> Duration {
+    watch::start_calm().await;
+    let coordinator = lock_first_key(transfer(PAIR[0], PAIR[1]), 30 * SECOND).await;
+    sim().crash(coordinator, true);
+    let killed = Instant::now();
+    let other = sim().members().into_iter().find(|node| *node != coordinator).unwrap();
+    let [first, second] = read_pair(other, 10 * SECOND).await.unwrap();
+    assert_eq!(first.is_some(), second.is_some(), "the transfer is torn");
+    killed.elapsed()
+}
+
+/// The coordinator loses the leadership of the home and regains it, during one attempt. The leader in between
+/// has told the other partition to abort.
+pub async fn regain_leadership(_seed: u64) {
+    watch::start_calm().await;
+    let home = |node| sim().process(node).unwrap().replicas.replica(PartitionId(1)).unwrap();
+    let (first, participant) = (home(leader_of(1).unwrap()), leader_of(0).unwrap());
+    // A scan makes the commit wait for a turn in the work budget.
+    let coordinator = first.group.key().replica.node();
+    let work = sim().process(coordinator).unwrap().replicas.work.clone();
+    let busy = work.start(Kind::Write, usize::MAX, Instant::now() + SECOND).await.unwrap();
+    let scan = Op::Scan { keys: Keys::prefix("{a}"), limit: 0, keys_only: false, reverse: false };
+    lock_first_key(transfer(PAIR[0], PAIR[1]).then(scan), 30 * SECOND).await;
+
+    let second = sim().members().into_iter().find(|node| *node != coordinator).map(home).unwrap();
+    let hand_over = async |from: &Replica, to: &Replica| {
+        let (group, to) = (from.group.clone(), to.group.key().replica);
+        let node = group.key().replica.node();
+        sim().run_on(node, async move |_| group.transfer_leader(to, Instant::now() + SECOND).await).await;
+    };
+    let locks =
+        sim().process(participant).unwrap().replicas.replica(PartitionId(0)).unwrap().totals.pending.clone();
+    // The cluster moves the leadership back on its own, and may be faster than the participant.
+    while !locks.locks.is_empty() {
+        if first.group.leads() {
+            hand_over(&first, &second).await;
+        }
+        sleep(SECOND / 100).await;
+    }
+    while !first.group.leads() {
+        hand_over(&second, &first).await;
+        sleep(SECOND / 100).await;
+    }
+    drop(busy);
+    sleep(3 * SECOND).await;
+    let [first, second] = read_pair(participant, 10 * SECOND).await.unwrap();
+    assert_eq!(first.is_some(), second.is_some(), "the transfer is torn");
+}
+
+/// The deadline passes while the commit is in the log of the home's leader. It reaches the followers a little later.
+pub async fn commit_late(_seed: u64) {
+    watch::start_calm().await;
+    let coordinator = lock_first_key(transfer(PAIR[0], PAIR[1]), SECOND / 5).await;
+    sim().network.muted.replace([PartitionId(1).group()].into());
+    sleep(SECOND / 4).await;
+    sim().network.muted.take();
+    sleep(3 * SECOND).await;
+    let [first, second] = read_pair(coordinator, 10 * SECOND).await.unwrap();
+    assert_eq!(first.is_some(), second.is_some(), "the transfer is torn");
+}
+
+/// The home can't elect a leader. The error and the problem name it, and the locks go once it is back.
+pub async fn lose_home() {
+    watch::start_calm().await;
+    lock_first_key(transfer(PAIR[0], PAIR[1]), 30 * SECOND).await;
+    sim().network.muted.replace([PartitionId(1).group()].into());
+    sleep(8 * SECOND).await;
+    let participant = leader_of(0).unwrap();
+    let error = read_pair(participant, SECOND).await.unwrap_err();
+    assert!(error.message.contains("locked by a transaction that waits for partition p1"), "{error}");
+    let write = sim().run_on(participant, async |it| {
+        it.router.write(Write::delete(PAIR[0]), Instant::now() + SECOND).await
+    });
+    assert_eq!(write.await.unwrap().unwrap_err(), error, "a refused write has no unknown outcome");
+    let problems = sim()
+        .process(participant)
+        .unwrap()
+        .status
+        .peer_describe(crate::simulation::CLUSTER_ID)
+        .unwrap()
+        .problems;
+    let blocked = problems.iter().find(|problem| problem.reason == "TRANSACTION_BLOCKED").unwrap();
+    assert!(blocked.message.ends_with("wait for partition p1"), "{blocked:?}");
+
+    sim().network.muted.take();
+    let [first, second] = read_pair(participant, 10 * SECOND).await.unwrap();
+    assert_eq!(first.is_some(), second.is_some(), "the transfer is torn");
+    sleep(2 * SECOND).await;
+    check_at_rest();
+}
+
+/// Many clients use the same few accounts, while the partitions split. None gets an error, and each makes progress. So does the
+/// holder of a lock that has the tag of an account.
+pub async fn contend(seed: u64) {
+    healing::start_in_zones(&["", "", ""], REPLICAS, 4, Duration::ZERO).await;
+    sim().network.lost_percent.set(0);
+    healing::await_healthy().await;
+    let end = Instant::now() + 10 * SECOND;
+    let slowest = &Cell::new(Duration::ZERO);
+    let client = async |number: u64| {
+        let rng = Rng::new(seed ^ number << 40, "contend");
+        while Instant::now() < end {
+            let (txn, started) = (random_transfer(&rng), Instant::now());
+            let node = *rng.pick(&sim().members());
+            let done = sim()
+                .run_on(node, async move |it| it.router.txn(txn, None, started + 10 * SECOND).await.result);
+            done.await.unwrap().expect("contention causes no error");
+            slowest.set(slowest.get().max(started.elapsed()));
+        }
+    };
+    let holder = async {
+        let send = async |write: Write| {
+            let node = sim().members()[0];
+            let sent = sim().run_on(node, async |it| it.router.write(write, Instant::now() + SECOND).await);
+            sent.await.unwrap().expect("the holder of a lock gets its turn")
+        };
+        let key = format!("{{{}}}lock", ACCOUNTS[0]);
+        send(Write::add_with(key.clone(), 1, Some(SECOND))).await;
+        while Instant::now() < end {
+            sleep(SECOND / 3).await;
+            assert!(send(Write::touch(key.clone(), SECOND)).await.existed, "the holder has lost its lock");
+        }
+    };
+    let split = async {
+        sim().partitions.set(8);
+        settings::set(&Rng::new(seed, "splits"), Setting::Partitions, 8).await;
+    };
+    join3(join_all((0..16).map(client)), holder, split).await;
+    let partitions = sim().meta(sim().members()[0]).unwrap().state.borrow().partitions.len();
+    assert!(partitions > 4, "the transactions have held up all splits");
+    assert!(slowest.get() < 3 * SECOND, "a client has starved for {:?}", slowest.get());
+}
