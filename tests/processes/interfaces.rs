@@ -373,7 +373,8 @@ async fn each_condition_has_the_same_result_in_all_interfaces() {
     let mut clients = Clients::start().await;
     for exists in [true, false] {
         let key = clients.new_key(exists).await;
-        let counter = key.name.replace("key", "counter");
+        // The counter of the existing key has another tag.
+        let counter = if exists { "counter".to_string() } else { key.name.replace("key", "counter") };
         clients.grpc.add(v1::AddRequest { key: counter.clone().into(), ..Default::default() }).await.unwrap();
         let mut sum = 0;
         for interface in INTERFACES {
