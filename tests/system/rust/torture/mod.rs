@@ -12,6 +12,7 @@
 //!
 //! Needs root, ip, nft, nsenter, loop devices, ext4 and libfaketime.
 
+mod bank;
 mod bit_flips;
 mod contenders;
 mod fault_scenarios;
