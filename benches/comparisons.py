@@ -235,6 +235,21 @@ def transactions():
     return beside_etcd("Transactions", workloads, [tables.RATE, tables.RELATIVE_RATE])
 
 
+def across_partitions():
+    """Each row has our puts as its baseline."""
+    server = partial(clusters.rushkv, 3)
+    cases = []
+    rows = {"two partitions, 256 clients": ("txn-pair", 256), "two partitions, 1 client": ("txn-pair", 1),
+            "two of ten keys, 64 clients": ("txn-hot", 64)}
+    for row, (kind, clients) in rows.items():
+        cases.append(Case(row, "puts", server, "rushkv", calls("put", clients)))
+        variants = [Variant("transactions", server, "rushkv"), *etcd_if_given(3)]
+        cases += each_on_each({row: calls(kind, clients)}, variants)
+    fairness = tables.Medians("Longest call in ms / calls of the slowest client", ["max_ms", "calls_of_slowest_client"], digits=0)
+    shown = [tables.RATE, tables.RELATIVE_RATE, tables.LATENCY, tables.RELATIVE_LATENCY, fairness]
+    return Comparison("Transactions with two keys, 3 nodes", cases, shown, baseline="puts")
+
+
 def counter():
     shown = [tables.RATE, tables.RELATIVE_RATE]
     return beside_puts("Transactions that add to one key", "transactions", calls("txn-add", 64), 64, shown)

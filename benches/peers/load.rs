@@ -19,6 +19,7 @@ const PREFIX: &str = "bench:";
 const BATCH: u64 = 128;
 const PIPELINED: u64 = 16;
 const SCANNED: u64 = 100;
+const HOT_KEYS: u64 = 10;
 
 #[derive(Debug, Clone)]
 pub struct Load {
@@ -51,8 +52,10 @@ impl Load {
         let each = |(number, target)| tokio::spawn(client(shared.clone(), target, number));
         let tasks: Vec<_> = (0..).zip(connections).map(each).collect();
         let (mut latencies, mut items) = (Vec::new(), 0);
+        let mut calls_min = usize::MAX;
         for task in tasks {
             let (client_latencies, client_items) = task.await??;
+            calls_min = calls_min.min(client_latencies.len());
             latencies.extend(client_latencies);
             items += client_items;
         }
@@ -69,6 +72,7 @@ impl Load {
             "clients": shared.load.clients,
             "seconds": (elapsed * 1e3).round() / 1e3,
             "calls": latencies.len(),
+            "calls_of_slowest_client": calls_min,
             "items": items,
             "per_s": (items as f64 / elapsed).round(),
             "p50_ms": ms(0.5),
@@ -128,6 +132,20 @@ impl Shared {
                 target.put_both_unless(format!("{{{number:010}}}frozen").into(), records).await.map(|()| 1)
             }
             Work::TxnAdd => target.txn(Txn::default().then(Write::add("counter", 1))).await.map(|()| 1),
+            Work::TxnPair => {
+                let quarter = |(key, _): &(Bytes, Bytes)| rushkv_protocol::partitioning::hash(key) >> 62;
+                let first = self.record(rng.below(keys), rng);
+                let mut second = first.clone();
+                while quarter(&second) == quarter(&first) {
+                    second = self.record(rng.below(keys), rng);
+                }
+                target.put_both([first, second]).await.map(|()| 1)
+            }
+            Work::TxnHot => {
+                let first = rng.below(HOT_KEYS);
+                let second = (first + 1 + rng.below(HOT_KEYS - 1)) % HOT_KEYS;
+                target.put_both([first, second].map(|number| self.record(number, rng))).await.map(|()| 1)
+            }
             Work::Batch => self.batch(target, rng, BATCH).await,
             Work::Pipeline => self.batch(target, rng, PIPELINED).await,
             Work::Scan => {

@@ -112,6 +112,10 @@ pub enum Work {
     Txn,
     /// Transactions that add to the same key
     TxnAdd,
+    /// Transactions that put two keys in different partitions, if there are at least four
+    TxnPair,
+    /// Transactions that put two of the same ten keys
+    TxnHot,
 }
 
 #[tokio::main]

@@ -292,6 +292,15 @@ impl Target {
         Ok(succeeded.then_some(()).ok_or("the condition failed")?)
     }
 
+    /// Writes two records in a transaction.
+    pub async fn put_both(&mut self, records: [Record; 2]) -> Result<()> {
+        if matches!(self, Target::Etcd(_)) {
+            return self.batch(records.into()).await;
+        }
+        let then = records.map(|(key, value)| Write::put(key, value).into()).into();
+        self.txn(rushkv_client::Txn { then, ..Default::default() }).await
+    }
+
     pub async fn txn(&mut self, txn: rushkv_client::Txn) -> Result<()> {
         let succeeded = match self {
             Target::RushKv(client) => client.txn(txn).await?.succeeded,
