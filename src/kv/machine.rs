@@ -153,7 +153,7 @@ impl Machine {
             return Ok(Response::Misplaced);
         }
         if let Some(decision) = decided.decision {
-            self.txns.decide(decision, batch)?;
+            self.txns.decide(decision, batch);
             self.changed = true;
         }
         self.store_all(index, decided.records, self.moment(index, batch), batch)?;
@@ -169,7 +169,7 @@ impl Machine {
         if prepared.index != index {
             return Ok(Response::Misplaced);
         }
-        self.txns.prepare(index, prepared.intent, batch)?;
+        self.txns.prepare(index, prepared.intent, batch);
         // The intent may commit elsewhere, so the partition must not be dissolved as empty.
         self.changed = true;
         self.written = true;
@@ -186,7 +186,7 @@ impl Machine {
             return Ok(Response::Misplaced);
         }
         for Released { intent, revision, stamp, records } in finished.intents {
-            self.txns.release(intent, batch)?;
+            self.txns.release(intent, batch);
             self.changed = true;
             self.store_all(index, records, Moment { revision, now: stamp, ..Moment::default() }, batch)?;
         }
@@ -469,7 +469,7 @@ impl crate::raft::Machine for Machine {
             self.written = true;
             check_assigned(&self.assignments, replay)?;
         }
-        self.txns.load(space, replay)?;
+        self.txns.load(space)?;
         if !replay {
             bookkeeping.check_txn_hash(self.txns.hash())?;
         }
@@ -520,7 +520,6 @@ impl crate::raft::Machine for Machine {
     fn resumed(&mut self, applied: u64) {
         let floor = self.assignments.revision(self.last_change.min(applied));
         self.feed.resume(floor, self.assignments.revision(applied));
-        self.txns.end_replay();
     }
 
     fn apply(&mut self, index: u64, command: Bytes, batch: &mut ApplyBatch<'_>) -> Result<Bytes, ApplyError> {
@@ -581,7 +580,7 @@ impl crate::raft::Machine for Machine {
             Command::Finished(finished) => return Ok(encode(&self.apply_finished(index, finished, batch)?)),
             Command::Forget(attempts) => {
                 for attempt in attempts {
-                    self.txns.forget(attempt, batch)?;
+                    self.txns.forget(attempt, batch);
                     self.changed = true;
                 }
                 return Ok(encode(&Response::Done));

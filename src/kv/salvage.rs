@@ -122,7 +122,7 @@ impl Partition {
 
     /// Counts the keys that intents would write as lost. Only their homes know whether these transactions have committed.
     fn add_unfinished(&mut self) -> Result<(), ReadError> {
-        let read = entries::read_all(&self.space.long_view()?, |item| {
+        let read = entries::read_all(&self.space.long_view()?, |entries::Stored { item, .. }| {
             if let Item::Intent { intent, .. } = item {
                 self.losses.keys.extend(intent.then.into_keys().chain(intent.otherwise.into_keys()));
             }

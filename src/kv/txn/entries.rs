@@ -23,7 +23,7 @@ const DECISION: u8 = b'y';
 pub struct AttemptId {
     /// A hash of the cluster's id. A recovery changes that id, and only a recovery can lose a partition.
     pub cluster: u64,
-    /// A random number.
+    /// Each replica counts up from a random number.
     pub number: u64,
 }
 
@@ -132,21 +132,32 @@ pub(in crate::kv) enum Item {
     Decision(Decision),
 }
 
+/// An [`Item`] with its key and its [hash](hash_of).
+#[derive(Debug)]
+pub(in crate::kv) struct Stored {
+    pub key: Bytes,
+    pub hash: u64,
+    pub item: Item,
+}
+
 /// Passes all intents and decisions to `visit`, and returns the sum of their [hashes](hash_of).
-pub(in crate::kv) fn read_all(view: &SpaceView, mut visit: impl FnMut(Item)) -> Result<u64, ReadError> {
+pub(in crate::kv) fn read_all(view: &SpaceView, mut visit: impl FnMut(Stored)) -> Result<u64, ReadError> {
     let range = (prefix_range(&[INTENT]).0, prefix_range(&[DECISION]).1);
     let mut sum = 0u64;
     for pair in view.scan(range, Order::Ascending) {
         let (key, stored) = pair?;
-        sum = sum.wrapping_add(hash_of(&stored));
-        visit(match key.split_last_chunk() {
+        let hash = hash_of(&stored);
+        sum = sum.wrapping_add(hash);
+        let item = match key.split_last_chunk() {
             Some(([INTENT], index)) => {
                 let intent = decode_value(&key, &stored)?;
                 Item::Intent { index: u64::from_be_bytes(*index), intent, bytes: stored.len() }
             }
             Some(([DECISION], _)) => Item::Decision(decode_value(&key, &stored)?),
             _ => return Err(Malformed::new("transaction", "its key has the wrong length").into()),
-        });
+        };
+        // The engine's key may keep a whole block in memory.
+        visit(Stored { key: Bytes::copy_from_slice(&key), hash, item });
     }
     Ok(sum)
 }
