@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::steps::{Fate, Finish};
 use super::{AttemptId, Decision, IntentId};
-use crate::runtime::injected;
+use crate::runtime::{injected, random_id};
 use crate::types::PartitionId;
 
 /// Maximum number of stored decisions, and of aborts that wait to be sent.
@@ -25,6 +25,8 @@ pub struct Home {
 
 #[derive(Debug, Default)]
 struct State {
+    /// The number of the last attempt.
+    last_number: Option<u64>,
     /// Each attempt that can still commit, with the term in which it began.
     running: BTreeMap<AttemptId, u64>,
     /// The stored decisions, without the intents that this replica knows to be finished.
@@ -44,6 +46,15 @@ pub struct Due {
 
 /// The attempts that this replica coordinates.
 impl Home {
+    /// Returns the number for a new attempt, or `None` if the operating system has no random numbers.
+    ///
+    /// Consecutive numbers keep the stored decisions next to each other, where the engine finds them fastest.
+    pub fn next_number(&self) -> Option<u64> {
+        let mut state = self.state.lock();
+        state.last_number = state.last_number.or_else(random_id).map(|last| last.wrapping_add(1));
+        state.last_number
+    }
+
     /// `term` must be one in which this replica is already the leader. Otherwise, an earlier leader could abort the attempt.
     pub fn begin(&self, attempt: AttemptId, term: u64) {
         self.state.lock().running.insert(attempt, term);

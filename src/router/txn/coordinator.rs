@@ -11,6 +11,7 @@ use futures_util::stream::{self, StreamExt as _};
 use tokio::time::Instant;
 
 use super::mismatched;
+use super::patience::Patience;
 use crate::error::{Error, Happened, Reason, Result};
 use crate::kv::Txn;
 use crate::kv::txn::steps::{Answer, Others, Prepare, Step};
@@ -20,23 +21,8 @@ use crate::replicas::requests::LEADER;
 use crate::replicas::{Commit, Replica, read_budget, refused};
 use crate::request::{Attempt, Deadline};
 use crate::router::Router;
-use crate::runtime::{self, injected};
+use crate::runtime::injected;
 use crate::types::PartitionId;
-
-/// How long an attempt that holds a lock waits for others in one partition. Calls for its own keys are waiting meanwhile, so
-/// it then releases them, and starts again.
-const PATIENCE: Duration = Duration::from_millis(250);
-
-/// The same for all partitions together. It is shorter than the age at which calls stop waiting for a lock, so contention alone
-/// makes nobody lose its place in a queue for that reason.
-const PATIENCE_TOTAL: Duration = Duration::from_millis(1500);
-
-/// The steps before the commit end up to this long before the deadline. Only the coordinator can tell that the transaction has
-/// had no effect then, so its response has to arrive in time.
-const MARGIN_MAX: Duration = Duration::from_millis(250);
-
-/// How long an attempt that holds a lock waits for the response of one partition.
-const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How many slices are read concurrently. Each can return a whole message.
 const READS_MAX: usize = 8;
@@ -65,39 +51,6 @@ impl Drop for Running<'_> {
     }
 }
 
-/// Decides how long the steps of a transaction may wait.
-#[derive(Debug)]
-struct Patience {
-    started: Instant,
-    /// The deadline for the steps before the commit.
-    deadline: Deadline,
-    /// When the current attempt got its first lock.
-    locked_at: Option<Instant>,
-}
-
-impl Patience {
-    fn new(deadline: Deadline) -> Patience {
-        let started = Instant::now();
-        let margin = MARGIN_MAX.min(deadline.saturating_duration_since(started) / 4);
-        Patience { started, deadline: deadline - margin, locked_at: None }
-    }
-
-    /// Returns until when the next step waits for locks, and for its response. Without a lock, the attempt is in nobody's way.
-    fn of_next_step(&self) -> (Instant, Deadline) {
-        let Some(locked_at) = self.locked_at else { return (self.deadline, self.deadline) };
-        let now = Instant::now();
-        let until = (now + PATIENCE).min(locked_at + PATIENCE_TOTAL);
-        (self.deadline.min(until), self.deadline.min(now + STEP_TIMEOUT))
-    }
-
-    /// Returns whether to start another attempt after one that has given up on a lock.
-    fn restart(&mut self) -> bool {
-        // Behind an old lock, it has given up at once. The caller pauses then.
-        let has_waited = self.locked_at.take().is_some_and(|locked_at| locked_at.elapsed() >= PATIENCE);
-        has_waited && Instant::now() + PATIENCE < self.deadline
-    }
-}
-
 fn millis(duration: Duration) -> u32 {
     u32::try_from(duration.as_millis()).unwrap_or(u32::MAX)
 }
@@ -121,7 +74,7 @@ impl Router {
         let own = slices.pop().filter(|own| own.partition == home);
         let own = own.ok_or_else(|| self.view.moved_error(home, [txn.key()].iter()))?;
         let request = txn::encode_request(txn, true);
-        let mut patience = Patience::new(deadline);
+        let mut patience = Patience::new(deadline, Instant::now());
         let result = loop {
             let commit = Commit {
                 request: request.clone(),
@@ -137,7 +90,7 @@ impl Router {
                 break conclusion.and_then(|conclusion| conclusion.result);
             }
             match self.commit_all(&replica, (&slices, &own), commit, &mut patience, deadline).await {
-                Err(error) if is_locked_error(&error) && patience.restart() => {}
+                Err(error) if is_locked_error(&error) && patience.restart(Instant::now()) => {}
                 result => break result,
             }
         };
@@ -208,21 +161,22 @@ impl Router {
         let reserve = read_budget::current();
         let mut results = Merger::default();
         for &Slice { partition, ref txn, ref positions } in slices {
-            let (until, step_deadline) = patience.of_next_step();
+            let now = Instant::now();
+            let limits = patience.of_next_step(now);
             let prepare = Step::Prepare(Prepare {
                 attempt: running.id,
                 home,
                 slice: Arc::clone(txn),
-                patience_ms: millis(until.saturating_duration_since(Instant::now())),
-                age_ms: millis(patience.started.elapsed()),
+                patience_ms: millis(limits.lock.saturating_duration_since(now)),
+                age_ms: millis(patience.age(now)),
             });
-            let answer = self.step(partition, prepare, step_deadline).await;
+            let answer = self.step(partition, prepare, limits.response).await;
             let Answer::Prepared(index, report) = answer.map_err(|error| without_effect(partition, error))?
             else {
                 return Err(mismatched(partition));
             };
             running.intents.push(IntentId { partition, index });
-            patience.locked_at.get_or_insert_with(Instant::now);
+            patience.note_lock(Instant::now());
             reserve(report.bytes())?;
             results.add(positions, report);
         }
@@ -235,7 +189,7 @@ impl Router {
             results,
             positions: own.positions.clone(),
         };
-        let until = Some(patience.of_next_step().0);
+        let until = Some(patience.of_next_step(Instant::now()).lock);
         running.may_have_decision = true;
         match self.replicas.commit(home, Commit { others: Some(others), until, ..commit }, deadline).await {
             Ok(conclusion) => {
@@ -253,10 +207,11 @@ impl Router {
 
     fn begin<'a>(&'a self, home: PartitionId, replica: &'a Replica) -> Result<Running<'a>> {
         let term = replica.group.leading_term().ok_or_else(|| self.view.no_leader(home.group()))?;
+        let attempts = &replica.totals.pending.home;
         let number =
-            runtime::random_id().ok_or_else(|| refused("the operating system has no random numbers"))?;
+            attempts.next_number().ok_or_else(|| refused("the operating system has no random numbers"))?;
         let id = AttemptId { cluster: self.cluster_hash()?, number };
-        replica.totals.pending.home.begin(id, term);
+        attempts.begin(id, term);
         self.routing_metrics.txn_attempts.inc();
         let aborted = &self.routing_metrics.txn_aborts;
         Ok(Running { replica, id, intents: Vec::new(), may_have_decision: false, aborted })

@@ -4,6 +4,7 @@
 //! it has begun.
 
 mod coordinator;
+mod patience;
 mod resolver;
 
 use std::sync::Arc;
