@@ -66,17 +66,19 @@ async fn bank(seed: u64, number: u32, pause_ms: u64, end: Instant) {
     }
 }
 
-/// Takes cuts as often as the cluster allows.
-async fn take_cuts(seed: u64, end: Instant) {
-    let rng = Rng::new(seed, "cuts");
+/// Takes cuts as often as the cluster allows, and returns their number.
+async fn take_cuts(seed: u64, end: Instant) -> usize {
+    let (rng, mut count) = (Rng::new(seed, "cuts"), 0);
     while Instant::now() < end {
         sleep(SECOND / 4).await;
         if let Some(cut) =
             backup::once(&rng, async |it, deadline| it.backups().cut(false, deadline).await).await
         {
             sim().invariants.borrow().balances.check_cut(&cut.partitions);
+            count += 1;
         }
     }
+    count
 }
 
 /// Runs all kinds of clients until `end`. Then calls `calm_down`, and checks the history and that nothing is left.
@@ -160,6 +162,20 @@ pub async fn with_weak_leaders(seed: u64) {
         }
     };
     join(faults, run_clients(seed, 80, end, async || {})).await;
+}
+
+/// A cut has to wait for the decisions of all homes, which takes several commits. Backups must still get their points.
+pub async fn cut_on_slow_disks(seed: u64) {
+    sim().partitions.set(4);
+    healing::start_in_zones(&["", "", ""], REPLICAS, 4, Duration::ZERO).await;
+    sim().invariants.borrow_mut().balances.is_enabled = true;
+    for node in sim().members() {
+        faults::set_disk_slowness(node, 10);
+    }
+    let end = Instant::now() + 10 * SECOND;
+    let (_, cuts) =
+        join(join_all((11..=16).map(|number| bank(seed, number, 10, end))), take_cuts(seed, end)).await;
+    assert!(cuts >= 10, "only {cuts} cuts have succeeded");
 }
 
 /// These keys are in the partitions 0 and 1, so the second one is in the home.

@@ -406,6 +406,11 @@ fn transactions_on_the_same_keys_all_get_their_turn() {
 }
 
 #[test]
+fn transactions_leave_room_for_cuts_on_slow_disks() {
+    simulate(1, None, false, transactions::cut_on_slow_disks(1));
+}
+
+#[test]
 fn detects_torn_transactions() {
     use InjectedBug::{CutIgnoresDecisions, DecisionDeletedEarly, GetIgnoresLocks};
     for bug in [GetIgnoresLocks, DecisionDeletedEarly, CutIgnoresDecisions] {
