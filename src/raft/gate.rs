@@ -51,6 +51,8 @@ pub enum Needs {
     #[default]
     Unknown,
     Nothing,
+    /// Nothing, for an entry that releases locks. While nobody waits for these, it can wait for another entry to share a commit with.
+    Release,
     /// The entry uses the tags, and leaves them free.
     Write(Vec<u64>),
     /// The same, for a program that also has to wait while the state machine pauses decisions.

@@ -87,7 +87,7 @@ impl Keeper {
         if self.unpublished.is_empty() {
             return;
         }
-        let Pending { locks, home, gate_changed } = &*self.pending;
+        let Pending { locks, home } = &*self.pending;
         for update in self.unpublished.drain(..) {
             match update {
                 Update::Unlock(index) => locks.remove(index),
@@ -96,7 +96,7 @@ impl Keeper {
             }
         }
         locks.wake_readers();
-        gate_changed.notify_one();
+        locks.gate_changed.notify_one();
     }
 
     fn put(&mut self, key: Bytes, stored: Bytes, batch: &mut ApplyBatch<'_>) {

@@ -71,6 +71,28 @@ pub struct Locks {
     /// Wakes the task that asks about old intents.
     added: Notify,
     released: Notify,
+    /// The number of reads that wait for a lock.
+    readers: AtomicUsize,
+    /// Wakes the proposer.
+    pub(super) gate_changed: Notify,
+}
+
+/// Counts a read while it waits for a lock.
+struct WaitingReader<'a>(&'a Locks);
+
+impl<'a> WaitingReader<'a> {
+    fn new(locks: &'a Locks) -> WaitingReader<'a> {
+        locks.readers.fetch_add(1, Ordering::SeqCst);
+        // The Finish may be lingering.
+        locks.gate_changed.notify_one();
+        WaitingReader(locks)
+    }
+}
+
+impl Drop for WaitingReader<'_> {
+    fn drop(&mut self) {
+        self.0.readers.fetch_sub(1, Ordering::SeqCst);
+    }
 }
 
 #[derive(Debug, Default)]
@@ -187,12 +209,16 @@ impl Locks {
     pub fn blocker(&self, needs: &Needs) -> Option<Blocker> {
         let table = self.table.lock();
         match needs {
-            Needs::Nothing => None,
+            Needs::Nothing | Needs::Release => None,
             Needs::Write(tags) | Needs::Decide(tags) | Needs::Lock(tags) => {
                 table.oldest(tags.iter().filter_map(|tag| table.holder(*tag)))
             }
             Needs::Everything | Needs::Unknown => table.oldest(table.by_index.keys().copied()),
         }
+    }
+
+    pub(super) fn has_readers(&self) -> bool {
+        self.readers.load(Ordering::SeqCst) > 0
     }
 
     /// Returns whether the user may add an intent.
@@ -243,6 +269,7 @@ impl Locks {
             return Ok(waited);
         }
         let holders = self.table.lock().holders(wanted);
+        let _reader = (!holders.is_empty()).then(|| WaitingReader::new(self));
         loop {
             let released = pin!(self.released.notified());
             let Some(blocker) = self.table.lock().oldest(holders.iter().copied()) else { return Ok(waited) };

@@ -72,15 +72,13 @@ use crate::raft::{Gate, Queued, Turn};
 pub struct Pending {
     pub locks: Locks,
     pub home: Home,
-    /// Wakes the proposer.
-    gate_changed: Notify,
 }
 
 impl Pending {
     /// Keeps new decisions out of the log until `until`, or lets them in again.
     pub fn pause_decisions(&self, until: Option<Instant>) {
         self.home.pause(until);
-        self.gate_changed.notify_one();
+        self.locks.gate_changed.notify_one();
     }
 }
 
@@ -90,10 +88,14 @@ impl Gate for Pending {
     }
 
     fn admit(&self, queue: &mut [Queued<'_>]) -> Vec<Turn> {
-        turns::decide(queue, |needs| self.locks.blocker(needs), self.home.is_paused(), Instant::now())
+        let (is_paused, now) = (self.home.is_paused(), Instant::now());
+        if !is_paused && !self.locks.has_readers() && turns::may_linger(queue, now) {
+            return vec![Turn::Wait; queue.len()];
+        }
+        turns::decide(queue, |needs| self.locks.blocker(needs), is_paused, now)
     }
 
     fn changed(&self) -> &Notify {
-        &self.gate_changed
+        &self.locks.gate_changed
     }
 }

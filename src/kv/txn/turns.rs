@@ -29,6 +29,16 @@ const MARGIN: Duration = Duration::from_millis(50);
 const WAITING_BYTES_MAX: usize = 8 * 1024 * 1024;
 const WAITING_BYTES_MIN: usize = 4 * 1024;
 
+/// How long a Finish that nobody needs yet waits for another proposal. On its own, it would be a third of the work of its transaction.
+const LINGER: Duration = Duration::from_millis(10);
+
+/// Returns whether the queue has only releases, which can all wait a little longer.
+pub(super) fn may_linger(queue: &mut [Queued<'_>], now: Instant) -> bool {
+    queue.iter_mut().all(|Queued { demand, .. }| {
+        demand.needs == Needs::Release && now < *demand.since.get_or_insert(now) + LINGER
+    })
+}
+
 /// Returns when a call stops waiting.
 pub(super) fn give_up_at(blocker: Option<Blocker>, deadline: Instant) -> Instant {
     let latest = deadline.checked_sub(MARGIN).unwrap_or(deadline);
@@ -94,7 +104,7 @@ fn goes_first(demand: &Demand) -> bool {
         // If those that have not waited went first, too, a stream of them would keep each lock out of the log.
         Needs::Decide(_) => demand.since.is_some(),
         Needs::Write(tags) => tags.len() == 1 && demand.since.is_some(),
-        Needs::Lock(_) | Needs::Nothing | Needs::Unknown => false,
+        Needs::Lock(_) | Needs::Nothing | Needs::Release | Needs::Unknown => false,
     }
 }
 
@@ -123,7 +133,7 @@ impl Tags {
         match needs {
             Needs::Write(tags) | Needs::Decide(tags) | Needs::Lock(tags) => self.some.extend(tags),
             Needs::Everything | Needs::Unknown => self.is_everything = true,
-            Needs::Nothing => {}
+            Needs::Nothing | Needs::Release => {}
         }
     }
 
@@ -133,7 +143,7 @@ impl Tags {
                 self.is_everything || tags.iter().any(|tag| self.some.contains(tag))
             }
             Needs::Everything | Needs::Unknown => self.is_everything || !self.some.is_empty(),
-            Needs::Nothing => false,
+            Needs::Nothing | Needs::Release => false,
         }
     }
 }

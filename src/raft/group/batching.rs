@@ -65,7 +65,7 @@ const BATCH_DELAY_MAX: Duration = Duration::from_millis(5);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often the gate is asked again about waiting proposals if no lock is released. It then refuses those that are late.
-const WAITING_CHECK_INTERVAL: Duration = Duration::from_millis(20);
+const WAITING_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Passes queued proposals to the core in batches, with one message per batch.
 pub(super) struct Proposer {

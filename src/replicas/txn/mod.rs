@@ -136,8 +136,10 @@ impl Replicas {
             Step::Prepare(prepare) => self.prepare(partition, replica, Arc::new(prepare), deadline).await,
             Step::Finish(finishes) => {
                 check_count(finishes.len())?;
-                self.settle(partition, replica, deadline, move |_, draft| steps::finish(&finishes, draft))
-                    .await
+                self.settle(partition, replica, Needs::Release, deadline, move |_, draft| {
+                    steps::finish(&finishes, draft)
+                })
+                .await
             }
             Step::Ask(intents) => {
                 check_count(intents.len())?;
@@ -146,7 +148,7 @@ impl Replicas {
                     return Ok(Answer::Fates(vec![None; intents.len()]));
                 }
                 let ask = move |context: Context<'_>, draft: &mut Draft| steps::ask(&intents, context, draft);
-                self.settle(partition, replica, deadline, ask).await
+                self.settle(partition, replica, Needs::Nothing, deadline, ask).await
             }
             Step::Read(slice) => self.read_slice(partition, slice, deadline).await,
             Step::Validate(validity) => self.validate(partition, validity, deadline).await,
@@ -206,11 +208,12 @@ impl Replicas {
         &self,
         partition: PartitionId,
         replica: &Replica,
+        needs: Needs,
         deadline: Deadline,
         program: impl FnOnce(Context<'_>, &mut Draft) -> Planned<Answer> + Send + 'static,
     ) -> Result<Answer> {
         self.check_intact(partition, replica)?;
-        let proposal = Proposal { request: STAMPED, attempt: None, demand: demand(Needs::Nothing), program };
+        let proposal = Proposal { request: STAMPED, attempt: None, demand: demand(needs), program };
         self.run_program(partition, replica, proposal, deadline).await?.now()
     }
 
