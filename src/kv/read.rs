@@ -139,15 +139,23 @@ pub fn verify(view: &SpaceView, pace: impl FnMut(usize) -> bool) -> Result<Optio
 /// A record that is not cached is read from the engine on the caller's thread. In the meantime, the thread's other
 /// tasks can continue on other threads.
 pub fn get_current(space: &Space, key: &[u8], locks: &Locks) -> Result<Option<Record>, ReadError> {
+    get_through(|key| space.get_in_task(key), key, locks)
+}
+
+/// Like [`get_current`]. Entries can be applied between any two calls of `read`.
+pub(super) fn get_through(
+    mut read: impl FnMut(&[u8]) -> crate::storage::Result<Option<Bytes>>,
+    key: &[u8],
+    locks: &Locks,
+) -> Result<Option<Record>, ReadError> {
     let record_key = record_key(key);
-    let record = live(key, space.get_in_task(&record_key)?)?;
+    let record = live(key, read(&record_key)?)?;
     if record.as_ref().is_none_or(|record| record.expiry == 0) {
         return Ok(record);
     }
-    // Read the time before the record. Otherwise, a record that was renewed between the two reads would appear to have
-    // expired.
-    let now = locks.time_of(key, decode_now(space.get_in_task(TIME)?)?);
-    Ok(live(key, space.get_in_task(&record_key)?)?.and_then(|record| record.at(now)))
+    // Read the time first. Otherwise, a record that was locked or renewed between the reads would appear to have expired.
+    let now = locks.time_of(key, decode_now(read(TIME)?)?);
+    Ok(live(key, read(&record_key)?)?.and_then(|record| record.at(now)))
 }
 
 /// Reads the record of a key as if nothing were locked.

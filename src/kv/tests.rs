@@ -559,3 +559,11 @@ fn a_halted_partition_rejects_writes_until_the_replicas_agree() {
     assert!(matches!(decode_response(&bench.apply(&mut machine, 8, op)).unwrap(), Response::Outcomes(_)));
     assert_eq!(get(&bench.space(), b"a").unwrap().unwrap().mod_revision, 8);
 }
+
+/// Returns the log index of the newest entry with a stamp, as it is stored.
+pub(crate) fn last_stamped_index(space: &crate::raft::Space) -> u64 {
+    space
+        .get(super::machine::TIME)
+        .unwrap()
+        .map_or(0, |stored| super::expiry::Time::decode(stored).unwrap().index)
+}

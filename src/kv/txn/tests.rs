@@ -17,7 +17,7 @@ use crate::kv::tests::{WHOLE, assigned_machine, mark_of};
 use crate::kv::{self, Assignment, Command, Keys, Machine, Precondition, Record, Txn, Write, encode_command};
 use crate::placement;
 use crate::raft::testing::Bench;
-use crate::raft::{Draft, Needs};
+use crate::raft::{Demand, Draft, Needs};
 use crate::storage::Kind;
 use crate::types::PartitionId;
 
@@ -277,6 +277,70 @@ fn the_time_of_a_locked_tag_stands_still() {
     let response =
         read(&txn, &frozen, &mut Draft::new(leader.bench.space(), Some(view), 3), Some(WHOLE), |_| Ok(()));
     assert_eq!(response.unwrap().map(|it| (it.succeeded, it.revision)), Ok((true, index - 1)));
+}
+
+#[test]
+fn a_key_that_is_locked_during_a_get_does_not_expire() {
+    for reads_before in 0..3 {
+        let mut leader = Leader::new();
+        let put = Write::add_with("k", 1, Some(std::time::Duration::from_millis(50)));
+        leader.log.push(encode_command(&Command::Writes(vec![put])));
+        leader.apply();
+        let (pending, mut reads) = (leader.pending(), 0..);
+        let read = |key: &[u8]| {
+            if reads.next() == Some(reads_before) {
+                leader.prepare(ATTEMPT, Txn::default().when(Condition::Exists("k".into())));
+                leader.apply();
+                leader.bench.time = Some(2000);
+                leader.log.push(encode_command(&Command::RemoveExpired(Vec::new())));
+                leader.apply();
+            }
+            leader.bench.space().get(key)
+        };
+        assert!(
+            kv::read::get_through(read, b"k", &pending.locks).unwrap().is_some(),
+            "after {reads_before} reads"
+        );
+    }
+}
+
+/// A replay that starts after the Prepare can find the intent deleted.
+#[test]
+fn a_finish_is_applied_without_its_intent() {
+    let mut leader = Leader::new();
+    let before = leader.bench.raw();
+    let index = leader.prepare(ATTEMPT, Txn::default().then(Write::put("k", "v")));
+    leader.apply();
+    leader.finish(ATTEMPT, index, COMMIT);
+    (leader.bench, leader.machine) = (Bench::with(Kind::Memory, &before), Machine::new(false));
+    leader.bench.load(&mut leader.machine, true);
+    leader.apply();
+    assert!(leader.get("k").is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_finish_lingers_only_briefly_and_only_while_nobody_needs_it() {
+    let mut leader = Leader::new();
+    leader.prepare(ATTEMPT, Txn::default().then(Write::put("k", "v")));
+    leader.apply();
+    let (pending, tags) = (leader.pending(), [placement::hash(b"k")]);
+    let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(1);
+    let first_turn = |demands: &mut [Demand]| {
+        let command = &Bytes::new();
+        let mut queue = Vec::from_iter(demands.iter_mut().map(|demand| Queued { command, demand, deadline }));
+        pending.admit(&mut queue).remove(0)
+    };
+    let mut queue =
+        [Needs::Release, Needs::Write(vec![7])].map(|needs| Demand { needs, ..Demand::default() });
+    assert_eq!((first_turn(&mut queue[..1]), first_turn(&mut queue)), (Turn::Wait, Turn::Go));
+
+    let mut read = Box::pin(pending.locks.wait(Wanted::Tags(&tags), deadline));
+    assert!(futures_util::FutureExt::now_or_never(&mut read).is_none());
+    assert_eq!(first_turn(&mut queue[..1]), Turn::Go);
+    drop(read);
+    assert_eq!(first_turn(&mut queue[..1]), Turn::Wait);
+    tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+    assert_eq!(first_turn(&mut queue[..1]), Turn::Go);
 }
 
 #[test]

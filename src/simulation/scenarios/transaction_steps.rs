@@ -11,7 +11,7 @@ use super::transactions::{PAIR, leader_of, read_pair};
 use super::{healing, watch};
 use crate::error::Result;
 use crate::kv::txn::AttemptId;
-use crate::kv::txn::steps::{Answer, Fate, Finish, Prepare, Step};
+use crate::kv::txn::steps::{Answer, Fate, Finish, Prepare, Step, Validity};
 use crate::kv::{Txn, Write};
 use crate::request::{Consistency, ScanQuery};
 use crate::simulation::world::faults;
@@ -74,11 +74,23 @@ async fn across_the_commit<T>(finish: Step, read: impl Future<Output = T>) -> T 
 
 pub async fn step_by_step() {
     watch::start_calm().await;
+    each_step_has_a_stamp().await;
     reads_wait_for_the_commit().await;
     a_tested_key_does_not_expire().await;
     a_read_is_valid_only_if_nothing_has_happened().await;
     only_a_leader_finishes().await;
     a_write_behind_a_prepare_is_not_lost().await;
+}
+
+/// A replay would otherwise end before the step, and a mark in between would hash its intent too early.
+async fn each_step_has_a_stamp() {
+    let replica = sim().process(participant()).unwrap().replicas.replica(PARTICIPANT).unwrap();
+    let stamped = || crate::kv::tests::last_stamped_index(&replica.group.stale().unwrap());
+    let before = stamped();
+    let finish = prepare(Txn::default().when(Condition::Absent(KEY.into()))).await;
+    let prepared = stamped();
+    send(finish).await;
+    assert!(before < prepared && prepared < stamped(), "a step has no stamp");
 }
 
 /// The home may have answered its client before the read began.
@@ -110,6 +122,9 @@ async fn a_read_is_valid_only_if_nothing_has_happened() {
     };
     let validate = read().await;
     assert_eq!(send(validate.clone()).await, Answer::Valid);
+    let Step::Validate(validity) = validate.clone() else { unreachable!("`read` returns this step") };
+    let expired = Step::Validate(Validity { alive_until: 1, ..validity });
+    assert_eq!(send(expired).await, Answer::Conflict, "a record has expired, but has not been removed yet");
     write(Write::put(KEY, "1")).await;
     write(Write::delete(KEY)).await;
     assert_eq!(send(validate).await, Answer::Conflict, "the key has existed in between");
