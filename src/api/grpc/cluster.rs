@@ -22,11 +22,12 @@ use crate::types::Epoch;
 #[derive(Debug)]
 pub(in crate::api) struct Service<N> {
     node: Arc<N>,
+    shared_info: Arc<SharedInfo>,
 }
 
 impl<N: ControlPlane> Service<N> {
     pub fn new(node: Arc<N>) -> Service<N> {
-        Service { node }
+        Service { node, shared_info: Arc::default() }
     }
 }
 
@@ -104,6 +105,7 @@ impl<N: ControlPlane> Cluster for Service<N> {
     ) -> RpcResult<Self::WatchTopologyStream> {
         let watch = Watch {
             node: self.node.clone(),
+            shared_info: self.shared_info.clone(),
             is_monitor: Caller::of(&request).may(Action::Monitor),
             seen: None,
             deadline: Clock::of(&request).stream_deadline(),
@@ -117,6 +119,7 @@ impl<N: ControlPlane> Cluster for Service<N> {
 /// gets the latest topology instead of a queue of outdated ones.
 struct Watch<N> {
     node: Arc<N>,
+    shared_info: Arc<SharedInfo>,
     /// Whether the client may read the state of the cluster. If this changes, the stream ends.
     is_monitor: bool,
     seen: Option<Epoch>,
@@ -152,7 +155,26 @@ impl<N: ControlPlane> Watch<N> {
         if let Some(seen) = self.seen {
             self.node.topology_changed(seen).await;
         }
-        self.node.cluster_info().await?.of_member()
+        self.shared_info.get(&*self.node).await?.of_member()
+    }
+}
+
+/// Each client watches the topology, so a change wakes thousands of streams. They share the work of asking the other nodes.
+#[derive(Debug, Default)]
+struct SharedInfo {
+    /// The last result, and when the node began to collect it. It is locked while the next one is collected.
+    last: tokio::sync::Mutex<Option<(Instant, Result<ClusterInfo>)>>,
+}
+
+impl SharedInfo {
+    /// Returns information that was collected after this call began.
+    async fn get(&self, node: &impl ControlPlane) -> Result<ClusterInfo> {
+        let asked = Instant::now();
+        let mut last = self.last.lock().await;
+        if let Some((_, info)) = last.as_ref().filter(|(started, _)| *started > asked) {
+            return info.clone();
+        }
+        last.insert((Instant::now(), node.cluster_info().await)).1.clone()
     }
 }
 
