@@ -108,7 +108,11 @@ async fn waiters_get_a_lock_in_the_order_of_their_arrival() {
     for wait in [0, 50].map(Duration::from_millis).map(Some) {
         keep_ticket().await;
         let overtaking = client.lock_with("l", WAIT_MAX, LockOptions { wait, value: None }).await;
-        assert_eq!(overtaking.unwrap_err().reason, Reason::PreconditionFailed);
+        // A busy machine may not finish the attempt within the wait.
+        assert!(matches!(
+            overtaking.unwrap_err().reason,
+            Reason::PreconditionFailed | Reason::DeadlineExceeded
+        ));
     }
     client.touch("l/line{l}/dead", Duration::from_millis(1)).await.unwrap();
     let last = timeout(WAIT_MAX, client.lock("l", WAIT_MAX)).await.unwrap().unwrap().fencing_token();

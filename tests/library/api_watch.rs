@@ -40,7 +40,7 @@ async fn records_come_first_and_a_position_resumes_without_a_gap() {
         let puts: Vec<_> =
             (0..40).map(|number| Write::put(format!("app/{number}"), vec![1; 50_000])).collect();
         client.batch_write(&puts).await.unwrap();
-        let mut watch = client.watch(Keys::prefix("app/"));
+        let mut watch = client.watch(Keys::prefix("app/")).await.unwrap();
         events(&mut watch, 40).await;
         assert_eq!(next(&mut watch).await, Update::Synced);
         let options = WatchOptions { position: watch.position(), ..WatchOptions::default() };
@@ -54,9 +54,12 @@ async fn records_come_first_and_a_position_resumes_without_a_gap() {
         }
         let changes = events(&mut watch, 3).await;
         assert_eq!(changes.iter().map(|event| event.kind).collect::<Vec<_>>(), [Delete, Put, Expire]);
-        assert_eq!(events(&mut client.watch_with(Keys::prefix("app/"), options.clone()), 3).await, changes);
+        assert_eq!(
+            events(&mut client.watch_with(Keys::prefix("app/"), options.clone()).await.unwrap(), 3).await,
+            changes
+        );
 
-        let mut other = client.watch_with(Keys::one("app0"), options);
+        let mut other = client.watch_with(Keys::one("app0"), options).await.unwrap();
         assert_eq!(next(&mut other).await, Update::Reset);
         events(&mut other, 1).await;
         assert_eq!(next(&mut other).await, Update::Synced);
@@ -87,7 +90,8 @@ async fn a_large_transaction_has_a_position_only_at_its_end() {
 async fn unread_watches_block_no_other_call_and_lose_nothing() {
     let (_dir, node, client) = start(Kind::Fjall).await;
     let client = client.with_connections(1).unwrap();
-    let mut watches: Vec<_> = (0..8).map(|_| client.watch(Keys::one("k"))).collect();
+    let mut watches =
+        futures_util::future::try_join_all((0..8).map(|_| client.watch(Keys::one("k")))).await.unwrap();
     for watch in &mut watches {
         assert_eq!(next(watch).await, Update::Synced);
     }
@@ -106,7 +110,7 @@ async fn a_restart_resets_only_watchers_whose_changes_are_gone() {
     for (engine, is_file_intact) in ENGINES.into_iter().flat_map(|engine| [(engine, true), (engine, false)]) {
         let (dir, node, client) = start(engine).await;
         client.write(Write::add_with("{t}session", 1, Some(Duration::from_secs(3600)))).await.unwrap();
-        let mut watch = client.watch(Keys::one("{t}config"));
+        let mut watch = client.watch(Keys::one("{t}config")).await.unwrap();
         assert_eq!(next(&mut watch).await, Update::Synced);
         let behind = WatchOptions { position: watch.position(), ..WatchOptions::default() };
         client.put("{t}other", "").await.unwrap();
@@ -127,9 +131,15 @@ async fn a_restart_resets_only_watchers_whose_changes_are_gone() {
         let node = TestNode::start(dir.path(), engine).await;
         assert!(!file.exists());
         let client = Client::connect(&node.grpc.to_string()).unwrap().with_timeout(WAIT_MAX);
-        assert_eq!(next(&mut client.watch_with(Keys::one("{t}config"), current)).await, Update::Synced);
+        assert_eq!(
+            next(&mut client.watch_with(Keys::one("{t}config"), current).await.unwrap()).await,
+            Update::Synced
+        );
         let expected = if is_file_intact { Update::Events(missed) } else { Update::Reset };
-        assert_eq!(next(&mut client.watch_with(Keys::one("{t}config"), behind)).await, expected);
+        assert_eq!(
+            next(&mut client.watch_with(Keys::one("{t}config"), behind).await.unwrap()).await,
+            expected
+        );
         node.stop().await;
     }
 }
@@ -173,12 +183,12 @@ async fn a_dropped_large_value_is_read_from_the_engine() {
     let dir = tempfile::tempdir().unwrap();
     let node = TestNode::start_with_feed_bytes(dir.path(), 64 * 1024).await;
     let client = Client::connect(&node.grpc.to_string()).unwrap().with_timeout(WAIT_MAX);
-    let mut watch = client.watch(Keys::one("k"));
+    let mut watch = client.watch(Keys::one("k")).await.unwrap();
     assert_eq!(next(&mut watch).await, Update::Synced);
     let options = WatchOptions { position: watch.position(), ..WatchOptions::default() };
     drop(watch);
     client.put("k", vec![1; 100_000]).await.unwrap();
-    let missed = events(&mut client.watch_with(Keys::one("k"), options), 1).await;
+    let missed = events(&mut client.watch_with(Keys::one("k"), options).await.unwrap(), 1).await;
     assert_eq!(missed[0].record.value.len(), 100_000);
     node.stop().await;
 }
@@ -188,7 +198,7 @@ async fn a_dropped_large_value_is_found_after_a_split() {
     let dir = tempfile::tempdir().unwrap();
     let node = TestNode::start_with_feed_bytes(dir.path(), 64 * 1024).await;
     let client = Client::connect(&node.grpc.to_string()).unwrap().with_timeout(WAIT_MAX);
-    let mut watch = client.watch(Keys::prefix("k"));
+    let mut watch = client.watch(Keys::prefix("k")).await.unwrap();
     assert_eq!(next(&mut watch).await, Update::Synced);
     let options = WatchOptions { position: watch.position(), ..WatchOptions::default() };
     drop(watch);
@@ -204,7 +214,7 @@ async fn a_dropped_large_value_is_found_after_a_split() {
         assert!(started.elapsed() < 4 * WAIT_MAX, "the split does not finish");
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
-    let missed = events(&mut client.watch_with(Keys::prefix("k"), options), 8).await;
+    let missed = events(&mut client.watch_with(Keys::prefix("k"), options).await.unwrap(), 8).await;
     assert!(missed.iter().all(|event| event.revision > 0 && event.record.value.len() == 100_000));
     node.stop().await;
 }

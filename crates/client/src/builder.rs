@@ -6,14 +6,19 @@ use std::time::Duration;
 
 use rushkv_protocol::Trust;
 use rushkv_protocol::cluster_url::{ClusterUrl, SCHEME};
-use rushkv_protocol::error::{Error, Reason, Result};
+use rushkv_protocol::error::{Error, Reason, Result, invalid};
 use rushkv_protocol::token::{self, Token};
 
 use crate::discovery::Discovery;
 use crate::endpoints::Pool;
+use crate::lease::Leases;
 use crate::routes::Routes;
 use crate::safe_retries::{RequestIds, Revisions};
-use crate::{CONNECT_TIMEOUT_DEFAULT, CONNECTIONS_DEFAULT, Client, Inner, TIMEOUT_DEFAULT};
+use crate::topology::Follower;
+use crate::{CONNECT_TIMEOUT_DEFAULT, CONNECTIONS_DEFAULT, Client, Inner, TIMEOUT_DEFAULT, TIMEOUT_MAX};
+
+/// Maximum number of connections to each endpoint.
+const CONNECTIONS_MAX: usize = 10_000;
 
 /// Settings for a new [`Client`].
 ///
@@ -42,6 +47,8 @@ pub struct Builder {
     /// `None` for connections without TLS.
     pub(crate) trust: Option<Trust>,
     pub(crate) token: Option<Token>,
+    /// The id of the cluster, and the addresses that another client has learned from it.
+    pub(crate) known_nodes: Option<(String, Vec<String>)>,
     /// The first invalid setting, which [`build`](Builder::build) reports.
     pub(crate) invalid: Option<Error>,
 }
@@ -57,6 +64,7 @@ impl Default for Builder {
             pipelined: true,
             trust: None,
             token: None,
+            known_nodes: None,
             invalid: None,
         }
     }
@@ -76,7 +84,10 @@ impl Builder {
     #[must_use]
     pub fn endpoint(mut self, endpoint: &str) -> Builder {
         // Report a misplaced token as an invalid URL, because that error does not reveal the token.
-        if endpoint.contains(SCHEME) || endpoint.contains(token::PREFIX) {
+        if endpoint.contains(SCHEME)
+            || (endpoint.contains('@') && !endpoint.starts_with("unix:/"))
+            || endpoint.contains(token::PREFIX)
+        {
             return match endpoint.parse::<ClusterUrl>() {
                 Ok(url) => self.add_url(url),
                 Err(invalid) => self.reject(&invalid),
@@ -133,14 +144,14 @@ impl Builder {
     /// For a scan, the timeout limits each wait for more records, not the whole scan.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Builder {
-        self.timeout = timeout;
+        self.timeout = timeout.min(TIMEOUT_MAX);
         self
     }
 
     /// Sets the timeout for opening a connection. The default is [`CONNECT_TIMEOUT_DEFAULT`].
     #[must_use]
     pub fn connect_timeout(mut self, timeout: Duration) -> Builder {
-        self.connect_timeout = timeout;
+        self.connect_timeout = timeout.min(TIMEOUT_MAX);
         self
     }
 
@@ -154,7 +165,8 @@ impl Builder {
         self
     }
 
-    /// Sets the number of connections to each endpoint. The default is [`CONNECTIONS_DEFAULT`], and the minimum is 1.
+    /// Sets the number of connections to each endpoint. The default is [`CONNECTIONS_DEFAULT`], the minimum is 1, and the
+    /// maximum is 10,000.
     #[must_use]
     pub fn connections(mut self, connections: usize) -> Builder {
         self.connections = connections;
@@ -180,6 +192,9 @@ impl Builder {
         if let Some(invalid) = self.invalid.take() {
             return Err(invalid);
         }
+        if self.connections > CONNECTIONS_MAX {
+            return invalid(format!("connections is {}; the limit is {CONNECTIONS_MAX}", self.connections));
+        }
         let pool = Pool::new(&self)?;
         let timeout = self.timeout;
         let (routes, revisions) = (Routes::default(), Revisions::default());
@@ -187,6 +202,8 @@ impl Builder {
             pool,
             discovery: Discovery::default(),
             routes,
+            topology: Follower::default(),
+            leases: Leases::default(),
             revisions,
             request_ids: RequestIds::new()?,
             settings: self,

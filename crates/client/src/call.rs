@@ -22,8 +22,8 @@ pub(super) use rushkv_protocol::safe_retries::may_retry;
 use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 
-use super::endpoints::{Endpoint, Pool};
-use super::{Inner, discovery, routes};
+use super::endpoints::{Endpoint, Pool, StreamSlot};
+use super::{Inner, discovery, topology};
 
 /// The first and the longest pause between rounds of attempts. Each pause is twice as long as the one before. The first
 /// pauses are much shorter than an election, which takes about a second, but a few of them together outlast it.
@@ -207,11 +207,14 @@ impl Caller<'_> {
             Ok(response) => (response.metadata(), failures.first().and_then(Option::as_ref)),
             Err(failed) => (&failed.metadata, Some(&failed.error)),
         };
+        if answer.as_ref().err().is_none_or(|failed| failed.responded) {
+            topology::follow(self.inner, endpoint);
+        }
         let hint = Leader::read(metadata).filter(|_| pool.follows_hints);
         let has_hint = hint.is_some();
         if let Some(leader) = hint {
             if routes.apply_hint(first, &leader, pool) {
-                routes::fetch(self.inner, endpoint.clone());
+                self.inner.topology.prefer(endpoint);
             }
         } else if failure.is_none_or(is_from_leader) {
             routes.set_leader(first, endpoint);
@@ -229,6 +232,27 @@ impl Caller<'_> {
             }
             Err(_) => {}
         }
+    }
+
+    /// Opens a stream that may last long: a scan or a watch. It counts towards the limit of its connection until the slot is
+    /// dropped.
+    pub(super) async fn open_stream<M, R, F>(
+        self,
+        endpoint: &Arc<Endpoint>,
+        message: &M,
+        grpc_timeout: Duration,
+        deadline: Instant,
+        send: impl Fn(GatedChannel, Request<M>) -> F,
+    ) -> Result<(R, StreamSlot), Failed>
+    where
+        M: Clone,
+        F: Future<Output = Result<Response<R>, Status>>,
+    {
+        let slot = endpoint.stream_slot();
+        let send = |_, request| send(GatedChannel::clone(&slot), request);
+        let response = self.attempt(Kind::Read, endpoint, message, grpc_timeout, deadline, &send).await?;
+        topology::follow(self.inner, endpoint);
+        Ok((response.into_inner(), slot))
     }
 
     /// Makes one attempt at one endpoint. `grpc_timeout` is sent to the server.

@@ -1,6 +1,6 @@
 //! A client's endpoints, with their connections and their health.
 //!
-//! Some endpoints are configured, and others are learned from leader hints. The size of the pool is limited, and
+//! Some endpoints are configured, and others are learned from the nodes. The size of the pool is limited, and
 //! learned endpoints are removed when they are no longer part of the cluster. Calls skip an endpoint that was just
 //! learned or has failed, until it has responded to a check in the background. With each consecutive failure, the pause
 //! before the next check doubles.
@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering}
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use rushkv_protocol::address::{HostPort, PORT_DEFAULT};
 use rushkv_protocol::backoff::jittered;
 use rushkv_protocol::error::{Error, Reason, Result};
@@ -33,10 +33,15 @@ const HOST_DEFAULT: &str = "localhost";
 /// The prefix of an endpoint that is a Unix socket. No address of the form `host:port` starts like this.
 const SOCKET: &str = "unix:/";
 
-/// The HTTP/2 flow-control windows. A server can send one whole batch per stream, and several batches per connection,
-/// before it has to wait for a window update.
+/// The HTTP/2 flow-control windows. A server can send one whole batch per stream before it has to wait for a window update.
+/// The window of the connection is the largest possible one, because unread streams would otherwise use it up, and stall all others.
 const STREAM_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
-const CONNECTION_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
+const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
+
+/// A node allows 1024 streams on a connection. Scans and watches get this many of those that calls use, and then further
+/// connections.
+const STREAMS_BESIDE_CALLS: usize = 256;
+const STREAMS_ALONE: usize = 1000;
 
 /// If calls are in flight and no data arrives for this long, the client sends a ping. If there is no response within
 /// the timeout, it closes the connection.
@@ -51,6 +56,9 @@ const CONNECTION_QUEUE: usize = 256;
 /// consecutive failure. The initial time is shorter than an election, and the maximum is shorter than a node's restart.
 const SKIP_FIRST: Duration = Duration::from_millis(250);
 const SKIP_MAX: Duration = Duration::from_secs(4);
+
+/// A connection for a scan or a watch. Its references count these streams.
+pub(super) type StreamSlot = Arc<GatedChannel>;
 
 /// A server's address, and the connections to the server, which are opened on first use.
 #[derive(Debug)]
@@ -72,6 +80,8 @@ pub(super) struct Endpoint {
     channels: Vec<OnceLock<Channel>>,
     /// One pipeline per channel.
     pipelines: Vec<Pipeline>,
+    /// The connections of scans and watches. The first one is also that of calls.
+    stream_channels: Mutex<Vec<StreamSlot>>,
     /// The number of calls so far. It is used to rotate through the connections.
     calls: AtomicUsize,
     health: Health,
@@ -121,6 +131,7 @@ impl Endpoint {
             connect_options,
             channels,
             pipelines,
+            stream_channels: Mutex::default(),
             calls,
             health,
         })
@@ -144,6 +155,7 @@ impl Endpoint {
             channels: self.channels.clone(),
             // An open pipeline keeps the cluster that it was opened for.
             pipelines: self.channels.iter().map(|_| Pipeline::default()).collect(),
+            stream_channels: Mutex::new(self.stream_channels.lock().drain(..).collect()),
             calls: AtomicUsize::new(0),
             health,
             ..**self
@@ -188,14 +200,31 @@ impl Endpoint {
     }
 
     fn channel_at(&self, index: usize) -> GatedChannel {
-        let connect = || match &self.tls {
-            Some(tls) => tls.connect_lazy_to(&self.connect_options, self.ip),
-            None if self.name.starts_with(SOCKET) => self.connect_options.connect_lazy(),
-            None => self
-                .connect_options
-                .connect_with_connector_lazy(dns::connector(&self.connect_options, self.ip)),
+        GatedChannel(self.channels[index].get_or_init(|| self.connect()).clone())
+    }
+
+    /// Returns a connection that has room for another scan or watch.
+    pub(super) fn stream_slot(&self) -> StreamSlot {
+        let mut channels = self.stream_channels.lock();
+        let has_room = |(at, channel): &(usize, &StreamSlot)| {
+            Arc::strong_count(channel) <= if *at == 0 { STREAMS_BESIDE_CALLS } else { STREAMS_ALONE }
         };
-        GatedChannel(self.channels[index].get_or_init(connect).clone())
+        if let Some((_, channel)) = channels.iter().enumerate().find(has_room) {
+            return channel.clone();
+        }
+        let new =
+            Arc::new(if channels.is_empty() { self.channel_at(0) } else { GatedChannel(self.connect()) });
+        channels.push(new.clone());
+        new
+    }
+
+    fn connect(&self) -> Channel {
+        let options = &self.connect_options;
+        match &self.tls {
+            Some(tls) => tls.connect_lazy_to(options, self.ip),
+            None if self.name.starts_with(SOCKET) => options.connect_lazy(),
+            None => options.connect_with_connector_lazy(dns::connector(options, self.ip)),
+        }
     }
 
     /// Adds the metadata that every call to this endpoint needs.
@@ -390,7 +419,23 @@ impl Pool {
         let names = endpoints.iter().map(|endpoint| endpoint.name.clone()).collect();
         let follows_hints = !endpoints.iter().any(|endpoint| endpoint.name.starts_with(SOCKET));
         let (endpoints, current) = (RwLock::new(endpoints), AtomicUsize::new(0));
-        Ok(Pool { settings, names, follows_hints, endpoints, current, fallbacks: AtomicUsize::new(0) })
+        let pool =
+            Pool { settings, names, follows_hints, endpoints, current, fallbacks: AtomicUsize::new(0) };
+        if let Some((cluster, addresses)) = &builder.known_nodes {
+            pool.adopt(cluster, |_| true);
+            for address in addresses {
+                pool.add(address, cluster);
+            }
+        }
+        Ok(pool)
+    }
+
+    /// Returns the id of the client's cluster and the learned addresses.
+    pub(super) fn known_nodes(&self) -> Option<(String, Vec<String>)> {
+        Some((
+            self.cluster()?,
+            self.all().iter().filter(|one| one.is_learned).map(|one| one.name.clone()).collect(),
+        ))
     }
 
     pub(super) fn all(&self) -> Arc<[Arc<Endpoint>]> {
@@ -456,6 +501,14 @@ impl Pool {
     /// Returns the endpoint for an address that a node in `cluster` has reported, and adds it to the pool if necessary.
     /// Returns `None` if the address is malformed, or if there are too many endpoints.
     pub(super) fn learn(&self, address: &str, cluster: &str) -> Option<Arc<Endpoint>> {
+        let endpoint = self.add(address, cluster)?;
+        // This starts the check of a new one.
+        endpoint.should_try();
+        Some(endpoint)
+    }
+
+    /// Like [`Pool::learn`], but needs no Tokio runtime.
+    fn add(&self, address: &str, cluster: &str) -> Option<Arc<Endpoint>> {
         let find = |endpoints: &[Arc<Endpoint>]| {
             let same = |id: &MetadataValue<Ascii>| id.as_bytes() == cluster.as_bytes();
             let fits = |one: &&Arc<Endpoint>| one.name == address && one.cluster.as_ref().is_none_or(same);
@@ -476,7 +529,6 @@ impl Pool {
             return None;
         }
         *endpoints = endpoints.iter().cloned().chain([new.clone()]).collect();
-        new.check();
         Some(new)
     }
 
@@ -509,6 +561,9 @@ fn normalise(text: &str) -> Result<String> {
         return Err(malformed(text, &format!("to connect to a Unix socket, use unix:{trimmed}")));
     }
     let host = trimmed.strip_prefix("http://").unwrap_or(trimmed).trim_end_matches('/');
+    if host.contains("://") {
+        return Err(malformed(text, "use host:port, or a URL that starts with rushkv://"));
+    }
     let host = match host.strip_prefix(':') {
         // Accept `:8080`, which is a common notation for listen addresses. However, `::1` is an IPv6 address without
         // brackets.

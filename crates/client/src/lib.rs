@@ -44,8 +44,8 @@
 //!
 //! # Routing
 //!
-//! Any node accepts any call and forwards it to the leader of the key's partition. The client learns the leaders from
-//! the responses and then contacts them directly. It splits batches by leader, and sends the parts concurrently. Scans
+//! Any node accepts any call and forwards it to the leader of the key's partition. The client learns all nodes
+//! and leaders after its first call, and then contacts them directly. It splits batches by leader, and sends the parts concurrently. Scans
 //! can go to any node. An address that is new or has failed is checked in the background, so calls don't wait for it.
 //!
 //! A host name stands for all nodes behind it. The client stays with one cluster until no endpoint serves that cluster.
@@ -64,14 +64,17 @@ mod cluster;
 mod discovery;
 mod endpoints;
 pub mod error;
+mod lease;
 pub mod limits;
 mod live_map;
 mod lock;
+mod registration;
 mod routes;
 mod safe_retries;
 mod scan;
 #[cfg(test)]
 mod tests;
+mod topology;
 mod transact;
 mod txn;
 mod values;
@@ -88,6 +91,7 @@ use endpoints::Pool;
 use futures_util::Stream;
 pub use live_map::LiveMap;
 pub use lock::{Lock, LockOptions};
+pub use registration::Registration;
 use routes::Routes;
 pub use rushkv_protocol::address::PORT_DEFAULT;
 use rushkv_protocol::error::Result;
@@ -100,15 +104,18 @@ pub use rushkv_protocol::{
     Condition, Etag, Keys, Op, OpResult, Outcome, Precondition, PutOptions, Record, Txn, TxnOutcome,
     WatchOptions, Write,
 };
-use safe_retries::{RequestIds, Revisions};
+use safe_retries::{RepeatableWrite, RequestIds, Revisions};
 use tokio::time::Instant;
 pub use transact::Transaction;
 use v1::cluster_client::ClusterClient;
 pub use values::{Added, Deleted, ScanOptions, Touched, Written};
-pub use watch::{Event, EventKind, Update, Watch};
+pub use watch::{Event, EventKind, Update, WATCH_RESET, Watch};
 
 /// Default timeout of a call, including all of its attempts.
 pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
+
+/// Longer timeouts are shortened to this, so that no deadline overflows.
+const TIMEOUT_MAX: Duration = Duration::from_hours(365 * 24);
 
 /// Default timeout for opening a connection.
 pub const CONNECT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(2);
@@ -123,6 +130,8 @@ struct Inner {
     pool: Pool,
     discovery: discovery::Discovery,
     routes: Routes,
+    topology: topology::Follower,
+    leases: lease::Leases,
     revisions: Revisions,
     request_ids: RequestIds,
     settings: Builder,
@@ -187,7 +196,17 @@ impl Client {
     /// ```
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Client {
-        Client { inner: self.inner.clone(), timeout }
+        Client { inner: self.inner.clone(), timeout: timeout.min(TIMEOUT_MAX) }
+    }
+
+    /// Returns the settings of this client, together with the nodes that it knows now. A client that is built from them works
+    /// even if the configured nodes are gone.
+    pub fn to_builder(&self) -> Builder {
+        Builder {
+            timeout: self.timeout,
+            known_nodes: self.inner.pool.known_nodes(),
+            ..self.inner.settings.clone()
+        }
     }
 
     /// Returns a client with the same settings but its own connections, `connections` to each endpoint.
@@ -357,8 +376,7 @@ impl Client {
     ///
     /// The same errors as the method for this kind of write.
     pub async fn write(&self, write: Write) -> Result<Outcome> {
-        write.check()?;
-        self.caller().write(write, self.deadline()).await
+        RepeatableWrite::new(self, write)?.send().await
     }
 
     /// Reads a key. Returns `None` if the key does not exist.
@@ -400,7 +418,11 @@ impl Client {
         let send = |channel, request| async move { kv_client(channel).get(request).await };
         let deadline = self.deadline();
         let response: v1::GetResponse = match stale {
-            true => self.caller().call(Kind::Read, &request, deadline, send).await?.0,
+            true => {
+                let response = self.caller().call(Kind::Read, &request, deadline, send).await?.0;
+                self.follow_topology();
+                response
+            }
             false => {
                 let hash = partitioning::hash(&request.key);
                 self.caller().call_leader(Kind::Read, hash, &request, deadline, send).await?
@@ -463,12 +485,13 @@ impl Client {
     /// ```
     ///
     /// If a connection breaks, the scan continues where it stopped. It ends after the first error that it returns, for
-    /// example because no records arrived within the client's timeout.
+    /// example because no records arrived within the client's timeout. You can pause a scan for as long as you like: it reads
+    /// one page ahead, and delays no other call.
     ///
     /// A scan is not a snapshot. The client receives the records in pages, and each page has its own consistent view of
     /// each partition. Writes during the scan may or may not be visible.
     pub fn scan(&self, options: ScanOptions) -> impl Stream<Item = Result<Record>> + Send + Unpin + 'static {
-        Box::pin(scan::scan(self.clone(), options))
+        scan::Scan::new(self.clone(), options)
     }
 
     /// Writes several keys, and returns one outcome per operation, in the same order.
@@ -521,6 +544,13 @@ impl Client {
 
     fn caller(&self) -> Caller<'_> {
         Caller { inner: &self.inner }
+    }
+
+    /// For calls that have no leader, and so would not start this on their own.
+    fn follow_topology(&self) {
+        if let Some(endpoint) = self.inner.pool.pick(&[]) {
+            topology::follow(&self.inner, &endpoint);
+        }
     }
 
     fn deadline(&self) -> Instant {

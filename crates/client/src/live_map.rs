@@ -45,7 +45,7 @@ impl Client {
     pub async fn live_map(&self, keys: Keys) -> Result<LiveMap> {
         let (sender, state) = watch::channel(State::default());
         let mut task = JoinSet::new();
-        task.spawn(follow(self.watch(keys), sender));
+        task.spawn(follow(self.watch(keys).await?, sender));
         let mut map = LiveMap { state, _task: Arc::new(task) };
         map.changed().await?;
         while let Some(error) = map.staleness() {

@@ -1,34 +1,19 @@
 //! The client's routing table: which node leads the partition of a key.
 //!
-//! The client starts without a table and sends calls to any endpoint. The first response with a leader hint
-//! ([`Leader`]) makes it fetch the table in the background. From then on, each hint updates one entry. Correctness does
-//! not depend on the table: if an entry is wrong, the node that receives the call forwards it to the leader.
+//! The client starts without a table and sends calls to any endpoint. [`crate::topology`] then keeps the partitions current,
+//! and each leader hint ([`Leader`]) in a response updates one entry. Correctness does not depend on the table: if an entry is
+//! wrong, the node that receives the call forwards it to the leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
-use futures_util::StreamExt as _;
-use parking_lot::{Mutex, RwLock};
-use rushkv_protocol::backoff::{Backoff, jittered};
-use rushkv_protocol::error::{Error, Happened, Reason, Result};
+use parking_lot::RwLock;
 use rushkv_protocol::partitioning::{Route, RoutingTable};
 use rushkv_protocol::proto::v1;
-use rushkv_protocol::rpc::{Leader, judge};
+use rushkv_protocol::rpc::Leader;
 use rushkv_protocol::types::{Epoch, PartitionId};
-use tokio::time::{Instant, timeout_at};
 
-use super::call::{Caller, Kind, with_endpoint};
 use super::endpoints::{Endpoint, Pool};
-use super::{Inner, cluster_client};
-
-/// The timeout for fetching the table.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// The initial and the maximum pause between two fetches. The pause doubles after each failure. Fetches are limited
-/// because the responding node has to contact all other nodes for each table.
-const PAUSE_FIRST: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// The partitions of the cluster and their known leaders.
 #[derive(Debug)]
@@ -39,25 +24,10 @@ struct Table {
     leaders: BTreeMap<PartitionId, Arc<Endpoint>>,
 }
 
-/// The routing table, if it has been fetched, and the state of the fetches.
+/// The routing table, once the client has received one.
 #[derive(Debug, Default)]
 pub(super) struct Routes {
     table: RwLock<Option<Table>>,
-    fetch_state: Mutex<FetchState>,
-}
-
-#[derive(Debug)]
-struct FetchState {
-    in_flight: bool,
-    /// The earliest time for the next fetch.
-    not_before: Option<Instant>,
-    backoff: Backoff,
-}
-
-impl Default for FetchState {
-    fn default() -> FetchState {
-        FetchState { in_flight: false, not_before: None, backoff: Backoff::new(PAUSE_FIRST, PAUSE_MAX) }
-    }
 }
 
 impl Routes {
@@ -109,7 +79,7 @@ impl Routes {
         }
     }
 
-    /// Applies a leader hint. Returns whether the whole table should be fetched.
+    /// Applies a leader hint. Returns whether the whole table is outdated.
     pub(super) fn apply_hint(&self, hash: u64, leader: &Leader, pool: &Pool) -> bool {
         let mut table = self.table.write();
         let Some(table) = table.as_mut().filter(|table| table.cluster_id == leader.cluster_id) else {
@@ -133,13 +103,17 @@ impl Routes {
         }
     }
 
-    fn replace(&self, topology: v1::Topology, pool: &Pool) -> Result<(), String> {
+    pub(super) fn replace(&self, topology: &v1::Topology, pool: &Pool) -> Result<(), String> {
         if pool.cluster().is_some_and(|own| own != topology.cluster_id) {
             return Err("the client has moved to another cluster".into());
         }
         let addresses: BTreeSet<&str> = topology.nodes.iter().map(|node| node.address.as_str()).collect();
         pool.adopt(&topology.cluster_id, |address| addresses.contains(address));
-        let new = Table::from_wire(&topology, pool)?;
+        let new = Table::from_wire(topology, pool)?;
+        // A node that leads nothing now may be the only one that is left later.
+        for address in addresses {
+            pool.learn(address, &topology.cluster_id);
+        }
         let mut table = self.table.write();
         let is_older = |old: &Table| old.cluster_id == new.cluster_id && old.epoch > new.epoch;
         if !table.as_ref().is_some_and(is_older) {
@@ -169,70 +143,6 @@ impl Table {
             routing: RoutingTable::new(routes)?,
             leaders,
         })
-    }
-}
-
-/// Represents a fetch in flight. The fetch counts as finished when this guard is dropped.
-struct FetchGuard {
-    inner: Arc<Inner>,
-    succeeded: bool,
-}
-
-impl FetchGuard {
-    /// Starts a fetch. Returns `None` if another one is in flight, or if the last one was too recent.
-    fn start(inner: &Arc<Inner>) -> Option<FetchGuard> {
-        let mut state = inner.routes.fetch_state.lock();
-        let is_early = state.not_before.is_some_and(|not_before| Instant::now() < not_before);
-        if state.in_flight || is_early {
-            return None;
-        }
-        state.in_flight = true;
-        Some(FetchGuard { inner: inner.clone(), succeeded: false })
-    }
-}
-
-impl Drop for FetchGuard {
-    fn drop(&mut self) {
-        let mut state = self.inner.routes.fetch_state.lock();
-        state.in_flight = false;
-        state.not_before = Some(Instant::now() + jittered(state.backoff.delay()));
-        state.backoff.record(self.succeeded);
-    }
-}
-
-/// Fetches the table in the background, from an endpoint that has just responded. Does nothing if a fetch is in flight,
-/// or if the last one was too recent.
-pub(super) fn fetch(inner: &Arc<Inner>, from: Arc<Endpoint>) {
-    let Some(guard) = FetchGuard::start(inner) else { return };
-    tokio::spawn(async move {
-        // Move the whole guard into the task, so that it is dropped even if the task is cancelled.
-        let mut guard = guard;
-        // Ignore errors: calls still work because nodes forward them, and the next leader hint starts another fetch.
-        guard.succeeded = match request_topology(&guard.inner, &from).await {
-            Ok(topology) => {
-                guard.inner.revisions.learn_all(&topology);
-                guard.inner.routes.replace(topology, &guard.inner.pool).is_ok()
-            }
-            Err(_) => false,
-        };
-    });
-}
-
-async fn request_topology(inner: &Arc<Inner>, from: &Arc<Endpoint>) -> Result<v1::Topology> {
-    let deadline = Instant::now() + FETCH_TIMEOUT;
-    let send = |channel, request| async move { cluster_client(channel).watch_topology(request).await };
-    let caller = Caller { inner };
-    let request = v1::WatchTopologyRequest {};
-    let mut watch = caller
-        .attempt(Kind::Read, from, &request, FETCH_TIMEOUT, deadline, &send)
-        .await
-        .map_err(|failed| failed.error)?
-        .into_inner();
-    match timeout_at(deadline, watch.next()).await {
-        Ok(Some(Ok(topology))) => Ok(topology),
-        Ok(Some(Err(status))) => Err(with_endpoint(from, judge(Kind::Read, &status, Happened::No, false))),
-        Ok(None) => Err(Error::new(Reason::Internal, "the stream ended without a routing table")),
-        Err(_) => Err(Error::new(Reason::DeadlineExceeded, "no routing table before the deadline")),
     }
 }
 
@@ -293,14 +203,14 @@ mod tests {
         client.routes.set_leader(0, &client.pool.fallback());
         assert_eq!(client.leader(0), None, "the partitions are unknown without a table");
         assert!(client.routes.apply_hint(0, &leader(1, 0, "b:1"), &client.pool));
-        client.routes.replace(topology(1, ["b", ""]), &client.pool).unwrap();
+        client.routes.replace(&topology(1, ["b", ""]), &client.pool).unwrap();
         assert_eq!((client.leader(HALF).as_deref(), client.leader(HALF + 1)), (Some("b:1"), None));
     }
 
     #[tokio::test]
     async fn a_hint_updates_one_entry() {
         let client = Fixture::new();
-        client.routes.replace(topology(5, ["a", "b"]), &client.pool).unwrap();
+        client.routes.replace(&topology(5, ["a", "b"]), &client.pool).unwrap();
         assert!(!client.routes.apply_hint(0, &leader(5, 0, "c:1"), &client.pool));
         assert_eq!(
             (client.leader(0).as_deref(), client.leader(u64::MAX).as_deref()),
@@ -324,7 +234,7 @@ mod tests {
     #[tokio::test]
     async fn a_failed_leader_is_removed_unless_it_was_replaced() {
         let client = Fixture::new();
-        client.routes.replace(topology(5, ["a", "b"]), &client.pool).unwrap();
+        client.routes.replace(&topology(5, ["a", "b"]), &client.pool).unwrap();
         let (a, b) = (client.routes.leader_of(0).unwrap(), client.routes.leader_of(u64::MAX).unwrap());
         client.routes.remove_leader(0, &b);
         assert_eq!(client.leader(0).as_deref(), Some("a:1"));
@@ -337,21 +247,21 @@ mod tests {
     #[tokio::test]
     async fn only_a_discovery_lets_another_cluster_replace_the_table() {
         let client = Fixture::new();
-        client.routes.replace(topology(5, ["a", "b"]), &client.pool).unwrap();
+        client.routes.replace(&topology(5, ["a", "b"]), &client.pool).unwrap();
         let old = client.routes.leader_of(u64::MAX).unwrap();
         let other = Leader { cluster_id: "c2".into(), ..leader(1, 0, "b:1") };
         assert!(client.routes.apply_hint(0, &other, &client.pool));
         let other = v1::Topology { cluster_id: "c2".into(), ..topology(1, ["b", "b"]) };
-        client.routes.replace(other.clone(), &client.pool).unwrap_err();
+        client.routes.replace(&other.clone(), &client.pool).unwrap_err();
         assert_eq!(client.routes.leader_of(u64::MAX).unwrap(), old);
         client.pool.adopt("c2", |_| false);
-        client.routes.replace(other, &client.pool).unwrap();
+        client.routes.replace(&other, &client.pool).unwrap();
         assert_ne!(client.routes.leader_of(u64::MAX).unwrap(), old);
         assert!(!client.pool.all().contains(&old));
         client.pool.adopt("c1", |_| false);
-        client.routes.replace(topology(1, ["a", "a"]), &client.pool).unwrap();
-        client.routes.replace(topology(3, ["b", "a"]), &client.pool).unwrap();
-        client.routes.replace(topology(2, ["c", "c"]), &client.pool).unwrap();
+        client.routes.replace(&topology(1, ["a", "a"]), &client.pool).unwrap();
+        client.routes.replace(&topology(3, ["b", "a"]), &client.pool).unwrap();
+        client.routes.replace(&topology(2, ["c", "c"]), &client.pool).unwrap();
         assert_eq!(client.leader(0).as_deref(), Some("b:1"), "an older table is ignored");
     }
 
@@ -360,7 +270,7 @@ mod tests {
         let client = Fixture::new();
         let mut broken = topology(1, ["a", "b"]);
         broken.partitions.pop();
-        assert!(client.routes.replace(broken, &client.pool).is_err());
+        assert!(client.routes.replace(&broken, &client.pool).is_err());
         assert_eq!(client.leader(0), None);
     }
 }

@@ -14,19 +14,41 @@ use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 
 use super::call::{Caller, Kind, Pipelined, backoff, divide_deadline, limit_attempt, mismatched};
-use super::kv_client;
+use super::{Client, kv_client};
 
-impl Caller<'_> {
-    /// Writes one key.
-    pub(super) async fn write(self, write: Write, deadline: Instant) -> Result<Outcome> {
+/// A write to one key. It takes effect at most once, however often it is sent.
+pub(super) struct RepeatableWrite<'a> {
+    client: &'a Client,
+    hash: u64,
+    message: (Write, Attempt),
+    progress: Progress,
+}
+
+impl<'a> RepeatableWrite<'a> {
+    pub(super) fn new(client: &'a Client, write: Write) -> Result<RepeatableWrite<'a>> {
+        write.check()?;
         let hash = partitioning::hash(&write.key);
-        let mut message = (write, self.first_attempt());
-        let response = self.repeat(hash, &mut message, deadline, send_write).await?;
+        let progress = Progress::new(client.inner.revisions.of(hash));
+        Ok(RepeatableWrite { client, hash, message: (write, client.caller().first_attempt()), progress })
+    }
+
+    /// Makes attempts until the client's timeout.
+    pub(super) async fn send(&mut self) -> Result<Outcome> {
+        let RepeatableWrite { client, hash, message, progress } = self;
+        let response =
+            client.caller().repeat(*hash, message, progress, client.deadline(), send_write).await?;
         let outcome = Outcome::from_wire(&response, &message.0.action).ok_or_else(mismatched)?;
-        self.inner.revisions.advance(hash, outcome.revision);
+        client.inner.revisions.advance(*hash, outcome.revision);
         Ok(outcome)
     }
 
+    /// Returns whether sending it again can still reveal an unknown outcome.
+    pub(super) fn may_repeat(&self) -> bool {
+        self.progress.may_repeat()
+    }
+}
+
+impl Caller<'_> {
     pub(super) fn first_attempt(self) -> Attempt {
         Attempt { id: self.inner.request_ids.next(), known_revision: 0 }
     }
@@ -36,6 +58,7 @@ impl Caller<'_> {
         self,
         hash: u64,
         message: &mut (M, Attempt),
+        progress: &mut Progress,
         deadline: Instant,
         send: impl Fn(GatedChannel, Request<(M, Attempt)>) -> F,
     ) -> Result<R>
@@ -44,11 +67,10 @@ impl Caller<'_> {
         F: Future<Output = Result<Response<R>, Status>>,
     {
         let revisions = &self.inner.revisions;
-        let mut progress = Progress::new(revisions.of(hash));
         let mut backoff = backoff();
         loop {
             message.1.known_revision = progress.known_revision;
-            let until = limit_attempt(self.attempt_deadline(&progress, deadline), deadline);
+            let until = limit_attempt(self.attempt_deadline(progress, deadline), deadline);
             let allowed = until.saturating_duration_since(Instant::now());
             let error = match self.call_leader(Kind::Write, hash, message, until, &send).await {
                 Ok(response) => return Ok(response),

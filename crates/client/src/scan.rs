@@ -5,106 +5,169 @@
 //! endpoint if necessary. The caller receives each record once and in order. Temporary failures end the scan only if no
 //! message arrives within the client's timeout.
 //!
+//! A task reads one page ahead, so that the server's stream is never left unread while the application is busy.
+//!
 //! If an endpoint can't read some partitions, a stale scan tries the other endpoints. If none of them can read all
 //! partitions, it continues without the missing ones. After the last record, it returns an error that names them.
 
-use std::collections::VecDeque;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt as _, stream};
+use futures_util::{Stream, StreamExt as _};
 use rushkv_protocol::error::{Error, Happened, MISSING_PARTITIONS, Reason, Result, missing_partitions};
 use rushkv_protocol::limits;
 use rushkv_protocol::proto::v1;
 use rushkv_protocol::rpc::{Failed, judge};
-use tokio::time::{Instant, timeout_at};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Streaming;
 
 use super::call::{Kind, Rounds, may_retry, with_endpoint};
-use super::endpoints::Endpoint;
+use super::endpoints::{Endpoint, StreamSlot};
 use super::{Client, Record, ScanOptions, kv_client};
+
+/// If the application reads nothing for this long, the stream of a scan or a watch is closed until it does. Unread messages
+/// take memory in the client and in the node.
+pub(super) const UNREAD_MAX: Duration = Duration::from_millis(200);
+
+/// Some records, or `None` after the last one.
+type Page = Result<Option<Vec<v1::Record>>>;
+
+/// The stream of [`Client::scan`].
+pub(super) struct Scan {
+    /// Becomes the task when the first record is requested.
+    reader: Option<Box<(Reader, mpsc::Sender<Page>)>>,
+    task: JoinSet<()>,
+    pages: mpsc::Receiver<Page>,
+    page: std::vec::IntoIter<v1::Record>,
+    has_ended: bool,
+}
+
+impl Scan {
+    pub(super) fn new(client: Client, options: ScanOptions) -> Scan {
+        let (sender, pages) = mpsc::channel(1);
+        let reader = Some(Box::new((Reader::new(client, options), sender)));
+        Scan { reader, task: JoinSet::new(), pages, page: Vec::new().into_iter(), has_ended: false }
+    }
+}
+
+impl Stream for Scan {
+    type Item = Result<Record>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Record>>> {
+        if let Some((reader, sender)) = self.reader.take().map(|boxed| *boxed) {
+            self.task.spawn(reader.run(sender));
+        }
+        while !self.has_ended {
+            if let Some(record) = self.page.next() {
+                return Poll::Ready(Some(Ok(record.into())));
+            }
+            // An interrupted scan must not look complete.
+            let stopped =
+                || Err(Error::new(Reason::Unavailable, "the Tokio runtime of the scan has stopped"));
+            match ready!(self.pages.poll_recv(cx)).unwrap_or_else(stopped) {
+                Ok(Some(records)) => self.page = records.into_iter(),
+                Ok(None) => self.has_ended = true,
+                Err(error) => {
+                    self.has_ended = true;
+                    return Poll::Ready(Some(Err(error)));
+                }
+            }
+        }
+        Poll::Ready(None)
+    }
+}
 
 /// An open stream from a server.
 struct ServerStream {
     endpoint: Arc<Endpoint>,
     messages: Streaming<v1::ScanResponse>,
+    _slot: StreamSlot,
     /// Whether no message has been received yet.
     fresh: bool,
 }
 
-struct Scan {
+struct Reader {
     client: Client,
     request: v1::ScanRequest,
     /// The number of records that can still be returned before the limit is reached. `None` means no limit.
     remaining: Option<u64>,
+    /// The number of records to request in each stream, once the application has turned out to be slow. The node would
+    /// otherwise send several pages, of which only the first is used.
+    stream_limit: Option<u64>,
     open: Option<ServerStream>,
-    /// Records that have been received but not returned yet.
-    page: VecDeque<v1::Record>,
+    /// Records that have been received but not passed on yet.
+    page: Vec<v1::Record>,
     /// Whether the last page of the range has been received.
     exhausted: bool,
-    /// Whether an error was returned, which ends the scan.
-    failed: bool,
 }
 
-pub(super) fn scan(
-    client: Client,
-    options: ScanOptions,
-) -> impl Stream<Item = Result<Record>> + Send + 'static {
-    // A stale scan reserves a quarter of the timeout, so that it can still continue without the partitions whose
-    // replicas have not responded.
-    let message_timeout = if options.stale { client.timeout / 4 * 3 } else { Duration::ZERO };
-    let request = v1::ScanRequest {
-        prefix: Bytes::new(),
-        start: options.start,
-        end: options.end,
-        limit: 0,
-        page_token: Bytes::new(),
-        keys_only: options.keys_only,
-        reverse: options.reverse,
-        consistency: super::consistency(options.stale).into(),
-        skip_partitions: Vec::new(),
-        message_timeout_ms: u32::try_from(message_timeout.as_millis()).unwrap_or(u32::MAX),
-    };
-    let state = Scan {
-        client,
-        request,
-        remaining: options.limit,
-        open: None,
-        page: VecDeque::new(),
-        exhausted: false,
-        failed: false,
-    };
-    stream::unfold(state, |mut scan| async move { scan.next().await.map(|item| (item, scan)) }).fuse()
-}
-
-impl Scan {
-    async fn next(&mut self) -> Option<Result<Record>> {
-        if self.failed {
-            return None;
+impl Reader {
+    fn new(client: Client, options: ScanOptions) -> Reader {
+        // A stale scan reserves a quarter of the timeout, so that it can still continue without the partitions whose
+        // replicas have not responded.
+        let message_timeout = if options.stale { client.timeout / 4 * 3 } else { Duration::ZERO };
+        let request = v1::ScanRequest {
+            prefix: Bytes::new(),
+            start: options.start,
+            end: options.end,
+            limit: 0,
+            page_token: Bytes::new(),
+            keys_only: options.keys_only,
+            reverse: options.reverse,
+            consistency: super::consistency(options.stale).into(),
+            skip_partitions: Vec::new(),
+            message_timeout_ms: u32::try_from(message_timeout.as_millis()).unwrap_or(u32::MAX),
+        };
+        let remaining = options.limit;
+        Reader {
+            client,
+            request,
+            remaining,
+            stream_limit: None,
+            open: None,
+            page: Vec::new(),
+            exhausted: false,
         }
-        if self.remaining == Some(0) {
-            return self.end();
-        }
-        while self.page.is_empty() {
-            if self.exhausted {
-                return self.end();
-            }
-            if let Err(error) = self.next_page().await {
-                self.failed = true;
-                return Some(Err(error));
-            }
-        }
-        if let Some(remaining) = &mut self.remaining {
-            *remaining -= 1;
-        }
-        self.page.pop_front().map(|record| Ok(record.into()))
     }
 
-    /// Ends the scan, with an error if partitions are missing.
-    fn end(&mut self) -> Option<Result<Record>> {
-        let missing = std::mem::take(&mut self.request.skip_partitions);
-        (!missing.is_empty()).then(|| Err(missing_partitions(&missing)))
+    async fn run(mut self, pages: mpsc::Sender<Page>) {
+        loop {
+            let page = self.next().await;
+            let count = if let Ok(Some(records)) = &page { records.len() as u64 } else { 0 };
+            if pages.send(page).await.is_err() || count == 0 {
+                return;
+            }
+            let is_read = timeout(UNREAD_MAX, pages.reserve()).await.is_ok();
+            if is_read {
+                // The pause may have been a single one.
+                self.stream_limit = self.stream_limit.map(|limit| limit.saturating_mul(2));
+            } else {
+                (self.open, self.stream_limit) = (None, Some(count));
+                // If the scan was dropped, the next send fails.
+                let _ = pages.reserve().await;
+            }
+        }
+    }
+
+    async fn next(&mut self) -> Page {
+        while self.page.is_empty() {
+            if self.exhausted || self.remaining == Some(0) {
+                let missing = &self.request.skip_partitions;
+                return if missing.is_empty() { Ok(None) } else { Err(missing_partitions(missing)) };
+            }
+            self.next_page().await?;
+        }
+        let mut page = std::mem::take(&mut self.page);
+        if let Some(remaining) = &mut self.remaining {
+            page.truncate(usize::try_from(*remaining).unwrap_or(usize::MAX));
+            *remaining -= page.len() as u64;
+        }
+        Ok(Some(page))
     }
 
     /// Receives the next message. Opens a new stream if none is open, or if the current one breaks.
@@ -149,13 +212,14 @@ impl Scan {
     }
 
     async fn open_stream(&self, endpoint: Arc<Endpoint>, deadline: Instant) -> Result<ServerStream, Failed> {
-        let request = v1::ScanRequest { limit: self.remaining.unwrap_or(0), ..self.request.clone() };
+        let limit = self.remaining.into_iter().chain(self.stream_limit).min().unwrap_or(0);
+        let request = v1::ScanRequest { limit, ..self.request.clone() };
         let send = |channel, request| async move { kv_client(channel).scan(request).await };
         // Request the maximum duration for the stream. When it expires, the scan continues on a new stream.
         let grpc_timeout = limits::CALL_DEADLINE_MAX;
         let caller = self.client.caller();
-        let answer = caller.attempt(Kind::Read, &endpoint, &request, grpc_timeout, deadline, &send).await?;
-        Ok(ServerStream { endpoint, messages: answer.into_inner(), fresh: true })
+        let (messages, _slot) = caller.open_stream(&endpoint, &request, grpc_timeout, deadline, send).await?;
+        Ok(ServerStream { endpoint, messages, _slot, fresh: true })
     }
 
     async fn receive(&mut self, mut open: ServerStream, deadline: Instant) -> Result<(), Failed> {
@@ -164,7 +228,7 @@ impl Scan {
                 // The last page has no token.
                 self.exhausted = message.page_token.is_empty();
                 self.request.page_token = message.page_token;
-                self.page = message.records.into();
+                self.page = message.records;
                 self.open = Some(ServerStream { fresh: false, ..open });
                 return Ok(());
             }

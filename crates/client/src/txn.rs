@@ -9,6 +9,7 @@ use rushkv_protocol::write::Attempt;
 use tonic::Request;
 
 use crate::call::{Kind, mismatched};
+use crate::safe_retries::Progress;
 use crate::{Client, Op, OpResult, Record, Txn, TxnOutcome, Write, kv_client};
 
 impl Client {
@@ -33,7 +34,10 @@ impl Client {
         let mut message = (txn, caller.first_attempt());
         let response = match message.0.is_read_only() {
             true => caller.call_leader(Kind::Read, hash, &message, deadline, &send).await?,
-            false => caller.repeat(hash, &mut message, deadline, send).await?,
+            false => {
+                let mut progress = Progress::new(self.inner.revisions.of(hash));
+                caller.repeat(hash, &mut message, &mut progress, deadline, send).await?
+            }
         };
         let outcome = message.0.outcome(response).ok_or_else(mismatched)?;
         self.learn_revisions(&message.0, hash, &outcome);

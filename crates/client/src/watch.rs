@@ -1,5 +1,7 @@
 //! Implements watches. A task reads the server's stream, and resumes it from the last position whenever it breaks.
 
+use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -8,25 +10,25 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::Stream;
 use rushkv_protocol::backoff::jittered;
-use rushkv_protocol::error::{Error, Happened, Reason, Result};
+use rushkv_protocol::error::{Error, Happened, Reason, Result, UNREACHED};
 use rushkv_protocol::limits::{WATCH_DEADLINE_MAX, WATCH_SILENCE_MAX};
 use rushkv_protocol::proto::v1;
 use rushkv_protocol::rpc::judge;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Streaming;
 
 use crate::call::{Kind, Rounds, backoff, may_retry, mismatched, with_endpoint};
-use crate::endpoints::Endpoint;
-use crate::{Client, Keys, Record, WatchOptions, kv_client};
+use crate::endpoints::{Endpoint, StreamSlot};
+use crate::scan::UNREAD_MAX;
+use crate::{Client, Keys, Record, TIMEOUT_DEFAULT, WatchOptions, kv_client};
 
 /// Number of updates that are read ahead.
 const UPDATES_AHEAD: usize = 16;
 
-/// If the application reads no update for this long, the stream is closed until it does. Unread messages would use up
-/// the flow-control window that other calls on the connection need.
-const UNREAD_MAX: Duration = Duration::from_millis(200);
+/// The key in the metadata of the error with which [`Watch::next_event`] reports a [reset](Update::Reset).
+pub const WATCH_RESET: &str = "watch_reset";
 
 /// A node accepts a watch without asking another, so one that takes longer may hang.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -89,78 +91,210 @@ impl TryFrom<v1::Event> for Event {
 }
 
 impl Client {
-    /// Streams the present records of some keys, then [`Update::Synced`], and then each change once.
+    /// Returns the present records of some keys, and then each change once.
     ///
     /// ```no_run
-    /// use futures_util::TryStreamExt as _;
-    /// use rushkv_client::{Keys, Update};
-    ///
     /// # async fn example(client: rushkv_client::Client) -> rushkv_client::error::Result<()> {
-    /// let mut watch = client.watch(Keys::prefix("app/"));
-    /// while let Some(update) = watch.try_next().await? {
-    ///     if let Update::Events(events) = update {
-    ///         println!("{events:?}");
-    ///     }
+    /// let mut watch = client.watch(rushkv_client::Keys::prefix("app/")).await?;
+    /// loop {
+    ///     println!("{:?}", watch.next_event().await?);
     /// }
-    /// # Ok(())
     /// # }
     /// ```
     ///
-    /// Changes to keys with the same tag are in order. The watch resumes automatically, and only ends after an error that
-    /// is not temporary, such as a revoked token. If you only need the current records, use [`Client::live_map`].
+    /// Changes to keys with the same tag are in order. The watch resumes automatically. If you only need the current records, use
+    /// [`Client::live_map`].
     ///
-    /// Each watch takes one of the 1024 streams of a connection, so thousands need [more connections](crate::Builder).
-    pub fn watch(&self, keys: Keys) -> Watch {
-        self.watch_with(keys, WatchOptions::default())
+    /// The watch has started when this method returns, so it misses no later write.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the user may not read the keys, or if the watch can't be started within the timeout.
+    pub async fn watch(&self, keys: Keys) -> Result<Watch> {
+        self.watch_with(keys, WatchOptions::default()).await
     }
 
     /// Like [`watch`](Client::watch), with options.
-    pub fn watch_with(&self, Keys { start, end }: Keys, options: WatchOptions) -> Watch {
-        let WatchOptions { position, changes_only, keys_only, touches } = options;
+    ///
+    /// # Errors
+    ///
+    /// The same errors as [`watch`](Client::watch).
+    pub async fn watch_with(&self, keys: Keys, options: WatchOptions) -> Result<Watch> {
+        keys.check()?;
+        let (Keys { start, end }, WatchOptions { position, changes_only, keys_only, touches }) =
+            (keys, options);
         let (sender, updates) = mpsc::channel(UPDATES_AHEAD);
-        let mut watch = Watch { updates, position: position.clone(), task: JoinSet::new() };
+        let mut watch = Watch {
+            updates,
+            first: None,
+            events: VecDeque::new(),
+            position: position.clone(),
+            position_after_events: Bytes::new(),
+            // The caller's timeout is meant for the start. A short one must not make each election an error later.
+            patience: self.timeout.max(TIMEOUT_DEFAULT),
+            outage: None,
+            failure: None,
+            task: JoinSet::new(),
+        };
+        // Otherwise, the present records or the position cover the time until the node has reached all partitions.
+        let needs_sync = changes_only && position.is_empty();
         let request =
             v1::WatchRequest { start, end, position, changes_only, keys_only, touches, ..Default::default() };
-        let reader =
-            Reader { client: self.clone(), request, sender, stream: None, is_synced: false, is_stale: false };
-        watch.task.spawn(reader.run());
-        watch
+        watch.task.spawn(
+            Reader { client: self.clone(), request, sender, stream: None, is_synced: false, is_stale: false }
+                .run(),
+        );
+        watch.wait_for_start(needs_sync, self).await?;
+        Ok(watch)
     }
 }
 
 /// An update, if there is more than progress, and the position after it.
 type Item = (Option<Result<Update>>, Bytes);
 
-/// The stream of [`Client::watch`]. Drop it to end the watch.
+/// The result of [`Client::watch`]. Drop it to end the watch.
+///
+/// Read it with [`next_event`](Watch::next_event), or as a [`Stream`] of [`Update`]s, which tell you more. That stream only ends
+/// after an error that is not temporary, such as a revoked token.
 #[derive(Debug)]
 pub struct Watch {
     updates: mpsc::Receiver<Item>,
+    /// The item that has completed the start, until it is read.
+    first: Option<Item>,
+    /// The rest of the update that `next_event` is returning.
+    events: VecDeque<Event>,
     position: Bytes,
+    position_after_events: Bytes,
+    /// How long `next_event` waits for a lost contact.
+    patience: Duration,
+    /// Why contact was lost, and when `next_event` reports that.
+    outage: Option<(Error, Instant)>,
+    /// The error that has ended the watch.
+    failure: Option<Error>,
     task: JoinSet<()>,
 }
 
 impl Watch {
-    /// Returns the position after the updates that you have read, for [`WatchOptions::position`].
+    /// Returns the position after what you have read, for [`WatchOptions::position`]. In the middle of an update, this is still
+    /// the position before it.
     pub fn position(&self) -> Bytes {
         self.position.clone()
     }
+
+    /// Waits for the next event. If you cancel this, no event is lost.
+    ///
+    /// # Errors
+    ///
+    /// - [`PreconditionFailed`](Reason::PreconditionFailed), with the metadata [`WATCH_RESET`]: changes were missed. If you
+    ///   continue, forget all records: the present ones follow.
+    /// - [`Unavailable`](Reason::Unavailable): the watch could not resume for 5 seconds, or for the client's timeout if that is
+    ///   longer. If you continue, it keeps trying, and misses nothing.
+    /// - Any other error has ended the watch.
+    pub async fn next_event(&mut self) -> Result<Event> {
+        loop {
+            if let Some(event) = self.events.pop_front() {
+                if self.events.is_empty() {
+                    self.position = self.position_after_events.clone();
+                }
+                return Ok(event);
+            }
+            let (update, position) = self.next_item_in_time().await?;
+            match update.transpose()? {
+                Some(Update::Events(events)) => {
+                    (self.events, self.position_after_events, self.outage) = (events.into(), position, None);
+                    continue;
+                }
+                Some(Update::Stale(error)) => self.outage = Some((error, Instant::now() + self.patience)),
+                Some(Update::Synced) => self.outage = None,
+                Some(Update::Reset) => {
+                    (self.position, self.outage) = (position, None);
+                    let message =
+                        "the watch has missed changes that the cluster no longer has; forget all records";
+                    return Err(Error::new(Reason::PreconditionFailed, message).with(WATCH_RESET, true));
+                }
+                None => {}
+            }
+            self.position = position;
+        }
+    }
+
+    async fn next_item_in_time(&mut self) -> Result<Item> {
+        let item = match self.outage.clone() {
+            None => poll_fn(|cx| self.poll_item(cx)).await,
+            Some((cause, until)) => {
+                timeout_at(until, poll_fn(|cx| self.poll_item(cx))).await.map_err(|_| {
+                    self.outage = Some((cause.clone(), Instant::now() + self.patience));
+                    Error::new(
+                        Reason::Unavailable,
+                        format!("the watch has lost contact with the cluster: {}", cause.message),
+                    )
+                })?
+            }
+        };
+        item.ok_or_else(|| self.failure.clone().unwrap_or_else(stopped))
+    }
+
+    fn poll_item(&mut self, cx: &mut Context<'_>) -> Poll<Option<Item>> {
+        let item = match self.first.take() {
+            None => ready!(self.updates.poll_recv(cx)),
+            item => item,
+        };
+        if let Some((Some(Err(error)), _)) = &item {
+            self.failure = Some(error.clone());
+        }
+        Poll::Ready(item)
+    }
+
+    async fn wait_for_start(&mut self, needs_sync: bool, caller: &Client) -> Result<()> {
+        let message =
+            format!("{}: the watch has not started before the deadline", caller.endpoints().join(", "));
+        let (mut cause, deadline) = (Error::new(Reason::DeadlineExceeded, message), caller.deadline());
+        while let Ok(item) = timeout_at(deadline, self.updates.recv()).await {
+            let item = item.ok_or_else(stopped)?;
+            match &item.0 {
+                Some(Ok(Update::Stale(error))) if !error.metadata.contains_key(UNREACHED) => {
+                    cause = error.clone()
+                }
+                Some(Ok(Update::Stale(error)) | Err(error)) => return Err(error.clone()),
+                // These changes were made before the watch has started.
+                update if needs_sync && *update != Some(Ok(Update::Synced)) => {}
+                _ => {
+                    if needs_sync {
+                        self.position = item.1.clone();
+                    }
+                    self.first = Some(item);
+                    return Ok(());
+                }
+            }
+        }
+        Err(cause)
+    }
+}
+
+fn stopped() -> Error {
+    Error::new(Reason::Internal, "the Tokio runtime of the watch has stopped")
 }
 
 impl Stream for Watch {
     type Item = Result<Update>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Update>>> {
-        while let Some((update, position)) = ready!(self.updates.poll_recv(cx)) {
+        if !self.events.is_empty() {
+            self.position = self.position_after_events.clone();
+            return Poll::Ready(Some(Ok(Update::Events(self.events.drain(..).collect()))));
+        }
+        while let Some((update, position)) = ready!(self.poll_item(cx)) {
             self.position = position;
             if update.is_some() {
                 return Poll::Ready(update);
             }
         }
-        Poll::Ready(None)
+        // An interrupted watch must not look finished.
+        Poll::Ready(self.failure.is_none().then(|| Err(self.failure.insert(stopped()).clone())))
     }
 }
 
-type ServerStream = (Arc<Endpoint>, Streaming<v1::WatchResponse>);
+type ServerStream = (Arc<Endpoint>, (Streaming<v1::WatchResponse>, StreamSlot));
 
 struct Reader {
     client: Client,
@@ -196,11 +330,13 @@ impl Reader {
             Some(stream) => stream,
             None => self.open().await?,
         };
-        let (last, events) = receive(&mut messages).await.map_err(|error| {
+        let (last, events) = receive(&mut messages.0).await.map_err(|error| {
             self.client.inner.pool.switch_from(&endpoint);
             with_endpoint(&endpoint, error)
         })?;
         self.stream = Some((endpoint, messages));
+        // Another interruption before the watch has caught up is reported again.
+        self.is_stale &= events.is_empty() && !last.reset;
         if last.reset {
             (self.is_synced, self.request.position) = (false, Bytes::new());
             self.send(Some(Ok(Update::Reset))).await;
@@ -220,9 +356,8 @@ impl Reader {
         loop {
             let endpoint = rounds.next(None, deadline).await?;
             let (caller, until) = (self.client.caller(), Instant::now() + OPEN_TIMEOUT);
-            match caller.attempt(Kind::Read, &endpoint, &self.request, WATCH_DEADLINE_MAX, until, &send).await
-            {
-                Ok(response) => return Ok((endpoint, response.into_inner())),
+            match caller.open_stream(&endpoint, &self.request, WATCH_DEADLINE_MAX, until, send).await {
+                Ok(messages) => return Ok((endpoint, messages)),
                 Err(failed) => crate::scan::retry_elsewhere(&self.client, &mut rounds, endpoint, failed)?,
             }
         }

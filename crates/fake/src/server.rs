@@ -380,7 +380,7 @@ impl v1::cluster_server::Cluster for State {
         let topology = self.topology.lock().clone();
         let topology = topology.ok_or_else(|| Status::unimplemented("no topology"))?;
         self.act("watch_topology", |_| Ok(())).await?;
-        Ok(Response::new(Box::pin(stream::once(async { Ok(topology) }))))
+        Ok(Response::new(Box::pin(stream::once(async { Ok(topology) }).chain(stream::pending()))))
     }
 
     /// A node whose address starts with "alone" first has to leave its own cluster.

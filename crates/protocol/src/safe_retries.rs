@@ -109,11 +109,12 @@ pub struct Progress {
     /// Number of attempts without a response.
     unanswered: usize,
     refusals: u32,
+    may_repeat: bool,
 }
 
 impl Progress {
     pub fn new(known_revision: u64) -> Progress {
-        Progress { known_revision, unknown: None, unanswered: 0, refusals: 0 }
+        Progress { known_revision, unknown: None, unanswered: 0, refusals: 0, may_repeat: true }
     }
 
     /// Returns the number of attempts without a response.
@@ -122,7 +123,18 @@ impl Progress {
     }
 
     /// Records a failed attempt. Also returns the error to report if the write is not retried.
-    pub fn fail(&mut self, mut error: Error, revisions: &Revisions) -> (Error, Next) {
+    pub fn fail(&mut self, error: Error, revisions: &Revisions) -> (Error, Next) {
+        let (error, next) = self.judge(error, revisions);
+        self.may_repeat = next != Next::Never;
+        (error, next)
+    }
+
+    /// Returns whether the last failure allows another attempt.
+    pub fn may_repeat(&self) -> bool {
+        self.may_repeat
+    }
+
+    fn judge(&mut self, mut error: Error, revisions: &Revisions) -> (Error, Next) {
         if let Some(newer) = KnownRevision::read(&error) {
             revisions.learn(newer);
             // The node did not carry out this attempt, but it has forgotten earlier ones.

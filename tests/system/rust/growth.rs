@@ -106,7 +106,7 @@ async fn lock_and_expire(client: Client, number: u64, stop: Arc<AtomicBool>) {
 
 /// Returns the number of events up to the key `c-end`, and a second after it.
 async fn watch(client: &Client) -> JoinHandle<u64> {
-    let (mut watch, mut versions) = (client.watch(Keys::prefix("c")), BTreeMap::new());
+    let (mut watch, mut versions) = (client.watch(Keys::prefix("c")).await.unwrap(), BTreeMap::new());
     assert!(matches!(watch.try_next().await, Ok(Some(Update::Synced))));
     tokio::spawn(async move {
         while let Ok(update) = timeout(

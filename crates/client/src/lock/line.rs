@@ -13,15 +13,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use futures_util::future::{Either, pending, select};
+use futures_util::future::{pending, select};
 use rushkv_protocol::backoff::jittered;
 use rushkv_protocol::error::{Error, Reason, Result};
 use rushkv_protocol::limits::{KEY_BYTES_MAX, TXN_READS_MAX};
 use rushkv_protocol::partitioning::hash_tag;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Contender, Lock, holder_id};
-use crate::call::{Kind, may_retry, mismatched};
+use super::{Contender, holder_id};
+use crate::call::mismatched;
+use crate::lease::{Lease, Recovery, Terms, is_temporary};
 use crate::{EventKind, Keys, Op, OpResult, Record, Txn, Update};
 
 /// Maximum pause after a failed attempt, and between reads of the watched key. The reads are needed because the event
@@ -38,54 +39,47 @@ const ID_BYTES_MAX: usize = 128;
 const ARRIVAL_KEYS_MAX: usize = 16;
 
 /// How long a waiter that gives up waits for the deletion of its ticket.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
+const LEAVE_TIMEOUT: Duration = Duration::from_millis(300);
 
+/// However short the wait, a lock that is free can be acquired.
+const FIRST_ATTEMPT_MIN: Duration = Duration::from_millis(800);
+
+/// Each step can be cancelled, because a [`Lease`] cleans up after itself.
 pub(super) async fn acquire(
     contender: Contender<'_>,
     wait: Option<Duration>,
     mut on_wait: impl FnMut(&Error),
-    cancelled: impl Future<Output = ()>,
-) -> Result<Lock> {
-    let started = Instant::now();
-    let (over, cancelled) = (pin!(sleep(wait.unwrap_or(Duration::MAX))), pin!(cancelled));
-    let mut give_up = select(over, cancelled);
-    let line = line_of(&contender.name);
+) -> Result<Lease> {
+    let (started, wait, client) = (Instant::now(), wait.unwrap_or(Duration::MAX), contender.client);
+    let line = line_of(&contender.terms.key);
     let mut waiter = Waiter { line, contender, id: holder_id()?, ticket: None, foreign: HashSet::new() };
-    let mut result = waiter.arrive().await;
+    let limit = if wait.is_zero() { client.timeout } else { wait.max(FIRST_ATTEMPT_MIN) };
+    let mut result = timeout(limit, waiter.arrive()).await.unwrap_or_else(|_| {
+        let message = format!("{}: no response within {limit:?}", client.endpoints().join(", "));
+        Err(Error::new(Reason::DeadlineExceeded, message))
+    });
     while let Err(error) = &result
-        && is_temporary(error)
-        && wait.is_none_or(|wait| started.elapsed() < wait)
+        && let is_taken = error.reason == Reason::PreconditionFailed
+        && (is_taken || is_temporary(error))
+        && let Some(left) = wait.checked_sub(started.elapsed()).filter(|left| !left.is_zero())
     {
         on_wait(error);
-        // Only reads are cancelled, because a cancelled put could leave a lock or a ticket without a holder.
-        let joined = if error.reason == Reason::PreconditionFailed { waiter.join().await } else { Ok(()) };
-        let is_failing = joined.is_err() || error.reason != Reason::PreconditionFailed;
-        let turn = match select(&mut give_up, pin!(waiter.wait_for_turn(is_failing))).await {
-            Either::Left(_) => break,
-            Either::Right((turn, _)) => turn,
-        };
-        result = match joined.and(turn) {
-            Ok(true) => match waiter.contender.create().await {
-                Err(error) if error.reason == Reason::PreconditionFailed => {
-                    waiter.contender.attempt(true).await
-                }
-                created => created,
-            },
-            // After an unknown outcome, this finds out whether the lock is already held.
-            Ok(false) => waiter.contender.attempt(false).await,
-            Err(error) => Err(error),
-        };
+        match timeout(left, waiter.try_again(is_taken)).await {
+            Ok(next) => result = next,
+            Err(_) => break,
+        }
     }
-    // After a success, the ticket is deleted in the background. After a failure, the process may be about to exit.
+    // After a success, the ticket is deleted in the background. After a failure, the caller's next attempt would meet it.
     if let (Err(_), Some(ticket)) = (&result, waiter.ticket) {
         let _ = timeout(LEAVE_TIMEOUT, ticket.release()).await;
     }
-    result
-}
-
-fn is_temporary(error: &Error) -> bool {
-    matches!(error.reason, Reason::PreconditionFailed | Reason::OutcomeUnknown)
-        || may_retry(Kind::Read, error)
+    // Whatever a put has done is undone.
+    result.map_err(|mut error| {
+        if error.reason == Reason::OutcomeUnknown {
+            error.reason = Reason::Unavailable;
+        }
+        error
+    })
 }
 
 /// Returns the keys of the tickets. They start with the name, so the same rights cover them, and they have its tag. A name
@@ -99,7 +93,7 @@ struct Waiter<'a> {
     contender: Contender<'a>,
     line: Option<Keys>,
     id: Bytes,
-    ticket: Option<Lock>,
+    ticket: Option<Lease>,
     /// The keys in the line that were no tickets when this waiter last read it. Such a key would otherwise look like one
     /// during its last seconds, and a series of them could block the line for ever.
     foreign: HashSet<Bytes>,
@@ -110,14 +104,30 @@ fn has_ttl_of_ticket(record: &Record) -> bool {
 }
 
 impl Waiter<'_> {
-    async fn arrive(&mut self) -> Result<Lock> {
-        rushkv_protocol::limits::check_key(&self.contender.name)?;
+    async fn arrive(&mut self) -> Result<Lease> {
         let is_first = self.tickets(ARRIVAL_KEYS_MAX).await?.is_empty();
         self.contender.attempt(is_first).await
     }
 
+    /// Makes the next attempt: in its turn if the lock `is_taken`, and otherwise after a pause.
+    async fn try_again(&mut self, is_taken: bool) -> Result<Lease> {
+        if !is_taken {
+            sleep(jittered(PAUSE)).await;
+            // After an unknown outcome, this finds out whether the lock is already held.
+            return self.contender.attempt(false).await;
+        }
+        self.join().await?;
+        if !self.wait_for_turn().await? {
+            return self.contender.attempt(false).await;
+        }
+        match self.contender.create().await {
+            Err(error) if error.reason == Reason::PreconditionFailed => self.contender.attempt(true).await,
+            created => created,
+        }
+    }
+
     fn has_ticket(&self) -> bool {
-        self.ticket.as_ref().is_some_and(|ticket| !ticket.was_taken_away())
+        self.ticket.as_ref().is_some_and(|ticket| !ticket.is_gone())
     }
 
     /// Takes a ticket, unless this waiter still has one.
@@ -125,13 +135,11 @@ impl Waiter<'_> {
         let Some(line) = self.line.as_ref().filter(|_| !self.has_ticket()) else {
             return Ok(());
         };
-        let name = [&line.start[..], &self.id].concat().into();
-        let (client, ttl) = (self.contender.client, self.contender.ttl.min(TICKET_TTL_MAX));
-        // The key has an id, so the waiter recognizes its ticket after an unknown outcome.
-        match (Contender { client, name, ttl, value: Bytes::new(), has_id: true, is_ticket: true })
-            .attempt(true)
-            .await
-        {
+        let key = [&line.start[..], &self.id].concat().into();
+        let ttl = self.contender.terms.ttl.min(TICKET_TTL_MAX);
+        // A ticket protects nothing, so it keeps its place during an outage.
+        let terms = Terms { key, value: Bytes::new(), ttl, recovery: Recovery::Renew };
+        match (Contender { client: self.contender.client, terms, has_id: true }).attempt(true).await {
             Ok(ticket) => self.ticket = Some(ticket),
             // Writes are too slow to keep a ticket, but may be fast enough for the lock.
             Err(error) if matches!(error.reason, Reason::ClusterRefused | Reason::PreconditionFailed) => {
@@ -162,13 +170,9 @@ impl Waiter<'_> {
         Ok(tickets)
     }
 
-    /// Returns true when this waiter is the first and the lock is free. After a failure, only pauses.
-    async fn wait_for_turn(&mut self, is_failing: bool) -> Result<bool> {
-        if is_failing {
-            sleep(jittered(PAUSE)).await;
-            return Ok(false);
-        }
-        let own = self.ticket.as_ref().map_or(u64::MAX, Lock::fencing_token);
+    /// Returns true when this waiter is the first and the lock is free.
+    async fn wait_for_turn(&mut self) -> Result<bool> {
+        let own = self.ticket.as_ref().map_or(u64::MAX, |ticket| ticket.first.revision);
         loop {
             let ahead = self.tickets(TXN_READS_MAX).await?.into_iter().filter(|it| it.create_revision < own);
             match ahead.max_by_key(|ticket| ticket.create_revision) {
@@ -179,7 +183,10 @@ impl Waiter<'_> {
                     self.wait_until_gone(ticket.key, is_ahead).await?;
                 }
                 None => {
-                    return self.wait_until_gone(self.contender.name.clone(), |_| true).await.map(|()| true);
+                    return self
+                        .wait_until_gone(self.contender.terms.key.clone(), |_| true)
+                        .await
+                        .map(|()| true);
                 }
             }
             if !self.has_ticket() {
@@ -192,7 +199,8 @@ impl Waiter<'_> {
     async fn wait_until_gone(&self, key: Bytes, is_ahead: impl Fn(&Record) -> bool) -> Result<()> {
         let client = self.contender.client;
         let watched = pin!(async {
-            let (mut watch, mut exists) = (client.watch(Keys::one(key.clone())), false);
+            let Ok(mut watch) = client.watch(Keys::one(key.clone())).await else { return pending().await };
+            let mut exists = false;
             while let Some(Ok(update)) = watch.next().await {
                 match update {
                     Update::Events(events) => {

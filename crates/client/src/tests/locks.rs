@@ -127,7 +127,10 @@ async fn a_lock_is_not_acquired_if_all_writes_are_too_slow() {
 
 #[tokio::test]
 async fn an_unknown_outcome_does_not_leave_a_lock_without_a_holder() {
+    static HAS_WRITTEN: AtomicBool = AtomicBool::new(false);
     let fake = Fake::with(Box::new(|call, _| match call {
+        // No retry can find out what has happened.
+        "put" if HAS_WRITTEN.swap(true, Ordering::SeqCst) => Act::Fail(status(Reason::Internal)),
         "put" => Act::ExecuteThenFail(status(Reason::OutcomeUnknown)),
         _ => Act::Work,
     }))
@@ -145,10 +148,7 @@ async fn a_waiter_reports_that_no_node_responds_and_gives_up_in_time() {
     let client = Client::builder().endpoint(&refusing()).timeout(Duration::from_millis(50)).build().unwrap();
     let mut reasons = Vec::new();
     let report = |why: &Error| reasons.push(why.reason);
-    let error = client
-        .lock_reporting("lock".into(), LONG, options, report, std::future::pending())
-        .await
-        .unwrap_err();
+    let error = client.lock_reporting("lock".into(), LONG, options, report).await.unwrap_err();
     assert_eq!((error.reason, reasons.first()), (Reason::Unavailable, Some(&Reason::Unavailable)));
 }
 
@@ -186,4 +186,77 @@ async fn a_key_in_the_line_that_lives_longer_than_a_ticket_blocks_nobody() {
     let foreign = Write::put_with("l/line{l}/!", "", PutOptions { ttl: Some(LONG), ..PutOptions::default() });
     client.write(foreign).await.unwrap();
     tokio::time::timeout(WAIT_MAX, client.lock("l", LONG)).await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn a_lock_leaves_a_newer_value_alone() {
+    let fake = Fake::start().await;
+    let client = client(&fake.address);
+    let lock = client.lock("lock", LONG).await.unwrap();
+    client.put("lock", "newer").await.unwrap();
+    assert_eq!(lock.release().await.unwrap_err().reason, Reason::PreconditionFailed);
+    assert_eq!(client.get("lock").await.unwrap().unwrap().value, "newer");
+}
+
+#[tokio::test]
+async fn a_call_that_is_cancelled_during_its_put_leaves_no_lock() {
+    let barrier = Arc::new(Barrier::new(2));
+    let slow = barrier.clone();
+    let fake = Fake::with(Box::new(move |call, _| match call {
+        "put" => Act::Meet(slow.clone()),
+        _ => Act::Work,
+    }))
+    .await;
+    let client = client(&fake.address).with_timeout(WAIT_MAX);
+    let (locking, sent) =
+        (Box::pin(client.lock("lock", LONG)), Box::pin(wait_until(|| fake.count("put") > 0)));
+    drop(futures_util::future::select(locking, sent).await);
+    barrier.wait().await;
+    wait_until(|| fake.count("delete") > 0 && fake.state.records.lock().is_empty()).await;
+}
+
+#[tokio::test]
+async fn releasing_everything_also_ends_the_waits() {
+    let fake = Fake::start().await;
+    let client = client(&fake.address).with_timeout(WAIT_MAX);
+    let (lock, registration) =
+        (client.lock("lock", LONG).await.unwrap(), client.register("me", "", LONG).await.unwrap());
+    let release = async {
+        wait_until(|| fake.count("watch") > 0).await;
+        client.release_all().await.unwrap();
+    };
+    let (second, ()) = tokio::join!(client.lock("lock", LONG), release);
+    assert!(second.is_err() && !lock.is_held() && !registration.is_registered());
+    assert_eq!((fake.state.records.lock().len(), registration.losses()), (0, 0));
+}
+
+#[tokio::test]
+async fn a_registration_returns_once_its_key_is_free() {
+    let fake = Fake::start().await;
+    let client = client(&fake.address);
+    let registration = client.register("me", "mine", Duration::from_secs(3)).await.unwrap();
+    client.put("me", "theirs").await.unwrap();
+    registration.lost().await;
+    let puts = fake.count("put");
+    wait_until(|| fake.count("put") > puts).await;
+    assert_eq!(client.get("me").await.unwrap().unwrap().value, "theirs");
+
+    client.delete("me").await.unwrap();
+    wait_until(|| registration.is_registered()).await;
+    assert_eq!((client.get("me").await.unwrap().unwrap().value, registration.losses()), ("mine".into(), 1));
+}
+
+#[tokio::test]
+async fn extreme_arguments_cause_no_panic() {
+    let fake = Fake::start().await;
+    let builder =
+        Client::builder().endpoint(&fake.address).timeout(Duration::MAX).connect_timeout(Duration::MAX);
+    assert_eq!(builder.clone().connections(usize::MAX).build().unwrap_err().reason, Reason::InvalidArgument);
+    let client = builder.build().unwrap().with_timeout(Duration::MAX);
+    let options = LockOptions { wait: Some(Duration::MAX), value: None };
+    let lock = client.lock_with("lock", Duration::MAX, options).await.unwrap();
+    lock.time_left_below(Duration::MAX).await;
+    let too_short = client.lock("lock", Duration::from_micros(999)).await;
+    assert_eq!(too_short.unwrap_err().reason, Reason::InvalidArgument, "this must not wait for the holder");
+    client.release_all().await.unwrap();
 }

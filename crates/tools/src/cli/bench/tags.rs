@@ -48,18 +48,22 @@ impl Tags {
 
     /// Watches all tags during `load`. Then resumes the watch, which has to catch up with the last transaction.
     pub async fn watch_during<T>(&self, client: &Client, load: impl Future<Output = T>) -> (T, Result<()>) {
-        let (mut watch, mut load) = (client.watch(self.keys.clone()), std::pin::pin!(load));
+        let mut load = std::pin::pin!(load);
+        let mut watch = match client.watch(self.keys.clone()).await {
+            Ok(watch) => watch,
+            Err(error) => return (load.await, Err(error)),
+        };
         let result = tokio::select! {
             result = &mut load => result,
             failed = self.record(&mut watch, None) => return (load.await, failed),
         };
         self.histories.iter().for_each(|history| history.lock().start_watch(0, self.now_ns()));
-        watch = client.watch_with(
-            self.keys.clone(),
-            WatchOptions { position: watch.position(), ..WatchOptions::default() },
-        );
-        let caught_up =
-            tokio::time::timeout(CATCH_UP_TIMEOUT, self.record(&mut watch, Some(Update::Synced))).await;
+        let options = WatchOptions { position: watch.position(), ..WatchOptions::default() };
+        let catch_up = async {
+            watch = client.with_timeout(CATCH_UP_TIMEOUT).watch_with(self.keys.clone(), options).await?;
+            self.record(&mut watch, Some(Update::Synced)).await
+        };
+        let caught_up = tokio::time::timeout(CATCH_UP_TIMEOUT, catch_up).await;
         (result, caught_up.unwrap_or_else(|_| Err(Error::new(Reason::Unavailable, "it did not catch up"))))
     }
 

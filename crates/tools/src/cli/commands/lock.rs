@@ -5,7 +5,6 @@ use std::io::Write as _;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use futures_util::FutureExt as _;
 use rustix::process::{Signal, getpgrp, kill_current_process_group};
 use rustix::termios::tcgetpgrp;
 use signal_hook::consts::{SIGINT, SIGQUIT, SIGTERM, SIGTSTP};
@@ -81,23 +80,18 @@ async fn acquire(session: &mut Session, args: &Args, name: &str) -> Result<Lock,
             last = Some(why.clone());
         }
     };
-    // A waiter that is interrupted leaves the line, so that the others need not wait until its ticket expires.
     let mut signals = Listener::interrupts();
-    let interrupted = signals.next().shared();
-    let cancelled = interrupted.clone().map(drop);
-    let lock = session.client.lock_reporting(bytes(args.name.clone()), args.ttl, options, report, cancelled);
+    let lock = session.client.lock_reporting(bytes(args.name.clone()), args.ttl, options, report);
     let lock = tokio::select! {
-        lock = lock => lock,
-        number = interrupted.clone().then(|number| sleep(LEAVE_TIMEOUT).map(move |()| number)) => {
-            return Err(Fault::Signal(number));
-        }
+        biased;
+        number = signals.next() => Err(Fault::Signal(number)),
+        lock = lock => lock.map_err(Fault::from),
     };
-    let Some(number) = interrupted.now_or_never() else { return Ok(lock?) };
-    if let Ok(lock) = lock {
-        // If this fails, the lock expires.
-        let _ = lock.release().await;
+    if lock.is_err() {
+        // Leave the line before the process exits. If this fails, the others wait until the ticket has expired.
+        let _ = session.client.with_timeout(LEAVE_TIMEOUT).release_all().await;
     }
-    Err(Fault::Signal(number))
+    lock
 }
 
 /// Runs the command until all of its processes have ended. Returns its exit code, or `None` if it was terminated because

@@ -27,13 +27,12 @@ pub(in crate::cli) async fn run(session: &mut Session, args: args::Watch) -> Out
     let mut file = args.position_file.map(PositionFile::open).transpose()?;
     let position = file.as_ref().map(PositionFile::position).unwrap_or_default();
     let mut watch =
-        session.client.watch_with(keys, WatchOptions { position, changes_only, keys_only, touches });
+        session.client.watch_with(keys, WatchOptions { position, changes_only, keys_only, touches }).await?;
     let printer = &mut session.printer;
     if file.as_ref().is_some_and(PositionFile::is_lost) {
         print_state("reset", printer)?;
     }
     let mut left = args.limit.map_or(usize::MAX, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
-    let mut has_started = false;
     // A reader such as `grep -m 1` can exit while there is nothing to write.
     // Nothing is written through this handle, so the pipe can stay in blocking mode.
     let stdout =
@@ -63,14 +62,12 @@ pub(in crate::cli) async fn run(session: &mut Session, args: args::Watch) -> Out
             }
             Some(Update::Synced) => print_state("synced", printer)?,
             Some(Update::Reset) => print_state("reset", printer)?,
-            Some(Update::Stale(error)) if !has_started => return Err(error.clone().into()),
             Some(Update::Stale(error)) => {
                 printer.message(&format!("resuming the watch: {error}"));
                 print_state("stale", printer)?;
             }
             _ => {}
         }
-        has_started |= update.is_some();
         printer.flush()?;
         if let Some(file) = &mut file {
             file.save(watch.position())?;
