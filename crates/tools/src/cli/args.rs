@@ -514,10 +514,24 @@ fn value_size(text: &str) -> Result<u64, String> {
     Ok(bytes)
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum ImportFormat {
+    /// JSON lines, as export writes them
+    Jsonl,
+    /// The output of `etcdctl get -w json`; it is converted in a temporary file first
+    Etcd,
+}
+
 #[derive(Debug, Clone, PartialEq, ClapArgs)]
 pub struct Import {
     /// The file or pipe to read; `-` is stdin
     pub file: PathBuf,
+    /// The format of the file
+    #[arg(long, value_enum, default_value_t = ImportFormat::Jsonl)]
+    pub format: ImportFormat,
+    /// With --format etcd, leave out the keys that have a lease or are too large, instead of failing
+    #[arg(long)]
+    pub skip_unsupported: bool,
     /// Continue an interrupted import of the same file
     #[arg(long)]
     pub resume: bool,

@@ -6,7 +6,7 @@
 //! concurrently. Each lane has at most three batches: one being filled, one waiting, and one in flight.
 
 use std::fs::File;
-use std::io::{BufRead as _, BufReader, Read as _, Seek as _, SeekFrom};
+use std::io::{BufRead as _, BufReader, BufWriter, Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,13 +20,13 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::framing::Checker;
+use super::framing::{Checker, Export};
 use super::import_progress::{Position, ProgressFile, Tracker};
-use super::jsonl;
+use super::{etcd, jsonl};
 use crate::cli::Session;
-use crate::cli::args::Import;
+use crate::cli::args::{Import, ImportFormat};
 use crate::terminal::signals::Listener;
-use crate::terminal::text::{rounded, unix_ms};
+use crate::terminal::text::{escape, rounded, unix_ms};
 use crate::terminal::{Fault, Format, Outcome};
 use rushkv_client::error::{Error, Happened, Reason};
 use rushkv_client::{Client, PutOptions, Write};
@@ -62,11 +62,17 @@ pub(in crate::cli) async fn run(session: &mut Session, args: Import) -> Outcome 
     let opening = |error| Fault::local(format!("opening {}", args.file.display()), error);
     let mut file = input::open(&args.file).map_err(opening)?;
     let metadata = file.metadata().map_err(opening)?;
+    if args.format == ImportFormat::Etcd {
+        file = convert_from_etcd(session, file, &args)?;
+    } else if args.skip_unsupported {
+        return Err(Fault::Usage("--skip-unsupported needs --format etcd".into()));
+    }
     if args.dry_run {
         return dry_run(session, file, &args.file);
     }
     // Only a file with a name can have a progress file.
-    let size = (metadata.is_file() && !input::is_stdin(&args.file)).then_some(metadata.len());
+    let has_name = metadata.is_file() && !input::is_stdin(&args.file);
+    let size = has_name.then_some(file.metadata().map_err(opening)?.len());
     if size.is_none() && args.resume {
         return Err(Fault::Usage("--resume can't be used with stdin or a pipe; import a file".into()));
     }
@@ -147,6 +153,42 @@ pub(in crate::cli) async fn run(session: &mut Session, args: Import) -> Outcome 
         session.printer.json(&object)?;
     }
     result.map(|()| 0)
+}
+
+/// Returns a temporary file with JSON lines. They are the same each time, so the progress in it can be resumed.
+fn convert_from_etcd(session: &mut Session, input: File, args: &Import) -> Result<File, Fault> {
+    let (printer, name) = (&mut session.printer, args.file.display());
+    let converting =
+        |error| Fault::local(format!("converting {name} in {}", std::env::temp_dir().display()), error);
+    let mut lines = tempfile::tempfile().map_err(converting)?;
+    printer.progress("converting the input");
+    let reject = |key: &[u8], why: &str| printer.message(&format!("can't import {}: {why}", escape(key)));
+    let converted = etcd::convert(input, BufWriter::new(&lines), reject);
+    printer.progress("");
+    let summary = converted.map_err(|failure| match failure {
+        etcd::Failure::Invalid(why) => Fault::Usage(format!("{name}: {why}; nothing was written")),
+        etcd::Failure::Io(error) => converting(error),
+    })?;
+    match summary.unsupported {
+        0 => {}
+        count if args.skip_unsupported => printer.message(&format!("{count} keys are skipped")),
+        count => {
+            let hint = "add --skip-unsupported to import the others";
+            return Err(Fault::Usage(format!(
+                "{name}: {count} keys can't be imported; nothing was written; {hint}"
+            )));
+        }
+    }
+    if summary.converted > 0 && !summary.has_values {
+        printer.message("all values are empty, as they would be after etcdctl get --keys-only");
+    }
+    if summary.converted == 0 {
+        // An empty file would look like the output of a command that has failed.
+        let (export, header) = Export::start(unix_ms());
+        lines.write_all(&[header, export.trailer()].concat()).map_err(converting)?;
+    }
+    lines.rewind().map_err(converting)?;
+    Ok(lines)
 }
 
 fn dry_run(session: &mut Session, input: File, name: &Path) -> Outcome {

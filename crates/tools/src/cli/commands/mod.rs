@@ -1,6 +1,7 @@
 //! Implements the commands of rushkv-cli, one per file, and their file formats.
 
 pub(super) mod data;
+mod etcd;
 pub(super) mod export;
 mod framing;
 pub(super) mod import;
