@@ -21,7 +21,11 @@ const Status = protobuf
     message ErrorInfo { string reason = 1; map<string, string> metadata = 3; }`)
   .root.lookupType("Status");
 
+/** Returns one client for each node. gRPC's own balancing would keep calling a node that hangs. */
 function connect() {
+  for (const name of ["RUSHKV_SERVER", "RUSHKV_CA_FILE", "RUSHKV_TOKEN_FILE"]) {
+    if (!process.env[name]) throw new Error(`${name} is not set; see examples/README.md`);
+  }
   const definition = protoLoader.loadSync(`${__dirname}/../../proto/rushkv/v1/kv.proto`, { longs: String, defaults: true });
   const { Kv } = grpc.loadPackageDefinition(definition).rushkv.v1;
   const metadata = new grpc.Metadata();
@@ -30,11 +34,9 @@ function connect() {
     grpc.credentials.createSsl(fs.readFileSync(process.env.RUSHKV_CA_FILE)),
     grpc.credentials.createFromMetadataGenerator((_, done) => done(null, metadata)),
   );
-  return new Kv(`ipv4:${process.env.RUSHKV_SERVER}`, credentials, {
-    // gRPC would look for the first address in all certificates. Each node of the cluster has this name.
-    "grpc.ssl_target_name_override": "localhost",
-    "grpc.service_config": JSON.stringify({ loadBalancingConfig: [{ round_robin: {} }] }),
-  });
+  // Each node of the cluster has this name in its certificate, whatever its address is.
+  const options = { "grpc.ssl_target_name_override": "localhost" };
+  return process.env.RUSHKV_SERVER.split(",").map((address) => new Kv(address, credentials, options));
 }
 
 /** Only the node can promise this. An error without its details comes from the connection or a proxy. */
@@ -43,10 +45,12 @@ function hadNoEffect(error) {
   return statuses.flatMap((it) => Status.decode(it).details).some((it) => it.info?.metadata.happened === "no");
 }
 
-async function raiseScore(kv) {
-  const call = (method, request) => promisify(kv[method]).call(kv, request, { deadline: Date.now() + TIMEOUT_MS });
+async function raiseScore(nodes) {
   const temporary = ["FAILED_PRECONDITION", "UNAVAILABLE", "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED"];
   for (let attempt = 1; ; attempt++) {
+    // After any failure, the next attempt uses the next node. The write goes to one that has just responded.
+    const kv = nodes[(attempt - 1) % nodes.length];
+    const call = (method, request) => promisify(kv[method]).call(kv, request, { deadline: Date.now() + TIMEOUT_MS });
     let isWriting = false;
     try {
       const { record } = await call("Get", { key: KEY });
@@ -64,11 +68,12 @@ async function raiseScore(kv) {
   }
 }
 
-const kv = connect();
-raiseScore(kv)
+const nodes = connect();
+raiseScore(nodes)
   .then((score) => console.log(`the score is ${score}`))
   .catch((error) => {
     console.error(error.message);
     process.exitCode = 1;
   })
-  .finally(() => kv.close());
+  // A connection to a node that hangs would keep the process alive.
+  .finally(() => process.exit());
