@@ -42,11 +42,11 @@ ADVISORIES         := https://github.com/rustsec/advisory-db
 # them as one package.
 DEBS := binutils cpio debootstrap dpkg-dev iproute2 lintian mandoc nftables openssl procps prometheus python3 \
         python3-venv rpm rpmlint shellcheck systemd systemd-container util-linux e2fsprogs libfaketime \
-        buildah chromium curl nginx-light golang-go golang-github-golang-protobuf-1-5-dev golang-google-grpc-dev protoc-gen-go protoc-gen-go-grpc
+        etcd-client etcd-server redis-server buildah chromium curl nginx-light golang-go golang-github-golang-protobuf-1-5-dev golang-google-grpc-dev protoc-gen-go protoc-gen-go-grpc
 
 .DEFAULT_GOAL := build
 .SUFFIXES:
-.PHONY: help run build server cli proto generate test test-slow test-all test-release test-deps torture ledger
+.PHONY: help run build server cli proto generate test test-slow test-all test-clients test-release test-deps torture ledger
 .PHONY: bench-peers simulate fuzz lint deny fmt deb rpm stage clean
 
 help: ## list all commands
@@ -95,6 +95,9 @@ test-slow: ## run the slow tests, or those whose names contain ONLY
 test-all: ## run the quick and the slow tests: all that need only the toolchain
 	@CARGO=$(CARGO) tests/run -- --quiet --test-threads=$(THREADS)
 
+test-clients: ## build and test the client libraries (needs Python); QUICK=1 leaves out the long tests
+	@CARGO=$(CARGO) clients/test $(if $(QUICK),-m 'not slow')
+
 test-release: ## run all slow tests and all system tests, and continue where the last run stopped (needs root)
 	@CACHE=$(CACHE) CARGO=$(CARGO) tests/release
 
@@ -108,7 +111,8 @@ lint: ## check the formatting, run clippy and build the API documentation, witho
 	$(CARGO) doc --workspace --locked --lib --all-features --no-deps --document-private-items
 
 deny: $(CARGO_DENY) ## check licences, origins and known vulnerabilities of all dependencies
-	$(CARGO_DENY) --workspace --locked check bans licenses sources
+	$(CARGO_DENY) --workspace --locked check --allow license-not-encountered bans licenses sources
+	$(CARGO_DENY) --manifest-path clients/python/Cargo.toml --locked check --config deny.toml --allow license-not-encountered licenses sources
 	@if timeout 20 git ls-remote $(ADVISORIES) HEAD >/dev/null 2>&1; then $(CARGO_DENY) --workspace --locked check advisories; \
 		else echo "deny: vulnerabilities were not checked, because their database can't be reached"; fi
 

@@ -11,7 +11,9 @@ const CHINESE: &str = include_str!("../../README.zh-CN.md");
 fn documents() -> Vec<(PathBuf, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut files = vec![root.join("crates/client/README.md"), root.join("tests/system/README.md")];
-    files.push(root.join("examples/README.md"));
+    files.extend(
+        ["examples", "clients/python", "clients/scenarios"].map(|dir| root.join(dir).join("README.md")),
+    );
     let mut dirs = vec![root.join("docs")];
     for entry in fs::read_dir(root).expect("the repository is readable") {
         files.push(entry.expect("the repository is readable").path());

@@ -14,6 +14,7 @@ import pathlib
 import pty
 import re
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -116,16 +117,15 @@ def examples(python, modules):
     with secured_cluster() as (nodes, _, files), tempfile.TemporaryDirectory(prefix="rushkv-examples-") as scratch:
         go = shutil.copytree(REPO / "examples/go", f"{scratch}/src/rushkv-example")
         with check("the code for the examples is generated, and the Go program builds", needed=True):
-            outputs = [f"--{kind}_out={scratch}" for kind in ("python", "grpc_python")]
-            outputs += [f"--{kind}_out=paths=source_relative:{go}" for kind in ("go", "go-grpc")]
+            outputs = [f"--{kind}_out=paths=source_relative:{go}" for kind in ("go", "go-grpc")]
             run([python, "-m", "grpc_tools.protoc", "-Iproto", *outputs, "rushkv/v1/kv.proto"])
             debian = {"GO111MODULE": "off", "GOPATH": f"{scratch}:/usr/share/gocode", "GOCACHE": str(CACHE / "go")}
             run(["/usr/bin/go", "build", "-o", "main"], cwd=go, env=debian, timeout=300)
         added = run([binary("rushkvctl"), "-s", nodes[0].socket, "-o", "json", "user", "add", "reader", "--allow", "read *"])
         pathlib.Path(scratch, "reader").write_text(json.loads(added.stdout)["token"], encoding="ascii")
         nodes[0].stop()
-        env = {"RUSHKV_SERVER": ",".join(it.address for it in nodes), "PYTHONPATH": scratch, "NODE_PATH": str(modules), **files}
-        programs = {"Python": [python, "examples/python/main.py"], "Node.js": ["node", "examples/node/main.js"], "Go": [f"{go}/main"]}
+        env = {"RUSHKV_SERVER": ",".join(it.address for it in nodes), "NODE_PATH": str(modules), **files}
+        programs = {"Node.js": ["node", "examples/node/main.js"], "Go": [f"{go}/main"]}
         for name, argv in programs.items():
             with check(f"the example for {name} works without the first node, and recognizes a write without effect"):
                 run([binary("rushkv-cli"), "delete", "app/score"], env=env, ok=(0, 3))
@@ -134,6 +134,14 @@ def examples(python, modules):
                 assert run([binary("rushkv-cli"), "get", "app/score"], env=env).stdout.strip() == "2"
                 refused = run(argv, env={**env, "RUSHKV_TOKEN_FILE": f"{scratch}/reader"}, ok=(1,)).stderr
                 assert "nothing has changed" in refused and "may not write" in refused, refused
+    with secured_cluster() as (nodes, _, files), check("the example for Node.js leaves a node that hangs"):
+        env = {"RUSHKV_SERVER": ",".join(it.address for it in nodes), "NODE_PATH": str(modules), **files}
+        nodes[0].process.send_signal(signal.SIGSTOP)
+        try:
+            scores = [run(programs["Node.js"], env=env).stdout for _ in range(3)]
+        finally:
+            nodes[0].process.send_signal(signal.SIGCONT)
+        assert scores == [f"the score is {score}\n" for score in (1, 2, 3)], scores
 
 
 def main():

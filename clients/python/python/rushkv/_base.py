@@ -1,0 +1,373 @@
+"""What the blocking classes share with those for asyncio: everything that does not wait."""
+
+from __future__ import annotations
+
+import copy
+import itertools
+import os
+import pathlib
+import threading
+import time
+import weakref
+from collections import deque
+from collections.abc import ItemsView, Iterable, Iterator, Mapping, ValuesView
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from . import _exit, _native
+from ._arguments import (
+    Key, Seconds, Value, binary, duration, flag, integer, optional_ttl, several, stored, text, wait_limit, wrong_type,
+)
+from ._errors import ConditionFailed, Error, LockLost, LockTaken, from_native
+from ._operations import Add, Condition, Delete, Put, Write, all_of
+from ._values import Event, Record
+from ._waiting import block
+
+_C = TypeVar("_C", bound="BaseClient")
+Fields = tuple[Any, ...]
+Path = str | os.PathLike[str]
+
+_REDIS_NAMES = {"set": "put", "incr": "add", "expire": "touch", "mget": "get_many", "pipeline": "batch or txn", "scan_iter": "scan"}
+
+
+def _from_environment(ca_file: Path | None, token: str | None) -> tuple[str, Path | None, str | None]:
+    """Read the variables as rushkv-cli does, so that both reach the same cluster. Arguments take precedence."""
+    url = os.environ.get("RUSHKV_URL")
+    if not url:
+        ca_file = ca_file or os.environ.get("RUSHKV_CA_FILE") or None
+    if token is None and "@" not in (url or "") and (token_file := os.environ.get("RUSHKV_TOKEN_FILE")):
+        token = pathlib.Path(token_file).read_text(encoding="utf-8")
+    return url or os.environ.get("RUSHKV_SERVER") or "localhost:8080", ca_file, token
+
+
+class BaseClient:
+    def __init__(
+        self, url: str | None = None, *, timeout: Seconds = 5, ca_file: Path | None = None,
+        token: str | None = None,
+    ) -> None:
+        if ca_file is not None and not isinstance(ca_file, (str, os.PathLike)):
+            raise wrong_type("ca_file", "a path", ca_file)
+        if url is None:
+            url, ca_file, token = _from_environment(ca_file, token)
+        try:
+            self._native = _native.Client(
+                text("url", url),
+                # A forked child reads the file again, maybe in another directory.
+                None if ca_file is None else text("ca_file", os.path.abspath(ca_file)),
+                None if token is None else text("token", token),
+                duration("timeout", timeout),
+            )
+        except _native.Failure as failure:
+            raise from_native(failure) from None
+        self._parent: BaseClient | None = None
+        self._streams: weakref.WeakValueDictionary[int, Stream | BaseLiveMap] = weakref.WeakValueDictionary()
+
+    def with_timeout(self: _C, timeout: Seconds) -> _C:
+        """Return a client that shares the connections of this one, but has another timeout. Closing it only ends what it has begun."""
+        other = copy.copy(self)
+        other._native, other._parent = self._native.with_timeout(duration("timeout", timeout)), self
+        return other
+
+    def _is_part_of(self, other: BaseClient) -> bool:
+        return self is other or (self._parent is not None and self._parent._is_part_of(other))
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {','.join(self._native.endpoints())}>"
+
+    # A type checker would otherwise accept any name.
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name):
+            hint = f"; use {_REDIS_NAMES[name]}" if name in _REDIS_NAMES else ""
+            raise AttributeError(f"{type(self).__name__} has no attribute {name!r}{hint}")
+
+    def _get(self, key: Key, ttl: Seconds | None, stale: bool) -> _native.Call[Fields | None]:
+        if flag("stale", stale) and ttl is not None:
+            raise ValueError("pass either ttl or stale, but not both")
+        return self._native.get(binary("key", key), stale, optional_ttl(ttl))
+
+    def _get_many(self, keys: Iterable[Key]) -> _native.Call[list[bytes | None]]:
+        return self._native.get_many([binary("each item of keys", key) for key in several("keys", keys)])
+
+    def _write(self, write: Write) -> _native.Call[Fields]:
+        return self._native.write(write._native)
+
+    def _batch(self, writes: Iterable[Write]) -> _native.Call[list[Fields | _native.Failure]]:
+        return self._native.batch([write._native for write in all_of("writes", writes, Write)])
+
+    def _scan(self, keys: tuple[bytes, bytes], limit: int | None, keys_only: bool, reverse: bool, stale: bool) -> _native.Feed:
+        flags = (flag("keys_only", keys_only), flag("reverse", reverse), flag("stale", stale))
+        return self._native.scan(keys, None if limit is None else integer("limit", limit, 0, 2**63), flags)
+
+    def _watch(
+        self, keys: tuple[bytes, bytes], key: Key | None, position: bytes, changes_only: bool, keys_only: bool, touches: bool
+    ) -> _native.Call[tuple[_native.Feed, bytes]]:
+        if key is not None:
+            if keys != (b"", b""):
+                raise ValueError("pass either key, or a prefix or a range, but not both")
+            if not (start := binary("key", key)):
+                raise ValueError("key is empty; a key has at least 1 byte")
+            keys = (start, start + b"\0")
+        flags = (flag("changes_only", changes_only), flag("keys_only", keys_only), flag("touches", touches))
+        return self._native.watch(keys, binary("position", position), flags)
+
+    def _register(self, key: Key, value: Value, ttl: Seconds) -> _native.Call[_native.Registration]:
+        return self._native.register(binary("key", key), stored(value), duration("ttl", ttl))
+
+    def _close(self) -> list[_native.Call[object]]:
+        """Start all releases, and return the calls that wait for them."""
+        for stream in list(self._streams.values()):
+            if stream._client._is_part_of(self):
+                stream.close()
+        calls = [self._native.release_all()] if self._parent is None else []
+        for lease, (client, _) in list(_exit.held.items()):
+            if client._is_part_of(self) and (call := _exit.start_release(lease)) is not None:
+                calls.append(call)
+        return calls
+
+
+class Stream:
+    """The items of a native feed. They wait here until the application has them."""
+
+    def __init__(self, client: BaseClient, feed: _native.Feed) -> None:
+        self._client, self._feed = client, feed
+        self._items: deque[Any] = deque()
+        self._is_closed = False
+        client._streams[id(self)] = self
+
+    def close(self) -> None:
+        """Stop reading. This also ends a wait in another thread or task."""
+        self._is_closed = True
+        self._feed.close()
+        self._items.clear()
+
+    def _pop(self) -> Any:
+        """Return the next item, None at the end, or `NOTHING_YET`."""
+        if self._is_closed:
+            return None
+        if not self._items:
+            self._feed.take_into(self._items)
+        try:
+            item = self._items.popleft()
+        except IndexError:
+            return NOTHING_YET
+        if isinstance(item, _native.Failure):
+            raise from_native(item)
+        return item
+
+
+NOTHING_YET = object()
+
+
+class BaseRecords(Stream):
+    _failure: Exception | None = None
+
+    def _pop(self) -> Any:
+        """Only return None after the last record, so that an interrupted scan never looks complete."""
+        if self._failure is not None:
+            raise self._failure
+        try:
+            item = super()._pop()
+        except Error as error:
+            self._failure = error
+            raise
+        if item is None and self._is_closed:
+            raise ValueError("the scan is closed")
+        return item
+
+
+class BaseWatch(Stream):
+    def __init__(self, client: BaseClient, feed: _native.Feed, position: bytes) -> None:
+        super().__init__(client, feed)
+        self._position = position
+
+    @property
+    def position(self) -> bytes:
+        """Pass this to a later watch of the same keys. It repeats the events that arrived together with your last one, unless
+        you have read them all."""
+        return self._position
+
+    def _pop(self) -> Any:
+        """Return the next `Event`, None at the end, or `NOTHING_YET`."""
+        while (item := super()._pop()) not in (None, NOTHING_YET):
+            event, position = item
+            if position is not None:
+                self._position = position
+            if event is not None:
+                kind, fields, revision = event
+                return Event(kind, fields[0], fields[1], revision, Record._make(fields))
+        return item
+
+    def _waits(self, timeout: Seconds | None) -> Iterator[_native.Call[bool]]:
+        """Return calls that wait for items, and together take no longer than the timeout."""
+        limit, started = wait_limit("timeout", timeout), time.monotonic()
+        return (
+            self._feed.wait(None if limit is None else max(0, limit - int((time.monotonic() - started) * 1000)))
+            for _ in itertools.count()
+        )
+
+
+class BaseLiveMap(Mapping[Key, bytes]):
+    def __init__(self, client: BaseClient, keys: tuple[bytes, bytes], native: _native.LiveMap) -> None:
+        self._client, self._keys = client, keys
+        self._start(native)
+        client._streams[id(self)] = self
+
+    def _start(self, native: _native.LiveMap) -> None:
+        self._changes = Stream(self._client, native.changes())
+        self._native: _native.LiveMap | None = native
+
+    def _current(self) -> _native.LiveMap:
+        if self._native is not None and self._native.is_inherited():
+            # A map that was created before a fork copies the records again.
+            self._start(block(self._client._native.live_map(self._keys)))
+        if self._native is None:
+            raise ValueError("the live map is closed")
+        return self._native
+
+    def __getitem__(self, key: Key) -> bytes:
+        value = self._current().get(binary("key", key))
+        if value is None:
+            raise KeyError(key)
+        return value
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(self.snapshot())
+
+    def __len__(self) -> int:
+        return self._current().count()
+
+    def snapshot(self) -> dict[bytes, bytes]:
+        """Return all records at one instant."""
+        return dict(self._current().items())
+
+    def items(self) -> ItemsView[bytes, bytes]:
+        """Return the items of a snapshot, so that no key disappears during your loop."""
+        return self.snapshot().items()
+
+    def values(self) -> ValuesView[bytes]:
+        """Return the values of a snapshot."""
+        return self.snapshot().values()
+
+    @property
+    def staleness(self) -> Error | None:
+        """Why the records may be outdated, or None. A loss of contact shows within 10 seconds, and the map catches up automatically."""
+        failure = self._current().staleness()
+        return None if failure is None else from_native(failure)
+
+    def close(self) -> None:
+        """Stop following the keys."""
+        self._changes.close()
+        self._native = None
+
+    def _wait(self, timeout: Seconds | None) -> _native.Call[bool]:
+        self._current()
+        return self._changes._feed.wait(wait_limit("timeout", timeout))
+
+    def _take_changes(self) -> bool:
+        has_changed = False
+        while (item := self._changes._pop()) is not NOTHING_YET:
+            if item is None:
+                raise ValueError("the live map is closed")
+            has_changed = True
+        return has_changed
+
+
+class BaseLock:
+    def __init__(self, client: BaseClient, name: Key, ttl: Seconds, wait: Seconds | None, value: Value | None) -> None:
+        self._client, self._name = client, binary("name", name)
+        self._terms = (None if value is None else stored(value), duration("ttl", ttl), wait_limit("wait", wait))
+        self._native: _native.Lock | None = None
+        self._in_use = threading.Lock()
+
+    @property
+    def held(self) -> bool:
+        """Whether this process still holds the lock. Once it is lost, it stays lost."""
+        return self.time_left > 0
+
+    @property
+    def time_left(self) -> float:
+        """The seconds for which the lock is held even if all renewals fail from now on."""
+        return 0.0 if self._native is None else self._native.seconds_left()
+
+    @property
+    def fencing_token(self) -> int:
+        """A number that is larger than that of all earlier holders. A resource that remembers it can reject them."""
+        return self._acquired().fencing_token
+
+    @property
+    def condition(self) -> Condition:
+        """The condition for a `txn` that must only run while this holder has the lock."""
+        return Condition(self._acquired().condition)
+
+    def _acquired(self) -> _native.Lock:
+        if self._native is None:
+            raise RuntimeError("the lock has not been acquired")
+        return self._native
+
+    def _start_acquiring(self) -> _native.Call[_native.Lock]:
+        call = self._client._native.lock(self._name, *self._terms)
+        # With two users, one could release the lock that the other has acquired after a loss.
+        if not self._in_use.acquire(blocking=False):
+            raise RuntimeError("this Lock is in use; use either with or acquire(), and call lock() for each thread or task")
+        return call
+
+    def _keep(self, native: _native.Lock) -> None:
+        self._native = native
+        _exit.keep(native, self._client)
+
+    def _give_up(self, error: BaseException) -> None:
+        self._in_use.release()
+        if isinstance(error, ConditionFailed):
+            raise LockTaken(str(error), error.reason, False, error.metadata) from None
+
+    def _start_releasing(self) -> tuple[bool, _native.Call[object]] | None:
+        """Return whether the lock was still held, and the call that releases it. A forked child has nothing to release."""
+        native, self._native = self._acquired(), None
+        self._in_use.release()
+        was_held, call = native.seconds_left() > 0, _exit.start_release(native)
+        return None if call is None else (was_held, call)
+
+    def _end_releasing(self, was_held: bool, error: Error | None) -> None:
+        """If the lock was held to the end, the work under it has succeeded. A failed deletion only delays the next holder."""
+        if not was_held or isinstance(error, ConditionFailed):
+            cause = "its key has expired, or was deleted or overwritten" if isinstance(error, ConditionFailed) else "no renewal succeeded in time"
+            raise LockLost(f"the lock {self._name.decode(errors='replace')} was lost: {cause}", "LOCK_LOST")
+
+
+class BaseRegistration:
+    def __init__(self, client: BaseClient, native: _native.Registration) -> None:
+        self._native = native
+        _exit.keep(native, client)
+
+    @property
+    def registered(self) -> bool:
+        """Whether the key is known to exist with this process's value."""
+        return self._native.is_registered()
+
+    @property
+    def losses(self) -> int:
+        """How often the key was deleted or overwritten, or could not be renewed in time."""
+        return self._native.losses()
+
+
+class BaseTransaction:
+    def __init__(self, run: _native.Run) -> None:
+        self._run = run
+
+    def put(self, key: Key, value: Value, *, ttl: Seconds | None = None, keep_ttl: bool = False) -> None:
+        """Set a key at the end of the transaction."""
+        self.write(Put(key, value, ttl=ttl, keep_ttl=keep_ttl))
+
+    def delete(self, key: Key) -> None:
+        """Delete a key at the end of the transaction."""
+        self.write(Delete(key))
+
+    def add(self, key: Key, delta: int = 1, *, ttl: Seconds | None = None) -> None:
+        """Add to a counter at the end of the transaction. Without a read of it, this causes no conflict."""
+        self.write(Add(key, delta, ttl=ttl))
+
+    def write(self, write: Write) -> None:
+        """Make any write at the end of the transaction."""
+        if not isinstance(write, Write):
+            raise wrong_type("write", "a rushkv.Write", write)
+        self._run.write(write._native)

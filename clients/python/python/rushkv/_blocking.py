@@ -1,0 +1,385 @@
+"""The blocking client. `rushkv.asyncio` mirrors this module."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable, Iterable
+from types import TracebackType
+from typing import Any, TypeVar, cast
+
+from . import _exit
+from ._arguments import ANY_ETAG, Key, Seconds, Value, binary, finished, key_range, wait_limit, wrong_type
+from ._base import NOTHING_YET, BaseClient, BaseLiveMap, BaseLock, BaseRecords, BaseRegistration, BaseTransaction, BaseWatch
+from ._errors import ConditionFailed, Error, LockLost
+from ._operations import Add, Condition, Delete, Operation, Persist, Put, Touch, Txn, Write, batch_outcomes, txn_scan_limit
+from ._values import Event, Outcome, Record, TxnResult, record_or_none
+from ._waiting import block
+
+_T = TypeVar("_T")
+
+
+def connect(
+    url: str | None = None, *, timeout: Seconds = 5, ca_file: str | os.PathLike[str] | None = None, token: str | None = None
+) -> Client:
+    """Return a client. It connects with its first call, and then finds the other nodes.
+
+    Args:
+        url: `rushkv://TOKEN@host:port,host:port/?ca=HASH` as `rushkvctl user add` prints it, or `host:port,host:port` for a
+            cluster without TLS. The default is `$RUSHKV_URL`, or the other variables of `rushkv-cli`, or `localhost:8080`.
+        timeout: The limit for each call, including its retries.
+        ca_file: A PEM file with the certificate authorities to trust, instead of the one in the URL.
+        token: The token, if it is not in the URL.
+    """
+    return Client(url, timeout=timeout, ca_file=ca_file, token=token)
+
+
+class Client(BaseClient):
+    """A client for a cluster. Create one for each program: it works in all threads, and after a fork.
+
+    Keys have 1 byte to 4 KiB, and values up to 1 MiB. Times are seconds or `timedelta`s. A call retries until its timeout, and
+    each write takes effect at most once. Any call can raise `InvalidArgument`, `AccessDenied` and `Unavailable`, and any write
+    `OutcomeUnknown`.
+    """
+
+    def get(self, key: Key, *, ttl: Seconds | None = None, stale: bool = False) -> bytes | None:
+        """Return the value of a key, or None. It reflects each write that was acknowledged before.
+
+        Args:
+            ttl: Also make the key expire after this time, as a session should.
+            stale: Read any replica. This works without a majority, but the value may be outdated.
+        """
+        found = block(self._get(key, ttl, stale))
+        return None if found is None else bytes(found[1])
+
+    def get_record(self, key: Key, *, ttl: Seconds | None = None, stale: bool = False) -> Record | None:
+        """Like `get`, but also return the ETag, the version and the time to live."""
+        return record_or_none(block(self._get(key, ttl, stale)))
+
+    def get_many(self, keys: Iterable[Key]) -> list[bytes | None]:
+        """Return the values of up to 4096 keys, in their order. To read them at one instant, use `txn`."""
+        return block(self._get_many(keys))
+
+    def exists(self, key: Key) -> bool:
+        """Return whether a key exists."""
+        return self.get(key) is not None
+
+    def put(
+        self, key: Key, value: Value, *, ttl: Seconds | None = None, keep_ttl: bool = False,
+        if_absent: bool = False, if_exists: bool = False, if_etag: str = ANY_ETAG,
+    ) -> Outcome:
+        """Set a key. When this returns, a majority of its replicas have the write on disk.
+
+        Args:
+            ttl: The time until the key expires, at least 1 ms. Without it or `keep_ttl`, the key never expires.
+            keep_ttl: Keep the time at which the key expires.
+            if_absent, if_exists: Write only if the key does not exist, or does.
+            if_etag: Write only if the value is unchanged since it had this ETag.
+
+        Raises:
+            ConditionFailed: The condition does not hold.
+        """
+        put = Put(key, value, ttl=ttl, keep_ttl=keep_ttl, if_absent=if_absent, if_exists=if_exists, if_etag=if_etag)
+        return Outcome._make(block(self._write(put)))
+
+    def delete(self, key: Key, *, if_etag: str = ANY_ETAG) -> bool:
+        """Delete a key, and return whether it existed. With `if_etag`, this can raise `ConditionFailed`."""
+        return Outcome._make(block(self._write(Delete(key, if_etag=if_etag)))).existed
+
+    def touch(self, key: Key, ttl: Seconds, *, if_etag: str = ANY_ETAG) -> bool:
+        """Make a key expire after `ttl`, and return whether it exists. With `if_etag`, this can raise `ConditionFailed`."""
+        return Outcome._make(block(self._write(Touch(key, ttl, if_etag=if_etag)))).existed
+
+    def persist(self, key: Key) -> bool:
+        """Remove the time to live of a key, and return whether it exists."""
+        return Outcome._make(block(self._write(Persist(key)))).existed
+
+    def add(self, key: Key, delta: int = 1, *, ttl: Seconds | None = None) -> int:
+        """Add to a counter, and return the sum. A missing key counts as 0, and then expires after `ttl`.
+
+        Raises:
+            ConditionFailed: The value is no integer, or the sum does not fit into 64 bits.
+        """
+        return Outcome._make(block(self._write(Add(key, delta, ttl=ttl)))).sum or 0
+
+    def batch(self, writes: Iterable[Write]) -> list[Outcome]:
+        """Make up to 4096 writes of 3 MiB in total, each on its own. For all or nothing, use `txn`.
+
+        Raises:
+            BatchFailed: Some writes have failed. The others have taken effect.
+        """
+        return batch_outcomes(block(self._batch(writes)))
+
+    def scan(
+        self, prefix: Key = "", *, start: Key | None = None, end: Key | None = None, limit: int | None = None,
+        keys_only: bool = False, reverse: bool = False, stale: bool = False,
+    ) -> Records:
+        """Iterate over the records with a prefix, or from `start` up to but not including `end`, in the order of their keys.
+
+        A scan is no snapshot: it may or may not show the writes that happen meanwhile. The timeout limits each wait for records.
+        """
+        return Records(self, self._scan(key_range(prefix, start, end), limit, keys_only, reverse, stale))
+
+    def txn(
+        self, *, when: Iterable[Condition] = (), then: Iterable[Operation] = (), otherwise: Iterable[Operation] = ()
+    ) -> TxnResult:
+        """Run `then` if all conditions hold, and otherwise `otherwise`: whole, and at one instant.
+
+        The keys can have up to 128 tags. A condition in `when` that does not hold is no error, so check the result.
+
+        Raises:
+            ConditionFailed: A write has failed, for example because of its own `if_absent`. None has taken effect.
+        """
+        txn = Txn(when, then, otherwise)
+        return txn.result(block(txn.call(self._native)))
+
+    def transact(self, function: Callable[[Transaction], _T]) -> _T:
+        """Run a function that reads and writes keys as if no other client existed, and return its result.
+
+        The writes take effect together when it returns. If anything that it has read has changed, it runs again, so it should
+        have no other effects. If it raises an exception, nothing is written.
+
+        Raises:
+            ConditionFailed: Others kept changing the keys until the timeout.
+        """
+        if not callable(function):
+            raise wrong_type("function", "callable", function)
+        transact = self._native.transact()
+        result: Any = None
+        failure = None
+        try:
+            while (run := block(transact.next())) is not None:
+                try:
+                    result, failure = finished(function(Transaction(run))), None
+                except Exception as error:
+                    failure = error
+                run.end(failure is None)
+        finally:
+            transact.cancel()
+        if failure is not None:
+            raise failure
+        return cast(_T, result)
+
+    def watch(
+        self, prefix: Key = "", *, key: Key | None = None, start: Key | None = None, end: Key | None = None,
+        changes_only: bool = False, keys_only: bool = False, touches: bool = False, position: bytes = b"",
+    ) -> Watch:
+        """Iterate over the present records of a prefix, a key or a range, and then over each change.
+
+        The watch has started when this returns. Changes are in order for each tag.
+
+        Args:
+            changes_only: Omit the present records.
+            touches: Include changes of the time to live.
+            position: Continue from the `position` of an earlier watch.
+        """
+        call = self._watch(key_range(prefix, start, end), key, position, changes_only, keys_only, touches)
+        return Watch(self, *block(call))
+
+    def live_map(self, prefix: Key = "", *, start: Key | None = None, end: Key | None = None) -> LiveMap:
+        """Return a local copy of some records that stays current. Reading it needs no network, except once in a forked child."""
+        keys = key_range(prefix, start, end)
+        return LiveMap(self, keys, block(self._native.live_map(keys)))
+
+    def lock(self, name: Key, *, ttl: Seconds = 10, wait: Seconds | None = None, value: Value | None = None) -> Lock:
+        """Return a lock. Acquire it with `with`, or with its method `acquire`.
+
+        The lock is the key `name`, and its waiters are keys below `name/line`. Store your data under other names.
+
+        Args:
+            ttl: How long it stays taken after its holder has died. With less than 10 seconds, the failure of a node can cost you it.
+            wait: How long to wait while someone else holds it, or the cluster is unavailable. None means no limit, and 0 a single
+                attempt.
+            value: What others read in the key `name` while you hold it, such as your address.
+        """
+        return Lock(self, name, ttl, wait, value)
+
+    def register(self, key: Key, value: Value, *, ttl: Seconds = 10) -> Registration:
+        """Set a key that exists as long as this process does, or until you close the result.
+
+        It is renewed in the background, and expires `ttl` after the process has died. If it expires in an outage, or is deleted, it
+        is written again. If someone else overwrites it, it is left alone until that value is gone.
+        """
+        return Registration(self, block(self._register(key, value, ttl)))
+
+    def close(self) -> None:
+        """Release all locks and registrations, and end all scans, watches and live maps.
+
+        The exit of the process does this, too. The connections end when nothing refers to the client any more.
+        """
+        for release in self._close():
+            with contextlib.suppress(ConditionFailed):
+                block(release)
+
+    def __enter__(self) -> Client:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class Records(BaseRecords):
+    """The result of `scan`. You can pause it for as long as you like, or just drop it."""
+
+    def __iter__(self) -> Records:
+        return self
+
+    def __next__(self) -> Record:
+        while (item := self._pop()) is NOTHING_YET:
+            block(self._feed.wait(None))
+        if item is None:
+            raise StopIteration
+        return Record._make(item)
+
+    def __enter__(self) -> Records:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class Watch(BaseWatch):
+    """The result of `watch`. It resumes on any node without a gap, and only ends if you close it.
+
+    Reading it can raise:
+        WatchReset: Changes were missed. You can keep reading: the present records follow.
+        Unavailable: It could not resume for the client's timeout, and at least 5 seconds. You can keep reading, and miss nothing.
+        AccessDenied: The token was revoked.
+    """
+
+    def next(self, timeout: Seconds | None = None) -> Event | None:
+        """Return the next event, or None if there is none within the timeout, or the watch is closed."""
+        waits = self._waits(timeout)
+        while (item := self._pop()) is NOTHING_YET:
+            if not block(next(waits)):
+                return None
+        return cast(Event | None, item)
+
+    def __iter__(self) -> Watch:
+        return self
+
+    def __next__(self) -> Event:
+        event = self.next()
+        if event is None:
+            raise StopIteration
+        return event
+
+    def __enter__(self) -> Watch:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class LiveMap(BaseLiveMap):
+    """The result of `live_map`: a read-only mapping from whole keys to values. It shows the writes of a transaction to one tag
+    together."""
+
+    def wait_for_change(self, timeout: Seconds | None = None) -> bool:
+        """Wait until the records or `staleness` have changed since the last call. Return False after the timeout.
+
+        Raises:
+            AccessDenied: The token was revoked, so the map no longer changes.
+        """
+        block(self._wait(timeout))
+        return self._take_changes()
+
+    def __enter__(self) -> LiveMap:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class Lock(BaseLock):
+    """The result of `lock`. Only one holder has it at a time, in any thread or process. Waiters get it in their order of arrival.
+
+    It is renewed in the background until you release it or the process exits. A forked child does not hold it.
+    """
+
+    def acquire(self) -> Lock:
+        """Wait for the lock, and return it.
+
+        Raises:
+            LockTaken: Someone else held it during the whole wait.
+        """
+        call = self._start_acquiring()
+        try:
+            self._keep(block(call))
+        except BaseException as error:
+            self._give_up(error)
+            raise
+        return self
+
+    def release(self) -> None:
+        """Release the lock. If the cluster does not respond, it expires.
+
+        Raises:
+            LockLost: It was lost before.
+        """
+        if (started := self._start_releasing()) is not None:
+            was_held, call = started
+            failure = None
+            try:
+                block(call)
+            except Error as error:
+                failure = error
+            self._end_releasing(was_held, failure)
+
+    def wait_until_lost(self, timeout: Seconds | None = None) -> bool:
+        """Wait until the lock is no longer held. Return False after the timeout."""
+        limit = wait_limit("timeout", timeout)
+        return not self.held or block(self._acquired().lost(limit))
+
+    def __enter__(self) -> Lock:
+        return self.acquire()
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        try:
+            if self._native is not None:
+                self.release()
+        except LockLost:
+            if error is None:
+                raise
+
+
+class Registration(BaseRegistration):
+    """The result of `register`."""
+
+    def wait_until_lost(self, timeout: Seconds | None = None) -> bool:
+        """Wait until the key is not registered, even if only for a moment. Return False after the timeout."""
+        limit = wait_limit("timeout", timeout)
+        return not self.registered or block(self._native.lost(limit))
+
+    def close(self) -> None:
+        """Delete the key, unless someone else has overwritten it."""
+        if (call := _exit.start_release(self._native)) is not None:
+            block(call)
+
+    def __enter__(self) -> Registration:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        try:
+            self.close()
+        except Error:
+            if error is None:
+                raise
+
+
+class Transaction(BaseTransaction):
+    """The argument of the function in `transact`. All reads see one state. Read a key before you write it."""
+
+    def get(self, key: Key) -> bytes | None:
+        """Return the value of a key, or None."""
+        record = self.get_record(key)
+        return None if record is None else record.value
+
+    def get_record(self, key: Key) -> Record | None:
+        """Return the record of a key, or None."""
+        return record_or_none(block(self._run.get(binary("key", key))))
+
+    def scan(self, prefix: Key = "", *, start: Key | None = None, end: Key | None = None, limit: int | None = None) -> list[Record]:
+        """Return the first records of a range. It must be within one tag, such as the prefix `{queue}/`."""
+        found = block(self._run.scan(key_range(prefix, start, end), txn_scan_limit(limit)))
+        return [Record._make(fields) for fields in found]

@@ -1,0 +1,296 @@
+"""The client for asyncio. It has the methods of the blocking one, whose docstrings have the details.
+
+    kv = rushkv.asyncio.connect()
+    await kv.put("greeting", "hello")
+
+A cancelled call raises a plain `CancelledError`. A write may then still take effect, but no lock stays behind, and no event is lost.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Awaitable, Callable, Iterable
+from types import TracebackType
+from typing import Any, TypeVar, cast
+
+from . import _exit
+from ._arguments import ANY_ETAG, Key, Seconds, Value, awaitable, binary, key_range, wait_limit, wrong_type
+from ._base import NOTHING_YET, BaseClient, BaseLiveMap, BaseLock, BaseRecords, BaseRegistration, BaseTransaction, BaseWatch
+from ._errors import ConditionFailed, Error, LockLost
+from ._operations import Add, Condition, Delete, Operation, Persist, Put, Touch, Txn, Write, batch_outcomes, txn_scan_limit
+from ._values import Event, Outcome, Record, TxnResult, record_or_none
+from ._waiting import wait_for
+
+__all__ = ["Client", "LiveMap", "Lock", "Records", "Registration", "Transaction", "Watch", "connect"]
+
+_T = TypeVar("_T")
+
+
+def connect(
+    url: str | None = None, *, timeout: Seconds = 5, ca_file: str | os.PathLike[str] | None = None, token: str | None = None
+) -> Client:
+    """Return a client. It connects with its first call, and then finds the other nodes."""
+    return Client(url, timeout=timeout, ca_file=ca_file, token=token)
+
+
+class Client(BaseClient):
+    """A client for a cluster. Create one for each program: it works in all event loops, and after a fork."""
+
+    async def get(self, key: Key, *, ttl: Seconds | None = None, stale: bool = False) -> bytes | None:
+        """Return the value of a key, or None. It reflects each write that was acknowledged before."""
+        found = await wait_for(self._get(key, ttl, stale))
+        return None if found is None else bytes(found[1])
+
+    async def get_record(self, key: Key, *, ttl: Seconds | None = None, stale: bool = False) -> Record | None:
+        """Like `get`, but also return the ETag, the version and the time to live."""
+        return record_or_none(await wait_for(self._get(key, ttl, stale)))
+
+    async def get_many(self, keys: Iterable[Key]) -> list[bytes | None]:
+        """Return the values of up to 4096 keys, in their order. To read them at one instant, use `txn`."""
+        return await wait_for(self._get_many(keys))
+
+    async def exists(self, key: Key) -> bool:
+        """Return whether a key exists."""
+        return await self.get(key) is not None
+
+    async def put(
+        self, key: Key, value: Value, *, ttl: Seconds | None = None, keep_ttl: bool = False,
+        if_absent: bool = False, if_exists: bool = False, if_etag: str = ANY_ETAG,
+    ) -> Outcome:
+        """Set a key. When this returns, a majority of its replicas have the write on disk."""
+        put = Put(key, value, ttl=ttl, keep_ttl=keep_ttl, if_absent=if_absent, if_exists=if_exists, if_etag=if_etag)
+        return Outcome._make(await wait_for(self._write(put)))
+
+    async def delete(self, key: Key, *, if_etag: str = ANY_ETAG) -> bool:
+        """Delete a key, and return whether it existed. With `if_etag`, this can raise `ConditionFailed`."""
+        return Outcome._make(await wait_for(self._write(Delete(key, if_etag=if_etag)))).existed
+
+    async def touch(self, key: Key, ttl: Seconds, *, if_etag: str = ANY_ETAG) -> bool:
+        """Make a key expire after `ttl`, and return whether it exists. With `if_etag`, this can raise `ConditionFailed`."""
+        return Outcome._make(await wait_for(self._write(Touch(key, ttl, if_etag=if_etag)))).existed
+
+    async def persist(self, key: Key) -> bool:
+        """Remove the time to live of a key, and return whether it exists."""
+        return Outcome._make(await wait_for(self._write(Persist(key)))).existed
+
+    async def add(self, key: Key, delta: int = 1, *, ttl: Seconds | None = None) -> int:
+        """Add to a counter, and return the sum. A missing key counts as 0, and then expires after `ttl`."""
+        return Outcome._make(await wait_for(self._write(Add(key, delta, ttl=ttl)))).sum or 0
+
+    async def batch(self, writes: Iterable[Write]) -> list[Outcome]:
+        """Make up to 4096 writes of 3 MiB in total, each on its own. For all or nothing, use `txn`."""
+        return batch_outcomes(await wait_for(self._batch(writes)))
+
+    def scan(
+        self, prefix: Key = "", *, start: Key | None = None, end: Key | None = None, limit: int | None = None,
+        keys_only: bool = False, reverse: bool = False, stale: bool = False,
+    ) -> Records:
+        """Iterate over the records with a prefix, or from `start` up to but not including `end`, in the order of their keys."""
+        return Records(self, self._scan(key_range(prefix, start, end), limit, keys_only, reverse, stale))
+
+    async def txn(
+        self, *, when: Iterable[Condition] = (), then: Iterable[Operation] = (), otherwise: Iterable[Operation] = ()
+    ) -> TxnResult:
+        """Run `then` if all conditions hold, and otherwise `otherwise`: whole, and at one instant."""
+        txn = Txn(when, then, otherwise)
+        return txn.result(await wait_for(txn.call(self._native)))
+
+    async def transact(self, function: Callable[[Transaction], Awaitable[_T]]) -> _T:
+        """Run a function that reads and writes keys as if no other client existed, and return its result."""
+        if not callable(function):
+            raise wrong_type("function", "callable", function)
+        transact = self._native.transact()
+        result: Any = None
+        failure = None
+        try:
+            while (run := await wait_for(transact.next())) is not None:
+                try:
+                    result, failure = await awaitable(function(Transaction(run))), None
+                except Exception as error:
+                    failure = error
+                run.end(failure is None)
+        finally:
+            transact.cancel()
+        if failure is not None:
+            raise failure
+        return cast(_T, result)
+
+    async def watch(
+        self, prefix: Key = "", *, key: Key | None = None, start: Key | None = None, end: Key | None = None,
+        changes_only: bool = False, keys_only: bool = False, touches: bool = False, position: bytes = b"",
+    ) -> Watch:
+        """Iterate over the present records of a prefix, a key or a range, and then over each change."""
+        call = self._watch(key_range(prefix, start, end), key, position, changes_only, keys_only, touches)
+        return Watch(self, *await wait_for(call))
+
+    async def live_map(self, prefix: Key = "", *, start: Key | None = None, end: Key | None = None) -> LiveMap:
+        """Return a local copy of some records that stays current. Reading it needs no network, except once in a forked child."""
+        keys = key_range(prefix, start, end)
+        return LiveMap(self, keys, await wait_for(self._native.live_map(keys)))
+
+    def lock(self, name: Key, *, ttl: Seconds = 10, wait: Seconds | None = None, value: Value | None = None) -> Lock:
+        """Return a lock. Acquire it with `async with`, or with its method `acquire`."""
+        return Lock(self, name, ttl, wait, value)
+
+    async def register(self, key: Key, value: Value, *, ttl: Seconds = 10) -> Registration:
+        """Set a key that exists as long as this process does, or until you close the result."""
+        return Registration(self, await wait_for(self._register(key, value, ttl)))
+
+    async def close(self) -> None:
+        """Release all locks and registrations, and end all scans, watches and live maps."""
+        for release in self._close():
+            with contextlib.suppress(ConditionFailed):
+                await wait_for(release)
+
+    async def __aenter__(self) -> Client:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+
+class Records(BaseRecords):
+    """The result of `scan`. You can pause it for as long as you like, or just drop it."""
+
+    def __aiter__(self) -> Records:
+        return self
+
+    async def __anext__(self) -> Record:
+        while (item := self._pop()) is NOTHING_YET:
+            await wait_for(self._feed.wait(None))
+        if item is None:
+            raise StopAsyncIteration
+        return Record._make(item)
+
+    async def __aenter__(self) -> Records:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()
+
+
+class Watch(BaseWatch):
+    """The result of `watch`. It resumes on any node without a gap, and only ends if you close it."""
+
+    async def next(self, timeout: Seconds | None = None) -> Event | None:
+        """Return the next event, or None if there is none within the timeout, or the watch is closed."""
+        waits = self._waits(timeout)
+        while (item := self._pop()) is NOTHING_YET:
+            if not await wait_for(next(waits)):
+                return None
+        return cast(Event | None, item)
+
+    def __aiter__(self) -> Watch:
+        return self
+
+    async def __anext__(self) -> Event:
+        event = await self.next()
+        if event is None:
+            raise StopAsyncIteration
+        return event
+
+    async def __aenter__(self) -> Watch:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()
+
+
+class LiveMap(BaseLiveMap):
+    """The result of `live_map`: a read-only mapping from whole keys to values. It shows the writes of a transaction to one tag
+    together."""
+
+    async def wait_for_change(self, timeout: Seconds | None = None) -> bool:
+        """Wait until the records or `staleness` have changed since the last call. Return False after the timeout."""
+        await wait_for(self._wait(timeout))
+        return self._take_changes()
+
+    async def __aenter__(self) -> LiveMap:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()
+
+
+class Lock(BaseLock):
+    """The result of `lock`. Only one holder has it at a time, in any thread or process. Waiters get it in their order of arrival."""
+
+    async def acquire(self) -> Lock:
+        """Wait for the lock, and return it."""
+        call = self._start_acquiring()
+        try:
+            self._keep(await wait_for(call))
+        except BaseException as error:
+            self._give_up(error)
+            raise
+        return self
+
+    async def release(self) -> None:
+        """Release the lock. If the cluster does not respond, it expires."""
+        if (started := self._start_releasing()) is not None:
+            was_held, call = started
+            failure = None
+            try:
+                await wait_for(call)
+            except Error as error:
+                failure = error
+            self._end_releasing(was_held, failure)
+
+    async def wait_until_lost(self, timeout: Seconds | None = None) -> bool:
+        """Wait until the lock is no longer held. Return False after the timeout."""
+        limit = wait_limit("timeout", timeout)
+        return not self.held or await wait_for(self._acquired().lost(limit))
+
+    async def __aenter__(self) -> Lock:
+        return await self.acquire()
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        try:
+            if self._native is not None:
+                await self.release()
+        except LockLost:
+            if error is None:
+                raise
+
+
+class Registration(BaseRegistration):
+    """The result of `register`."""
+
+    async def wait_until_lost(self, timeout: Seconds | None = None) -> bool:
+        """Wait until the key is not registered, even if only for a moment. Return False after the timeout."""
+        limit = wait_limit("timeout", timeout)
+        return not self.registered or await wait_for(self._native.lost(limit))
+
+    async def close(self) -> None:
+        """Delete the key, unless someone else has overwritten it."""
+        if (call := _exit.start_release(self._native)) is not None:
+            await wait_for(call)
+
+    async def __aenter__(self) -> Registration:
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        try:
+            await self.close()
+        except Error:
+            if error is None:
+                raise
+
+
+class Transaction(BaseTransaction):
+    """The argument of the function in `transact`. All reads see one state. Read a key before you write it."""
+
+    async def get(self, key: Key) -> bytes | None:
+        """Return the value of a key, or None."""
+        record = await self.get_record(key)
+        return None if record is None else record.value
+
+    async def get_record(self, key: Key) -> Record | None:
+        """Return the record of a key, or None."""
+        return record_or_none(await wait_for(self._run.get(binary("key", key))))
+
+    async def scan(self, prefix: Key = "", *, start: Key | None = None, end: Key | None = None, limit: int | None = None) -> list[Record]:
+        """Return the first records of a range. It must be within one tag, such as the prefix `{queue}/`."""
+        found = await wait_for(self._run.scan(key_range(prefix, start, end), txn_scan_limit(limit)))
+        return [Record._make(fields) for fields in found]

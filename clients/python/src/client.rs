@@ -1,0 +1,171 @@
+//! The calls of a client. All times are in milliseconds.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
+use pyo3::exceptions::PyValueError;
+use pyo3::prelude::*;
+use rushkv_client::error::Result;
+use rushkv_client::{self as kv, LockOptions, ScanOptions, Txn, Watch, WatchOptions};
+use tokio::time::timeout;
+
+use crate::call::Call;
+use crate::connections::Connections;
+use crate::feed::Feed;
+use crate::leases::{Lock, Registration};
+use crate::live_map::LiveMap;
+use crate::operations::{Condition, Op, Range, keys};
+use crate::transact::Transact;
+use crate::values::{self, EventFields, Fallible, exception};
+
+/// How often a watch without events reports its position.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+#[pyclass(frozen)]
+pub struct Client {
+    connections: Arc<Connections>,
+    timeout: Duration,
+}
+
+impl Client {
+    fn of_this_process(&self) -> PyResult<kv::Client> {
+        let client = self.connections.client().map_err(|error| PyValueError::new_err(error.message))?;
+        Ok(client.with_timeout(self.timeout))
+    }
+
+    fn call<T, F>(&self, work: impl FnOnce(kv::Client) -> F) -> PyResult<Call>
+    where
+        T: for<'py> IntoPyObject<'py> + Send + 'static,
+        F: Future<Output = Result<T>> + Send + 'static,
+    {
+        Ok(Call::new(work(self.of_this_process()?)))
+    }
+}
+
+#[pymethods]
+impl Client {
+    #[new]
+    fn new(url: &str, ca_file: Option<&str>, token: Option<&str>, timeout: u64) -> PyResult<Client> {
+        let mut builder = kv::Client::builder().endpoint(url);
+        if let Some(path) = ca_file {
+            builder = builder.ca_file(path);
+        }
+        if let Some(token) = token {
+            builder = builder.token(token);
+        }
+        Ok(Client {
+            connections: Connections::new(builder).map_err(exception)?,
+            timeout: Duration::from_millis(timeout),
+        })
+    }
+
+    fn with_timeout(&self, timeout: u64) -> Client {
+        Client { connections: self.connections.clone(), timeout: Duration::from_millis(timeout) }
+    }
+
+    fn endpoints(&self) -> PyResult<Vec<String>> {
+        Ok(self.of_this_process()?.endpoints())
+    }
+
+    fn get(&self, key: Bytes, stale: bool, ttl: Option<u64>) -> PyResult<Call> {
+        self.call(|client| async move {
+            let found = match ttl {
+                // The future is boxed, because each get would otherwise need memory for it.
+                Some(ttl) => Box::pin(client.get_and_touch(key, Duration::from_millis(ttl))).await,
+                None if stale => client.get_stale(key).await,
+                None => client.get(key).await,
+            };
+            Ok(found?.map(values::record))
+        })
+    }
+
+    fn get_many(&self, keys: Vec<Bytes>) -> PyResult<Call> {
+        self.call(|client| async move {
+            let results = client.batch_get(&keys).await?.into_iter();
+            results.map(|found| Ok(found?.map(|record| record.value))).collect::<Result<Vec<_>>>()
+        })
+    }
+
+    fn write(&self, op: &Op) -> PyResult<Call> {
+        let write = op.write()?;
+        self.call(|client| async move { client.write(write).await.map(values::outcome) })
+    }
+
+    fn batch(&self, ops: Vec<Op>) -> PyResult<Call> {
+        let writes = ops.iter().map(Op::write).collect::<PyResult<Vec<_>>>()?;
+        self.call(|client| async move {
+            let results = client.batch_write(&writes).await?.into_iter();
+            Ok(results.map(|result| Fallible(result.map(values::outcome))).collect::<Vec<_>>())
+        })
+    }
+
+    fn txn(&self, when: Vec<Condition>, then: Vec<Op>, otherwise: Vec<Op>) -> PyResult<Call> {
+        let ops = |ops: Vec<Op>| ops.into_iter().map(|op| op.0).collect();
+        let conditions = when.into_iter().map(|condition| condition.0).collect();
+        let txn = Txn { conditions, then: ops(then), otherwise: ops(otherwise) };
+        self.call(|client| async move {
+            let outcome = client.txn(txn).await?;
+            let results =
+                outcome.results.map(|results| results.into_iter().map(values::op_result).collect::<Vec<_>>());
+            Ok((outcome.succeeded, outcome.failed_condition, results))
+        })
+    }
+
+    fn transact(&self) -> PyResult<Transact> {
+        Transact::start(self.of_this_process()?)
+    }
+
+    fn scan(&self, range: Range, limit: Option<u64>, flags: (bool, bool, bool)) -> PyResult<Feed> {
+        let ((start, end), (keys_only, reverse, stale)) = (range, flags);
+        let records =
+            self.of_this_process()?.scan(ScanOptions { start, end, limit, keys_only, reverse, stale });
+        Ok(Feed::new(records.map(|record| record.map(values::record))))
+    }
+
+    fn watch(&self, range: Range, position: Bytes, flags: (bool, bool, bool)) -> PyResult<Call> {
+        let (changes_only, keys_only, touches) = flags;
+        let options = WatchOptions { position, changes_only, keys_only, touches };
+        self.call(|client| async move {
+            let watch = client.watch_with(keys(range), options).await?;
+            let position = watch.position();
+            let next = |mut watch| async { Some((next_event(&mut watch).await, watch)) };
+            Ok((Feed::new(stream::unfold(watch, next)), position))
+        })
+    }
+
+    fn live_map(&self, range: Range) -> PyResult<Call> {
+        self.call(|client| async move { client.live_map(keys(range)).await.map(LiveMap::new) })
+    }
+
+    fn lock(&self, name: Bytes, value: Option<Bytes>, ttl: u64, wait: Option<u64>) -> PyResult<Call> {
+        let options = LockOptions { value, wait: wait.map(Duration::from_millis) };
+        self.call(|client| async move {
+            client.lock_with(name, Duration::from_millis(ttl), options).await.map(Lock::new)
+        })
+    }
+
+    fn register(&self, key: Bytes, value: Bytes, ttl: u64) -> PyResult<Call> {
+        self.call(|client| async move {
+            client.register(key, value, Duration::from_millis(ttl)).await.map(Registration::new)
+        })
+    }
+
+    fn release_all(&self) -> PyResult<Call> {
+        let client = self.of_this_process()?;
+        Call::detached(async move { client.release_all().await })
+    }
+}
+
+/// Returns an event, and the position after it if that is new. Without events, the position still advances.
+async fn next_event(watch: &mut Watch) -> Result<(Option<EventFields>, Option<Bytes>)> {
+    let before = watch.position();
+    loop {
+        let event = timeout(PROGRESS_INTERVAL, watch.next_event()).await.ok().transpose()?;
+        let position = Some(watch.position()).filter(|after| *after != before);
+        if event.is_some() || position.is_some() {
+            return Ok((event.map(values::event), position));
+        }
+    }
+}

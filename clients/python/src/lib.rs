@@ -1,0 +1,36 @@
+//! The native part of the Python library: `rushkv._native`. Applications use the classes in `python/rushkv/`.
+//!
+//! Three rules keep the interpreter safe at its exit, after a fork, and on Ctrl-C:
+//!
+//! - **Nothing here blocks.** A method returns a [`call::Call`], and Python waits for it on a file descriptor.
+//! - **The background thread never touches Python.** It produces Rust values, which the waiting thread converts.
+//! - **Nothing here calls Python code.** That could release the GIL, and the exit would then end the thread in the middle of Rust code.
+
+mod call;
+mod client;
+mod connections;
+mod feed;
+mod leases;
+mod live_map;
+mod operations;
+mod process;
+mod transact;
+mod values;
+
+/// The module only runs with the GIL, which keeps other threads out of it during a fork.
+#[pyo3::pymodule(gil_used = true)]
+mod _native {
+    #[pymodule_export]
+    use crate::{
+        call::{Call, Waker},
+        client::Client,
+        connections::{before_exit, before_fork},
+        feed::Feed,
+        leases::{Lock, Registration},
+        live_map::LiveMap,
+        operations::{Condition, Op, prefix_range},
+        process::after_fork,
+        transact::{Run, Transact},
+        values::Failure,
+    };
+}

@@ -1,0 +1,101 @@
+//! Runs a Python function as the closure of the Rust client's `transact`. That task hands each run to Python, and waits for its end.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use pyo3::exceptions::PyRuntimeError;
+use pyo3::prelude::*;
+use rushkv_client::error::{Error, Reason, Result};
+use rushkv_client::{Client, Transaction};
+use tokio::sync::{mpsc, oneshot};
+
+use crate::call::{Call, Task, panicked};
+use crate::operations::{Op, Range, keys};
+use crate::process::{Local, runtime};
+use crate::values;
+
+/// Another run, or `None` if the last one has committed or has failed in Python.
+type Next = Result<Option<Run>>;
+
+#[pyclass(frozen)]
+pub struct Transact(Local<(Task, Arc<tokio::sync::Mutex<mpsc::UnboundedReceiver<Next>>>)>);
+
+impl Transact {
+    pub fn start(client: Client) -> PyResult<Transact> {
+        // There is at most one run at a time. A send only fails if this task is about to be aborted.
+        let (runs, next) = mpsc::unbounded_channel();
+        let task = runtime()?.spawn(async move {
+            let body = |tx| {
+                let (sender, succeeded) = oneshot::channel();
+                let _ = runs.send(Ok(Some(Run(Local::new((tx, Mutex::new(Some(sender))))))));
+                async move { if succeeded.await == Ok(true) { Ok(()) } else { Err(raised()) } }
+            };
+            let _ = runs.send(match client.transact(body).await {
+                Err(error) if error != raised() => Err(error),
+                _ => Ok(None),
+            });
+        });
+        Ok(Transact(Local::new((Task(task.abort_handle()), Arc::new(next.into())))))
+    }
+}
+
+/// Stands for the exception, which Python keeps.
+fn raised() -> Error {
+    Error::new(Reason::InvalidArgument, "the function has raised an exception")
+}
+
+#[pymethods]
+impl Transact {
+    fn next(&self) -> PyResult<Call> {
+        let next = self.0.get()?.1.clone();
+        Ok(Call::new(async move { next.lock().await.recv().await.unwrap_or_else(|| Err(panicked())) }))
+    }
+
+    fn cancel(&self) {
+        if let Some((task, _)) = self.0.own() {
+            task.0.abort();
+        }
+    }
+}
+
+/// One run of the function, and the sender for whether it has returned normally.
+#[pyclass(frozen)]
+pub struct Run(Local<(Transaction, Mutex<Option<oneshot::Sender<bool>>>)>);
+
+impl Run {
+    fn transaction(&self) -> PyResult<Transaction> {
+        let (tx, end) = self.0.get()?;
+        match end.lock().as_ref().is_some_and(|end| !end.is_closed()) {
+            true => Ok(tx.clone()),
+            false => {
+                Err(PyRuntimeError::new_err("the transaction has ended; use it only inside its function"))
+            }
+        }
+    }
+}
+
+#[pymethods]
+impl Run {
+    fn get(&self, key: Bytes) -> PyResult<Call> {
+        let tx = self.transaction()?;
+        Ok(Call::new(async move { Ok(tx.get(key).await?.map(values::record)) }))
+    }
+
+    fn scan(&self, range: Range, limit: u32) -> PyResult<Call> {
+        let tx = self.transaction()?;
+        Ok(Call::new(async move { tx.scan(keys(range), limit).await.map(values::records) }))
+    }
+
+    fn write(&self, op: &Op) -> PyResult<()> {
+        self.transaction()?.write(op.write()?);
+        Ok(())
+    }
+
+    fn end(&self, has_succeeded: bool) -> PyResult<()> {
+        if let Some(end) = self.0.get()?.1.lock().take() {
+            let _ = end.send(has_succeeded);
+        }
+        Ok(())
+    }
+}

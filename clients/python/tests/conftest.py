@@ -1,0 +1,44 @@
+import os
+import subprocess
+import sys
+import textwrap
+
+import pytest
+from secured_cluster import WAIT_MAX
+
+import rushkv
+
+
+@pytest.fixture
+def kv(shared):
+    with rushkv.connect(shared.url, timeout=WAIT_MAX) as client:
+        yield client
+
+
+@pytest.fixture
+def script(shared, key):
+    """Return a function that starts a program with `kv` and `key`. The programs are killed at the end."""
+    started = []
+
+    def start(code, url=None):
+        prelude = f"import asyncio, gc, os, sys, threading, time, rushkv\nkv, key = rushkv.connect(timeout={WAIT_MAX}), {key!r}\n"
+        env = {**os.environ, "RUSHKV_URL": url or shared.url}
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
+        started.append(subprocess.Popen([sys.executable, "-u", "-c", prelude + textwrap.dedent(code)], env=env, **pipes))
+        return started[-1]
+
+    yield start
+    for process in started:
+        process.kill()
+        process.wait()
+
+
+@pytest.fixture
+def run_script(script):
+    """Return a function that runs a program, which must succeed without any output."""
+
+    def run(code):
+        process = script(code)
+        assert (*process.communicate(timeout=2 * WAIT_MAX), process.returncode) == ("", "", 0)
+
+    return run

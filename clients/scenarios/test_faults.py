@@ -1,0 +1,121 @@
+"""Counters are exact, watches have no gap, transfers are whole and locks never overlap, whatever happens to the cluster."""
+
+import contextlib
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from driver import Failure
+from harness import poll
+from secured_cluster import WAIT_MAX
+
+
+class Workload:
+    def __init__(self, clients):
+        self.clients, self.stopping = clients, threading.Event()
+        self.sums, self.tokens, self.transfers = [], [], []
+        self.unknown_additions = 0
+        self.critical_section = threading.Lock()
+
+    def count(self, client):
+        try:
+            self.sums.append(client.call("add", key="counter"))
+        except Failure as failure:
+            assert failure.kind == "unknown", failure
+            self.unknown_additions += 1
+
+    def transfer(self, client):
+        outcome = client.outcome("transfer", **{"from": "alice", "to": "bob"})
+        assert outcome in ("ok", "unknown")
+        self.transfers.append(outcome)
+
+    def hold_lock(self, client):
+        handle = next(client.numbers)
+        token = client.call("lock", handle=handle, key="lock", ttl=WAIT_MAX / 2)
+        assert self.critical_section.acquire(blocking=False), "two clients hold the lock"
+        self.tokens.append(token)
+        time.sleep(0.01)
+        self.critical_section.release()
+        client.call("close", handle=handle)
+
+    def repeat(self, step, client):
+        while not self.stopping.wait(0.01):
+            step(client)
+
+    def wait_for_progress(self):
+        lists = (self.sums, self.tokens, self.transfers)
+        before = [len(done) for done in lists]
+
+        def has_progressed():
+            for worker in self.workers:
+                if worker.done():
+                    worker.result()
+            return all(len(done) >= count + 10 for done, count in zip(lists, before))
+
+        poll("the clients make progress", has_progressed, WAIT_MAX)
+
+    @contextlib.contextmanager
+    def running(self):
+        first = self.clients[0]
+        watch = first.open("watch", prefix="counter")
+        steps = (self.count, self.count, self.transfer, self.hold_lock)
+        with ThreadPoolExecutor(len(steps) * len(self.clients)) as threads:
+            self.workers = [threads.submit(self.repeat, step, client) for step in steps for client in self.clients]
+            try:
+                self.wait_for_progress()
+                yield self
+                self.wait_for_progress()
+            finally:
+                self.stopping.set()
+        for worker in self.workers:
+            worker.result()
+
+        last = first.call("add", key="counter")
+        assert len(set(self.sums)) == len(self.sums) <= last - 1 <= len(self.sums) + self.unknown_additions
+        assert [first.call("next", handle=watch)[2] for _ in range(last)] == [str(number + 1) for number in range(last)]
+        alice, bob = (int(first.call("get", key=name)) for name in ("alice", "bob"))
+        assert self.transfers.count("ok") <= bob == -alice <= len(self.transfers)
+        assert self.tokens == sorted(set(self.tokens))
+
+
+def kill(cluster, workload):
+    cluster.kill(0)
+
+
+def freeze(cluster, workload):
+    with cluster.frozen(0):
+        workload.wait_for_progress()
+
+
+def replace(cluster, workload):
+    cluster.replace(0)
+
+
+def split(cluster, workload):
+    cluster.split()
+
+
+@pytest.mark.parametrize("fault", [kill, freeze, *(pytest.param(it, marks=pytest.mark.slow) for it in (replace, split))])
+def test_promises_hold_during_a_fault(cluster, connect, fault):
+    # The first client only knows the node that fails.
+    with Workload([connect(cluster.url_of(0)), connect(cluster.url)]).running() as workload:
+        fault(cluster, workload)
+
+
+def test_promises_hold_if_responses_are_lost(proxied, connect):
+    with Workload([connect(proxied.url), connect(proxied.url)]).running() as workload:
+        for _ in range(3):
+            with proxied.proxy.losing_responses():
+                time.sleep(0.2)
+            workload.wait_for_progress()
+    assert workload.unknown_additions == 0
+
+
+def test_a_revoked_token_ends_everything(shared, connect, key):
+    client = connect(shared.add_user("u" + key))
+    watch, lock = client.open("watch", prefix=key + "/"), client.open("lock", key=key, ttl=3)
+    shared.ctl("user", "remove", "u" + key)
+    assert [client.outcome("next", handle=watch) for _ in range(2)] == ["denied", "denied"]
+    poll("the lock is lost", lambda: not client.call("held", handle=lock), WAIT_MAX)
+    assert client.outcome("put", key=key, value="") == "denied"

@@ -1,0 +1,112 @@
+"""How locks, and keys that live as long as their process, have failed in other libraries."""
+
+import random
+import signal
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from driver import outcome_of
+from harness import poll
+from secured_cluster import SLACK, WAIT_MAX
+
+# A time to live that no test waits for.
+LONG = 3600
+
+
+@pytest.mark.parametrize("rounds", [50, pytest.param(1000, marks=pytest.mark.slow)])
+def test_a_cancelled_call_leaves_no_lock(shared, connect, key, rounds):
+    client, other = connect(shared.url), connect(shared.url)
+    client.call("get", key=key)
+    started = time.monotonic()
+    for _ in range(5):
+        client.call("close", handle=client.open("lock", key=key, ttl=LONG))
+    usual, cancellations = (time.monotonic() - started) / 5, 0
+    for handle in range(-rounds, 0):
+        outcome = client.outcome("lock", handle=handle, key=key, ttl=LONG, cancel_after=random.uniform(0, 1.5 * usual))
+        if outcome == "ok":
+            outcome = client.outcome("close", handle=handle, cancel_after=random.uniform(0, usual / 3))
+        cancellations += outcome == "cancelled"
+        other.call("close", handle=other.open("lock", key=key, ttl=LONG, wait=3 * SLACK))
+    assert cancellations > rounds / 10
+
+
+def test_a_wait_limits_the_whole_call(cluster, connect, key):
+    client = connect(cluster.url)
+    client.call("get", key=key)
+    with cluster.frozen(0, 1, 2):
+        started = time.monotonic()
+        assert client.outcome("lock", handle=-1, key=key, ttl=10, wait=0.2) == "unavailable"
+        assert time.monotonic() - started < SLACK
+
+
+def test_a_candidate_does_not_wait_for_its_own_write(proxied, connect, key):
+    client = connect(proxied.url)
+    client.call("put", key="first", value="")
+    with proxied.proxy.losing_responses(after=lambda: proxied.read(key) is not None):
+        locking = client.start("lock", handle=-1, key=key, value="10.0.0.1", ttl=LONG, timeout=4)
+        poll("the put has arrived", lambda: proxied.proxy.loses_responses, WAIT_MAX)
+        # No single call waits for this long.
+        time.sleep(6)
+        assert not locking.done()
+    assert outcome_of(locking) == "ok" and client.call("held", handle=-1)
+
+
+def test_a_stopped_process_knows_that_it_has_lost_its_lock(shared, connect, key):
+    client = connect(shared.url)
+    lock = client.open("lock", key=key, ttl=SLACK)
+    client.process.send_signal(signal.SIGSTOP)
+    held = client.start("held", handle=lock)
+    time.sleep(3 * SLACK)
+    client.process.send_signal(signal.SIGCONT)
+    assert held.result(WAIT_MAX) is False
+    assert client.outcome("close", handle=lock) == "lost"
+
+
+def test_a_short_timeout_of_the_call_does_not_cost_the_lock(proxied, connect, key):
+    client = connect(proxied.url)
+    client.call("put", key="first", value="")
+    lock = client.open("lock", key=key, ttl=3 * SLACK, timeout=0.2)
+    proxied.proxy.delay = 0.3
+    time.sleep(4 * SLACK)
+    assert client.call("held", handle=lock)
+
+
+def test_a_registration_returns_after_an_outage(proxied, connect):
+    client = connect(proxied.url)
+    free, taken = (client.open("register", key=name, value="mine", ttl=2) for name in ("free", "taken"))
+    with proxied.proxy.outage():
+        time.sleep(4)
+        assert not client.call("held", handle=free) and client.call("losses", handle=free) >= 1
+        poll("the key has expired", lambda: proxied.read("free") is None, WAIT_MAX)
+        proxied.cli("put", "taken", "theirs")
+    poll("the key is registered again", lambda: client.call("held", handle=free), WAIT_MAX)
+    time.sleep(1)
+    assert (proxied.read("free"), proxied.read("taken"), client.call("held", handle=taken)) == ("mine", "theirs", False)
+    client.call("close", handle=free)
+    assert proxied.read("free") is None
+
+
+@pytest.mark.parametrize("op", ["lock", "register"])
+def test_a_newer_value_is_left_alone(shared, connect, key, op):
+    client = connect(shared.url)
+    handle = client.open(op, key=key, value="same", ttl=2 * SLACK)
+    client.call("put", key=key, value="same")
+    poll("the loss is reported", lambda: not client.call("held", handle=handle), WAIT_MAX)
+    assert client.outcome("close", handle=handle) == ("lost" if op == "lock" else "ok")
+    assert shared.read(key) == "same" and '"ttl_ms"' not in shared.cli("-o", "json", "get", key).stdout.replace('"ttl_ms":null', "")
+
+
+def test_a_lock_also_excludes_the_same_client(shared, connect, key):
+    client, critical_section = connect(shared.url), threading.Lock()
+
+    def hold(_):
+        handle = client.open("lock", key=key, value="same", ttl=LONG)
+        assert critical_section.acquire(blocking=False)
+        time.sleep(0.005)
+        critical_section.release()
+        client.call("close", handle=handle)
+
+    with ThreadPoolExecutor(50) as threads:
+        list(threads.map(hold, range(50)))

@@ -1,0 +1,145 @@
+//! Runs the requests of the scenarios that all client libraries share. `clients/scenarios/README.md` describes them.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::stream::BoxStream;
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use parking_lot::Mutex;
+use rushkv_client::error::{Error, Happened, Reason, Result};
+use rushkv_client::{
+    Client, Keys, Lock, LockOptions, PutOptions, Record, Registration, ScanOptions, Transaction, WATCH_RESET,
+    Watch, WatchOptions,
+};
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+/// The key in the metadata of the error for a lost lock.
+const LOST: &str = "lost";
+
+enum Handle {
+    Scan(tokio::sync::Mutex<BoxStream<'static, Result<Record>>>),
+    Watch(Box<tokio::sync::Mutex<Watch>>),
+    Lock(Lock),
+    Registration(Registration),
+}
+
+type Handles = Mutex<HashMap<i64, Arc<Handle>>>;
+
+#[tokio::main]
+async fn main() -> std::result::Result<(), Box<dyn std::error::Error>> {
+    let (client, handles) = (Client::connect(&std::env::var("RUSHKV_URL")?)?, Arc::<Handles>::default());
+    for line in std::io::stdin().lines() {
+        let (request, client, handles) =
+            (Request(serde_json::from_str(&line?)?), client.clone(), handles.clone());
+        tokio::spawn(async move {
+            let client = client.with_timeout(request.time("timeout").unwrap_or(client.timeout()));
+            let (id, limit) = (&request.0["id"], request.time("cancel_after").unwrap_or(Duration::MAX));
+            let response = match timeout(limit, Box::pin(run(&client, &request, &handles))).await {
+                Ok(Ok(result)) => json!({ "id": id, "ok": result }),
+                Ok(Err(error)) => json!({ "id": id, "error": kind_of(&error), "message": error.message }),
+                Err(_) => json!({ "id": id, "error": "cancelled", "message": "" }),
+            };
+            println!("{response}");
+        });
+    }
+    Ok(client.release_all().await?)
+}
+
+struct Request(Value);
+
+impl Request {
+    fn text(&self, name: &str) -> String {
+        self.0[name].as_str().unwrap_or_default().to_string()
+    }
+
+    /// Rust has no negative durations, so these become 0.
+    fn time(&self, name: &str) -> Option<Duration> {
+        self.0[name].as_f64().map(|seconds| Duration::from_secs_f64(seconds.max(0.0)))
+    }
+}
+
+async fn run(client: &Client, request: &Request, handles: &Handles) -> Result<Value> {
+    let (op, key, value) = (request.text("op"), request.text("key"), request.text("value"));
+    let (number, ttl) = (request.0["handle"].as_i64().unwrap_or_default(), request.time("ttl"));
+    let keep = |handle| drop(handles.lock().insert(number, Arc::new(handle)));
+    let handle =
+        if op == "close" { handles.lock().remove(&number) } else { handles.lock().get(&number).cloned() };
+    match (op.as_str(), handle.as_deref()) {
+        ("get", _) => return Ok(json!(client.get(key).await?.map(|record| text(&record.value)))),
+        ("put", _) => drop(client.put_with(key, value, PutOptions { ttl, ..PutOptions::default() }).await?),
+        ("add", _) => return Ok(json!(client.add(key, 1).await?.value)),
+        ("transfer", _) => client.transact(|tx| transfer(tx, request)).await?,
+        ("scan", _) => {
+            let mut scan = client.scan(ScanOptions::prefix(request.text("prefix")));
+            scan.try_next().await?;
+            keep(Handle::Scan(scan.boxed().into()));
+        }
+        ("finish_scan", Some(Handle::Scan(scan))) => {
+            return Ok(json!(scan.lock().await.as_mut().try_collect::<Vec<_>>().await?.len()));
+        }
+        ("watch", _) => {
+            let options =
+                WatchOptions { changes_only: request.0["changes_only"] == true, ..WatchOptions::default() };
+            let watch = client.watch_with(Keys::prefix(request.text("prefix")), options).await?;
+            keep(Handle::Watch(Box::new(watch.into())));
+            if request.0["then_put"].is_string() {
+                client.put(request.text("then_put"), "").await?;
+            }
+        }
+        ("next", Some(Handle::Watch(watch))) => {
+            let event = watch.lock().await.next_event().await?;
+            let kind = format!("{:?}", event.kind).to_lowercase();
+            return Ok(json!([kind, text(&event.record.key), text(&event.record.value)]));
+        }
+        ("lock", _) => {
+            let options = LockOptions {
+                value: request.0["value"].is_string().then(|| value.into()),
+                wait: request.time("wait"),
+            };
+            let lock = client.lock_with(key, ttl.unwrap_or_default(), options).await?;
+            let token = lock.fencing_token();
+            keep(Handle::Lock(lock));
+            return Ok(json!(token));
+        }
+        ("register", _) => {
+            keep(Handle::Registration(client.register(key, value, ttl.unwrap_or_default()).await?))
+        }
+        ("held", Some(Handle::Lock(lock))) => return Ok(json!(lock.is_held())),
+        ("held", Some(Handle::Registration(key))) => return Ok(json!(key.is_registered())),
+        ("losses", Some(Handle::Registration(key))) => return Ok(json!(key.losses())),
+        ("close", Some(Handle::Lock(lock))) => {
+            lock.release().await.map_err(|error| error.with(LOST, true))?
+        }
+        ("close", Some(Handle::Registration(key))) => key.close().await?,
+        ("close", Some(Handle::Watch(_))) => {}
+        _ => return Err(Error::new(Reason::Unimplemented, format!("unknown request {}", request.0))),
+    }
+    Ok(Value::Null)
+}
+
+async fn transfer(tx: Transaction, request: &Request) -> Result<()> {
+    for (key, amount) in [(request.text("from"), -1), (request.text("to"), 1)] {
+        let balance = tx.get(key.clone()).await?.and_then(|record| text(&record.value).parse::<i64>().ok());
+        tx.put(key, (balance.unwrap_or(0) + amount).to_string());
+    }
+    Ok(())
+}
+
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}
+
+fn kind_of(error: &Error) -> &'static str {
+    match error.reason {
+        Reason::PreconditionFailed if error.metadata.contains_key(WATCH_RESET) => "reset",
+        Reason::PreconditionFailed if error.metadata.contains_key(LOST) => "lost",
+        Reason::PreconditionFailed => "condition",
+        Reason::InvalidArgument | Reason::TooLarge => "invalid",
+        Reason::Unauthenticated | Reason::PermissionDenied => "denied",
+        Reason::Unimplemented => "bug",
+        _ if error.happened() == Happened::Unknown => "unknown",
+        _ => "unavailable",
+    }
+}
