@@ -169,7 +169,7 @@ class SecuredCluster:
         """Add a node at a new address, and remove the old one."""
         self.start(free_port(), [self.running()[-1].port])
         self.nodes[-1].await_ready()
-        self.ctl("cluster", "leave", f"node{at + 1}", "--yes")
+        self.ctl("cluster", "leave", f"node{at + 1}", "--yes", "--wait")
         self.kill(at)
 
     def split(self):

@@ -38,10 +38,9 @@ const SOCKET: &str = "unix:/";
 const STREAM_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 
-/// A node allows 1024 streams on a connection. Scans and watches get this many of those that calls use, and then further
-/// connections.
-const STREAMS_BESIDE_CALLS: usize = 256;
-const STREAMS_ALONE: usize = 1000;
+/// Maximum number of scans and watches on one connection. A node allows 1024 streams, which calls need too, and gives each
+/// connection only a share of its memory.
+const LONG_STREAMS_MAX: usize = 256;
 
 /// If calls are in flight and no data arrives for this long, the client sends a ping. If there is no response within
 /// the timeout, it closes the connection.
@@ -206,10 +205,8 @@ impl Endpoint {
     /// Returns a connection that has room for another scan or watch.
     pub(super) fn stream_slot(&self) -> StreamSlot {
         let mut channels = self.stream_channels.lock();
-        let has_room = |(at, channel): &(usize, &StreamSlot)| {
-            Arc::strong_count(channel) <= if *at == 0 { STREAMS_BESIDE_CALLS } else { STREAMS_ALONE }
-        };
-        if let Some((_, channel)) = channels.iter().enumerate().find(has_room) {
+        if let Some(channel) = channels.iter().find(|channel| Arc::strong_count(channel) <= LONG_STREAMS_MAX)
+        {
             return channel.clone();
         }
         let new =
