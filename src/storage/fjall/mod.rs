@@ -230,6 +230,15 @@ impl Drop for Fjall {
     }
 }
 
+/// fjall's worker thread can outlive the database, and would write the rest of the journal's buffer after the file lock is
+/// released.
+impl Drop for Db {
+    fn drop(&mut self) {
+        // Nothing depends on these bytes, because they were never checkpointed.
+        let _ = self.database.persist(PersistMode::Buffer);
+    }
+}
+
 impl Db {
     fn trees(&self) -> Arc<Trees> {
         self.trees.read().clone()
