@@ -60,7 +60,9 @@ pub fn panicked() -> Error {
 impl Call {
     /// Starts the work. When it has ended, `waker` reports `ticket`.
     fn start(&self, waker: &Waker, ticket: u64) -> PyResult<()> {
-        let (runtime, inbox, mut phase) = (runtime()?, waker.0.get()?.clone(), self.0.get()?.lock());
+        let runtime = runtime()?;
+        let inbox = waker.0.get()?.clone();
+        let mut phase = self.0.get()?.lock();
         let Phase::New(work) = std::mem::replace(&mut *phase, Phase::Ended) else {
             return Err(PyRuntimeError::new_err("the call has been started before"));
         };

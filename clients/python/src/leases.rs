@@ -29,7 +29,8 @@ pub struct Lock {
 
 impl Lock {
     pub fn new(lock: kv::Lock) -> Lock {
-        let (fencing_token, condition) = (lock.fencing_token(), Condition(lock.condition()));
+        let fencing_token = lock.fencing_token();
+        let condition = Condition(lock.condition());
         Lock { lock: Local::new(Arc::new(lock)), fencing_token, condition }
     }
 }

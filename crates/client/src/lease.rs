@@ -309,7 +309,8 @@ impl Keeper {
     async fn put(&self, precondition: Precondition) -> Result<OwnWrite> {
         let Terms { key, value, ttl, .. } = self.terms.clone();
         let put = Write::put_with(key, value, PutOptions { precondition, ttl: Some(ttl) });
-        let (mut put, started) = (RepeatableWrite::new(&self.client, put)?, now());
+        let mut put = RepeatableWrite::new(&self.client, put)?;
+        let started = now();
         loop {
             match put.send().await {
                 Ok(outcome) => {
@@ -332,7 +333,8 @@ impl Keeper {
 
     /// Renews the key until a response arrives in time.
     async fn confirm(&self, own: OwnWrite) -> Result<()> {
-        let (started, mut slow_renewals) = (now(), 0);
+        let started = now();
+        let mut slow_renewals = 0;
         while slow_renewals < EARLY_RENEWALS_MAX {
             let sent_at = now();
             match self.touch(own, self.client.timeout).await {

@@ -85,7 +85,8 @@ impl LiveMap {
 
 async fn follow(mut watch: Watch, state: watch::Sender<State>) {
     // A copy stays invisible until it is complete.
-    let (mut incomplete, mut is_first) = (Some(Records::new()), true);
+    let mut incomplete = Some(Records::new());
+    let mut is_first = true;
     let set_stale = |error| state.send_modify(|state| state.staleness = Some(error));
     while let Some(update) = watch.next().await {
         match (update, &mut incomplete) {
@@ -98,7 +99,8 @@ async fn follow(mut watch: Watch, state: watch::Sender<State>) {
                 state.send_modify(|state| apply(events, Arc::make_mut(&mut state.records)))
             }
             (Ok(Update::Synced), _) => state.send_modify(|state| {
-                (state.staleness, is_first) = (None, false);
+                state.staleness = None;
+                is_first = false;
                 if let Some(records) = incomplete.take() {
                     state.records = Arc::new(records);
                 }

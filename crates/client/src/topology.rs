@@ -84,7 +84,8 @@ async fn run(
 async fn open(client: &Weak<Inner>, source: &Arc<Endpoint>) -> Option<Streaming<v1::Topology>> {
     let deadline = Instant::now() + OPEN_TIMEOUT;
     let send = |channel, request| async move { cluster_client(channel).watch_topology(request).await };
-    let (inner, request) = (&client.upgrade()?, v1::WatchTopologyRequest {});
+    let inner = &client.upgrade()?;
+    let request = v1::WatchTopologyRequest {};
     let opened =
         Caller { inner }.attempt(Kind::Read, source, &request, WATCH_DEADLINE_MAX, deadline, &send).await;
     let mut stream = opened.ok()?.into_inner();

@@ -121,8 +121,8 @@ impl Client {
     /// The same errors as [`watch`](Client::watch).
     pub async fn watch_with(&self, keys: Keys, options: WatchOptions) -> Result<Watch> {
         keys.check()?;
-        let (Keys { start, end }, WatchOptions { position, changes_only, keys_only, touches }) =
-            (keys, options);
+        let Keys { start, end } = keys;
+        let WatchOptions { position, changes_only, keys_only, touches } = options;
         let (sender, updates) = mpsc::channel(UPDATES_AHEAD);
         let mut watch = Watch {
             updates,
@@ -201,13 +201,16 @@ impl Watch {
             let (update, position) = self.next_item_in_time().await?;
             match update.transpose()? {
                 Some(Update::Events(events)) => {
-                    (self.events, self.position_after_events, self.outage) = (events.into(), position, None);
+                    self.events = events.into();
+                    self.position_after_events = position;
+                    self.outage = None;
                     continue;
                 }
                 Some(Update::Stale(error)) => self.outage = Some((error, Instant::now() + self.patience)),
                 Some(Update::Synced) => self.outage = None,
                 Some(Update::Reset) => {
-                    (self.position, self.outage) = (position, None);
+                    self.position = position;
+                    self.outage = None;
                     let message =
                         "the watch has missed changes that the cluster no longer has; forget all records";
                     return Err(Error::new(Reason::PreconditionFailed, message).with(WATCH_RESET, true));
@@ -248,7 +251,8 @@ impl Watch {
     async fn wait_for_start(&mut self, needs_sync: bool, caller: &Client) -> Result<()> {
         let message =
             format!("{}: the watch has not started before the deadline", caller.endpoints().join(", "));
-        let (mut cause, deadline) = (Error::new(Reason::DeadlineExceeded, message), caller.deadline());
+        let mut cause = Error::new(Reason::DeadlineExceeded, message);
+        let deadline = caller.deadline();
         while let Ok(item) = timeout_at(deadline, self.updates.recv()).await {
             let item = item.ok_or_else(stopped)?;
             match &item.0 {
@@ -314,7 +318,8 @@ impl Reader {
                 Ok(()) => backoff.reset(),
                 Err(error) if may_retry(Kind::Read, &error) => {
                     if !self.is_stale {
-                        (self.is_stale, self.is_synced) = (true, false);
+                        self.is_stale = true;
+                        self.is_synced = false;
                         self.send(Some(Ok(Update::Stale(error)))).await;
                     }
                     sleep(jittered(backoff.fail())).await;
@@ -338,24 +343,28 @@ impl Reader {
         // Another interruption before the watch has caught up is reported again.
         self.is_stale &= events.is_empty() && !last.reset;
         if last.reset {
-            (self.is_synced, self.request.position) = (false, Bytes::new());
+            self.is_synced = false;
+            self.request.position = Bytes::new();
             self.send(Some(Ok(Update::Reset))).await;
         }
         self.request.position = Bytes::copy_from_slice(&last.position);
         self.send((!events.is_empty()).then_some(Ok(Update::Events(events)))).await;
         if last.synced && !self.is_synced {
-            (self.is_stale, self.is_synced) = (false, true);
+            self.is_stale = false;
+            self.is_synced = true;
             self.send(Some(Ok(Update::Synced))).await;
         }
         Ok(())
     }
 
     async fn open(&mut self) -> Result<ServerStream> {
-        let (mut rounds, deadline) = (Rounds::new(&self.client.inner), self.client.deadline());
+        let mut rounds = Rounds::new(&self.client.inner);
+        let deadline = self.client.deadline();
         let send = |channel, request| async move { kv_client(channel).watch(request).await };
         loop {
             let endpoint = rounds.next(None, deadline).await?;
-            let (caller, until) = (self.client.caller(), Instant::now() + OPEN_TIMEOUT);
+            let caller = self.client.caller();
+            let until = Instant::now() + OPEN_TIMEOUT;
             match caller.open_stream(&endpoint, &self.request, WATCH_DEADLINE_MAX, until, send).await {
                 Ok(messages) => return Ok((endpoint, messages)),
                 Err(failed) => crate::scan::retry_elsewhere(&self.client, &mut rounds, endpoint, failed)?,

@@ -50,7 +50,9 @@ pub(super) async fn acquire(
     wait: Option<Duration>,
     mut on_wait: impl FnMut(&Error),
 ) -> Result<Lease> {
-    let (started, wait, client) = (Instant::now(), wait.unwrap_or(Duration::MAX), contender.client);
+    let started = Instant::now();
+    let wait = wait.unwrap_or(Duration::MAX);
+    let client = contender.client;
     let line = line_of(&contender.terms.key);
     let mut waiter = Waiter { line, contender, id: holder_id()?, ticket: None, foreign: HashSet::new() };
     let limit = if wait.is_zero() { client.timeout } else { wait.max(FIRST_ATTEMPT_MIN) };
