@@ -128,6 +128,15 @@ mod tests {
     }
 
     #[test]
+    fn urls_are_read_as_in_the_vectors_for_all_libraries() {
+        for line in include_str!("../../../clients/vectors/urls.txt").replace("HEX", DIGITS).lines().skip(1) {
+            let (text, expected) = line.split_once(' ').unwrap();
+            let read = text.parse::<ClusterUrl>().map_or("invalid".into(), |url| url.expose());
+            assert_eq!(read, expected, "{text}");
+        }
+    }
+
+    #[test]
     fn errors_and_debug_output_do_not_contain_the_token() {
         let token = format!("rushkv-token-{DIGITS}");
         for (text, part) in [

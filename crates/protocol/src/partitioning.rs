@@ -184,6 +184,14 @@ mod tests {
         assert_eq!(hash(b"x{user:1}"), hash(b"user:1"));
     }
 
+    #[test]
+    fn hashes_are_those_of_the_vectors_for_all_libraries() {
+        for line in include_str!("../../../clients/vectors/hashes.txt").lines().skip(1) {
+            let (expected, key) = line.split_once(' ').unwrap();
+            assert_eq!(format!("{:016x}", hash(key.as_bytes())), expected, "{key}");
+        }
+    }
+
     proptest! {
         #[test]
         fn every_hash_has_exactly_one_partition(exponent in 0u32..13, hash: u64) {
