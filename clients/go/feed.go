@@ -1,0 +1,187 @@
+package rushkv
+
+import (
+	"cmp"
+	"context"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/rushkv/rushkv/clients/go/internal/transport"
+	v1 "github.com/rushkv/rushkv/clients/go/rushkvv1"
+)
+
+const (
+	// updatesAhead is the number of updates that are read before the application asks for them.
+	updatesAhead = 16
+	// maxSilence is the longest time between two messages of a watch that works.
+	maxSilence = 8 * time.Second
+)
+
+type updateKind int
+
+const (
+	// progressed has the events up to a position. There may be none.
+	progressed updateKind = iota
+	// synced means that the events so far include each write that was acknowledged before the watch started or resumed.
+	synced
+	// interrupted means that contact was lost. The feed keeps trying.
+	interrupted
+	// reset means that changes were missed. The present records follow.
+	reset
+)
+
+type update struct {
+	kind   updateKind
+	events []Event
+	// err is the cause of an interruption.
+	err error
+	// position is the one after this update.
+	position []byte
+}
+
+// feed reads the stream of a watch in the background, and resumes it from the last position whenever it breaks. Watchers and
+// live maps consume its updates.
+type feed struct {
+	client *Client
+	// ctx ends with the feed, and its cause is the error for the application.
+	ctx    context.Context
+	cancel context.CancelCauseFunc
+	// updates is closed after ctx has ended.
+	updates chan update
+
+	// Only the goroutine of the feed uses the other fields.
+	request *v1.WatchRequest
+	// stream is nil between two streams.
+	stream *transport.Stream
+	// What the consumer knows.
+	isSynced, isInterrupted bool
+}
+
+func (c *Client) startFeed(ctx context.Context, keys Keys, o options) (*feed, error) {
+	if err := keys.check(); err != nil {
+		return nil, err
+	}
+	f := &feed{client: c, updates: make(chan update, updatesAhead)}
+	f.ctx, f.cancel = context.WithCancelCause(ctx)
+	f.request = &v1.WatchRequest{
+		Start:       []byte(keys.start),
+		End:         []byte(keys.end),
+		Position:    o.position,
+		ChangesOnly: o.has(ofChangesOnly),
+		KeysOnly:    o.has(ofKeysOnly),
+		Touches:     o.has(ofTouches),
+	}
+	if !c.pool.Go(f.run) {
+		f.cancel(nil)
+		return nil, closed("client")
+	}
+	return f, nil
+}
+
+func (f *feed) run() {
+	defer close(f.updates)
+	defer f.closeStream()
+	defer context.AfterFunc(f.client.pool.Context(), func() { f.cancel(closed("client")) })()
+	pauses := transport.NewRetryBackoff()
+	for f.ctx.Err() == nil {
+		switch err := f.forward(); {
+		case err == nil:
+			pauses.Reset()
+		case f.ctx.Err() != nil:
+		case !isTemporary(err):
+			f.cancel(err)
+		default:
+			f.closeStream()
+			if !f.isInterrupted {
+				f.isInterrupted = true
+				f.isSynced = false
+				f.send(update{kind: interrupted, err: err})
+			}
+			transport.Sleep(f.ctx, pauses.NextBackOff())
+		}
+	}
+}
+
+// failure returns why the feed has ended, or nil.
+func (f *feed) failure() error {
+	return context.Cause(f.ctx)
+}
+
+// forward passes on the messages up to the next position.
+func (f *feed) forward() error {
+	last, events, err := f.receive()
+	if err != nil {
+		return err
+	}
+	if last.Reset_ || len(events) > 0 {
+		// Another interruption before the watch has caught up is reported again.
+		f.isInterrupted = false
+	}
+	if last.Reset_ {
+		f.isSynced = false
+		f.request.Position = nil
+		f.send(update{kind: reset})
+	}
+	f.request.Position = last.Position
+	// A later position replaces this one, so progress without events must not fill the queue.
+	if len(events) > 0 || len(f.updates) == 0 {
+		f.send(update{kind: progressed, events: events})
+	}
+	if last.Synced && !f.isSynced {
+		f.isInterrupted = false
+		f.isSynced = true
+		f.send(update{kind: synced})
+	}
+	return nil
+}
+
+// receive returns the next message with a position, and all events up to it.
+func (f *feed) receive() (*v1.WatchResponse, []Event, error) {
+	if f.stream == nil {
+		var err *transport.Error
+		deadline := time.Now().Add(f.client.timeout)
+		if f.stream, err = f.client.pool.Open(f.ctx, deadline, v1.Kv_Watch_FullMethodName, proto.CloneOf(f.request)); err != nil {
+			return nil, nil, publicError(err)
+		}
+	}
+	var events []Event
+	isReset := false
+	for {
+		message := &v1.WatchResponse{}
+		if ok, err := f.stream.Receive(message, maxSilence); !ok {
+			ended := &transport.Error{Reason: transport.Unavailable, Message: "the node has ended the stream"}
+			return nil, nil, publicError(cmp.Or(err, ended))
+		}
+		for _, event := range message.Events {
+			events = append(events, Event{Kind: EventKind(event.Kind), Record: recordOf(event.Record), Revision: event.Revision})
+		}
+		if isReset = isReset || message.Reset_; !message.More {
+			message.Reset_ = isReset
+			return message, events, nil
+		}
+	}
+}
+
+func (f *feed) send(u update) {
+	u.position = f.request.Position
+	unread := time.NewTimer(maxUnread)
+	defer unread.Stop()
+	for {
+		select {
+		case f.updates <- u:
+			return
+		case <-unread.C:
+			f.closeStream()
+		case <-f.ctx.Done():
+			return
+		}
+	}
+}
+
+func (f *feed) closeStream() {
+	if f.stream != nil {
+		f.stream.Close()
+		f.stream = nil
+	}
+}

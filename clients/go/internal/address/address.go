@@ -1,0 +1,146 @@
+// Package address reads the URL of a cluster, and the addresses of nodes.
+package address
+
+import (
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"regexp"
+	"strconv"
+	"strings"
+)
+
+const (
+	scheme      = "rushkv://"
+	tokenPrefix = "rushkv-token-"
+	// SocketPrefix starts the address of a Unix socket.
+	SocketPrefix = "unix:/"
+
+	defaultPort  = "8080"
+	maxHostBytes = 253
+)
+
+var (
+	hostName = regexp.MustCompile(`^(\w[\w-]{0,62}\.)*\w[\w-]{0,62}\.?$`)
+	// No host name ends with a number, so such a host is a mistyped IPv4 address.
+	endsWithNumber = regexp.MustCompile(`(^|\.)\d+\.?$`)
+)
+
+// Cluster says how to connect to a cluster.
+type Cluster struct {
+	// Addresses have the form host:port or unix:/path.
+	Addresses []string
+	UsesTLS   bool
+	// Token is empty if there is none.
+	Token string
+	// CAHash is the SHA-256 hash of the CA's public key, or nil.
+	CAHash []byte
+}
+
+// Parse reads a URL, or addresses that are separated by commas. Its errors never contain a token.
+func Parse(text string) (Cluster, error) {
+	text = strings.TrimSpace(text)
+	hasUser := strings.Contains(text, "@") && !strings.HasPrefix(text, SocketPrefix)
+	if hasUser || strings.Contains(text, scheme) || strings.Contains(text, tokenPrefix) {
+		return parseURL(text)
+	}
+	var cluster Cluster
+	for part := range strings.SplitSeq(text, ",") {
+		address := strings.TrimSpace(part)
+		if !IsSocket(address) {
+			var ok bool
+			if address, ok = Normalize(address); !ok {
+				const hint = "use host:port, unix:/path, or a URL that starts with " + scheme
+				return Cluster{}, fmt.Errorf("%.64q is not an address; %s", part, hint)
+			}
+		}
+		cluster.Addresses = append(cluster.Addresses, address)
+	}
+	return cluster, nil
+}
+
+func parseURL(text string) (Cluster, error) {
+	invalid := func(problem string) (Cluster, error) {
+		return Cluster{}, fmt.Errorf("the URL of the cluster %s; use %sTOKEN@HOST:PORT,HOST:PORT/?ca=HASH", problem, scheme)
+	}
+	rest, ok := strings.CutPrefix(text, scheme)
+	if !ok {
+		return invalid("does not start with " + scheme)
+	}
+	cluster := Cluster{UsesTLS: true}
+	addresses, query, _ := strings.Cut(rest, "?")
+	if query != "" {
+		if cluster.CAHash, ok = decodeHex("ca=", query); !ok {
+			return invalid("has an invalid CA hash")
+		}
+	}
+	if token, after, ok := strings.Cut(addresses, "@"); ok {
+		if CheckToken(token) != nil {
+			return invalid("has an invalid token")
+		}
+		cluster.Token = token
+		addresses = after
+	}
+	for part := range strings.SplitSeq(strings.TrimSuffix(addresses, "/"), ",") {
+		// In a URL, the % before an IPv6 zone is escaped (RFC 6874).
+		address, ok := Normalize(strings.ReplaceAll(part, "%25", "%"))
+		if !ok {
+			return invalid("has an invalid address")
+		}
+		cluster.Addresses = append(cluster.Addresses, address)
+	}
+	return cluster, nil
+}
+
+// CheckToken returns an error if the text is not a token.
+func CheckToken(text string) error {
+	if _, ok := decodeHex(tokenPrefix, text); !ok {
+		return errors.New("the token is invalid; a token consists of " + tokenPrefix + " and 64 hexadecimal digits")
+	}
+	return nil
+}
+
+// decodeHex reads 256 bits after a prefix.
+func decodeHex(prefix, text string) ([]byte, bool) {
+	digits, ok := strings.CutPrefix(text, prefix)
+	bits, err := hex.DecodeString(digits)
+	return bits, ok && err == nil && len(bits) == 32
+}
+
+// IsSocket reports whether an address is that of a Unix socket.
+func IsSocket(address string) bool {
+	return strings.HasPrefix(address, SocketPrefix)
+}
+
+// Normalize converts an address, whose port is optional, to host:port.
+func Normalize(text string) (address string, ok bool) {
+	if isIPv6(text) {
+		text = "[" + text + "]"
+	}
+	if !strings.Contains(text, ":") || strings.HasSuffix(text, "]") {
+		text += ":" + defaultPort
+	}
+	host, portText, err := net.SplitHostPort(text)
+	if err != nil || !isHost(host) || strings.HasPrefix(text, "[") != isIPv6(host) {
+		return "", false
+	}
+	port, err := strconv.ParseUint(portText, 10, 16)
+	if err != nil || port == 0 {
+		return "", false
+	}
+	return net.JoinHostPort(host, strconv.FormatUint(port, 10)), true
+}
+
+func isIPv6(text string) bool {
+	ip, err := netip.ParseAddr(text)
+	return err == nil && ip.Is6()
+}
+
+func isHost(text string) bool {
+	if _, err := netip.ParseAddr(text); err == nil {
+		return true
+	}
+	return len(text) <= maxHostBytes && hostName.MatchString(text) && !endsWithNumber.MatchString(text)
+}

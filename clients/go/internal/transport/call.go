@@ -1,0 +1,245 @@
+package transport
+
+import (
+	"context"
+	"slices"
+	"strings"
+	"time"
+)
+
+const (
+	// While other nodes are left, an attempt gets its share of the remaining time, within these limits. The upper one
+	// doubles whenever an attempt has used it up, because the cluster may just be slow.
+	minAttempt = 500 * time.Millisecond
+	maxAttempt = 2 * time.Second
+
+	// minLastRound is the time that a round needs to be worth starting. A later write would only end in doubt.
+	minLastRound = 100 * time.Millisecond
+)
+
+// route says which node a call tries first. The zero value stands for any node.
+type route struct {
+	toLeader bool
+	hash     uint64
+}
+
+func toLeaderOf(hash uint64) route {
+	return route{toLeader: true, hash: hash}
+}
+
+// call chooses the node and the time for each attempt. A round starts with the leader, and continues with all other
+// healthy nodes. There is a pause between rounds.
+type call struct {
+	pool     *Pool
+	ctx      context.Context
+	deadline time.Time
+
+	// tried contains the nodes that have failed in this round.
+	tried      []*node
+	pauses     Backoff
+	maxAttempt time.Duration
+	// failure best explains why the call has not succeeded yet.
+	failure *Error
+}
+
+// attempt is the turn of one node.
+type attempt struct {
+	route
+	node     *node
+	cluster  *cluster
+	started  time.Time
+	deadline time.Time
+}
+
+// Deadline returns when a call that starts now has to end.
+func (p *Pool) Deadline(ctx context.Context) time.Time {
+	if deadline, ok := ctx.Deadline(); ok {
+		return deadline
+	}
+	return time.Now().Add(p.config.Timeout)
+}
+
+func (p *Pool) newCall(ctx context.Context, deadline time.Time) *call {
+	return &call{pool: p, ctx: ctx, deadline: deadline, pauses: NewRetryBackoff(), maxAttempt: maxAttempt}
+}
+
+// next returns the next attempt. If there is none, it returns an error that assumes that nothing was written.
+func (c *call) next(to route) (attempt, *Error) {
+	for {
+		own, err := c.awaitCluster()
+		if err != nil {
+			return attempt{}, err
+		}
+		if n := c.choose(own, to); n != nil {
+			now := time.Now()
+			return attempt{route: to, node: n, cluster: own, started: now, deadline: now.Add(c.timeFor(n, now))}, nil
+		}
+		// No node has served the call, so the cluster may have been replaced, or have new addresses.
+		c.pool.discover()
+		c.pause()
+	}
+}
+
+// awaitCluster returns the client's cluster, unless the call is over.
+func (c *call) awaitCluster() (*cluster, *Error) {
+	for {
+		if cause := c.interruption(); cause != nil {
+			return nil, c.giveUp(cause)
+		}
+		if own := c.pool.cluster.Load(); own != nil {
+			return own, nil
+		}
+		if s := c.pool.discover(); c.wait(s.done, c.deadline) && s.err != nil {
+			if !IsTemporary(s.err.Reason) {
+				return nil, s.err
+			}
+			c.record(s.err)
+			c.pause()
+		}
+	}
+}
+
+// interruption returns why the call is over, or nil.
+func (c *call) interruption() error {
+	switch {
+	case c.pool.ctx.Err() != nil:
+		return ErrClosed
+	case c.ctx.Err() != nil:
+		return c.ctx.Err()
+	case time.Until(c.deadline) <= 0:
+		return context.DeadlineExceeded
+	}
+	return nil
+}
+
+func (c *call) giveUp(cause error) *Error {
+	switch {
+	case cause == ErrClosed:
+		return &Error{Reason: Unavailable, Message: "the client is closed", Cause: cause}
+	case cause == context.Canceled && (c.failure == nil || c.failure.isTimeout()):
+		return &Error{Reason: Unavailable, Message: "the call was cancelled", Cause: cause}
+	case c.failure == nil:
+		message := strings.Join(c.pool.config.Addresses, ",") + ": no response in time"
+		return &Error{Reason: DeadlineExceeded, Message: message, Cause: cause}
+	}
+	return c.failure.withoutEffect().withCause(cause)
+}
+
+// choose returns nil at the end of a round.
+func (c *call) choose(own *cluster, to route) *node {
+	if to.toLeader {
+		if leader := own.leaderOf(to.hash); leader != nil && !slices.Contains(c.tried, leader) && leader.shouldTry() {
+			return leader
+		}
+	}
+	if n := c.pool.pick(c.tried); n != nil {
+		return n
+	}
+	if len(c.tried) == 0 {
+		return c.pool.fallback()
+	}
+	return nil
+}
+
+// timeFor returns how long an attempt may take, so that a node that hangs leaves time for the others.
+func (c *call) timeFor(chosen *node, now time.Time) time.Duration {
+	left := c.deadline.Sub(now)
+	others, untried := 0, 1
+	for _, n := range c.pool.all() {
+		if n != chosen && n.isHealthy.Load() {
+			others++
+			if !slices.Contains(c.tried, n) {
+				untried++
+			}
+		}
+	}
+	if others == 0 {
+		return left
+	}
+	return min(left, max(left/time.Duration(untried), minAttempt), c.maxAttempt)
+}
+
+// pause waits before the next round.
+func (c *call) pause() {
+	c.tried = c.tried[:0]
+	pause := c.pauses.NextBackOff()
+	until := time.Now().Add(pause)
+	if c.deadline.Sub(until) < min(pause, minLastRound) {
+		until = c.deadline
+	}
+	c.wait(nil, until)
+}
+
+// wait reports whether done was closed in time.
+func (c *call) wait(done <-chan struct{}, until time.Time) bool {
+	select {
+	case <-done:
+		return true
+	case <-time.After(time.Until(until)):
+	case <-c.ctx.Done():
+	case <-c.pool.ctx.Done():
+	}
+	return false
+}
+
+// observe updates the health of the node and the routing table after an attempt. err is nil after a success.
+func (c *call) observe(a attempt, forwarded hint, err *Error) {
+	switch {
+	case err == nil || err.isResponse:
+		a.node.setHealthy(err == nil || err.Reason != ShuttingDown && err.Reason != WrongCluster)
+	case !err.isTimeout() || time.Since(a.started) >= minAttempt:
+		a.node.setHealthy(false)
+	case c.ctx.Err() != context.Canceled:
+		// A very short deadline can expire even though the node is healthy.
+		a.node.check()
+	}
+
+	switch {
+	case !a.toLeader:
+	case forwarded.leader != "":
+		a.cluster.setLeader(a.hash, c.pool.learn(forwarded.leader))
+		if forwarded.epoch > a.cluster.epoch.Load() {
+			select {
+			case c.pool.newerTopology <- forwarded:
+			default:
+			}
+		}
+	case err == nil || err.Reason == PreconditionFailed:
+		a.cluster.setLeader(a.hash, a.node)
+	}
+}
+
+// tryElsewhere ends the turn of a node in this round.
+func (c *call) tryElsewhere(a attempt, err *Error) {
+	c.tried = append(c.tried, a.node)
+	c.pool.avoid(a.node)
+	c.record(err)
+	if time.Since(a.started) > c.maxAttempt*3/4 {
+		c.maxAttempt *= 2
+	}
+}
+
+func (c *call) record(err *Error) {
+	if c.failure == nil || !err.isTimeout() {
+		c.failure = err
+	}
+}
+
+// read repeats an attempt that has no effect, until it succeeds or fails for good.
+func (c *call) read(to route, send func(attempt) (hint, *Error)) *Error {
+	for {
+		a, err := c.next(to)
+		if err != nil {
+			return err
+		}
+		forwarded, err := send(a)
+		c.observe(a, forwarded, err)
+		if err == nil {
+			return nil
+		}
+		if !IsTemporary(err.Reason) {
+			return err.withoutEffect()
+		}
+		c.tryElsewhere(a, err)
+	}
+}

@@ -1,0 +1,175 @@
+package transport
+
+import (
+	"context"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/proto"
+
+	v1 "github.com/rushkv/rushkv/clients/go/rushkvv1"
+)
+
+const (
+	// The first and the longest pause before a failed node is checked. The first is shorter than an election.
+	firstCheckPause = 250 * time.Millisecond
+	maxCheckPause   = 4 * time.Second
+
+	// maxLongStreams limits the scans and watches on a connection. A node allows 1024 streams, which calls need too.
+	maxLongStreams = 256
+)
+
+// node is an endpoint with its connections and its health.
+type node struct {
+	endpoint
+	pool *Pool
+	// isLearned says whether the cluster has reported the address. Otherwise, it is configured.
+	isLearned bool
+	pipelines pipelines
+
+	// Calls skip a node until it has passed a check.
+	isHealthy atomic.Bool
+
+	mu       sync.Mutex
+	isClosed bool
+	// Calls use the first connection. The others are only for scans and watches.
+	connections []*connection
+	isChecking  bool
+	nextCheck   time.Time
+	checkPauses Backoff
+}
+
+type connection struct {
+	*grpc.ClientConn
+	longStreams atomic.Int32
+}
+
+func newNode(pool *Pool, at endpoint, isLearned bool) *node {
+	return &node{endpoint: at, pool: pool, isLearned: isLearned, checkPauses: NewBackoff(firstCheckPause, maxCheckPause)}
+}
+
+// connection returns the connection for a call. For a long stream, it returns one with room, and counts the stream.
+func (n *node) connection(forLongStream bool) (*connection, *Error) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if n.isClosed {
+		return nil, &Error{Reason: Unavailable, Message: n.address + ": the connection is closed"}
+	}
+	for at := 0; ; at++ {
+		if at == len(n.connections) {
+			opened, err := connect(n.endpoint, n.pool.config.Authorities)
+			if err != nil {
+				return nil, &Error{Reason: Unavailable, Message: n.address + ": " + err.Error()}
+			}
+			n.connections = append(n.connections, &connection{ClientConn: opened})
+		}
+		c := n.connections[at]
+		if !forLongStream {
+			return c, nil
+		}
+		if c.longStreams.Load() < maxLongStreams {
+			c.longStreams.Add(1)
+			return c, nil
+		}
+	}
+}
+
+func (n *node) close() {
+	n.mu.Lock()
+	n.isClosed = true
+	n.isHealthy.Store(false)
+	connections := n.connections
+	n.mu.Unlock()
+	for _, c := range connections {
+		// This only fails if the connection is closed already.
+		_ = c.Close()
+	}
+}
+
+// withMetadata adds the token, and the id of the cluster unless that is nil. It drops the application's own metadata,
+// which is meant for other servers.
+func (n *node) withMetadata(ctx context.Context, to *cluster) context.Context {
+	pairs := metadata.MD{}
+	if token := n.pool.config.Token; token != "" {
+		pairs.Set("authorization", "Bearer "+token)
+	}
+	if to != nil {
+		pairs.Set("rushkv-cluster-id", to.id)
+	}
+	return metadata.NewOutgoingContext(ctx, pairs)
+}
+
+// invoke makes a call on a stream of its own.
+func (n *node) invoke(ctx context.Context, to *cluster, method string, request, response proto.Message) (hint, *Error) {
+	c, failure := n.connection(false)
+	if failure != nil {
+		return hint{}, failure
+	}
+	var header, trailer metadata.MD
+	ctx, wasSent := trackSending(n.withMetadata(ctx, to))
+	if err := c.Invoke(ctx, method, request, response, grpc.Header(&header), grpc.Trailer(&trailer)); err != nil {
+		return hintOfMetadata(n, metadata.Join(header, trailer)), errorOfStatus(n, err, wasSent.Load())
+	}
+	return hintOfMetadata(n, header), nil
+}
+
+// identify asks the node for the id of its cluster.
+func (n *node) identify() (string, *Error) {
+	ctx, cancel := context.WithTimeout(n.pool.ctx, connectTimeout)
+	defer cancel()
+	var response v1.IdentifyResponse
+	if _, err := n.invoke(ctx, nil, v1.Cluster_Identify_FullMethodName, &v1.IdentifyRequest{}, &response); err != nil {
+		return "", err.withoutEffect()
+	}
+	if response.ClusterId == "" {
+		return "", &Error{Reason: Unavailable, Message: n.address + ": the node has no cluster yet", isResponse: true}
+	}
+	return response.ClusterId, nil
+}
+
+// shouldTry reports whether the node is healthy. If not, it starts a check when one is due.
+func (n *node) shouldTry() bool {
+	if n.isHealthy.Load() {
+		return true
+	}
+	n.check()
+	return false
+}
+
+// check finds out in the background whether the node serves the client's cluster.
+func (n *node) check() {
+	n.mu.Lock()
+	isDue := !n.isChecking && !n.isClosed && !time.Now().Before(n.nextCheck)
+	n.isChecking = n.isChecking || isDue
+	n.mu.Unlock()
+	if !isDue {
+		return
+	}
+	n.pool.Go(func() {
+		id, _ := n.identify()
+		own := n.pool.cluster.Load()
+		n.setHealthy(own != nil && own.id == id)
+		n.mu.Lock()
+		defer n.mu.Unlock()
+		n.isChecking = false
+	})
+}
+
+func (n *node) setHealthy(isHealthy bool) {
+	if isHealthy && n.isHealthy.Load() {
+		return
+	}
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.isHealthy.Store(isHealthy && !n.isClosed)
+	if now := time.Now(); isHealthy {
+		n.checkPauses.Reset()
+		n.nextCheck = now
+	} else if !now.Before(n.nextCheck) {
+		// Concurrent calls that fail together count as one failure.
+		n.nextCheck = now.Add(n.checkPauses.NextBackOff())
+	}
+}

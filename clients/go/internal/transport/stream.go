@@ -1,0 +1,88 @@
+package transport
+
+import (
+	"context"
+	"io"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+)
+
+// Stream delivers the responses to one request, such as a scan or a watch.
+type Stream struct {
+	node   *node
+	ctx    context.Context
+	stream grpc.ClientStream
+	// Close ends the stream. Any goroutine can call it, any number of times.
+	Close func()
+}
+
+// Open tries one node after another until one accepts the request. The stream lasts as long as ctx.
+func (p *Pool) Open(ctx context.Context, deadline time.Time, method string, request proto.Message) (*Stream, *Error) {
+	var stream *Stream
+	err := p.newCall(ctx, deadline).read(route{}, func(a attempt) (_ hint, err *Error) {
+		stream, err = a.node.open(ctx, a.cluster, method, request, a.deadline.Sub(a.started))
+		return hint{}, err
+	})
+	return stream, err
+}
+
+func (n *node) open(ctx context.Context, to *cluster, method string, request proto.Message, timeout time.Duration) (*Stream, *Error) {
+	c, failure := n.connection(true)
+	if failure != nil {
+		return nil, failure
+	}
+	ctx, cancel := context.WithCancel(n.withMetadata(ctx, to))
+	s := &Stream{node: n, ctx: ctx}
+	s.Close = sync.OnceFunc(func() {
+		cancel()
+		c.longStreams.Add(-1)
+	})
+	defer time.AfterFunc(timeout, s.Close).Stop()
+	if err := s.start(c, method, request); err != nil {
+		s.Close()
+		return nil, errorOfStatus(n, err, false)
+	}
+	return s, nil
+}
+
+// start sends the request, and waits until the node has accepted it.
+func (s *Stream) start(c *connection, method string, request proto.Message) error {
+	var err error
+	if s.stream, err = c.NewStream(s.ctx, &grpc.StreamDesc{ServerStreams: true}, method); err != nil {
+		return err
+	}
+	if err := s.stream.SendMsg(request); err != nil {
+		return err
+	}
+	if header, _ := s.stream.Header(); header == nil {
+		// The stream has ended without any message, so this only returns its status.
+		return s.stream.RecvMsg(nil)
+	}
+	return nil
+}
+
+// Receive waits for the next message. Otherwise, it closes the stream, and returns the error if that has failed.
+func (s *Stream) Receive(message proto.Message, timeout time.Duration) (bool, *Error) {
+	timer := time.AfterFunc(timeout, s.Close)
+	err := s.stream.RecvMsg(message)
+	isSilent := !timer.Stop()
+	if err == nil {
+		return true, nil
+	}
+	isAbandoned := s.ctx.Err() != nil && !isSilent
+	s.Close()
+	if err == io.EOF {
+		return false, nil
+	}
+	failure := errorOfStatus(s.node, err, false).withoutEffect()
+	if !isAbandoned {
+		s.node.pool.avoid(s.node)
+		if !failure.isResponse {
+			s.node.check()
+		}
+	}
+	return false, failure
+}

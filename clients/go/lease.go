@@ -1,0 +1,276 @@
+package rushkv
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"time"
+
+	"github.com/rushkv/rushkv/clients/go/internal/clock"
+	"github.com/rushkv/rushkv/clients/go/internal/transport"
+)
+
+const (
+	// defaultTTL outlasts the failure of a node.
+	defaultTTL = 10 * time.Second
+
+	// The shortest and the longest pause after a failed call.
+	minLeasePause = 100 * time.Millisecond
+	maxLeasePause = 3 * time.Second
+
+	// maxSlowRenewals is how many times a key is renewed after a slow write before the attempt fails.
+	maxSlowRenewals = 3
+)
+
+// recovery says whether a lease that was lost can be held again.
+type recovery int
+
+const (
+	// never is for locks, whose holder may already know of the loss.
+	never recovery = iota
+	// byRenewal works if the key still exists, as it can after an outage.
+	byRenewal
+	// byRewrite also works if the key is gone.
+	byRewrite
+)
+
+// terms say what a lease writes, and what it does after a loss.
+type terms struct {
+	key, value string
+	ttl        time.Duration
+	recovery   recovery
+}
+
+// lease is a key with a time to live that is renewed in the background. Locks, their tickets and registrations are leases.
+//
+// One goroutine does everything from the first write to the deletion, so a caller can be cancelled at any moment. Renewals
+// and the deletion require the ETag of its own write, so they never affect a value that someone else has set.
+type lease struct {
+	terms
+	client *Client
+	hold   hold
+
+	// wanted ends when the key is to be deleted.
+	wanted     context.Context
+	markUnused context.CancelFunc
+
+	// granted is closed after first or grantErr is set.
+	granted  chan struct{}
+	first    Outcome
+	grantErr error
+
+	// ended is closed after deleteErr is set.
+	ended     chan struct{}
+	deleteErr error
+}
+
+// claim is how a lease gets its key.
+type claim func(*lease) (Outcome, error)
+
+// byPut writes the key. It is held if enough of its time to live is left.
+func byPut(precondition ...Option) claim {
+	return func(l *lease) (Outcome, error) {
+		startedAt := clock.Now()
+		own, err := l.put(precondition)
+		if err != nil {
+			return own, err
+		}
+		if l.isRecent(startedAt) {
+			l.hold.extend(startedAt)
+			return own, nil
+		}
+		// The key may have expired already, for example if the put was repeated and returned its first outcome.
+		return byAdoption(own)(l)
+	}
+}
+
+// byAdoption takes over a write of this process, once a renewal has confirmed it.
+func byAdoption(own Outcome) claim {
+	return func(l *lease) (Outcome, error) {
+		err := l.confirm(own)
+		if err != nil {
+			// If this fails, the key expires.
+			_ = l.delete(own)
+		}
+		return own, err
+	}
+}
+
+// acquireLease returns once the key is held, with at least two thirds of its time to live left.
+func (c *Client) acquireLease(ctx context.Context, t terms, start claim) (*lease, error) {
+	l := &lease{
+		terms:   t,
+		client:  c,
+		hold:    hold{ttl: t.ttl.Truncate(time.Millisecond), canReturn: t.recovery != never},
+		granted: make(chan struct{}),
+		ended:   make(chan struct{}),
+	}
+	if err := ctx.Err(); err != nil {
+		return nil, publicError(&transport.Error{Reason: transport.Unavailable, Message: err.Error(), Cause: err})
+	}
+	l.wanted, l.markUnused = context.WithCancel(context.Background())
+	if !c.leases.add(l) || !c.pool.Go(func() { l.run(start) }) {
+		return nil, closed("client")
+	}
+	select {
+	case <-l.granted:
+		switch {
+		case l.grantErr != nil:
+			return nil, l.grantErr
+		case l.wanted.Err() != nil:
+			return nil, closed("client")
+		}
+		return l, nil
+	case <-ctx.Done():
+		l.giveUp()
+		err := newError(ErrOutcomeUnknown, transport.OutcomeUnknown, "no response to the put of %.64q in time; it is deleted again", t.key)
+		err.cause = ctx.Err()
+		return nil, err
+	}
+}
+
+func (l *lease) giveUp() {
+	l.hold.release()
+	l.markUnused()
+}
+
+// release makes the goroutine delete the key, and waits for that. It fails with ErrConditionFailed if the key was gone.
+func (l *lease) release(ctx context.Context) error {
+	l.giveUp()
+	ctx, cancel := l.client.limit(ctx)
+	defer cancel()
+	select {
+	case <-l.ended:
+	case <-ctx.Done():
+	}
+	select {
+	case <-l.ended:
+		return l.deleteErr
+	default:
+		err := newError(ErrOutcomeUnknown, transport.OutcomeUnknown, "no response to the deletion of %.64q yet; otherwise, it expires", l.key)
+		err.cause = ctx.Err()
+		return err
+	}
+}
+
+func (l *lease) run(start claim) {
+	defer l.client.leases.remove(l)
+	defer close(l.ended)
+	l.first, l.grantErr = start(l)
+	close(l.granted)
+	if l.grantErr != nil {
+		return
+	}
+
+	own := l.first
+	l.renewUntilLost(own)
+	for l.recovery == byRewrite && l.wanted.Err() == nil {
+		if rewritten, err := byPut(IfAbsent())(l); err == nil {
+			own = rewritten
+			l.renewUntilLost(own)
+		} else {
+			transport.Sleep(l.wanted, min(max(l.ttl/3, minLeasePause), maxLeasePause))
+		}
+	}
+	if !l.hold.hasGone() {
+		// The holder of a lost lock may still be stopping its work, so the key stays until the release or its expiry.
+		transport.Sleep(l.wanted, l.ttl)
+		l.deleteErr = l.delete(own)
+	}
+}
+
+// put keeps repeating a write that is in doubt. Only its request id can tell it from another's put of the same value.
+func (l *lease) put(precondition []Option) (Outcome, error) {
+	op := OpPut(l.key, l.value, append(precondition, WithTTL(l.ttl))...)
+	if op.err != nil {
+		return Outcome{}, op.err
+	}
+	write, startedAt := l.client.pool.NewWrite(op.asCall()), clock.Now()
+	for {
+		ctx, cancel := context.WithTimeout(context.Background(), l.client.patience())
+		response, err := write.Send(ctx)
+		cancel()
+		if err == nil {
+			return outcomeOf(response), nil
+		}
+		if !write.IsInDoubt() || !l.pauseIfItMatters(startedAt) {
+			return Outcome{}, publicError(err)
+		}
+	}
+}
+
+// confirm renews the key until a response arrives in time.
+func (l *lease) confirm(own Outcome) error {
+	firstAt := clock.Now()
+	for slow := 0; slow < maxSlowRenewals; {
+		startedAt := clock.Now()
+		switch err := l.touch(context.Background(), own, l.client.patience()); {
+		case err == nil && l.isRecent(startedAt):
+			l.hold.extend(startedAt)
+			return nil
+		case err == nil:
+			slow++
+		case !isTemporary(err) || !l.pauseIfItMatters(firstAt):
+			return err
+		}
+	}
+	const format = "renewing %.64q takes longer than a third of its time to live of %v; choose a longer time"
+	return newError(ErrUnavailable, transport.ClusterRefused, format, l.key, l.ttl)
+}
+
+// renewUntilLost also returns when the key is no longer wanted.
+func (l *lease) renewUntilLost(own Outcome) {
+	third := l.ttl / 3
+	// Renew the key after a third of its time to live, so that there is enough time to retry.
+	for l.timeToRenew() > 0 && transport.Sleep(l.wanted, max(l.hold.timeLeft()-2*third, min(minLeasePause, third))) {
+		startedAt := clock.Now()
+		switch err := l.touch(l.wanted, own, min(l.timeToRenew(), defaultTimeout)); {
+		case err == nil:
+			l.hold.extend(startedAt)
+		case errors.Is(err, ErrConditionFailed):
+			l.hold.markGone()
+		case !isTemporary(err):
+			// Even a revoked permission may be restored before the key expires.
+			transport.Sleep(l.wanted, min(l.ttl/10, maxLeasePause))
+		}
+	}
+}
+
+// timeToRenew returns for how long a renewal can still be of use.
+func (l *lease) timeToRenew() time.Duration {
+	if l.recovery == never || l.hold.hasGone() {
+		return l.hold.timeLeft()
+	}
+	return l.ttl
+}
+
+// isRecent reports whether a write that was started at this time leaves at least two thirds of the time to live.
+func (l *lease) isRecent(startedAt clock.Instant) bool {
+	return clock.Since(startedAt) <= l.ttl/3
+}
+
+// pauseIfItMatters returns true after a pause if anyone still wants the key, or would have to wait for it to expire.
+func (l *lease) pauseIfItMatters(writtenAt clock.Instant) bool {
+	matters := l.wanted.Err() == nil || clock.Since(writtenAt) < l.ttl
+	return matters && transport.Sleep(l.client.pool.Context(), minLeasePause)
+}
+
+func (l *lease) touch(ctx context.Context, own Outcome, timeout time.Duration) error {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	_, err := l.client.Touch(ctx, l.key, l.ttl, IfETag(own.ETag))
+	return err
+}
+
+// delete keeps trying for as long as others would have to wait for the key to expire.
+func (l *lease) delete(own Outcome) error {
+	ctx, cancel := context.WithTimeout(context.Background(), max(l.client.patience(), l.ttl))
+	defer cancel()
+	_, err := l.client.Delete(ctx, l.key, IfETag(own.ETag))
+	return err
+}
+
+// termsOf checks the arguments of a lease. Otherwise, a wrong one would only show once a lock is free.
+func termsOf(key, value string, o options, r recovery) (terms, error) {
+	return terms{key: key, value: value, ttl: cmp.Or(o.ttl, defaultTTL), recovery: r}, cmp.Or(checkKey(key), checkValue(value))
+}
