@@ -1,0 +1,209 @@
+// Driver runs the requests of the scenarios that all client libraries share. clients/scenarios/README.md describes them.
+package main
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"iter"
+	"log"
+	"os"
+	"strconv"
+	"sync"
+	"time"
+
+	rushkv "github.com/rushkv/rushkv/clients/go"
+)
+
+type seconds float64
+
+func (s seconds) duration() time.Duration {
+	return time.Duration(float64(s) * float64(time.Second))
+}
+
+type request struct {
+	ID, Handle                int
+	Op, Key, Prefix, From, To string
+	Value                     *string
+	Timeout                   seconds
+	TTL, Wait                 *seconds
+	CancelAfter               *seconds `json:"cancel_after"`
+	ChangesOnly               bool     `json:"changes_only"`
+	ThenPut                   string   `json:"then_put"`
+}
+
+// pausedScan returns the next record of a scan.
+type pausedScan func() (rushkv.Record, error, bool)
+
+type driver struct {
+	kv      *rushkv.Client
+	handles sync.Map
+}
+
+func main() {
+	// Contexts carry the timeouts of calls. This one remains for the start of watches, and for each wait of a scan.
+	slack, _ := strconv.Atoi(os.Getenv("RUSHKV_SLACK"))
+	kv, err := rushkv.New(rushkv.Config{Timeout: time.Duration(max(slack, 2)) * 5 * time.Second})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer kv.Close()
+	d := &driver{kv: kv}
+	var writing sync.Mutex
+	input, output := json.NewDecoder(os.Stdin), json.NewEncoder(os.Stdout)
+	for input.More() {
+		var r request
+		if err := input.Decode(&r); err != nil {
+			log.Fatal(err)
+		}
+		go func() {
+			response := d.respond(r)
+			writing.Lock()
+			defer writing.Unlock()
+			if err := output.Encode(response); err != nil {
+				log.Fatal(err)
+			}
+		}()
+	}
+}
+
+func (d *driver) respond(r request) map[string]any {
+	timeout := r.Timeout.duration()
+	if r.Op == "lock" {
+		timeout = cmp.Or(r.Wait, new(seconds(time.Hour.Seconds()))).duration()
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
+	defer cancel()
+	if r.CancelAfter != nil {
+		defer time.AfterFunc(r.CancelAfter.duration(), cancel).Stop()
+	}
+	result, err := d.run(ctx, r)
+	if err != nil {
+		return map[string]any{"id": r.ID, "error": kindOf(err), "message": err.Error()}
+	}
+	return map[string]any{"id": r.ID, "ok": result}
+}
+
+func (d *driver) run(ctx context.Context, r request) (any, error) {
+	var opts []rushkv.Option
+	if r.TTL != nil {
+		opts = append(opts, rushkv.WithTTL(r.TTL.duration()))
+	}
+	handle, _ := d.handles.Load(r.Handle)
+	switch r.Op {
+	case "get":
+		record, err := d.kv.Get(ctx, r.Key)
+		if errors.Is(err, rushkv.ErrNotFound) {
+			return nil, nil
+		}
+		return string(record.Value), err
+	case "put":
+		_, err := d.kv.Put(ctx, r.Key, *r.Value, opts...)
+		return nil, err
+	case "add":
+		return d.kv.Add(ctx, r.Key, 1)
+	case "transfer":
+		return nil, d.kv.Transact(ctx, func(tx *rushkv.Tx) error { return cmp.Or(change(tx, r.From, -1), change(tx, r.To, 1)) })
+	case "scan":
+		next, _ := iter.Pull2(d.kv.Scan(context.Background(), rushkv.Prefix(r.Prefix)))
+		d.handles.Store(r.Handle, pausedScan(next))
+		_, err, _ := next()
+		return nil, err
+	case "finish_scan":
+		for count := 0; ; count++ {
+			if _, err, ok := handle.(pausedScan)(); err != nil || !ok {
+				return count, err
+			}
+		}
+	case "watch":
+		return nil, d.watch(ctx, r)
+	case "next":
+		event, err := handle.(*rushkv.Watcher).Next(ctx)
+		return []string{event.Kind.String(), event.Key, string(event.Value)}, err
+	case "lock":
+		if r.Value != nil {
+			opts = append(opts, rushkv.WithValue(*r.Value))
+		}
+		lock, err := d.kv.Lock(ctx, r.Key, opts...)
+		if err != nil {
+			return nil, err
+		}
+		d.handles.Store(r.Handle, lock)
+		return lock.FencingToken(), nil
+	case "register":
+		registration, err := d.kv.Register(ctx, r.Key, *r.Value, opts...)
+		d.handles.Store(r.Handle, registration)
+		return nil, err
+	case "held":
+		if lock, ok := handle.(*rushkv.Lock); ok {
+			return lock.Held(), nil
+		}
+		return handle.(*rushkv.Registration).Registered(), nil
+	case "losses":
+		return handle.(*rushkv.Registration).Losses(), nil
+	case "close":
+		d.handles.Delete(r.Handle)
+		return nil, closeHandle(ctx, handle)
+	}
+	return nil, fmt.Errorf("unknown request %q", r.Op)
+}
+
+func (d *driver) watch(ctx context.Context, r request) error {
+	var opts []rushkv.Option
+	if r.ChangesOnly {
+		opts = append(opts, rushkv.WithChangesOnly())
+	}
+	watcher, err := d.kv.Watch(context.Background(), rushkv.Prefix(r.Prefix), opts...)
+	d.handles.Store(r.Handle, watcher)
+	if err == nil && r.ThenPut != "" {
+		_, err = d.kv.Put(ctx, r.ThenPut, "")
+	}
+	return err
+}
+
+func change(tx *rushkv.Tx, key string, amount int) error {
+	record, err := tx.Get(key)
+	if err != nil && !errors.Is(err, rushkv.ErrNotFound) {
+		return err
+	}
+	balance, _ := strconv.Atoi(string(record.Value))
+	tx.Put(key, strconv.Itoa(balance+amount))
+	return nil
+}
+
+func closeHandle(ctx context.Context, handle any) error {
+	switch handle := handle.(type) {
+	case *rushkv.Lock:
+		return handle.Unlock(ctx)
+	case *rushkv.Registration:
+		return handle.Close(ctx)
+	case *rushkv.Watcher:
+		handle.Close()
+	}
+	return nil
+}
+
+func kindOf(err error) string {
+	kinds := []struct {
+		err  error
+		name string
+	}{
+		{context.Canceled, "cancelled"},
+		{rushkv.ErrInvalidArgument, "invalid"},
+		{rushkv.ErrAccessDenied, "denied"},
+		{rushkv.ErrConditionFailed, "condition"},
+		{rushkv.ErrLockTaken, "condition"},
+		{rushkv.ErrUnavailable, "unavailable"},
+		{rushkv.ErrOutcomeUnknown, "unknown"},
+		{rushkv.ErrWatchReset, "reset"},
+		{rushkv.ErrLockLost, "lost"},
+	}
+	for _, kind := range kinds {
+		if errors.Is(err, kind.err) {
+			return kind.name
+		}
+	}
+	return "bug"
+}
