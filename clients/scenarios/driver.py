@@ -14,6 +14,7 @@ from secured_cluster import WAIT_MAX
 DRIVERS = {
     "rust": [os.environ.get("RUSHKV_RUST_DRIVER", REPO / "target/debug/examples/scenario_driver")],
     "python": [sys.executable, REPO / "clients/python/tests/scenario_driver.py"],
+    "go": [os.environ.get("RUSHKV_GO_DRIVER", REPO / "target/clients/go-driver")],
 }
 
 

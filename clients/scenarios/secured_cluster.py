@@ -155,6 +155,12 @@ class SecuredCluster:
     def restart(self, at):
         self.nodes[at] = Node(*self.settings[at])
 
+    def restart_as_planned(self, at):
+        """Stop a node with SIGTERM, and wait until it serves again. It has then forgotten all request ids."""
+        self.nodes[at].stop()
+        self.restart(at)
+        self.nodes[at].await_ready()
+
     @contextlib.contextmanager
     def frozen(self, *indexes):
         for at in indexes:

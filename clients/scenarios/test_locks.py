@@ -1,5 +1,6 @@
 """How locks, and keys that live as long as their process, have failed in other libraries."""
 
+import functools
 import random
 import signal
 import threading
@@ -7,7 +8,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from driver import outcome_of
+from driver import DRIVERS, outcome_of
 from harness import poll
 from secured_cluster import SLACK, WAIT_MAX
 
@@ -110,3 +111,33 @@ def test_a_lock_also_excludes_the_same_client(shared, connect, key):
 
     with ThreadPoolExecutor(50) as threads:
         list(threads.map(hold, range(50)))
+
+
+def test_all_libraries_and_the_tool_take_turns(shared, start_driver, key, tmp_path):
+    # Only one can create this directory. The file lists the holders.
+    critical_section, log = tmp_path / "held", tmp_path / "log"
+    log.touch()
+    contenders, turns = [*DRIVERS, "tool"], 10
+
+    def hold_with_tool():
+        shared.cli("lock", key, "--ttl", f"{LONG}s", "--", "sh", "-ec", 'mkdir "$0"; echo tool >> "$1"; rmdir "$0"', critical_section, log)
+
+    def hold_with(library, client):
+        handle = client.open("lock", key=key, ttl=LONG)
+        critical_section.mkdir()
+        with log.open("a") as holders:
+            print(library, file=holders)
+        time.sleep(0.02)
+        critical_section.rmdir()
+        client.call("close", handle=handle)
+
+    def contend(name):
+        hold = hold_with_tool if name == "tool" else functools.partial(hold_with, name, start_driver(name, shared.url))
+        # Nobody stops before all have had their turns, so a contender that is always overtaken fails the test.
+        deadline = time.monotonic() + WAIT_MAX
+        while min(map(log.read_text().split().count, contenders)) < turns:
+            assert time.monotonic() < deadline, log.read_text().split()
+            hold()
+
+    with ThreadPoolExecutor(len(contenders)) as threads:
+        list(threads.map(contend, contenders))
