@@ -42,11 +42,11 @@ ADVISORIES         := https://github.com/rustsec/advisory-db
 # them as one package.
 DEBS := binutils cpio debootstrap dpkg-dev iproute2 lintian mandoc nftables openssl procps prometheus python3 \
         python3-venv rpm rpmlint shellcheck systemd systemd-container util-linux e2fsprogs libfaketime \
-        etcd-client etcd-server redis-server buildah chromium curl nginx-light golang-go golang-github-golang-protobuf-1-5-dev golang-google-grpc-dev protoc-gen-go protoc-gen-go-grpc
+        etcd-client etcd-server redis-server buildah chromium curl nginx-light
 
 .DEFAULT_GOAL := build
 .SUFFIXES:
-.PHONY: help run build server cli proto generate test test-slow test-all test-clients test-release test-deps torture ledger
+.PHONY: help run build server cli proto generate generate-go test test-slow test-all test-clients test-release test-deps torture ledger
 .PHONY: bench-peers simulate fuzz lint deny fmt deb rpm stage clean
 
 help: ## list all commands
@@ -84,6 +84,9 @@ generate: ## update the generated gRPC code and reference pages
 	$(CARGO) run --locked --quiet --package rushkv-codegen
 	RUSHKV_GENERATE=1 $(CARGO) test --workspace --locked --quiet --lib reference
 
+generate-go: ## update the stubs of the Go library (needs Go)
+	clients/go/with-go go -C clients/go/tests run ./generate
+
 # Many quick tests mostly wait, so one more than there are cores can run.
 test: THREADS := $(shell echo $$(($(THREADS) + 1)))
 test: ## run the quick tests: all that are not in a module named slow
@@ -95,8 +98,8 @@ test-slow: ## run the slow tests, or those whose names contain ONLY
 test-all: ## run the quick and the slow tests: all that need only the toolchain
 	@CARGO=$(CARGO) tests/run -- --quiet --test-threads=$(THREADS)
 
-test-clients: ## build and test the client libraries (needs Python); QUICK=1 leaves out the long tests
-	@CARGO=$(CARGO) clients/test $(if $(QUICK),-m 'not slow')
+test-clients: ## build and test the client libraries (needs Python and Go); QUICK=1 leaves out the long tests
+	@CACHE=$(CACHE) CARGO=$(CARGO) QUICK=$(QUICK) clients/test
 
 test-release: ## run all slow tests and all system tests, and continue where the last run stopped (needs root)
 	@CACHE=$(CACHE) CARGO=$(CARGO) tests/release

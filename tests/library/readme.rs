@@ -12,7 +12,8 @@ fn documents() -> Vec<(PathBuf, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut files = vec![root.join("crates/client/README.md"), root.join("tests/system/README.md")];
     files.extend(
-        ["examples", "clients/python", "clients/scenarios"].map(|dir| root.join(dir).join("README.md")),
+        ["examples", "clients/go", "clients/python", "clients/scenarios"]
+            .map(|dir| root.join(dir).join("README.md")),
     );
     let mut dirs = vec![root.join("docs")];
     for entry in fs::read_dir(root).expect("the repository is readable") {

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Tests a stock gRPC client for Python with a single node and with a cluster of three. It uses the legacy API,
 rushkv.v1, and the descriptor set from `make proto`. Also tests TLS and tokens, Join and Leave with separately started
-nodes, the demo script, and the programs for Python, Node.js and Go in examples/.
+nodes, the demo script, and the program for Node.js in examples/.
 
 The checks are in tests/stock_client/*.py, which run in an environment created from requirements.txt.
 """
@@ -113,32 +113,25 @@ def secured(python):
                 assert b"forbidden" not in watcher.stdout.read() and watcher.wait() != 124
 
 
-def examples(python, modules):
+def examples(modules):
+    argv = ["node", "examples/node/main.js"]
     with secured_cluster() as (nodes, _, files), tempfile.TemporaryDirectory(prefix="rushkv-examples-") as scratch:
-        go = shutil.copytree(REPO / "examples/go", f"{scratch}/src/rushkv-example")
-        with check("the code for the examples is generated, and the Go program builds", needed=True):
-            outputs = [f"--{kind}_out=paths=source_relative:{go}" for kind in ("go", "go-grpc")]
-            run([python, "-m", "grpc_tools.protoc", "-Iproto", *outputs, "rushkv/v1/kv.proto"])
-            debian = {"GO111MODULE": "off", "GOPATH": f"{scratch}:/usr/share/gocode", "GOCACHE": str(CACHE / "go")}
-            run(["/usr/bin/go", "build", "-o", "main"], cwd=go, env=debian, timeout=300)
         added = run([binary("rushkvctl"), "-s", nodes[0].socket, "-o", "json", "user", "add", "reader", "--allow", "read *"])
         pathlib.Path(scratch, "reader").write_text(json.loads(added.stdout)["token"], encoding="ascii")
         nodes[0].stop()
         env = {"RUSHKV_SERVER": ",".join(it.address for it in nodes), "NODE_PATH": str(modules), **files}
-        programs = {"Node.js": ["node", "examples/node/main.js"], "Go": [f"{go}/main"]}
-        for name, argv in programs.items():
-            with check(f"the example for {name} works without the first node, and recognizes a write without effect"):
-                run([binary("rushkv-cli"), "delete", "app/score"], env=env, ok=(0, 3))
-                scores = [run(argv, env=env).stdout for _ in range(2)]
-                assert scores == ["the score is 1\n", "the score is 2\n"], scores
-                assert run([binary("rushkv-cli"), "get", "app/score"], env=env).stdout.strip() == "2"
-                refused = run(argv, env={**env, "RUSHKV_TOKEN_FILE": f"{scratch}/reader"}, ok=(1,)).stderr
-                assert "nothing has changed" in refused and "may not write" in refused, refused
+        with check("the example for Node.js works without the first node, and recognizes a write without effect"):
+            run([binary("rushkv-cli"), "delete", "app/score"], env=env, ok=(0, 3))
+            scores = [run(argv, env=env).stdout for _ in range(2)]
+            assert scores == ["the score is 1\n", "the score is 2\n"], scores
+            assert run([binary("rushkv-cli"), "get", "app/score"], env=env).stdout.strip() == "2"
+            refused = run(argv, env={**env, "RUSHKV_TOKEN_FILE": f"{scratch}/reader"}, ok=(1,)).stderr
+            assert "nothing has changed" in refused and "may not write" in refused, refused
     with secured_cluster() as (nodes, _, files), check("the example for Node.js leaves a node that hangs"):
         env = {"RUSHKV_SERVER": ",".join(it.address for it in nodes), "NODE_PATH": str(modules), **files}
         nodes[0].process.send_signal(signal.SIGSTOP)
         try:
-            scores = [run(programs["Node.js"], env=env).stdout for _ in range(3)]
+            scores = [run(argv, env=env).stdout for _ in range(3)]
         finally:
             nodes[0].process.send_signal(signal.SIGCONT)
         assert scores == [f"the score is {score}\n" for score in (1, 2, 3)], scores
@@ -149,7 +142,7 @@ def main():
         python = python_environment()
     with check("the packages of the Node.js example are installed", needed=True):
         modules = node_modules(REPO / "examples/node")
-    examples(python, modules)
+    examples(modules)
     secured(python)
     for engine in ("fjall", "sled"):
         settings = ("--set", f"storage.engine={engine}")

@@ -1,3 +1,0 @@
-module rushkv-example
-
-go 1.19
