@@ -105,7 +105,8 @@ impl Client {
     /// Changes to keys with the same tag are in order. The watch resumes automatically. If you only need the current records, use
     /// [`Client::live_map`].
     ///
-    /// The watch has started when this method returns, so it misses no later write.
+    /// The watch has started when this method returns, so it misses no later write. Until the first [`Update::Synced`], it may
+    /// only show the result of several changes to a key.
     ///
     /// # Errors
     ///
@@ -141,8 +142,16 @@ impl Client {
         let request =
             v1::WatchRequest { start, end, position, changes_only, keys_only, touches, ..Default::default() };
         watch.task.spawn(
-            Reader { client: self.clone(), request, sender, stream: None, is_synced: false, is_stale: false }
-                .run(),
+            Reader {
+                client: self.clone(),
+                request,
+                sender,
+                stream: None,
+                is_synced: false,
+                is_stale: false,
+                owes_reset: false,
+            }
+            .run(),
         );
         watch.wait_for_start(needs_sync, self).await?;
         Ok(watch)
@@ -308,6 +317,8 @@ struct Reader {
     /// What the application was last told.
     is_synced: bool,
     is_stale: bool,
+    /// Whether a reset has arrived that the application does not know of yet.
+    owes_reset: bool,
 }
 
 impl Reader {
@@ -335,16 +346,26 @@ impl Reader {
             Some(stream) => stream,
             None => self.open().await?,
         };
-        let (last, events) = receive(&mut messages.0).await.map_err(|error| {
+        let (last, mut events) = receive(&mut messages.0).await.map_err(|error| {
             self.client.inner.pool.switch_from(&endpoint);
             with_endpoint(&endpoint, error)
         })?;
         self.stream = Some((endpoint, messages));
+        self.owes_reset |= last.reset;
+        // Without the present records, a watch misses changes until it is synced. The application must not reload before that.
+        if self.owes_reset && self.request.changes_only && !last.synced {
+            return Ok(());
+        }
         // Another interruption before the watch has caught up is reported again.
-        self.is_stale &= events.is_empty() && !last.reset;
-        if last.reset {
+        self.is_stale &= events.is_empty() && !self.owes_reset;
+        if self.owes_reset {
+            self.owes_reset = false;
             self.is_synced = false;
             self.request.position = Bytes::new();
+            if self.request.changes_only {
+                events.clear();
+                self.request.position = Bytes::copy_from_slice(&last.position);
+            }
             self.send(Some(Ok(Update::Reset))).await;
         }
         self.request.position = Bytes::copy_from_slice(&last.position);
