@@ -181,7 +181,10 @@ impl Caller<'_> {
                 discovery::learn_cluster(self.inner, &endpoint);
             }
             let failed = match answer {
-                Ok(response) => return Ok((response.into_inner(), endpoint.name.clone())),
+                Ok(response) => {
+                    self.inner.discovery.record_response();
+                    return Ok((response.into_inner(), endpoint.name.clone()));
+                }
                 Err(failed) => failed,
             };
             if !may_retry(kind, &failed.error) {

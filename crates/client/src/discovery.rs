@@ -38,6 +38,8 @@ pub(super) struct Discovery {
     is_asking: AtomicBool,
     /// The cluster that has replaced the client's cluster, and when the client first noticed this.
     successor: parking_lot::Mutex<Option<(String, Instant)>>,
+    /// Whether the client's own cluster has responded since the successor was last noticed.
+    has_responded: AtomicBool,
     /// When the last discovery ended, and its result. Locked during a discovery.
     last: Arc<Mutex<Option<Finished>>>,
 }
@@ -47,9 +49,18 @@ impl Discovery {
         self.is_done.load(Ordering::Relaxed)
     }
 
+    /// Records that the client's cluster still exists, which restarts the probation of any other.
+    pub(super) fn record_response(&self) {
+        // Each call does this, and a load costs less than a store that all threads share.
+        if !self.has_responded.load(Ordering::Relaxed) {
+            self.has_responded.store(true, Ordering::Relaxed);
+        }
+    }
+
     fn has_passed_probation(&self, cluster: &str) -> bool {
+        let has_responded = self.has_responded.swap(false, Ordering::Relaxed);
         let mut successor = self.successor.lock();
-        successor.take_if(|(id, _)| id != cluster);
+        successor.take_if(|(id, _)| has_responded || id != cluster);
         successor.get_or_insert_with(|| (cluster.into(), Instant::now())).1.elapsed() >= PROBATION
     }
 }
@@ -116,6 +127,7 @@ async fn choose(inner: &Inner, grace: Duration) -> Result<()> {
         let Some(id) = served else { continue };
         if own.as_ref() == Some(&id) {
             endpoint.mark_healthy();
+            inner.discovery.record_response();
             is_done.store(true, Ordering::Relaxed);
             return Ok(());
         }
@@ -147,4 +159,20 @@ async fn choose(inner: &Inner, grace: Duration) -> Result<()> {
         is_done.store(true, Ordering::Relaxed);
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_response_of_the_own_cluster_restarts_the_probation() {
+        let discovery = Discovery::default();
+        assert!(!discovery.has_passed_probation("other"));
+        sleep(PROBATION).await;
+        discovery.record_response();
+        assert!(!discovery.has_passed_probation("other"));
+        sleep(PROBATION).await;
+        assert!(discovery.has_passed_probation("other"));
+    }
 }
