@@ -3,7 +3,7 @@
 //!
 //! If a server's stream breaks, the scan continues from the page token of the last received message, at another
 //! endpoint if necessary. The caller receives each record once and in order. Temporary failures end the scan only if no
-//! message arrives within the client's timeout.
+//! message arrives within the client's timeout. If a node stops responding, that timeout starts again for the others.
 //!
 //! A task reads one page ahead, so that the server's stream is never left unread while the application is busy.
 //!
@@ -11,6 +11,7 @@
 //! partitions, it continues without the missing ones. After the last record, it returns an error that names them.
 
 use std::pin::Pin;
+use std::slice;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -172,7 +173,8 @@ impl Reader {
 
     /// Receives the next message. Opens a new stream if none is open, or if the current one breaks.
     async fn next_page(&mut self) -> Result<()> {
-        let deadline = Instant::now() + self.client.timeout;
+        let mut deadline = Instant::now() + self.client.timeout;
+        let mut has_left_silent_node = false;
         let client = self.client.clone();
         let mut rounds = Rounds::new(&client.inner);
         // The endpoints that can't read all partitions, each with the partitions that it can't read.
@@ -203,6 +205,15 @@ impl Reader {
             };
             let endpoint = open.endpoint.clone();
             let Err(failed) = self.receive(open, deadline).await else { return Ok(()) };
+            // A node that hangs looks like a slow page, so it uses up the timeout. The others then get one more.
+            if !failed.responded
+                && !has_left_silent_node
+                && client.inner.pool.usable(slice::from_ref(&endpoint)) > 0
+            {
+                has_left_silent_node = true;
+                endpoint.mark_unhealthy();
+                deadline = Instant::now() + client.timeout;
+            }
             let missing = self.new_missing_partitions(&failed.error);
             if !missing.is_empty() {
                 incomplete.push((endpoint.clone(), missing));
