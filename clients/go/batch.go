@@ -19,7 +19,8 @@ type BatchResult struct {
 }
 
 // Batch makes up to 4096 writes of 3 MiB in total, of which 16 can be touches. Each write succeeds or fails on its own;
-// for all or nothing, use [Client.Txn]. Writes to keys with the same tag are applied in order.
+// for all or nothing, use [Client.Txn]. Writes to keys with the same tag are applied in order. A write that the user
+// may not make also stops those that go to the same node.
 //
 // It returns one result for each write. If any has failed, the error is [ErrBatchFailed], and also [ErrOutcomeUnknown] if
 // that applies to one of them. With [ErrInvalidArgument], nothing was written, and there are no results.

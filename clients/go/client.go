@@ -5,6 +5,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/rushkv/rushkv/clients/go/internal/address"
 	"github.com/rushkv/rushkv/clients/go/internal/transport"
 )
 
@@ -20,7 +21,7 @@ type Client struct {
 func New(config Config) (*Client, error) {
 	resolved, err := config.resolve()
 	if err != nil {
-		return nil, invalid("%v", err)
+		return nil, invalid("%s", address.Redact(err.Error()))
 	}
 	c := &Client{pool: transport.NewPool(resolved), timeout: resolved.Timeout, leases: newLeases()}
 	c.close = sync.OnceValue(func() error {

@@ -18,8 +18,9 @@ const defaultTimeout = 5 * time.Second
 
 // Config contains the settings of a client. All are optional.
 type Config struct {
-	// URL is rushkv://TOKEN@host:port,host:port/?ca=HASH, as rushkvctl user add prints it. For a cluster without TLS, it
-	// is host:port,host:port, and for the socket of a node unix:/path.
+	// URL is rushkv://TOKEN@host:port,host:port/?ca=HASH, as rushkvctl user add prints it. Without ca, the client trusts
+	// the certificate authorities of the operating system. For a cluster without TLS, it is host:port,host:port, and for
+	// the socket of a node unix:/path.
 	//
 	// If it is empty, the client reads the variables of rushkv-cli: RUSHKV_URL, or else RUSHKV_SERVER and
 	// RUSHKV_CA_FILE, and RUSHKV_TOKEN_FILE. Without these, it uses localhost:8080.
@@ -32,14 +33,19 @@ type Config struct {
 	Timeout time.Duration
 }
 
+// Format prints the settings without the token, so that you can log them.
+func (c Config) Format(f fmt.State, _ rune) {
+	text := fmt.Sprintf("{URL:%s Token:%s CAFile:%s Timeout:%v}", c.URL, c.Token, c.CAFile, c.Timeout)
+	fmt.Fprint(f, address.Redact(text))
+}
+
 // withEnvironment reads the variables as rushkv-cli does, so that both reach the same cluster.
 func (c Config) withEnvironment() (Config, error) {
 	c.URL = os.Getenv("RUSHKV_URL")
 	if path := os.Getenv("RUSHKV_TOKEN_FILE"); path != "" && c.Token == "" && !strings.Contains(c.URL, "@") {
 		token, err := os.ReadFile(path)
 		if err != nil {
-			// The path is left out, because it may be a token.
-			return c, fmt.Errorf("can't read the file in RUSHKV_TOKEN_FILE: %w", errors.Unwrap(err))
+			return c, fmt.Errorf("can't read the file in RUSHKV_TOKEN_FILE: %w", err)
 		}
 		c.Token = string(token)
 	}
@@ -57,8 +63,8 @@ func (c Config) resolve() (transport.Config, error) {
 			return transport.Config{}, err
 		}
 	}
-	if c.Timeout < 0 {
-		return transport.Config{}, fmt.Errorf("the timeout is %v; use a positive one, or 0 for the default", c.Timeout)
+	if c.Timeout != 0 && c.Timeout < time.Millisecond {
+		return transport.Config{}, fmt.Errorf("the timeout is %v; use at least 1ms, such as 10*time.Second", c.Timeout)
 	}
 	cluster, err := address.Parse(c.URL)
 	if err != nil {

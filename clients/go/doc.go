@@ -17,8 +17,8 @@
 // # Errors
 //
 // Test errors with [errors.Is]. A write that has failed had no effect, unless its error is [ErrOutcomeUnknown]. If a
-// context has ended the call, the error is also [context.Canceled] or [context.DeadlineExceeded]; that alone does not
-// tell you whether the write has happened.
+// context has ended the call, the error matches the context's error and its cause. That alone does not tell you
+// whether the write has happened.
 //
 // # Keys
 //

@@ -1,6 +1,7 @@
 package rushkv
 
 import (
+	"context"
 	"errors"
 	"fmt"
 
@@ -14,7 +15,7 @@ var (
 	// ErrConditionFailed means that a write had no effect: its precondition does not hold, a counter is no number or
 	// would overflow, or others kept changing the keys of [Client.Transact].
 	ErrConditionFailed = errors.New("condition failed")
-	// ErrUnavailable means that no node has served the call before its end. A write had no effect.
+	// ErrUnavailable means that no node has served the call before its deadline. A write had no effect.
 	ErrUnavailable = errors.New("unavailable")
 	// ErrOutcomeUnknown means that a write may have taken effect, or may still do so.
 	ErrOutcomeUnknown = errors.New("outcome unknown")
@@ -54,8 +55,12 @@ func (e *Error) Error() string {
 
 // Unwrap returns the kind of the error, and the error of the context if that has ended the call.
 func (e *Error) Unwrap() []error {
-	if e.cause == nil {
+	switch {
+	case e.cause == nil:
 		return []error{e.kind}
+	case e.kind == ErrUnavailable && errors.Is(e.cause, context.Canceled):
+		// The cluster is not at fault, and a caller that retries ErrUnavailable would never stop.
+		return []error{e.cause}
 	}
 	return []error{e.kind, e.cause}
 }

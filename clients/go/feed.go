@@ -3,6 +3,7 @@ package rushkv
 import (
 	"cmp"
 	"context"
+	"errors"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -44,7 +45,9 @@ type update struct {
 // live maps consume its updates.
 type feed struct {
 	client *Client
-	// ctx ends with the feed, and its cause is the error for the application.
+	// lifetime is the context of the application.
+	lifetime context.Context
+	// ctx ends with the feed. Unless lifetime has ended, its cause is the error for the application.
 	ctx    context.Context
 	cancel context.CancelCauseFunc
 	// updates is closed after ctx has ended.
@@ -56,13 +59,15 @@ type feed struct {
 	stream *transport.Stream
 	// What the consumer knows.
 	isSynced, isInterrupted bool
+	// owesReset says whether a reset has arrived that the consumer does not know of yet.
+	owesReset bool
 }
 
 func (c *Client) startFeed(ctx context.Context, keys Keys, o options) (*feed, error) {
 	if err := keys.check(); err != nil {
 		return nil, err
 	}
-	f := &feed{client: c, updates: make(chan update, updatesAhead)}
+	f := &feed{client: c, lifetime: ctx, updates: make(chan update, updatesAhead)}
 	f.ctx, f.cancel = context.WithCancelCause(ctx)
 	f.request = &v1.WatchRequest{
 		Start:       []byte(keys.start),
@@ -89,7 +94,7 @@ func (f *feed) run() {
 		case err == nil:
 			pauses.Reset()
 		case f.ctx.Err() != nil:
-		case !isTemporary(err):
+		case errors.Is(err, ErrAccessDenied) || errors.Is(err, ErrInvalidArgument) || errors.Is(err, ErrClosed):
 			f.cancel(err)
 		default:
 			f.closeStream()
@@ -105,7 +110,10 @@ func (f *feed) run() {
 
 // failure returns why the feed has ended, or nil.
 func (f *feed) failure() error {
-	return context.Cause(f.ctx)
+	if f.ctx.Err() == nil {
+		return nil
+	}
+	return cmp.Or(transport.ErrorOf(f.lifetime), context.Cause(f.ctx))
 }
 
 // forward passes on the messages up to the next position.
@@ -114,13 +122,22 @@ func (f *feed) forward() error {
 	if err != nil {
 		return err
 	}
-	if last.Reset_ || len(events) > 0 {
+	// Without the present records, a watch misses changes until it is synced. The application must not reload before that.
+	if f.owesReset && f.request.ChangesOnly && !last.Synced {
+		return nil
+	}
+	if f.owesReset || len(events) > 0 {
 		// Another interruption before the watch has caught up is reported again.
 		f.isInterrupted = false
 	}
-	if last.Reset_ {
+	if f.owesReset {
+		f.owesReset = false
 		f.isSynced = false
 		f.request.Position = nil
+		if f.request.ChangesOnly {
+			events = nil
+			f.request.Position = last.Position
+		}
 		f.send(update{kind: reset})
 	}
 	f.request.Position = last.Position
@@ -157,7 +174,7 @@ func (f *feed) receive() (*v1.WatchResponse, []Event, error) {
 			events = append(events, Event{Kind: EventKind(event.Kind), Record: recordOf(event.Record), Revision: event.Revision})
 		}
 		if isReset = isReset || message.Reset_; !message.More {
-			message.Reset_ = isReset
+			f.owesReset = f.owesReset || isReset
 			return message, events, nil
 		}
 	}

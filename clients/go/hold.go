@@ -34,6 +34,7 @@ type hold struct {
 func (h *hold) extend(startedAt clock.Instant) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+	h.isGone = false
 	// The check and the change are one step, so that a lock that anyone has seen as lost stays lost.
 	if h.checkTime() == 0 {
 		if h.period != nil && (h.isReleased || !h.canReturn) {
@@ -46,7 +47,6 @@ func (h *hold) extend(startedAt clock.Instant) {
 		h.watchTime(h.period, 0)
 	}
 	h.renewedAt = startedAt
-	h.isGone = false
 }
 
 // checkTime returns the time that is left, and ends the period if there is none. The caller holds the mutex.

@@ -39,6 +39,8 @@ type terms struct {
 	key, value string
 	ttl        time.Duration
 	recovery   recovery
+	// hasID says whether the key or the value contains a random id, which nobody else uses.
+	hasID bool
 }
 
 // lease is a key with a time to live that is renewed in the background. Locks, their tickets and registrations are leases.
@@ -72,6 +74,12 @@ func byPut(precondition ...Option) claim {
 	return func(l *lease) (Outcome, error) {
 		startedAt := clock.Now()
 		own, err := l.put(precondition)
+		if l.hasID && errors.Is(err, ErrOutcomeUnknown) {
+			// The nodes have forgotten the request id, but the random id shows whether the put has happened.
+			if record, errOfGet := l.client.Get(context.Background(), l.key); errOfGet == nil && string(record.Value) == l.value {
+				return byAdoption(Outcome{ETag: record.ETag, Revision: record.CreateRevision})(l)
+			}
+		}
 		if err != nil {
 			return own, err
 		}
@@ -105,7 +113,7 @@ func (c *Client) acquireLease(ctx context.Context, t terms, start claim) (*lease
 		granted: make(chan struct{}),
 		ended:   make(chan struct{}),
 	}
-	if err := ctx.Err(); err != nil {
+	if err := transport.ErrorOf(ctx); err != nil {
 		return nil, publicError(&transport.Error{Reason: transport.Unavailable, Message: err.Error(), Cause: err})
 	}
 	l.wanted, l.markUnused = context.WithCancel(context.Background())
@@ -124,7 +132,7 @@ func (c *Client) acquireLease(ctx context.Context, t terms, start claim) (*lease
 	case <-ctx.Done():
 		l.giveUp()
 		err := newError(ErrOutcomeUnknown, transport.OutcomeUnknown, "no response to the put of %.64q in time; it is deleted again", t.key)
-		err.cause = ctx.Err()
+		err.cause = transport.ErrorOf(ctx)
 		return nil, err
 	}
 }
@@ -147,8 +155,8 @@ func (l *lease) release(ctx context.Context) error {
 	case <-l.ended:
 		return l.deleteErr
 	default:
-		err := newError(ErrOutcomeUnknown, transport.OutcomeUnknown, "no response to the deletion of %.64q yet; otherwise, it expires", l.key)
-		err.cause = ctx.Err()
+		err := newError(ErrOutcomeUnknown, transport.OutcomeUnknown, "the deletion of %.64q is not confirmed yet; if it fails, the key expires", l.key)
+		err.cause = transport.ErrorOf(ctx)
 		return err
 	}
 }

@@ -17,8 +17,9 @@ type Lock struct {
 }
 
 // Lock waits for a lock, which only one holder has at a time, in any goroutine or process. Waiters get it in the order of
-// their arrival. Only the context limits the wait, also while the cluster is unavailable. If it ends, nothing is left
-// behind, and the error is [ErrLockTaken] or [ErrUnavailable]. It has no effect on a lock that was acquired.
+// their arrival. Once the client has reached the cluster, only the context limits the wait, also during an outage. If it
+// ends, whatever was written is deleted or expires, and the error is [ErrLockTaken] if there was another holder. The
+// context has no effect on a lock that was acquired.
 //
 // The lock is the key name, and its waiters are keys below name/line, so store your data under other names. It is renewed
 // in the background, and is free 10 seconds after its holder has died. The option [WithTTL] changes that time; with less,
@@ -46,11 +47,12 @@ func (c *Client) lock(ctx context.Context, name string, opts []Option, get func(
 	if err := cmp.Or(errOfOptions, err); err != nil {
 		return nil, err
 	}
+	t.hasID = !o.has(ofValue)
 
 	waiting, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(c.leases.open, cancel)()
-	l, err := get(newWaiter(contender{client: c, terms: t, hasID: !o.has(ofValue)}), waiting)
+	l, err := get(newWaiter(contender{client: c, terms: t}), waiting)
 	if err == nil {
 		return &Lock{l}, nil
 	}
@@ -62,7 +64,7 @@ func (c *Client) lock(ctx context.Context, name string, opts []Option, get func(
 		return nil, err
 	}
 	failure := *details
-	failure.cause = cmp.Or(ctx.Err(), failure.cause)
+	failure.cause = cmp.Or(transport.ErrorOf(ctx), failure.cause)
 	if failure.kind == ErrOutcomeUnknown {
 		// Whatever a put has done is undone.
 		failure.kind, failure.Reason = ErrUnavailable, transport.Unavailable
@@ -80,8 +82,6 @@ func holderID() string {
 type contender struct {
 	client *Client
 	terms  terms
-	// hasID says whether the key or the value contains a random id, which nobody else uses.
-	hasID bool
 }
 
 // attempt fails with ErrLockTaken if someone else holds the key, or unless the contender is first in line.
@@ -94,7 +94,7 @@ func (c contender) attempt(ctx context.Context, isFirst bool) (*lease, error) {
 		return nil, lockTaken("someone else is next in line for the lock %.64q", c.terms.key)
 	case err != nil:
 		return nil, err
-	case c.hasID && string(record.Value) == c.terms.value:
+	case c.terms.hasID && string(record.Value) == c.terms.value:
 		// An earlier attempt has succeeded, and the nodes had forgotten its request id before it could find out.
 		return c.start(ctx, byAdoption(Outcome{ETag: record.ETag, Revision: record.CreateRevision}))
 	case record.TTL == 0:
@@ -143,11 +143,14 @@ func (l *Lock) Condition() Condition {
 
 // Unlock releases the lock. It fails with [ErrLockLost] if the lock was lost before. You can call it more than once.
 //
-// If the context ends first, or has ended already, the release continues in the background.
+// If the context ends first, or has ended already, the release continues in the background, and [Client.Close] waits
+// for it.
 func (l *Lock) Unlock(ctx context.Context) error {
-	err := l.lease.release(ctx)
-	if l.lease.hold.lossCount() > 0 || errors.Is(err, ErrConditionFailed) {
-		return newError(ErrLockLost, transport.PreconditionFailed, "the lock %.64q was lost before its release", l.lease.key)
+	// After a loss, the key is about to expire, so its deletion is not worth waiting for.
+	if l.lease.giveUp(); l.lease.hold.lossCount() == 0 {
+		if err := l.lease.release(ctx); !errors.Is(err, ErrConditionFailed) {
+			return err
+		}
 	}
-	return err
+	return newError(ErrLockLost, transport.PreconditionFailed, "the lock %.64q was lost before its release", l.lease.key)
 }

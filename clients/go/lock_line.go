@@ -66,6 +66,10 @@ func (w *waiter) arrive(ctx context.Context) (*lease, error) {
 
 func (w *waiter) acquire(ctx context.Context) (*lease, error) {
 	lock, err := w.arrive(ctx)
+	if !w.client.pool.HasCluster() {
+		// A wrong address or CA must not look like a long wait.
+		return lock, err
+	}
 	for err != nil && ctx.Err() == nil && (errors.Is(err, ErrLockTaken) || isTemporary(err)) {
 		previous := err
 		if errors.Is(err, ErrLockTaken) {
@@ -121,9 +125,9 @@ func (w *waiter) join(ctx context.Context) error {
 		return nil
 	}
 	// A ticket protects nothing, so it keeps its place during an outage.
-	t := terms{key: w.line + w.id, ttl: min(w.terms.ttl, maxTicketTTL), recovery: byRenewal}
+	t := terms{key: w.line + w.id, ttl: min(w.terms.ttl, maxTicketTTL), recovery: byRenewal, hasID: true}
 	var err error
-	w.ticket, err = contender{client: w.client, terms: t, hasID: true}.attempt(ctx, true)
+	w.ticket, err = contender{client: w.client, terms: t}.attempt(ctx, true)
 	if errors.Is(err, ErrLockTaken) || reasonOf(err) == transport.ClusterRefused {
 		// Writes are too slow to keep a ticket, but may be fast enough for the lock.
 		return nil

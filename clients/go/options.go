@@ -27,6 +27,7 @@ const (
 	ofReverse
 	ofChangesOnly
 	ofTouches
+	ofSynced
 	ofPosition
 	ofValue
 )
@@ -148,6 +149,12 @@ func WithChangesOnly() Option {
 // WithTouches makes a watch include changes of the time to live.
 func WithTouches() Option {
 	return Option{name: "WithTouches", subject: ofTouches}
+}
+
+// WithSynced makes a watch report [EventSynced] whenever it has caught up: after the present records, also those of a reset,
+// and after it has resumed.
+func WithSynced() Option {
+	return Option{name: "WithSynced", subject: ofSynced}
 }
 
 // WithPosition continues from the [Watcher.Position] of an earlier watch. An empty position starts a new watch.

@@ -5,6 +5,7 @@ import (
 	"context"
 	"iter"
 	"math"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -23,8 +24,8 @@ const maxUnread = 200 * time.Millisecond
 // options are [WithLimit], [WithKeysOnly], [WithReverse] and [WithStale].
 //
 // If a node fails, the scan continues on another. It is no snapshot: it may or may not show the writes that happen
-// meanwhile. The context limits the whole scan, and [Config.Timeout] each wait for records. The body of the loop can
-// take as long as it likes.
+// meanwhile. The context limits the whole scan, and [Config.Timeout] each wait for records; if a node hangs, the
+// others get that time again. The body of the loop can take as long as it likes.
 //
 // A stale scan returns the records of all partitions that it can read, and then an error that names the others.
 func (c *Client) Scan(ctx context.Context, keys Keys, opts ...Option) iter.Seq2[Record, error] {
@@ -55,9 +56,15 @@ type scan struct {
 	stream *transport.Stream
 	// hasDelivered says whether a message has arrived on the stream.
 	hasDelivered bool
+	// hasAlternative says whether another node was healthy when the last stream ended.
+	hasAlternative bool
 }
 
 func (c *Client) newScan(ctx context.Context, keys Keys, o options) *scan {
+	if len(keys.end) > maxKeyBytes {
+		// A scan does not accept the successor of the longest key. No key is between that and this end.
+		keys.end = Prefix(keys.end[:maxKeyBytes]).end
+	}
 	request := &v1.ScanRequest{
 		Start:       []byte(keys.start),
 		End:         []byte(keys.end),
@@ -127,6 +134,7 @@ func (s *scan) nextPage() (*v1.ScanResponse, *transport.Error) {
 	// Each node that can't read all partitions reports the missing ones.
 	var fewestMissing []uint32
 	reports := 0
+	hasLeftSilentNode := false
 	for {
 		page, err := s.receive(deadline)
 		if page != nil || err != nil && !transport.IsTemporary(err.Reason) {
@@ -135,7 +143,12 @@ func (s *scan) nextPage() (*v1.ScanResponse, *transport.Error) {
 		if err == nil {
 			continue
 		}
-		if missing := missingPartitions(err); missing != nil {
+		// A node that hangs looks like a slow page, so it uses up the timeout.
+		if err.IsTimeout() && err.Cause == nil && !hasLeftSilentNode && s.hasAlternative {
+			hasLeftSilentNode = true
+			deadline = time.Now().Add(s.client.timeout)
+		}
+		if missing := s.newMissingPartitions(err); missing != nil {
 			reports++
 			if fewestMissing == nil || len(missing) < len(fewestMissing) {
 				fewestMissing = missing
@@ -174,14 +187,16 @@ func (s *scan) receive(deadline time.Time) (*v1.ScanResponse, *transport.Error) 
 		s.hasDelivered = true
 		return page, nil
 	}
+	s.hasAlternative = s.stream.HasAlternative()
 	s.closeStream()
 	return nil, err
 }
 
-func missingPartitions(err *transport.Error) []uint32 {
+// newMissingPartitions returns the partitions that an error names, except for those that the scan already skips.
+func (s *scan) newMissingPartitions(err *transport.Error) []uint32 {
 	var missing []uint32
 	for text := range strings.SplitSeq(err.Metadata["missing_partitions"], ",") {
-		if number, err := strconv.ParseUint(text, 10, 32); err == nil {
+		if number, err := strconv.ParseUint(text, 10, 32); err == nil && !slices.Contains(s.request.SkipPartitions, uint32(number)) {
 			missing = append(missing, uint32(number))
 		}
 	}

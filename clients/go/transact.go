@@ -2,6 +2,7 @@ package rushkv
 
 import (
 	"context"
+	"slices"
 	"sync"
 	"time"
 
@@ -20,9 +21,11 @@ const (
 // changed by then, it runs again, so it should have no other effects. If it returns an error, nothing is written, and
 // Transact returns that error.
 //
-// The error is [ErrConditionFailed] if others kept changing the keys until the deadline.
+// The error is [ErrConditionFailed] if others kept changing the keys until the deadline, which covers all runs.
 func (c *Client) Transact(ctx context.Context, body func(tx *Tx) error) error {
-	deadline := c.pool.Deadline(ctx)
+	ctx, cancel := c.limit(ctx)
+	defer cancel()
+	deadline, _ := ctx.Deadline()
 	pauses := transport.NewBackoff(firstConflictPause, maxConflictPause)
 	for {
 		tx := &Tx{txn: c.Txn(ctx)}
@@ -31,7 +34,7 @@ func (c *Client) Transact(ctx context.Context, body func(tx *Tx) error) error {
 		}
 		if pause := pauses.NextBackOff(); time.Until(deadline) < pause || !transport.Sleep(ctx, pause) {
 			err := conflict()
-			err.cause = ctx.Err()
+			err.cause = transport.ErrorOf(ctx)
 			return err
 		}
 	}
@@ -47,11 +50,13 @@ func conflict() *Error {
 // If a read fails, return its error. The function then runs again if the cause is a conflict.
 type Tx struct {
 	mu sync.Mutex
-	// txn has one condition for each read.
-	txn         Txn
+	// txn has one condition for each read, and the required ones.
+	txn Txn
+	// required contains the positions of the conditions from Require.
+	required    []int
 	writes      []Op
 	hasConflict bool
-	// failure is the first read that has failed for another reason. The function can't know what it would have found.
+	// failure is any other error of a read or of the commit. It stands even if the function ignores it.
 	failure error
 }
 
@@ -87,6 +92,15 @@ func (tx *Tx) Scan(keys Keys, limit int) ([]Record, error) {
 		}
 		return unchanged(keys, len(found), newest)
 	})
+}
+
+// Require makes the transaction depend on a condition, such as [Lock.Condition]. If it does not hold, the function does not
+// run again, and [Client.Transact] fails with [ErrConditionFailed].
+func (tx *Tx) Require(condition Condition) {
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	tx.required = append(tx.required, len(tx.txn.conditions))
+	tx.txn = tx.txn.If(condition)
 }
 
 // Put sets a key at the end of the transaction, with the options of [Client.Put].
@@ -129,37 +143,46 @@ func (tx *Tx) read(keys Keys, op Op, conditionFor func([]Record) Condition) ([]R
 			tx.failure = invalid("the transaction has written %.64q; read it first", write.key)
 		}
 	}
-	if tx.failure == nil && !tx.hasConflict {
-		response, err := tx.txn.Then(op).Commit()
-		if err == nil && response.Succeeded && response.ResultsLost {
-			err = newError(ErrUnavailable, transport.Internal, "invalid response: a read has no result")
-		}
-		if err == nil && response.Succeeded {
-			found := response.Results[0].Records
-			tx.txn = tx.txn.If(conditionFor(found))
-			return found, nil
-		}
-		tx.failure = err
-		tx.hasConflict = err == nil
-	}
-	if tx.hasConflict {
+	switch results := tx.send(op); {
+	case tx.hasConflict:
 		return nil, conflict()
+	case tx.failure != nil:
+		return nil, tx.failure
+	case len(results) == 0:
+		tx.failure = newError(ErrUnavailable, transport.Internal, "invalid response: a read has no result")
+		return nil, tx.failure
+	default:
+		tx.txn = tx.txn.If(conditionFor(results[0].Records))
+		return results[0].Records, nil
 	}
-	return nil, tx.failure
+}
+
+// send runs operations under all conditions, unless the run has failed. It records why it fails.
+func (tx *Tx) send(ops ...Op) []OpResult {
+	if tx.failure != nil || tx.hasConflict {
+		return nil
+	}
+	response, err := tx.txn.Then(ops...).Commit()
+	switch {
+	case err != nil || response.Succeeded:
+		tx.failure = err
+	case slices.Contains(tx.required, response.FailedCondition):
+		tx.failure = newError(ErrConditionFailed, transport.PreconditionFailed, "a required condition does not hold; nothing was written")
+	default:
+		tx.hasConflict = true
+	}
+	return response.Results
 }
 
 // finish commits the writes, unless the function has failed. The result is not final after a conflict.
 func (tx *Tx) finish(errOfBody error) (isFinal bool, err error) {
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
-	switch {
-	case tx.hasConflict:
-		return false, nil
-	case errOfBody != nil:
-		return true, errOfBody
-	case tx.failure != nil || len(tx.writes) == 0:
-		return true, tx.failure
+	if errOfBody == nil && len(tx.writes)+len(tx.required) > 0 {
+		tx.send(tx.writes...)
 	}
-	response, err := tx.txn.Then(tx.writes...).Commit()
-	return err != nil || response.Succeeded, err
+	if errOfBody != nil {
+		return !tx.hasConflict, errOfBody
+	}
+	return !tx.hasConflict, tx.failure
 }

@@ -8,7 +8,7 @@ import (
 	v1 "github.com/rushkv/rushkv/clients/go/rushkvv1"
 )
 
-// Condition is a condition of a transaction. A touch breaks none.
+// Condition is a condition of a transaction. A change of the time to live affects none.
 type Condition struct {
 	message *v1.Condition
 	err     error
@@ -39,7 +39,8 @@ func HasETag(key, etag string) Condition {
 	return newCondition(key, &v1.Condition{Test: &v1.Condition_Etag{Etag: etag}}, checkETag(etag))
 }
 
-// HasCreateRevision holds if the key was created at this revision. For a lock, that is the fencing token of its holder.
+// HasCreateRevision holds if the key was created at this revision, or if that is 0 and the key does not exist. For a
+// lock, the revision is the fencing token of its holder.
 func HasCreateRevision(key string, revision uint64) Condition {
 	return newCondition(key, &v1.Condition{Test: &v1.Condition_CreateRevision{CreateRevision: revision}}, nil)
 }

@@ -24,6 +24,8 @@ const (
 	EventExpire = EventKind(v1.EventKind_EVENT_KIND_EXPIRE)
 	// EventTouch means that only the time to live has changed. The record has no value.
 	EventTouch = EventKind(v1.EventKind_EVENT_KIND_TOUCH)
+	// EventSynced has no record, and needs [WithSynced].
+	EventSynced EventKind = -1
 )
 
 func (k EventKind) String() string {
@@ -36,6 +38,8 @@ func (k EventKind) String() string {
 		return "expire"
 	case EventTouch:
 		return "touch"
+	case EventSynced:
+		return "synced"
 	}
 	return "EventKind(" + strconv.Itoa(int(k)) + ")"
 }
@@ -51,7 +55,8 @@ type Event struct {
 
 // Watcher is the result of [Client.Watch]. Only one goroutine at a time may use it, but any can close it.
 type Watcher struct {
-	feed *feed
+	feed          *feed
+	reportsSynced bool
 	// first is the update that has completed the start, until it is read.
 	first *update
 
@@ -67,13 +72,15 @@ type Watcher struct {
 }
 
 // Watch returns the present records of some keys, and then each change once. Changes to keys with the same tag are in
-// order. If a node fails, the watch resumes without a gap. The options are [WithChangesOnly], [WithKeysOnly], [WithTouches]
-// and [WithPosition].
+// order. If a node fails, the watch resumes without a gap. The options are [WithChangesOnly], [WithKeysOnly], [WithTouches],
+// [WithSynced] and [WithPosition].
 //
-// The watch has started when this returns, within [Config.Timeout], so it misses no later write. It lasts until the context
-// ends or you close it. If you only need the current values, use [Client.LiveMap].
+// The watch has started when this returns, within [Config.Timeout], so it misses no later write. While the present
+// records arrive, it may only show the result of several changes to a key.
+//
+// It lasts until the context ends or you close it. If you only need the current values, use [Client.LiveMap].
 func (c *Client) Watch(ctx context.Context, keys Keys, opts ...Option) (*Watcher, error) {
-	o, err := collect("Watch", opts, ofChangesOnly|ofKeysOnly|ofTouches|ofPosition)
+	o, err := collect("Watch", opts, ofChangesOnly|ofKeysOnly|ofTouches|ofSynced|ofPosition)
 	if err != nil {
 		return nil, err
 	}
@@ -81,7 +88,7 @@ func (c *Client) Watch(ctx context.Context, keys Keys, opts ...Option) (*Watcher
 	if err != nil {
 		return nil, err
 	}
-	w := &Watcher{feed: f, position: o.position}
+	w := &Watcher{feed: f, reportsSynced: o.has(ofSynced), position: o.position}
 	// Otherwise, the present records or the position cover the time until the node has reached all partitions.
 	needsSync := o.has(ofChangesOnly) && len(o.position) == 0
 	if err := w.awaitStart(needsSync); err != nil {
@@ -109,6 +116,7 @@ func (w *Watcher) awaitStart(needsSync bool) error {
 			case u.kind == synced:
 				// The earlier changes were made before the watch has started.
 				w.position = u.position
+				w.first = &u
 				return nil
 			}
 		case <-timeout:
@@ -121,13 +129,13 @@ func (w *Watcher) awaitStart(needsSync bool) error {
 //
 // You can keep reading after two other errors:
 //   - [ErrWatchReset]: the cluster no longer has the changes that the watch has missed. Forget all records, because the
-//     present ones follow.
+//     present ones follow. With [WithChangesOnly], read them again yourself; the watch has every change from now on.
 //   - [ErrUnavailable]: the watch could not resume for [Config.Timeout], and at least 5 seconds. It keeps trying, and misses
 //     nothing.
 //
 // All others have ended the watch, such as [ErrAccessDenied] and [ErrClosed]. Next then keeps returning that error.
 func (w *Watcher) Next(ctx context.Context) (Event, error) {
-	if err := ctx.Err(); err != nil {
+	if err := transport.ErrorOf(ctx); err != nil {
 		return Event{}, err
 	}
 	if w.feed.ctx.Err() != nil {
@@ -170,7 +178,7 @@ func (w *Watcher) nextUpdate(ctx context.Context) (update, error) {
 		w.outageDue = time.Now().Add(w.feed.client.patience())
 		return update{}, lostContact(w.outage)
 	case <-ctx.Done():
-		return update{}, ctx.Err()
+		return update{}, transport.ErrorOf(ctx)
 	}
 }
 
@@ -202,6 +210,10 @@ func (w *Watcher) apply(u update) error {
 		w.outageDue = time.Now().Add(w.feed.client.patience())
 	case synced:
 		w.outage = nil
+		if w.reportsSynced {
+			w.events = []Event{{Kind: EventSynced}}
+			w.positionAfterEvents = u.position
+		}
 	case reset:
 		w.outage = nil
 		const message = "the watch has missed changes that the cluster no longer has; forget all records"

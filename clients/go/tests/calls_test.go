@@ -158,13 +158,32 @@ func TestAnEndedContextShowsWhetherTheWriteWasSent(t *testing.T) {
 	must(kv.Put(t.Context(), "k", "old"))
 	cancelled, cancel := context.WithCancel(t.Context())
 	cancel()
-	wantError(t, errOf(kv.Put(cancelled, "k", "never")), rushkv.ErrUnavailable, context.Canceled)
+	wantError(t, errOf(kv.Put(cancelled, "k", "never")), context.Canceled)
 
+	// After the first timeout, a client opens a new connection, on which it can send nothing.
+	other := connect(t, cluster.URL(), patience)
+	must(other.Put(t.Context(), "k", "old"))
 	wantError(t, cluster.Nodes[0].Pause(), nil)
-	short, cancel := context.WithTimeout(t.Context(), time.Second)
-	defer cancel()
-	wantError(t, errOf(kv.Put(short, "k", "maybe")), rushkv.ErrOutcomeUnknown, context.DeadlineExceeded)
-	shorter, cancel := context.WithTimeout(t.Context(), 500*time.Millisecond)
-	defer cancel()
-	wantError(t, errOf(kv.Batch(shorter, rushkv.OpPut("k", "maybe"))), rushkv.ErrBatchFailed, rushkv.ErrOutcomeUnknown)
+	wantError(t, errOf(kv.Put(within(t, time.Second), "k", "maybe")), rushkv.ErrOutcomeUnknown, context.DeadlineExceeded)
+	wantError(t, errOf(other.Batch(within(t, time.Second), rushkv.OpPut("k", "maybe"))), rushkv.ErrBatchFailed, rushkv.ErrOutcomeUnknown)
+}
+
+func TestTheLongestKeyCanBeScanned(t *testing.T) {
+	_, kv := startAndConnect(t, 1)
+	key := strings.Repeat("k", 4096)
+	must(kv.Batch(t.Context(), rushkv.OpPut(key, ""), rushkv.OpPut(key[1:]+"l", "")))
+	if found := keysOf(t, kv, rushkv.Key(key)); !slices.Equal(found, []string{key}) {
+		t.Errorf("the scan has returned %d keys", len(found))
+	}
+}
+
+func TestNoOutputContainsAToken(t *testing.T) {
+	digits := strings.Repeat("c0ffee12", 8)
+	token := "rushkv-token-" + digits
+	for _, config := range []rushkv.Config{{URL: digits}, {URL: "db1", CAFile: token}, {URL: "rushkv://" + token + "@", Token: token}} {
+		output := fmt.Sprintf("%v %+v %#v %v", config, &config, config, errOf(rushkv.New(config)))
+		if strings.Contains(output, digits[:8]) {
+			t.Error(output)
+		}
+	}
 }

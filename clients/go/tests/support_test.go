@@ -2,6 +2,7 @@
 package tests
 
 import (
+	"context"
 	"errors"
 	"testing"
 	"time"
@@ -33,6 +34,12 @@ func connect(t *testing.T, url string, timeout time.Duration) *rushkv.Client {
 func startAndConnect(t *testing.T, size int) (*testcluster.Cluster, *rushkv.Client) {
 	cluster := startCluster(t, size)
 	return cluster, connect(t, cluster.URL(), patience)
+}
+
+func within(t *testing.T, timeout time.Duration) context.Context {
+	ctx, cancel := context.WithTimeout(t.Context(), timeout)
+	t.Cleanup(cancel)
+	return ctx
 }
 
 // must panics, because it has no test to fail. The cleanup of the test still runs.

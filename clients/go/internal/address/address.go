@@ -26,6 +26,8 @@ var (
 	hostName = regexp.MustCompile(`^(\w[\w-]{0,62}\.)*\w[\w-]{0,62}\.?$`)
 	// No host name ends with a number, so such a host is a mistyped IPv4 address.
 	endsWithNumber = regexp.MustCompile(`(^|\.)\d+\.?$`)
+	onlyPort       = regexp.MustCompile(`^:\d+$`)
+	secretDigits   = regexp.MustCompile(`[[:xdigit:]]{24,}`)
 )
 
 // Cluster says how to connect to a cluster.
@@ -50,10 +52,13 @@ func Parse(text string) (Cluster, error) {
 	for part := range strings.SplitSeq(text, ",") {
 		address := strings.TrimSpace(part)
 		if !IsSocket(address) {
+			if onlyPort.MatchString(address) {
+				address = "localhost" + address
+			}
 			var ok bool
 			if address, ok = Normalize(address); !ok {
 				const hint = "use host:port, unix:/path, or a URL that starts with " + scheme
-				return Cluster{}, fmt.Errorf("%.64q is not an address; %s", part, hint)
+				return Cluster{}, fmt.Errorf("%.64q is not an address; %s", Redact(part), hint)
 			}
 		}
 		cluster.Addresses = append(cluster.Addresses, address)
@@ -92,6 +97,11 @@ func parseURL(text string) (Cluster, error) {
 		cluster.Addresses = append(cluster.Addresses, address)
 	}
 	return cluster, nil
+}
+
+// Redact hides whatever could be a token, because people paste tokens into any setting by mistake.
+func Redact(text string) string {
+	return secretDigits.ReplaceAllString(text, "***")
 }
 
 // CheckToken returns an error if the text is not a token.

@@ -44,12 +44,8 @@ func TestURLsAreReadAsInTheVectorsForAllLibraries(t *testing.T) {
 }
 
 func TestAddressesWithoutAURLUseNoTLS(t *testing.T) {
-	cluster, err := Parse("db1, [::1]:9000,unix:/run/a@b.sock")
-	if err == nil {
-		t.Errorf("a user outside a URL was accepted: %v", cluster)
-	}
-	cluster, err = Parse("db1, [::1]:9000,unix:/run/admin.sock")
-	want := []string{"db1:8080", "[::1]:9000", "unix:/run/admin.sock"}
+	cluster, err := Parse("db1, [::1]:9000,:81,unix:/run/admin.sock")
+	want := []string{"db1:8080", "[::1]:9000", "localhost:81", "unix:/run/admin.sock"}
 	if err != nil || cluster.UsesTLS || !slices.Equal(cluster.Addresses, want) {
 		t.Errorf("got %v, %v", cluster, err)
 	}

@@ -2,6 +2,7 @@ package transport
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"strings"
 	"time"
@@ -49,6 +50,8 @@ type attempt struct {
 	cluster  *cluster
 	started  time.Time
 	deadline time.Time
+	// responses is the node's count when the attempt started.
+	responses uint64
 }
 
 // Deadline returns when a call that starts now has to end.
@@ -72,7 +75,8 @@ func (c *call) next(to route) (attempt, *Error) {
 		}
 		if n := c.choose(own, to); n != nil {
 			now := time.Now()
-			return attempt{route: to, node: n, cluster: own, started: now, deadline: now.Add(c.timeFor(n, now))}, nil
+			deadline := now.Add(c.timeFor(n, now))
+			return attempt{route: to, node: n, cluster: own, started: now, deadline: deadline, responses: n.responses.Load()}, nil
 		}
 		// No node has served the call, so the cluster may have been replaced, or have new addresses.
 		c.pool.discover()
@@ -105,7 +109,7 @@ func (c *call) interruption() error {
 	case c.pool.ctx.Err() != nil:
 		return ErrClosed
 	case c.ctx.Err() != nil:
-		return c.ctx.Err()
+		return ErrorOf(c.ctx)
 	case time.Until(c.deadline) <= 0:
 		return context.DeadlineExceeded
 	}
@@ -116,8 +120,8 @@ func (c *call) giveUp(cause error) *Error {
 	switch {
 	case cause == ErrClosed:
 		return &Error{Reason: Unavailable, Message: "the client is closed", Cause: cause}
-	case cause == context.Canceled && (c.failure == nil || c.failure.isTimeout()):
-		return &Error{Reason: Unavailable, Message: "the call was cancelled", Cause: cause}
+	case errors.Is(cause, context.Canceled) && (c.failure == nil || c.failure.IsTimeout()):
+		return &Error{Reason: Unavailable, Message: cause.Error(), Cause: cause}
 	case c.failure == nil:
 		message := strings.Join(c.pool.config.Addresses, ",") + ": no response in time"
 		return &Error{Reason: DeadlineExceeded, Message: message, Cause: cause}
@@ -186,9 +190,18 @@ func (c *call) wait(done <-chan struct{}, until time.Time) bool {
 func (c *call) observe(a attempt, forwarded hint, err *Error) {
 	switch {
 	case err == nil || err.isResponse:
+		a.node.responses.Add(1)
 		a.node.setHealthy(err == nil || err.Reason != ShuttingDown && err.Reason != WrongCluster)
-	case !err.isTimeout() || time.Since(a.started) >= minAttempt:
+		if err == nil {
+			a.cluster.recordResponse()
+		}
+	case !err.IsTimeout():
 		a.node.setHealthy(false)
+	case time.Since(a.started) >= minAttempt:
+		a.node.setHealthy(false)
+		if a.node.responses.Load() == a.responses {
+			a.node.reconnect()
+		}
 	case c.ctx.Err() != context.Canceled:
 		// A very short deadline can expire even though the node is healthy.
 		a.node.check()
@@ -220,7 +233,7 @@ func (c *call) tryElsewhere(a attempt, err *Error) {
 }
 
 func (c *call) record(err *Error) {
-	if c.failure == nil || !err.isTimeout() {
+	if c.failure == nil || !err.IsTimeout() {
 		c.failure = err
 	}
 }

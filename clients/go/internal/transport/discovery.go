@@ -69,14 +69,13 @@ func (p *Pool) chooseCluster() *Error {
 	own := p.cluster.Load()
 	clusters, failure := p.identifyAll(own)
 	if own != nil && clusters[own.id] != nil {
-		p.discovery.successor = ""
 		return nil
 	}
 	if len(clusters) > 1 {
 		return severalClusters(clusters)
 	}
 	for id, members := range clusters {
-		if own == nil || p.discovery.hasPassedProbation(id) {
+		if own == nil || p.discovery.hasPassedProbation(id, own) {
 			p.adopt(id, members)
 		}
 		return nil
@@ -110,7 +109,7 @@ func (p *Pool) identifyAll(own *cluster) (map[string][]*node, *Error) {
 		select {
 		case r := <-responses:
 			if r.err != nil {
-				if failure == nil || r.err.isResponse || failure.isTimeout() {
+				if failure == nil || r.err.isResponse || failure.IsTimeout() {
 					failure = r.err
 				}
 			} else {
@@ -132,8 +131,8 @@ func (p *Pool) identifyAll(own *cluster) (map[string][]*node, *Error) {
 	return clusters, failure
 }
 
-func (d *discovery) hasPassedProbation(id string) bool {
-	if d.successor != id {
+func (d *discovery) hasPassedProbation(id string, own *cluster) bool {
+	if own.hasResponded.Swap(false) || d.successor != id {
 		d.successor = id
 		d.successorSince = time.Now()
 	}

@@ -1,8 +1,10 @@
 package transport
 
 import (
+	"context"
 	"errors"
 	"fmt"
+	"regexp"
 	"strings"
 
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
@@ -28,12 +30,24 @@ const (
 	DeadlineExceeded   = "DEADLINE_EXCEEDED"
 	OutcomeUnknown     = "OUTCOME_UNKNOWN"
 	RequestForgotten   = "REQUEST_FORGOTTEN"
-	Unimplemented      = "UNIMPLEMENTED"
 	Internal           = "INTERNAL"
 )
 
 // ErrClosed is the cause of the errors after Close.
 var ErrClosed = errors.New("closed")
+
+// ErrorOf returns the error of a context together with its cause, such as the loss of a lock. It is nil until the context
+// has ended.
+func ErrorOf(ctx context.Context) error {
+	err := ctx.Err()
+	if err == nil {
+		return nil
+	}
+	if cause := context.Cause(ctx); !errors.Is(cause, err) {
+		return fmt.Errorf("%w: %w", err, cause)
+	}
+	return context.Cause(ctx)
+}
 
 // Error describes a failed attempt or call. Calls can share one, so it is never modified.
 type Error struct {
@@ -72,8 +86,8 @@ func (e Error) withCause(cause error) *Error {
 	return &e
 }
 
-// isTimeout reports whether the error only says that time has run out.
-func (e *Error) isTimeout() bool {
+// IsTimeout reports whether the error only says that time has run out.
+func (e *Error) IsTimeout() bool {
 	return e.Reason == DeadlineExceeded && !e.isResponse
 }
 
@@ -102,20 +116,19 @@ func errorOfStatus(n *node, err error, wasSent bool) *Error {
 		}
 	}
 
-	// The status comes from gRPC, a proxy or another server, so its code says nothing about the outcome of a write.
-	reason, message := Unavailable, "the node can't be reached: "+s.Message()+hintForTLS(s.Message())
+	// The status comes from gRPC, a proxy or another server. Its code says nothing about the outcome of a write, or about
+	// the other nodes.
+	message := "the response is not from RushKV: " + s.Code().String() + ": " + s.Message()
 	switch s.Code() {
 	case codes.DeadlineExceeded, codes.Canceled:
 		return noResponse(n, wasSent)
-	case codes.Unauthenticated:
-		reason, message = Unauthenticated, s.Message()
-	case codes.PermissionDenied:
-		reason, message = PermissionDenied, s.Message()
-	case codes.Unimplemented:
-		reason, message = Unimplemented, "the server does not support this call; check that it is RushKV: "+s.Message()
+	case codes.Unavailable:
+		message = "the node can't be reached: " + wrapperOfGRPC.ReplaceAllString(s.Message(), "$1") + hintForTLS(s.Message())
 	}
-	return &Error{Reason: reason, Message: n.address + ": " + message, MayHaveHappened: wasSent}
+	return &Error{Reason: Unavailable, Message: n.address + ": " + message, MayHaveHappened: wasSent}
 }
+
+var wrapperOfGRPC = regexp.MustCompile(`^connection error: desc = "(?:transport: )?(?:Error while dialing: )?(.*)"$`)
 
 // hintForTLS recognizes that only one side uses TLS. gRPC only passes on the text of such errors.
 func hintForTLS(message string) string {

@@ -2,6 +2,7 @@ package transport
 
 import (
 	"context"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -20,6 +21,9 @@ const (
 
 	// maxLongStreams limits the scans and watches on a connection. A node allows 1024 streams, which calls need too.
 	maxLongStreams = 256
+
+	// retirement is how long a connection stays open after it was replaced. No call lasts longer.
+	retirement = time.Minute
 )
 
 // node is an endpoint with its connections and its health.
@@ -32,11 +36,15 @@ type node struct {
 
 	// Calls skip a node until it has passed a check.
 	isHealthy atomic.Bool
+	// responses counts the attempts that the node has answered.
+	responses atomic.Uint64
 
 	mu       sync.Mutex
 	isClosed bool
 	// Calls use the first connection. The others are only for scans and watches.
 	connections []*connection
+	// retired contains the connections before the last reconnect, until they are closed.
+	retired     []*connection
 	isChecking  bool
 	nextCheck   time.Time
 	checkPauses Backoff
@@ -81,8 +89,34 @@ func (n *node) close() {
 	n.mu.Lock()
 	n.isClosed = true
 	n.isHealthy.Store(false)
-	connections := n.connections
+	connections := slices.Concat(n.connections, n.retired)
 	n.mu.Unlock()
+	closeAll(connections)
+}
+
+// reconnect makes further calls use new connections, because the present ones are silent. A firewall may have dropped them,
+// and keepalive pings would notice that too late to renew a lock. The old ones may just be slow, so their calls continue.
+func (n *node) reconnect() {
+	n.mu.Lock()
+	retired := n.connections
+	if n.retired != nil || retired == nil {
+		n.mu.Unlock()
+		return
+	}
+	n.retired, n.connections = retired, nil
+	n.mu.Unlock()
+
+	n.pipelines.abandon()
+	n.pool.Go(func() {
+		Sleep(n.pool.ctx, retirement)
+		closeAll(retired)
+		n.mu.Lock()
+		defer n.mu.Unlock()
+		n.retired = nil
+	})
+}
+
+func closeAll(connections []*connection) {
 	for _, c := range connections {
 		// This only fails if the connection is closed already.
 		_ = c.Close()
@@ -126,6 +160,9 @@ func (n *node) identify() (string, *Error) {
 	}
 	if response.ClusterId == "" {
 		return "", &Error{Reason: Unavailable, Message: n.address + ": the node has no cluster yet", isResponse: true}
+	}
+	if own := n.pool.cluster.Load(); own != nil && own.id == response.ClusterId {
+		own.recordResponse()
 	}
 	return response.ClusterId, nil
 }

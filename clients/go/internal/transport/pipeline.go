@@ -113,11 +113,20 @@ func (ps *pipelines) get(n *node, to *cluster) *pipeline {
 			pause := p.run(ctx)
 			ps.mu.Lock()
 			defer ps.mu.Unlock()
-			ps.current = nil
-			ps.nextOpen = time.Now().Add(pause)
+			if ps.current == p {
+				ps.current = nil
+				ps.nextOpen = time.Now().Add(pause)
+			}
 		})
 	}
 	return nil
+}
+
+// abandon leaves the current pipeline to end with its connection.
+func (ps *pipelines) abandon() {
+	ps.mu.Lock()
+	defer ps.mu.Unlock()
+	ps.current = nil
 }
 
 // start queues a call. It returns nil if the pipeline can't take it.

@@ -96,6 +96,11 @@ func (p *Pool) Close() {
 	p.tasks.Wait()
 }
 
+// HasCluster reports whether a discovery has ever succeeded.
+func (p *Pool) HasCluster() bool {
+	return p.cluster.Load() != nil
+}
+
 // Size returns the number of known nodes.
 func (p *Pool) Size() int {
 	return len(p.all())

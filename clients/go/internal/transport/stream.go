@@ -59,7 +59,9 @@ func (s *Stream) start(c *connection, method string, request proto.Message) erro
 	}
 	if header, _ := s.stream.Header(); header == nil {
 		// The stream has ended without any message, so this only returns its status.
-		return s.stream.RecvMsg(nil)
+		if err := s.stream.RecvMsg(nil); err != io.EOF {
+			return err
+		}
 	}
 	return nil
 }
@@ -81,8 +83,13 @@ func (s *Stream) Receive(message proto.Message, timeout time.Duration) (bool, *E
 	if !isAbandoned {
 		s.node.pool.avoid(s.node)
 		if !failure.isResponse {
-			s.node.check()
+			s.node.setHealthy(false)
 		}
 	}
 	return false, failure
+}
+
+// HasAlternative reports whether another node is healthy.
+func (s *Stream) HasAlternative() bool {
+	return s.node.pool.pick([]*node{s.node}) != nil
 }

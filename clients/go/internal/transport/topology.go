@@ -11,8 +11,8 @@ import (
 const (
 	// topologyTimeout limits the wait for the first message of a stream.
 	topologyTimeout = 3 * time.Second
-	// Forever is the timeout for streams that should not end. It is the longest that nodes accept.
-	Forever = 365 * 24 * time.Hour
+	// forever is the timeout of a stream. Without one, a node would end it much sooner.
+	forever = 365 * 24 * time.Hour
 
 	// The first and the longest pause between two streams. For each stream, a node has to contact all others.
 	firstTopologyPause = time.Second
@@ -50,7 +50,7 @@ func (p *Pool) followTopology() {
 // followAt reads the stream of one node until it breaks, or until another node turns out to know a newer topology.
 func (p *Pool) followAt(source *node) (better *node, hasWorked bool) {
 	own := p.cluster.Load()
-	ctx, cancel := context.WithTimeout(p.ctx, Forever)
+	ctx, cancel := context.WithTimeout(p.ctx, forever)
 	defer cancel()
 	stream, err := source.open(ctx, own, v1.Cluster_WatchTopology_FullMethodName, &v1.WatchTopologyRequest{}, topologyTimeout)
 	if err != nil {
@@ -63,7 +63,7 @@ func (p *Pool) followAt(source *node) (better *node, hasWorked bool) {
 
 	p.Go(func() {
 		defer cancel()
-		for p.receiveTopology(stream, own, Forever) {
+		for p.receiveTopology(stream, own, forever) {
 		}
 	})
 	for {
@@ -86,6 +86,7 @@ func (p *Pool) receiveTopology(stream *Stream, own *cluster, timeout time.Durati
 	if ok, _ := stream.Receive(&topology, timeout); !ok || topology.ClusterId != own.id || p.cluster.Load() != own {
 		return false
 	}
+	own.recordResponse()
 	if topology.Epoch < own.epoch.Load() {
 		return true
 	}

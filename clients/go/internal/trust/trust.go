@@ -70,6 +70,9 @@ func (a *Authorities) verify(host string, chain []*x509.Certificate) error {
 
 	_, err := leaf.Verify(options)
 	if _, ok := errors.AsType[x509.UnknownAuthorityError](err); ok {
+		if options.Roots == nil {
+			return errors.New("the operating system does not trust the certificate; add ?ca=HASH to the URL, or use a CA file")
+		}
 		return errOtherCA
 	}
 	if _, ok := errors.AsType[x509.HostnameError](err); ok {

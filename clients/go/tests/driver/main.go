@@ -31,6 +31,7 @@ type request struct {
 	TTL, Wait                 *seconds
 	CancelAfter               *seconds `json:"cancel_after"`
 	ChangesOnly               bool     `json:"changes_only"`
+	PositionOf                *int     `json:"position_of"`
 	ThenPut                   string   `json:"then_put"`
 }
 
@@ -154,6 +155,10 @@ func (d *driver) watch(ctx context.Context, r request) error {
 	var opts []rushkv.Option
 	if r.ChangesOnly {
 		opts = append(opts, rushkv.WithChangesOnly())
+	}
+	if r.PositionOf != nil {
+		earlier, _ := d.handles.Load(*r.PositionOf)
+		opts = append(opts, rushkv.WithPosition(earlier.(*rushkv.Watcher).Position()))
 	}
 	watcher, err := d.kv.Watch(context.Background(), rushkv.Prefix(r.Prefix), opts...)
 	d.handles.Store(r.Handle, watcher)
