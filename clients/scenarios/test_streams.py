@@ -19,6 +19,28 @@ def test_a_watch_has_started_when_the_call_returns(shared, connect, key, rounds)
         client.call("close", handle=watch)
 
 
+@pytest.mark.parametrize("rounds", [20, pytest.param(200, marks=pytest.mark.slow)])
+def test_a_watch_has_started_again_when_it_reports_a_reset(shared, connect, key, rounds):
+    client = connect(shared.url)
+    # A position of other keys causes a reset.
+    other = client.open("watch", prefix="other", changes_only=True)
+    for number in range(rounds):
+        watch = client.open("watch", prefix=key, changes_only=True, position_of=other, then_put=f"{key}/{number}")
+        assert client.outcome("next", handle=watch) == "reset"
+        assert client.call("next", handle=watch, timeout=10 * SLACK, cancel_after=10 * SLACK)[1] == f"{key}/{number}"
+        client.call("close", handle=watch)
+
+
+@pytest.mark.slow
+def test_a_scan_leaves_a_node_that_hangs(cluster, connect):
+    client = connect(cluster.url_of(0))
+    for number in range(300):
+        client.call("put", key=f"k/{number}", value="x" * 100_000)
+    scan = client.open("scan", prefix="k/", timeout=5 * SLACK)
+    with cluster.frozen(0):
+        assert client.call("finish_scan", handle=scan) == 299
+
+
 @pytest.mark.slow
 def test_a_watch_reports_a_long_outage_and_missed_changes(proxied, connect):
     client = connect(proxied.url)

@@ -37,7 +37,8 @@ async def run(request):
         case "finish_scan", scan:
             return len([None async for _ in scan])
         case "watch", _:
-            handles[handle] = await kv.watch(request["prefix"], changes_only=request.get("changes_only", False))
+            position = handles[request["position_of"]].position if "position_of" in request else b""
+            handles[handle] = await kv.watch(request["prefix"], changes_only=request.get("changes_only", False), position=position)
             if "then_put" in request:
                 await kv.put(request["then_put"], "")
         case "next", watch:

@@ -80,8 +80,13 @@ async fn run(client: &Client, request: &Request, handles: &Handles) -> Result<Va
             return Ok(json!(scan.lock().await.as_mut().try_collect::<Vec<_>>().await?.len()));
         }
         ("watch", _) => {
-            let options =
+            let mut options =
                 WatchOptions { changes_only: request.0["changes_only"] == true, ..WatchOptions::default() };
+            let earlier =
+                request.0["position_of"].as_i64().and_then(|number| handles.lock().get(&number).cloned());
+            if let Some(Handle::Watch(earlier)) = earlier.as_deref() {
+                options.position = earlier.lock().await.position();
+            }
             let watch = client.watch_with(Keys::prefix(request.text("prefix")), options).await?;
             keep(Handle::Watch(Box::new(watch.into())));
             if request.0["then_put"].is_string() {
