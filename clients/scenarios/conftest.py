@@ -19,7 +19,8 @@ def start_driver():
         driver.process.wait()
 
 
-@pytest.fixture(params=DRIVERS)
+# The Python library binds the Rust client, so the quick tests cover that, too.
+@pytest.fixture(params=[pytest.param(name, marks=[pytest.mark.slow] if name == "rust" else []) for name in DRIVERS])
 def connect(request, start_driver):
     """Return a function that starts a client of the library under test."""
     return functools.partial(start_driver, request.param)
