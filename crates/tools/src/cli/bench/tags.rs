@@ -9,11 +9,15 @@ use crate::history::{Report, TagHistory};
 use rushkv_client::error::{Error, Happened, Reason, Result};
 use rushkv_client::{Client, Keys, Update, Watch, WatchOptions, Write};
 use rushkv_protocol::random::Random;
+use rushkv_protocol::rpc::Kind;
+use rushkv_protocol::safe_retries::may_retry;
 
 const TAGS: usize = 3;
 
 /// How long the watcher may take to catch up at the end.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
+
+const START_PAUSE: Duration = Duration::from_millis(100);
 
 pub(super) struct Tags {
     keys: Keys,
@@ -49,22 +53,32 @@ impl Tags {
     /// Watches all tags during `load`. Then resumes the watch, which has to catch up with the last transaction.
     pub async fn watch_during<T>(&self, client: &Client, load: impl Future<Output = T>) -> (T, Result<()>) {
         let mut load = std::pin::pin!(load);
-        let mut watch = match client.watch(self.keys.clone()).await {
-            Ok(watch) => watch,
-            Err(error) => return (load.await, Err(error)),
-        };
+        let mut watch = None;
+        let follow = async { self.record(watch.insert(self.start_watch(client).await?), None).await };
         let result = tokio::select! {
             result = &mut load => result,
-            failed = self.record(&mut watch, None) => return (load.await, failed),
+            failed = follow => return (load.await, failed),
         };
         self.histories.iter().for_each(|history| history.lock().start_watch(0, self.now_ns()));
-        let options = WatchOptions { position: watch.position(), ..WatchOptions::default() };
+        let position = watch.map(|watch| watch.position()).unwrap_or_default();
+        let options = WatchOptions { position, ..WatchOptions::default() };
         let catch_up = async {
-            watch = client.with_timeout(CATCH_UP_TIMEOUT).watch_with(self.keys.clone(), options).await?;
+            let mut watch =
+                client.with_timeout(CATCH_UP_TIMEOUT).watch_with(self.keys.clone(), options).await?;
             self.record(&mut watch, Some(Update::Synced)).await
         };
         let caught_up = tokio::time::timeout(CATCH_UP_TIMEOUT, catch_up).await;
         (result, caught_up.unwrap_or_else(|_| Err(Error::new(Reason::Unavailable, "it did not catch up"))))
+    }
+
+    /// Keeps trying, because a fault can also come before the watch has started.
+    async fn start_watch(&self, client: &Client) -> Result<Watch> {
+        loop {
+            match client.watch(self.keys.clone()).await {
+                Err(error) if may_retry(Kind::Read, &error) => tokio::time::sleep(START_PAUSE).await,
+                result => return result,
+            }
+        }
     }
 
     async fn record(&self, watch: &mut Watch, until: Option<Update>) -> Result<()> {

@@ -1,5 +1,8 @@
 //! Tests the command `bench` against an in-memory server.
 
+use std::sync::OnceLock;
+use std::time::{Duration, Instant};
+
 use crate::cli::tests::{cli, records};
 use rushkv_client::error::{Error, Reason};
 use rushkv_fake::{Act, Bug, Fake};
@@ -172,6 +175,20 @@ async fn a_check_fails_if_its_watch_fails() {
     .await;
     let output = cli(&fake, &["bench", "--check", "-n", "20"]).await;
     assert!(output.exit == 1 && output.err.contains("did not finish for the watch"), "{output:?}");
+}
+
+#[tokio::test]
+async fn a_check_outlasts_a_fault_before_its_watch_has_started() {
+    let first_watch = OnceLock::new();
+    let fake = Fake::with(Box::new(move |call, _| match call {
+        "watch" if first_watch.get_or_init(Instant::now).elapsed() < Duration::from_secs(2) => {
+            Act::Fail(to_status(&Error::new(Reason::Unavailable, "")))
+        }
+        _ => Act::Work,
+    }))
+    .await;
+    let output = cli(&fake, &["--timeout", "1s", "bench", "--check", "-n", "20"]).await;
+    assert_eq!(output.exit, 0, "{output:?}");
 }
 
 mod slow {
