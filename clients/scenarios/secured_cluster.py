@@ -18,6 +18,12 @@ SLACK = int(os.environ.get("RUSHKV_SLACK", "1"))
 WAIT_MAX = 60 * SLACK
 
 
+def freeze(process):
+    """Stop a process, and wait for that. On a busy machine, its threads can still answer a call after the signal was sent."""
+    process.send_signal(signal.SIGSTOP)
+    os.waitid(os.P_PID, process.pid, os.WSTOPPED)
+
+
 class Proxy:
     """Forwards TCP connections to a port."""
 
@@ -164,7 +170,7 @@ class SecuredCluster:
     @contextlib.contextmanager
     def frozen(self, *indexes):
         for at in indexes:
-            self.nodes[at].process.send_signal(signal.SIGSTOP)
+            freeze(self.nodes[at].process)
         try:
             yield
         finally:

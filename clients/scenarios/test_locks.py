@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from driver import DRIVERS, outcome_of
 from harness import poll
-from secured_cluster import SLACK, WAIT_MAX
+from secured_cluster import SLACK, WAIT_MAX, freeze
 
 # A time to live that no test waits for.
 LONG = 3600
@@ -57,7 +57,7 @@ def test_a_candidate_does_not_wait_for_its_own_write(proxied, connect, key):
 def test_a_stopped_process_knows_that_it_has_lost_its_lock(shared, connect, key):
     client = connect(shared.url)
     lock = client.open("lock", key=key, ttl=SLACK)
-    client.process.send_signal(signal.SIGSTOP)
+    freeze(client.process)
     held = client.start("held", handle=lock)
     time.sleep(3 * SLACK)
     client.process.send_signal(signal.SIGCONT)

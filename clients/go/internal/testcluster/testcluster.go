@@ -166,7 +166,15 @@ func (n *Node) Wipe() error {
 
 // Pause stops the process, whose connections stay open.
 func (n *Node) Pause() error {
-	return n.process.Process.Signal(syscall.SIGSTOP)
+	if err := n.process.Process.Signal(syscall.SIGSTOP); err != nil {
+		return err
+	}
+	// On a busy machine, its threads can still answer a call after the signal was sent.
+	for {
+		if _, err := syscall.Wait4(n.process.Process.Pid, nil, syscall.WUNTRACED, nil); err != syscall.EINTR {
+			return err
+		}
+	}
 }
 
 // Resume ends a pause.
