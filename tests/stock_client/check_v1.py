@@ -88,14 +88,11 @@ def transactions_and_watches(checks, nodes, prefix):
     messages, missed, _ = until_synced(nodes[-1], position)
     checks.equal("a watch resumes on any node", missed, [(alice, b"7"), (bob, b"3")])
     messages.cancel()
-    transfer.then[1].add.key = prefix + b"{2}/bob"
-    checks.fails(
-        "a transaction with two tags",
-        lambda: nodes[0].Txn(transfer, timeout=DEADLINE_S),
-        StatusCode.INVALID_ARGUMENT,
-        "INVALID_ARGUMENT",
-    )
-    for key in (alice, bob):
+    carol = prefix + b"{2}/carol"
+    transfer.conditions[0].value, transfer.then[1].add.key = b"7", carol
+    done = nodes[0].Txn(transfer, timeout=DEADLINE_S)
+    checks.equal("a transaction on two tags runs", (done.succeeded, [it.add.value for it in done.results]), (True, [4, 3]))
+    for key in (alice, bob, carol):
         delete(nodes[0], key)
 
 
