@@ -136,6 +136,7 @@ func (s *scan) nextPage() (*v1.ScanResponse, *transport.Error) {
 	reports := 0
 	hasLeftSilentNode := false
 	for {
+		waitingSince := time.Now()
 		page, err := s.receive(deadline)
 		if page != nil || err != nil && !transport.IsTemporary(err.Reason) {
 			return page, err
@@ -143,12 +144,14 @@ func (s *scan) nextPage() (*v1.ScanResponse, *transport.Error) {
 		if err == nil {
 			continue
 		}
-		// A node that hangs looks like a slow page, so it uses up the timeout.
-		if err.IsTimeout() && err.Cause == nil && !hasLeftSilentNode && s.hasAlternative {
+		missing := s.newMissingPartitions(err)
+		// A node that hangs looks like a slow page, until the timeout or a ping ends the wait.
+		wasSilent := missing == nil && err.Cause == nil && time.Since(waitingSince) >= s.client.timeout/2
+		if wasSilent && !hasLeftSilentNode && s.hasAlternative {
 			hasLeftSilentNode = true
 			deadline = time.Now().Add(s.client.timeout)
 		}
-		if missing := s.newMissingPartitions(err); missing != nil {
+		if missing != nil {
 			reports++
 			if fewestMissing == nil || len(missing) < len(fewestMissing) {
 				fewestMissing = missing

@@ -204,17 +204,17 @@ impl Reader {
                 }
             };
             let endpoint = open.endpoint.clone();
+            let waiting_since = Instant::now();
             let Err(failed) = self.receive(open, deadline).await else { return Ok(()) };
-            // A node that hangs looks like a slow page, so it uses up the timeout. The others then get one more.
-            if !failed.responded
-                && !has_left_silent_node
-                && client.inner.pool.usable(slice::from_ref(&endpoint)) > 0
+            let missing = self.new_missing_partitions(&failed.error);
+            // A node that hangs looks like a slow page, until the timeout or a ping ends the wait. The others then get a new timeout.
+            let was_silent = missing.is_empty() && waiting_since.elapsed() >= client.timeout / 2;
+            if was_silent && !has_left_silent_node && client.inner.pool.usable(slice::from_ref(&endpoint)) > 0
             {
                 has_left_silent_node = true;
                 endpoint.mark_unhealthy();
                 deadline = Instant::now() + client.timeout;
             }
-            let missing = self.new_missing_partitions(&failed.error);
             if !missing.is_empty() {
                 incomplete.push((endpoint.clone(), missing));
             }

@@ -120,7 +120,7 @@ func (c *call) giveUp(cause error) *Error {
 	switch {
 	case cause == ErrClosed:
 		return &Error{Reason: Unavailable, Message: "the client is closed", Cause: cause}
-	case errors.Is(cause, context.Canceled) && (c.failure == nil || c.failure.IsTimeout()):
+	case errors.Is(cause, context.Canceled) && (c.failure == nil || c.failure.isTimeout()):
 		return &Error{Reason: Unavailable, Message: cause.Error(), Cause: cause}
 	case c.failure == nil:
 		message := strings.Join(c.pool.config.Addresses, ",") + ": no response in time"
@@ -195,7 +195,7 @@ func (c *call) observe(a attempt, forwarded hint, err *Error) {
 		if err == nil {
 			a.cluster.recordResponse()
 		}
-	case !err.IsTimeout():
+	case !err.isTimeout():
 		a.node.setHealthy(false)
 	case time.Since(a.started) >= minAttempt:
 		a.node.setHealthy(false)
@@ -233,7 +233,7 @@ func (c *call) tryElsewhere(a attempt, err *Error) {
 }
 
 func (c *call) record(err *Error) {
-	if c.failure == nil || !err.IsTimeout() {
+	if c.failure == nil || !err.isTimeout() {
 		c.failure = err
 	}
 }

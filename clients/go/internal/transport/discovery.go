@@ -109,7 +109,7 @@ func (p *Pool) identifyAll(own *cluster) (map[string][]*node, *Error) {
 		select {
 		case r := <-responses:
 			if r.err != nil {
-				if failure == nil || r.err.isResponse || failure.IsTimeout() {
+				if failure == nil || r.err.isResponse || failure.isTimeout() {
 					failure = r.err
 				}
 			} else {

@@ -86,8 +86,8 @@ func (e Error) withCause(cause error) *Error {
 	return &e
 }
 
-// IsTimeout reports whether the error only says that time has run out.
-func (e *Error) IsTimeout() bool {
+// isTimeout reports whether the error only says that time has run out.
+func (e *Error) isTimeout() bool {
 	return e.Reason == DeadlineExceeded && !e.isResponse
 }
 
