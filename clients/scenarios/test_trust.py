@@ -58,12 +58,15 @@ class Impostor:
         while listener.fileno() >= 0:
             with contextlib.suppress(OSError):
                 connection, _ = listener.accept()
-                connection.settimeout(WAIT_MAX)
-                try:
-                    with context.wrap_socket(connection, server_side=True) as secured:
-                        self.received += secured.recv(65536)
-                finally:
-                    self.handshakes += 1
+                # A client that has given up can leave its handshake unfinished, which must not block the next one.
+                threading.Thread(target=self.listen_to, args=(connection, context), daemon=True).start()
+
+    def listen_to(self, connection, context):
+        connection.settimeout(WAIT_MAX)
+        with contextlib.suppress(OSError), context.wrap_socket(connection, server_side=True) as secured:
+            data = secured.recv(65536)
+            self.received += data
+        self.handshakes += 1
 
 
 @pytest.mark.parametrize("chain", [["real"], ["real", "fake"], ["fake", "real"]], ids="-".join)
