@@ -54,6 +54,11 @@ pub fn has_cluster(data_dir: &Path) -> bool {
         || !matches!(JOINING.read(data_dir), Ok(None))
 }
 
+/// Returns the name of the member that this data directory belongs to.
+pub fn recorded_name(data_dir: &Path) -> Option<String> {
+    Some(Identity::read(data_dir).ok()??.name)
+}
+
 /// A running node: its parts, which hold only the parts that they need.
 #[derive(Debug)]
 pub struct Node {

@@ -100,6 +100,17 @@ impl LoadedConfig {
         self.config.secret_file.clone().unwrap_or_else(default)
     }
 
+    /// Returns whether this is a single node that is named after its host only for lack of a file. A container gets
+    /// another host name whenever it is created, so such a node keeps the name in its data directory.
+    pub fn keeps_recorded_name(&self) -> bool {
+        let is_from_host = |setting: &Setting| {
+            setting.key.name == "node_id"
+                && setting.origin == Origin::Default
+                && setting.value == default_value(setting.key)
+        };
+        self.files.is_empty() && self.config.peers.is_empty() && self.settings.iter().any(is_from_host)
+    }
+
     /// Returns the settings that the node's certificates depend on.
     pub fn tls_settings(&self) -> tls::Settings {
         let Config { addr, advertise_addr, tls_names, tls_cert_file, tls_key_file, transition, .. } =
@@ -143,6 +154,7 @@ pub fn load(sources: &Sources) -> Result<LoadedConfig, Vec<Problem>> {
     layers.push(set_flags(&sources.flags.set, &mut problems));
     let flags = legacy_flags(&sources.flags, &layers, &mut problems);
     layers.push(flags);
+    layers.push(name_from_host(&layers).into_iter().collect());
 
     let settings: Vec<Setting> = KEYS
         .iter()
@@ -173,6 +185,18 @@ fn defaults(with_file: bool) -> Vec<Entry> {
         _ => default_value(key),
     };
     KEYS.iter().map(|key| Entry { key, value: value_of(key), origin: Origin::Default }).collect()
+}
+
+/// Returns the default of a system service for `node_id` if a variable or `--set` gives the data directory. Such a node
+/// has no file only because automation or a container configures it, and all its peers would be called `node1`.
+fn name_from_host(layers: &Layers) -> Option<Entry> {
+    let is_deployed = match &layers.find("data_dir")?.origin {
+        Origin::Env(_) => true,
+        Origin::Flag(flag) => flag == "--set",
+        Origin::Default | Origin::File { .. } => false,
+    };
+    let unset = layers.find("node_id").filter(|entry| is_deployed && entry.origin == Origin::Default)?;
+    Some(Entry { key: unset.key, value: default_value(unset.key), origin: Origin::Default })
 }
 
 fn default_value(key: &Key) -> Value {

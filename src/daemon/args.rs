@@ -97,7 +97,8 @@ Examples:
 Configuration sources, in ascending precedence: defaults, the configuration file, conf.d/*.toml
 beside it in lexical order, RUSHKV__SECTION__KEY variables, flags. Without --config, the file is
 /etc/rushkv/rushkv.toml, unless -id, -addr, -port or -data is set. Without a file, the node is
-called node1 and stores its data in ./data.
+called node1 and stores its data in ./data. If a variable or --set gives data_dir, it is named after
+its host.
 
 A new node joins the cluster of the nodes in the setting peers, or bootstraps one with them. Without
 peers, it creates a cluster of its own.
@@ -113,7 +114,7 @@ Exit codes: 0 stopped by a signal, 1 failure, 2 invalid usage, 78 invalid config
 #[derive(Debug, Clone, Parser)]
 #[command(name = "rushkv", version, args_conflicts_with_subcommands = true, after_long_help = EXAMPLES, after_help = "Use --help for examples and exit codes.")]
 pub struct Args {
-    /// Name of this node [default: node1, or the host name with a config file]
+    /// Name of this node [default: node1, or the host name if a file, a variable or --set gives data_dir]
     #[arg(long, value_name = "NAME")]
     id: Option<String>,
 

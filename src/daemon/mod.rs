@@ -34,7 +34,7 @@ use crate::api::server::grpc;
 use crate::cluster::options::{Options, Security};
 use crate::config::keys::Reload;
 use crate::config::{self, Config, LoadedConfig, Problem, Sources};
-use crate::node::Node;
+use crate::node::{Node, recorded_name};
 use crate::{dev_build, disk, error, limits, metrics};
 use admin_socket::AdminSocket;
 use args::Args;
@@ -138,7 +138,10 @@ fn exit_code(result: io::Result<()>) -> ExitCode {
 }
 
 /// Sets up the process and runs the node.
-fn start(sources: Sources, loaded: LoadedConfig) -> ExitCode {
+fn start(sources: Sources, mut loaded: LoadedConfig) -> ExitCode {
+    if let Some(name) = recorded_name(&loaded.config.data_dir).filter(|_| loaded.keeps_recorded_name()) {
+        loaded.config.node_id = name;
+    }
     let configured = allocator::configure(loaded.config.memory_bytes);
     process::abort_on_panic();
     let level = match logging::init(&loaded.config.log_level, &loaded.config.log_format) {

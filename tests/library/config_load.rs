@@ -488,3 +488,20 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_node_is_named_after_its_host_if_a_variable_or_set_gives_its_directory() {
+    let dir = TempDir::new().unwrap();
+    let name = |env, flags| {
+        let loaded = load_in(dir.path(), &Case { env, flags, ..Case::default() }).unwrap();
+        (loaded.config.node_id == "node1", loaded.keeps_recorded_name())
+    };
+    const DATA: (&str, &str) = ("RUSHKV__DATA_DIR", "/data");
+    let (original, from_host, from_host_or_disk) = ((true, false), (false, false), (false, true));
+    assert_eq!(name(&[], &[]), original);
+    assert_eq!(name(&[DATA], &["-data=./data"]), original);
+    assert_eq!(name(&[DATA], &["-id=node1"]), original);
+    assert_eq!(name(&[DATA], &[]), from_host_or_disk);
+    assert_eq!(name(&[], &["data_dir=/data"]), from_host_or_disk);
+    assert_eq!(name(&[DATA], &["peers=localhost:8081"]), from_host);
+}
