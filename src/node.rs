@@ -132,6 +132,7 @@ impl Node {
             router.clone(),
             settings.clone(),
             options.security.clone(),
+            options.bootstraps_alone(),
             tokens.subscribe(),
         );
         let users = UserDirectory::new(&local, router.clone(), transport.clone(), tokens, tls.is_some());

@@ -304,6 +304,7 @@ impl ControlPlane for Fake {
 /// Describes a cluster of one node.
 pub(super) fn cluster_info() -> ClusterInfo {
     let node = v1::Node {
+        bootstraps_alone: false,
         bytes_percent: Default::default(),
         calls_percent: Default::default(),
         calls: None,

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use rushkv_protocol::address::{HostPort, canonical};
 
 use crate::meta::Settings;
 use crate::proto::v1;
@@ -22,6 +23,8 @@ pub struct Options {
     /// Addresses (`host:port`) of other nodes. Used to create or join a cluster, and to find members whose addresses
     /// have changed.
     pub peers: Vec<String>,
+    /// Whether the node may create a cluster, alone or with its peers.
+    pub may_bootstrap: bool,
     pub data_dir: PathBuf,
     /// Whether this node requires TLS now, but did not when it last ran.
     pub is_newly_secured: bool,
@@ -34,6 +37,19 @@ pub struct Options {
     /// Puts are rejected while the disk has less free space than this.
     pub disk_reserve_bytes: u64,
     pub security: Security,
+}
+
+impl Options {
+    /// Returns whether the node would create a cluster of its own if it started on an empty disk.
+    pub(crate) fn bootstraps_alone(&self) -> bool {
+        let own_port = HostPort::parse(&self.advertise_addr, None).map(|own| own.port).ok();
+        let is_own = |peer: &String| {
+            canonical(peer) == canonical(&self.advertise_addr)
+                || HostPort::parse(peer, None)
+                    .is_ok_and(|peer| peer.is_loopback() && Some(peer.port) == own_port)
+        };
+        self.may_bootstrap && self.peers.iter().all(is_own)
+    }
 }
 
 /// How a node protects its connections.

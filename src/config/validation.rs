@@ -26,6 +26,7 @@ impl Config {
             name: self.node_id.clone(),
             advertise_addr: self.advertise_addr.as_ref().unwrap_or(&own).to_string(),
             peers: self.peers.iter().map(HostPort::to_string).collect(),
+            may_bootstrap: self.may_bootstrap,
             data_dir: self.data_dir.clone(),
             zone: self.zone.clone(),
             weight: self.weight,

@@ -63,6 +63,8 @@ pub struct ClusterView {
     pub(crate) waiting_for: watch::Sender<String>,
     /// Why this node serves no clients, if it was removed or is fenced.
     pub(crate) exclusion: watch::Sender<Option<Problem>>,
+    /// Set while one of this node's peers belongs to another cluster.
+    pub(crate) foreign_peer: watch::Sender<Option<Problem>>,
 }
 
 impl ClusterView {
@@ -74,6 +76,7 @@ impl ClusterView {
             cluster: watch::Sender::new(None),
             waiting_for: watch::Sender::new("the node to start".to_string()),
             exclusion: watch::Sender::new(None),
+            foreign_peer: watch::Sender::new(None),
         }
     }
 

@@ -66,6 +66,7 @@ pub(crate) async fn start(dir: &Path, metrics: &Registry) -> Arc<Node> {
         name: "node1".into(),
         advertise_addr: "localhost:8080".into(),
         peers: Vec::new(),
+        may_bootstrap: true,
         data_dir: dir.to_path_buf(),
         zone: String::new(),
         weight: 1,

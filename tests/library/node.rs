@@ -28,6 +28,7 @@ fn options(dir: &Path, engine: Kind) -> Options {
         name: "node1".into(),
         advertise_addr: "localhost:8080".into(),
         peers: Vec::new(),
+        may_bootstrap: true,
         data_dir: dir.to_path_buf(),
         zone: String::new(),
         weight: 1,

@@ -971,8 +971,10 @@ type Node struct {
 	CallsPercent uint32 `protobuf:"varint,23,opt,name=calls_percent,json=callsPercent,proto3" json:"calls_percent,omitempty"`
 	// The node rejects puts if less disk space than this is free.
 	DiskReserveBytes uint64 `protobuf:"varint,24,opt,name=disk_reserve_bytes,json=diskReserveBytes,proto3" json:"disk_reserve_bytes,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// Whether the node's configuration would make it create a cluster of its own if it started on an empty disk.
+	BootstrapsAlone bool `protobuf:"varint,25,opt,name=bootstraps_alone,json=bootstrapsAlone,proto3" json:"bootstraps_alone,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Node) Reset() {
@@ -1171,6 +1173,13 @@ func (x *Node) GetDiskReserveBytes() uint64 {
 		return x.DiskReserveBytes
 	}
 	return 0
+}
+
+func (x *Node) GetBootstrapsAlone() bool {
+	if x != nil {
+		return x.BootstrapsAlone
+	}
+	return false
 }
 
 // The reads and writes that clients have sent to a node since its start, without scans and watches.
@@ -2006,7 +2015,7 @@ const file_rushkv_v1_cluster_proto_rawDesc = "" +
 	"partitions\x12/\n" +
 	"\bseverity\x18\x06 \x01(\x0e2\x13.rushkv.v1.SeverityR\bseverity\x12\x14\n" +
 	"\x05title\x18\a \x01(\tR\x05title\x12\x10\n" +
-	"\x03fix\x18\b \x01(\tR\x03fix\"\xfe\x06\n" +
+	"\x03fix\x18\b \x01(\tR\x03fix\"\xa9\a\n" +
 	"\x04Node\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\x04R\x06number\x12\x18\n" +
@@ -2033,7 +2042,8 @@ const file_rushkv_v1_cluster_proto_rawDesc = "" +
 	"\x05calls\x18\x15 \x01(\v2\x17.rushkv.v1.CallCountersR\x05calls\x12#\n" +
 	"\rbytes_percent\x18\x16 \x01(\rR\fbytesPercent\x12#\n" +
 	"\rcalls_percent\x18\x17 \x01(\rR\fcallsPercent\x12,\n" +
-	"\x12disk_reserve_bytes\x18\x18 \x01(\x04R\x10diskReserveBytes\"r\n" +
+	"\x12disk_reserve_bytes\x18\x18 \x01(\x04R\x10diskReserveBytes\x12)\n" +
+	"\x10bootstraps_alone\x18\x19 \x01(\bR\x0fbootstrapsAlone\"r\n" +
 	"\fCallCounters\x12\x14\n" +
 	"\x05total\x18\x01 \x01(\x04R\x05total\x12\x16\n" +
 	"\x06failed\x18\x02 \x01(\x04R\x06failed\x12\x1b\n" +

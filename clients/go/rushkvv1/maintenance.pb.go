@@ -767,9 +767,11 @@ type Plan struct {
 	Warnings []string `protobuf:"bytes,9,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	// Says how many failures the cluster would tolerate, if these are fewer than now, or that the change can't be undone.
 	// Empty otherwise.
-	Risk          string `protobuf:"bytes,10,opt,name=risk,proto3" json:"risk,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Risk string `protobuf:"bytes,10,opt,name=risk,proto3" json:"risk,omitempty"`
+	// If the change adds a node: the members that would create a second cluster if they started on an empty disk.
+	BootstrappingNodes []string `protobuf:"bytes,11,rep,name=bootstrapping_nodes,json=bootstrappingNodes,proto3" json:"bootstrapping_nodes,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *Plan) Reset() {
@@ -870,6 +872,13 @@ func (x *Plan) GetRisk() string {
 		return x.Risk
 	}
 	return ""
+}
+
+func (x *Plan) GetBootstrappingNodes() []string {
+	if x != nil {
+		return x.BootstrappingNodes
+	}
+	return nil
 }
 
 type ApplyPlanRequest struct {
@@ -1404,7 +1413,7 @@ const file_rushkv_v1_maintenance_proto_rawDesc = "" +
 	"\x0fUnfenceResponse\x12\x18\n" +
 	"\achanged\x18\x01 \x01(\bR\achanged\"+\n" +
 	"\x11PlanChangeRequest\x12\x16\n" +
-	"\x06change\x18\x01 \x01(\tR\x06change\"\xcc\x02\n" +
+	"\x06change\x18\x01 \x01(\tR\x06change\"\xfd\x02\n" +
 	"\x04Plan\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12%\n" +
 	"\x05moves\x18\x02 \x03(\v2\x0f.rushkv.v1.MoveR\x05moves\x12\x1f\n" +
@@ -1418,7 +1427,8 @@ const file_rushkv_v1_maintenance_proto_rawDesc = "" +
 	"\tobstacles\x18\b \x03(\tR\tobstacles\x12\x1a\n" +
 	"\bwarnings\x18\t \x03(\tR\bwarnings\x12\x12\n" +
 	"\x04risk\x18\n" +
-	" \x01(\tR\x04risk\"\"\n" +
+	" \x01(\tR\x04risk\x12/\n" +
+	"\x13bootstrapping_nodes\x18\v \x03(\tR\x12bootstrappingNodes\"\"\n" +
 	"\x10ApplyPlanRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"D\n" +
 	"\x11ApplyPlanResponse\x12\x12\n" +

@@ -332,6 +332,7 @@ impl State {
 
     fn node() -> v1::Node {
         v1::Node {
+            bootstraps_alone: false,
             calls: None,
             name: "node1".into(),
             number: 1,

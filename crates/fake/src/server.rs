@@ -441,6 +441,7 @@ impl v1::maintenance_server::Maintenance for State {
         let after = if change == "set replicas=1" { 0 } else { 1 };
         self.act("plan_change", |_| {
             Ok(v1::Plan {
+                bootstrapping_nodes: Vec::new(),
                 id: format!("{}/3f2a91c0", change.replace(' ', "/")),
                 moves: vec![State::planned_move()],
                 total_bytes: 1 << 30,

@@ -93,6 +93,7 @@ impl TestNode {
             name: name.into(),
             advertise_addr: grpc.to_string(),
             peers: peers.to_vec(),
+            may_bootstrap: true,
             data_dir: data_dir.to_path_buf(),
             zone: String::new(),
             weight: 1,

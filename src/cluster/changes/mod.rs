@@ -480,6 +480,7 @@ fn joining(node: &v1::PeerState) -> (meta::Join, Report) {
     let report = Report {
         disk_free_bytes: node.disk_free_bytes,
         disk_reserve_bytes: node.disk_reserve_bytes,
+        bootstraps_alone: node.bootstraps_alone,
         ..Report::default()
     };
     let v1::Member { name, address, zone, weight, disk_id, cluster_version_max: version_max, .. } =

@@ -145,6 +145,10 @@ pub fn plan(change: &Change, inputs: &Inputs<'_>) -> v1::Plan {
         obstacles,
         warnings,
         risk,
+        bootstrapping_nodes: (after.members.iter().filter(|_| inputs.joining.is_some()))
+            .filter(|(number, _)| reports.get(number).is_some_and(|report| report.bootstraps_alone))
+            .map(|(_, member)| member.name.clone())
+            .collect(),
     }
 }
 

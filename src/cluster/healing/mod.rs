@@ -234,11 +234,12 @@ impl Healer {
                     disk_free_bytes: answer.node.as_ref().map_or(0, |node| node.disk_free_bytes),
                     disk_reserve_bytes: answer.disk_reserve_bytes,
                     led: copies(answer.partitions, &halted),
+                    bootstraps_alone: answer.node.is_some_and(|node| node.bootstraps_alone),
                 };
                 Some((*number, report))
             });
         let mut reports: BTreeMap<NodeId, Report> = join_all(asked).await.into_iter().flatten().collect();
-        let led = self.status.describe().map(|(_, partitions)| partitions).unwrap_or_default();
+        let (node, led) = self.status.describe().unwrap_or_default();
         let halted = self.replicas.all().into_iter().filter(|(_, replica)| replica.totals.is_halted());
         let halted = halted.map(|(id, _)| id).collect();
         let own = Report {
@@ -246,6 +247,7 @@ impl Healer {
             disk_free_bytes: self.replicas.disk.free_bytes(),
             disk_reserve_bytes: self.replicas.disk.reserve_bytes(),
             led: copies(led, &halted),
+            bootstraps_alone: node.bootstraps_alone,
         };
         reports.insert(me, own);
         reports

@@ -30,6 +30,8 @@ pub struct Report {
     pub disk_reserve_bytes: u64,
     /// The partitions that the member leads with a majority.
     pub led: BTreeMap<PartitionId, Copies>,
+    /// Whether the member would create a cluster of its own if it started on an empty disk.
+    pub bootstraps_alone: bool,
 }
 
 /// The replicas of a partition, as seen by its leader.

@@ -20,7 +20,11 @@ pub fn forming(input: &[u8]) -> bool {
     let Some(Some(me)) = peer_states.next() else { return false };
     let responses: Vec<PeerResponse> = peer_states
         .zip(0..8)
-        .map(|(peer_state, at)| PeerResponse { address: format!("h{at}:1"), peer_state })
+        .map(|(peer_state, at)| PeerResponse {
+            entry: format!("h{at}:1"),
+            address: format!("h{at}:1"),
+            peer_state,
+        })
         .collect();
     decide(&me, &responses);
     compare_clusters(&me, &responses);
@@ -44,7 +48,7 @@ fn peer_state(name: &str, cluster_id: &str) -> v1::PeerState {
     v1::PeerState {
         node: Some(node),
         settings: Some(settings),
-        seen: vec!["aa".into(), "bb".into()],
+        seen: ["aa", "bb"].map(|node| v1::SeenPeer { entry: format!("{node}:1"), node: node.into() }).into(),
         cluster_id: cluster_id.into(),
         members,
         protocol_min: 1,

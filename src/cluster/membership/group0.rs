@@ -45,12 +45,13 @@ fn bootstrap_alone(data_dir: &DataDir, options: &Options) -> Result<Identity> {
 
 impl Membership {
     /// Continues as the member or with the bootstrap that the data directory names. Without either, and without peers,
-    /// creates a single-node cluster.
+    /// creates a single-node cluster if the node may.
     pub(crate) async fn resume(
         self: &Arc<Self>,
         identity: Option<Identity>,
         bootstrap: Option<Bootstrap>,
     ) -> Result<()> {
+        let has_peers = !self.options.peers.is_empty() || self.join_intent.is_some();
         match (identity, bootstrap) {
             (Some(identity), _) => {
                 BOOTSTRAP.remove(self.data_dir.path()).map_err(refused)?;
@@ -63,7 +64,7 @@ impl Membership {
                 self.reject_copies().await?;
             }
             (None, Some(bootstrap)) => self.prepare_bootstrap(bootstrap).await?,
-            (None, None) if self.options.peers.is_empty() && self.join_intent.is_none() => {
+            (None, None) if self.options.may_bootstrap && !has_peers => {
                 let identity = bootstrap_alone(&self.data_dir, &self.options)?;
                 self.set_local_member(identity, None, Group0Origin::Initialize, &[]).await?;
             }

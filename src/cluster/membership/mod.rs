@@ -16,7 +16,7 @@ use tokio::sync::watch;
 
 use crate::cluster::options::Options;
 use crate::error::{Error, Reason, Result};
-use crate::proto::v1::{Fence, JoinIntent};
+use crate::proto::v1::{Fence, JoinIntent, SeenPeer};
 use crate::replicas::impairment::Impairment;
 use crate::replicas::{ClusterView, Local, Replicas};
 use crate::router::Router;
@@ -45,9 +45,8 @@ pub struct Membership {
     announcements: Announcements,
     /// How badly this node handles writes. It is part of its announcements.
     pub(crate) impairment: Impairment,
-    /// Disk ids of the nodes that responded to the last round of `Hello` requests, including this node. Peers that did
-    /// not respond are listed by address.
-    seen: watch::Sender<Vec<String>>,
+    /// Where the peers have led in the last round of `Hello` requests before this node became a member.
+    seen: watch::Sender<Vec<SeenPeer>>,
     /// Progress of dissolving this node's own cluster.
     dissolution: watch::Sender<Dissolution>,
     /// Held while the node accepts a bootstrap, and while a bootstrap initializes group 0.

@@ -76,6 +76,8 @@ pub struct ClusterStatus {
     router: Arc<Router>,
     settings: Arc<ClusterSettings>,
     security: Security,
+    /// Whether this node would create a cluster of its own if it started on an empty disk.
+    bootstraps_alone: bool,
     tokens: watch::Receiver<Arc<TokenIndex>>,
     /// Why replicas can't move. The healer sets this.
     pub(crate) obstacles: Obstacles,
@@ -94,6 +96,7 @@ impl ClusterStatus {
         router: Arc<Router>,
         settings: Arc<ClusterSettings>,
         security: Security,
+        bootstraps_alone: bool,
         tokens: watch::Receiver<Arc<TokenIndex>>,
     ) -> Arc<ClusterStatus> {
         Arc::new(ClusterStatus {
@@ -103,6 +106,7 @@ impl ClusterStatus {
             router,
             settings,
             security,
+            bootstraps_alone,
             tokens,
             obstacles: Obstacles::default(),
             problem_tracker: Default::default(),
@@ -263,6 +267,7 @@ impl ClusterStatus {
         info.engine_disk_bytes = self.replicas.store.engine().sizes().map_or(0, |sizes| sizes.disk_bytes);
         info.wal_bytes = self.replicas.wal.disk_bytes();
         info.calls = self.port_metrics.get().map(|metrics| metrics.client_calls());
+        info.bootstraps_alone = self.bootstraps_alone;
         info.security = Some(self.security.describe());
         // A partition that a split is filling has no route yet, but needs healing like any other.
         let ranges: BTreeMap<_, _> =

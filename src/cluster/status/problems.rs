@@ -347,6 +347,7 @@ impl ClusterStatus {
         self.security
             .problem()
             .into_iter()
+            .chain(self.view.foreign_peer.borrow().clone())
             .chain(of_cluster)
             .chain(reads)
             .chain(indexes)

@@ -79,6 +79,13 @@ pub const NO_CLUSTER: Kind = Kind {
     fix: "start the nodes that it waits for, or correct its setting peers",
 };
 
+pub const PEER_IN_OTHER_CLUSTER: Kind = Kind {
+    reason: "PEER_IN_OTHER_CLUSTER",
+    severity: Severity::Warning,
+    title: "A peer of {nodes} belongs to another cluster",
+    fix: "make sure that no client uses both clusters; see docs/operations/automation.md",
+};
+
 pub const SHUTTING_DOWN: Kind = Kind {
     reason: "SHUTTING_DOWN",
     severity: Severity::Warning,

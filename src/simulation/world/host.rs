@@ -188,7 +188,7 @@ impl Host {
         };
         let settings = ClusterSettings::new(&local, router.clone(), configured, 1);
         let status =
-            ClusterStatus::new(&local, router.clone(), settings.clone(), Security::default(), tokens);
+            ClusterStatus::new(&local, router.clone(), settings.clone(), Security::default(), false, tokens);
         let healer = Healer::new(&local, router.clone(), settings, status.clone());
         let Local { view, supervisor, replicas } = local;
         let process = Process { view, supervisor, replicas, router, status };

@@ -9,11 +9,13 @@ use std::time::{Duration, SystemTime};
 
 use rushkv_client::Client;
 use rushkv_testkit::bootstrap::{
-    Engine, PEERS, ctl, ctl_until, ctl_until_status, daemon, new_nodes, wait_for_log, wait_until_one_cluster,
+    Engine, PEERS, ctl, ctl_until, ctl_until_status, daemon, new_nodes, start_separately, wait_for_log,
+    wait_until_one_cluster,
 };
 use rushkv_testkit::cluster::{get, put};
 use rushkv_testkit::process::Daemon;
 
+const BOOTSTRAP: &str = "RUSHKV__BOOTSTRAP";
 const HEALTH: &[&str] = &["cluster", "health"];
 
 async fn healthy_cluster(count: usize, engine: Engine) -> (tempfile::TempDir, Vec<Daemon>) {
@@ -211,6 +213,49 @@ async fn a_member_without_group_0_learns_of_its_removal() {
     node.set(PEERS, None);
     node.start();
     wait_for_log(&node, "was removed from its cluster").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_that_would_bootstrap_alone_are_named_until_they_may_not() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut nodes = start_separately(&dir, 2, "fjall").await;
+    let advice = |names: &str| format!("on an empty disk, {names} would create a second cluster");
+    assert!(!ctl(&nodes[0], &["status"]).1.contains("second cluster"), "a single node needs no advice");
+    let (is_ok, output) = ctl(&nodes[0], &["cluster", "join", &nodes[1].address(), "--wait"]);
+    assert!(is_ok && output.contains(&advice("node1, node2")), "{output}");
+
+    nodes[1].kill();
+    nodes[1].set(BOOTSTRAP, Some("false"));
+    nodes[1].start();
+    ctl_until(&nodes[0], HEALTH, |_| true).await;
+    ctl_until(&nodes[0], &["status"], |output| output.contains(&advice("node1"))).await;
+    nodes[1].kill();
+    fs::remove_dir_all(&nodes[1].data_dir).unwrap();
+    nodes[1].start();
+    wait_for_log(&nodes[1], "list one of its members in peers").await;
+    assert!(!nodes[1].data_dir.join("IDENTITY").exists());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_peer_in_another_cluster_is_a_problem_while_it_runs() {
+    let (dir, mut nodes) = new_nodes(2, "fjall");
+    let mut stranger = daemon(&dir, "stranger", "fjall");
+    nodes.iter_mut().for_each(Daemon::start);
+    wait_until_one_cluster(&mut nodes, "after the bootstrap").await;
+    nodes[1].kill();
+    let peers = format!("{},{}", nodes[0].address(), stranger.address());
+    nodes[1].set(PEERS, Some(&peers));
+    nodes[1].start();
+    ctl_until(&nodes[0], HEALTH, |_| true).await;
+
+    stranger.start();
+    client(std::slice::from_ref(&stranger)).put("k", "v").await.unwrap();
+    let is_reported = |output: &str| {
+        output.contains("PEER_IN_OTHER_CLUSTER") && output.contains("neither cluster can join")
+    };
+    ctl_until_status(&nodes[0], HEALTH, false, is_reported).await;
+    stranger.kill();
+    ctl_until(&nodes[0], HEALTH, |_| true).await;
 }
 
 on_both_engines! {

@@ -61,7 +61,7 @@ pub(super) fn check<M: 'static>(message: &[u8]) -> Result<()> {
     list(restore, &[3, 2], Records, "the restore has", USERS_MAX * RULES_PER_USER_MAX, "rules")?;
     list(restore, &[3, 3], Records, "the restore has", USERS_MAX * TOKENS_PER_USER_MAX, "tokens")?;
     list(restore, &[4], Records, "the restore has", 64, "settings")?;
-    // A node lists itself, and each of its peers.
+    // Several entries of `peers` may lead to the same node.
     list(TypeId::of::<v1::HelloRequest>(), &[1, 3], Records, "the node has", 2 * MEMBERS_MAX, "peers")?;
     list(TypeId::of::<v1::HelloRequest>(), &[1, 7], Records, "the cluster has", MEMBERS_MAX, "members")?;
     list(TypeId::of::<v1::PrepareRequest>(), &[1, 3], Records, "the cluster has", MEMBERS_MAX, "members")?;
@@ -106,7 +106,7 @@ mod tests {
         let both = [&packed.encode_to_vec()[..], b"\x18\x07"].concat();
         assert_eq!(count(&both, &[3], Items::Numbers), Ok(4));
         // Protobuf merges the occurrences of a message, and concatenates their lists.
-        let from = v1::PeerState { seen: vec!["a".into(); 2], ..Default::default() };
+        let from = v1::PeerState { seen: vec![v1::SeenPeer::default(); 2], ..Default::default() };
         let hello = v1::HelloRequest { from: Some(from) }.encode_to_vec();
         assert_eq!(count(&hello.repeat(3), &[1, 3], Items::Records), Ok(6));
     }

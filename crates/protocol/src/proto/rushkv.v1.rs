@@ -1946,6 +1946,9 @@ pub struct Node {
     /// The node rejects puts if less disk space than this is free.
     #[prost(uint64, tag = "24")]
     pub disk_reserve_bytes: u64,
+    /// Whether the node's configuration would make it create a cluster of its own if it started on an empty disk.
+    #[prost(bool, tag = "25")]
+    pub bootstraps_alone: bool,
 }
 /// The reads and writes that clients have sent to a node since its start, without scans and watches.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3476,6 +3479,9 @@ pub struct Plan {
     /// Empty otherwise.
     #[prost(string, tag = "10")]
     pub risk: ::prost::alloc::string::String,
+    /// If the change adds a node: the members that would create a second cluster if they started on an empty disk.
+    #[prost(string, repeated, tag = "11")]
+    pub bootstrapping_nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ApplyPlanRequest {
@@ -6680,9 +6686,9 @@ pub struct PeerState {
     pub node: ::core::option::Option<Member>,
     #[prost(message, optional, tag = "2")]
     pub settings: ::core::option::Option<ClusterSettings>,
-    /// The disk ids of the node and its peers. A peer that does not respond is listed by its address.
-    #[prost(string, repeated, tag = "3")]
-    pub seen: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Where the entries of the node's setting peers have led.
+    #[prost(message, repeated, tag = "3")]
+    pub seen: ::prost::alloc::vec::Vec<SeenPeer>,
     /// The id of the node's cluster. Empty if it has none.
     #[prost(string, tag = "4")]
     pub cluster_id: ::prost::alloc::string::String,
@@ -6723,6 +6729,21 @@ pub struct PeerState {
     /// Whether the node was removed or is fenced, and therefore does not speak for its cluster.
     #[prost(bool, tag = "17")]
     pub is_excluded: bool,
+    /// Whether the node has the setting bootstrap = false.
+    #[prost(bool, tag = "18")]
+    pub never_bootstraps: bool,
+    /// As in Node.
+    #[prost(bool, tag = "19")]
+    pub bootstraps_alone: bool,
+}
+/// A node behind an entry of the setting peers.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SeenPeer {
+    #[prost(string, tag = "1")]
+    pub entry: ::prost::alloc::string::String,
+    /// The disk id of the node, or its address if it did not respond.
+    #[prost(string, tag = "2")]
+    pub node: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Bootstrap {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::args::PlanFlags;
-use super::moves;
+use super::{moves, status};
 use crate::terminal::table::{self, Column, column};
 use crate::terminal::text::rounded;
 use crate::terminal::{Cell, Fault, Format, Outcome, Printer};
@@ -67,6 +67,9 @@ pub(super) async fn make(
             "{node} still has the cluster secret; if its machine is passed on or was stolen, replace the secret: \
              rushkvctl secret rotate FILE"
         ));
+    }
+    if let Some(warning) = status::second_cluster_warning(&plan.bootstrapping_nodes) {
+        printer.message(&format!("warning: {warning}"));
     }
     if flags.wait {
         wait(change, &joined, client, printer).await?;

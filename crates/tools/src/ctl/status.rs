@@ -44,12 +44,16 @@ pub(super) async fn show(client: &Client, printer: &mut Printer) -> Outcome {
     let is_healthy = info.is_healthy;
     let left: u64 = moves.moves.iter().map(|it| it.total_bytes.saturating_sub(it.copied_bytes)).sum();
     let backup_at = Some(info.backup_at_unix_ms).filter(|at| *at > 0);
+    // A single node is its own cluster.
+    let bootstrapping = nodes.iter().filter(|node| node.bootstraps_alone && nodes.len() > 1);
+    let bootstrapping: Vec<String> = bootstrapping.map(|node| node.name.clone()).collect();
     if printer.format() == Format::Json {
         printer.json(&json!({
             "cluster_name": info.cluster_name, "is_healthy": is_healthy, "tolerated_failures": tolerated,
             "nodes": table::rows_json(&NODE_COLUMNS, &rows),
             "moves": { "partition_count": moves.moves.len(), "remaining_bytes": left, "is_paused": moves.is_paused },
             "backup_at": backup_at.map(text::time),
+            "bootstrapping_nodes": bootstrapping,
             "problems": problems.iter().map(health::problem_json).collect::<Vec<_>>(),
         }))?;
         return Ok(0);
@@ -74,6 +78,10 @@ pub(super) async fn show(client: &Client, printer: &mut Printer) -> Outcome {
         });
         lines.push(format!("Backup:    {}", backup(backup_at, &problems)));
     }
+    if let Some(warning) = second_cluster_warning(&bootstrapping) {
+        lines.push("Advice:".into());
+        lines.extend(wrap(&warning));
+    }
     lines.push(format!(
         "Problems:  {}",
         if problems.is_empty() { "none".into() } else { problems.len().to_string() }
@@ -90,6 +98,16 @@ pub(super) async fn show(client: &Client, printer: &mut Printer) -> Outcome {
         printer.line(&line.chars().take(COLUMNS_MAX).collect::<String>())?;
     }
     Ok(0)
+}
+
+/// Says what to set on members whose configuration would create a second cluster.
+pub(super) fn second_cluster_warning(nodes: &[String]) -> Option<String> {
+    let warning = format!(
+        "on an empty disk, {} would create a second cluster; list other members in the setting peers, or set \
+         bootstrap = false",
+        nodes.join(", ")
+    );
+    (!nodes.is_empty()).then_some(warning)
 }
 
 fn row(node: &v1::Node) -> Vec<Cell> {

@@ -91,7 +91,7 @@ impl Model {
             unreachable: self.down.clone(),
             disk_free_bytes: self.free.get(&number).copied().unwrap_or(1024 * MIB),
             disk_reserve_bytes: 100 * MIB,
-            led: BTreeMap::new(),
+            ..Report::default()
         };
         let mut reports: BTreeMap<NodeId, Report> =
             up.iter().map(|number| (*number, report(*number))).collect();

@@ -156,6 +156,8 @@ impl Membership {
             self.check_never_completed(mine, &bootstrap.initial_members).await?;
         } else if self.join_intent.is_some() {
             return refuse(format!("\"{name}\" is joining another cluster"));
+        } else if !self.options.may_bootstrap {
+            return refuse(format!("\"{name}\" has bootstrap = false"));
         } else if self.options.peers.is_empty() {
             return refuse(format!("\"{name}\" has no peers, so it takes part in no bootstrap"));
         }

@@ -62,7 +62,8 @@ pub(crate) async fn run(membership: Weak<Membership>) {
         drop(membership);
         sleep(crate::dev_build::pause(HELLO_INTERVAL)).await;
     }
-    peer_check::run(membership, channels).await;
+    drop(channels);
+    peer_check::run(membership).await;
 }
 
 impl Membership {
@@ -108,6 +109,8 @@ impl Membership {
             node: Some(self.own_member()),
             settings: Some(self.settings()),
             seen: self.seen.borrow().clone(),
+            never_bootstraps: !self.options.may_bootstrap,
+            bootstraps_alone: self.options.bootstraps_alone(),
             protocol_min: PROTOCOL_MIN,
             protocol_max: PROTOCOL_MAX,
             process_id: self.process_id.clone(),
@@ -165,38 +168,39 @@ impl Membership {
         Ok(())
     }
 
-    pub(super) async fn contact_peers(&self, channels: &mut Channels) -> Vec<PeerResponse> {
-        let peer_state = self.peer_state();
-        let addresses =
+    /// Sends `Hello` to the peers of a node without a cluster, and records what the next `Hello` tells them.
+    async fn contact_peers(&self, channels: &mut Channels) -> Vec<PeerResponse> {
+        let entries =
             self.join_intent.as_ref().map_or(&self.options.peers, |join_intent| &join_intent.addresses);
-        let behind = join_all(addresses.iter().map(|name| rushkv_protocol::rpc::addresses(name))).await;
-        let mut ask = |address: String| {
-            let channel = self.channel(channels, &address);
-            let request = v1::HelloRequest { from: Some(peer_state.clone()) };
-            async move {
-                let answer = call_peer(channel, |mut peer| async move { peer.hello(request).await }).await;
-                PeerResponse { address, peer_state: answer.ok().and_then(|hello| hello.peer_state) }
-            }
-        };
-        let asked: Vec<_> = behind.into_iter().map(|all| join_all(all.into_iter().map(&mut ask))).collect();
-        let answers = addresses.iter().zip(join_all(asked).await);
-        let responses: Vec<PeerResponse> = answers.flat_map(|(name, all)| nodes_behind(name, all)).collect();
-        // A peer that does not respond is listed with its address, so that no node bootstraps a cluster without it.
-        let seen = responses.iter().map(|one| {
-            match one.peer_state.as_ref().and_then(|peer_state| peer_state.node.as_ref()) {
-                Some(node) => node.disk_id.clone(),
-                None => one.address.clone(),
-            }
-        });
-        let mut seen: Vec<String> = seen.collect();
-        seen.push(self.data_dir.disk_id().to_string());
-        seen.sort();
-        seen.dedup();
-        self.seen.send_replace(seen);
+        let responses = self.contact(entries, channels).await;
+        self.seen.send_replace(responses.iter().map(PeerResponse::seen).collect());
         if responses.iter().all(|one| one.peer_state.is_some()) {
             crash_point::reached("bootstrap.all-responded");
         }
         responses
+    }
+
+    /// Sends `Hello` to all nodes behind these entries of `peers`.
+    pub(super) async fn contact(&self, entries: &[String], channels: &mut Channels) -> Vec<PeerResponse> {
+        let peer_state = self.peer_state();
+        let behind = join_all(entries.iter().map(|entry| rushkv_protocol::rpc::addresses(entry))).await;
+        let mut ask = |entry: &String, address: String| {
+            let (channel, entry) = (self.channel(channels, &address), entry.clone());
+            let request = v1::HelloRequest { from: Some(peer_state.clone()) };
+            async move {
+                let answer = call_peer(channel, |mut peer| async move { peer.hello(request).await }).await;
+                PeerResponse { entry, address, peer_state: answer.ok().and_then(|hello| hello.peer_state) }
+            }
+        };
+        let asked: Vec<_> = (entries.iter().zip(behind))
+            .map(|(entry, addresses)| join_all(addresses.into_iter().map(|address| ask(entry, address))))
+            .collect();
+        let responses: Vec<Vec<PeerResponse>> = join_all(asked).await;
+        // A name may have another address by the next round, and a connection to the old one may hang.
+        channels.retain(|address, _| {
+            responses.iter().flatten().any(|one| one.address == *address && one.peer_state.is_some())
+        });
+        responses.into_iter().flat_map(nodes_behind).collect()
     }
 
     pub(crate) fn channel(&self, channels: &mut Channels, address: &str) -> Result<transport::GatedChannel> {

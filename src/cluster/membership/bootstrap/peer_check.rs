@@ -1,6 +1,7 @@
 //! Checks a member's configuration: its peers must belong to its cluster, and no other node may run on a copy of its
 //! data directory.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -8,84 +9,94 @@ use rushkv_protocol::address::canonical;
 use tokio::time::{Instant, sleep};
 
 use super::join::{Channels, HELLO_INTERVAL};
-use super::plan::{PeerCheck, PeerResponse, compare_clusters};
+use super::plan::{PeerCheck, compare_clusters};
 use crate::cluster::membership::Membership;
 use crate::error::{Error, Reason, Result};
+use crate::replicas::problem::{Problem, kinds};
+use crate::types::NodeId;
+use crate::{dev_build, meta};
 
-/// If a node finds a conflicting peer within this time after startup, it exits with an error. Later, it only logs the
-/// conflict.
+/// If a single node finds a conflicting peer within this time after startup, it exits with an error. Otherwise, the
+/// conflict is a health problem.
 const STARTUP_PERIOD: Duration = Duration::from_secs(10);
 
-/// Interval between checks after [`STARTUP_PERIOD`], until every peer has responded.
-const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Interval between checks while all peers are members, and otherwise after [`STARTUP_PERIOD`].
+const CONFIRMED_INTERVAL: Duration = Duration::from_secs(10);
+const UNCONFIRMED_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Timeout for dissolving this node's own cluster.
 const DISSOLVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Checks the peers until all of them are known to belong to this cluster.
-pub(crate) async fn run(membership: Weak<Membership>, mut channels: Channels) {
+/// Checks the peers for as long as the node runs, because a name or an address can lead to another node at any time.
+pub(crate) async fn run(membership: Weak<Membership>) {
     let started = Instant::now();
-    let mut unconfirmed = usize::MAX;
-    let mut reported = PeerCheck::SameCluster;
-    while unconfirmed > 0 {
+    loop {
         let Some(membership) = membership.upgrade() else { return };
-        match membership.check_peers(&mut channels, started.elapsed() < STARTUP_PERIOD, &mut reported).await {
-            Ok(left) => unconfirmed = left,
-            Err(error) => tracing::warn!(%error, "failed to join the cluster of a peer"),
-        }
+        let is_new = started.elapsed() < STARTUP_PERIOD;
+        let is_confirmed = membership.check_peers(is_new).await.unwrap_or_else(|error| {
+            tracing::warn!(%error, "failed to join the cluster of a peer");
+            false
+        });
         drop(membership);
-        let pause = if started.elapsed() < STARTUP_PERIOD { HELLO_INTERVAL } else { CHECK_INTERVAL };
-        sleep(pause).await;
+        sleep(match (is_confirmed, is_new) {
+            (true, _) => dev_build::pause(CONFIRMED_INTERVAL),
+            (false, true) => HELLO_INTERVAL,
+            (false, false) => dev_build::pause(UNCONFIRMED_INTERVAL),
+        })
+        .await;
     }
 }
 
 impl Membership {
-    /// Checks which clusters the peers belong to. Returns the number of peers that are not confirmed as members of this
-    /// cluster yet.
-    async fn check_peers(
-        self: &Arc<Membership>,
-        channels: &mut Channels,
-        is_new: bool,
-        reported: &mut PeerCheck,
-    ) -> Result<usize> {
-        let mut responses = self.contact_peers(channels).await;
+    /// Checks which clusters the peers belong to, and publishes the problem if one belongs to another. Returns whether
+    /// all of them are confirmed as members of this cluster.
+    async fn check_peers(self: &Arc<Membership>, is_new: bool) -> Result<bool> {
+        let state = self.view.require_cluster()?.state.clone();
+        let mut responses = self.contact(&self.unconfirmed_peers(&state), &mut Channels::new()).await;
         let me = self.peer_state();
         // A recovery or a removal is no conflict: the node that has missed it stops serving. See `standing.rs`.
-        let state = self.view.require_cluster()?.state.clone();
         responses.retain(|one| {
             let node = one.peer_state.as_ref().and_then(|peer_state| peer_state.node.as_ref());
             node.is_none_or(|node| state.number_of_disk(&node.disk_id).is_none())
         });
-        let check = compare_clusters(&me, &responses);
-        let is_news = *reported != check;
-        reported.clone_from(&check);
-        match check {
-            PeerCheck::SameCluster => {
-                let is_member = |one: &&PeerResponse| {
-                    one.peer_state.as_ref().is_some_and(|peer_state| peer_state.cluster_id == me.cluster_id)
-                };
-                return Ok(responses.len() - responses.iter().filter(is_member).count());
-            }
+        let problem = match compare_clusters(&me, &responses) {
+            PeerCheck::SameCluster => None,
             PeerCheck::DissolveToJoin(asked) => {
                 tracing::info!(
                     cluster_id = asked.cluster_id,
                     "the peers belong to another cluster: joining it"
                 );
                 self.dissolve(asked, Instant::now() + DISSOLVE_TIMEOUT).await?;
+                None
             }
-            PeerCheck::WillJoinUs(address) if is_news => {
-                tracing::info!(
-                    address,
-                    "a peer has its own single-node cluster: it joins this cluster if its peers contain a \
-                     member"
-                );
+            PeerCheck::WillJoinUs(address) => {
+                let message = format!("the peer {address} has a cluster of its own");
+                let fix = format!("add it with rushkvctl cluster join {address}, or remove it from peers");
+                Some(Problem::new(kinds::PEER_IN_OTHER_CLUSTER, message).with_fix(fix))
             }
-            PeerCheck::Conflict(why) if is_new && me.members.len() == 1 => self.supervisor.fail(why),
-            // Other members depend on this node, so it keeps running.
-            PeerCheck::Conflict(why) if is_news => tracing::error!("{why}"),
-            PeerCheck::WillJoinUs(_) | PeerCheck::Conflict(_) => {}
+            // With other members, the node keeps running, because they depend on it.
+            PeerCheck::Conflict(why) if is_new && me.members.len() == 1 => {
+                self.supervisor.fail(why);
+                None
+            }
+            PeerCheck::Conflict(why) => Some(Problem::new(kinds::PEER_IN_OTHER_CLUSTER, why)),
+        };
+        if self.view.foreign_peer.send_replace(problem.clone()) != problem
+            && let Some(problem) = problem
+        {
+            tracing::warn!("{problem}");
         }
-        Ok(usize::MAX)
+        Ok(responses.is_empty())
+    }
+
+    /// Returns the entries of `peers`, except for the addresses of this node and of the members that it is connected
+    /// to. Usually, none is left, and the check costs nothing.
+    fn unconfirmed_peers(&self, state: &meta::State) -> Vec<String> {
+        let members = self.members(state).into_iter();
+        let connected = members.filter(|member| self.transport.is_connected(NodeId(member.number)));
+        let mut confirmed: BTreeSet<String> = connected.map(|member| canonical(&member.address)).collect();
+        confirmed.insert(canonical(&self.options.advertise_addr));
+        self.options.peers.iter().filter(|peer| !confirmed.contains(&canonical(peer))).cloned().collect()
     }
 
     /// Returns an error if another node is running as the same member from a copy of this data directory. The check

@@ -4,6 +4,9 @@
 //! Nodes that list each other in `peers` exchange `Hello` requests until all agree on the initial members of the
 //! cluster: they see the same nodes, with the same settings, and no name occurs twice. Then the node whose name comes
 //! first in alphabetical order generates the bootstrap. No other node may do so (`docs/decisions/0009`).
+//!
+//! Each entry of `peers` must be one node. The nodes that a shared name leads to right now may be only the new ones,
+//! while the members of the real cluster are down.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -11,6 +14,9 @@ use std::net::IpAddr;
 use rushkv_protocol::address::{HostPort, canonical, is_localhost};
 
 use crate::proto::v1;
+
+/// What to set if a cluster should be created although `peers` has a name for several nodes.
+const LIST_EACH_NODE: &str = "to create a cluster, list the address of each of its first nodes in peers";
 
 /// The next step of a node without a cluster.
 #[derive(Debug, Clone, PartialEq)]
@@ -30,8 +36,18 @@ pub(crate) enum Step {
 /// A peer's response to `Hello`. `peer_state` is `None` if it did not respond.
 #[derive(Debug, Clone)]
 pub(in crate::cluster::membership) struct PeerResponse {
+    /// The entry of `peers` that has led to the node.
+    pub entry: String,
     pub address: String,
     pub peer_state: Option<v1::PeerState>,
+}
+
+impl PeerResponse {
+    /// A peer that does not respond is listed with its address, so that no node bootstraps a cluster without it.
+    pub fn seen(&self) -> v1::SeenPeer {
+        let node = self.peer_state.as_ref().map_or_else(|| self.address.clone(), |it| member_of(it).disk_id);
+        v1::SeenPeer { entry: self.entry.clone(), node }
+    }
 }
 
 fn member_of(peer_state: &v1::PeerState) -> v1::Member {
@@ -45,12 +61,9 @@ fn speaks_for_cluster(node: &v1::PeerState) -> bool {
 
 /// Returns one response per node, given the responses from all addresses of a host name in `peers`. A silent address
 /// counts as a node, unless it probably is a second address of a node that has responded.
-pub(in crate::cluster::membership) fn nodes_behind(
-    name: &str,
-    mut responses: Vec<PeerResponse>,
-) -> Vec<PeerResponse> {
+pub(in crate::cluster::membership) fn nodes_behind(mut responses: Vec<PeerResponse>) -> Vec<PeerResponse> {
     let has_name = |one: &PeerResponse| {
-        one.peer_state.as_ref().is_some_and(|it| canonical(&member_of(it).address) == canonical(name))
+        one.peer_state.as_ref().is_some_and(|it| canonical(&member_of(it).address) == canonical(&one.entry))
     };
     let (v6, v4): (Vec<_>, Vec<_>) = responses.iter().partition(|one| one.address.starts_with('['));
     let is_complete = |family: &[&PeerResponse], other: &[&PeerResponse]| {
@@ -60,7 +73,7 @@ pub(in crate::cluster::membership) fn nodes_behind(
         responses.retain(|one| one.peer_state.is_some());
     }
     if let [only] = &mut responses[..] {
-        only.address = name.to_string();
+        only.address = only.entry.clone();
     }
     responses
 }
@@ -70,7 +83,7 @@ pub(in crate::cluster::membership) fn decide(me: &v1::PeerState, responses: &[Pe
     let my = member_of(me);
     let mut others: BTreeMap<String, (&str, &v1::PeerState)> = BTreeMap::new();
     let mut silent = Vec::new();
-    for PeerResponse { address, peer_state } in responses {
+    for PeerResponse { address, peer_state, .. } in responses {
         let Some(peer_state) = peer_state.as_ref().filter(|it| !it.is_excluded) else {
             silent.push(address.as_str());
             continue;
@@ -148,21 +161,31 @@ pub(in crate::cluster::membership) fn decide(me: &v1::PeerState, responses: &[Pe
             ));
         }
     }
+    if responses.is_empty() {
+        return Step::Wait(
+            "a cluster to join: list one of its members in peers, or set bootstrap = true".into(),
+        );
+    }
+    if let Some(node) = [me].into_iter().chain(peer_states()).find(|one| one.never_bootstraps) {
+        return Step::Wait(format!(
+            "a member of a cluster to respond: \"{}\" has bootstrap = false; to create a cluster, set it to true",
+            member_of(node).name
+        ));
+    }
+    if let Some(entry) = shared_entry(responses, peer_states()) {
+        return Step::Wait(format!(
+            "a member of a cluster to respond: {entry} is a name for several nodes, which serves only to join; \
+             {LIST_EACH_NODE}"
+        ));
+    }
     if !silent.is_empty() {
         return Step::Wait(format!("{} to respond", silent.join(", ")));
     }
-    if responses.is_empty() {
-        return Step::Wait("peers: none are configured".into());
-    }
     // A name may lead to more nodes later, or to another node with each connection.
-    let is_own = |address: &str| {
-        let is_local =
-            |it: HostPort| is_localhost(&it.host) || it.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-        canonical(address) == canonical(&my.address) || HostPort::parse(address, None).is_ok_and(is_local)
-    };
+    let is_own = |address: &str| canonical(address) == canonical(&my.address) || is_local(address);
     if let Some(one) = responses.iter().find(|one| others.is_empty() && !is_own(&one.address)) {
         return Step::Wait(format!(
-            "another node at {}; to run this node alone, set peers = []",
+            "another node at {}; {LIST_EACH_NODE}; to run this node alone, set peers = []",
             one.address
         ));
     }
@@ -176,7 +199,9 @@ pub(in crate::cluster::membership) fn decide(me: &v1::PeerState, responses: &[Pe
     }
     let all_nodes: BTreeSet<&str> = others.keys().map(String::as_str).chain([my.disk_id.as_str()]).collect();
     for peer_state in peer_states() {
-        let seen: BTreeSet<&str> = peer_state.seen.iter().map(String::as_str).collect();
+        let itself = peer_state.node.iter().map(|node| node.disk_id.as_str());
+        let seen: BTreeSet<&str> =
+            peer_state.seen.iter().map(|one| one.node.as_str()).chain(itself).collect();
         if seen == all_nodes {
             continue;
         }
@@ -216,6 +241,37 @@ pub(in crate::cluster::membership) fn decide(me: &v1::PeerState, responses: &[Pe
         .filter(|id| !id.is_empty() && *id != me.prepared_id)
         .collect();
     Step::Bootstrap { members, replaces: prepared.first().map(|id| (*id).to_string()) }
+}
+
+/// Returns whether an address leads to the machine that uses it.
+fn is_local(address: &str) -> bool {
+    HostPort::parse(address, None)
+        .is_ok_and(|it| is_localhost(&it.host) || it.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()))
+}
+
+/// Returns an entry of `peers` that leads to several nodes. Either its name has several addresses, or a load balancer
+/// has sent different nodes to different targets.
+fn shared_entry<'a>(
+    responses: &[PeerResponse],
+    others: impl Iterator<Item = &'a v1::PeerState>,
+) -> Option<String> {
+    let own: Vec<v1::SeenPeer> = responses.iter().map(PeerResponse::seen).collect();
+    let mut all = own.clone();
+    all.extend(others.flat_map(|other| other.seen.iter().cloned()));
+    // A node that is starting has responded to one peer, and not yet to another. That does not make it two nodes. Only
+    // addresses contain a colon.
+    all.retain(|one| !one.node.contains(':'));
+    entry_with_two_nodes(&own).or_else(|| entry_with_two_nodes(&all))
+}
+
+fn entry_with_two_nodes(seen: &[v1::SeenPeer]) -> Option<String> {
+    let mut nodes: BTreeMap<String, &str> = BTreeMap::new();
+    for v1::SeenPeer { entry, node } in seen.iter().filter(|one| !is_local(&one.entry)) {
+        if *nodes.entry(canonical(entry)).or_insert(node) != node {
+            return Some(entry.clone());
+        }
+    }
+    None
 }
 
 /// How the peers' clusters relate to this node's cluster.
@@ -324,264 +380,4 @@ fn differing_settings(me: &v1::PeerState, other: &v1::PeerState) -> Option<Strin
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn peer_state(name: &str, seen: &[&str]) -> v1::PeerState {
-        v1::PeerState {
-            node: Some(v1::Member {
-                update_number: 0,
-                impairment: 0,
-                number: 0,
-                cluster_version_max: crate::meta::FIRST_VERSION,
-                name: name.into(),
-                address: format!("{name}:8080"),
-                zone: "default".into(),
-                weight: 1,
-                disk_id: format!("disk-{name}"),
-            }),
-            settings: Some(v1::ClusterSettings {
-                cluster_name: "rushkv".into(),
-                replicas: 3,
-                partitions: 16,
-                awaits_restore: false,
-            }),
-            seen: seen.iter().map(|name| format!("disk-{name}")).collect(),
-            members: vec![v1::Member::default()],
-            protocol_min: 1,
-            protocol_max: 1,
-            ..v1::PeerState::default()
-        }
-    }
-
-    const ALL: [&str; 3] = ["a", "b", "c"];
-
-    fn response(peer_state: v1::PeerState) -> PeerResponse {
-        PeerResponse {
-            address: format!("{}:8080", member_of(&peer_state).name),
-            peer_state: Some(peer_state),
-        }
-    }
-
-    fn decide_with(me: &str, change: impl Fn(&mut v1::PeerState)) -> Step {
-        let peers: Vec<PeerResponse> = ALL
-            .iter()
-            .filter(|name| **name != me)
-            .map(|name| {
-                let mut one = peer_state(name, &ALL);
-                change(&mut one);
-                response(one)
-            })
-            .collect();
-        decide(&peer_state(me, &ALL), &peers)
-    }
-
-    fn wait(step: Step) -> String {
-        match step {
-            Step::Wait(what) => what,
-            other => panic!("{other:?}"),
-        }
-    }
-
-    fn refusal(step: Step) -> String {
-        match step {
-            Step::Refuse(why) => why,
-            other => panic!("{other:?}"),
-        }
-    }
-
-    #[test]
-    fn only_the_node_with_the_lowest_name_bootstraps_and_numbers_follow_names() {
-        let Step::Bootstrap { members, replaces: None } = decide_with("a", |_| {}) else { panic!() };
-        let numbered: Vec<_> = members.iter().map(|one| (one.number, one.name.as_str())).collect();
-        assert_eq!(numbered, [(1, "a"), (2, "b"), (3, "c")]);
-        for other in ["b", "c"] {
-            assert!(wait(decide_with(other, |_| {})).contains("\"a\" to create"));
-        }
-    }
-
-    #[test]
-    fn a_node_waits_for_silent_peers_and_for_peers_that_do_not_see_all_nodes() {
-        let mut peers = vec![response(peer_state("b", &ALL)), response(peer_state("c", &["a", "c"]))];
-        let me = peer_state("a", &ALL);
-        assert!(wait(decide(&me, &peers)).contains("\"c\" to see \"b\""));
-        peers[1].peer_state = None;
-        assert!(wait(decide(&me, &peers)).contains("c:8080"));
-        peers[1] = response(peer_state("c", &["a", "b", "c", "d"]));
-        assert!(wait(decide(&me, &peers)).contains("the same peers"));
-    }
-
-    #[test]
-    fn its_own_address_in_peers_is_ignored_and_a_copy_of_its_disk_is_rejected() {
-        let me = peer_state("a", &["a", "b"]);
-        let mut peers = vec![response(peer_state("a", &["a", "b"])), response(peer_state("b", &["a", "b"]))];
-        assert!(matches!(decide(&me, &peers), Step::Bootstrap { .. }));
-        peers[0].peer_state.as_mut().unwrap().node.as_mut().unwrap().address = "elsewhere:8080".into();
-        assert!(refusal(decide(&me, &peers)).contains("copy of this node's data directory"));
-    }
-
-    #[test]
-    fn a_node_whose_only_peer_is_itself_bootstraps_alone() {
-        let me = peer_state("a", &["a"]);
-        let itself = response(peer_state("a", &["a"]));
-        let Step::Bootstrap { members, replaces: None } = decide(&me, &[itself.clone(), itself.clone()])
-        else {
-            panic!()
-        };
-        assert_eq!(members.iter().map(|one| (one.number, one.name.as_str())).collect::<Vec<_>>(), [(1, "a")]);
-        // A peer that does not respond may be another node.
-        let silent = PeerResponse { address: "b:8080".into(), peer_state: None };
-        assert!(wait(decide(&me, &[itself, silent])).contains("b:8080"));
-        assert!(wait(decide(&me, &[])).contains("none are configured"));
-    }
-
-    #[test]
-    fn a_shared_name_that_leads_only_to_the_node_itself_creates_no_cluster() {
-        let itself = PeerResponse { address: "all:8080".into(), ..response(peer_state("a", &["a"])) };
-        assert!(wait(decide(&peer_state("a", &["a"]), &[itself])).contains("another node at all:8080"));
-    }
-
-    #[test]
-    fn a_silent_address_of_a_name_is_a_node_unless_it_is_a_second_address() {
-        let silent = |name: &str, addresses: &[(&str, bool)]| {
-            let one = |(address, responds): &(&str, bool)| PeerResponse {
-                address: address.to_string(),
-                peer_state: responds.then(|| peer_state("a", &[])),
-            };
-            let responses = nodes_behind(name, addresses.iter().map(one).collect());
-            responses.iter().filter(|one| one.peer_state.is_none()).count()
-        };
-        let two = [("10.0.0.1:8080", true), ("10.0.0.2:8080", false)];
-        assert_eq!(silent("all:8080", &two), 1);
-        assert_eq!(silent("a:8080", &two), 0, "the node advertises this name");
-        assert_eq!(silent("all:8080", &[two[0], ("[fd00::1]:8080", false)]), 0);
-        assert_eq!(silent("all:8080", &[two[0], two[1], ("[fd00::1]:8080", true)]), 1);
-    }
-
-    #[test]
-    fn a_fenced_peer_is_neither_joined_nor_part_of_a_new_cluster() {
-        let fenced = |one: &mut v1::PeerState| (one.cluster_id, one.is_excluded) = ("old".into(), true);
-        assert!(wait(decide_with("a", fenced)).contains("to respond"));
-    }
-
-    #[test]
-    fn duplicate_names_are_rejected() {
-        let rename = |one: &mut v1::PeerState| one.node.as_mut().unwrap().name = "a".into();
-        assert!(refusal(decide_with("a", rename)).contains("its own node_id"));
-        let rename = |one: &mut v1::PeerState| one.node.as_mut().unwrap().name = "x".into();
-        assert!(refusal(decide_with("a", rename)).contains("2 peers have the node_id \"x\""));
-    }
-
-    #[test]
-    fn settings_must_match() {
-        let change = |one: &mut v1::PeerState| one.settings.as_mut().unwrap().partitions = 32;
-        assert!(wait(decide_with("a", change)).contains("cluster.partitions"));
-    }
-
-    #[test]
-    fn one_existing_cluster_is_joined_but_two_are_rejected() {
-        let joined = |one: &mut v1::PeerState| one.cluster_id = "c1".into();
-        assert!(matches!(decide_with("a", joined), Step::Join { .. }));
-        let two = |one: &mut v1::PeerState| one.cluster_id = member_of(one).name;
-        assert!(refusal(decide_with("a", two)).contains("different clusters"));
-        let mut me = peer_state("a", &ALL);
-        me.prepared_id = "c1".into();
-        let mut member = peer_state("b", &ALL);
-        member.cluster_id = "c1".into();
-        assert_eq!(decide(&me, &[response(member)]), Step::Bootstrapped);
-        let other_name = |one: &mut v1::PeerState| {
-            one.cluster_id = "c1".into();
-            one.settings.as_mut().unwrap().cluster_name = "other".into();
-        };
-        assert!(refusal(decide_with("a", other_name)).contains("named \"other\""));
-    }
-
-    #[test]
-    fn two_peers_on_copies_of_one_disk_are_rejected() {
-        let me = peer_state("a", &["a", "b"]);
-        let mut copy = response(peer_state("b", &["a", "b"]));
-        copy.peer_state.as_mut().unwrap().node.as_mut().unwrap().address = "copy:8080".into();
-        let why = refusal(decide(&me, &[response(peer_state("b", &["a", "b"])), copy]));
-        assert!(why.contains("copies of one data directory"), "{why}");
-        // One peer that is listed with two addresses counts once.
-        let twice = [response(peer_state("b", &["a", "b"])), response(peer_state("b", &["a", "b"]))];
-        assert!(matches!(decide(&me, &twice), Step::Bootstrap { .. }));
-    }
-
-    #[test]
-    fn one_of_two_clusters_dissolves_unless_both_are_in_use() {
-        let member = |name: &str, id: &str, members: usize, written: bool| v1::PeerState {
-            cluster_id: id.into(),
-            members: vec![v1::Member::default(); members],
-            written,
-            ..peer_state(name, &[])
-        };
-        let meet =
-            |me: &v1::PeerState, other: &v1::PeerState| compare_clusters(me, &[response(other.clone())]);
-        let (a, b) = (member("a", "c1", 1, false), member("b", "c2", 1, false));
-        assert_eq!(meet(&a, &b), PeerCheck::WillJoinUs("b:8080".into()));
-        let target = |check: PeerCheck| match check {
-            PeerCheck::DissolveToJoin(request) => Some(request.cluster_id),
-            _ => None,
-        };
-        assert_eq!(target(meet(&b, &a)).as_deref(), Some("c1"));
-        for used in [member("u", "c3", 1, true), member("u", "c3", 3, false)] {
-            assert_eq!(target(meet(&a, &used)).as_deref(), Some("c3"));
-            assert_eq!(meet(&used, &a), PeerCheck::WillJoinUs("a:8080".into()));
-            let other = member("w", "c4", 1, true);
-            for (one, other) in [(&used, &other), (&other, &used)] {
-                assert!(matches!(meet(one, other), PeerCheck::Conflict(why) if why.contains("from peers")));
-            }
-        }
-        let mut named = a.clone();
-        named.settings.as_mut().unwrap().cluster_name = "other".into();
-        assert!(matches!(meet(&b, &named), PeerCheck::Conflict(_)));
-        assert!(matches!(meet(&named, &b), PeerCheck::Conflict(_)));
-        assert_eq!(meet(&a, &member("x", "c1", 2, true)), PeerCheck::SameCluster);
-        assert_eq!(meet(&a, &peer_state("x", &[])), PeerCheck::SameCluster);
-    }
-
-    #[test]
-    fn a_node_joins_the_cluster_that_it_dissolved_for() {
-        let join_intent = v1::JoinIntent { cluster_id: "c1".into(), ..v1::JoinIntent::default() };
-        let me = peer_state("z", &["z"]);
-        let of_cluster = |name: &str, id: &str| {
-            response(v1::PeerState { cluster_id: id.into(), ..peer_state(name, &ALL) })
-        };
-        let silent = PeerResponse { address: "s:8080".into(), peer_state: None };
-        assert!(
-            wait(decide_after_dissolution(&join_intent, &me, &[silent])).contains("cluster c1 to respond")
-        );
-        assert!(
-            wait(decide_after_dissolution(&join_intent, &me, &[of_cluster("a", "")])).contains("cluster c1")
-        );
-        let there = [of_cluster("a", "c2"), of_cluster("b", "c1")];
-        assert_eq!(
-            decide_after_dissolution(&join_intent, &me, &there),
-            Step::Join { address: "b:8080".into() }
-        );
-        assert_eq!(
-            decide_after_dissolution(&join_intent, &me, &there[..1]),
-            Step::Join { address: "a:8080".into() }
-        );
-        let mut sealed = of_cluster("a", "c1");
-        sealed.peer_state.as_mut().unwrap().sealed = true;
-        assert!(wait(decide_after_dissolution(&join_intent, &me, &[sealed.clone()])).contains("cluster c1"));
-        assert!(wait(decide(&me, &[sealed])).contains("being dissolved"));
-        let mut other = of_cluster("a", "c1");
-        other.peer_state.as_mut().unwrap().settings.as_mut().unwrap().cluster_name = "other".into();
-        assert!(refusal(decide_after_dissolution(&join_intent, &me, &[other])).contains("named \"other\""));
-    }
-
-    #[test]
-    fn an_earlier_bootstrap_is_replaced_only_if_no_node_has_its_log() {
-        let prepared = |one: &mut v1::PeerState| one.prepared_id = "old".into();
-        let Step::Bootstrap { replaces, .. } = decide_with("a", prepared) else { panic!() };
-        assert_eq!(replaces.as_deref(), Some("old"));
-        let with_log = |one: &mut v1::PeerState| {
-            one.prepared_id = "old".into();
-            one.has_log = true;
-        };
-        assert!(refusal(decide_with("a", with_log)).contains("another bootstrap (old)"));
-    }
-}
+mod tests;
