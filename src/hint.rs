@@ -17,3 +17,6 @@ pub const START_NEWER: &str = "start the newer version of rushkv that wrote it";
 
 /// Hint for a group without a majority.
 pub const START_OR_RECOVER: &str = "start their nodes or, if their disks are lost, see rushkv recover --help";
+
+/// Hint for the data directory of a member that was removed.
+pub const REJOIN: &str = "to set its data aside and join again, run on the node: rushkvctl node rejoin";

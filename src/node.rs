@@ -372,11 +372,16 @@ fn recover(options: &Options, wal_metrics: wal::Metrics) -> Result<RecoveredStat
     if let Some(join_intent) =
         join_intent.as_ref().filter(|join_intent| join_intent.left_disk_id == data_dir.disk_id())
     {
-        tracing::info!(
-            cluster_id = join_intent.cluster_id,
-            "emptying the data directory to join another cluster"
-        );
-        data_dir = data_dir.recreate().map_err(refused)?;
+        let cluster_id = &join_intent.cluster_id;
+        let emptied = if join_intent.keeps_data {
+            let path = data_dir.aside_dir();
+            tracing::info!(cluster_id, path = %path.display(), "setting the old data aside to join again");
+            data_dir.set_aside()
+        } else {
+            tracing::info!(cluster_id, "emptying the data directory to join another cluster");
+            data_dir.recreate()
+        };
+        data_dir = emptied.map_err(refused)?;
     }
     let data_dir = Arc::new(data_dir);
     recovery::refuse_interrupted(data_dir.path()).map_err(refused)?;

@@ -141,6 +141,7 @@ pub const METHODS: &[Method] = {
         row("/rushkv.v1.Maintenance/ListMoves",        Monitor,     Read,  Small, Calls,     Unary),
         // To plan a join, the node connects to an address that the caller chooses.
         row("/rushkv.v1.Maintenance/PlanChange",       Admin,       Read,  Small, Calls,     Unary),
+        row("/rushkv.v1.Maintenance/Rejoin",           Admin,       Write, Small, Calls,     Unary),
         row("/rushkv.v1.Maintenance/Scrub",            Admin,       Write, Small, Calls,     Unary),
         row("/rushkv.v1.Maintenance/Unfence",          Admin,       Write, Small, Calls,     Unary),
         row("/rushkv.v1.Peer/Admit",                   Nodes,       Write, Small, Calls,     Unary),

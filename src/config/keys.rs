@@ -195,6 +195,11 @@ settings! {
     "cluster.replace_after" = "10m" => replace_after_seconds: u64,
         Kind::Cluster(Setting::ReplaceAfter), Reload::Cluster;
 
+    /// With "on", a node that returns with an empty disk takes its old place automatically after replace_after, if every
+    /// partition has a majority without it. Keep it "off" where a disk may just not be mounted.
+    "cluster.replace_empty_disks" = "off" => replace_empty_disks: u64,
+        Kind::Cluster(Setting::ReplaceEmptyDisks), Reload::Cluster;
+
     /// How often each node reads all of its data to find corrupted records: a time such as "12h" or "7d", or "off".
     "cluster.scrub_interval" = "1d" => scrub_interval_seconds: u64,
         Kind::Cluster(Setting::ScrubInterval), Reload::Cluster;

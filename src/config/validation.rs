@@ -39,6 +39,7 @@ impl Config {
                 awaits_restore: self.awaits_restore,
                 settings: Settings::from([
                     (Setting::ReplaceAfter, self.replace_after_seconds),
+                    (Setting::ReplaceEmptyDisks, self.replace_empty_disks),
                     (Setting::ScrubInterval, self.scrub_interval_seconds),
                     (Setting::MoveRate, self.move_rate),
                 ]),

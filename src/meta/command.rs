@@ -23,6 +23,7 @@ use super::settings::Setting;
 use super::splits::SplitCommand;
 use super::state::{CANT_WRITE, JoinTarget, Member, MemberState, State, Tombstone};
 use super::users::UserChange;
+use crate::hint::REJOIN;
 use crate::limits::{MEMBERS_MAX, PARTITIONS_MAX, REPLICAS_MAX, WEIGHT_MAX};
 use crate::placement::{Placement, RoutingTable, partitions_needed, place, place_around};
 use crate::types::{Epoch, GroupId, NodeId, PartitionId, ReplicaId};
@@ -169,6 +170,9 @@ pub enum Command {
     /// Like [`Command::Record`], unless the actor has a recent entry with the same action. So users who are no administrators
     /// can't quickly push other entries out of the audit log.
     RecordOnce,
+    /// Removes a member whose disk is lost, and adds the node with its name instead. The response contains the new
+    /// member's number.
+    ReplaceMember(NodeId, Join),
 }
 
 /// Decodes the command inside the variant with the number `OUTER`. It must be a later variant, because unlimited nesting
@@ -217,6 +221,7 @@ impl State {
             Command::Join(join) => {
                 return self.cancellable(|state| state.join(join)).map(Response::Number);
             }
+            Command::ReplaceMember(old, join) => return self.replace_member(old, join).map(Response::Number),
             Command::Leave(number) => self.cancellable(|state| state.leave(number))?,
             Command::CancelLeave(number) => self.cancel_leave(number)?,
             Command::ReportHolders { group, holders, index } => self.report_holders(group, holders, index)?,
@@ -358,7 +363,7 @@ impl State {
         Ok(())
     }
 
-    fn join(&mut self, join: Join) -> Result<NodeId, String> {
+    pub(super) fn join(&mut self, join: Join) -> Result<NodeId, String> {
         let Join { name, address, zone, weight, disk_id, version_max } = join;
         if let Some(target) = &self.sealed {
             return Err(format!(
@@ -368,31 +373,30 @@ impl State {
             ));
         }
         if let Some(tombstone) = self.removed.values().find(|was| was.disk_id == disk_id) {
+            let name = &tombstone.name;
             return Err(format!(
-                "this data directory belonged to {}, which was removed from the cluster; start with a new data_dir",
-                tombstone.name
+                "this data directory belonged to {name}, which was removed from the cluster; {REJOIN}"
             ));
         }
         if let Some((number, member)) = self.members.iter().find(|(_, member)| member.disk_id == disk_id) {
             return match (member.name == name, member.state) {
                 (true, MemberState::Active) => Ok(*number),
-                (true, MemberState::Leaving) => {
-                    Err(format!("{name} is leaving the cluster; start it with a new data_dir afterwards"))
-                }
+                (true, MemberState::Leaving) => Err(format!(
+                    "{name} is leaving the cluster; to keep it, use rushkvctl cluster join {address}"
+                )),
                 (false, _) => Err(format!("the data directory of {name} belongs to {}", member.name)),
             };
         }
         if let Some(member) = self.members.values().find(|member| member.name == name) {
             if member.state == MemberState::Leaving {
                 return Err(format!(
-                    "{name} has another data directory and is still leaving the cluster; \
-                     start this node again once rushkvctl node list, on another node, no longer shows it"
+                    "{name} has another data directory and is still leaving the cluster; this node joins afterwards"
                 ));
             }
             return Err(format!(
-                "{name} is a member with another data directory; if that is not mounted, mount it; if its disk was lost, \
-                 remove that member first (rushkvctl cluster leave {name} --yes), otherwise choose another \
-                 node_id"
+                "{name} is a member with another data directory; if that is not mounted, stop this node and mount it; if \
+                 this is another node, give it another node_id; if the disk is lost, run on a member: rushkvctl node \
+                 replace {name} {address}"
             ));
         }
         let compared = canonical(&address);
@@ -400,8 +404,7 @@ impl State {
         if let Some(member) = self.members.values().find(|member| has_address(member)) {
             return Err(format!(
                 "{address} is the address of {}; give this node another address or, if \
-                 that member is permanently lost, remove it first (rushkvctl cluster leave {} --yes) and \
-                 start this node once rushkvctl node list no longer shows it",
+                 that member is permanently lost, remove it (rushkvctl cluster leave {} --yes)",
                 member.name, member.name
             ));
         }
@@ -481,10 +484,7 @@ impl State {
 
     fn cancel_leave(&mut self, number: NodeId) -> Result<(), String> {
         if let Some(was) = self.removed.get(&number) {
-            return Err(format!(
-                "{} has left the cluster; start it with a new data_dir to join again",
-                was.name
-            ));
+            return Err(format!("{} has left the cluster; {REJOIN}", was.name));
         }
         let member = self.members.get_mut(&number).ok_or(format!("there is no member {number}"))?;
         if member.state == MemberState::Leaving {
@@ -524,19 +524,25 @@ impl State {
         if let Some(group) = self.reference_to(number) {
             return Err(format!("{} is still in {group}", member.name));
         }
-        let tombstone = Tombstone { name: member.name.clone(), disk_id: member.disk_id.clone() };
-        self.members.remove(&number);
+        self.retire(number);
+        self.epoch.0 += 1;
+        Ok(())
+    }
+
+    /// Turns a member into a tombstone.
+    pub(super) fn retire(&mut self, number: NodeId) {
+        let Some(Member { name, disk_id, .. }) = self.members.remove(&number) else { return };
+        self.removed.insert(number, Tombstone { name, disk_id });
         self.absent.remove(&number);
         self.weights.remove(&number);
         // The earlier placement can no longer be restored, because it may contain this member.
         self.undo = None;
-        self.removed.insert(number, tombstone);
-        for partition in self.partitions.values_mut() {
-            // The counter is no longer needed: replica ids contain the member number, which is never reused.
-            partition.incarnations.remove(&number);
+        for Partition { incarnations, holders, replicas, .. } in self.partitions.values_mut() {
+            // A counter ends with the last replica: replica ids contain the member number, which is never reused.
+            let has_replica =
+                |node: NodeId| replicas.iter().chain(&holders.replicas).any(|it| it.node() == node);
+            incarnations.retain(|node, _| self.members.contains_key(node) || has_replica(*node));
         }
-        self.epoch.0 += 1;
-        Ok(())
     }
 
     /// Places all partitions on the active members.

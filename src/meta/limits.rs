@@ -30,7 +30,10 @@ pub fn check_bounds(command: &Command) -> Result<(), String> {
             check_count("the new cluster", "members", members.len())?;
             members.values().try_for_each(check_member)
         }
-        Command::Join(Join { name, address, zone, disk_id, .. }) => check_names(name, address, zone, disk_id),
+        Command::Join(join) | Command::ReplaceMember(_, join) => {
+            let Join { name, address, zone, disk_id, .. } = join;
+            check_names(name, address, zone, disk_id)
+        }
         Command::UpdateMember { address, zone, .. } => check_address_and_zone(address, zone),
         Command::ReportHolders { holders, .. } => check_count("the report", "holders", holders.len()),
         Command::Seal(JoinTarget { cluster_id, addresses }) => {

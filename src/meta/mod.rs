@@ -16,6 +16,7 @@ mod moves;
 mod partition;
 mod presence;
 mod recovery;
+mod replacement;
 mod settings;
 mod splits;
 mod state;

@@ -58,9 +58,11 @@ impl State {
     }
 
     /// Returns whether the member is not expected to return. This includes one that is both leaving and away, because
-    /// a leaving member is never marked as lost automatically.
+    /// a leaving member is never marked as lost automatically, and one that a node with its name has replaced.
     pub fn is_gone(&self, number: NodeId) -> bool {
-        self.is_lost(number) || (self.is_leaving(number) && self.presence(number) == Presence::Away)
+        self.is_lost(number)
+            || self.removed.contains_key(&number)
+            || (self.is_leaving(number) && self.presence(number) == Presence::Away)
     }
 
     /// Returns whether the member may be down for any time without counting as away. A drain does not have this effect

@@ -22,6 +22,8 @@ pub enum Setting {
     MoveRate,
     /// The number of partitions, a power of two. 0 means as many as the members and the data need.
     Partitions,
+    /// 1 if a node with an empty disk takes the place of the member with its name, once that is away. Otherwise 0.
+    ReplaceEmptyDisks,
 }
 
 /// Values of settings.
@@ -41,15 +43,18 @@ enum Unit {
     Count,
     Seconds,
     Bytes,
+    /// The only value besides 0 is 1.
+    Switch,
 }
 
 const YEAR: u64 = 365 * 86_400;
 
 impl Setting {
-    pub const ALL: [Setting; 5] = [
+    pub const ALL: [Setting; 6] = [
         Setting::Replicas,
         Setting::Partitions,
         Setting::ReplaceAfter,
+        Setting::ReplaceEmptyDisks,
         Setting::ScrubInterval,
         Setting::MoveRate,
     ];
@@ -60,6 +65,7 @@ impl Setting {
             Setting::Replicas => "replicas",
             Setting::Partitions => "partitions",
             Setting::ReplaceAfter => "replace_after",
+            Setting::ReplaceEmptyDisks => "replace_empty_disks",
             Setting::ScrubInterval => "scrub_interval",
             Setting::MoveRate => "move_rate",
         }
@@ -72,6 +78,7 @@ impl Setting {
                 Format { unit: Unit::Count, min: 1, max: PARTITIONS_MAX.into(), zero: Some("auto") }
             }
             Setting::ReplaceAfter => Format { unit: Unit::Seconds, min: 1, max: YEAR, zero: Some("off") },
+            Setting::ReplaceEmptyDisks => Format { unit: Unit::Switch, min: 1, max: 1, zero: Some("off") },
             Setting::ScrubInterval => Format { unit: Unit::Seconds, min: 3600, max: YEAR, zero: Some("off") },
             Setting::MoveRate => {
                 Format { unit: Unit::Bytes, min: 1 << 20, max: 1 << 40, zero: Some("unlimited") }
@@ -100,7 +107,10 @@ impl Setting {
     pub fn values(self) -> String {
         let Format { min, max, zero, .. } = self.format();
         let kind = if self == Setting::Partitions { "a power of two" } else { "a value" };
-        let range = format!("{kind} from {} to {}", self.show(min), self.show(max));
+        let range = match min == max {
+            true => format!("\"{}\"", self.show(min)),
+            false => format!("{kind} from {} to {}", self.show(min), self.show(max)),
+        };
         match zero {
             Some(zero) => format!("{range}, or \"{zero}\""),
             None => range,
@@ -122,6 +132,7 @@ impl Setting {
                 units::duration(text).ok().filter(|it| it.subsec_nanos() == 0).map(|it| it.as_secs())
             }
             Unit::Bytes => units::size(text).ok(),
+            Unit::Switch => (text == "on").then_some(1),
         };
         self.check(value.ok_or_else(|| self.hint())?)
     }
@@ -134,6 +145,7 @@ impl Setting {
             (Unit::Count, _) => value.to_string(),
             (Unit::Seconds, _) => units::show_seconds(value),
             (Unit::Bytes, _) => units::show_size(value),
+            (Unit::Switch, _) => "on".into(),
         }
     }
 }
@@ -190,6 +202,8 @@ mod tests {
             (Setting::ReplaceAfter, "48h", 172_800, "2d"),
             (Setting::ReplaceAfter, "0m", 0, "off"),
             (Setting::Replicas, "3", 3, "3"),
+            (Setting::ReplaceEmptyDisks, "on", 1, "on"),
+            (Setting::ReplaceEmptyDisks, "off", 0, "off"),
             (Setting::MoveRate, "1024MiB", 1 << 30, "1GiB"),
             (Setting::MoveRate, "unlimited", 0, "unlimited"),
         ] {

@@ -3,6 +3,7 @@
 mod format;
 mod moves;
 mod presence;
+mod replacement;
 mod settings;
 mod splits;
 mod users;

@@ -18,6 +18,7 @@ impl Command {
             | Command::PartitionCreated(_)
             | Command::UpdateMember { .. }
             | Command::Join(_)
+            | Command::ReplaceMember(..)
             | Command::Leave(_)
             | Command::CancelLeave(_)
             | Command::ReportHolders { .. }

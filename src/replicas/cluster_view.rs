@@ -211,7 +211,7 @@ impl ClusterView {
 
     /// Returns the name of a member, or its number if there is no such member.
     pub(crate) fn member_name(&self, number: NodeId) -> String {
-        let name = self.cluster().and_then(|cluster| Some(cluster.state.members.get(&number)?.name.clone()));
+        let name = self.cluster().and_then(|cluster| cluster.state.name_of(number));
         name.unwrap_or_else(|| number.to_string())
     }
 

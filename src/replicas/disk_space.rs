@@ -114,10 +114,6 @@ impl Disk {
         disk
     }
 
-    pub(crate) fn path(&self) -> &Path {
-        self.data_dir.path()
-    }
-
     pub(crate) fn free_bytes(&self) -> u64 {
         self.free_bytes.load(Ordering::Relaxed)
     }

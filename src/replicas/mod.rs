@@ -37,6 +37,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 
 use crate::error::{Error, Reason, Result};
+use crate::hint::REJOIN;
 use crate::hint::START_OVER;
 use crate::raft::{self, Carrier, Class, Inbox, Role, Route};
 use crate::request::{Consistency, Deadline};
@@ -323,12 +324,7 @@ impl Replicas {
     }
 
     pub(crate) fn removed_message(&self) -> String {
-        format!(
-            "node \"{}\" was removed from its cluster: stop it, and use another node; to join again, start it with a \
-             new data_dir (it is {} now) and list a member in its peers",
-            self.view.name(),
-            self.disk.path().display()
-        )
+        format!("node \"{}\" was removed from its cluster, and serves no clients; {REJOIN}", self.view.name())
     }
 }
 

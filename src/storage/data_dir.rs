@@ -22,7 +22,8 @@ const VERSION: &str = "VERSION";
 
 const LOCK: &str = "LOCK";
 /// This file exists while the directory is being created. If a node starts and finds this file but no `VERSION` file,
-/// it deletes the incomplete contents and creates them again.
+/// it deletes the incomplete contents and creates them again. If the file contains a disk id, the contents are those of
+/// that disk, and are set aside instead.
 const CREATING: &str = "CREATING";
 /// Files that are allowed in a directory that does not contain any data yet. They may be left over from an interrupted
 /// start, or belong to the root of a new file system.
@@ -35,9 +36,12 @@ const ENGINE: &str = "engine";
 const ENGINE_NEW: &str = "engine.new";
 /// Directory of the corrupted engine after it has been replaced.
 const ENGINE_OLD: &str = "engine.old";
+const SUBDIRECTORIES: [&str; 4] = [ENGINE, ENGINE_NEW, ENGINE_OLD, WAL];
+/// Start of the name of a subdirectory with data that was set aside. The old disk id follows.
+const ASIDE_PREFIX: &str = "removed-";
 /// Files that are useless without the subdirectories and are deleted along with them. Most of these files belong to
 /// higher layers.
-const OTHER_FILES: [&str; 5] = [CLEAN, "IDENTITY", "BOOTSTRAP", "committed", "checkpoint"];
+const OTHER_FILES: [&str; 7] = [CLEAN, "IDENTITY", "BOOTSTRAP", "FENCE", "FEED", "committed", "checkpoint"];
 
 /// A data directory that is locked by this process until the value is dropped.
 #[derive(Debug)]
@@ -234,6 +238,27 @@ impl DataDir {
         Ok(DataDir { path, engine, disk_id, _lock })
     }
 
+    /// Returns the subdirectory to which [`DataDir::set_aside`] moves the data.
+    pub fn aside_dir(&self) -> PathBuf {
+        self.path.join(format!("{ASIDE_PREFIX}{}", self.disk_id))
+    }
+
+    /// Like [`DataDir::recreate`], but keeps the data as a complete data directory in [`DataDir::aside_dir`]. That is
+    /// inside this directory, because its parent may be on another disk, or read-only.
+    pub fn set_aside(self) -> Result<DataDir> {
+        let aside = self.aside_dir();
+        let DataDir { path, engine, disk_id, _lock } = self;
+        let context = Context { path: &path, engine };
+        disk::create_dir_all(&aside)
+            .and_then(|()| disk::write_atomic(&path.join(CREATING), disk_id.as_bytes()))
+            .inspect(|()| crash_point::reached("data-dir.aside-started"))
+            .and_then(|()| move_files(&path, &aside, [VERSION]))
+            .map_err(|error| context.io("setting its data aside", error))?;
+        crash_point::reached("data-dir.version-set-aside");
+        let disk_id = context.create()?;
+        Ok(DataDir { path, engine, disk_id, _lock })
+    }
+
     /// Returns the free space of the directory's file system, in bytes.
     pub fn free_bytes(&self) -> Result<u64> {
         free_bytes(&self.path)
@@ -312,8 +337,8 @@ impl Context<'_> {
         if names.iter().any(|name| name == VERSION || name == CREATING) {
             return Ok(());
         }
-        let foreign: Vec<&str> =
-            names.iter().map(String::as_str).filter(|name| !ALLOWED_BEFORE_CREATION.contains(name)).collect();
+        let is_own = |name: &&str| ALLOWED_BEFORE_CREATION.contains(name) || name.starts_with(ASIDE_PREFIX);
+        let foreign: Vec<&str> = names.iter().map(String::as_str).filter(|name| !is_own(name)).collect();
         match foreign[..] {
             [] => Ok(()),
             [first] => Err(self.refused(foreign_files_message(first))),
@@ -362,6 +387,14 @@ impl Context<'_> {
     /// Creates the contents of an empty directory. VERSION is written last: if it exists, the directory is complete.
     fn create(&self) -> Result<String> {
         let io = |operation: &'static str| move |error| self.io(operation, error);
+        let old_disk_id =
+            read(&self.path.join(CREATING)).map_err(io("reading CREATING"))?.unwrap_or_default();
+        if !old_disk_id.is_empty() {
+            let aside = self.path.join(format!("{ASIDE_PREFIX}{old_disk_id}"));
+            move_files(&self.path, &aside, SUBDIRECTORIES.into_iter().chain(OTHER_FILES))
+                .map_err(io("setting its data aside"))?;
+            crash_point::reached("data-dir.set-aside");
+        }
         disk::write_atomic(&self.path.join(CREATING), b"").map_err(io("writing CREATING"))?;
         self.empty()?;
         crash_point::reached("data-dir.emptied");
@@ -403,7 +436,7 @@ impl Context<'_> {
 
     /// Durably removes the contents of a directory that is incomplete or is being recreated.
     fn empty(&self) -> Result<()> {
-        for part in [ENGINE, ENGINE_NEW, ENGINE_OLD, WAL] {
+        for part in SUBDIRECTORIES {
             remove_dir(&self.path.join(part)).map_err(|error| self.io(&format!("removing {part}"), error))?;
         }
         for file in OTHER_FILES {
@@ -460,6 +493,16 @@ impl Context<'_> {
             _ => Ok(disk_id),
         }
     }
+}
+
+/// Durably moves those of the named files and directories that exist.
+fn move_files<'a>(from: &Path, to: &Path, names: impl IntoIterator<Item = &'a str>) -> io::Result<()> {
+    for name in names {
+        if from.join(name).try_exists()? {
+            fs::rename(from.join(name), to.join(name))?;
+        }
+    }
+    disk::sync_dir(to).and_then(|()| disk::sync_dir(from))
 }
 
 /// Removes a directory and its contents, if it exists.

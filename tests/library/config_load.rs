@@ -263,7 +263,12 @@ fn words_and_units_become_typed_values() {
         "metrics.addr=off",
     ];
     let config = load(&Case { flags, ..Case::default() }).expect("valid").config;
-    let settings = [(Setting::ReplaceAfter, 120), (Setting::ScrubInterval, 0), (Setting::MoveRate, 2 << 20)];
+    let settings = [
+        (Setting::ReplaceAfter, 120),
+        (Setting::ReplaceEmptyDisks, 0),
+        (Setting::ScrubInterval, 0),
+        (Setting::MoveRate, 2 << 20),
+    ];
     assert_eq!(config.node_options(8080).bootstrap.settings, settings.into());
     assert_eq!((config.engine, config.transition), (storage::Kind::Sled, Some(Transition::Dial)));
     assert_eq!((config.admin_socket, config.metrics_addr), (Some("off".into()), None));

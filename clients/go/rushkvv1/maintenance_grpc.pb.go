@@ -26,6 +26,7 @@ const (
 	Maintenance_Compact_FullMethodName          = "/rushkv.v1.Maintenance/Compact"
 	Maintenance_Drain_FullMethodName            = "/rushkv.v1.Maintenance/Drain"
 	Maintenance_Unfence_FullMethodName          = "/rushkv.v1.Maintenance/Unfence"
+	Maintenance_Rejoin_FullMethodName           = "/rushkv.v1.Maintenance/Rejoin"
 	Maintenance_PlanChange_FullMethodName       = "/rushkv.v1.Maintenance/PlanChange"
 	Maintenance_ApplyPlan_FullMethodName        = "/rushkv.v1.Maintenance/ApplyPlan"
 	Maintenance_ListMoves_FullMethodName        = "/rushkv.v1.Maintenance/ListMoves"
@@ -50,6 +51,9 @@ type MaintenanceClient interface {
 	Drain(ctx context.Context, in *DrainRequest, opts ...grpc.CallOption) (*DrainResponse, error)
 	// Lets the called node serve clients again after it has reported NODE_FENCED. Repeating the call has no effect.
 	Unfence(ctx context.Context, in *UnfenceRequest, opts ...grpc.CallOption) (*UnfenceResponse, error)
+	// Lets the called node join its cluster again after it has reported NODE_REMOVED. Responds once the decision is durable.
+	// The node then restarts, and sets its old data aside. Repeating the call has no effect.
+	Rejoin(ctx context.Context, in *RejoinRequest, opts ...grpc.CallOption) (*RejoinResponse, error)
 	// Returns the plan for a change to the cluster, without applying it.
 	PlanChange(ctx context.Context, in *PlanChangeRequest, opts ...grpc.CallOption) (*Plan, error)
 	// Applies a plan. Responds once the decision is durable. The replicas move in the background. Repeating the call has
@@ -119,6 +123,16 @@ func (c *maintenanceClient) Unfence(ctx context.Context, in *UnfenceRequest, opt
 	return out, nil
 }
 
+func (c *maintenanceClient) Rejoin(ctx context.Context, in *RejoinRequest, opts ...grpc.CallOption) (*RejoinResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RejoinResponse)
+	err := c.cc.Invoke(ctx, Maintenance_Rejoin_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *maintenanceClient) PlanChange(ctx context.Context, in *PlanChangeRequest, opts ...grpc.CallOption) (*Plan, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(Plan)
@@ -177,6 +191,9 @@ type MaintenanceServer interface {
 	Drain(context.Context, *DrainRequest) (*DrainResponse, error)
 	// Lets the called node serve clients again after it has reported NODE_FENCED. Repeating the call has no effect.
 	Unfence(context.Context, *UnfenceRequest) (*UnfenceResponse, error)
+	// Lets the called node join its cluster again after it has reported NODE_REMOVED. Responds once the decision is durable.
+	// The node then restarts, and sets its old data aside. Repeating the call has no effect.
+	Rejoin(context.Context, *RejoinRequest) (*RejoinResponse, error)
 	// Returns the plan for a change to the cluster, without applying it.
 	PlanChange(context.Context, *PlanChangeRequest) (*Plan, error)
 	// Applies a plan. Responds once the decision is durable. The replicas move in the background. Repeating the call has
@@ -210,6 +227,9 @@ func (UnimplementedMaintenanceServer) Drain(context.Context, *DrainRequest) (*Dr
 }
 func (UnimplementedMaintenanceServer) Unfence(context.Context, *UnfenceRequest) (*UnfenceResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Unfence not implemented")
+}
+func (UnimplementedMaintenanceServer) Rejoin(context.Context, *RejoinRequest) (*RejoinResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Rejoin not implemented")
 }
 func (UnimplementedMaintenanceServer) PlanChange(context.Context, *PlanChangeRequest) (*Plan, error) {
 	return nil, status.Error(codes.Unimplemented, "method PlanChange not implemented")
@@ -334,6 +354,24 @@ func _Maintenance_Unfence_Handler(srv interface{}, ctx context.Context, dec func
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Maintenance_Rejoin_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RejoinRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MaintenanceServer).Rejoin(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Maintenance_Rejoin_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MaintenanceServer).Rejoin(ctx, req.(*RejoinRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Maintenance_PlanChange_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(PlanChangeRequest)
 	if err := dec(in); err != nil {
@@ -432,6 +470,10 @@ var Maintenance_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Unfence",
 			Handler:    _Maintenance_Unfence_Handler,
+		},
+		{
+			MethodName: "Rejoin",
+			Handler:    _Maintenance_Rejoin_Handler,
 		},
 		{
 			MethodName: "PlanChange",

@@ -83,6 +83,17 @@ impl Client {
         Ok(answer.changed)
     }
 
+    /// Makes a removed node set its data aside and join again. The client has to be connected to this node. If `node` is
+    /// empty, the node that responds does so.
+    ///
+    /// # Errors
+    ///
+    /// [`InvalidArgument`](crate::error::Reason::InvalidArgument): the client is connected to another node.
+    pub async fn rejoin(&self, node: &str) -> Result<v1::RejoinResponse> {
+        let send = |channel, request| async move { maintenance_client(channel).rejoin(request).await };
+        self.query(v1::RejoinRequest { node: node.to_string() }, send).await
+    }
+
     /// Returns the id of the cluster. Unlike [`cluster_info`](Client::cluster_info), this needs no rule.
     pub async fn cluster_id(&self) -> Result<String> {
         Ok(self.identify().await?.cluster_id)

@@ -502,6 +502,10 @@ impl v1::maintenance_server::Maintenance for State {
         .await
     }
 
+    async fn rejoin(&self, _: Request<v1::RejoinRequest>) -> Result<Response<v1::RejoinResponse>, Status> {
+        Err(Status::unimplemented("rejoin"))
+    }
+
     async fn unfence(&self, _: Request<v1::UnfenceRequest>) -> Result<Response<v1::UnfenceResponse>, Status> {
         Err(Status::unimplemented("unfence"))
     }

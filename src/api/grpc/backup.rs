@@ -269,11 +269,11 @@ fn user(saved: v1::SavedUser) -> Result<User> {
     })
 }
 
-/// Leaves out the settings that depend on the size of the cluster.
+/// Leaves out the settings that depend on the size of the cluster, or on its disks.
 fn parse(saved: &[v1::Setting]) -> Result<Settings> {
-    let settings = Setting::ALL
-        .into_iter()
-        .filter(|setting| !matches!(setting, Setting::Replicas | Setting::Partitions));
+    let settings = Setting::ALL.into_iter().filter(|setting| {
+        !matches!(setting, Setting::Replicas | Setting::Partitions | Setting::ReplaceEmptyDisks)
+    });
     let found =
         settings.filter_map(|setting| Some((setting, saved.iter().find(|it| it.name == setting.name())?)));
     found.map(|(setting, saved)| Ok((setting, setting.parse(&saved.value).map_err(invalid)?))).collect()

@@ -85,6 +85,11 @@ impl Maintenance for Service {
         respond(drained.map(|()| v1::DrainResponse {}))
     }
 
+    async fn rejoin(&self, request: Request<v1::RejoinRequest>) -> RpcResult<v1::RejoinResponse> {
+        let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
+        respond(limit.write(self.node.membership.rejoin(&request.get_ref().node, &by)).await)
+    }
+
     async fn unfence(&self, request: Request<v1::UnfenceRequest>) -> RpcResult<v1::UnfenceResponse> {
         let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
         let changed = limit.write(self.node.membership.unfence(&request.get_ref().node, &by)).await;

@@ -15,7 +15,8 @@ pub enum Change {
     /// Adds the node at this address.
     Join(String),
     Leave(String),
-    /// Moves the replicas of a node that is down. If an address is given, the node at that address joins first.
+    /// Moves the replicas of a node that is down. If an address is given, the node at that address joins first. If it has
+    /// the same name, the old member is removed.
     Replace(String, Option<String>),
     Set(Setting, u64),
     SetWeight(String, u32),
@@ -90,6 +91,14 @@ impl Change {
     pub fn address(&self) -> Option<&str> {
         match self {
             Change::Join(address) | Change::Replace(_, Some(address)) => Some(address),
+            _ => None,
+        }
+    }
+
+    /// Returns the name of the member that is replaced.
+    pub fn replaced(&self) -> Option<&str> {
+        match self {
+            Change::Replace(name, _) => Some(name),
             _ => None,
         }
     }

@@ -16,11 +16,12 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::cluster::healing::Healer;
 use crate::cluster::healing::plan::Report;
 use crate::cluster::membership::Membership;
+use crate::cluster::membership::bootstrap::standalone_accept::Invitation;
 use crate::cluster::moves::throttle::Throttle;
 use crate::cluster::settings::ClusterSettings;
 use crate::cluster::status::ClusterStatus;
 use crate::error::{Error, Reason, Result};
-use crate::meta::{self, Actor, Command, MoveControl, Presence};
+use crate::meta::{self, Actor, Command, MemberState, MoveControl, Presence, Setting};
 use crate::proto::v1;
 use crate::raft::Role;
 use crate::replicas::{APPLY_TIMEOUT, ClusterView, Local, Replicas};
@@ -143,28 +144,56 @@ impl Changes {
     /// Admits a node that asks for it.
     ///
     /// # Errors
-    /// Returns [`Reason::ClusterRefused`] only if the node should not ask again.
+    /// Returns [`Reason::ClusterRefused`] if the node can't join until the cluster changes.
     pub async fn peer_admit(&self, node: v1::Member, deadline: Instant) -> Result<v1::AdmitResponse> {
         self.view.require_cluster()?;
         let claimed = v1::PeerState { node: Some(node.clone()), ..v1::PeerState::default() };
         meta::check_bounds(&Command::Join(joining(&claimed).0))
             .map_err(|why| Error::new(Reason::InvalidArgument, why))?;
         let reached = self.membership.reach(&node, deadline).await?;
-        let (change, by) = (Change::Join(node.address.clone()), Actor::node(&node.name));
+        let (change, by) = (self.admission(&joining(&reached).0)?, Actor::node(&node.name));
         let made = self.propose_change(&change, None, Joining::Asking(&reached), &by, deadline).await;
-        // This fails for a node that can never join. For a member, it returns the number.
         let state = self.view.metadata()?;
-        let answer = meta::State::clone(&state).apply(Command::Join(joining(&reached).0));
-        let answer = answer.map_err(|why| Error::new(Reason::ClusterRefused, why))?;
-        made.map_err(|error| Error::new(Reason::Unavailable, error.message))?;
-        match answer {
-            meta::Response::Number(number) if state.members.contains_key(&number) => Ok(v1::AdmitResponse {
+        let number = reached.node.and_then(|node| state.number_of_disk(&node.disk_id));
+        made?;
+        match number.filter(|number| state.members.contains_key(number)) {
+            Some(number) => Ok(v1::AdmitResponse {
                 cluster_id: state.cluster_id.clone(),
                 number: number.0,
                 members: self.membership.members(&state),
             }),
-            _ => Err(Error::new(Reason::Unavailable, "the admission has not been applied on this node yet")),
+            None => {
+                Err(Error::new(Reason::Unavailable, "the admission has not been applied on this node yet"))
+            }
         }
+    }
+
+    /// Returns the change that admits a node. A refused node keeps asking, so this decides without contacting the members.
+    fn admission(&self, join: &meta::Join) -> Result<Change> {
+        let state = self.view.metadata()?;
+        let Err(mut why) = meta::State::clone(&state).apply(Command::Join(join.clone())) else {
+            return Ok(Change::Join(join.address.clone()));
+        };
+        let is_automatic = [Setting::ReplaceEmptyDisks, Setting::ReplaceAfter]
+            .iter()
+            .all(|it| self.settings.setting(*it) > 0);
+        let is_namesake =
+            |member: &meta::Member| member.name == join.name && member.state == MemberState::Active;
+        let namesake = state.members.iter().find(|(_, member)| is_namesake(member));
+        if let Some((number, _)) =
+            namesake.filter(|_| is_automatic && state.number_of_disk(&join.disk_id).is_none())
+        {
+            match state.presence(*number) {
+                Presence::Away | Presence::Lost => {
+                    return Ok(Change::Replace(join.name.clone(), Some(join.address.clone())));
+                }
+                Presence::Present => {
+                    why += "; the cluster does this automatically after cluster.replace_after"
+                }
+                Presence::Drained => {}
+            }
+        }
+        Err(Error::new(Reason::ClusterRefused, why))
     }
 
     /// Returns the state of the node that a change adds.
@@ -176,7 +205,10 @@ impl Changes {
     ) -> Result<Option<v1::PeerState>> {
         self.view.require_member()?;
         match change.address() {
-            Some(address) => self.membership.joining_node(address, name, deadline).await.map(Some),
+            Some(address) => {
+                let invitation = Invitation { address, name, replaces: change.replaced() };
+                self.membership.joining_node(invitation, deadline).await.map(Some)
+            }
             None => self.view.require_cluster().map(|_| None),
         }
     }
@@ -193,10 +225,13 @@ impl Changes {
         let node = self.node_of(change, name, deadline).await?;
         self.propose_change(change, id, node.as_ref().map_or(Joining::None, Joining::Invited), by, deadline)
             .await?;
-        match change.address().zip(node) {
-            Some((address, node)) => self.membership.complete_join(address, node, deadline).await.map(Some),
-            None => Ok(None),
+        let Some((address, node)) = change.address().zip(node) else { return Ok(None) };
+        let invitation = Invitation { address, name: None, replaces: change.replaced() };
+        if let Some(emptied) = self.membership.dissolve_invited(invitation, &node, deadline).await? {
+            // Only now does the node have the disk id with which it takes the member's place.
+            self.propose_change(change, None, Joining::Invited(&emptied), by, deadline).await?;
         }
+        Ok(Some(self.membership.wait_for_join(node.node.unwrap_or_default().name, deadline).await))
     }
 
     /// Plans a change and proposes its commands. Every change takes this path. Group 0 rejects a command if the state is no
@@ -241,6 +276,10 @@ impl Changes {
                 let (command, action) = match (command, joining) {
                     // The admission is a change of its own, which the node requests in its own name.
                     (Command::Join(_), Joining::Invited(_)) => (Command::Approve, action + ": approved"),
+                    // The node gets another disk id when it dissolves its own cluster.
+                    (Command::ReplaceMember(..), Joining::Invited(node)) if !node.cluster_id.is_empty() => {
+                        (Command::Approve, action + ": approved")
+                    }
                     (command, _) => {
                         (Command::Planned { basis: state.basis(), command: Box::new(command) }, action)
                     }

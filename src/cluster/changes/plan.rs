@@ -70,18 +70,21 @@ pub fn plan(change: &Change, inputs: &Inputs<'_>) -> v1::Plan {
         }
         Err(why) => obstacles.push(why),
     }
-    if let Change::Replace(name, _) = change {
-        let is_it = |number: &NodeId| state.members.get(number).is_some_and(|member| member.name == *name);
-        match inputs.reports.keys().any(is_it) {
-            true => obstacles.push(format!(
-                "{name} is running; to move its replicas and remove it, use rushkvctl cluster leave {name}"
-            )),
-            false => obstacles.extend(replace_lost(&mut after, &reports, inputs.planner)),
-        }
-    }
     let mut leaders = Leaders::new();
     for (number, report) in inputs.reports {
         leaders.extend(report.led.iter().map(|(id, copies)| (*id, (*number, copies))));
+    }
+    if let Change::Replace(name, _) = change
+        && let Ok(old) = number(state, name)
+    {
+        match replacement(old, inputs) {
+            Replacement::Done => {}
+            _ if inputs.reports.contains_key(&old) => obstacles.push(format!(
+                "{name} is running; to move its replicas and remove it, use rushkvctl cluster leave {name}"
+            )),
+            Replacement::ByOthers => obstacles.extend(replace_lost(&mut after, &reports, inputs.planner)),
+            Replacement::InPlace(_) => obstacles.extend(depends_on(old, state, &leaders)),
+        }
     }
     let mut needed = moves(state, &after, &leaders);
     if let Change::Leave(name) = change {
@@ -185,13 +188,58 @@ fn risk(before: &State, after: &State, now: (u32, u32)) -> String {
     }
 }
 
+fn number(state: &State, name: &str) -> Result<NodeId, String> {
+    let member = state.members.iter().find(|(_, member)| member.name == name);
+    member.map(|(number, _)| *number).ok_or_else(|| format!("the cluster has no node \"{name}\""))
+}
+
+/// How `node replace` replaces a member.
+enum Replacement<'a> {
+    /// Its replicas move to other members, and it stays one.
+    ByOthers,
+    /// The node at the address has its name, and takes its place.
+    InPlace(&'a Join),
+    /// The running member at the address has already taken the place of an earlier one. Automation repeats commands.
+    Done,
+}
+
+fn replacement<'a>(old: NodeId, inputs: &'a Inputs<'_>) -> Replacement<'a> {
+    let member = &inputs.state.members[&old];
+    let Some((join, _)) = inputs.joining.as_ref().filter(|(join, _)| join.name == member.name) else {
+        return Replacement::ByOthers;
+    };
+    let has_predecessor = inputs.state.removed.values().any(|was| was.name == member.name);
+    match join.disk_id == member.disk_id && has_predecessor && inputs.reports.contains_key(&old) {
+        true => Replacement::Done,
+        false => Replacement::InPlace(join),
+    }
+}
+
+/// Returns why the disk of a member can't be given up: some partitions have no majority of complete copies without it.
+/// [`plan`] checks the metadata group for each change.
+fn depends_on(member: NodeId, state: &State, leaders: &Leaders<'_>) -> Option<String> {
+    let has_majority = |id: &PartitionId| {
+        let Some((_, copies)) = leaders.get(id) else { return false };
+        let held = &state.partitions[id].holders.replicas;
+        let voters = copies.voters.iter().filter(|node| held.iter().any(|replica| replica.node() == **node));
+        let others = voters.clone().filter(|node| **node != member && copies.complete.contains(node));
+        others.count() * 2 > voters.count()
+    };
+    let ids: Vec<String> =
+        state.partitions.keys().filter(|id| !has_majority(id)).map(|id| id.0.to_string()).collect();
+    let name = &state.members[&member].name;
+    (!ids.is_empty()).then(|| {
+        format!(
+            "partition {} has no majority without the old disk of {name}; {START_OR_RECOVER}",
+            ids.join(", ")
+        )
+    })
+}
+
 /// Returns the commands that make a change. If a leaving member joins, it stays.
 fn commands(change: &Change, inputs: &Inputs<'_>) -> Result<Vec<Command>, String> {
     let state = inputs.state;
-    let number = |name: &String| {
-        let member = state.members.iter().find(|(_, member)| member.name == *name);
-        member.map(|(number, _)| *number).ok_or_else(|| format!("the cluster has no node \"{name}\""))
-    };
+    let number = |name: &str| number(state, name);
     let join = inputs.joining.iter().map(|(join, _)| match state.number_of_disk(&join.disk_id) {
         Some(number) => Command::CancelLeave(number),
         None => Command::Join(join.clone()),
@@ -199,17 +247,19 @@ fn commands(change: &Change, inputs: &Inputs<'_>) -> Result<Vec<Command>, String
     let command = match change {
         Change::Join(_) => return Ok(join.collect()),
         Change::Replace(name, _) => {
-            if let Some((join, _)) = &inputs.joining
-                && join.name == *name
-            {
-                return Err(format!(
-                    "{} is the address of {name} itself; to reuse it, run rushkvctl cluster leave {name} --wait, start \
-                     the new node, and run rushkvctl cluster join {0}",
+            let old = number(name)?;
+            return match replacement(old, inputs) {
+                Replacement::Done => Ok(Vec::new()),
+                Replacement::InPlace(join) if join.disk_id == state.members[&old].disk_id => Err(format!(
+                    "no new node responds at {}; start one there, with the name {name} and an empty data directory",
                     join.address
-                ));
-            }
-            let lose = Command::SetPresence { number: number(name)?, from: None, to: Presence::Lost };
-            return Ok([lose].into_iter().chain(join).collect());
+                )),
+                Replacement::InPlace(join) => Ok(vec![Command::ReplaceMember(old, join.clone())]),
+                Replacement::ByOthers => {
+                    let lose = Command::SetPresence { number: old, from: None, to: Presence::Lost };
+                    Ok([lose].into_iter().chain(join).collect())
+                }
+            };
         }
         Change::Leave(name) => Command::Leave(number(name)?),
         Change::Set(setting, to) => {
@@ -408,7 +458,7 @@ impl Moved {
     }
 
     fn describe(&self, state: &State) -> v1::Move {
-        let name = |number: &NodeId| Some(state.members.get(number)?.name.clone());
+        let name = |number: &NodeId| state.name_of(*number);
         v1::Move {
             partition: self.id.0,
             from: self.from.iter().filter_map(name).collect(),

@@ -139,8 +139,7 @@ pub fn describe_split(state: &State, parent: PartitionId, split: &Split) -> (v1:
 
 fn between(state: &State, id: PartitionId, from: &[ReplicaId], to: &[ReplicaId]) -> v1::Move {
     let names = |replicas: &[ReplicaId]| -> Vec<String> {
-        let name = |number: NodeId| state.members.get(&number).map(|member| member.name.clone());
-        replicas.iter().filter_map(|replica| name(replica.node())).collect()
+        replicas.iter().filter_map(|replica| state.name_of(replica.node())).collect()
     };
     let move_state =
         if state.waiting.contains_key(&id) { v1::MoveState::Waiting } else { v1::MoveState::Copying };

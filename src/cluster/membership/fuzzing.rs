@@ -29,7 +29,7 @@ pub fn forming(input: &[u8]) -> bool {
     decide(&me, &responses);
     compare_clusters(&me, &responses);
     let join_intent =
-        v1::JoinIntent { cluster_id: "c1".into(), addresses: vec![], left_disk_id: "d0".into() };
+        v1::JoinIntent { cluster_id: "c1".into(), left_disk_id: "d0".into(), ..Default::default() };
     decide_after_dissolution(&join_intent, &me, &responses);
     true
 }

@@ -8,14 +8,16 @@ pub mod bootstrap;
 pub mod fuzzing;
 mod group0;
 mod peer_calls;
+mod rejoin;
 pub mod standing;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use tokio::sync::watch;
 
 use crate::cluster::options::Options;
 use crate::error::{Error, Reason, Result};
+use crate::meta::JoinTarget;
 use crate::proto::v1::{Fence, JoinIntent, SeenPeer};
 use crate::replicas::impairment::Impairment;
 use crate::replicas::{ClusterView, Local, Replicas};
@@ -40,6 +42,8 @@ pub struct Membership {
     process_id: String,
     /// The cluster to join, if this node has dissolved its own.
     join_intent: Option<JoinIntent>,
+    /// The cluster that has removed this node, and the addresses of its members at that time.
+    removed_from: OnceLock<JoinTarget>,
     /// The contents of the file `FENCE`. Locked while the file is written.
     fence: tokio::sync::Mutex<Fence>,
     announcements: Announcements,
@@ -49,7 +53,7 @@ pub struct Membership {
     seen: watch::Sender<Vec<SeenPeer>>,
     /// Progress of dissolving this node's own cluster.
     dissolution: watch::Sender<Dissolution>,
-    /// Held while the node accepts a bootstrap, and while a bootstrap initializes group 0.
+    /// Held while the node accepts a bootstrap or a rejoin, and while a bootstrap initializes group 0.
     bootstrap_lock: tokio::sync::Mutex<()>,
 }
 
@@ -75,6 +79,7 @@ impl Membership {
             data_dir,
             process_id,
             join_intent,
+            removed_from: OnceLock::new(),
             fence,
             announcements: Default::default(),
             impairment: Default::default(),

@@ -29,6 +29,10 @@ impl Membership {
             return Ok(());
         }
         self.view.require_member().map_err(|error| error.with(IN_OTHER_CLUSTER, true))?;
+        if own.is_none() {
+            // The error says why the node waits, which may be for the member that it is mistaken for.
+            self.view.require_cluster()?;
+        }
         let message = format!("this address now belongs to another node, \"{}\"", self.options.name);
         Err(Error::new(Reason::Unavailable, message))
     }

@@ -32,24 +32,18 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const SILENT_CHECKS: u32 = 2;
 
 pub(crate) async fn run(membership: Weak<Membership>) {
-    let (mut silent, mut had_leader, mut has_joined) = (0, false, false);
+    let (mut silent, mut has_joined) = (0, false);
     loop {
         let Some(membership) = membership.upgrade() else { return };
         if let Some(local_member) = membership.view.local_member() {
             let has_leader = local_member.meta.status().live_leader().is_some();
-            (silent, had_leader) = if has_leader { (0, true) } else { (silent + 1, had_leader) };
+            silent = if has_leader { 0 } else { silent + 1 };
             let state = local_member.state.borrow().clone();
             if !has_joined && local_member.is_listed_in(&state) {
                 has_joined = membership.forget_join().await.is_ok();
             }
-            if membership.ask_members(&local_member, &state, silent >= SILENT_CHECKS).await {
-                let why = membership.replicas.removed_message();
-                tracing::error!("{why}");
-                if !had_leader {
-                    // The node had already been removed when it started, so make the start fail.
-                    membership.supervisor.fail(&why);
-                }
-                membership.view.exclusion.send_replace(Some(Problem::new(kinds::NODE_REMOVED, why)));
+            membership.ask_members(&local_member, &state, silent >= SILENT_CHECKS).await;
+            if membership.view.is_removed() {
                 return;
             }
         }
@@ -73,15 +67,16 @@ impl Membership {
         Ok(())
     }
 
-    /// Sends `Hello` to the members that are not connected, or to all of them. Returns whether one reports that this node
-    /// was removed. One such response is sufficient, because members apply only committed entries of group 0.
-    async fn ask_members(&self, me: &LocalMember, state: &meta::State, ask_all: bool) -> bool {
+    /// Sends `Hello` to the members that are not connected, or to all of them. One report that this node was removed is
+    /// sufficient, because members apply only committed entries of group 0. Returns whether any member has responded.
+    pub(super) async fn ask_members(&self, me: &LocalMember, state: &meta::State, ask_all: bool) -> bool {
         let mut members = self.members(state);
         members.retain(|it| {
             it.number != me.number().0 && (ask_all || !self.transport.is_connected(NodeId(it.number)))
         });
         let mut asked: BTreeSet<String> = members.iter().map(|member| member.address.clone()).collect();
-        if me.bootstrap.is_none() && !me.is_listed_in(state) {
+        // The members that a long-removed node knows may all have left since.
+        if ask_all || (me.bootstrap.is_none() && !me.is_listed_in(state)) {
             let intent = JOINING.read(self.data_dir.path()).ok().flatten().unwrap_or_default();
             let known = intent.addresses.iter().chain(&self.options.peers);
             asked.extend(join_all(known.map(|name| addresses(name))).await.concat());
@@ -95,7 +90,11 @@ impl Membership {
             if replaced && let Some(name) = member_at(members, address, &other) {
                 self.fence(&other.cluster_id, self.replaced_message(name, removed)).await;
             }
-            Some(removed && other.cluster_id == me.identity.cluster_id)
+            let is_member = other.cluster_id == me.identity.cluster_id;
+            if removed && is_member {
+                self.note_removal(&other);
+            }
+            Some(is_member)
         });
         join_all(answers).await.contains(&Some(true))
     }
@@ -107,8 +106,8 @@ impl Membership {
             let message = format!(
                 "node \"{name}\" serves no clients: it has created a cluster of its own, but the cluster of \"{}\" has a \
                  member with its name and address and another data directory; if {dir} is not mounted, stop the node, \
-                 mount it and start the node; if the old disk is lost, run on another member: rushkvctl cluster leave \
-                 {name} --yes --wait && rushkvctl cluster join {}; to serve its own cluster, for example to export its \
+                 mount it and start the node; if the old disk is lost, run on another member: rushkvctl node replace \
+                 {name} {}; to serve its own cluster, for example to export its \
                  keys, run on this node: rushkvctl node unfence {name}",
                 excerpt(caller.node.as_ref().map_or("", |node| &node.name)),
                 self.options.advertise_addr
@@ -159,12 +158,7 @@ impl Membership {
     /// # Errors
     /// Returns [`Reason::InvalidArgument`] if this is another node.
     pub async fn unfence(&self, name: &str, by: &meta::Actor) -> Result<bool> {
-        if name != self.view.name() {
-            let (own, name) = (self.view.name(), excerpt(name));
-            let why =
-                format!("this is node \"{own}\"; run the command on \"{name}\", or give its address with -s");
-            return Err(Error::new(Reason::InvalidArgument, why));
-        }
+        self.check_own_name(name)?;
         let mut fence = self.fence.lock().await;
         if fence_problem(&fence).is_none() {
             return Ok(false);
@@ -179,6 +173,17 @@ impl Membership {
         let is_fence = |problem: &mut Problem| problem.kind == kinds::NODE_FENCED;
         self.view.exclusion.send_if_modified(|exclusion| exclusion.take_if(is_fence).is_some());
         Ok(true)
+    }
+
+    /// Checks that a command for one node has reached that node.
+    pub(super) fn check_own_name(&self, name: &str) -> Result<()> {
+        if name == self.view.name() {
+            return Ok(());
+        }
+        let (own, name) = (self.view.name(), excerpt(name));
+        let why =
+            format!("this is node \"{own}\"; run the command on \"{name}\", or give its address with -s");
+        Err(Error::new(Reason::InvalidArgument, why))
     }
 
     async fn write_fence(&self, fence: v1::Fence) -> Result<()> {

@@ -166,8 +166,7 @@ pub async fn apply(plan: &Plan, dir: &Path, copy: &Path) -> Result<Applied, Stri
     let clusters = plan.reports.iter().filter_map(|report| report.cluster.as_ref());
     let addresses =
         clusters.flat_map(|cluster| cluster.addresses.clone()).collect::<BTreeSet<_>>().into_iter().collect();
-    JOINING
-        .write(dir, &JoinIntent { cluster_id: cluster_id.clone(), addresses, left_disk_id: String::new() })?;
+    JOINING.write(dir, &JoinIntent { cluster_id: cluster_id.clone(), addresses, ..JoinIntent::default() })?;
     let former_cluster_ids =
         [&identity.former_cluster_ids[..], std::slice::from_ref(&identity.cluster_id)].concat();
     Identity { cluster_id, bootstrapped_alone: false, former_cluster_ids, ..identity }.write(dir)?;

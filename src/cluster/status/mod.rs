@@ -148,7 +148,7 @@ impl ClusterStatus {
         responses.insert(local_member.number(), mine);
         led.extend(mine_led.into_iter().map(|one| (PartitionId(one.id), one)));
         let group0 = local_member.meta.status();
-        let leader = group0.live_leader().and_then(|leader| name_of(state, leader.node()));
+        let leader = group0.live_leader().and_then(|leader| state.name_of(leader.node()));
         let mut nodes: Vec<v1::Node> = (state.members.iter())
             .map(|(number, member)| {
                 let mut info = match responses.remove(number) {
@@ -178,7 +178,7 @@ impl ClusterStatus {
         problems.extend(unknown);
         let has_majority = assessment::has_leaders(&problems);
         for (number, error) in unreachable {
-            let name = name_of(state, number).unwrap_or_default();
+            let name = state.name_of(number).unwrap_or_default();
             let since = self.problem_tracker.since(Subject::Unreachable(number));
             problems.push(unreachable_problem(&name, &error, has_majority).report(&[&name], since));
         }
@@ -290,7 +290,7 @@ impl ClusterStatus {
             // During an outage, the operator has to see which nodes hold the partition. Their roles are unknown here.
             let placed = |it: &ReplicaId| v1::Replica {
                 id: it.0,
-                node: name_of(state, it.node()).unwrap_or_default(),
+                node: state.name_of(it.node()).unwrap_or_default(),
                 ..v1::Replica::default()
             };
             info.replicas = state.current_replicas(id).iter().map(placed).collect();
@@ -298,7 +298,7 @@ impl ClusterStatus {
         };
         let status = replica.group.status();
         info.leader =
-            status.live_leader().and_then(|leader| name_of(state, leader.node())).unwrap_or_default();
+            status.live_leader().and_then(|leader| state.name_of(leader.node())).unwrap_or_default();
         info.term = status.term;
         info.commit_index = status.committed.map_or(0, |id| id.index);
         info.applied_index = status.applied.map_or(0, |id| id.index);
@@ -316,7 +316,7 @@ impl ClusterStatus {
         info.replicas = (listed_replicas(state.current_replicas(id), voters).iter())
             .map(|replica| v1::Replica {
                 id: replica.0,
-                node: name_of(state, replica.node()).unwrap_or_default(),
+                node: state.name_of(replica.node()).unwrap_or_default(),
                 role: role_of(*replica, here, &status).into(),
                 match_index: match_of(*replica, here, &status),
                 silent_ms: silent_ms(*replica, &status),
@@ -348,10 +348,13 @@ fn unreachable_problem(name: &str, error: &Error, has_majority: bool) -> Problem
         // Starting or replacing the node would not help.
         problem.with_fix("it is running, but in another cluster; follow the message of the fenced node")
     } else if !has_majority {
-        problem.with_fix("start it or, if its disk is lost, see rushkv recover --help")
+        problem.with_fix(
+            "start it; to shrink the cluster, then run rushkvctl cluster leave {nodes} before you stop it; if its disk is \
+             lost, see rushkv recover --help",
+        )
     } else if error.metadata.contains_key(NO_CLUSTER_YET) {
         // A node that has just been admitted responds, but not as a member.
-        problem.with_fix("it is starting; if this lasts, read its log")
+        problem.with_fix("it is starting; if this lasts, follow its message")
     } else {
         problem
     }
@@ -377,10 +380,6 @@ fn node_state(state: &meta::State, number: NodeId, member: &meta::Member) -> v1:
         (meta::MemberState::Active, Presence::Drained) => v1::NodeState::Drained,
         (meta::MemberState::Active, Presence::Away | Presence::Lost) => v1::NodeState::Away,
     }
-}
-
-fn name_of(state: &meta::State, number: NodeId) -> Option<String> {
-    state.members.get(&number).map(|member| member.name.clone())
 }
 
 /// Returns the desired replicas, followed by the other voters. A replica that moves away keeps its vote until the new

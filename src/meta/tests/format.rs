@@ -50,6 +50,8 @@ fn other_commands() -> Vec<Command> {
         Command::Split(SplitCommand::Compared(partition, Tally { keys: 2, bytes: 3, hash: 4 })),
         Command::Split(SplitCommand::Done(partition)),
         Command::RecordOnce,
+        Command::ReplaceMember(NodeId(2), super::join("b")),
+        Command::ChangeSetting { setting: Setting::ReplaceEmptyDisks, from: None, to: 1 },
     ]
 }
 

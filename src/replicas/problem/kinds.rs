@@ -27,14 +27,16 @@ pub const NODE_UNREACHABLE: Kind = Kind {
     reason: "NODE_UNREACHABLE",
     severity: Severity::Warning,
     title: "{nodes} is down",
-    fix: "start it, or use rushkvctl node replace {nodes} if it is lost, with the address of a new node if you have one",
+    fix: "start it; if it is lost, use rushkvctl node replace {nodes}, with the address of a new node if you have one; if \
+          you have stopped it to shrink the cluster, use rushkvctl cluster leave {nodes}",
 };
 
 pub const NODE_AWAY: Kind = Kind {
     reason: "NODE_AWAY",
     severity: Severity::Warning,
     title: "{nodes} has been down for a while",
-    fix: "start it again or, if it is lost, follow docs/operations/replace-node.md",
+    fix: "start it again or, if it is lost, follow docs/operations/replace-node.md; to shrink the cluster, use rushkvctl \
+          cluster leave {nodes}",
 };
 
 pub const NODE_FAILED: Kind = Kind {
@@ -55,7 +57,7 @@ pub const NODE_REMOVED: Kind = Kind {
     reason: "NODE_REMOVED",
     severity: Severity::Critical,
     title: "{nodes} was removed",
-    fix: "stop it, and use another node",
+    fix: "stop it, or run rushkvctl node rejoin on it",
 };
 
 pub const NODE_DRAINED: Kind = Kind {

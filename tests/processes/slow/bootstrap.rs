@@ -388,27 +388,6 @@ fn copy_dir(from: &std::path::Path, to: &std::path::Path) {
     }
 }
 
-async fn member_with_a_wiped_disk_must_be_removed_first(engine: Engine) {
-    let (_dir, mut nodes) = new_nodes(3, engine);
-    nodes.iter_mut().for_each(Daemon::start);
-    let id = wait_until_one_cluster(&mut nodes, "after the bootstrap").await;
-    nodes[2].kill();
-    std::fs::remove_dir_all(&nodes[2].data_dir).unwrap();
-    nodes[2].start();
-    let why = ["node3 is a member with another data directory", "(rushkvctl cluster leave node3 --yes)"];
-    expect_startup_error(&mut nodes[2], &why);
-    // Follow the hint in the error: once the member has left, its name must be usable again.
-    let response = ctl(&nodes[0], &["cluster", "leave", "node3", "--yes"]);
-    assert!(response.0, "{response:?}");
-    let started = Instant::now();
-    while ctl(&nodes[0], &["node", "list", "-o", "plain"]).1.contains("node3") {
-        assert!(started.elapsed() < WAIT_MAX, "the node is still a member:\n{}", logs(&nodes));
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    nodes[2].start();
-    assert_eq!(wait_until_one_cluster(&mut nodes, "after the node left and joined again").await, id);
-}
-
 async fn two_clusters_with_each_other_as_peers_merge_or_fail(engine: Engine) {
     for is_written in [false, true] {
         let dir = tempfile::tempdir().unwrap();
@@ -461,6 +440,5 @@ on_both_engines! {
     duplicate_node_names_are_rejected,
     copied_data_directory_of_a_member_is_rejected,
     copied_data_directories_do_not_bootstrap,
-    member_with_a_wiped_disk_must_be_removed_first,
     two_clusters_with_each_other_as_peers_merge_or_fail,
 }

@@ -1,4 +1,4 @@
-//! Tests the removal of nodes. A removed node must report its removal, and refuse to start with its old data directory.
+//! Tests the removal of nodes. A removed node must report its removal, and serve nobody with its old data directory.
 
 use std::time::{Duration, Instant};
 
@@ -39,7 +39,7 @@ async fn removed_node_reports_its_removal() {
         if let [problem] = &response.problems[..]
             && problem.reason == "NODE_REMOVED"
         {
-            assert!(problem.message.contains("new data_dir"), "{problem:?}");
+            assert!(problem.message.contains("rushkvctl node rejoin"), "{problem:?}");
             assert_eq!(response.partition_count, 0, "the node has no partitions any more");
             break;
         }
@@ -75,11 +75,6 @@ async fn removed_node_reports_its_removal() {
     let nodes = Client::connect(&endpoints).unwrap().with_timeout(WAIT_MAX).nodes().await.unwrap();
     assert_eq!(nodes.len(), 2, "{nodes:?}");
     assert_eq!(cluster.nodes[2].stop(), Some(0), "{}", cluster.nodes[2].log());
-
-    cluster.nodes[2].start();
-    assert_eq!(cluster.nodes[2].wait_for_exit(WAIT_MAX), Some(1), "{}", cluster.nodes[2].log());
-    let log = cluster.nodes[2].log();
-    assert!(log.contains("node \"node3\" was removed from its cluster"), "{log}");
 
     // With an empty data directory, the node must be able to join again as a new member.
     std::fs::remove_dir_all(&cluster.nodes[2].data_dir).unwrap();

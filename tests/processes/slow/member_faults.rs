@@ -75,9 +75,8 @@ async fn a_newcomer_at_a_dead_members_address_is_refused(engine: Engine) {
     let mut newcomer = daemon(&dir, "newcomer", engine).env(PEERS, &nodes[0].address());
     newcomer.port = nodes[2].port;
     newcomer.start();
-    let code = tokio::task::block_in_place(|| newcomer.wait_for_exit(WAIT_MAX));
-    let why = format!("{} is the address of node3", newcomer.address());
-    assert!(code == Some(1) && newcomer.log().contains(&why), "{code:?}\n{}", newcomer.log());
+    wait_for_log(&newcomer, &format!("{} is the address of node3", newcomer.address())).await;
+    assert_eq!(newcomer.stop(), Some(0));
     // A node of another cluster now responds at the address. It must not be mistaken for node3.
     let mut foreign = daemon(&dir, "foreign", engine);
     foreign.port = nodes[2].port;

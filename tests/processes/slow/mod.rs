@@ -26,5 +26,6 @@ mod divergence;
 mod forwarding;
 mod hostile;
 mod member_faults;
+mod replacement;
 mod second_cluster;
 mod secured_cluster;

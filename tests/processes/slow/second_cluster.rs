@@ -96,13 +96,10 @@ async fn a_member_on_an_empty_disk_is_fenced_and_can_join_again(engine: Engine) 
     }
 
     // Follow the hint.
-    let (leave, join) =
-        (["cluster", "leave", "node1", "--yes", "--wait"], ["cluster", "join", &nodes[0].address()]);
-    for args in [&leave[..], &join] {
-        assert!(message.contains(&args.join(" ")), "{message}");
-        let (is_ok, output) = ctl(&nodes[1], &[args, &["--timeout=30s"]].concat());
-        assert!(is_ok, "{output}");
-    }
+    let replace = ["node", "replace", "node1", &nodes[0].address()];
+    assert!(message.contains(&replace.join(" ")), "{message}");
+    let (is_ok, output) = ctl(&nodes[1], &[&replace[..], &["--timeout=30s", "--wait"]].concat());
+    assert!(is_ok, "{output}");
     wait_until_one_cluster(&mut nodes, "after the join").await;
     assert_eq!(get(&nodes[0].channel(), "before").await.unwrap().as_deref(), Some("v"));
 }

@@ -3443,6 +3443,21 @@ pub struct UnfenceResponse {
     pub changed: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RejoinRequest {
+    /// The name of the node. The call fails if it reaches another one. If empty, any node accepts the call.
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RejoinResponse {
+    /// The name of the node.
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    /// The directory on the node to which the old data moves. Empty if the node was not removed.
+    #[prost(string, tag = "2")]
+    pub old_data_dir: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PlanChangeRequest {
     /// "join HOST:PORT", "leave NODE", "replace NODE \[HOST:PORT\]", "set SETTING=VALUE", "set weight NODE=2" or
     /// "rebalance".
@@ -3884,6 +3899,29 @@ pub mod maintenance_client {
                 .insert(GrpcMethod::new("rushkv.v1.Maintenance", "Unfence"));
             self.inner.unary(req, path, codec).await
         }
+        /// Lets the called node join its cluster again after it has reported NODE_REMOVED. Responds once the decision is durable.
+        /// The node then restarts, and sets its old data aside. Repeating the call has no effect.
+        pub async fn rejoin(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RejoinRequest>,
+        ) -> std::result::Result<tonic::Response<super::RejoinResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::codec::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/rushkv.v1.Maintenance/Rejoin",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("rushkv.v1.Maintenance", "Rejoin"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Returns the plan for a change to the cluster, without applying it.
         pub async fn plan_change(
             &mut self,
@@ -4030,6 +4068,12 @@ pub mod maintenance_server {
             &self,
             request: tonic::Request<super::UnfenceRequest>,
         ) -> std::result::Result<tonic::Response<super::UnfenceResponse>, tonic::Status>;
+        /// Lets the called node join its cluster again after it has reported NODE_REMOVED. Responds once the decision is durable.
+        /// The node then restarts, and sets its old data aside. Repeating the call has no effect.
+        async fn rejoin(
+            &self,
+            request: tonic::Request<super::RejoinRequest>,
+        ) -> std::result::Result<tonic::Response<super::RejoinResponse>, tonic::Status>;
         /// Returns the plan for a change to the cluster, without applying it.
         async fn plan_change(
             &self,
@@ -4343,6 +4387,51 @@ pub mod maintenance_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = UnfenceSvc(inner);
+                        let codec = crate::proto::codec::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/rushkv.v1.Maintenance/Rejoin" => {
+                    #[allow(non_camel_case_types)]
+                    struct RejoinSvc<T: Maintenance>(pub Arc<T>);
+                    impl<
+                        T: Maintenance,
+                    > tonic::server::UnaryService<super::RejoinRequest>
+                    for RejoinSvc<T> {
+                        type Response = super::RejoinResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RejoinRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Maintenance>::rejoin(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RejoinSvc(inner);
                         let codec = crate::proto::codec::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -6820,6 +6909,9 @@ pub struct JoinIntent {
     /// Empty if the node is a member already, and only waits for its replica of group 0.
     #[prost(string, tag = "3")]
     pub left_disk_id: ::prost::alloc::string::String,
+    /// Whether the contents of the abandoned directory are set aside, instead of deleted.
+    #[prost(bool, tag = "4")]
+    pub keeps_data: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ForwardRequest {

@@ -34,6 +34,7 @@ static PLAN_CHANGE_REQUEST: Schema = Schema { name: "PlanChangeRequest", fields:
 static PRECONDITION: Schema = Schema { name: "Precondition", fields: &[(1, None), (2, None), (3, None), (4, None), (5, None)] };
 static PUT_REQUEST: Schema = Schema { name: "PutRequest", fields: &[(1, None), (2, None), (3, Some(&PRECONDITION)), (4, None), (5, None), (6, None), (7, None)] };
 static READ_CHANGES_REQUEST: Schema = Schema { name: "ReadChangesRequest", fields: &[(1, Some(&COPY_POSITION)), (2, None), (3, None)] };
+static REJOIN_REQUEST: Schema = Schema { name: "RejoinRequest", fields: &[(1, None)] };
 static REMOVE_USER_REQUEST: Schema = Schema { name: "RemoveUserRequest", fields: &[(1, None)] };
 static REPORT_BACKUP_REQUEST: Schema = Schema { name: "ReportBackupRequest", fields: &[(1, None), (2, None), (3, None), (4, Some(&VERIFIED_POINT)), (5, None)] };
 static RESTORE: Schema = Schema { name: "Restore", fields: &[(1, None), (2, None), (3, None), (4, None), (5, None), (6, None)] };
@@ -80,6 +81,7 @@ fn schema_of<M: 'static>() -> Option<&'static Schema> {
     if TypeId::of::<M>() == TypeId::of::<v1::CompactRequest>() { return Some(&COMPACT_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::DrainRequest>() { return Some(&DRAIN_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::UnfenceRequest>() { return Some(&UNFENCE_REQUEST); }
+    if TypeId::of::<M>() == TypeId::of::<v1::RejoinRequest>() { return Some(&REJOIN_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::PlanChangeRequest>() { return Some(&PLAN_CHANGE_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::ApplyPlanRequest>() { return Some(&APPLY_PLAN_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::ListMovesRequest>() { return Some(&LIST_MOVES_REQUEST); }

@@ -310,6 +310,9 @@ pub enum Node {
     /// The cluster does this automatically for a node that does not respond for `cluster.replace_after`, unless too
     /// many nodes are down. The node stays a member. If it returns, it receives replicas again. To remove it, use
     /// `rushkvctl cluster leave`.
+    ///
+    /// If the node at the address has the same name and an empty disk, it takes the place of the old member, which is
+    /// removed. Every partition needs a majority without the old disk.
     Replace {
         /// Name of the failed node
         node: String,
@@ -318,6 +321,14 @@ pub enum Node {
         address: Option<String>,
         #[command(flatten)]
         flags: PlanFlags,
+    },
+    /// Let a node that was removed join again, and set its old data aside
+    ///
+    /// The node moves its data into a subdirectory of its data directory, and joins as a new member. Delete that
+    /// subdirectory once the cluster is healthy. Connect to the node itself.
+    Rejoin {
+        /// Name of the node [default: the node on this machine, if rushkvctl connects to its socket]
+        node: Option<String>,
     },
     /// Let a node that reports NODE_FENCED serve clients again
     ///

@@ -62,7 +62,7 @@ pub(super) async fn make(
             applied => break (plan, applied?),
         }
     };
-    if let Some(node) = retired {
+    if let Some(node) = retired.filter(|node| **node != joined.node) {
         printer.message(&format!(
             "{node} still has the cluster secret; if its machine is passed on or was stolen, replace the secret: \
              rushkvctl secret rotate FILE"
@@ -102,6 +102,13 @@ fn result(
         ["leave", node] => (
             format!("{node} {}", if is_done { "has left, and can be stopped" } else { "is leaving" }),
             json!({ "node": node, "leaving": !is_done, "tolerated_failures": plan.tolerated_after }),
+        ),
+        ["replace", node, _] if joined.node == node => (
+            format!(
+                "{node} is a member with its new disk{}",
+                if is_done { ", and has all its replicas" } else { "" }
+            ),
+            json!({ "node": node, "replacing": !is_done }),
         ),
         ["replace", node, ref address @ ..] => (
             format!(

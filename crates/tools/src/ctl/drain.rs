@@ -72,15 +72,21 @@ pub(super) async fn name(node: Option<String>, client: &Client) -> Result<String
     if let Some(node) = node {
         return Ok(node);
     }
-    // A Unix socket always leads to the same node. Other connections may switch between nodes.
-    if !client.endpoints().iter().all(|endpoint| endpoint.starts_with("unix:")) {
-        let message = "missing node name; you can omit it only on a connection to the node's own socket";
-        return Err(Fault::Usage(message.into()));
-    }
+    require_socket(client)?;
     let answered_by = client.cluster_info().await?.answered_by;
     answered_by
         .map(|node| node.name)
         .ok_or_else(|| Fault::not_found("this node is not a member of its cluster"))
+}
+
+/// Checks that a command without a name has only one node that it can mean. Other connections may switch between nodes.
+pub(super) fn require_socket(client: &Client) -> Result<(), Fault> {
+    match client.endpoints().iter().all(|endpoint| endpoint.starts_with("unix:")) {
+        true => Ok(()),
+        false => Err(Fault::Usage(
+            "missing node name; you can omit it only on a connection to the node's own socket".into(),
+        )),
+    }
 }
 
 fn is_drained(name: &str, nodes: &[v1::Node]) -> bool {

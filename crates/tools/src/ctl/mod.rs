@@ -106,6 +106,7 @@ async fn run_command(command: Command, client: &Client, printer: &mut Printer) -
             let words: Vec<&str> = ["replace", &node].into_iter().chain(address.as_deref()).collect();
             change::make(&words, &flags, client, printer).await
         }
+        Command::Node(Node::Rejoin { node }) => node::rejoin(node, client, printer).await,
         Command::Node(Node::Unfence { node }) => node::unfence(node, client, printer).await,
         Command::Moves { control: Some(Moves::Pause), .. } => moves::pause(client, printer).await,
         Command::Moves { control: Some(Moves::Resume), .. } => moves::resume(client, printer).await,

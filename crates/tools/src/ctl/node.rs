@@ -1,12 +1,18 @@
 //! Implements the commands of `rushkvctl node`.
 
+use std::time::{Duration, Instant};
+
 use serde_json::json;
 
-use super::drain;
+use super::{drain, moves};
 use crate::terminal::table::column;
 use crate::terminal::{Cell, Format, Outcome, Printer};
 use rushkv_client::Client;
+use rushkv_client::error::{Error, Reason};
 use rushkv_protocol::proto::v1;
+
+/// How long a node may take to restart and to be admitted.
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Describes the state of a node in one word.
 pub(super) fn state(node: &v1::Node) -> &'static str {
@@ -85,6 +91,45 @@ pub(super) async fn unfence(node: Option<String>, client: &Client, printer: &mut
         Format::Table | Format::Plain => {
             printer.line(&format!("{node} was not fenced; nothing has changed"))?
         }
+    }
+    Ok(0)
+}
+
+/// Makes a removed node join again, and waits until it is a member.
+pub(super) async fn rejoin(node: Option<String>, client: &Client, printer: &mut Printer) -> Outcome {
+    if node.is_none() {
+        drain::require_socket(client)?;
+    }
+    let v1::RejoinResponse { node, old_data_dir } = client.rejoin(&node.unwrap_or_default()).await?;
+    let changed = !old_data_dir.is_empty();
+    if changed {
+        printer.message(&format!("{node} moves its old data to {old_data_dir}, and restarts"));
+    }
+    let started = Instant::now();
+    loop {
+        // A node serves this call only as a member. Otherwise, the error says what it waits for.
+        match client.nodes().await {
+            Ok(nodes) if nodes.iter().any(|one| one.name == node && one.is_reachable) => break,
+            _ if started.elapsed() < REJOIN_TIMEOUT => tokio::time::sleep(moves::INTERVAL).await,
+            Ok(_) => {
+                return Err(
+                    Error::new(Reason::Unavailable, format!("{node} has not joined; read its log")).into()
+                );
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+    match printer.format() {
+        Format::Json => {
+            let old_data_dir = changed.then_some(old_data_dir);
+            printer.json(&json!({ "node": node, "changed": changed, "old_data_dir": old_data_dir }))?;
+        }
+        Format::Table | Format::Plain if changed => {
+            printer.line(&format!(
+                "{node} is a member again; delete {old_data_dir} once the cluster is healthy"
+            ))?;
+        }
+        Format::Table | Format::Plain => printer.line(&format!("{node} is a member; nothing has changed"))?,
     }
     Ok(0)
 }

@@ -341,3 +341,32 @@ fn a_repeated_leave_names_what_keeps_it_from_finishing() {
         assert_eq!(plan_with(&state, &reports(&state, down), "leave d").obstacles, obstacles, "{down:?}");
     }
 }
+
+#[test]
+fn a_namesake_replaces_a_member_only_if_no_group_needs_the_old_disk() {
+    let mut state = cluster(&["a", "b", "c", "d", "e"]);
+    let change: Change = "replace e e:1".parse().unwrap();
+    let new = Join { disk_id: "new".into(), ..join("e") };
+    let plan_while = |state: &State, down: &[u32], node: &Join| {
+        let joining = Some((node.clone(), Report { disk_free_bytes: 100 * GIB, ..Report::default() }));
+        let reports = &reports(state, down);
+        plan(&change, &Inputs { state, planner: NodeId(1), reports, joining, bytes_per_second: MIB })
+    };
+    let possible = plan_while(&state, &[5], &new);
+    assert_eq!((&possible.obstacles[..], possible.risk.as_str()), (&[][..], ""));
+    assert_eq!(tolerated_failures(&possible), [0, 0, 1]);
+    assert!(possible.moves.iter().all(|it| it.from == ["e (removed)"] && it.to == ["e"]), "{possible:?}");
+    for (down, node, why) in [
+        (&[4, 5][..], &new, "has no majority without the old disk of e"),
+        (&[], &new, "e is running"),
+        (&[], &join("e"), "e is running"),
+        (&[5], &join("e"), "no new node responds at e:1"),
+    ] {
+        let obstacles = plan_while(&state, down, node).obstacles.join("; ");
+        assert!(obstacles.contains(why), "{obstacles}");
+    }
+
+    state.apply(Command::ReplaceMember(NodeId(5), new.clone())).unwrap();
+    let repeated = plan_while(&state, &[5], &new);
+    assert_eq!((repeated.obstacles.len(), repeated.moves.len()), (0, 0));
+}

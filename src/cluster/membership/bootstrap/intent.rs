@@ -2,7 +2,7 @@
 //!
 //! `BOOTSTRAP` contains the bootstrap that the node takes part in. It exists from the first node's `Prepare` until the
 //! cluster is created. `JOINING` names the cluster to join, and its addresses. It exists from the moment a node dissolves
-//! its own single-node cluster, is admitted or is recovered, until its replica of group 0 lists it as a member. A node
+//! its own single-node cluster, rejoins, is admitted or is recovered, until its replica of group 0 lists it as a member. A node
 //! that has one of these two files does not take part in any other cluster. For `FENCE`, see `membership/standing.rs`.
 
 use std::marker::PhantomData;
@@ -90,7 +90,7 @@ mod tests {
         let bootstrap =
             v1::Bootstrap { cluster_id: "c0ffee".into(), settings: None, initial_members: Vec::new() };
         let join_intent =
-            v1::JoinIntent { cluster_id: "c0ffee".into(), addresses: Vec::new(), left_disk_id: "d".into() };
+            v1::JoinIntent { cluster_id: "c0ffee".into(), left_disk_id: "d".into(), ..Default::default() };
         BOOTSTRAP.write(dir, &bootstrap).unwrap();
         JOINING.write(dir, &join_intent).unwrap();
         assert_eq!(BOOTSTRAP.read(dir).unwrap(), Some(bootstrap));

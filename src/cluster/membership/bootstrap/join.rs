@@ -40,6 +40,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for an admission, for which the cluster contacts this node and all its members.
 const ADMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Additional pause before a node that was refused asks for admission again.
+const REFUSAL_PAUSE: Duration = Duration::from_millis(700);
+
 /// Timeout for a command to group 0.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -323,7 +326,6 @@ impl Membership {
 
     /// Requests admission from a member of a cluster, and joins that cluster.
     async fn request_admission(self: &Arc<Membership>, address: &str, channels: &mut Channels) -> Result<()> {
-        self.set_waiting_for(format!("{address} to admit this node"));
         let channel = self.channel(channels, address);
         let request = v1::AdmitRequest { node: Some(self.own_member()), settings: Some(self.settings()) };
         let answer =
@@ -331,11 +333,14 @@ impl Membership {
         let admitted = match answer.await {
             Ok(admitted) => admitted,
             Err(error) if error.reason == Reason::ClusterRefused => {
-                if self.hello(address).await.is_ok_and(|peer_state| peer_state.sealed) {
-                    // Keep trying: the cluster may cancel its dissolution, and then admit this node.
-                    return Err(error);
+                // Don't exit: the remedy needs this node to respond, and a restart would change nothing.
+                self.set_waiting_for(format!("admission: {}", error.message));
+                if let Ok(v1::HelloResponse { removed: true, peer_state: Some(member), .. }) =
+                    self.hello_response(address).await
+                {
+                    self.note_removal(&member);
                 }
-                self.supervisor.fail(format!("the cluster does not admit this node: {error}"));
+                sleep(crate::dev_build::pause(REFUSAL_PAUSE)).await;
                 return Ok(());
             }
             Err(error) => return Err(error),
@@ -354,7 +359,7 @@ impl Membership {
         let intent = v1::JoinIntent {
             cluster_id: identity.cluster_id.clone(),
             addresses,
-            left_disk_id: String::new(),
+            ..v1::JoinIntent::default()
         };
         let written = tokio::task::spawn_blocking(move || {
             JOINING.write(&dir, &intent)?;

@@ -161,6 +161,7 @@ impl Membership {
             cluster_id: target.cluster_id.clone(),
             addresses: target.addresses.clone(),
             left_disk_id: self.data_dir.disk_id().to_string(),
+            keeps_data: false,
         };
         let dir = self.data_dir.path().to_path_buf();
         let write = move || JOINING.write(&dir, &join_intent).map_err(|why| (why, JOINING.read(&dir)));

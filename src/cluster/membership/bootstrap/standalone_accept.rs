@@ -11,18 +11,29 @@ use super::standalone::in_use_message;
 use crate::cluster::membership::Membership;
 use crate::cluster::membership::standing::has_removed;
 use crate::error::{Error, Reason, Result, excerpt};
+use crate::hint::REJOIN;
 use crate::meta;
 use crate::proto::v1;
 use crate::proto::v1::peer_client::PeerClient;
 use crate::request::Deadline;
 use crate::transport::{self, GatedChannel, Kind, Limit};
 
+/// The node that an operator wants to add.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Invitation<'a> {
+    pub address: &'a str,
+    /// If set, the node must have this name.
+    pub name: Option<&'a str>,
+    /// The member that the node replaces. Only such a node may have the name and the address of a member.
+    pub replaces: Option<&'a str>,
+}
+
 /// The next step in adding the node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Step {
     /// The node with this name is already a member.
     Member(String),
-    /// The node has dissolved its cluster and is joining this one.
+    /// The node has no cluster, and is asking this one for admission.
     Joining,
     /// The node with this name has no cluster yet, and is contacting its own `peers`, which may be members of this
     /// cluster.
@@ -52,7 +63,8 @@ fn offline_member(members: &[v1::Member], address: &str, name: Option<&str>) -> 
 }
 
 /// Decides on the next step, based on the state of this cluster and the state of the node.
-fn decide(state: &meta::State, address: &str, name: Option<&str>, node: &v1::PeerState) -> Result<Step> {
+fn decide(state: &meta::State, invitation: Invitation<'_>, node: &v1::PeerState) -> Result<Step> {
+    let Invitation { address, name, replaces } = invitation;
     let info = node.node.clone().unwrap_or_default();
     if let Some(name) = name
         && info.name != name
@@ -63,11 +75,7 @@ fn decide(state: &meta::State, address: &str, name: Option<&str>, node: &v1::Pee
         );
     }
     if has_removed(state, &info.disk_id) {
-        let why = format!(
-            "\"{}\" was removed from this cluster: stop it, start it with a new data_dir, and repeat the \
-             request",
-            info.name
-        );
+        let why = format!("\"{}\" was removed from this cluster; {REJOIN}", info.name);
         return refuse(Reason::ClusterRefused, why);
     }
     if node.cluster_id == state.cluster_id || state.members.values().any(|one| one.disk_id == info.disk_id) {
@@ -77,7 +85,23 @@ fn decide(state: &meta::State, address: &str, name: Option<&str>, node: &v1::Pee
     if state.sealed.is_some() {
         return refuse("this cluster is being dissolved to join another, and admits no nodes".into());
     }
-    if node.joining_id == state.cluster_id {
+    let takes_place = replaces == Some(&info.name);
+    if !takes_place && state.members.values().any(|member| member.name == info.name) {
+        return refuse(format!(
+            "this cluster already has a member \"{0}\": give the node another node_id or, if the member's disk is \
+             lost, use rushkvctl node replace {0} {address}",
+            info.name
+        ));
+    }
+    let their_name = node.settings.as_ref().map_or("", |settings| &settings.cluster_name);
+    if their_name != state.cluster_name {
+        return refuse(format!(
+            "\"{}\" belongs to a cluster named \"{their_name}\", and this one is named \"{}\"",
+            info.name, state.cluster_name
+        ));
+    }
+    let has_found_us = node.seen.iter().any(|peer| state.number_of_disk(&peer.node).is_some());
+    if node.joining_id == state.cluster_id || (takes_place && node.cluster_id.is_empty() && has_found_us) {
         return Ok(Step::Joining);
     }
     if !node.joining_id.is_empty() {
@@ -94,16 +118,11 @@ fn decide(state: &meta::State, address: &str, name: Option<&str>, node: &v1::Pee
             node.members.len()
         ));
     }
-    if state.members.values().any(|member| member.name == info.name) {
-        return refuse(format!(
-            "this cluster already has a member \"{0}\": give the node another node_id or, if the member's disk is \
-             lost, remove the member first (rushkvctl cluster leave {0} --yes --wait)",
-            info.name
-        ));
-    }
     // Group 0 would refuse the node, too, but only after the node has dissolved its own cluster.
     let has_address = |member: &&meta::Member| {
-        !member.address.is_empty() && canonical(&member.address) == canonical(&info.address)
+        member.name != info.name
+            && !member.address.is_empty()
+            && canonical(&member.address) == canonical(&info.address)
     };
     if let Some(member) = state.members.values().find(has_address) {
         return refuse(format!(
@@ -111,13 +130,6 @@ fn decide(state: &meta::State, address: &str, name: Option<&str>, node: &v1::Pee
              it first (rushkvctl cluster leave {1} --yes) and join \"{2}\" once rushkvctl node list no longer \
              shows {1}",
             info.address, member.name, info.name
-        ));
-    }
-    let their_name = node.settings.as_ref().map_or("", |settings| &settings.cluster_name);
-    if their_name != state.cluster_name {
-        return refuse(format!(
-            "\"{}\" belongs to a cluster named \"{their_name}\", and this one is named \"{}\"",
-            info.name, state.cluster_name
         ));
     }
     Ok(Step::Dissolve)
@@ -131,23 +143,23 @@ fn no_cluster(node: &str) -> Error {
 }
 
 impl Membership {
-    /// Returns the state of the node at `address`, which must be able to join or be a member. If `name` is given, the
-    /// node must have that name. Waits until the deadline for a node that is still starting.
+    /// Returns the state of an invited node, which must be able to join or be a member. Waits until the deadline for a
+    /// node that is still starting.
     ///
     /// # Errors
     /// Returns [`Reason::ClusterRefused`] if the node can't be added, and [`Reason::Unavailable`] if it does not
     /// respond, or if this node has no cluster yet.
     pub(crate) async fn joining_node(
         &self,
-        address: &str,
-        name: Option<&str>,
+        invitation: Invitation<'_>,
         deadline: Deadline,
     ) -> Result<v1::PeerState> {
+        let Invitation { address, name, .. } = invitation;
         transport::check_address(address)?;
         loop {
             let missing = match (self.view.require_cluster(), self.hello_until(address, deadline).await) {
                 (Err(error), _) => error,
-                (Ok(cluster), Ok(peer_state)) => match decide(&cluster.state, address, name, &peer_state)? {
+                (Ok(cluster), Ok(peer_state)) => match decide(&cluster.state, invitation, &peer_state)? {
                     Step::NoCluster(node) => no_cluster(&node),
                     Step::Member(_) | Step::Joining => return Ok(peer_state),
                     Step::Dissolve if peer_state.written => {
@@ -200,24 +212,45 @@ impl Membership {
         timeout_at(deadline, self.hello(address)).await.unwrap_or_else(late)
     }
 
-    /// Makes the node at `address` join, after the change was approved. `node` comes from [`Membership::joining_node`]. Returns
-    /// once the node is a member, or shortly before the deadline if it is certain to become one.
-    pub(crate) async fn complete_join(
+    /// Makes an invited node dissolve its own cluster, if it has one, after the change was approved. `node` comes from
+    /// [`Membership::joining_node`]. If the node is to take the place of a member, returns its state after its restart.
+    pub(crate) async fn dissolve_invited(
         &self,
-        address: &str,
-        node: v1::PeerState,
+        invitation: Invitation<'_>,
+        node: &v1::PeerState,
         deadline: Deadline,
-    ) -> Result<v1::JoinResponse> {
+    ) -> Result<Option<v1::PeerState>> {
         let state = self.view.require_cluster()?.state.clone();
-        let info = node.node.clone().unwrap_or_default();
-        if decide(&state, address, None, &node)? == Step::Dissolve {
-            self.request_dissolution(&state, address, deadline).await?;
+        if decide(&state, invitation, node)? != Step::Dissolve {
+            return Ok(None);
         }
+        self.request_dissolution(&state, invitation.address, deadline).await?;
+        let Some(name) =
+            invitation.replaces.filter(|name| node.node.as_ref().is_some_and(|it| it.name == *name))
+        else {
+            return Ok(None);
+        };
+        while Instant::now() + HELLO_INTERVAL < deadline {
+            sleep(HELLO_INTERVAL).await;
+            let restarted = self.hello_until(invitation.address, deadline).await.ok();
+            // The cluster may even have admitted it, if it replaces empty disks automatically.
+            if let Some(node) =
+                restarted.filter(|it| [&it.joining_id, &it.cluster_id].contains(&&state.cluster_id))
+            {
+                return Ok(Some(node));
+            }
+        }
+        let message = format!("{name} is still restarting with an empty data directory; repeat the command");
+        Err(Error::new(Reason::Unavailable, message).with(HAS_HINT, true))
+    }
+
+    /// Returns once the node with this name is a member, or shortly before the deadline. The node restarts with another
+    /// disk id if it had a cluster, so only its name identifies it.
+    pub(crate) async fn wait_for_join(&self, name: String, deadline: Deadline) -> v1::JoinResponse {
         loop {
-            // The node restarts with another disk id.
-            let is_member = self.view.member_number(&info.name).is_ok();
+            let is_member = self.view.member_number(&name).is_ok();
             if is_member || Instant::now() + HELLO_INTERVAL >= deadline {
-                return Ok(v1::JoinResponse { node: info.name, is_member });
+                return v1::JoinResponse { node: name, is_member };
             }
             sleep(HELLO_INTERVAL).await;
         }
@@ -249,6 +282,10 @@ impl Membership {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn invite<'a>(address: &'a str, name: Option<&'a str>) -> Invitation<'a> {
+        Invitation { address, name, replaces: None }
+    }
 
     fn cluster() -> meta::State {
         let members = ["a", "b"].map(|name| meta::Member {
@@ -295,20 +332,20 @@ mod tests {
     #[test]
     fn a_single_node_cluster_is_dissolved_before_its_node_joins() {
         let state = cluster();
-        assert_eq!(decide(&state, "x:1", None, &alone("x")), Ok(Step::Dissolve));
-        assert_eq!(decide(&state, "x:1", Some("x"), &alone("x")), Ok(Step::Dissolve));
+        assert_eq!(decide(&state, invite("x:1", None), &alone("x")), Ok(Step::Dissolve));
+        assert_eq!(decide(&state, invite("x:1", Some("x")), &alone("x")), Ok(Step::Dissolve));
         let bound = v1::PeerState { joining_id: "c".into(), cluster_id: String::new(), ..alone("x") };
-        assert_eq!(decide(&state, "x:1", None, &bound), Ok(Step::Joining));
+        assert_eq!(decide(&state, invite("x:1", None), &bound), Ok(Step::Joining));
         let member = v1::PeerState { cluster_id: "c".into(), ..alone("x") };
-        assert_eq!(decide(&state, "x:1", None, &member), Ok(Step::Member("x".into())));
-        assert_eq!(decide(&state, "a:1", None, &alone("a")), Ok(Step::Member("a".into())));
+        assert_eq!(decide(&state, invite("x:1", None), &member), Ok(Step::Member("x".into())));
+        assert_eq!(decide(&state, invite("a:1", None), &alone("a")), Ok(Step::Member("a".into())));
     }
 
     #[test]
     fn nodes_that_cannot_join_are_rejected() {
         let state = cluster();
         let why = |state: &meta::State, name: Option<&str>, peer_state: v1::PeerState| {
-            decide(state, "x:1", name, &peer_state).unwrap_err().message
+            decide(state, invite("x:1", name), &peer_state).unwrap_err().message
         };
         assert!(why(&state, Some("y"), alone("x")).contains("is named \"x\""));
         let mut sealed = cluster();
@@ -336,16 +373,31 @@ mod tests {
         for address in ["b:8080", "B.:8080"] {
             let mut newcomer = alone("x");
             newcomer.node.as_mut().unwrap().address = address.into();
-            let error = decide(&cluster(), "x:1", None, &newcomer).unwrap_err();
+            let error = decide(&cluster(), invite("x:1", None), &newcomer).unwrap_err();
             assert_eq!(error.reason, Reason::ClusterRefused);
             assert!(error.message.starts_with(&format!("{address} is the address of b:")), "{error}");
         }
     }
 
     #[test]
+    fn a_node_takes_the_place_of_its_namesake_only_if_it_is_invited_to_and_will_ask_for_admission() {
+        let mut node = alone("b");
+        node.node =
+            Some(v1::Member { disk_id: "new".into(), address: "b:8080".into(), ..node.node.unwrap() });
+        let replace = Invitation { replaces: Some("b"), ..invite("b:8080", None) };
+        assert_eq!(decide(&cluster(), replace, &node), Ok(Step::Dissolve));
+        node.cluster_id.clear();
+        assert_eq!(decide(&cluster(), replace, &node), Ok(Step::NoCluster("b".into())));
+        node.seen = vec![v1::SeenPeer { entry: "a:8080".into(), node: "disk-a".into() }];
+        assert_eq!(decide(&cluster(), replace, &node), Ok(Step::Joining));
+        let error = decide(&cluster(), invite("b:8080", None), &node).unwrap_err();
+        assert!(error.message.ends_with("rushkvctl node replace b b:8080"), "{error}");
+    }
+
+    #[test]
     fn a_node_without_a_cluster_is_not_asked_to_dissolve() {
         let looking = v1::PeerState { cluster_id: String::new(), ..alone("x") };
-        assert_eq!(decide(&cluster(), "x:1", None, &looking), Ok(Step::NoCluster("x".into())));
+        assert_eq!(decide(&cluster(), invite("x:1", None), &looking), Ok(Step::NoCluster("x".into())));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use rushkv::proto::v1::{OverviewRequest, ReplicaRole};
 
 use super::faults::expect_exit;
 use super::testbed::{DISK_RESERVE, DISK_RESERVE_MIB, NODES, Testbed};
-use rushkv_testkit::bootstrap::{PEERS, ctl_until_status};
+use rushkv_testkit::bootstrap::{PEERS, ctl_until, ctl_until_status, wait_for_log};
 use rushkv_testkit::cluster::{WAIT_MAX, put};
 use rushkv_testkit::process::Daemon;
 
@@ -100,9 +100,8 @@ pub async fn start_at_old_address(testbed: &mut Testbed<'_>, node: usize) {
     let peer = testbed.cluster.nodes[(node + 1) % NODES].address();
     let mut foreign = foreign.log_to(&dir.path().join("log")).env("RUSHKV__PEERS", &peer);
     foreign.start();
-    let code = tokio::task::block_in_place(|| foreign.wait_for_exit(WAIT_MAX));
-    let log = foreign.log();
-    assert!(code == Some(1) && log.contains("is the address of"), "{code:?}: {log}");
+    wait_for_log(&foreign, "is the address of").await;
+    foreign.kill();
     testbed.cluster.nodes[node].start();
 }
 
@@ -161,25 +160,65 @@ pub enum LostData {
     Engine,
 }
 
-/// Deletes a node's data directory, or part of it. The node must not return as the same member. Once the operator has
-/// removed the old member, the node joins as a new one.
+/// Deletes a node's data directory, or part of it. The node must not return as the same member. It takes its old place
+/// as a new one.
 pub async fn wipe(testbed: &mut Testbed<'_>, node: usize, lost: LostData) {
     let victim = &mut testbed.cluster.nodes[node];
     victim.kill();
-    let log_start = victim.log().len();
-    let (gone, why) = match lost {
-        LostData::All => (victim.data_dir.clone(), "with another data directory"),
-        LostData::Log => (victim.data_dir.join("wal"), "don't restore an older copy"),
-        LostData::Engine => (victim.data_dir.join("engine"), "has lost its engine folder"),
+    let part = match lost {
+        LostData::All => None,
+        LostData::Log => Some(("wal", "don't restore an older copy")),
+        LostData::Engine => Some(("engine", "has lost its engine folder")),
     };
-    std::fs::remove_dir_all(gone).unwrap();
-    victim.start();
-    let code = tokio::task::block_in_place(|| victim.wait_for_exit(WAIT_MAX));
-    let log = victim.log();
-    assert_eq!(code, Some(1), "{log}");
-    assert!(log[log_start..].contains(why), "the log does not contain {why:?}:\n{log}");
+    if let Some((part, why)) = part {
+        let log_start = victim.log().len();
+        std::fs::remove_dir_all(victim.data_dir.join(part)).unwrap();
+        victim.start();
+        let code = tokio::task::block_in_place(|| victim.wait_for_exit(WAIT_MAX));
+        let log = victim.log();
+        assert_eq!(code, Some(1), "{log}");
+        assert!(log[log_start..].contains(why), "the log does not contain {why:?}:\n{log}");
+    }
     std::fs::remove_dir_all(&victim.data_dir).unwrap();
-    replace_node(testbed, node).await;
+    start_and_expect(victim, "rushkvctl node replace").await;
+    replace_in_place(testbed, node).await;
+}
+
+/// Starts a node, and waits until it names this remedy for its disk.
+async fn start_and_expect(node: &mut Daemon, remedy: &str) {
+    node.start();
+    ctl_until_status(node, &["node", "list"], false, |output| output.contains(remedy)).await;
+}
+
+async fn replace_in_place(testbed: &Testbed<'_>, node: usize) {
+    let (victim, other) = (&testbed.cluster.nodes[node], &testbed.cluster.nodes[(node + 1) % NODES]);
+    ctl_until(other, &["node", "replace", &victim.name, &victim.address()], |_| true).await;
+}
+
+/// Starts a member on an empty disk, and later on its old one. If the empty disk `is_replaced` in between, the old one
+/// belongs to a removed member whose replicas may still vote in their groups. Then the new disk returns.
+pub async fn swap_disks(testbed: &mut Testbed<'_>, node: usize, is_replaced: bool) {
+    let swap = |node: &mut Daemon| {
+        let (other, between) =
+            (node.data_dir.with_extension("other"), node.data_dir.with_extension("between"));
+        node.kill();
+        std::fs::create_dir_all(&other).unwrap();
+        for (from, to) in [(&node.data_dir, &between), (&other, &node.data_dir), (&between, &other)] {
+            std::fs::rename(from, to).unwrap();
+        }
+    };
+    swap(&mut testbed.cluster.nodes[node]);
+    start_and_expect(&mut testbed.cluster.nodes[node], "rushkvctl node replace").await;
+    if is_replaced {
+        replace_in_place(testbed, node).await;
+        swap(&mut testbed.cluster.nodes[node]);
+        start_and_expect(&mut testbed.cluster.nodes[node], "rushkvctl node rejoin").await;
+    }
+    tokio::time::sleep(FAULT_DURATION).await;
+    let victim = &mut testbed.cluster.nodes[node];
+    swap(victim);
+    std::fs::remove_dir_all(victim.data_dir.with_extension("other")).unwrap();
+    victim.start();
 }
 
 /// Removes a member that has exited and lost its data, and starts the node again with an empty data directory. It joins
@@ -239,10 +278,14 @@ pub async fn two_changes(testbed: &mut Testbed<'_>, node: usize) {
     };
     let stay: Vec<&str> = (0..NODES).filter(|at| *at != leaving).map(|at| nodes[at].name.as_str()).collect();
     testbed.cluster.wait_for_members(third, &stay, |_| true).await;
-    let removed = &mut testbed.cluster.nodes[leaving];
-    removed.kill();
-    std::fs::remove_dir_all(&removed.data_dir).unwrap();
-    removed.start();
+    let removed = &testbed.cluster.nodes[leaving];
+    ctl_until(removed, &["node", "rejoin", &removed.name], |_| true).await;
+    // The disk is small.
+    for entry in std::fs::read_dir(&removed.data_dir).unwrap().flatten() {
+        if entry.file_name().to_string_lossy().starts_with("removed-") {
+            std::fs::remove_dir_all(entry.path()).unwrap();
+        }
+    }
 }
 
 /// Waits until every group has three voters again after [`wipe`]. Until then, there may be only a single healthy copy
@@ -260,7 +303,9 @@ pub async fn wait_for_all_voters(testbed: &Testbed<'_>) {
         let partitions =
             response.partitions.iter().map(|one| one.replicas.iter().filter(|it| votes(it.role())).count());
         let group0 = nodes.iter().filter(|node| votes(node.group0_role())).count();
-        if partitions.chain([group0]).all(|voters| voters == NODES) {
+        let replicas = response.partitions.iter().flat_map(|one| &one.replicas);
+        let is_current = replicas.into_iter().all(|replica| names.contains(&replica.node.as_str()));
+        if is_current && partitions.chain([group0]).all(|voters| voters == NODES) {
             return;
         }
         assert!(

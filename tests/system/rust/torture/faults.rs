@@ -80,8 +80,7 @@ pub enum Fault {
         node: usize,
         hours: i64,
     },
-    /// The node loses its data directory, or part of it. The operator removes the node from the cluster, and it joins
-    /// again.
+    /// The node loses its data directory, or part of it. The operator lets it take its old place with an empty one.
     DataLoss {
         node: usize,
         lost: LostData,
@@ -99,6 +98,11 @@ pub enum Fault {
     /// A member without peers starts on an empty disk, and creates a second cluster. Then its disk returns.
     EmptyDisk {
         node: usize,
+    },
+    /// A member returns with an empty disk, and later with its old one. In between, the operator may replace it.
+    SwappedDisk {
+        node: usize,
+        is_replaced: bool,
     },
     /// Two operators remove this node and the next one at the same moment. The one that leaves joins again.
     TwoChanges {
@@ -141,6 +145,8 @@ impl Fault {
             Fault::MoveAll => "all members move to new addresses".into(),
             Fault::NewNodeAtOldAddress { .. } => "new node at a dead member's address".into(),
             Fault::EmptyDisk { .. } => "member starts on an empty disk".into(),
+            Fault::SwappedDisk { is_replaced: false, .. } => "swapped disk".into(),
+            Fault::SwappedDisk { is_replaced: true, .. } => "swapped disk with a replacement".into(),
             Fault::TwoChanges { .. } => "two changes at the same moment".into(),
             Fault::FlippedBit { kind, .. } => format!("flipped bit: {kind}"),
         }
@@ -166,6 +172,8 @@ impl Fault {
             Fault::MoveAll,
             Fault::NewNodeAtOldAddress { node: 1 },
             Fault::EmptyDisk { node: 0 },
+            Fault::SwappedDisk { node: 2, is_replaced: false },
+            Fault::SwappedDisk { node: 0, is_replaced: true },
             Fault::TwoChanges { node: 1 },
         ]
     }
@@ -223,7 +231,7 @@ impl Rng {
 
     pub fn fault(&mut self) -> Fault {
         let node = self.pick(&[0, 1, 2]);
-        match self.below(47) {
+        match self.below(50) {
             0..=13 => Fault::Kill { node, away_ms: self.pick(&[0, 300, 2000]) },
             14 | 15 => Fault::KillAll,
             16..=19 => Fault::Pause { node, seconds: self.pick(&[1, 5, 15]) },
@@ -257,6 +265,7 @@ impl Rng {
             41 => Fault::MoveAll,
             42 | 43 => Fault::EmptyDisk { node },
             44 | 45 => Fault::TwoChanges { node },
+            46..=48 => Fault::SwappedDisk { node, is_replaced: self.pick(&[false, true, true]) },
             _ => Fault::NewNodeAtOldAddress { node },
         }
     }
@@ -337,6 +346,9 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed<'_>) -> (String, Instant
         }
         Fault::LongOutage { node } => fault_scenarios::long_outage(testbed, node).await,
         Fault::EmptyDisk { node } => fault_scenarios::start_on_empty_disk(testbed, node).await,
+        Fault::SwappedDisk { node, is_replaced } => {
+            fault_scenarios::swap_disks(testbed, node, is_replaced).await
+        }
         Fault::TwoChanges { node } => fault_scenarios::two_changes(testbed, node).await,
         Fault::MoveAll => fault_scenarios::move_all(testbed).await,
         Fault::NewNodeAtOldAddress { node } => fault_scenarios::start_at_old_address(testbed, node).await,
@@ -349,7 +361,7 @@ pub async fn inject(fault: Fault, testbed: &mut Testbed<'_>) -> (String, Instant
 pub async fn wait_for_recovery(fault: Fault, testbed: &mut Testbed<'_>) {
     testbed.cluster.wait_until_serving().await;
     match fault {
-        Fault::DataLoss { .. } | Fault::TwoChanges { .. } => {
+        Fault::DataLoss { .. } | Fault::SwappedDisk { .. } | Fault::TwoChanges { .. } => {
             fault_scenarios::wait_for_all_voters(testbed).await
         }
         Fault::LongOutage { node } => fault_scenarios::wait_for_snapshot(testbed, node).await,

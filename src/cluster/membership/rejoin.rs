@@ -1,0 +1,78 @@
+//! Lets a node that was removed from its cluster join it again, as a new member.
+//!
+//! The node waits for an operator's command, because it was removed on purpose. It then records its intent in the file
+//! `JOINING`, and restarts like a node that has dissolved its own cluster. The next start sets the old data aside instead
+//! of deleting it, because only the operator knows that nobody needs it.
+
+use super::Membership;
+use super::bootstrap::intent::JOINING;
+use super::bootstrap::standalone::Dissolution;
+use crate::error::{Error, Reason, Result};
+use crate::meta::{Actor, JoinTarget};
+use crate::proto::v1;
+use crate::replicas::problem::{Problem, kinds};
+use crate::replicas::refused;
+
+impl Membership {
+    /// Stops serving clients, because this member has reported that the node was removed.
+    pub(super) fn note_removal(&self, reporter: &v1::PeerState) {
+        let addresses = reporter.members.iter().map(|member| member.address.clone()).collect();
+        if self.removed_from.set(JoinTarget { cluster_id: reporter.cluster_id.clone(), addresses }).is_ok() {
+            let why = self.replicas.removed_message();
+            tracing::error!("{why}");
+            self.view.exclusion.send_replace(Some(Problem::new(kinds::NODE_REMOVED, why)));
+        }
+    }
+
+    /// Makes this node set its data aside and join again, if it was removed. Unless `name` is empty, it must be the name of
+    /// this node. Returns once the decision is durable.
+    ///
+    /// # Errors
+    /// Returns [`Reason::InvalidArgument`] if this is another node, [`Reason::ClusterRefused`] if it is fenced, and
+    /// [`Reason::Unavailable`] if no member can say whether it was removed.
+    pub async fn rejoin(&self, name: &str, by: &Actor) -> Result<v1::RejoinResponse> {
+        if !name.is_empty() {
+            self.check_own_name(name)?;
+        }
+        let node = self.view.name().to_string();
+        let Some(JoinTarget { cluster_id, addresses }) = self.confirm_removal().await? else {
+            return Ok(v1::RejoinResponse { node, old_data_dir: String::new() });
+        };
+        let known = addresses.iter().chain(&self.options.peers).filter(|address| !address.is_empty());
+        let intent = v1::JoinIntent {
+            cluster_id: cluster_id.clone(),
+            addresses: known.cloned().collect(),
+            left_disk_id: self.data_dir.disk_id().to_string(),
+            keeps_data: true,
+        };
+        let (dir, _lock) = (self.data_dir.path().to_path_buf(), self.bootstrap_lock.lock().await);
+        // Request the restart in the same task, so that it also happens if the caller has stopped waiting.
+        let dissolution = self.dissolution.clone();
+        let decide = move || {
+            JOINING.write(&dir, &intent).map(|()| drop(dissolution.send_replace(Dissolution::Decided)))
+        };
+        let old_data_dir = self.data_dir.aside_dir().display().to_string();
+        // The audit log of the cluster gets an entry when the node is admitted.
+        tracing::warn!(target: "audit", user = by.name, old_data_dir, "setting the data aside to join again");
+        tokio::task::spawn_blocking(decide).await.map_err(refused)?.map_err(refused)?;
+        Ok(v1::RejoinResponse { node, old_data_dir })
+    }
+
+    /// Returns the cluster that has removed this node. A node that has just started may not know of its removal yet.
+    async fn confirm_removal(&self) -> Result<Option<&JoinTarget>> {
+        if let (None, Some(me)) = (self.removed_from.get(), self.view.local_member()) {
+            if let Some(fence) = self.view.exclusion().filter(|problem| problem.kind == kinds::NODE_FENCED) {
+                return Err(Error::new(Reason::ClusterRefused, fence.message));
+            }
+            let state = me.state.borrow().clone();
+            if !self.ask_members(&me, &state, true).await && me.meta.status().live_leader().is_none() {
+                let why = format!(
+                    "no member responds, so node \"{}\" can't tell whether it was removed",
+                    self.view.name()
+                );
+                return Err(Error::new(Reason::Unavailable, why));
+            }
+        }
+        Ok(self.removed_from.get())
+    }
+}
