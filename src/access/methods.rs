@@ -166,6 +166,7 @@ pub const METHODS: &[Method] = {
         row("/rushkv.v1.Transport/Exchange",           Nodes,       Write, Small, Transport, Duplex),
         row("/rushkv.v1.Users/AddToken",               ChangeUsers, Write, Small, Calls,     Unary),
         row("/rushkv.v1.Users/AddUser",                ChangeUsers, Write, Small, Calls,     Unary),
+        row("/rushkv.v1.Users/ApplyUsers",             ChangeUsers, Write, Small, Calls,     Unary),
         row("/rushkv.v1.Users/ListAuditLog",           Admin,       Read,  Small, Calls,     Unary),
         row("/rushkv.v1.Users/ListUsers",              Admin,       Read,  Small, Calls,     Unary),
         row("/rushkv.v1.Users/RemoveUser",             ChangeUsers, Write, Small, Calls,     Unary),

@@ -22,7 +22,7 @@ use super::recovery::Recovery;
 use super::settings::Setting;
 use super::splits::SplitCommand;
 use super::state::{CANT_WRITE, JoinTarget, Member, MemberState, State, Tombstone};
-use super::users::UserChange;
+use super::users::{UserChange, UserUpdate};
 use crate::hint::REJOIN;
 use crate::limits::{MEMBERS_MAX, PARTITIONS_MAX, REPLICAS_MAX, WEIGHT_MAX};
 use crate::placement::{Placement, RoutingTable, partitions_needed, place, place_around};
@@ -173,6 +173,12 @@ pub enum Command {
     /// Removes a member whose disk is lost, and adds the node with its name instead. The response contains the new
     /// member's number.
     ReplaceMember(NodeId, Join),
+    /// Makes all these updates if the users still have this revision, and none otherwise. The response contains the
+    /// revision of the users. Without updates, the command only reads it.
+    UpdateUsers {
+        revision: u64,
+        updates: Vec<UserUpdate>,
+    },
 }
 
 /// Decodes the command inside the variant with the number `OUTER`. It must be a later variant, because unlimited nesting
@@ -250,6 +256,9 @@ impl State {
             Command::ChangeUser { name, change } => {
                 return self.users.apply(name, change).map(Response::Users);
             }
+            Command::UpdateUsers { revision, updates } => {
+                return self.users.update(revision, updates).map(Response::Users);
+            }
             Command::SetPresence { number, from, to } => self.set_presence(number, from, to)?,
             Command::MoveReplica { partition, from, to } => self.start_move(partition, Move { from, to })?,
             Command::ChangeSetting { setting, from, to } => {
@@ -285,10 +294,19 @@ impl State {
                     Command::RecordOnce => !self.has_recent(&entry),
                     _ => false,
                 };
+                // One entry would be too short for the changes to many users.
+                let actions = match &*command {
+                    Command::UpdateUsers { updates, .. } => {
+                        updates.iter().map(|it| it.action.clone()).collect()
+                    }
+                    _ => vec![entry.action.clone()],
+                };
                 let before = (self.epoch, self.users.revision);
                 let answer = self.apply(*command)?;
                 if is_note || (self.epoch, self.users.revision) != before {
-                    self.record(entry);
+                    actions
+                        .into_iter()
+                        .for_each(|action| self.record(AuditEntry { action, ..entry.clone() }));
                 }
                 return Ok(answer);
             }

@@ -9,7 +9,7 @@ use super::audit::{Actor, AuditEntry};
 use super::backups::{BackupCommand, Finding};
 use super::command::{Command, CreateCluster, Join};
 use super::state::{JoinTarget, Member};
-use super::users::{ANONYMOUS, UserChange};
+use super::users::{ANONYMOUS, User, UserChange, UserUpdate};
 use crate::access::{Action, Rules};
 use crate::limits::BACKUP_TEXT_BYTES_MAX;
 use crate::limits::{
@@ -43,6 +43,7 @@ pub fn check_bounds(command: &Command) -> Result<(), String> {
         }
         Command::Recover(_) => Err("a recovery cannot be proposed".into()),
         Command::ChangeUser { name, change } => check_user_change(name, change),
+        Command::UpdateUsers { updates, .. } => updates.iter().try_for_each(check_user_update),
         Command::ChangeSetting { setting, to, .. } => match setting.check(*to) {
             Ok(_) => Ok(()),
             Err(hint) => Err(format!("{to} is not a valid value of {}; {hint}", setting.name())),
@@ -110,13 +111,7 @@ fn check_backup(command: &BackupCommand) -> Result<(), String> {
         }
         BackupCommand::BeginRestore { restore, .. } => check_point(&restore.point),
         BackupCommand::FinishRestore { ancestors, users, settings, .. } => {
-            for user in users {
-                let add = UserChange::Add { rules: user.rules.clone(), token: user.tokens.first().copied() };
-                check_user_change(&user.name, &add)?;
-                if user.tokens.len() > TOKENS_PER_USER_MAX {
-                    return Err(format!("the user {} has more than {TOKENS_PER_USER_MAX} tokens", user.name));
-                }
-            }
+            users.iter().try_for_each(check_user)?;
             settings.iter().try_for_each(|(setting, value)| setting.check(*value).map(drop))?;
             ancestors.iter().try_for_each(|id| check_id("the cluster id", id))
         }
@@ -129,6 +124,27 @@ fn check_backup(command: &BackupCommand) -> Result<(), String> {
             check_length("the problem", problem, BACKUP_TEXT_BYTES_MAX)
         }
         BackupCommand::AbortRestore(_) => Ok(()),
+    }
+}
+
+fn check_user(user: &User) -> Result<(), String> {
+    let add = UserChange::Add { rules: user.rules.clone(), token: user.tokens.first().copied() };
+    check_user_change(&user.name, &add)?;
+    match user.tokens.len() > TOKENS_PER_USER_MAX {
+        true => Err(format!("the user {} has more than {TOKENS_PER_USER_MAX} tokens", user.name)),
+        false => Ok(()),
+    }
+}
+
+fn check_user_update(UserUpdate { name, user, action }: &UserUpdate) -> Result<(), String> {
+    check_name("the user name", name)?;
+    check_length("the action in the audit log", action, AUDIT_ACTION_BYTES_MAX)?;
+    match user {
+        Some(user) if user.name != *name => {
+            Err(format!("the update of the user {name} contains another user"))
+        }
+        Some(user) => check_user(user),
+        None => Ok(()),
     }
 }
 

@@ -44,4 +44,4 @@ pub use state::{
     group0_replica, group0_voters, number_members,
 };
 pub use token_index::{Login, TokenError, TokenIndex};
-pub use users::{ANONYMOUS, Token, User, UserChange, Users};
+pub use users::{ANONYMOUS, Token, User, UserChange, UserUpdate, Users};

@@ -78,6 +78,16 @@ pub enum UserChange {
     RevokeToken(TokenHash),
 }
 
+/// The new state of one user.
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub struct UserUpdate {
+    pub name: String,
+    /// `None` removes the user.
+    pub user: Option<User>,
+    /// The text for the audit log.
+    pub action: String,
+}
+
 impl UserChange {
     /// Describes the change for the audit log, in the style of the corresponding `rushkvctl` command.
     pub fn describe(&self, name: &str) -> String {
@@ -132,6 +142,28 @@ impl Users {
             UserChange::RevokeToken(hash) => self.revoke_token(&name, &hash),
         };
         self.revision += u64::from(has_changed);
+        Ok(self.revision)
+    }
+
+    /// Makes all updates that were planned at this revision, or none of them. Returns the revision afterwards.
+    ///
+    /// # Errors
+    /// Returns the reason if the users have changed in another way since then, or if the result would be invalid.
+    pub fn update(&mut self, revision: u64, updates: Vec<UserUpdate>) -> Result<u64, String> {
+        let is_made = |it: &UserUpdate| self.by_name.get(&it.name).map(|user| &**user) == it.user.as_ref();
+        if updates.iter().all(is_made) {
+            return Ok(self.revision);
+        }
+        if revision != self.revision {
+            return Err("the users were changed at the same time; try again".into());
+        }
+        // Remove the users first, so that a token can move from one to another.
+        let mut rest = self.clone();
+        for update in &updates {
+            rest.by_name.remove(&update.name);
+        }
+        rest.add_missing(updates.into_iter().filter_map(|update| update.user).collect())?;
+        *self = rest;
         Ok(self.revision)
     }
 

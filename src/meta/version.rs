@@ -30,6 +30,7 @@ impl Command {
             | Command::Recover(_)
             | Command::SetVersion { .. }
             | Command::ChangeUser { .. }
+            | Command::UpdateUsers { .. }
             | Command::SetPresence { .. }
             | Command::MoveReplica { .. }
             | Command::ChangeSetting { .. }

@@ -62,7 +62,7 @@ const HOMES: &[(&str, &[&str])] = &[
     ("crc32fast", &["src/storage/sled/"]),
     ("rustc_hash", &["src/metrics/grpc.rs"]),
     ("figment", &["src/config/"]),
-    ("toml", &["src/config/"]),
+    ("toml", &["src/config/", "crates/tools/src/ctl/declared_users.rs"]),
     ("clap", &["src/daemon/", "src/reference/", "crates/tools/src/"]),
     ("clap_complete", &["src/daemon/", "crates/tools/src/terminal/"]),
     ("clap_mangen", &["src/daemon/", "crates/tools/src/terminal/"]),

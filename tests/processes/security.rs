@@ -10,7 +10,7 @@ use rushkv_client::error::{Happened, Reason};
 use rushkv_protocol::cluster_url::ClusterUrl;
 use rushkv_protocol::secret;
 use rushkv_protocol::token::Token;
-use rushkv_testkit::bootstrap::{PEERS, wait_for_log};
+use rushkv_testkit::bootstrap::{PEERS, ctl, wait_for_log};
 use rushkv_testkit::cluster::{Cluster, WAIT_MAX, get, info, put};
 use rushkv_testkit::process::{Daemon, SECRET_FILE};
 use tonic::transport::Endpoint;
@@ -258,4 +258,42 @@ mod slow {
             assert_eq!(get(&node.channel(), &keys[0]).await.unwrap().as_deref(), Some("v"));
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn declared_users_are_applied_with_the_secret_and_only_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let (secret, other_secret) = (create_secret(&dir, "secret"), create_secret(&dir, "other"));
+    let cluster = Cluster::start_with(Vec::new(), 1, "fjall", |node| node.with_secret(&secret)).await;
+    let (node, file) = (&cluster.nodes[0], dir.path().join("users.toml"));
+    let apply = |secret: &PathBuf, flags: &[&str]| {
+        let words = ["user", "apply", file.to_str().unwrap(), "--secret-file", secret.to_str().unwrap()];
+        ctl(node, &[&words, flags].concat())
+    };
+    let declare = |name: &str| {
+        let token = Token::generate().unwrap();
+        std::fs::write(dir.path().join("token"), format!("{}\n", token.expose())).unwrap();
+        std::fs::write(&file, format!("[users.{name}]\nallow = ['read *']\ntoken_files = ['token']"))
+            .unwrap();
+        let ca_hash = secret::Authority::new(&secret::read(&secret).unwrap().unwrap()[0]).key_hash();
+        let url = format!("rushkv://{}/", node.address()).parse().unwrap();
+        Client::connect(&ClusterUrl { token: Some(token), ca_hash: Some(ca_hash), ..url }.expose()).unwrap()
+    };
+    let first = declare("first");
+    assert!(!apply(&other_secret, &[]).0);
+    assert!(apply(&secret, &["--dry-run"]).1.contains("first\tadd rule\tread *\n"));
+    assert_eq!(first.get("k").await.unwrap_err().reason, Reason::Unauthenticated);
+    for is_changed in [true, false] {
+        let (is_ok, output) = apply(&secret, &["-o", "json"]);
+        assert!(is_ok && output.contains(&format!("\"changed\":{is_changed}")), "{output}");
+    }
+
+    let second = declare("second");
+    assert!(apply(&secret, &[]).1.contains("kept without --prune: first"));
+    first.get("k").await.unwrap();
+    assert_eq!(apply(&secret, &["--prune"]), (true, "first\tremove user\t\n".into()));
+    assert_eq!(first.get("k").await.unwrap_err().reason, Reason::Unauthenticated);
+    second.get("k").await.unwrap();
+    let (_, audit) = ctl(node, &["audit", "--secret-file", secret.to_str().unwrap()]);
+    assert_eq!(audit.matches("user apply").count(), 3, "{audit}");
 }

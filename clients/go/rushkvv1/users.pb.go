@@ -622,6 +622,255 @@ func (x *ChangeUserResponse) GetClusterUrl() string {
 	return ""
 }
 
+type ApplyUsersRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Users []*DeclaredUser        `protobuf:"bytes,1,rep,name=users,proto3" json:"users,omitempty"`
+	// Remove the users that are not declared.
+	Prune bool `protobuf:"varint,2,opt,name=prune,proto3" json:"prune,omitempty"`
+	// Only return the differences.
+	DryRun        bool `protobuf:"varint,3,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ApplyUsersRequest) Reset() {
+	*x = ApplyUsersRequest{}
+	mi := &file_rushkv_v1_users_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ApplyUsersRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ApplyUsersRequest) ProtoMessage() {}
+
+func (x *ApplyUsersRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_rushkv_v1_users_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ApplyUsersRequest.ProtoReflect.Descriptor instead.
+func (*ApplyUsersRequest) Descriptor() ([]byte, []int) {
+	return file_rushkv_v1_users_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *ApplyUsersRequest) GetUsers() []*DeclaredUser {
+	if x != nil {
+		return x.Users
+	}
+	return nil
+}
+
+func (x *ApplyUsersRequest) GetPrune() bool {
+	if x != nil {
+		return x.Prune
+	}
+	return false
+}
+
+func (x *ApplyUsersRequest) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
+}
+
+type DeclaredUser struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// As in User.
+	Rules [][]byte `protobuf:"bytes,2,rep,name=rules,proto3" json:"rules,omitempty"`
+	// As in NewToken. These tokens do not expire.
+	TokenHashes   [][]byte `protobuf:"bytes,3,rep,name=token_hashes,json=tokenHashes,proto3" json:"token_hashes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeclaredUser) Reset() {
+	*x = DeclaredUser{}
+	mi := &file_rushkv_v1_users_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeclaredUser) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeclaredUser) ProtoMessage() {}
+
+func (x *DeclaredUser) ProtoReflect() protoreflect.Message {
+	mi := &file_rushkv_v1_users_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeclaredUser.ProtoReflect.Descriptor instead.
+func (*DeclaredUser) Descriptor() ([]byte, []int) {
+	return file_rushkv_v1_users_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *DeclaredUser) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *DeclaredUser) GetRules() [][]byte {
+	if x != nil {
+		return x.Rules
+	}
+	return nil
+}
+
+func (x *DeclaredUser) GetTokenHashes() [][]byte {
+	if x != nil {
+		return x.TokenHashes
+	}
+	return nil
+}
+
+type ApplyUsersResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// What has changed, or would change. Empty if the users match the declaration.
+	Differences []*UserDifference `protobuf:"bytes,1,rep,name=differences,proto3" json:"differences,omitempty"`
+	// The users that are kept although they are not declared.
+	UndeclaredUsers []string `protobuf:"bytes,2,rep,name=undeclared_users,json=undeclaredUsers,proto3" json:"undeclared_users,omitempty"`
+	// As in ChangeUserResponse.
+	OutdatedNodes []string `protobuf:"bytes,3,rep,name=outdated_nodes,json=outdatedNodes,proto3" json:"outdated_nodes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ApplyUsersResponse) Reset() {
+	*x = ApplyUsersResponse{}
+	mi := &file_rushkv_v1_users_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ApplyUsersResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ApplyUsersResponse) ProtoMessage() {}
+
+func (x *ApplyUsersResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_rushkv_v1_users_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ApplyUsersResponse.ProtoReflect.Descriptor instead.
+func (*ApplyUsersResponse) Descriptor() ([]byte, []int) {
+	return file_rushkv_v1_users_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *ApplyUsersResponse) GetDifferences() []*UserDifference {
+	if x != nil {
+		return x.Differences
+	}
+	return nil
+}
+
+func (x *ApplyUsersResponse) GetUndeclaredUsers() []string {
+	if x != nil {
+		return x.UndeclaredUsers
+	}
+	return nil
+}
+
+func (x *ApplyUsersResponse) GetOutdatedNodes() []string {
+	if x != nil {
+		return x.OutdatedNodes
+	}
+	return nil
+}
+
+type UserDifference struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	User  string                 `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
+	// "add user", "remove user", "add rule", "remove rule", "add token", "revoke token" or "remove expiry".
+	Action string `protobuf:"bytes,2,opt,name=action,proto3" json:"action,omitempty"`
+	// The rule, or the id of the token. Empty for the user itself.
+	Subject       string `protobuf:"bytes,3,opt,name=subject,proto3" json:"subject,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UserDifference) Reset() {
+	*x = UserDifference{}
+	mi := &file_rushkv_v1_users_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UserDifference) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UserDifference) ProtoMessage() {}
+
+func (x *UserDifference) ProtoReflect() protoreflect.Message {
+	mi := &file_rushkv_v1_users_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UserDifference.ProtoReflect.Descriptor instead.
+func (*UserDifference) Descriptor() ([]byte, []int) {
+	return file_rushkv_v1_users_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *UserDifference) GetUser() string {
+	if x != nil {
+		return x.User
+	}
+	return ""
+}
+
+func (x *UserDifference) GetAction() string {
+	if x != nil {
+		return x.Action
+	}
+	return ""
+}
+
+func (x *UserDifference) GetSubject() string {
+	if x != nil {
+		return x.Subject
+	}
+	return ""
+}
+
 type ListAuditLogRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -630,7 +879,7 @@ type ListAuditLogRequest struct {
 
 func (x *ListAuditLogRequest) Reset() {
 	*x = ListAuditLogRequest{}
-	mi := &file_rushkv_v1_users_proto_msgTypes[11]
+	mi := &file_rushkv_v1_users_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -642,7 +891,7 @@ func (x *ListAuditLogRequest) String() string {
 func (*ListAuditLogRequest) ProtoMessage() {}
 
 func (x *ListAuditLogRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_users_proto_msgTypes[11]
+	mi := &file_rushkv_v1_users_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -655,7 +904,7 @@ func (x *ListAuditLogRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAuditLogRequest.ProtoReflect.Descriptor instead.
 func (*ListAuditLogRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_users_proto_rawDescGZIP(), []int{11}
+	return file_rushkv_v1_users_proto_rawDescGZIP(), []int{15}
 }
 
 type ListAuditLogResponse struct {
@@ -667,7 +916,7 @@ type ListAuditLogResponse struct {
 
 func (x *ListAuditLogResponse) Reset() {
 	*x = ListAuditLogResponse{}
-	mi := &file_rushkv_v1_users_proto_msgTypes[12]
+	mi := &file_rushkv_v1_users_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -679,7 +928,7 @@ func (x *ListAuditLogResponse) String() string {
 func (*ListAuditLogResponse) ProtoMessage() {}
 
 func (x *ListAuditLogResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_users_proto_msgTypes[12]
+	mi := &file_rushkv_v1_users_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -692,7 +941,7 @@ func (x *ListAuditLogResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAuditLogResponse.ProtoReflect.Descriptor instead.
 func (*ListAuditLogResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_users_proto_rawDescGZIP(), []int{12}
+	return file_rushkv_v1_users_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ListAuditLogResponse) GetEntries() []*AuditEntry {
@@ -723,7 +972,7 @@ type AuditEntry struct {
 
 func (x *AuditEntry) Reset() {
 	*x = AuditEntry{}
-	mi := &file_rushkv_v1_users_proto_msgTypes[13]
+	mi := &file_rushkv_v1_users_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -735,7 +984,7 @@ func (x *AuditEntry) String() string {
 func (*AuditEntry) ProtoMessage() {}
 
 func (x *AuditEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_users_proto_msgTypes[13]
+	mi := &file_rushkv_v1_users_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -748,7 +997,7 @@ func (x *AuditEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditEntry.ProtoReflect.Descriptor instead.
 func (*AuditEntry) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_users_proto_rawDescGZIP(), []int{13}
+	return file_rushkv_v1_users_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *AuditEntry) GetAtUnixMs() uint64 {
@@ -833,7 +1082,23 @@ const file_rushkv_v1_users_proto_rawDesc = "" +
 	"\x12ChangeUserResponse\x12%\n" +
 	"\x0eoutdated_nodes\x18\x01 \x03(\tR\routdatedNodes\x12\x1f\n" +
 	"\vcluster_url\x18\x02 \x01(\tR\n" +
-	"clusterUrl\"\x15\n" +
+	"clusterUrl\"q\n" +
+	"\x11ApplyUsersRequest\x12-\n" +
+	"\x05users\x18\x01 \x03(\v2\x17.rushkv.v1.DeclaredUserR\x05users\x12\x14\n" +
+	"\x05prune\x18\x02 \x01(\bR\x05prune\x12\x17\n" +
+	"\adry_run\x18\x03 \x01(\bR\x06dryRun\"[\n" +
+	"\fDeclaredUser\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
+	"\x05rules\x18\x02 \x03(\fR\x05rules\x12!\n" +
+	"\ftoken_hashes\x18\x03 \x03(\fR\vtokenHashes\"\xa3\x01\n" +
+	"\x12ApplyUsersResponse\x12;\n" +
+	"\vdifferences\x18\x01 \x03(\v2\x19.rushkv.v1.UserDifferenceR\vdifferences\x12)\n" +
+	"\x10undeclared_users\x18\x02 \x03(\tR\x0fundeclaredUsers\x12%\n" +
+	"\x0eoutdated_nodes\x18\x03 \x03(\tR\routdatedNodes\"V\n" +
+	"\x0eUserDifference\x12\x12\n" +
+	"\x04user\x18\x01 \x01(\tR\x04user\x12\x16\n" +
+	"\x06action\x18\x02 \x01(\tR\x06action\x12\x18\n" +
+	"\asubject\x18\x03 \x01(\tR\asubject\"\x15\n" +
 	"\x13ListAuditLogRequest\"G\n" +
 	"\x14ListAuditLogResponse\x12/\n" +
 	"\aentries\x18\x01 \x03(\v2\x15.rushkv.v1.AuditEntryR\aentries\"\x9e\x01\n" +
@@ -845,7 +1110,7 @@ const file_rushkv_v1_users_proto_rawDesc = "" +
 	"\x06change\x18\x03 \x01(\tR\x06change\x12\x16\n" +
 	"\x06number\x18\x04 \x01(\x04R\x06number\x12\x14\n" +
 	"\x05token\x18\x05 \x01(\tR\x05token\x12\x18\n" +
-	"\aaddress\x18\x06 \x01(\tR\aaddress2\x8b\x04\n" +
+	"\aaddress\x18\x06 \x01(\tR\aaddress2\xd6\x04\n" +
 	"\x05Users\x12F\n" +
 	"\tListUsers\x12\x1b.rushkv.v1.ListUsersRequest\x1a\x1c.rushkv.v1.ListUsersResponse\x12C\n" +
 	"\aAddUser\x12\x19.rushkv.v1.AddUserRequest\x1a\x1d.rushkv.v1.ChangeUserResponse\x12E\n" +
@@ -853,7 +1118,9 @@ const file_rushkv_v1_users_proto_rawDesc = "" +
 	"\n" +
 	"RemoveUser\x12\x1c.rushkv.v1.RemoveUserRequest\x1a\x1d.rushkv.v1.ChangeUserResponse\x12E\n" +
 	"\bAddToken\x12\x1a.rushkv.v1.AddTokenRequest\x1a\x1d.rushkv.v1.ChangeUserResponse\x12K\n" +
-	"\vRevokeToken\x12\x1d.rushkv.v1.RevokeTokenRequest\x1a\x1d.rushkv.v1.ChangeUserResponse\x12O\n" +
+	"\vRevokeToken\x12\x1d.rushkv.v1.RevokeTokenRequest\x1a\x1d.rushkv.v1.ChangeUserResponse\x12I\n" +
+	"\n" +
+	"ApplyUsers\x12\x1c.rushkv.v1.ApplyUsersRequest\x1a\x1d.rushkv.v1.ApplyUsersResponse\x12O\n" +
 	"\fListAuditLog\x12\x1e.rushkv.v1.ListAuditLogRequest\x1a\x1f.rushkv.v1.ListAuditLogResponseB]\n" +
 	"\x13io.github.rushkv.v1B\n" +
 	"UsersProtoP\x01Z,github.com/rushkv/rushkv/clients/go/rushkvv1\xaa\x02\tRushKV.V1b\x06proto3"
@@ -870,7 +1137,7 @@ func file_rushkv_v1_users_proto_rawDescGZIP() []byte {
 	return file_rushkv_v1_users_proto_rawDescData
 }
 
-var file_rushkv_v1_users_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
+var file_rushkv_v1_users_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
 var file_rushkv_v1_users_proto_goTypes = []any{
 	(*User)(nil),                 // 0: rushkv.v1.User
 	(*Token)(nil),                // 1: rushkv.v1.Token
@@ -883,35 +1150,43 @@ var file_rushkv_v1_users_proto_goTypes = []any{
 	(*AddTokenRequest)(nil),      // 8: rushkv.v1.AddTokenRequest
 	(*RevokeTokenRequest)(nil),   // 9: rushkv.v1.RevokeTokenRequest
 	(*ChangeUserResponse)(nil),   // 10: rushkv.v1.ChangeUserResponse
-	(*ListAuditLogRequest)(nil),  // 11: rushkv.v1.ListAuditLogRequest
-	(*ListAuditLogResponse)(nil), // 12: rushkv.v1.ListAuditLogResponse
-	(*AuditEntry)(nil),           // 13: rushkv.v1.AuditEntry
+	(*ApplyUsersRequest)(nil),    // 11: rushkv.v1.ApplyUsersRequest
+	(*DeclaredUser)(nil),         // 12: rushkv.v1.DeclaredUser
+	(*ApplyUsersResponse)(nil),   // 13: rushkv.v1.ApplyUsersResponse
+	(*UserDifference)(nil),       // 14: rushkv.v1.UserDifference
+	(*ListAuditLogRequest)(nil),  // 15: rushkv.v1.ListAuditLogRequest
+	(*ListAuditLogResponse)(nil), // 16: rushkv.v1.ListAuditLogResponse
+	(*AuditEntry)(nil),           // 17: rushkv.v1.AuditEntry
 }
 var file_rushkv_v1_users_proto_depIdxs = []int32{
 	1,  // 0: rushkv.v1.User.tokens:type_name -> rushkv.v1.Token
 	0,  // 1: rushkv.v1.ListUsersResponse.users:type_name -> rushkv.v1.User
 	2,  // 2: rushkv.v1.AddUserRequest.token:type_name -> rushkv.v1.NewToken
 	2,  // 3: rushkv.v1.AddTokenRequest.token:type_name -> rushkv.v1.NewToken
-	13, // 4: rushkv.v1.ListAuditLogResponse.entries:type_name -> rushkv.v1.AuditEntry
-	3,  // 5: rushkv.v1.Users.ListUsers:input_type -> rushkv.v1.ListUsersRequest
-	5,  // 6: rushkv.v1.Users.AddUser:input_type -> rushkv.v1.AddUserRequest
-	6,  // 7: rushkv.v1.Users.SetRules:input_type -> rushkv.v1.SetRulesRequest
-	7,  // 8: rushkv.v1.Users.RemoveUser:input_type -> rushkv.v1.RemoveUserRequest
-	8,  // 9: rushkv.v1.Users.AddToken:input_type -> rushkv.v1.AddTokenRequest
-	9,  // 10: rushkv.v1.Users.RevokeToken:input_type -> rushkv.v1.RevokeTokenRequest
-	11, // 11: rushkv.v1.Users.ListAuditLog:input_type -> rushkv.v1.ListAuditLogRequest
-	4,  // 12: rushkv.v1.Users.ListUsers:output_type -> rushkv.v1.ListUsersResponse
-	10, // 13: rushkv.v1.Users.AddUser:output_type -> rushkv.v1.ChangeUserResponse
-	10, // 14: rushkv.v1.Users.SetRules:output_type -> rushkv.v1.ChangeUserResponse
-	10, // 15: rushkv.v1.Users.RemoveUser:output_type -> rushkv.v1.ChangeUserResponse
-	10, // 16: rushkv.v1.Users.AddToken:output_type -> rushkv.v1.ChangeUserResponse
-	10, // 17: rushkv.v1.Users.RevokeToken:output_type -> rushkv.v1.ChangeUserResponse
-	12, // 18: rushkv.v1.Users.ListAuditLog:output_type -> rushkv.v1.ListAuditLogResponse
-	12, // [12:19] is the sub-list for method output_type
-	5,  // [5:12] is the sub-list for method input_type
-	5,  // [5:5] is the sub-list for extension type_name
-	5,  // [5:5] is the sub-list for extension extendee
-	0,  // [0:5] is the sub-list for field type_name
+	12, // 4: rushkv.v1.ApplyUsersRequest.users:type_name -> rushkv.v1.DeclaredUser
+	14, // 5: rushkv.v1.ApplyUsersResponse.differences:type_name -> rushkv.v1.UserDifference
+	17, // 6: rushkv.v1.ListAuditLogResponse.entries:type_name -> rushkv.v1.AuditEntry
+	3,  // 7: rushkv.v1.Users.ListUsers:input_type -> rushkv.v1.ListUsersRequest
+	5,  // 8: rushkv.v1.Users.AddUser:input_type -> rushkv.v1.AddUserRequest
+	6,  // 9: rushkv.v1.Users.SetRules:input_type -> rushkv.v1.SetRulesRequest
+	7,  // 10: rushkv.v1.Users.RemoveUser:input_type -> rushkv.v1.RemoveUserRequest
+	8,  // 11: rushkv.v1.Users.AddToken:input_type -> rushkv.v1.AddTokenRequest
+	9,  // 12: rushkv.v1.Users.RevokeToken:input_type -> rushkv.v1.RevokeTokenRequest
+	11, // 13: rushkv.v1.Users.ApplyUsers:input_type -> rushkv.v1.ApplyUsersRequest
+	15, // 14: rushkv.v1.Users.ListAuditLog:input_type -> rushkv.v1.ListAuditLogRequest
+	4,  // 15: rushkv.v1.Users.ListUsers:output_type -> rushkv.v1.ListUsersResponse
+	10, // 16: rushkv.v1.Users.AddUser:output_type -> rushkv.v1.ChangeUserResponse
+	10, // 17: rushkv.v1.Users.SetRules:output_type -> rushkv.v1.ChangeUserResponse
+	10, // 18: rushkv.v1.Users.RemoveUser:output_type -> rushkv.v1.ChangeUserResponse
+	10, // 19: rushkv.v1.Users.AddToken:output_type -> rushkv.v1.ChangeUserResponse
+	10, // 20: rushkv.v1.Users.RevokeToken:output_type -> rushkv.v1.ChangeUserResponse
+	13, // 21: rushkv.v1.Users.ApplyUsers:output_type -> rushkv.v1.ApplyUsersResponse
+	16, // 22: rushkv.v1.Users.ListAuditLog:output_type -> rushkv.v1.ListAuditLogResponse
+	15, // [15:23] is the sub-list for method output_type
+	7,  // [7:15] is the sub-list for method input_type
+	7,  // [7:7] is the sub-list for extension type_name
+	7,  // [7:7] is the sub-list for extension extendee
+	0,  // [0:7] is the sub-list for field type_name
 }
 
 func init() { file_rushkv_v1_users_proto_init() }
@@ -926,7 +1201,7 @@ func file_rushkv_v1_users_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_rushkv_v1_users_proto_rawDesc), len(file_rushkv_v1_users_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   14,
+			NumMessages:   18,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

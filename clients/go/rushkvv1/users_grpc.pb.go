@@ -30,6 +30,7 @@ const (
 	Users_RemoveUser_FullMethodName   = "/rushkv.v1.Users/RemoveUser"
 	Users_AddToken_FullMethodName     = "/rushkv.v1.Users/AddToken"
 	Users_RevokeToken_FullMethodName  = "/rushkv.v1.Users/RevokeToken"
+	Users_ApplyUsers_FullMethodName   = "/rushkv.v1.Users/ApplyUsers"
 	Users_ListAuditLog_FullMethodName = "/rushkv.v1.Users/ListAuditLog"
 )
 
@@ -47,6 +48,8 @@ type UsersClient interface {
 	// Adds a token to a user, either next to the other tokens or as their replacement.
 	AddToken(ctx context.Context, in *AddTokenRequest, opts ...grpc.CallOption) (*ChangeUserResponse, error)
 	RevokeToken(ctx context.Context, in *RevokeTokenRequest, opts ...grpc.CallOption) (*ChangeUserResponse, error)
+	// Makes the users match a declaration, in one step. Each declared user gets exactly its rules and its tokens.
+	ApplyUsers(ctx context.Context, in *ApplyUsersRequest, opts ...grpc.CallOption) (*ApplyUsersResponse, error)
 	// Returns the last 1,000 administrative changes, oldest first. Older ones are in the nodes' logs.
 	ListAuditLog(ctx context.Context, in *ListAuditLogRequest, opts ...grpc.CallOption) (*ListAuditLogResponse, error)
 }
@@ -119,6 +122,16 @@ func (c *usersClient) RevokeToken(ctx context.Context, in *RevokeTokenRequest, o
 	return out, nil
 }
 
+func (c *usersClient) ApplyUsers(ctx context.Context, in *ApplyUsersRequest, opts ...grpc.CallOption) (*ApplyUsersResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ApplyUsersResponse)
+	err := c.cc.Invoke(ctx, Users_ApplyUsers_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *usersClient) ListAuditLog(ctx context.Context, in *ListAuditLogRequest, opts ...grpc.CallOption) (*ListAuditLogResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListAuditLogResponse)
@@ -143,6 +156,8 @@ type UsersServer interface {
 	// Adds a token to a user, either next to the other tokens or as their replacement.
 	AddToken(context.Context, *AddTokenRequest) (*ChangeUserResponse, error)
 	RevokeToken(context.Context, *RevokeTokenRequest) (*ChangeUserResponse, error)
+	// Makes the users match a declaration, in one step. Each declared user gets exactly its rules and its tokens.
+	ApplyUsers(context.Context, *ApplyUsersRequest) (*ApplyUsersResponse, error)
 	// Returns the last 1,000 administrative changes, oldest first. Older ones are in the nodes' logs.
 	ListAuditLog(context.Context, *ListAuditLogRequest) (*ListAuditLogResponse, error)
 	mustEmbedUnimplementedUsersServer()
@@ -172,6 +187,9 @@ func (UnimplementedUsersServer) AddToken(context.Context, *AddTokenRequest) (*Ch
 }
 func (UnimplementedUsersServer) RevokeToken(context.Context, *RevokeTokenRequest) (*ChangeUserResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RevokeToken not implemented")
+}
+func (UnimplementedUsersServer) ApplyUsers(context.Context, *ApplyUsersRequest) (*ApplyUsersResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ApplyUsers not implemented")
 }
 func (UnimplementedUsersServer) ListAuditLog(context.Context, *ListAuditLogRequest) (*ListAuditLogResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListAuditLog not implemented")
@@ -305,6 +323,24 @@ func _Users_RevokeToken_Handler(srv interface{}, ctx context.Context, dec func(i
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Users_ApplyUsers_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ApplyUsersRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(UsersServer).ApplyUsers(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Users_ApplyUsers_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(UsersServer).ApplyUsers(ctx, req.(*ApplyUsersRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Users_ListAuditLog_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ListAuditLogRequest)
 	if err := dec(in); err != nil {
@@ -353,6 +389,10 @@ var Users_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RevokeToken",
 			Handler:    _Users_RevokeToken_Handler,
+		},
+		{
+			MethodName: "ApplyUsers",
+			Handler:    _Users_ApplyUsers_Handler,
 		},
 		{
 			MethodName: "ListAuditLog",

@@ -183,6 +183,17 @@ impl Client {
         self.change_user(request, send).await
     }
 
+    /// Makes the users match a declaration, and returns the differences.
+    ///
+    /// # Errors
+    ///
+    /// [`ClusterRefused`](crate::error::Reason::ClusterRefused): a token would belong to two users, or there would be too
+    /// many users.
+    pub async fn apply_users(&self, request: v1::ApplyUsersRequest) -> Result<v1::ApplyUsersResponse> {
+        let send = |channel, request| async move { users_client(channel).apply_users(request).await };
+        Ok(self.caller().call(Kind::Write, &request, self.deadline(), send).await?.0)
+    }
+
     /// Replaces or extends a user's rules.
     ///
     /// # Errors

@@ -122,6 +122,14 @@ impl Builder {
         self
     }
 
+    /// Connects with TLS like a node with this secret file. The client then has full access without a token.
+    #[cfg(feature = "admin")]
+    #[must_use]
+    pub fn secret_file(mut self, path: impl Into<PathBuf>) -> Builder {
+        self.trust = Some(Trust::Secret(path.into()));
+        self
+    }
+
     /// Sets the token that identifies the user.
     ///
     /// The client sends it with every call, but only over TLS or through a Unix socket.

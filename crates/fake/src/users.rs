@@ -60,6 +60,13 @@ impl v1::users_server::Users for State {
         .await
     }
 
+    async fn apply_users(
+        &self,
+        _: Request<v1::ApplyUsersRequest>,
+    ) -> Result<Response<v1::ApplyUsersResponse>, Status> {
+        Err(Status::unimplemented("apply_users"))
+    }
+
     async fn set_rules(&self, request: Request<v1::SetRulesRequest>) -> Changed {
         let v1::SetRulesRequest { user: name, rules, add } = request.into_inner();
         self.change("set_rules", &name, |user| {

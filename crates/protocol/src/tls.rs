@@ -54,7 +54,11 @@ pub fn provider() -> Arc<CryptoProvider> {
 
 /// The TLS settings of a client.
 #[derive(Debug, Clone)]
-pub struct Tls(Arc<ClientConfig>);
+pub struct Tls {
+    config: Arc<ClientConfig>,
+    /// The name to ask servers for, instead of their host name.
+    server_name: Option<&'static str>,
+}
 
 impl Tls {
     /// Creates the settings for a client that trusts the CA whose public key has this SHA-256 hash.
@@ -68,18 +72,25 @@ impl Tls {
         let builder = ClientConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .expect("ring supports TLS 1.3");
-        let builder = match trust {
+        let mut server_name = None;
+        let mut config = match trust {
             Trust::KeyHash(hash) => {
                 let verifier = KeyHashVerifier { hash: *hash, provider };
-                builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier))
+                builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth()
             }
-            Trust::File(path) => builder.with_root_certificates(read_cas(path)?),
-            Trust::System => builder.with_root_certificates(read_system_cas()?),
+            Trust::File(path) => builder.with_root_certificates(read_cas(path)?).with_no_client_auth(),
+            Trust::System => builder.with_root_certificates(read_system_cas()?).with_no_client_auth(),
+            Trust::Secret(path) => {
+                let (config, name) = as_node(builder, path).map_err(|why| {
+                    Error::new(Reason::InvalidArgument, format!("the secret file {} {why}", path.display()))
+                })?;
+                server_name = Some(name);
+                config
+            }
         };
-        let mut config = builder.with_no_client_auth();
         config.alpn_protocols = vec![b"h2".to_vec()];
         config.resumption = Resumption::disabled();
-        Ok(Tls(Arc::new(config)))
+        Ok(Tls { config: Arc::new(config), server_name })
     }
 
     /// Returns a channel that connects on first use, and reconnects when necessary. Must be called within a Tokio
@@ -91,9 +102,31 @@ impl Tls {
     /// Like [`Tls::connect_lazy`]. If `ip` is set, the host name is only used to verify the certificate.
     pub fn connect_lazy_to(&self, endpoint: &Endpoint, ip: Option<IpAddr>) -> Channel {
         // The connect timeout of the endpoint includes the handshake.
-        let tls = TlsConnector::from(self.0.clone());
-        endpoint.connect_with_connector_lazy(Connector { tcp: connector(endpoint, ip), tls })
+        let tls = TlsConnector::from(self.config.clone());
+        let tcp = connector(endpoint, ip);
+        endpoint.connect_with_connector_lazy(Connector { tcp, tls, server_name: self.server_name })
     }
+}
+
+type ConfigBuilder = rustls::ConfigBuilder<ClientConfig, rustls::WantsVerifier>;
+
+/// Returns the settings with which nodes connect to each other, and the name that they ask for.
+#[cfg(feature = "secret")]
+fn as_node(builder: ConfigBuilder, secret_file: &Path) -> Result<(ClientConfig, &'static str), BoxError> {
+    use crate::secret::{self, Authority, Issued, PEER_NAME};
+
+    let secrets = secret::read(secret_file)?.ok_or("does not exist")?;
+    let authorities: Vec<Authority> = secrets.iter().map(Authority::new).collect();
+    let mut cas = RootCertStore::empty();
+    cas.add_parsable_certificates(authorities.iter().map(|authority| authority.certificate().clone()));
+    // While a secret is being replaced, some nodes may know only the old one, which is the last.
+    let Issued { chain, key } = authorities.last().ok_or("contains no secret")?.issue_for_peers()?;
+    Ok((builder.with_root_certificates(cas).with_client_auth_cert(chain, key)?, PEER_NAME))
+}
+
+#[cfg(not(feature = "secret"))]
+fn as_node(_: ConfigBuilder, _: &Path) -> Result<(ClientConfig, &'static str), BoxError> {
+    Err("can't be used without the feature `secret` of rushkv-protocol".into())
 }
 
 fn read_cas(path: &Path) -> Result<RootCertStore> {
@@ -189,6 +222,7 @@ impl ServerCertVerifier for KeyHashVerifier {
 struct Connector {
     tcp: HttpConnector<Resolver>,
     tls: TlsConnector,
+    server_name: Option<&'static str>,
 }
 
 impl Service<Uri> for Connector {
@@ -201,7 +235,7 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let name = server_name(uri.host().unwrap_or_default());
+        let name = server_name(self.server_name.or(uri.host()).unwrap_or_default());
         let connecting = self.tcp.call(uri);
         let tls = self.tls.clone();
         Box::pin(async move {

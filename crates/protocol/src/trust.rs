@@ -9,6 +9,8 @@ pub enum Trust {
     KeyHash([u8; 32]),
     /// The CAs in this file.
     File(PathBuf),
+    /// The CAs of the cluster secret in this file, with which the client also identifies itself. Needs the feature `secret`.
+    Secret(PathBuf),
     /// The CAs that the operating system trusts.
     System,
 }

@@ -1,5 +1,6 @@
 //! The `rushkv.v1.Users` service: users, their tokens and rules, and the audit log. A thin adapter for [`Node`].
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -11,7 +12,7 @@ use crate::api::admission::caller::Origin;
 use crate::api::deadline::Clock;
 use crate::api::wire::invalid;
 use crate::error::{Error, Reason, Result, excerpt, to_status};
-use crate::limits::{RULES_BYTES_MAX, RULES_PER_USER_MAX, check_size};
+use crate::limits::{RULES_BYTES_MAX, RULES_PER_USER_MAX, TOKENS_PER_USER_MAX, check_size};
 use crate::meta::{AuditEntry, Token, User, UserChange};
 use crate::node::Node;
 use crate::proto::v1;
@@ -111,6 +112,16 @@ impl Users for Service {
         .await
     }
 
+    async fn apply_users(
+        &self,
+        request: Request<v1::ApplyUsersRequest>,
+    ) -> RpcResult<v1::ApplyUsersResponse> {
+        let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
+        let v1::ApplyUsersRequest { users, prune, dry_run } = request.into_inner();
+        let users = declared_users(users, unix_ms()).map_err(|error| to_status(&error))?;
+        respond(limit.write(self.node.users.apply_users(&users, prune, dry_run, &by, limit.node)).await)
+    }
+
     async fn list_audit_log(
         &self,
         _: Request<v1::ListAuditLogRequest>,
@@ -141,6 +152,27 @@ pub(super) fn rules(texts: &[Bytes]) -> Result<Rules> {
 pub(super) fn token_hash(hash: &[u8]) -> Result<TokenHash> {
     let wrong_size = |_| invalid(format!("the hash of the token is {} bytes; it must be 32", hash.len()));
     Ok(TokenHash::from_bytes(hash.try_into().map_err(wrong_size)?))
+}
+
+fn declared_users(declared: Vec<v1::DeclaredUser>, now: u64) -> Result<Vec<User>> {
+    let (mut users, mut names) = (Vec::new(), BTreeSet::new());
+    for v1::DeclaredUser { name, rules: texts, token_hashes } in declared {
+        let in_user = |error: Error| invalid(format!("user \"{}\": {}", excerpt(&name), error.message));
+        if !names.insert(name.clone()) {
+            return Err(in_user(invalid("it is declared twice")));
+        }
+        check_size("it has", token_hashes.len(), TOKENS_PER_USER_MAX, "tokens").map_err(in_user)?;
+        let mut tokens: Vec<Token> = Vec::new();
+        for hash in token_hashes {
+            let token = new_token(v1::NewToken { hash, ttl_ms: 0 }, now).map_err(in_user)?;
+            // Outside of a rotation, the files for the old and the new token may be the same.
+            if !tokens.contains(&token) {
+                tokens.push(token);
+            }
+        }
+        users.push(User { rules: rules(&texts).map_err(in_user)?, name, tokens });
+    }
+    Ok(users)
 }
 
 fn new_token(token: v1::NewToken, now: u64) -> Result<Token> {

@@ -3,6 +3,7 @@
 //! Each node uses its own copy of group 0, so it accepts tokens with or without a leader. A change is complete when all
 //! reachable nodes have applied it. A node whose copy is outdated serves no users: see [`lag`].
 
+mod declared;
 pub mod lag;
 
 use std::sync::{Arc, Weak};
@@ -14,6 +15,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::error::{Error, Reason, Result, excerpt};
 use crate::meta::{self, Actor, TokenIndex, User, UserChange};
+use crate::proto::v1;
 use crate::replicas::{ClusterView, Local, Replicas};
 use crate::router::Router;
 use crate::transport::Transport;
@@ -26,6 +28,9 @@ const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause before a node is asked again whether it has applied a change. Followers usually apply it after the next
 /// heartbeat. A node that lacks a change checks its own users at the same interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The action of a declaration. The audit log gets a more detailed one for each user that changes.
+const APPLY: &str = "user apply";
 
 /// The users, according to this node's copy of group 0.
 #[derive(Debug)]
@@ -197,12 +202,81 @@ impl UserDirectory {
         if !is_new {
             self.user(name)?;
         }
-        let meta::Response::Users(revision) =
-            self.router.change_audited(by, &action, command, deadline).await?
-        else {
-            return Err(Error::new(Reason::Internal, "group 0 did not return the revision of the users"));
-        };
+        let revision = self.propose(by, &action, command, deadline).await?;
         Ok(self.outdated_nodes(revision, deadline).await)
+    }
+
+    /// Makes the users match a declaration, on behalf of `by`. With `prune`, all other users are removed. With `dry_run`,
+    /// nothing changes. Repeated calls change nothing.
+    ///
+    /// # Errors
+    /// Returns [`Reason::InvalidArgument`] if a user is invalid, and [`Reason::ClusterRefused`] if a token would belong
+    /// to two users, or if there would be too many users.
+    pub async fn apply_users(
+        &self,
+        declared: &[User],
+        prune: bool,
+        dry_run: bool,
+        by: &Actor,
+        deadline: Instant,
+    ) -> Result<v1::ApplyUsersResponse> {
+        let _call = self.router.enter()?;
+        loop {
+            let mut users = self.current_users(by, deadline).await?;
+            let (revision, plan) = (users.revision, declared::plan(&users, declared, prune));
+            let command = meta::Command::UpdateUsers { revision, updates: plan.updates.clone() };
+            meta::check_bounds(&command).map_err(|why| Error::new(Reason::InvalidArgument, why))?;
+            users.update(revision, plan.updates).map_err(|why| Error::new(Reason::ClusterRefused, why))?;
+            let mut response = v1::ApplyUsersResponse {
+                differences: plan.differences,
+                undeclared_users: plan.undeclared,
+                outdated_nodes: Vec::new(),
+            };
+            if dry_run || response.differences.is_empty() {
+                return Ok(response);
+            }
+            match self.propose(by, APPLY, command, deadline).await {
+                Ok(revision) => {
+                    response.outdated_nodes = self.outdated_nodes(revision, deadline).await;
+                    return Ok(response);
+                }
+                // Someone else has changed the users since the plan.
+                Err(error) if error.reason == Reason::ClusterRefused && Instant::now() < deadline => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Returns the users with all changes that were complete before the call. This node's own copy may lag.
+    async fn current_users(&self, by: &Actor, deadline: Instant) -> Result<meta::Users> {
+        let read = meta::Command::UpdateUsers { revision: 0, updates: Vec::new() };
+        // The command changes nothing, so its outcome does not matter to the caller.
+        let revision = self.propose(by, APPLY, read, deadline).await.map_err(|error| match error.reason {
+            Reason::OutcomeUnknown => Error::new(Reason::Unavailable, error.message),
+            _ => error,
+        })?;
+        let mut tokens = self.tokens.subscribe();
+        match timeout_at(deadline, tokens.wait_for(|index| index.users().revision >= revision)).await {
+            Ok(Ok(index)) => Ok(index.users().clone()),
+            _ => Err(Error::new(
+                Reason::Unavailable,
+                "this node has not applied the latest users yet; try again",
+            )),
+        }
+    }
+
+    /// Proposes a command for the users, and returns their revision afterwards.
+    async fn propose(
+        &self,
+        by: &Actor,
+        action: &str,
+        command: meta::Command,
+        deadline: Instant,
+    ) -> Result<u64> {
+        match self.router.change_audited(by, action, command, deadline).await? {
+            meta::Response::Users(revision) => Ok(revision),
+            _ => Err(Error::new(Reason::Internal, "group 0 did not return the revision of the users")),
+        }
     }
 
     /// Waits until all reachable nodes have this revision of the users. Returns the names of the others.

@@ -52,6 +52,10 @@ fn other_commands() -> Vec<Command> {
         Command::RecordOnce,
         Command::ReplaceMember(NodeId(2), super::join("b")),
         Command::ChangeSetting { setting: Setting::ReplaceEmptyDisks, from: None, to: 1 },
+        Command::UpdateUsers {
+            revision: 1,
+            updates: vec![UserUpdate { name: "app".into(), user: None, action: "remove".into() }],
+        },
     ]
 }
 

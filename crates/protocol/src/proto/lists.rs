@@ -53,6 +53,10 @@ pub(super) fn check<M: 'static>(message: &[u8]) -> Result<()> {
     list(check, &[1], Numbers, "the check has", partitions_max, "partitions")?;
     list(TypeId::of::<v1::AddUserRequest>(), &[2], Records, "the user has", RULES_PER_USER_MAX, "rules")?;
     list(TypeId::of::<v1::SetRulesRequest>(), &[2], Records, "the user has", RULES_PER_USER_MAX, "rules")?;
+    let apply = TypeId::of::<v1::ApplyUsersRequest>();
+    list(apply, &[1], Records, "the declaration has", USERS_MAX, "users")?;
+    list(apply, &[1, 2], Records, "the declaration has", USERS_MAX * RULES_PER_USER_MAX, "rules")?;
+    list(apply, &[1, 3], Records, "the declaration has", USERS_MAX * TOKENS_PER_USER_MAX, "tokens")?;
     let (import, restore) =
         (TypeId::of::<v1::ImportRecordsRequest>(), TypeId::of::<v1::FinishRestoreRequest>());
     list(import, &[6], Records, "the import has", BATCH_OPERATIONS_MAX, "changes")?;

@@ -4761,6 +4761,51 @@ pub struct ChangeUserResponse {
     #[prost(string, tag = "2")]
     pub cluster_url: ::prost::alloc::string::String,
 }
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ApplyUsersRequest {
+    #[prost(message, repeated, tag = "1")]
+    pub users: ::prost::alloc::vec::Vec<DeclaredUser>,
+    /// Remove the users that are not declared.
+    #[prost(bool, tag = "2")]
+    pub prune: bool,
+    /// Only return the differences.
+    #[prost(bool, tag = "3")]
+    pub dry_run: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeclaredUser {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// As in User.
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub rules: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// As in NewToken. These tokens do not expire.
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    pub token_hashes: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ApplyUsersResponse {
+    /// What has changed, or would change. Empty if the users match the declaration.
+    #[prost(message, repeated, tag = "1")]
+    pub differences: ::prost::alloc::vec::Vec<UserDifference>,
+    /// The users that are kept although they are not declared.
+    #[prost(string, repeated, tag = "2")]
+    pub undeclared_users: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// As in ChangeUserResponse.
+    #[prost(string, repeated, tag = "3")]
+    pub outdated_nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UserDifference {
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    /// "add user", "remove user", "add rule", "remove rule", "add token", "revoke token" or "remove expiry".
+    #[prost(string, tag = "2")]
+    pub action: ::prost::alloc::string::String,
+    /// The rule, or the id of the token. Empty for the user itself.
+    #[prost(string, tag = "3")]
+    pub subject: ::prost::alloc::string::String,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListAuditLogRequest {}
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -5019,6 +5064,31 @@ pub mod users_client {
                 .insert(GrpcMethod::new("rushkv.v1.Users", "RevokeToken"));
             self.inner.unary(req, path, codec).await
         }
+        /// Makes the users match a declaration, in one step. Each declared user gets exactly its rules and its tokens.
+        pub async fn apply_users(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ApplyUsersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ApplyUsersResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::codec::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/rushkv.v1.Users/ApplyUsers",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("rushkv.v1.Users", "ApplyUsers"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Returns the last 1,000 administrative changes, oldest first. Older ones are in the nodes' logs.
         pub async fn list_audit_log(
             &mut self,
@@ -5104,6 +5174,14 @@ pub mod users_server {
             request: tonic::Request<super::RevokeTokenRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ChangeUserResponse>,
+            tonic::Status,
+        >;
+        /// Makes the users match a declaration, in one step. Each declared user gets exactly its rules and its tokens.
+        async fn apply_users(
+            &self,
+            request: tonic::Request<super::ApplyUsersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ApplyUsersResponse>,
             tonic::Status,
         >;
         /// Returns the last 1,000 administrative changes, oldest first. Older ones are in the nodes' logs.
@@ -5434,6 +5512,49 @@ pub mod users_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RevokeTokenSvc(inner);
+                        let codec = crate::proto::codec::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/rushkv.v1.Users/ApplyUsers" => {
+                    #[allow(non_camel_case_types)]
+                    struct ApplyUsersSvc<T: Users>(pub Arc<T>);
+                    impl<T: Users> tonic::server::UnaryService<super::ApplyUsersRequest>
+                    for ApplyUsersSvc<T> {
+                        type Response = super::ApplyUsersResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ApplyUsersRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Users>::apply_users(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ApplyUsersSvc(inner);
                         let codec = crate::proto::codec::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

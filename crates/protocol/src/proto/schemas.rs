@@ -3,6 +3,7 @@ static ADD_REQUEST: Schema = Schema { name: "AddRequest", fields: &[(1, None), (
 static ADD_TOKEN_REQUEST: Schema = Schema { name: "AddTokenRequest", fields: &[(1, None), (2, Some(&NEW_TOKEN)), (3, None)] };
 static ADD_USER_REQUEST: Schema = Schema { name: "AddUserRequest", fields: &[(1, None), (2, None), (3, Some(&NEW_TOKEN))] };
 static APPLY_PLAN_REQUEST: Schema = Schema { name: "ApplyPlanRequest", fields: &[(1, None)] };
+static APPLY_USERS_REQUEST: Schema = Schema { name: "ApplyUsersRequest", fields: &[(1, Some(&DECLARED_USER)), (2, None), (3, None)] };
 static BATCH_GET_REQUEST: Schema = Schema { name: "BatchGetRequest", fields: &[(1, None), (2, None)] };
 static BATCH_WRITE_REQUEST: Schema = Schema { name: "BatchWriteRequest", fields: &[(1, Some(&WRITE_OPERATION)), (2, None), (3, None)] };
 static BEGIN_RESTORE_REQUEST: Schema = Schema { name: "BeginRestoreRequest", fields: &[(1, Some(&RESTORE)), (2, None), (3, None)] };
@@ -13,6 +14,7 @@ static COMPACT_REQUEST: Schema = Schema { name: "CompactRequest", fields: &[(1, 
 static CONDITION: Schema = Schema { name: "Condition", fields: &[(1, None), (2, None), (8, None), (9, None), (3, None), (4, None), (5, None), (6, None), (7, Some(&UNCHANGED))] };
 static CONTROL_MOVES_REQUEST: Schema = Schema { name: "ControlMovesRequest", fields: &[(1, None), (2, None), (3, None)] };
 static COPY_POSITION: Schema = Schema { name: "CopyPosition", fields: &[(1, None), (2, None), (3, None), (4, None), (5, None), (6, None)] };
+static DECLARED_USER: Schema = Schema { name: "DeclaredUser", fields: &[(1, None), (2, None), (3, None)] };
 static DELETE_REQUEST: Schema = Schema { name: "DeleteRequest", fields: &[(1, None), (2, Some(&PRECONDITION)), (3, None), (4, None)] };
 static DRAIN_REQUEST: Schema = Schema { name: "DrainRequest", fields: &[(1, None), (2, None)] };
 static FINISH_RESTORE_REQUEST: Schema = Schema { name: "FinishRestoreRequest", fields: &[(1, None), (2, None), (3, Some(&SAVED_USER)), (4, Some(&SETTING))] };
@@ -92,6 +94,7 @@ fn schema_of<M: 'static>() -> Option<&'static Schema> {
     if TypeId::of::<M>() == TypeId::of::<v1::RemoveUserRequest>() { return Some(&REMOVE_USER_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::AddTokenRequest>() { return Some(&ADD_TOKEN_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::RevokeTokenRequest>() { return Some(&REVOKE_TOKEN_REQUEST); }
+    if TypeId::of::<M>() == TypeId::of::<v1::ApplyUsersRequest>() { return Some(&APPLY_USERS_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::ListAuditLogRequest>() { return Some(&LIST_AUDIT_LOG_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::TakeCutRequest>() { return Some(&TAKE_CUT_REQUEST); }
     if TypeId::of::<M>() == TypeId::of::<v1::ReadChangesRequest>() { return Some(&READ_CHANGES_REQUEST); }

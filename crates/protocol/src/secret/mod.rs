@@ -188,7 +188,8 @@ pub fn parse(content: &[u8]) -> Result<Vec<Secret>, Invalid> {
         }
         let secret = decode(PREFIX, line).ok_or_else(|| {
             let message = format!("line {} is not a secret that this version supports", index + 1);
-            invalid(message, "copy the file from another node")
+            let hint = format!("a secret consists of {PREFIX:?} and 64 random hexadecimal digits; copy the file from another node");
+            invalid(message, hint)
         })?;
         secrets.push(Secret(secret));
     }

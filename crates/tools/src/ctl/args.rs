@@ -87,6 +87,7 @@ const USER_EXAMPLES: &str = "Examples:
   rushkvctl user allow app 'read app/*' 'read,write app/tmp/*'
   rushkvctl user rotate app --grace 1h
   rushkvctl user revoke app 32ed2a8b
+  rushkvctl user apply users.toml --dry-run
 
 Rules:
   read PREFIX*         read the keys that start with PREFIX
@@ -98,6 +99,11 @@ Rules:
 
 Everything else is denied. A new user has one token. Give it to the clients that act as this user.
 A cluster without a secret file does not check tokens: every client that can connect has full access.";
+
+const APPLY_EXAMPLE: &str = "Example of a file:
+  [users.app]
+  allow = [\"read,write app/*\"]
+  token_files = [\"/run/secrets/app.token\"]";
 
 /// Inspect and administer a RushKV cluster.
 #[derive(Debug, Clone, Parser)]
@@ -416,6 +422,21 @@ pub enum User {
         /// Do not create a token; for the user "anonymous", which stands for clients that can't send one
         #[arg(long, conflicts_with = "expires_in")]
         no_token: bool,
+    },
+    /// Make users, rules and tokens match a file, and print what has changed
+    ///
+    /// Each user in the file gets exactly its rules and its tokens. A token file contains "rushkv-token-" and 64 random
+    /// hexadecimal digits. Relative paths start at the directory of the file.
+    #[command(after_long_help = APPLY_EXAMPLE)]
+    Apply {
+        /// The TOML file with the users
+        file: PathBuf,
+        /// Print what would change, and change nothing
+        #[arg(long)]
+        dry_run: bool,
+        /// Remove the users that are not in the file
+        #[arg(long)]
+        prune: bool,
     },
     /// List all users with their rules and tokens
     List,

@@ -5,6 +5,7 @@ mod args;
 mod change;
 mod cluster;
 mod consistency;
+mod declared_users;
 mod drain;
 mod health;
 mod moves;
@@ -25,7 +26,7 @@ use clap::CommandFactory as _;
 
 use super::terminal::{Fault, Outcome, Printer};
 use crate::{backup, terminal};
-use args::{Args, Cluster, Command, Moves, Node, Partition, Secret, Security};
+use args::{Args, Cluster, Command, Moves, Node, Partition, Secret, Security, User};
 use rushkv_client::Client;
 
 /// Returns the definition of the command line, for generated documentation.
@@ -69,9 +70,10 @@ fn execute(args: Args, printer: &mut Printer) -> Outcome {
         Command::Backup(command) => {
             return terminal::block_on(Box::pin(backup::run(command, &args.common, printer)))?;
         }
-        // Operators add nodes while they set up a cluster, so the server may still be starting. Retry until the
-        // timeout.
-        Command::Join(_) | Command::Cluster(Cluster::Join(_)) => args.common.client_builder()?.build()?,
+        // These commands set up a cluster, so the server may still be starting. Retry until the timeout.
+        Command::Join(_) | Command::Cluster(Cluster::Join(_)) | Command::User(User::Apply { .. }) => {
+            args.common.client_builder()?.build()?
+        }
         _ => args.common.client()?,
     };
     terminal::block_on(run_command(command, &client, printer))?

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use serde_json::json;
 
 use super::args::User;
+use super::declared_users;
 use crate::terminal::table::column;
 use crate::terminal::text::milliseconds;
 use crate::terminal::text::time;
@@ -20,9 +21,12 @@ use rushkv_protocol::token::Token;
 pub(super) async fn run(command: User, client: &Client, printer: &mut Printer) -> Outcome {
     match command {
         User::List => list(client, printer).await,
+        User::Apply { file, dry_run, prune } => {
+            declared_users::apply(&file, dry_run, prune, client, printer).await
+        }
         User::Add { name, allow, no_token: true, expires_in: _ } => {
             let request = v1::AddUserRequest { name: name.clone(), rules: rules(allow), token: None };
-            report(&client.add_user(request).await?, printer);
+            report(&client.add_user(request).await?.outdated_nodes, printer);
             print(printer, &format!("{name} is a user without a token"), json!({ "user": name }))
         }
         User::Add { name, allow, no_token: false, expires_in } => {
@@ -33,7 +37,7 @@ pub(super) async fn run(command: User, client: &Client, printer: &mut Printer) -
         }
         User::Allow { name, add, rules: texts } => {
             let request = v1::SetRulesRequest { user: name.clone(), rules: rules(texts), add };
-            report(&client.set_rules(request).await?, printer);
+            report(&client.set_rules(request).await?.outdated_nodes, printer);
             print(printer, &format!("the rules of {name} are changed"), json!({ "user": name }))
         }
         User::Rotate { name, grace, keep, expires_in } => {
@@ -45,12 +49,12 @@ pub(super) async fn run(command: User, client: &Client, printer: &mut Printer) -
         }
         User::Revoke { name, token } => {
             let token = token.parse::<Token>().map_or(token, |whole| whole.hash().id());
-            report(&client.revoke_token(&name, &token).await?, printer);
+            report(&client.revoke_token(&name, &token).await?.outdated_nodes, printer);
             let text = format!("the token {token} of {name} is revoked");
             print(printer, &text, json!({ "user": name, "token": token, "revoked": true }))
         }
         User::Remove { name } => {
-            report(&client.remove_user(&name).await?, printer);
+            report(&client.remove_user(&name).await?.outdated_nodes, printer);
             let text = format!("{name} is removed, and all its tokens are revoked");
             print(printer, &text, json!({ "user": name, "removed": true }))
         }
@@ -69,11 +73,11 @@ fn generate(expires_in: Option<Duration>) -> Result<(Token, v1::NewToken), Fault
 }
 
 /// Reports the nodes that have not applied a change yet.
-fn report(changed: &v1::ChangeUserResponse, printer: &mut Printer) {
-    if !changed.outdated_nodes.is_empty() {
+pub(super) fn report(outdated_nodes: &[String], printer: &mut Printer) {
+    if !outdated_nodes.is_empty() {
         printer.message(&format!(
             "warning: {} can't be reached, and may accept the previous tokens and rules until the connection is back",
-            changed.outdated_nodes.join(", ")
+            outdated_nodes.join(", ")
         ));
     }
 }
@@ -88,7 +92,7 @@ fn print(printer: &mut Printer, text: &str, json: serde_json::Value) -> Outcome 
 
 /// Prints a new token, and the URL that a client can use to connect with it.
 fn print_token(token: &Token, changed: &v1::ChangeUserResponse, printer: &mut Printer) -> Outcome {
-    report(changed, printer);
+    report(&changed.outdated_nodes, printer);
     let mut fields = vec![(column("Token", "token"), Cell::from(token.expose()))];
     if let Some(url) = connection_url(token, changed) {
         fields.push((column("URL", "url"), url.into()));

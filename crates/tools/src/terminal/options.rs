@@ -55,6 +55,10 @@ pub struct Common {
     #[arg(long, global = true, value_name = "FILE", help_heading = HEADING)]
     pub token_file: Option<PathBuf>,
 
+    /// Connect with the cluster secret, which gives full access, for example to add the first users
+    #[arg(long, global = true, value_name = "FILE", conflicts_with_all = ["ca_file", "token_file"], help_heading = HEADING)]
+    pub secret_file: Option<PathBuf>,
+
     /// Timeout of each request, including retries: 500ms, 5s, 1m
     #[arg(long, global = true, value_name = "TIME", default_value = "5s", value_parser = text::duration, help_heading = HEADING)]
     pub timeout: Duration,
@@ -114,7 +118,10 @@ impl Common {
             builder = builder.ca_file(path);
         }
         if let Some(path) = token_file {
-            builder = builder.token(&read_token(&path)?);
+            builder = builder.token(read_token(&path)?.expose());
+        }
+        if let Some(path) = &self.secret_file {
+            builder = builder.secret_file(path);
         }
         Ok(builder)
     }
@@ -149,15 +156,13 @@ fn may_open(socket: &Path) -> bool {
     access(socket, Access::WRITE_OK).is_ok()
 }
 
-fn read_token(path: &Path) -> Result<String, Fault> {
+/// Reads a file that contains one token.
+pub fn read_token(path: &Path) -> Result<Token, Fault> {
     let action = || format!("reading the token file {}", path.display());
     let text = rushkv_protocol::input::open(path)
         .and_then(std::io::read_to_string)
         .map_err(|error| Fault::local(action(), error))?;
-    match text.trim().parse::<Token>() {
-        Ok(_) => Ok(text),
-        Err(invalid) => Err(Fault::Local(format!("{}: {invalid}", action()))),
-    }
+    text.trim().parse().map_err(|invalid| Fault::Local(format!("{}: {invalid}", action())))
 }
 
 #[cfg(test)]
