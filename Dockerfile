@@ -3,6 +3,8 @@
 ARG BASE=docker.io/library/debian:stable-slim
 FROM ${BASE}
 
+# Backups to S3 need the certificate authorities.
+RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates && rm -rf /var/lib/apt/lists/*
 RUN useradd --uid 10001 --user-group --home-dir /data rushkv && install -d -o rushkv -g rushkv -m 700 /data
 COPY rushkv rushkvctl rushkv-cli /usr/local/bin/
 
