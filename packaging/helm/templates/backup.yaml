@@ -1,0 +1,53 @@
+{{- with .Values.backup }}
+{{- if .url }}
+{{- if not (or (hasPrefix "s3://" .url) (and .claim (regexMatch "^/backup(/|$)" .url))) }}
+  {{- fail (printf "backup.url is %q; use s3://BUCKET/PREFIX, or /backup together with backup.claim" .url) }}
+{{- end }}
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ $.Release.Name }}-backup
+  labels: {{- include "rushkv.selector" (list $ "backup") | nindent 4 }}
+spec:
+  replicas: 1
+  # The claim may allow only one pod.
+  strategy: {type: Recreate}
+  selector:
+    matchLabels: {{- include "rushkv.selector" (list $ "backup") | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- include "rushkv.selector" (list $ "backup") | nindent 8 }}
+    spec:
+      {{- include "rushkv.pod" $ | nindent 6 }}
+      containers:
+        - name: backup
+          {{- include "rushkv.container" $ | nindent 10 }}
+          command: [rushkvctl, backup, run, {{ .url | quote }}, --keep={{ .keep }}]
+          env:
+            - name: RUSHKV_URL
+              valueFrom:
+                secretKeyRef: {name: {{ include "rushkv.clientsSecret" $ }}, key: backup.url}
+            - {name: RUSHKV_BACKUP_KEY_FILE, value: /secrets/backup/backup.key}
+          {{- with .envSecret }}
+          envFrom:
+            - secretRef: {name: {{ . }}}
+          {{- end }}
+          resources:
+            requests: {cpu: 100m, memory: 128Mi}
+            limits: {memory: 512Mi}
+          volumeMounts:
+            - {name: key, mountPath: /secrets/backup, readOnly: true}
+            {{- if .claim }}
+            - {name: target, mountPath: /backup}
+            {{- end }}
+      volumes:
+        - name: key
+          secret:
+            secretName: {{ $.Values.secrets.backupKey | default (printf "%s-backup-key" $.Release.Name) }}
+            defaultMode: 0440
+        {{- with .claim }}
+        - name: target
+          persistentVolumeClaim: {claimName: {{ . }}}
+        {{- end }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,124 @@
+{{- $name := .Release.Name }}
+{{- $service := printf "%s.%s" $name .Release.Namespace }}
+{{- $domain := include "rushkv.domain" . }}
+{{- $peers := list }}
+{{- range until (int .Values.replicas) }}
+  {{- $peers = append $peers (printf "%s-%d.%s" $name . $domain) }}
+{{- end }}
+{{- $env := mergeOverwrite (dict
+  "RUSHKV__ADDR" "0.0.0.0:8080"
+  "RUSHKV__ADVERTISE_ADDR" (printf "$(POD_NAME).%s:8080" $domain)
+  "RUSHKV__CLUSTER__NAME" $name
+  "RUSHKV__CLUSTER__REPLACE_EMPTY_DISKS" "on"
+  "RUSHKV__DATA_DIR" "/data"
+  "RUSHKV__MEMORY" "50%"
+  "RUSHKV__METRICS__ADDR" "0.0.0.0:9180"
+  "RUSHKV__SECURITY__SECRET_FILE" "/secrets/cluster/cluster.secret"
+  "RUSHKV__TLS__NAMES" (printf "%[1]s,%[2]s,%[2]s.svc,%[2]s.svc.cluster.local,%[3]s" $name $service $domain)
+) .Values.env }}
+# These settings matter only when a node starts. They are not in the pod template, so that scaling restarts no pod.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $name }}-peers
+  labels: {{- include "rushkv.selector" (list . "node") | nindent 4 }}
+data:
+  # A cluster is created only if all of these pods run with an empty volume.
+  RUSHKV__PEERS: {{ join "," $peers | quote }}
+  RUSHKV__BOOTSTRAP: {{ and .Values.bootstrap (not (empty $peers)) | quote }}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ $name }}
+  labels: {{- include "rushkv.selector" (list . "node") | nindent 4 }}
+spec:
+  # Before you lower this number, remove the last nodes with rushkvctl cluster leave.
+  replicas: {{ .Values.replicas }}
+  serviceName: {{ $name }}-nodes
+  # No node is ready until a majority runs.
+  podManagementPolicy: Parallel
+  persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
+  selector:
+    matchLabels: {{- include "rushkv.selector" (list . "node") | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- include "rushkv.selector" (list . "node") | nindent 8 }}
+    spec:
+      {{- include "rushkv.pod" . | nindent 6 }}
+      # The hook takes up to 110 s, and a clean stop up to 50 s.
+      terminationGracePeriodSeconds: 160
+      topologySpreadConstraints:
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: DoNotSchedule
+          nodeTaintsPolicy: Honor
+          labelSelector:
+            matchLabels: {{- include "rushkv.selector" (list . "node") | nindent 14 }}
+      containers:
+        - name: rushkv
+          {{- include "rushkv.container" . | nindent 10 }}
+          command: [rushkv]
+          envFrom:
+            - configMapRef: {name: {{ $name }}-peers}
+          env:
+            - name: POD_NAME
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            {{- range $variable, $value := $env }}
+            - {name: {{ $variable }}, value: {{ $value | quote }}}
+            {{- end }}
+          ports:
+            - {name: api, containerPort: 8080}
+            - {name: metrics, containerPort: 9180}
+          resources: {{ toJson .Values.resources }}
+          # The port opens after the recovery of the data directory, which may take 30 minutes.
+          startupProbe:
+            httpGet: {path: /livez, port: metrics}
+            periodSeconds: 2
+            failureThreshold: 900
+          livenessProbe:
+            httpGet: {path: /livez, port: metrics}
+            periodSeconds: 10
+            timeoutSeconds: 10
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /readyz, port: metrics}
+            periodSeconds: 2
+            timeoutSeconds: 2
+          lifecycle:
+            preStop:
+              exec:
+                command:
+                  - sh
+                  - -c
+                  - |
+                    # A node that is no member, or one of less than three, has no majority to protect.
+                    [ "$(rushkvctl node list -o plain | wc -l)" -ge 3 ] || exit 0
+                    # The previous node is ready before its replicas have caught up.
+                    timeout 100 sh -c 'until rushkvctl cluster restart-check "$POD_NAME"; do sleep 1; done'
+                    # Let the Service stop sending new connections here.
+                    sleep 3
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            - {name: cluster, mountPath: /secrets/cluster, readOnly: true}
+      volumes:
+        - name: cluster
+          secret: {secretName: {{ include "rushkv.clusterSecret" . }}, defaultMode: 0440}
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources: {requests: {storage: {{ .Values.storage.size }}}}
+        {{- with .Values.storage.className }}
+        storageClassName: {{ . }}
+        {{- end }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ $name }}
+  labels: {{- include "rushkv.selector" (list . "node") | nindent 4 }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {{- include "rushkv.selector" (list . "node") | nindent 6 }}

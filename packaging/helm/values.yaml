@@ -1,0 +1,66 @@
+# docs/operations/kubernetes.md shows how to install this chart.
+
+# Build the image from the Dockerfile, and push it to a registry that your cluster can reach.
+image:
+  repository: ""
+  # The default is the version of the chart.
+  tag: ""
+  pullSecrets: []
+
+# The number of nodes. New nodes join automatically.
+#
+# BEFORE YOU LOWER IT, remove the nodes with the highest numbers from the cluster, one at a time:
+#     kubectl exec RELEASE-0 -- rushkvctl cluster leave RELEASE-4 --wait
+# Otherwise, the keys that these nodes hold can't be read or written until you raise the number again.
+replicas: 3
+
+# Whether the nodes may create a cluster if all of their volumes are empty. Set it to false after the installation.
+bootstrap: true
+
+# The volume of each node. Kubernetes can't change this after the installation. The chart never deletes a volume.
+storage:
+  size: 10Gi
+  className: ""
+
+# A node uses half of the memory limit for itself. The rest is for the page cache.
+resources:
+  requests: {cpu: 500m, memory: 1Gi}
+  limits: {memory: 1Gi}
+
+nodeSelector: {}
+tolerations: []
+
+# Variables for the nodes, such as RUSHKV__STORAGE__ENGINE: sled. See docs/reference/configuration.md.
+env: {}
+
+# Existing Secrets. The script create-secrets makes them with these default names.
+secrets:
+  # RELEASE-cluster, with the key cluster.secret.
+  cluster: ""
+  # RELEASE-clients, with the key NAME.token for each user. Backups also need backup.url, and the ServiceMonitor needs ca.pem.
+  clients: ""
+  # RELEASE-backup-key, with the key backup.key.
+  backupKey: ""
+
+# A job gives these users exactly these rules and tokens, after each installation and upgrade. A user's token is in the key
+# NAME.token of the Secret for clients. To replace it without an outage, list the old and the new key in tokenKeys for a while.
+users:
+  - name: app
+    allow: ["read,write *"]
+# Whether the job removes all other users.
+pruneUsers: false
+
+# Continuous backups by the user "backup". See docs/operations/backup.md.
+backup:
+  # s3://BUCKET/PREFIX, or /backup with a claim. If empty, there are no backups.
+  url: ""
+  keep: 7d
+  # An existing Secret with the variables for S3, such as AWS_ACCESS_KEY_ID.
+  envSecret: ""
+  # An existing PersistentVolumeClaim, which is mounted at /backup.
+  claim: ""
+
+# Lets the Prometheus Operator collect metrics, as the user "prometheus".
+serviceMonitor:
+  enabled: false
+  labels: {}

@@ -1,0 +1,305 @@
+#!/usr/bin/env python3
+"""Installs the Helm chart into a real Kubernetes API server, and runs its pods as processes (harness/kubelet.py) while all three
+libraries write. Also checks the Compose file. Needs micromamba, and the drivers that `make test-clients` builds."""
+
+import base64
+import contextlib
+import itertools
+import json
+import os
+import pathlib
+import sys
+import tempfile
+import threading
+import time
+
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().parent))
+from harness import REPO, binary, check, finish, note, poll, run
+from harness.control_plane import control_plane, install_tools
+from harness.kubelet import Kubelet
+
+sys.path.insert(0, str(REPO / "clients/scenarios"))
+from driver import DRIVERS, Driver, Failure
+
+CHART = REPO / "packaging/helm"
+WAIT_MAX = 240 * int(os.environ.get("RUSHKV_SLACK", "1"))
+VALUES = [
+    "image.repository=rushkv", "backup.url=/backup", "backup.claim=backups", "serviceMonitor.enabled=true",
+    # The pods have no memory limit here.
+    "env.RUSHKV__MEMORY=256MiB", "env.RUSHKV__CLUSTER__REPLACE_AFTER=40s",
+]
+# Only the name of the real definition, which belongs to the Prometheus Operator.
+SERVICE_MONITORS = {
+    "metadata": {"name": "servicemonitors.monitoring.coreos.com"},
+    "spec": {
+        "group": "monitoring.coreos.com", "scope": "Namespaced", "names": {"kind": "ServiceMonitor", "plural": "servicemonitors"},
+        "versions": [{
+            "name": "v1", "served": True, "storage": True,
+            "schema": {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}},
+        }],
+    },
+}
+
+
+class Writer(threading.Thread):
+    """Lets one library increase a counter and put new keys, one call after another, with the default timeout."""
+
+    def __init__(self, library, url):
+        super().__init__(name=library, daemon=True)
+        self.driver, self.stopping = Driver(library, url), threading.Event()
+        self.keys, self.failures, self.wrong = [], [], []
+        # The counter is at least `least`. Each add with an unknown outcome raises `most`.
+        self.least = self.most = 0
+
+    def run(self):
+        for number in itertools.count():
+            if self.stopping.wait(0.05):
+                return
+            try:
+                self.driver.call("put", key=f"{self.name}/{number}", value=str(number), timeout=10)
+                self.keys.append(number)
+                self.add()
+            except Failure as failure:
+                self.failures.append(f"{self.name}: {failure}")
+
+    def add(self):
+        try:
+            total = self.driver.call("add", key=f"{self.name}-counter", timeout=10)
+        except Failure as failure:
+            self.most += failure.kind == "unknown"
+            raise
+        if not self.least < total <= self.most + 1:
+            self.wrong.append(f"{self.name}: the counter is {total} after {self.least} to {self.most}")
+        self.least, self.most = total, max(total, self.most + 1)
+
+    def verify(self):
+        self.stopping.set()
+        self.join()
+        self.add()
+        reads = [(number, self.driver.start("get", key=f"{self.name}/{number}")) for number in self.keys]
+        lost = [number for number, read in reads if read.result(WAIT_MAX) != str(number)]
+        assert not lost and not self.wrong, f"{self.name}: lost {lost[:10]}; {self.wrong[:10]}"
+        note(f"{self.name}: {len(self.keys)} puts and {self.least} adds are there; {len(self.failures)} calls have failed")
+
+
+class Release:
+    """The release kv in a restricted namespace."""
+
+    def __init__(self, api, namespace):
+        self.api, self.namespace, self.kubelet, self.writers = api, namespace, None, []
+        self.url = run([CHART / "create-secrets", namespace, "kv"]).stdout.strip()
+        self.kubectl("label", "namespace", namespace, "pod-security.kubernetes.io/enforce=restricted")
+        claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+        api.send("POST", f"/api/v1/namespaces/{namespace}/persistentvolumeclaims", {"metadata": {"name": "backups"}, "spec": claim})
+
+    def kubectl(self, *words, **options):
+        return run(["kubectl", "--namespace", self.namespace, *words], **options).stdout
+
+    def helm(self, *words):
+        return run(["helm", "--namespace", self.namespace, *words], timeout=WAIT_MAX)
+
+    def upgrade(self, *values):
+        self.helm("upgrade", "kv", CHART, "--reuse-values", f"--set={','.join(values)}")
+
+    def ctl(self, number, *words, ok=(0,)):
+        pod = poll(f"kv-{number} runs", lambda: self.kubelet.running(f"kv-{number}"), WAIT_MAX)
+        return pod.execute("rushkvctl", *words, ok=ok, timeout=WAIT_MAX)
+
+    def wait_until_it_says(self, number, text):
+        def says():
+            output = self.ctl(number, "cluster", "health", ok=None)
+            return text in output.stdout + output.stderr
+
+        poll(f"kv-{number} says {text!r}", says, WAIT_MAX, every=1)
+
+    def wait_for_pods(self, count):
+        """Wait until exactly this many pods exist, and all of them are current and ready."""
+
+        def is_complete():
+            found = self.api.get(f"/apis/apps/v1/namespaces/{self.namespace}/statefulsets/kv")
+            status = found["status"]
+            counts = {status.get(name, 0) for name in ("replicas", "readyReplicas", "updatedReplicas")}
+            return status.get("observedGeneration") == found["metadata"]["generation"] and counts == {count}
+
+        poll(f"{count} pods are ready", is_complete, WAIT_MAX, every=0.5)
+
+    def wait_for_members(self, count):
+        """Wait until the cluster is healthy with this many members, and all libraries write."""
+        self.wait_for_pods(count)
+
+        def is_healthy():
+            members = self.ctl(0, "node", "list", "-o", "plain", ok=None).stdout.splitlines()
+            return len(members) == count and self.ctl(0, "cluster", "health", ok=None).returncode == 0
+
+        poll(f"{count} members are healthy", is_healthy, WAIT_MAX, every=1)
+        before = [len(writer.keys) for writer in self.writers]
+        poll("all libraries write", lambda: all(len(it.keys) > old + 5 for it, old in zip(self.writers, before)), WAIT_MAX)
+
+    def cluster_ids(self):
+        files = (self.kubelet.scratch / "volumes").glob("data-*/**/IDENTITY")
+        return {file.read_text().splitlines()[0] for file in files}
+
+    @contextlib.contextmanager
+    def step(self, name, may_fail_calls=False):
+        """A check after which there is still one cluster, and during which no node has exited."""
+        before = [len(writer.failures) for writer in self.writers]
+        with check(name, needed=True):
+            try:
+                yield
+                pods = list(self.kubelet.pods.values())
+                crashes = [(pod.name, pod.failures) for pod in pods if pod.failures and "subdomain" in pod.spec]
+                assert not crashes and not self.kubelet.errors, (crashes, self.kubelet.errors)
+                assert len(self.cluster_ids()) == 1, self.cluster_ids()
+                failed = [call for writer, old in zip(self.writers, before) for call in writer.failures[old:]]
+                assert may_fail_calls or not failed, f"{len(failed)} calls have failed: {failed[:5]}"
+            except Exception:
+                for pod in [pod for pod in list(self.kubelet.pods.values()) if pod.log.exists()][-8:]:
+                    note(f"--- {pod.name} {self.kubelet.errors[-3:]}\n{pod.log.read_text()[-2500:]}")
+                raise
+
+
+def compose():
+    with check("docker-compose accepts the file, which publishes ports only on 127.0.0.1 and mounts files that exist"):
+        config = run(["docker-compose", "--file=packaging/compose.yaml", "--profile=monitoring", "config", "--format=json"])
+        config = json.loads(config.stdout)
+        services = config["services"]
+        assert {port["host_ip"] for service in services.values() for port in service["ports"]} == {"127.0.0.1"}
+        binds = [it["source"] for service in services.values() for it in service["volumes"] if it["type"] == "bind"]
+        assert len(binds) == 2 and all(map(os.path.exists, binds)), binds
+    with check("the nodes and Prometheus accept their settings in the Compose file"), tempfile.TemporaryDirectory() as scratch:
+        for name in ("kv1", "kv2", "kv3"):
+            variables = {"RUSHKV__ADDR": "0.0.0.0:8080", "RUSHKV__DATA_DIR": scratch, **services[name]["environment"]}
+            run([binary("rushkv"), "--check-config"], env=variables, cwd=scratch)
+        pathlib.Path(scratch, "prometheus.yml").write_text(config["configs"]["prometheus"]["content"])
+        pathlib.Path(scratch, "alerts.yml").symlink_to(REPO / "etc/alerts.yml")
+        run(["promtool", "check", "config", f"{scratch}/prometheus.yml"])
+
+
+def objects(api):
+    """Check what needs no running pod."""
+    with check("create-secrets prints a URL, and keeps it when it adds a user", needed=True):
+        run(["shellcheck", CHART / "create-secrets"])
+        release = Release(api, "dry")
+        urls = run([CHART / "create-secrets", "dry", "kv", "web", "app"]).stdout.split()
+        assert release.url.startswith("rushkv://rushkv-token-") and urls[1] == release.url != urls[0], "other URLs"
+    with check("helm install and helm upgrade succeed, and create no Secret", needed=True):
+        release.helm("install", "kv", CHART, "--no-hooks", f"--set={','.join(VALUES)}")
+        release.helm("upgrade", "kv", CHART, "--no-hooks", "--reuse-values", "--set=replicas=5,image.tag=2")
+        assert "kind: Secret" not in release.helm("get", "manifest", "kv").stdout
+    with check("each pod template passes a server dry run in a restricted namespace"):
+        poll("the service account exists", lambda: api.get("/api/v1/namespaces/dry/serviceaccounts/default"), WAIT_MAX)
+        owners = json.loads(release.kubectl("get", "statefulsets,jobs,deployments", "-o", "json"))["items"]
+        assert {owner["kind"] for owner in owners} == {"StatefulSet", "Job", "Deployment"}
+        for owner in owners:
+            spec = owner["spec"]["template"]["spec"]
+            spec["volumes"] += [{"name": it["metadata"]["name"]} for it in owner["spec"].get("volumeClaimTemplates", [])]
+            pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "trial"}, "spec": spec}
+            release.kubectl("create", "--dry-run=server", "--filename=-", stdin=json.dumps(pod))
+        del spec["securityContext"]
+        release.kubectl("create", "--dry-run=server", "--filename=-", stdin=json.dumps(pod), ok=(1,))
+    with check("helm uninstall keeps the volumes"):
+        claims = lambda: release.kubectl("get", "persistentvolumeclaims", "-o", "name").count("data-kv-")
+        poll("five claims exist", lambda: claims() == 5, WAIT_MAX)
+        release.helm("uninstall", "kv")
+        poll("no pod is left", lambda: not api.get("/api/v1/namespaces/dry/pods")["items"], WAIT_MAX)
+        assert claims() == 5
+
+
+def scrape(release, scratch):
+    """Request the metrics of a pod as the ServiceMonitor says."""
+    monitor = release.api.get("/apis/monitoring.coreos.com/v1/namespaces/live/servicemonitors/kv")
+    [endpoint] = monitor["spec"]["endpoints"]
+    secret = lambda it: base64.b64decode(release.api.get(f"/api/v1/namespaces/live/secrets/{it['name']}")["data"][it["key"]])
+    (scratch / "ca.pem").write_bytes(secret(endpoint["tlsConfig"]["ca"]["secret"]))
+    token = secret(endpoint["authorization"]["credentials"]).decode()
+    curl = ["curl", "-sf", "--noproxy", "*", "--cacert", scratch / "ca.pem", "--connect-to", f"::{release.kubelet.running('kv-0').address}:"]
+    url = f"{endpoint['scheme']}://{endpoint['tlsConfig']['serverName']}:9180/metrics"
+    assert "rushkv_node_info" in run([*curl, "-H", f"Authorization: Bearer {token}", url]).stdout
+    run([*curl, url], ok=(22,))
+
+
+def life(release, scratch):
+    """Take a release through its life."""
+    kubelet = release.kubelet
+    with release.step("install: three nodes, the users, backups and metrics"):
+        release.helm("install", "kv", CHART, "--wait", "--wait-for-jobs", f"--set={','.join(VALUES)}")
+        release.writers = [Writer(library, release.url) for library in DRIVERS]
+        for writer in release.writers:
+            writer.start()
+        release.wait_for_members(3)
+        poll("there is a backup", lambda: "verified" in release.ctl(0, "status").stdout, WAIT_MAX, every=1)
+        scrape(release, scratch)
+    with release.step("a rolling restart with new addresses fails no call"):
+        before = {kubelet.running(f"kv-{number}").address for number in range(3)}
+        release.upgrade("env.RUSHKV__LOG__LEVEL=info")
+        release.wait_for_members(3)
+        assert not before & {kubelet.running(f"kv-{number}").address for number in range(3)}
+    with release.step("3 to 5 restarts no pod, and fails no call"):
+        first = kubelet.running("kv-0")
+        release.upgrade("replicas=5")
+        release.wait_for_members(5)
+        assert first.is_running()
+    with release.step("5 to 3 without cluster leave: health names the fix", may_fail_calls=True):
+        release.upgrade("replicas=3")
+        poll("two pods are gone", lambda: not (kubelet.running("kv-3") or kubelet.running("kv-4")), WAIT_MAX)
+        release.wait_until_it_says(0, "rushkvctl cluster leave kv-")
+        release.upgrade("replicas=5")
+        release.wait_for_members(5)
+    with release.step("5 to 3 after cluster leave fails no call"):
+        for name in ("kv-4", "kv-3"):
+            release.ctl(0, "cluster", "leave", name, "--wait")
+        release.upgrade("replicas=3")
+        release.wait_for_members(3)
+    with release.step("3 to 5 with the kept volumes: the pods wait for node rejoin, and no call fails"):
+        release.upgrade("replicas=5")
+        for number in (3, 4):
+            release.wait_until_it_says(number, "rushkvctl node rejoin")
+            assert not kubelet.running(f"kv-{number}").is_ready
+            release.ctl(number, "node", "rejoin")
+        release.wait_for_members(5)
+    with release.step("one volume is lost: its node takes its old place automatically, and no call fails"):
+        release.kubectl("delete", "persistentvolumeclaim", "data-kv-0", "--wait=false")
+        release.kubectl("delete", "pod", "kv-0", timeout=WAIT_MAX)
+        release.wait_until_it_says(0, "rushkvctl node replace kv-0")
+        release.wait_for_members(5)
+    # In the second round, the first two pods are new, and could form a cluster of their own.
+    for order in ([3, 0, 4, 2, 1], [6, 5, 1, 4, 0, 2, 3]):
+        with release.step(f"all down, and up in the order {order}", may_fail_calls=True):
+            kubelet.held = {f"kv-{number}" for number in order}
+            release.upgrade("replicas=0")
+            release.wait_for_pods(0)
+            release.upgrade(f"replicas={len(order)}")
+            for number in order:
+                kubelet.held.remove(f"kv-{number}")
+                time.sleep(4)
+            release.wait_for_members(len(order))
+    with release.step("nothing is lost, and the newest backup is intact"):
+        for writer in release.writers:
+            writer.verify()
+        release.ctl(0, "partition", "check")
+        backup = next(pod for pod in kubelet.pods.values() if pod.name.startswith("kv-backup") and pod.is_running())
+        backup.execute("rushkvctl", "backup", "verify", "/backup", timeout=WAIT_MAX)
+
+
+def main():
+    if sys.argv[1:] != ["--isolated"]:
+        install_tools()
+        os.execvp("unshare", ["unshare", "--net", "--mount", sys.executable, "-B", __file__, "--isolated"])
+    run(["ip", "link", "set", "lo", "up"])
+    os.environ["PATH"] = f"{pathlib.Path(binary('rushkvctl')).parent}:{os.environ['PATH']}"
+    os.environ["RESOLV_MULTI"] = "on"
+    DRIVERS["python"][0] = REPO / "target/clients/venv/bin/python"
+    compose()
+    with contextlib.ExitStack() as stack:
+        scratch = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="rushkv-pods-", dir="/var/tmp")))
+        api = stack.enter_context(control_plane(scratch))
+        api.send("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", SERVICE_MONITORS)
+        objects(api)
+        release = Release(api, "live")
+        release.kubelet = stack.enter_context(Kubelet(api, "live", scratch))
+        stack.callback(lambda: [writer.driver.process.kill() for writer in release.writers])
+        life(release, scratch)
+
+
+if __name__ == "__main__":
+    finish(main)
