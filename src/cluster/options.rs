@@ -42,14 +42,18 @@ pub struct Options {
 impl Options {
     /// Returns whether the node would create a cluster of its own if it started on an empty disk.
     pub(crate) fn bootstraps_alone(&self) -> bool {
-        let own_port = HostPort::parse(&self.advertise_addr, None).map(|own| own.port).ok();
-        let is_own = |peer: &String| {
-            canonical(peer) == canonical(&self.advertise_addr)
-                || HostPort::parse(peer, None)
-                    .is_ok_and(|peer| peer.is_loopback() && Some(peer.port) == own_port)
-        };
-        self.may_bootstrap && self.peers.iter().all(is_own)
+        self.may_bootstrap && self.peers.iter().all(|peer| is_own_address(peer, &self.advertise_addr))
     }
+}
+
+/// Returns whether an entry of `peers` can only mean the node that advertises `own`. Another port on its machine may belong
+/// to a load balancer.
+pub(crate) fn is_own_address(peer: &str, own: &str) -> bool {
+    let (Ok(parsed), Ok(HostPort { port, .. })) = (HostPort::parse(peer, None), HostPort::parse(own, None))
+    else {
+        return false;
+    };
+    canonical(peer) == canonical(own) || (parsed.is_loopback() && parsed.port == port)
 }
 
 /// How a node protects its connections.

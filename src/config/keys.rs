@@ -153,7 +153,7 @@ settings! {
     "data_dir" = "/var/lib/rushkv" => data_dir: PathBuf, Kind::Dir, Reload::Restart;
 
     /// Addresses of the nodes of the cluster, with or without this one. A new node joins their cluster, or bootstraps
-    /// one with them. A host name for several nodes serves only to join. If the list is empty, the node bootstraps a
+    /// one with them. A host name that is not a node's own serves only to join. If the list is empty, the node bootstraps a
     /// cluster of its own. Members use the list to find each other after their addresses have changed.
     "peers" = [] => peers: Vec<HostPort>, Kind::AddrList, Reload::Restart;
 

@@ -51,7 +51,7 @@ impl Membership {
     /// Checks which clusters the peers belong to, and publishes the problem if one belongs to another. Returns whether
     /// all of them are confirmed as members of this cluster.
     async fn check_peers(self: &Arc<Membership>, is_new: bool) -> Result<bool> {
-        let state = self.view.require_cluster()?.state.clone();
+        let Some(state) = self.view.cluster().map(|cluster| cluster.state.clone()) else { return Ok(false) };
         let mut responses = self.contact(&self.unconfirmed_peers(&state), &mut Channels::new()).await;
         let me = self.peer_state();
         // A recovery or a removal is no conflict: the node that has missed it stops serving. See `standing.rs`.

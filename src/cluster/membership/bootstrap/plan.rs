@@ -13,6 +13,7 @@ use std::net::IpAddr;
 
 use rushkv_protocol::address::{HostPort, canonical, is_localhost};
 
+use crate::cluster::options::is_own_address;
 use crate::proto::v1;
 
 /// What to set if a cluster should be created although `peers` has a name for several nodes.
@@ -172,7 +173,7 @@ pub(in crate::cluster::membership) fn decide(me: &v1::PeerState, responses: &[Pe
             member_of(node).name
         ));
     }
-    if let Some(entry) = shared_entry(responses, peer_states()) {
+    if let Some(entry) = shared_entry(&my.address, responses, peer_states()) {
         return Step::Wait(format!(
             "a member of a cluster to respond: {entry} is a name for several nodes, which serves only to join; \
              {LIST_EACH_NODE}"
@@ -181,13 +182,25 @@ pub(in crate::cluster::membership) fn decide(me: &v1::PeerState, responses: &[Pe
     if !silent.is_empty() {
         return Step::Wait(format!("{} to respond", silent.join(", ")));
     }
-    // A name may lead to more nodes later, or to another node with each connection.
-    let is_own = |address: &str| canonical(address) == canonical(&my.address) || is_local(address);
-    if let Some(one) = responses.iter().find(|one| others.is_empty() && !is_own(&one.address)) {
+    // An entry may lead to more nodes later, or to another node with each connection.
+    let is_foreign = |one: &&PeerResponse| !is_own_address(&one.entry, &my.address);
+    if let Some(one) = responses.iter().find(is_foreign).filter(|_| others.is_empty()) {
         return Step::Wait(format!(
             "another node at {}; {LIST_EACH_NODE}; to run this node alone, set peers = []",
             one.address
         ));
+    }
+    // Check the entries of all nodes, because only the first one decides.
+    let nodes: Vec<v1::Member> = peer_states().map(member_of).chain([my.clone()]).collect();
+    let own: Vec<v1::SeenPeer> = responses.iter().map(PeerResponse::seen).collect();
+    for v1::SeenPeer { entry, node } in own.iter().chain(peer_states().flat_map(|other| &other.seen)) {
+        if let Some(node) = nodes.iter().find(|it| it.disk_id == *node && !is_name_of(entry, it)) {
+            return Step::Wait(format!(
+                "a member of a cluster to respond: {entry} leads to \"{}\", but is not its name, so it may stand for several \
+                 nodes, and serves only to join; {LIST_EACH_NODE}, here {}",
+                node.name, node.address
+            ));
+        }
     }
     for peer_state in peer_states() {
         if let Some(problem) = differing_settings(me, peer_state) {
@@ -219,7 +232,7 @@ pub(in crate::cluster::membership) fn decide(me: &v1::PeerState, responses: &[Pe
             false => format!("\"{name}\" to see {} (its peers must contain it)", missing.join(", ")),
         });
     }
-    let mut members: Vec<v1::Member> = peer_states().map(member_of).chain([my.clone()]).collect();
+    let mut members = nodes;
     members.sort_by(|a, b| a.name.cmp(&b.name));
     for (at, member) in members.iter_mut().enumerate() {
         member.number = u32::try_from(at + 1).unwrap_or(u32::MAX);
@@ -243,21 +256,34 @@ pub(in crate::cluster::membership) fn decide(me: &v1::PeerState, responses: &[Pe
     Step::Bootstrap { members, replaces: prepared.first().map(|id| (*id).to_string()) }
 }
 
-/// Returns whether an address leads to the machine that uses it.
-fn is_local(address: &str) -> bool {
-    HostPort::parse(address, None)
-        .is_ok_and(|it| is_localhost(&it.host) || it.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()))
+/// Returns whether an entry of `peers` that has led to this node can't have meant any other: it is an IP address, or it starts
+/// like the node's own name or advertised host name.
+fn is_name_of(entry: &str, node: &v1::Member) -> bool {
+    let host = |address: &str| HostPort::parse(address, None).map(|it| it.host).unwrap_or_default();
+    let first_label = |name: &str| name.split('.').next().unwrap_or_default().to_ascii_lowercase();
+    let entry = host(entry);
+    let is_address = is_localhost(&entry) || entry.contains(':') || entry.parse::<IpAddr>().is_ok();
+    is_address || [&node.name, &host(&node.address)].iter().any(|own| first_label(own) == first_label(&entry))
 }
 
 /// Returns an entry of `peers` that leads to several nodes. Either its name has several addresses, or a load balancer
 /// has sent different nodes to different targets.
 fn shared_entry<'a>(
+    own_address: &str,
     responses: &[PeerResponse],
     others: impl Iterator<Item = &'a v1::PeerState>,
 ) -> Option<String> {
-    let own: Vec<v1::SeenPeer> = responses.iter().map(PeerResponse::seen).collect();
+    // Each node may list itself as localhost.
+    let mut own: Vec<v1::SeenPeer> = responses.iter().map(PeerResponse::seen).collect();
+    let is_localhost_of = |one: &v1::SeenPeer, address: &str| {
+        is_own_address(&one.entry, address) && canonical(&one.entry) != canonical(address)
+    };
+    own.retain(|one| !is_localhost_of(one, own_address));
     let mut all = own.clone();
-    all.extend(others.flat_map(|other| other.seen.iter().cloned()));
+    for other in others {
+        let address = member_of(other).address;
+        all.extend(other.seen.iter().filter(|one| !is_localhost_of(one, &address)).cloned());
+    }
     // A node that is starting has responded to one peer, and not yet to another. That does not make it two nodes. Only
     // addresses contain a colon.
     all.retain(|one| !one.node.contains(':'));
@@ -266,7 +292,7 @@ fn shared_entry<'a>(
 
 fn entry_with_two_nodes(seen: &[v1::SeenPeer]) -> Option<String> {
     let mut nodes: BTreeMap<String, &str> = BTreeMap::new();
-    for v1::SeenPeer { entry, node } in seen.iter().filter(|one| !is_local(&one.entry)) {
+    for v1::SeenPeer { entry, node } in seen {
         if *nodes.entry(canonical(entry)).or_insert(node) != node {
             return Some(entry.clone());
         }

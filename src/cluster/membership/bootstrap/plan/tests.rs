@@ -116,7 +116,7 @@ fn a_node_whose_only_peer_is_itself_bootstraps_alone() {
 
 #[test]
 fn a_shared_name_that_leads_only_to_the_node_itself_creates_no_cluster() {
-    let itself = PeerResponse { address: "all:8080".into(), ..response(peer_state("a", &["a"])) };
+    let itself = PeerResponse { peer_state: Some(peer_state("a", &["a"])), ..silent("all:8080") };
     assert!(wait(decide(&peer_state("a", &["a"]), &[itself])).contains("another node at all:8080"));
 }
 
@@ -138,6 +138,29 @@ fn a_name_for_several_nodes_serves_only_to_join() {
 
     b.cluster_id = "c1".into();
     assert!(matches!(decide(&me, &[behind_name(me.clone()), behind_name(b)]), Step::Join { .. }));
+}
+
+#[test]
+fn a_host_name_counts_as_one_node_only_if_it_is_its_own() {
+    let decide_with_entry = |entry: &str| {
+        let b = PeerResponse { peer_state: Some(peer_state("b", &["a"])), ..silent(entry) };
+        decide(&peer_state("a", &[]), &[b])
+    };
+    for entry in ["b:8080", "B.example.com:8080", "10.0.0.2:8080", "[fd00::2]:8080"] {
+        assert!(matches!(decide_with_entry(entry), Step::Bootstrap { .. }), "{entry}");
+    }
+    // The other nodes of the zone may be down.
+    assert!(wait(decide_with_entry("zone-1:8080")).ends_with("in peers, here b:8080"));
+}
+
+#[test]
+fn a_load_balancer_on_loopback_creates_no_cluster() {
+    let through_proxy =
+        |peer_state| PeerResponse { peer_state: Some(peer_state), ..silent("127.0.0.1:9000") };
+    let me = peer_state("a", &[]);
+    assert!(wait(decide(&me, &[through_proxy(me.clone())])).contains("another node at 127.0.0.1:9000"));
+    let b = v1::PeerState { seen: vec![leads_to("127.0.0.1:9000", "a")], ..peer_state("b", &[]) };
+    assert!(wait(decide(&me, &[through_proxy(b)])).contains("several nodes"));
 }
 
 #[test]
