@@ -174,6 +174,11 @@ impl State {
         members.chain(removed).find(|(_, disk)| *disk == disk_id).map(|(number, _)| *number)
     }
 
+    /// Returns the number of a former member with this name.
+    pub fn removed_member(&self, name: &str) -> Option<NodeId> {
+        self.removed.iter().find(|(_, tombstone)| tombstone.name == name).map(|(number, _)| *number)
+    }
+
     pub(super) fn active(&self) -> impl Iterator<Item = (NodeId, &Member)> {
         let active = |member: &Member| member.state == MemberState::Active;
         self.members

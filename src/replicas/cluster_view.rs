@@ -105,6 +105,7 @@ impl ClusterView {
                 ),
             )
             .with(NO_CLUSTER_YET, true)
+            .with(HAS_HINT, true)
         })
     }
 

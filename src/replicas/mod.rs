@@ -37,7 +37,6 @@ use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 
 use crate::error::{Error, Reason, Result};
-use crate::hint::REJOIN;
 use crate::hint::START_OVER;
 use crate::raft::{self, Carrier, Class, Inbox, Role, Route};
 use crate::request::{Consistency, Deadline};
@@ -321,10 +320,6 @@ impl Replicas {
     fn is_in_service(&self, group: &raft::Group) -> bool {
         self.view.local_member().is_some_and(|member| member.meta.is_same(group))
             || self.open.read().values().any(|replica| replica.group.is_same(group))
-    }
-
-    pub(crate) fn removed_message(&self) -> String {
-        format!("node \"{}\" was removed from its cluster, and serves no clients; {REJOIN}", self.view.name())
     }
 }
 

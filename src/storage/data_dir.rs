@@ -391,7 +391,7 @@ impl Context<'_> {
             read(&self.path.join(CREATING)).map_err(io("reading CREATING"))?.unwrap_or_default();
         if !old_disk_id.is_empty() {
             let aside = self.path.join(format!("{ASIDE_PREFIX}{old_disk_id}"));
-            move_files(&self.path, &aside, SUBDIRECTORIES.into_iter().chain(OTHER_FILES))
+            move_files(self.path, &aside, SUBDIRECTORIES.into_iter().chain(OTHER_FILES))
                 .map_err(io("setting its data aside"))?;
             crash_point::reached("data-dir.set-aside");
         }

@@ -188,7 +188,10 @@ impl Changes {
                     return Ok(Change::Replace(join.name.clone(), Some(join.address.clone())));
                 }
                 Presence::Present => {
-                    why += "; the cluster does this automatically after cluster.replace_after"
+                    let delay = Setting::ReplaceAfter.show(self.settings.setting(Setting::ReplaceAfter));
+                    why += &format!(
+                        "; the cluster does this automatically once the old disk has been away for {delay}"
+                    );
                 }
                 Presence::Drained => {}
             }
@@ -322,10 +325,14 @@ impl Changes {
     ) -> Result<Planned> {
         let settled_by = (Instant::now() + SETTLE_TIMEOUT).min(deadline - 2 * DESCRIBE_TIMEOUT);
         loop {
-            if let Change::Leave(name) | Change::Replace(name, _) | Change::SetWeight(name, _) = change {
-                self.view.member_number(name)?;
-            }
             let state = self.view.require_cluster()?.state.clone();
+            match change {
+                Change::Leave(name) if state.removed_member(name).is_some() => {}
+                Change::Leave(name) | Change::Replace(name, _) | Change::SetWeight(name, _) => {
+                    self.view.member_number(name)?;
+                }
+                _ => {}
+            }
             let planner =
                 self.view.local_member().ok_or_else(|| self.view.no_leader(GroupId::META))?.number();
             let reports = self.healer.reports(&state).await;

@@ -208,7 +208,7 @@ fn replacement<'a>(old: NodeId, inputs: &'a Inputs<'_>) -> Replacement<'a> {
     let Some((join, _)) = inputs.joining.as_ref().filter(|(join, _)| join.name == member.name) else {
         return Replacement::ByOthers;
     };
-    let has_predecessor = inputs.state.removed.values().any(|was| was.name == member.name);
+    let has_predecessor = inputs.state.removed_member(&member.name).is_some();
     match join.disk_id == member.disk_id && has_predecessor && inputs.reports.contains_key(&old) {
         true => Replacement::Done,
         false => Replacement::InPlace(join),
@@ -261,7 +261,10 @@ fn commands(change: &Change, inputs: &Inputs<'_>) -> Result<Vec<Command>, String
                 }
             };
         }
-        Change::Leave(name) => Command::Leave(number(name)?),
+        // Automation repeats the command after the node has left.
+        Change::Leave(name) => {
+            Command::Leave(number(name).or_else(|why| state.removed_member(name).ok_or(why))?)
+        }
         Change::Set(setting, to) => {
             let nodes = state.members.values().filter(|member| member.state == MemberState::Active).count();
             if *setting == Setting::Replicas && *to > u64::from(state.replicas).max(nodes as u64) {

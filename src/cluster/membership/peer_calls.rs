@@ -3,7 +3,7 @@
 use super::Membership;
 use crate::error::{Error, Reason, Result};
 use crate::proto::v1;
-use crate::replicas::IN_OTHER_CLUSTER;
+use crate::replicas::{IN_OTHER_CLUSTER, NO_CLUSTER_YET};
 
 impl Membership {
     pub async fn peer_hello(&self, request: v1::HelloRequest) -> v1::HelloResponse {
@@ -28,7 +28,8 @@ impl Membership {
         if number.is_none() || number == own.as_deref() {
             return Ok(());
         }
-        self.view.require_member().map_err(|error| error.with(IN_OTHER_CLUSTER, true))?;
+        let why = if self.view.is_removed() { NO_CLUSTER_YET } else { IN_OTHER_CLUSTER };
+        self.view.require_member().map_err(|error| error.with(why, true))?;
         if own.is_none() {
             // The error says why the node waits, which may be for the member that it is mistaken for.
             self.view.require_cluster()?;

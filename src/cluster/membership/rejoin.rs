@@ -4,10 +4,13 @@
 //! `JOINING`, and restarts like a node that has dissolved its own cluster. The next start sets the old data aside instead
 //! of deleting it, because only the operator knows that nobody needs it.
 
+use rushkv_protocol::rpc::HAS_HINT;
+
 use super::Membership;
 use super::bootstrap::intent::JOINING;
 use super::bootstrap::standalone::Dissolution;
 use crate::error::{Error, Reason, Result};
+use crate::hint::REJOIN;
 use crate::meta::{Actor, JoinTarget};
 use crate::proto::v1;
 use crate::replicas::problem::{Problem, kinds};
@@ -18,7 +21,18 @@ impl Membership {
     pub(super) fn note_removal(&self, reporter: &v1::PeerState) {
         let addresses = reporter.members.iter().map(|member| member.address.clone()).collect();
         if self.removed_from.set(JoinTarget { cluster_id: reporter.cluster_id.clone(), addresses }).is_ok() {
-            let why = self.replicas.removed_message();
+            let name = self.view.name();
+            let why = match reporter.members.iter().any(|member| member.name == name) {
+                true => format!(
+                    "node \"{name}\" was removed from its cluster when another disk took its place; stop the node, and mount \
+                     that disk; if it is lost, too, run rushkvctl node rejoin on the node, and then on a member: rushkvctl \
+                     node replace {name} {}",
+                    self.options.advertise_addr
+                ),
+                false => {
+                    format!("node \"{name}\" was removed from its cluster, and serves no clients; {REJOIN}")
+                }
+            };
             tracing::error!("{why}");
             self.view.exclusion.send_replace(Some(Problem::new(kinds::NODE_REMOVED, why)));
         }
@@ -65,12 +79,15 @@ impl Membership {
                 return Err(Error::new(Reason::ClusterRefused, fence.message));
             }
             let state = me.state.borrow().clone();
-            if !self.ask_members(&me, &state, true).await && me.meta.status().live_leader().is_none() {
+            self.ask_members(&me, &state, true).await;
+            // A response is no proof of membership, because it may come from another removed node.
+            if self.removed_from.get().is_none() && me.meta.status().live_leader().is_none() {
                 let why = format!(
-                    "no member responds, so node \"{}\" can't tell whether it was removed",
+                    "node \"{}\" reaches no leader of its cluster, and can't tell whether it was removed; start the members \
+                     or, if that cluster no longer exists, start this node with a new data_dir",
                     self.view.name()
                 );
-                return Err(Error::new(Reason::Unavailable, why));
+                return Err(Error::new(Reason::Unavailable, why).with(HAS_HINT, true));
             }
         }
         Ok(self.removed_from.get())

@@ -68,8 +68,8 @@ impl Membership {
     }
 
     /// Sends `Hello` to the members that are not connected, or to all of them. One report that this node was removed is
-    /// sufficient, because members apply only committed entries of group 0. Returns whether any member has responded.
-    pub(super) async fn ask_members(&self, me: &LocalMember, state: &meta::State, ask_all: bool) -> bool {
+    /// sufficient, because members apply only committed entries of group 0.
+    pub(super) async fn ask_members(&self, me: &LocalMember, state: &meta::State, ask_all: bool) {
         let mut members = self.members(state);
         members.retain(|it| {
             it.number != me.number().0 && (ask_all || !self.transport.is_connected(NodeId(it.number)))
@@ -90,13 +90,12 @@ impl Membership {
             if replaced && let Some(name) = member_at(members, address, &other) {
                 self.fence(&other.cluster_id, self.replaced_message(name, removed)).await;
             }
-            let is_member = other.cluster_id == me.identity.cluster_id;
-            if removed && is_member {
+            if removed && other.cluster_id == me.identity.cluster_id {
                 self.note_removal(&other);
             }
-            Some(is_member)
+            Some(())
         });
-        join_all(answers).await.contains(&Some(true))
+        join_all(answers).await;
     }
 
     /// Fences this node if it has created its own cluster in the place of a member of the caller's cluster.

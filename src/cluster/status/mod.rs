@@ -354,7 +354,7 @@ fn unreachable_problem(name: &str, error: &Error, has_majority: bool) -> Problem
         )
     } else if error.metadata.contains_key(NO_CLUSTER_YET) {
         // A node that has just been admitted responds, but not as a member.
-        problem.with_fix("it is starting; if this lasts, follow its message")
+        problem.with_fix("it is running, but not as a member; unless it is just starting, follow its message")
     } else {
         problem
     }
@@ -446,7 +446,7 @@ mod tests {
         for (error, has_majority, expected) in [
             (down.clone(), true, "rushkvctl node replace"),
             (down.clone(), false, "rushkv recover"),
-            (down.clone().with(NO_CLUSTER_YET, true), true, "it is starting"),
+            (down.clone().with(NO_CLUSTER_YET, true), true, "not as a member"),
             (down.with(IN_OTHER_CLUSTER, true), false, "in another cluster"),
         ] {
             let fix = unreachable_problem("kv3", &error, has_majority).report(&[], 0).fix;

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::error::{Error, Reason, Result, excerpt};
 use crate::meta::{self, Actor, TokenIndex, User, UserChange};
 use crate::proto::v1;
-use crate::replicas::{ClusterView, Local, Replicas};
+use crate::replicas::{ClusterView, Local};
 use crate::router::Router;
 use crate::transport::Transport;
 use crate::types::NodeId;
@@ -36,7 +36,6 @@ const APPLY: &str = "user apply";
 #[derive(Debug)]
 pub struct UserDirectory {
     view: Arc<ClusterView>,
-    replicas: Arc<Replicas>,
     router: Arc<Router>,
     transport: Arc<Transport>,
     tokens: watch::Sender<Arc<TokenIndex>>,
@@ -51,14 +50,7 @@ impl UserDirectory {
         tokens: watch::Sender<Arc<TokenIndex>>,
         is_secured: bool,
     ) -> Arc<UserDirectory> {
-        Arc::new(UserDirectory {
-            view: local.view.clone(),
-            replicas: local.replicas.clone(),
-            router,
-            transport,
-            tokens,
-            is_secured,
-        })
+        Arc::new(UserDirectory { view: local.view.clone(), router, transport, tokens, is_secured })
     }
 }
 
@@ -134,7 +126,7 @@ impl UserDirectory {
         let (own, newest) = (state.users.revision, *self.transport.users_revision().newest().borrow());
         let why = lag.update(Revisions { own, newest, is_complete }, Instant::now());
         let outdated = match self.view.is_removed() {
-            true => Some(self.replicas.removed_message()),
+            true => self.view.exclusion().map(|problem| problem.message),
             false => why.map(|why| format!("node \"{}\" serves no users: it {why}", self.view.name())),
         };
         // Open nodes don't check tokens.
@@ -232,9 +224,10 @@ impl UserDirectory {
                 undeclared_users: plan.undeclared,
                 outdated_nodes: Vec::new(),
             };
-            if dry_run || response.differences.is_empty() {
+            if dry_run {
                 return Ok(response);
             }
+            // Even without differences, a node that is down may still accept a token that an earlier run has revoked.
             match self.propose(by, APPLY, command, deadline).await {
                 Ok(revision) => {
                     response.outdated_nodes = self.outdated_nodes(revision, deadline).await;

@@ -45,7 +45,7 @@ async fn a_dead_node_is_replaced_by_a_new_one_and_removed() {
     new.start();
     new.wait_until_serving().await;
     let (is_ok, output) = ctl(&cluster.nodes[0], &["node", "replace", "node3", &cluster.nodes[2].address()]);
-    assert!(!is_ok && output.contains("is the address of node3 itself"), "{output}");
+    assert!(!is_ok && output.contains("no new node responds"), "{output}");
     for change in [&["node", "replace", "node3", &new.address()][..], &["cluster", "leave", "node3"]] {
         let (is_ok, output) = ctl(&cluster.nodes[0], &[change, &["--wait", "--timeout=30s"]].concat());
         assert!(is_ok, "{output}");

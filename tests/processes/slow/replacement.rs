@@ -104,7 +104,8 @@ async fn an_empty_disk_waits_for_its_replacement_and_the_old_one_for_a_rejoin(en
     expect_complete(&mut nodes).await;
 
     mount(&mut nodes[2], &old);
-    expect_waiting(&nodes[2], "rushkvctl node rejoin").await;
+    expect_waiting(&nodes[2], "another disk took its place").await;
+    ctl_until_status(&nodes[1], HEALTH, false, |output| output.contains("another disk took its place")).await;
     client(&nodes[1]).put("meanwhile", "v").await.unwrap();
 }
 
@@ -115,7 +116,7 @@ async fn an_empty_disk_is_replaced_automatically_only_with_a_majority() {
     let (_dir, mut nodes) = cluster("fjall", &settings).await;
     let old = unmount(&mut nodes[1]);
     unmount(&mut nodes[2]);
-    expect_waiting(&nodes[2], "automatically after cluster.replace_after").await;
+    expect_waiting(&nodes[2], "once the old disk has been away for 2s").await;
     tokio::time::sleep(Duration::from_secs(3)).await;
     let (is_ok, output) = replace(&nodes[0], &nodes[2]);
     assert!(!is_ok && output.contains("no majority without the old disk of node3"), "{output}");
@@ -128,7 +129,9 @@ async fn an_empty_disk_is_replaced_automatically_only_with_a_majority() {
 
 /// Removes the last node, and starts it again with its data.
 async fn remove_and_restart(nodes: &mut [Daemon], crash_at: Option<&str>) {
-    ctl_until(&nodes[0], &["cluster", "leave", "node3", "--yes", "--wait"], |_| true).await;
+    let leave = ["cluster", "leave", "node3", "--yes", "--wait"];
+    ctl_until(&nodes[0], &leave, |_| true).await;
+    assert!(ctl(&nodes[0], &leave).0, "the command can be repeated");
     nodes[2].kill();
     nodes[2].set(CRASH_AT, crash_at);
     nodes[2].start();
@@ -160,6 +163,17 @@ async fn a_removed_node_rejoins_and_keeps_its_old_data(engine: Engine) {
     }
     expect_old_data(&nodes[2]);
     expect_complete(&mut nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_leader_confirms_that_a_node_needs_no_rejoin() {
+    let (_dir, mut nodes) = new_nodes(5, "fjall");
+    nodes.iter_mut().for_each(Daemon::start);
+    wait_until_one_cluster(&mut nodes, "after the bootstrap").await;
+    nodes[..3].iter_mut().for_each(Daemon::kill);
+    ctl_until_status(&nodes[3], HEALTH, false, |output| output.contains("GROUP0_WITHOUT_LEADER")).await;
+    let error = client(&nodes[3]).with_timeout(Duration::from_secs(2)).rejoin("node4").await.unwrap_err();
+    assert!(error.message.contains("can't tell whether it was removed"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
