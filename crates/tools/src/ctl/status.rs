@@ -95,7 +95,11 @@ pub(super) async fn show(client: &Client, printer: &mut Printer) -> Outcome {
         (wrapped.len() > PROBLEM_LINES_MAX).then(|| "rushkvctl cluster health shows all problems".into()),
     );
     for line in lines {
-        printer.line(&line.chars().take(COLUMNS_MAX).collect::<String>())?;
+        // Mark the cut, because the rest of an address can look like a complete one.
+        match line.chars().count() > COLUMNS_MAX {
+            true => printer.line(&(line.chars().take(COLUMNS_MAX - 3).collect::<String>() + "..."))?,
+            false => printer.line(&line)?,
+        }
     }
     Ok(0)
 }
