@@ -288,6 +288,11 @@ async fn declared_users_are_applied_with_the_secret_and_only_once() {
         assert!(is_ok && output.contains(&format!("\"changed\":{is_changed}")), "{output}");
     }
 
+    std::fs::write(dir.path().join("token"), format!("rushkv-token-{}", "0".repeat(64))).unwrap();
+    std::fs::write(&other_secret, format!("rushkv-secret-1-{}", "deadbeef".repeat(8))).unwrap();
+    for secret in [&secret, &other_secret] {
+        assert!(apply(secret, &[]).1.contains("is not random"));
+    }
     let second = declare("second");
     assert!(apply(&secret, &[]).1.contains("kept without --prune: first"));
     first.get("k").await.unwrap();

@@ -1,5 +1,6 @@
 //! 256-bit values, such as secrets, tokens and hashes, and their hexadecimal form.
 
+use std::collections::BTreeSet;
 use std::io;
 
 /// Returns 256 random bits.
@@ -14,6 +15,11 @@ pub fn random() -> io::Result<[u8; 32]> {
 pub fn encode(prefix: &str, bytes: &[u8; 32]) -> String {
     let digits: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     format!("{prefix}{digits}")
+}
+
+/// Returns whether someone has made a value up. Random ones have about 30 different bytes.
+pub fn is_placeholder(bytes: &[u8; 32]) -> bool {
+    bytes.iter().collect::<BTreeSet<_>>().len() < 12
 }
 
 /// Parses the result of [`encode`].

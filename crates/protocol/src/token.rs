@@ -14,7 +14,7 @@ use std::str::FromStr;
 #[cfg(feature = "secret")]
 pub use hash::{TokenHash, bind_request_id, is_same_header};
 
-use crate::hex::{decode, encode, random};
+use crate::hex::{decode, encode, is_placeholder, random};
 
 /// Start of each token. It lets people and programs recognize tokens in places where they don't belong.
 pub const PREFIX: &str = "rushkv-token-";
@@ -35,6 +35,11 @@ impl Token {
     /// Fails if no random numbers are available.
     pub fn generate() -> io::Result<Token> {
         Ok(Token(encode(PREFIX, &random()?)))
+    }
+
+    /// Returns whether the digits are obviously not random, such as all zeros.
+    pub fn is_placeholder(&self) -> bool {
+        decode(PREFIX, &self.0).is_some_and(|bytes| is_placeholder(&bytes))
     }
 
     /// Returns the text of the token, to send it in a call or to show it to its owner.

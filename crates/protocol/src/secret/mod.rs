@@ -15,7 +15,7 @@ use std::path::Path;
 
 pub use authority::{Authority, Issued, PEER_NAME};
 
-use crate::hex::{decode, encode, random};
+use crate::hex::{decode, encode, is_placeholder, random};
 use crate::private_file::{PrivateFile, directory_of};
 
 /// Start of each line that contains a secret. The number is the version of the format.
@@ -158,7 +158,14 @@ pub fn read(path: &Path) -> Result<Option<Vec<Secret>>, Invalid> {
     if content.len() as u64 > FILE_BYTES_MAX {
         return Err(invalid(format!("is larger than {FILE_BYTES_MAX} bytes"), "specify a secret file"));
     }
-    parse(&content).map(Some)
+    let secrets = parse(&content)?;
+    if secrets.iter().any(|Secret(bytes)| is_placeholder(bytes)) {
+        return Err(invalid(
+            "contains a secret that is not random",
+            "generate its digits with openssl rand -hex 32",
+        ));
+    }
+    Ok(Some(secrets))
 }
 
 fn unreadable(path: &Path, error: &io::Error) -> Invalid {

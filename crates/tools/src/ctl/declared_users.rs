@@ -50,8 +50,8 @@ pub(super) async fn apply(
     let rows: Vec<Vec<Cell>> = differences.iter().map(row).collect();
     if printer.format() == Format::Json {
         printer.json(&json!({
-            "changed": !dry_run && !rows.is_empty(), "differences": table::rows_json(&COLUMNS, &rows),
-            "undeclared_users": undeclared_users,
+            "changed": !rows.is_empty(), "applied": !dry_run, "differences": table::rows_json(&COLUMNS, &rows),
+            "undeclared_users": undeclared_users, "outdated_nodes": outdated_nodes,
         }))?;
         return Ok(0);
     }
@@ -78,7 +78,17 @@ fn read(file: &Path) -> Result<Vec<v1::DeclaredUser>, Fault> {
     let Declaration { users } =
         parse(&text).map_err(|why| Fault::Usage(format!("{}: {why}", file.display())))?;
     let dir = file.parent().filter(|_| !input::is_stdin(file)).unwrap_or(Path::new(""));
-    let hash = |path: &PathBuf| Ok(Bytes::copy_from_slice(read_token(&dir.join(path))?.hash().as_bytes()));
+    let hash = |path: &PathBuf| {
+        let token = read_token(&dir.join(path))?;
+        if token.is_placeholder() {
+            let why = format!(
+                "the token in {} is not random; generate its digits with openssl rand -hex 32",
+                path.display()
+            );
+            return Err(Fault::Usage(why));
+        }
+        Ok(Bytes::copy_from_slice(token.hash().as_bytes()))
+    };
     let declare = |(name, User { allow, token_files })| {
         let token_hashes = token_files.iter().map(hash).collect::<Result<_, Fault>>()?;
         Ok(v1::DeclaredUser { name, rules: allow.into_iter().map(Bytes::from).collect(), token_hashes })
