@@ -1,6 +1,6 @@
 # Three nodes on one machine, without TLS and tokens. docs/operations/container.md explains them.
 #
-#     make build && docker compose -f packaging/compose.yaml up -d
+#     make build && docker compose -f packaging/compose.yaml up -d --build
 #
 # Add `--profile monitoring` before `up` for Prometheus and Grafana.
 name: rushkv
