@@ -3,8 +3,9 @@
 # Build the image from the Dockerfile, and push it to a registry that your cluster can reach.
 image:
   repository: ""
-  # The default is the version of the chart.
+  # In quotes. The default is the version of the chart.
   tag: ""
+  pullPolicy: IfNotPresent
   pullSecrets: []
 
 # The number of nodes. New nodes join automatically.
@@ -14,10 +15,11 @@ image:
 # Otherwise, the keys that these nodes hold can't be read or written until you raise the number again.
 replicas: 3
 
-# Whether the nodes may create a cluster if all of their volumes are empty. Set it to false after the installation.
+# Whether the nodes may create a cluster if all of their volumes are empty. Set it to false after the installation. A node reads it
+# when it starts.
 bootstrap: true
 
-# The volume of each node. Kubernetes can't change this after the installation. The chart never deletes a volume.
+# The volume of each node. To grow the volumes later, edit their claims instead of this value. The chart never deletes a volume.
 storage:
   size: 10Gi
   className: ""
@@ -30,7 +32,8 @@ resources:
 nodeSelector: {}
 tolerations: []
 
-# Variables for the nodes, such as RUSHKV__STORAGE__ENGINE: sled. See docs/reference/configuration.md.
+# Variables for the nodes, with their values in quotes. See docs/reference/configuration.md. RUSHKV__TLS__NAMES adds to the names of the
+# Services. Those that start with RUSHKV__CLUSTER__ matter only for a new cluster; later, use rushkvctl cluster set.
 env: {}
 
 # Existing Secrets. The script create-secrets makes them with these default names.
@@ -43,7 +46,7 @@ secrets:
   backupKey: ""
 
 # A job gives these users exactly these rules and tokens, after each installation and upgrade. A user's token is in the key
-# NAME.token of the Secret for clients. To replace it without an outage, list the old and the new key in tokenKeys for a while.
+# NAME.token of the Secret for clients. The optional list tokenKeys names other keys instead.
 users:
   - name: app
     allow: ["read,write *"]
@@ -59,6 +62,8 @@ backup:
   envSecret: ""
   # An existing PersistentVolumeClaim, which is mounted at /backup.
   claim: ""
+  # For a restore: the new cluster stays closed, and the pod for backups waits for your commands.
+  restore: false
 
 # Lets the Prometheus Operator collect metrics, as the user "prometheus".
 serviceMonitor:

@@ -37,7 +37,8 @@ tolerations: {{ toJson .Values.tolerations }}
 {{/* What all containers have in common. */}}
 {{- define "rushkv.container" -}}
 {{- $repository := required "set image.repository to the image that you have built from the Dockerfile" .Values.image.repository -}}
-image: {{ printf "%s:%v" $repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
+image: {{ printf "%s:%s" $repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
+imagePullPolicy: {{ .Values.image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
 securityContext:
   allowPrivilegeEscalation: false

@@ -1,5 +1,5 @@
 {{- with .Values.backup }}
-{{- if .url }}
+{{- if or .url .restore }}
 {{- if not (or (hasPrefix "s3://" .url) (and .claim (regexMatch "^/backup(/|$)" .url))) }}
   {{- fail (printf "backup.url is %q; use s3://BUCKET/PREFIX, or /backup together with backup.claim" .url) }}
 {{- end }}
@@ -22,11 +22,18 @@ spec:
       containers:
         - name: backup
           {{- include "rushkv.container" $ | nindent 10 }}
+          {{- if .restore }}
+          # The pod only provides the target, the key and the secret for the commands of a restore.
+          command: [sh, -c, "trap 'exit 0' TERM; while sleep 1; do :; done"]
+          env:
+            - {name: RUSHKV_SERVER, value: "{{ include "rushkv.domain" $ }}:8080"}
+          {{- else }}
           command: [rushkvctl, backup, run, {{ .url | quote }}, --keep={{ .keep }}]
           env:
             - name: RUSHKV_URL
               valueFrom:
                 secretKeyRef: {name: {{ include "rushkv.clientsSecret" $ }}, key: backup.url}
+          {{- end }}
             - {name: RUSHKV_BACKUP_KEY_FILE, value: /secrets/backup/backup.key}
           {{- with .envSecret }}
           envFrom:
@@ -37,6 +44,9 @@ spec:
             limits: {memory: 512Mi}
           volumeMounts:
             - {name: key, mountPath: /secrets/backup, readOnly: true}
+            {{- if .restore }}
+            - {name: cluster, mountPath: /secrets/cluster, readOnly: true}
+            {{- end }}
             {{- if .claim }}
             - {name: target, mountPath: /backup}
             {{- end }}
@@ -45,6 +55,10 @@ spec:
           secret:
             secretName: {{ $.Values.secrets.backupKey | default (printf "%s-backup-key" $.Release.Name) }}
             defaultMode: 0440
+        {{- if .restore }}
+        - name: cluster
+          secret: {secretName: {{ include "rushkv.clusterSecret" $ }}, defaultMode: 0440}
+        {{- end }}
         {{- with .claim }}
         - name: target
           persistentVolumeClaim: {claimName: {{ . }}}

@@ -14,8 +14,10 @@
   "RUSHKV__MEMORY" "50%"
   "RUSHKV__METRICS__ADDR" "0.0.0.0:9180"
   "RUSHKV__SECURITY__SECRET_FILE" "/secrets/cluster/cluster.secret"
-  "RUSHKV__TLS__NAMES" (printf "%[1]s,%[2]s,%[2]s.svc,%[2]s.svc.cluster.local,%[3]s" $name $service $domain)
 ) .Values.env }}
+{{- $names := list $name $service (printf "%s.svc" $service) (printf "%s.svc.cluster.local" $service) $domain }}
+{{- $names = append $names (printf "$(POD_NAME).%s.cluster.local" $domain) }}
+{{- $_ := set $env "RUSHKV__TLS__NAMES" (append $names .Values.env.RUSHKV__TLS__NAMES | compact | join ",") }}
 # These settings matter only when a node starts. They are not in the pod template, so that scaling restarts no pod.
 apiVersion: v1
 kind: ConfigMap
@@ -25,7 +27,8 @@ metadata:
 data:
   # A cluster is created only if all of these pods run with an empty volume.
   RUSHKV__PEERS: {{ join "," $peers | quote }}
-  RUSHKV__BOOTSTRAP: {{ and .Values.bootstrap (not (empty $peers)) | quote }}
+  RUSHKV__BOOTSTRAP: {{ and (or .Values.bootstrap .Values.backup.restore) (not (empty $peers)) | quote }}
+  RUSHKV__CLUSTER__AWAIT_RESTORE: {{ .Values.backup.restore | quote }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -49,12 +52,14 @@ spec:
       # The hook takes up to 110 s, and a clean stop up to 50 s.
       terminationGracePeriodSeconds: 160
       topologySpreadConstraints:
-        - topologyKey: kubernetes.io/hostname
+        {{- range $key, $otherwise := dict "kubernetes.io/hostname" "DoNotSchedule" "topology.kubernetes.io/zone" "ScheduleAnyway" }}
+        - topologyKey: {{ $key }}
           maxSkew: 1
-          whenUnsatisfiable: DoNotSchedule
+          whenUnsatisfiable: {{ $otherwise }}
           nodeTaintsPolicy: Honor
           labelSelector:
-            matchLabels: {{- include "rushkv.selector" (list . "node") | nindent 14 }}
+            matchLabels: {{- include "rushkv.selector" (list $ "node") | nindent 14 }}
+        {{- end }}
       containers:
         - name: rushkv
           {{- include "rushkv.container" . | nindent 10 }}

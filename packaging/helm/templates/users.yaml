@@ -1,8 +1,12 @@
 {{- $users := .Values.users | default list }}
-{{- if .Values.backup.url }}
+{{- $names := list }}
+{{- range $users }}
+  {{- $names = append $names .name }}
+{{- end }}
+{{- if and .Values.backup.url (not (has "backup" $names)) }}
   {{- $users = append $users (dict "name" "backup" "allow" (list "backup")) }}
 {{- end }}
-{{- if .Values.serviceMonitor.enabled }}
+{{- if and .Values.serviceMonitor.enabled (not (has "prometheus" $names)) }}
   {{- $users = append $users (dict "name" "prometheus" "allow" (list "monitor")) }}
 {{- end }}
 apiVersion: v1
@@ -14,17 +18,16 @@ data:
   users.toml: |
     [users]
     {{- range $users }}
-    {{- $name := required "each entry of users needs a name" .name | toString }}
     {{- $files := list }}
-    {{- range ternary .tokenKeys (list (printf "%s.token" $name)) (hasKey . "tokenKeys") }}
+    {{- range ternary .tokenKeys (list (printf "%s.token" .name)) (hasKey . "tokenKeys") }}
       {{- $files = append $files (printf "/secrets/clients/%s" .) }}
     {{- end }}
-    [users.{{ toJson $name }}]
-    allow = {{ required (printf "the user %s needs a list of rules in allow" $name) .allow | toJson }}
+    [users.{{ toJson .name }}]
+    allow = {{ toJson .allow }}
     token_files = {{ toJson $files }}
     {{- end }}
-{{- /* Without nodes, the job could only fail. */}}
-{{- if .Values.replicas }}
+{{- /* Without nodes, the job could only fail. A restore brings its own users. */}}
+{{- if and .Values.replicas (not .Values.backup.restore) }}
 ---
 # A job can't be changed, so each revision has its own. It is no hook, because with --wait, Helm would start it only after the
 # backups, which need their user.
@@ -35,6 +38,8 @@ metadata:
   labels: {{- include "rushkv.selector" (list . "users") | nindent 4 }}
 spec:
   backoffLimit: 2
+  # Helm does not delete the job of a failed revision.
+  ttlSecondsAfterFinished: 86400
   template:
     metadata:
       labels: {{- include "rushkv.selector" (list . "users") | nindent 8 }}

@@ -8,6 +8,7 @@ import itertools
 import json
 import os
 import pathlib
+import shutil
 import sys
 import tempfile
 import threading
@@ -184,8 +185,12 @@ def objects(api):
         assert release.url.startswith("rushkv://rushkv-token-") and urls[1] == release.url != urls[0], "other URLs"
     with check("helm install and helm upgrade succeed, and create no Secret", needed=True):
         release.helm("install", "kv", CHART, "--no-hooks", f"--set={','.join(VALUES)}")
-        release.helm("upgrade", "kv", CHART, "--no-hooks", "--reuse-values", "--set=replicas=5,image.tag=2")
+        release.helm("upgrade", "kv", CHART, "--no-hooks", "--reuse-values", "--set=replicas=5,image.tag=v2")
         assert "kind: Secret" not in release.helm("get", "manifest", "kv").stdout
+    with check("values with a wrong name or type are refused"):
+        for value in ("--set=replica=5", "--set-string=pruneUsers=false", "--set=env.RUSHKV__MEMORY=536870912"):
+            refusal = run(["helm", "template", CHART, "--set=image.repository=rushkv", value], ok=(1,))
+            assert "schema" in refusal.stderr, refusal.stderr
     with check("each pod template passes a server dry run in a restricted namespace"):
         poll("the service account exists", lambda: api.get("/api/v1/namespaces/dry/serviceaccounts/default"), WAIT_MAX)
         owners = json.loads(release.kubectl("get", "statefulsets,jobs,deployments", "-o", "json"))["items"]
@@ -231,7 +236,7 @@ def life(release, scratch):
         scrape(release, scratch)
     with release.step("a rolling restart with new addresses fails no call"):
         before = {kubelet.running(f"kv-{number}").address for number in range(3)}
-        release.upgrade("env.RUSHKV__LOG__LEVEL=info")
+        release.upgrade("env.RUSHKV__TLS__NAMES=kv.example.com")
         release.wait_for_members(3)
         assert not before & {kubelet.running(f"kv-{number}").address for number in range(3)}
     with release.step("3 to 5 restarts no pod, and fails no call"):
@@ -273,12 +278,50 @@ def life(release, scratch):
                 kubelet.held.remove(f"kv-{number}")
                 time.sleep(4)
             release.wait_for_members(len(order))
-    with release.step("nothing is lost, and the newest backup is intact"):
+    with release.step("nothing is lost"):
         for writer in release.writers:
             writer.verify()
         release.ctl(0, "partition", "check")
-        backup = next(pod for pod in kubelet.pods.values() if pod.name.startswith("kv-backup") and pod.is_running())
-        backup.execute("rushkvctl", "backup", "verify", "/backup", timeout=WAIT_MAX)
+
+
+def replace_token(release):
+    with release.step("a token is replaced in the documented steps"):
+        status = lambda url: run([binary("rushkv-cli"), "exists", "go-counter"], env={"RUSHKV_URL": url}, ok=None).returncode
+        old, release.url = release.url, run([CHART / "create-secrets", "--rotate", "live", "kv", "app"]).stdout.strip()
+        for keys, is_old_valid in ((["app.token", "app.old-token"], True), (["app.token"], False)):
+            users = json.dumps([{"name": "app", "allow": ["read,write *"], "tokenKeys": keys}])
+            release.helm("upgrade", "kv", CHART, "--reuse-values", f"--set-json=users={users}", "--wait", "--wait-for-jobs")
+            assert (status(release.url), status(old) == 0) == (0, is_old_valid)
+
+
+def restore(release):
+    def in_backup_pod(*words):
+        pods = list(release.kubelet.pods.values())
+        [pod] = [pod for pod in pods if pod.name.startswith("kv-backup") and pod.is_running()]
+        pod.execute("rushkvctl", *words, "--secret-file=/secrets/cluster/cluster.secret", timeout=WAIT_MAX)
+
+    def newest_backup():
+        return json.loads(release.ctl(0, "status", "-o", "json").stdout)["backup_at"] or ""
+
+    def wait_for_new_backup():
+        now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+        poll("there is a new point", lambda: newest_backup() > now, WAIT_MAX, every=1)
+
+    with release.step("a lost cluster is restored in the documented steps, and its backups go on"):
+        wait_for_new_backup()
+        release.helm("uninstall", "kv")
+        release.kubectl("delete", "persistentvolumeclaims", "--selector=app.kubernetes.io/instance=kv", timeout=WAIT_MAX)
+        poll("no pod is left", lambda: not release.api.get("/api/v1/namespaces/live/pods")["items"], WAIT_MAX)
+        for volume in (release.kubelet.scratch / "volumes").glob("data-*"):
+            shutil.rmtree(volume)
+        release.helm("install", "kv", CHART, "--wait", f"--set={','.join(VALUES)},bootstrap=false,backup.restore=true")
+        in_backup_pod("restore", "/backup")
+        in_backup_pod("backup", "create", "/backup", "--take-over")
+        release.helm("upgrade", "kv", CHART, "--reuse-values", "--set=backup.restore=false", "--wait", "--wait-for-jobs")
+        for writer in release.writers:
+            total = run([binary("rushkv-cli"), "get", f"{writer.name}-counter"], env={"RUSHKV_URL": release.url}).stdout
+            assert int(total) == writer.least, (total, writer.least)
+        wait_for_new_backup()
 
 
 def main():
@@ -299,6 +342,8 @@ def main():
         release.kubelet = stack.enter_context(Kubelet(api, "live", scratch))
         stack.callback(lambda: [writer.driver.process.kill() for writer in release.writers])
         life(release, scratch)
+        replace_token(release)
+        restore(release)
 
 
 if __name__ == "__main__":
