@@ -3,7 +3,6 @@ package main
 
 import (
 	"context"
-	"errors"
 	"flag"
 	"fmt"
 	"log"
@@ -13,12 +12,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	clientv3 "go.etcd.io/etcd/client/v3"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
-
-	rushkv "github.com/rushkv/rushkv/clients/go"
-	"github.com/rushkv/rushkv/clients/go/rushkvv1"
+	"github.com/rushkv/rushkv/benches/go/internal/store"
 )
 
 const (
@@ -29,83 +23,20 @@ const (
 	warmUp     = time.Second
 )
 
-var (
-	value      = strings.Repeat("x", valueBytes)
-	errMissing = errors.New("a key is missing; run the work fill first")
-)
+var value = strings.Repeat("x", valueBytes)
 
-type call func(ctx context.Context, goroutine int, key string) error
-
-// client makes linearizable gets.
-type client struct{ put, get call }
-
-func library(addresses string) (client, error) {
-	kv, err := rushkv.New(rushkv.Config{URL: addresses})
-	return client{
-		put: func(ctx context.Context, _ int, key string) error {
-			_, err := kv.Put(ctx, key, value)
-			return err
-		},
-		get: func(ctx context.Context, _ int, key string) error {
-			_, err := kv.Get(ctx, key)
-			return err
-		},
-	}, err
-}
-
-// generated has one connection to each node, and each goroutine stays with one node.
-func generated(addresses string) (client, error) {
-	var nodes []rushkvv1.KvClient
-	for address := range strings.SplitSeq(addresses, ",") {
-		connection, err := grpc.NewClient(address, grpc.WithTransportCredentials(insecure.NewCredentials()))
-		if err != nil {
-			return client{}, err
-		}
-		nodes = append(nodes, rushkvv1.NewKvClient(connection))
-	}
-	return client{
-		put: func(ctx context.Context, goroutine int, key string) error {
-			_, err := nodes[goroutine%len(nodes)].Put(ctx, &rushkvv1.PutRequest{Key: []byte(key), Value: []byte(value)})
-			return err
-		},
-		get: func(ctx context.Context, goroutine int, key string) error {
-			response, err := nodes[goroutine%len(nodes)].Get(ctx, &rushkvv1.GetRequest{Key: []byte(key)})
-			if err == nil && response.Record == nil {
-				return errMissing
-			}
-			return err
-		},
-	}, nil
-}
-
-// etcd uses the defaults of clientv3, which spreads the calls over all nodes.
-func etcd(addresses string) (client, error) {
-	kv, err := clientv3.New(clientv3.Config{Endpoints: strings.Split(addresses, ",")})
-	return client{
-		put: func(ctx context.Context, _ int, key string) error {
-			_, err := kv.Put(ctx, key, value)
-			return err
-		},
-		get: func(ctx context.Context, _ int, key string) error {
-			response, err := kv.Get(ctx, key)
-			if err == nil && len(response.Kvs) == 0 {
-				return errMissing
-			}
-			return err
-		},
-	}, err
-}
+type call func(ctx context.Context, key string) error
 
 // run makes calls until nextKey returns false, and returns their rate.
 func run(do call, nextKey func() (int, bool)) float64 {
 	var calls atomic.Int64
 	var running sync.WaitGroup
 	started := time.Now()
-	for goroutine := range goroutines {
+	for range goroutines {
 		running.Go(func() {
 			for key, ok := nextKey(); ok; key, ok = nextKey() {
 				ctx, cancel := context.WithTimeout(context.Background(), timeout)
-				if err := do(ctx, goroutine, fmt.Sprintf("%08d", key)); err != nil {
+				if err := do(ctx, fmt.Sprintf("%08d", key)); err != nil {
 					log.Fatal(err)
 				}
 				cancel()
@@ -137,17 +68,18 @@ func main() {
 	duration := flag.Duration("duration", 3*time.Second, "length of the sample")
 	flag.Parse()
 
-	connect := map[string]func(string) (client, error){"library": library, "generated": generated, "etcd": etcd}[*name]
-	if connect == nil {
-		log.Fatalf("there is no client %q; use library, generated or etcd", *name)
-	}
-	c, err := connect(*addresses)
+	client, err := store.Connect(*name, *addresses)
 	if err != nil {
 		log.Fatal(err)
 	}
-	switch do := map[string]call{"puts": c.put, "gets": c.get}[*work]; {
+	put := func(ctx context.Context, key string) error { return client.Put(ctx, key, value) }
+	get := func(ctx context.Context, key string) error {
+		_, err := client.Get(ctx, key)
+		return err
+	}
+	switch do := map[string]call{"puts": put, "gets": get}[*work]; {
 	case *work == "fill":
-		fmt.Println(run(c.put, eachKeyOnce()))
+		fmt.Println(run(put, eachKeyOnce()))
 	case do != nil:
 		run(do, randomKeysFor(warmUp))
 		fmt.Println(run(do, randomKeysFor(*duration)))
