@@ -51,12 +51,78 @@ class Cluster:
         return [int(re.search(rf"^{field}:\s+(\d+) kB", status, re.MULTILINE)[1]) for status in statuses]
 
 
+class Site:
+    """Where the servers of a cluster run: by default in temporary directories, on free ports, and without limits."""
+
+    start_seconds_max = START_SECONDS_MAX
+
+    def ports(self, count):
+        return [free_port() for _ in range(count)]
+
+    @contextlib.contextmanager
+    def home(self, number):
+        """Yields the directory of a server, and the words to put before its command."""
+        with tempfile.TemporaryDirectory(prefix="rushkv-peer-", dir="/var/tmp") as directory:
+            yield pathlib.Path(directory), []
+
+
+@dataclasses.dataclass
+class KeptSite(Site):
+    """Keeps the data in a directory for the next run. Each server can be limited to `memory_bytes`, including its page cache."""
+
+    directory: pathlib.Path
+    memory_bytes: int | None = None
+    # etcd reads all its keys when it starts.
+    start_seconds_max = 1800
+
+    def ports(self, count):
+        # etcd stores the addresses of its members.
+        file = self.directory / "ports"
+        if not file.exists():
+            self.directory.mkdir(parents=True, exist_ok=True)
+            file.write_text(" ".join(map(str, super().ports(count))))
+        return [int(port) for port in file.read_text().split()]
+
+    @contextlib.contextmanager
+    def home(self, number):
+        directory = self.directory / f"node{number}"
+        directory.mkdir(exist_ok=True)
+        if self.memory_bytes is None:
+            yield directory, []
+            return
+        # Pages that are cached already would not count towards the limit.
+        for file in filter(pathlib.Path.is_file, directory.rglob("*")):
+            with open(file, "rb") as opened:
+                os.fsync(opened)
+                os.posix_fadvise(opened.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        with memory_cgroup(f"rushkv-bench-{os.getpid()}-{self.directory.name}-{number}", self.memory_bytes) as cgroup:
+            # The server must start in the cgroup, because it may size its caches by the limit.
+            yield directory, ["sh", "-c", 'echo $$ > "$0/cgroup.procs" && exec "$@"', cgroup]
+
+
 @contextlib.contextmanager
-def rushkv(nodes, variables=(), build=None):
+def memory_cgroup(name, limit_bytes):
+    if version_1 := re.search(r":memory:(.*)", pathlib.Path("/proc/self/cgroup").read_text()):
+        parent, file = pathlib.Path("/sys/fs/cgroup/memory" + version_1[1]), "memory.limit_in_bytes"
+    else:
+        parent, file = pathlib.Path("/sys/fs/cgroup"), "memory.max"
+    if not os.access(parent, os.W_OK):
+        raise Failed("creating cgroups needs root")
+    cgroup = parent / name
+    cgroup.mkdir()
+    try:
+        (cgroup / file).write_text(str(limit_bytes))
+        yield cgroup
+    finally:
+        cgroup.rmdir()
+
+
+@contextlib.contextmanager
+def rushkv(nodes, variables=(), build=None, site=Site()):
     """`variables` are NAME=VALUE for the nodes. `build` is the directory of the programs, if not of `make build`."""
     program = build / "rushkv" if build else binary("rushkv")
     ctl = build / "rushkvctl" if build else binary("rushkvctl")
-    ports = [free_port() for _ in range(nodes)]
+    ports = site.ports(nodes)
     address = ",".join(f"{HOST}:{port}" for port in ports)
     settings = ["--set", "metrics.addr=off"]
     if nodes > 1:
@@ -69,7 +135,7 @@ def rushkv(nodes, variables=(), build=None):
     def is_healthy():
         return run([ctl, "-s", address, "cluster", "health"], ok=None).returncode == 0
 
-    with processes(commands, is_healthy) as pids:
+    with processes(commands, is_healthy, site) as pids:
         yield Cluster("rushkv", address, pids)
 
 
@@ -87,17 +153,19 @@ def secured_node():
 
 
 @contextlib.contextmanager
-def etcd(nodes):
-    addresses = [f"{HOST}:{free_port()}" for _ in range(nodes)]
-    peer_urls = {f"node{number}": f"http://{HOST}:{free_port()}" for number in range(1, nodes + 1)}
+def etcd(nodes, variables=(), site=Site()):
+    """`variables` are NAME=VALUE for the members. Each of etcd's flags has one."""
+    ports = site.ports(2 * nodes)
+    addresses = [f"{HOST}:{port}" for port in ports[:nodes]]
+    peer_urls = {f"node{number}": f"http://{HOST}:{port}" for number, port in enumerate(ports[nodes:], 1)}
     members = ",".join(f"{name}={url}" for name, url in peer_urls.items())
     commands = []
     for address, (name, peer_url) in zip(addresses, peer_urls.items()):
-        command = [program_from("ETCD"), "--name", name, "--data-dir", "data", "--log-level", "error"]
+        command = ["env", *variables, program_from("ETCD"), "--name", name, "--data-dir", "data", "--log-level", "error"]
         command += ["--listen-client-urls", f"http://{address}", "--advertise-client-urls", f"http://{address}"]
         command += ["--listen-peer-urls", peer_url, "--initial-advertise-peer-urls", peer_url]
         commands.append([*command, "--initial-cluster", members])
-    with processes(commands, lambda: all(map(is_etcd_healthy, addresses))) as pids:
+    with processes(commands, lambda: all(map(is_etcd_healthy, addresses)), site) as pids:
         yield Cluster("etcd", ",".join(addresses), pids)
 
 
@@ -173,14 +241,14 @@ def cpu_cgroup(period_us):
 
 
 @contextlib.contextmanager
-def processes(commands, is_ready):
-    """Runs each command in a temporary directory of its own. Yields the process IDs once `is_ready()` is true."""
+def processes(commands, is_ready, site=Site()):
+    """Runs each command in a directory of its own. Yields the process IDs once `is_ready()` is true."""
     with contextlib.ExitStack() as stack:
         logs = {}
-        for command in commands:
-            directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="rushkv-peer-", dir="/var/tmp"))
-            log = pathlib.Path(directory, "log")
-            process = start([str(word) for word in command], log)
+        for number, command in enumerate(commands, 1):
+            directory, prefix = stack.enter_context(site.home(number))
+            log = directory / "log"
+            process = start([str(word) for word in [*prefix, *command]], log)
             stack.callback(stop, process)
             logs[process] = log
 
@@ -191,7 +259,7 @@ def processes(commands, is_ready):
                     raise Failed(f"{' '.join(process.args)}: exit code {process.returncode}\n{tail}")
             return is_ready()
 
-        poll("the servers are ready", are_serving, START_SECONDS_MAX)
+        poll("the servers are ready", are_serving, site.start_seconds_max)
         yield [process.pid for process in logs]
 
 
