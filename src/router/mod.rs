@@ -64,6 +64,14 @@ fn is_worth_repeating(error: &Error) -> bool {
     matches!(error.reason, Reason::Unavailable | Reason::ShuttingDown)
 }
 
+/// Returns the error of a call's last attempt, unless its deadline has merely cut short another wait for the same lock. The
+/// caller should learn which partition that lock waits for.
+fn with_cause(error: Error, previous: Option<Error>) -> Error {
+    previous
+        .filter(|it| error.reason == Reason::DeadlineExceeded && kv::txn::is_locked_error(it))
+        .unwrap_or(error)
+}
+
 /// Maximum number of concurrent calls. Each call holds a permit, so that a shutdown can wait until all calls have
 /// finished.
 const CALLS_MAX: u32 = 1 << 20;
@@ -522,6 +530,7 @@ impl Router {
     where
         F: Future<Output = Result<T>>,
     {
+        let mut previous = None;
         loop {
             if group != GroupId::META {
                 self.authorize_again()?;
@@ -542,12 +551,13 @@ impl Router {
             };
             let error = match result {
                 Err(error) if is_worth_repeating(&error) => error,
-                done => return done,
+                done => return done.map_err(|error| with_cause(error, previous)),
             };
             self.update_leader_hint(group, target.ok(), &error);
             if Instant::now() + PAUSE >= deadline || self.calls.is_closed() {
                 return Err(error);
             }
+            previous = Some(error);
             tokio::time::sleep(PAUSE).await;
         }
     }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use super::{Router, Target, is_worth_repeating};
+use super::{Router, Target, is_worth_repeating, with_cause};
 use crate::error::{Error, Reason, Result};
 use crate::kv;
 use crate::limits::{SCAN_MESSAGE_BYTES, SCAN_MESSAGE_RECORDS};
@@ -37,6 +37,7 @@ impl Router {
             Consistency::Linearizable => deadline,
             Consistency::Stale => deadline.min(Instant::now() + STALE_RETRY_TIME),
         };
+        let mut previous = None;
         loop {
             let cluster = self.view.require_cluster()?;
             let mut generations = cluster.state.generations();
@@ -48,9 +49,10 @@ impl Router {
                         // A restore takes long, and the client should learn why it waits.
                         && !cluster.state.backups.is_closed() =>
                 {
+                    previous = Some(error);
                     tokio::time::sleep(PAUSE).await;
                 }
-                done => return done,
+                done => return done.map_err(|error| with_cause(error, previous)),
             }
         }
     }

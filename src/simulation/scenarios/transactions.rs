@@ -296,6 +296,10 @@ pub async fn lose_home() {
     let participant = leader_of(0).unwrap();
     let error = read_pair(participant, SECOND).await.unwrap_err();
     assert!(error.message.contains("locked by a transaction that waits for partition p1"), "{error}");
+    // The deadline may pass between two attempts, or during one.
+    for ms in 100..125 {
+        assert_eq!(read_pair(participant, Duration::from_millis(ms)).await.unwrap_err(), error, "{ms} ms");
+    }
     let write = sim().run_on(participant, async |it| {
         it.router.write(Write::delete(PAIR[0]), Instant::now() + SECOND).await
     });
