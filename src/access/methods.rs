@@ -55,7 +55,6 @@ pub enum Size {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pool {
     Calls,
-    Scans,
     Streams,
     /// Each connection has its own, so that a busy node still reports its health.
     Probes,
@@ -83,7 +82,7 @@ pub enum Lifetime {
 pub const METHODS: &[Method] = {
     use Effect::{Read, Write};
     use Lifetime::{Duplex, Endless, Finite, Pipelined, Unary};
-    use Pool::{Calls, Probes, Scans, Streams, Transport};
+    use Pool::{Calls, Probes, Streams, Transport};
     use Right::{Admin, AnyUser, Anyone, Backup, ChangeUsers, Keys, Monitor, Nodes};
     use Size::{Large, Small};
     const fn row(
@@ -128,7 +127,7 @@ pub const METHODS: &[Method] = {
         row("/rushkv.v1.Kv/Get",                       Keys,        Read,  Small, Calls,     Unary),
         row("/rushkv.v1.Kv/Pipeline",                  Keys,        Write, Small, Streams,   Pipelined),
         row("/rushkv.v1.Kv/Put",                       Keys,        Write, Small, Calls,     Unary),
-        row("/rushkv.v1.Kv/Scan",                      Keys,        Read,  Large, Scans,     Finite),
+        row("/rushkv.v1.Kv/Scan",                      Keys,        Read,  Large, Calls,     Finite),
         row("/rushkv.v1.Kv/Touch",                     Keys,        Write, Small, Calls,     Unary),
         row("/rushkv.v1.Kv/Txn",                       Keys,        Write, Small, Calls,     Unary),
         row("/rushkv.v1.Kv/Watch",                     Keys,        Read,  Small, Streams,   Endless),
@@ -208,7 +207,7 @@ mod tests {
                 ["Restore", "/ClearPartition", "/ImportRecords"].iter().any(|end| path.ends_with(end));
             assert_eq!(*right == Right::ChangeUsers, changes_users || restores, "{path}");
             let has_deadline = matches!(lifetime, Lifetime::Unary | Lifetime::Finite);
-            assert!(has_deadline || !matches!(pool, Pool::Calls | Pool::Scans), "{path}");
+            assert!(has_deadline || *pool != Pool::Calls, "{path}");
         }
     }
 }

@@ -13,7 +13,6 @@ pub struct Options {
     /// or (on a secured node) present a valid token. Beyond this limit, the oldest one is closed.
     pub handshakes_max: usize,
     pub calls_max: usize,
-    pub scans_max: usize,
     /// Maximum total memory of the endless streams, in bytes.
     pub stream_bytes_max: usize,
     /// Maximum total size of the requests in flight, in bytes.
@@ -37,7 +36,6 @@ impl Default for Options {
             connections_max: limits::CONNECTIONS_MAX,
             handshakes_max: limits::HANDSHAKES_MAX,
             calls_max: limits::CALLS_MAX,
-            scans_max: limits::SCANS_MAX,
             stream_bytes_max: limits::STREAM_BYTES_MAX,
             request_bytes_max: limits::REQUEST_BYTES_MAX,
             response_bytes_max: limits::RESPONSE_BYTES_MAX,

@@ -259,7 +259,6 @@ async fn serve(
         stream_bytes_max: options.memory.request_bytes_max / 2,
         request_bytes_max: options.memory.request_bytes_max,
         response_bytes_max: options.memory.response_bytes_max,
-        scans_max: options.memory.scans_max,
         drain: servers::DRAIN,
         host_names: (loaded.tls_settings().names.into_iter())
             .chain(config.plaintext_addr.clone().map(|it| it.host))

@@ -38,6 +38,7 @@ use crate::kv::{self, Outcome, Write};
 use crate::limits::MESSAGE_BYTES_MAX;
 use crate::meta::TokenIndex;
 use crate::placement;
+use crate::replicas::work::WorkBudget;
 use crate::replicas::{ClusterView, Local, Replicas};
 use crate::request::{Attempt, Consistency, Deadline, Routed, RoutedBatch, WriteBatch};
 use crate::runtime::injected;
@@ -87,6 +88,9 @@ pub struct Router {
     tokens: watch::Receiver<Arc<TokenIndex>>,
     routing_metrics: Metrics,
     forward_limit: ForwardLimit,
+    /// Has one unit for each scan that collects a page. The budget of the replicas can't cover these: two nodes would each
+    /// hold all of it while they wait for the other's.
+    scan_turns: Arc<WorkBudget>,
     tails: watcher::Tails,
     /// Last known leaders of partitions without a replica on this node.
     hints: Mutex<HashMap<GroupId, NodeId>>,
@@ -114,6 +118,7 @@ impl Router {
             tokens,
             routing_metrics: Metrics::register(registry)?,
             forward_limit: ForwardLimit::default(),
+            scan_turns: WorkBudget::new(local.replicas.memory.scans_max),
             tails: watcher::Tails::default(),
             hints: Mutex::default(),
             calls: Arc::new(Semaphore::new(CALLS_MAX as usize)),

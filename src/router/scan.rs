@@ -18,6 +18,7 @@ use crate::limits::{SCAN_MESSAGE_BYTES, SCAN_MESSAGE_RECORDS};
 use crate::meta::Generations;
 use crate::replicas::Cluster;
 use crate::replicas::requests::PARTITION;
+use crate::replicas::work::Kind;
 use crate::request::{Consistency, Deadline, ScanPage, ScanQuery};
 use crate::types::PartitionId;
 
@@ -33,6 +34,7 @@ impl Router {
     /// `limits::SCAN_MESSAGE_BYTES`, whichever comes first.
     pub async fn scan(&self, query: ScanQuery, deadline: Deadline) -> Result<ScanPage> {
         let _call = self.enter()?;
+        let _turn = self.scan_turns.start(Kind::Scan, 1, deadline).await?;
         let retry_until = match query.consistency {
             Consistency::Linearizable => deadline,
             Consistency::Stale => deadline.min(Instant::now() + STALE_RETRY_TIME),

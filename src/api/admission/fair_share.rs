@@ -40,9 +40,8 @@ const WATCH_TURNS: usize = 4;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::api) enum Resource {
     Connections,
-    /// Calls in flight, apart from scans and endless streams.
+    /// Calls in flight, apart from endless streams.
     Calls,
-    Scans,
     /// The memory of endless streams, in bytes.
     Streams,
     /// The memory of calls in flight, in bytes.
@@ -51,9 +50,9 @@ pub(in crate::api) enum Resource {
     Responses,
 }
 
-const RESOURCES: [Resource; 6] = {
-    use Resource::{Calls, Connections, Requests, Responses, Scans, Streams};
-    [Connections, Calls, Scans, Streams, Requests, Responses]
+const RESOURCES: [Resource; 5] = {
+    use Resource::{Calls, Connections, Requests, Responses, Streams};
+    [Connections, Calls, Streams, Requests, Responses]
 };
 
 impl Resource {
@@ -61,7 +60,6 @@ impl Resource {
         match self {
             Resource::Connections => "connections",
             Resource::Calls => "calls in flight",
-            Resource::Scans => "scans in flight",
             Resource::Streams => "bytes for endless streams",
             Resource::Requests => "bytes for in-flight requests",
             Resource::Responses => "bytes for unread responses",
@@ -71,8 +69,7 @@ impl Resource {
     /// A connection may hold `1 / parts` of the free amount.
     fn parts(self) -> usize {
         match self {
-            // Every scan has a deadline, so no client can block the others indefinitely.
-            Resource::Connections | Resource::Scans => 1,
+            Resource::Connections => 1,
             Resource::Calls | Resource::Streams | Resource::Requests | Resource::Responses => 4,
         }
     }
@@ -109,7 +106,6 @@ impl Pools {
         let max = RESOURCES.map(|resource| match resource {
             Resource::Connections => options.connections_max,
             Resource::Calls => options.calls_max,
-            Resource::Scans => options.scans_max,
             Resource::Streams => options.stream_bytes_max,
             Resource::Requests => options.request_bytes_max,
             Resource::Responses => options.response_bytes_max,
@@ -376,14 +372,13 @@ impl Drop for Grant {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use super::Resource::{Calls, Requests, Responses, Scans, Streams};
+    use super::Resource::{Calls, Requests, Responses, Streams};
     use super::*;
 
     /// Returns pools that all have this size.
     pub fn pools(max: usize) -> Arc<Pools> {
         let options = Options {
             calls_max: max,
-            scans_max: max,
             stream_bytes_max: max,
             request_bytes_max: max,
             response_bytes_max: max,
@@ -411,21 +406,21 @@ pub(super) mod tests {
 
     #[test]
     fn greedy_connections_leave_a_fair_share() {
-        for (hogs, resource) in [1, 2, 9, 99].into_iter().flat_map(|hogs| [(hogs, Scans), (hogs, Calls)]) {
-            let (pools, parts) = (pools(100_000), resource.parts());
-            let held = fill(&pools, None, hogs, resource, 10);
+        for hogs in [1, 2, 9, 99] {
+            let (pools, parts) = (pools(100_000), Calls.parts());
+            let held = fill(&pools, None, hogs, Calls, 10);
             let (free, fair) = (100_000 - sum(&held), 100_000 * parts / (hogs + parts));
             assert!(free.abs_diff(fair) <= fair / 5 + 50, "{hogs} connections leave {free}, not {fair}");
             // A new connection can still reserve a part of its share.
-            pools.share(None, None).reserve(resource, fair / parts / 2).unwrap();
+            pools.share(None, None).reserve(Calls, fair / parts / 2).unwrap();
             drop(held);
-            assert_eq!(pools.share(None, None).part(resource), 100_000 / parts);
+            assert_eq!(pools.share(None, None).part(Calls), 100_000 / parts);
         }
     }
 
     #[test]
     fn a_user_with_many_connections_leaves_room_for_others_in_every_pool() {
-        for resource in [Calls, Scans, Streams, Requests, Responses] {
+        for resource in [Calls, Streams, Requests, Responses] {
             for (name, limit) in [("guest", 56_250), (ANONYMOUS, 18_750)] {
                 let pools = pools(100_000);
                 let held = fill(&pools, Some(name), 200, resource, 10);
@@ -459,7 +454,7 @@ pub(super) mod tests {
     fn one_busy_connection_is_no_problem() {
         for user in [None, Some("app"), Some(ANONYMOUS)] {
             let pools = pools(100_000);
-            let _held = [Calls, Scans].map(|resource| fill(&pools, user, 1, resource, 10));
+            let _held = fill(&pools, user, 1, Calls, 10);
             assert_eq!(pools.problems(), [], "{user:?}");
         }
         let open = pools(100_000);

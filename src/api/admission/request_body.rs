@@ -41,7 +41,6 @@ impl CallGrants {
     pub fn new(method: &Method, share: &Arc<Share>, headers: &HeaderMap) -> Result<CallGrants, Error> {
         let _place = match method.pool {
             Pool::Calls | Pool::Probes => share.reserve(Resource::Calls, 1)?,
-            Pool::Scans => share.reserve(Resource::Scans, 1)?,
             Pool::Streams => share.reserve(Resource::Streams, STREAM_BYTES)?,
             Pool::Transport => {
                 let [_place, bytes] = [Resource::Calls, Resource::Requests].map(|it| share.empty_grant(it));

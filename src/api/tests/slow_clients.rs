@@ -208,21 +208,3 @@ async fn the_responses_of_a_slow_reader_are_not_aborted() {
     server.eventually(&HELD, 0.0).await;
     assert_eq!(server.sample(&ABORTED), 0.0);
 }
-
-#[tokio::test]
-async fn scans_over_the_limit_are_refused() {
-    let server = Server::start(Options { scans_max: 1, ..Options::default() }).await;
-    let mut kv = server.kv().await;
-    for index in 0..10 {
-        kv.put(put(format!("key{index:02}"), vec![1; MIB])).await.unwrap();
-    }
-    let scan = kv.scan(v1::ScanRequest::default()).await.unwrap();
-    let status = kv.scan(v1::ScanRequest::default()).await.unwrap_err();
-    assert_status(&status, Code::ResourceExhausted, "OVERLOADED", "no");
-    kv.get(get("key00")).await.unwrap();
-    drop(scan);
-    server.eventually(&IN_FLIGHT, 0.0).await;
-    let mut scan = kv.scan(v1::ScanRequest::default()).await.unwrap().into_inner();
-    while scan.message().await.unwrap().is_some() {}
-    server.eventually(&HELD, 0.0).await;
-}
