@@ -3,12 +3,17 @@
 //!
 //! If any of the pages are incomplete, the merged page ends where the first incomplete page ends, because records after
 //! that key could be missing.
+//!
+//! Hashing spreads consecutive keys evenly, so a leader is first asked for little more than its share of the limit. If that
+//! was too little, it is asked again for the whole limit. The new page replaces the first one, so that the records of each
+//! partition come from one view.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use rushkv_protocol::Keys;
 use tokio::time::Instant;
 
 use super::{Router, Target, is_worth_repeating, with_cause};
@@ -80,23 +85,51 @@ impl Router {
         query: &ScanQuery,
         deadline: Deadline,
     ) -> Result<Vec<ScanPage>> {
+        let total = partitions.len();
         let mut parts: BTreeMap<Target, Generations> = BTreeMap::new();
         for (partition, generation) in partitions {
             let leader = self.leader_target(partition.group())?;
             parts.entry(leader).or_default().insert(partition, generation);
         }
-        let pages = parts.into_iter().map(|(target, partitions)| async move {
-            let page = self.scan_at(target, &partitions, query, deadline).await;
-            if let Err(error) = &page
-                && is_worth_repeating(error)
-            {
-                for partition in failed_partitions(&partitions, error) {
-                    self.update_leader_hint(partition.group(), Some(target), error);
-                }
-            }
-            page
+        let share = |partitions: &Generations| share_of_limit(query, partitions.len() as f64 / total as f64);
+
+        let first = parts.iter().map(|(target, partitions)| async move {
+            let query = ScanQuery { limit: share(partitions), ..query.clone() };
+            self.scan_leader(*target, partitions, &query, deadline).await
         });
-        join_all(pages).await.into_iter().collect()
+        let pages = join_all(first).await.into_iter().collect::<Result<Vec<ScanPage>>>()?;
+
+        let shares = parts.values().map(share);
+        let are_short: Vec<bool> =
+            pages.iter().zip(shares).map(|(page, share)| is_too_short(page, share, &pages, query)).collect();
+        let second = parts.iter().zip(pages).zip(are_short).map(
+            |(((target, partitions), page), is_short)| async move {
+                match is_short {
+                    true => self.scan_leader(*target, partitions, query, deadline).await,
+                    false => Ok(page),
+                }
+            },
+        );
+        join_all(second).await.into_iter().collect()
+    }
+
+    /// Reads a page from a node that probably leads these partitions.
+    async fn scan_leader(
+        &self,
+        target: Target,
+        partitions: &Generations,
+        query: &ScanQuery,
+        deadline: Deadline,
+    ) -> Result<ScanPage> {
+        let page = self.scan_at(target, partitions, query, deadline).await;
+        if let Err(error) = &page
+            && is_worth_repeating(error)
+        {
+            for partition in failed_partitions(partitions, error) {
+                self.update_leader_hint(partition.group(), Some(target), error);
+            }
+        }
+        page
     }
 
     /// Reads a page from the replicas on one node.
@@ -122,6 +155,33 @@ pub(super) fn failed_partitions(partitions: &Generations, error: &Error) -> Vec<
         Some(partition) => vec![*partition],
         None => partitions.keys().copied().collect(),
     }
+}
+
+/// Returns how many records to request from a node that has this fraction of the partitions: their expected number, and two
+/// standard deviations more. That is enough in about 98 of 100 cases.
+fn share_of_limit(query: &ScanQuery, fraction: f64) -> usize {
+    let limit = query.limit.min(SCAN_MESSAGE_RECORDS);
+    let keys =
+        Keys { start: query.start.clone().unwrap_or_default(), end: query.end.clone().unwrap_or_default() };
+    if keys.tag().is_some() {
+        // All records are in the same partition.
+        return limit;
+    }
+    let expected = limit as f64 * fraction;
+    let deviation = (expected * (1.0 - fraction)).sqrt();
+    // The record after the node's last one in the merged page shows that none is missing.
+    limit.min((expected + 2.0 * deviation).ceil() as usize + 1)
+}
+
+/// Returns whether a page has ended at its `share` of the limit, and would thus end the merge of `pages` early.
+fn is_too_short(page: &ScanPage, share: usize, pages: &[ScanPage], query: &ScanQuery) -> bool {
+    let Some((last, _)) = page.records.last().filter(|_| page.more && page.records.len() >= share) else {
+        return false;
+    };
+    let up_to_last = |page: &ScanPage| {
+        page.records.partition_point(|(key, _)| if query.reverse { key >= last } else { key <= last })
+    };
+    pages.iter().map(up_to_last).sum::<usize>() < query.limit.min(SCAN_MESSAGE_RECORDS)
 }
 
 /// Merges the pages from several nodes, as described in the module documentation.
@@ -188,6 +248,46 @@ mod tests {
         assert_eq!(failed(error.clone().with(PARTITION, 2)), [PartitionId(2)]);
         assert_eq!(failed(error.clone().with(PARTITION, 7)).len(), 3);
         assert_eq!(failed(error).len(), 3);
+    }
+
+    fn query(limit: usize) -> ScanQuery {
+        ScanQuery {
+            start: None,
+            end: None,
+            reverse: false,
+            limit,
+            keys_only: false,
+            consistency: Consistency::Linearizable,
+            skip: Default::default(),
+        }
+    }
+
+    #[test]
+    fn a_node_is_asked_for_little_more_than_its_share() {
+        assert_eq!([1, 2, 10, 100].map(|limit| share_of_limit(&query(limit), 0.25)), [1, 2, 7, 35]);
+        assert_eq!(share_of_limit(&query(usize::MAX), 0.5), 545);
+        assert_eq!(share_of_limit(&query(100), 1.0), 100);
+        let tagged = ScanQuery { start: Some("{a}/".into()), end: Some("{a}0".into()), ..query(100) };
+        assert_eq!(share_of_limit(&tagged, 0.25), 100);
+    }
+
+    #[test]
+    fn only_a_page_that_ends_the_merge_at_its_share_is_too_short() {
+        let pages = [page(&["a", "b"], true), page(&["c", "f"], true), page(&["d", "e"], false)];
+        let are_short =
+            |share, limit| pages.each_ref().map(|page| is_too_short(page, share, &pages, &query(limit)));
+        assert_eq!(are_short(2, 2), [false, false, false]);
+        assert_eq!(are_short(2, 6), [true, false, false]);
+        assert_eq!(are_short(2, 7), [true, true, false]);
+        assert_eq!(
+            are_short(3, 7),
+            [false, false, false],
+            "the pages were full, so asking again would not help"
+        );
+
+        let pages = [page(&["f", "e"], true), page(&["d", "a"], true)];
+        let reverse = ScanQuery { reverse: true, ..query(3) };
+        assert_eq!(pages.each_ref().map(|page| is_too_short(page, 2, &pages, &reverse)), [true, false]);
     }
 
     #[test]

@@ -1,0 +1,76 @@
+//! Tests short scans on three nodes, which ask each leader only for its share of the limit.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use rushkv::kv::Write;
+use rushkv::limits::SCANS_MAX;
+use rushkv::node::Node;
+use rushkv::proto::v1;
+use rushkv::proto::v1::kv_client::KvClient;
+use rushkv::request::{Consistency, ScanQuery};
+use rushkv::storage::Kind;
+use rushkv_testkit::in_process::TestNode;
+use tokio::time::Instant;
+
+fn deadline() -> Instant {
+    Instant::now() + Duration::from_secs(60)
+}
+
+/// Writes these keys, and returns them in order.
+async fn fill(node: &Node, keys: impl Iterator<Item = String>) -> Vec<Bytes> {
+    let mut keys: Vec<Bytes> = keys.map(Bytes::from).collect();
+    let writes: Vec<Write> = keys.iter().map(|key| Write::put(key.clone(), "v")).collect();
+    for result in node.router.write_batch(writes, deadline()).await {
+        result.unwrap();
+    }
+    keys.sort();
+    keys
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_page_is_full_however_its_keys_are_spread() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = TestNode::start_cluster(dir.path(), Kind::Fjall).await;
+    let node = &nodes[0].node;
+    // Runs of keys with the same tag are in one partition. The other keys are spread evenly.
+    let key = |number: usize| match number / 50 {
+        run if run % 2 == 0 => format!("{{{run}}}{number:03}"),
+        run => format!("{{{run}-{number:03}}}"),
+    };
+    let keys = fill(node, (0..300).map(key)).await;
+    for (at, limit) in (0..keys.len()).step_by(23).flat_map(|at| [(at, 1), (at, 10), (at, 80)]) {
+        for reverse in [false, true] {
+            let bound = Some(keys[at].clone());
+            let (start, end) = if reverse { (None, bound) } else { (bound, None) };
+            let (consistency, skip) = (Consistency::Linearizable, [].into());
+            let query = ScanQuery { start, end, reverse, limit, keys_only: true, consistency, skip };
+            let page = node.router.scan(query, deadline()).await.unwrap();
+
+            let expected: Vec<&Bytes> = match reverse {
+                true => keys[..at].iter().rev().take(limit).collect(),
+                false => keys[at..].iter().take(limit).collect(),
+            };
+            let found: Vec<&Bytes> = page.records.iter().map(|(key, _)| key).collect();
+            assert_eq!(found, expected, "{limit} from {at}, reverse: {reverse}");
+        }
+    }
+    join_all(nodes.into_iter().map(TestNode::stop)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn more_scans_than_a_node_collects_at_a_time_wait_for_their_turn() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = TestNode::start_cluster(dir.path(), Kind::Fjall).await;
+    fill(&nodes[0].node, (0..10).map(|number| number.to_string())).await;
+    let kv = KvClient::new(nodes[0].channel().await);
+    let scans = (0..SCANS_MAX + 50).map(|_| async {
+        let request = v1::ScanRequest { limit: 3, message_timeout_ms: 60_000, ..Default::default() };
+        let mut messages = kv.clone().scan(request).await.unwrap().into_inner();
+        assert_eq!(messages.message().await.unwrap().unwrap().records.len(), 3);
+    });
+    join_all(scans).await;
+    drop(kv);
+    join_all(nodes.into_iter().map(TestNode::stop)).await;
+}
