@@ -7,6 +7,7 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
+use fjall::Slice;
 
 use crate::storage::{Error, Kind, Result};
 
@@ -18,6 +19,9 @@ pub(super) const EMPTY: &[u8] = &[0];
 
 /// No record is this large. The stored length of a blob has no checksum.
 pub(super) const VALUE_BYTES_MAX: usize = 64 << 20;
+
+/// From this size on, a value usually has an allocation of its own, as a blob or in a memtable.
+const SHARED_BYTES_MIN: usize = 1024;
 
 /// Encodes a key. fjall does not accept empty keys, so a zero byte is prepended to the empty key and to all keys that
 /// start with a zero byte. The encoded keys are distinct and have the same order as the original ones: "" < 00 < 00 00
@@ -48,6 +52,14 @@ pub(super) fn decode_value(stored: &[u8]) -> Result<Option<Bytes>> {
     Ok(value.map(Bytes::copy_from_slice))
 }
 
+/// Like [`decode_value`], but does not copy a large value. That can keep its whole block allocated, so it must not be cached.
+pub(super) fn decode_shared_value(stored: Slice) -> Result<Option<Bytes>> {
+    match (SHARED_BYTES_MIN..=VALUE_BYTES_MAX).contains(&stored.len()) && !is_zero(&stored) {
+        true => Ok(Some(Bytes::from_owner(stored))),
+        false => decode_value(&stored),
+    }
+}
+
 fn is_zero(bytes: &[u8]) -> bool {
     bytes.iter().all(|byte| *byte == 0)
 }
@@ -58,8 +70,10 @@ mod tests {
 
     #[test]
     fn no_value_is_mistaken_for_a_delete() {
-        for value in [&[][..], &[0], &[0, 0], &[1], &[0, 1]] {
+        for value in [&[][..], &[0], &[0, 0], &[1], &[0, 1], &[0; SHARED_BYTES_MIN], &[1; SHARED_BYTES_MIN]] {
             assert_eq!(decode_value(&encode_value(value)).unwrap().as_deref(), Some(value));
+            let stored = Slice::from(&*encode_value(value));
+            assert_eq!(decode_shared_value(stored).unwrap().as_deref(), Some(value));
         }
         assert_eq!(encode_value(&[]), EMPTY);
         assert_eq!(decode_value(DELETED).unwrap(), None);

@@ -12,7 +12,7 @@ use fjall::{Database, KeyspaceCreateOptions, KvSeparationOptions, Readable as _,
 use parking_lot::Mutex;
 
 use super::convert;
-use super::encoding::{decode_key, decode_value, encode_key};
+use super::encoding::{decode_key, decode_shared_value, decode_value, encode_key};
 use super::gaps::Gaps;
 use super::internals::Lsm;
 use super::merge_plan::{BLOB_GARBAGE_TENTHS, BLOB_STEPS};
@@ -94,7 +94,7 @@ impl Tree {
         let stored = stored.filter(|pair| !pair.as_ref().is_ok_and(|(key, _)| &**key == LIST_KEY));
         let entries = stored.map(|pair| {
             let (key, value) = pair.map_err(|error| convert(error, || "scanning".into()))?;
-            Ok((decode_key(&key), decode_value(&value)?))
+            Ok((decode_key(&key), decode_shared_value(value)?))
         });
         match order {
             Order::Ascending => Box::new(entries),
