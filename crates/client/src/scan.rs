@@ -19,9 +19,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _};
 use rushkv_protocol::error::{Error, Happened, MISSING_PARTITIONS, Reason, Result, missing_partitions};
-use rushkv_protocol::limits;
 use rushkv_protocol::proto::v1;
 use rushkv_protocol::rpc::{Failed, judge};
+use rushkv_protocol::{limits, partitioning};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -183,7 +183,7 @@ impl Reader {
             let open = match self.open.take() {
                 Some(open) => open,
                 None => {
-                    let next = rounds.next(None, deadline).await;
+                    let next = rounds.next(self.leader_of_first_key(), deadline).await;
                     let is_untried = |next: &Arc<Endpoint>| incomplete.iter().all(|(tried, _)| tried != next);
                     // If there is no time left, or all endpoints have been tried, continue on a new stream without the
                     // missing partitions.
@@ -220,6 +220,15 @@ impl Reader {
             }
             retry_elsewhere(&client, &mut rounds, endpoint, failed)?;
         }
+    }
+
+    /// Any node could serve a linearizable scan, but one node would then have to merge the records of all scans.
+    fn leader_of_first_key(&self) -> Option<Arc<Endpoint>> {
+        let v1::ScanRequest { prefix, start, .. } = &self.request;
+        if self.request.consistency() == v1::Consistency::Stale {
+            return None;
+        }
+        self.client.inner.routes.leader_of(partitioning::hash(if prefix.is_empty() { start } else { prefix }))
     }
 
     async fn open_stream(&self, endpoint: Arc<Endpoint>, deadline: Instant) -> Result<ServerStream, Failed> {

@@ -340,6 +340,11 @@ async fn calls_go_directly_to_the_leader_after_a_hint() {
     assert_eq!(first.calls().len(), before, "calls for the leader should not be sent to this node");
     client.get_stale("k").await.unwrap();
     assert_eq!(first.calls().len(), before + 1, "stale reads can go to any node");
+    for stale in [false, true] {
+        let _: Vec<Record> =
+            client.scan(ScanOptions { stale, ..ScanOptions::prefix("k") }).try_collect().await.unwrap();
+        assert_eq!((leader.count("scan"), first.count("scan")), (1, usize::from(stale)));
+    }
 }
 
 #[tokio::test]

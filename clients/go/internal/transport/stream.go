@@ -8,6 +8,9 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
+
+	"github.com/rushkv/rushkv/clients/go/internal/keyhash"
+	v1 "github.com/rushkv/rushkv/clients/go/rushkvv1"
 )
 
 // Stream delivers the responses to one request, such as a scan or a watch.
@@ -22,11 +25,24 @@ type Stream struct {
 // Open tries one node after another until one accepts the request. The stream lasts as long as ctx.
 func (p *Pool) Open(ctx context.Context, deadline time.Time, method string, request proto.Message) (*Stream, *Error) {
 	var stream *Stream
-	err := p.newCall(ctx, deadline).read(route{}, func(a attempt) (_ hint, err *Error) {
+	err := p.newCall(ctx, deadline).read(routeOfStream(request), func(a attempt) (_ hint, err *Error) {
 		stream, err = a.node.open(ctx, a.cluster, method, request, a.deadline.Sub(a.started))
 		return hint{}, err
 	})
 	return stream, err
+}
+
+// routeOfStream sends a linearizable scan to the leader of its first key. Any node could serve it, but one node would then
+// have to merge the records of all scans.
+func routeOfStream(request proto.Message) route {
+	scan, ok := request.(*v1.ScanRequest)
+	switch {
+	case !ok || scan.Consistency == v1.Consistency_CONSISTENCY_STALE:
+		return route{}
+	case len(scan.Prefix) > 0:
+		return toLeaderOf(keyhash.Of(scan.Prefix))
+	}
+	return toLeaderOf(keyhash.Of(scan.Start))
 }
 
 func (n *node) open(ctx context.Context, to *cluster, method string, request proto.Message, timeout time.Duration) (*Stream, *Error) {
