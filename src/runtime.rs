@@ -104,6 +104,15 @@ where
     Task(Inner::Tokio(tokio::task::spawn_blocking(work)))
 }
 
+/// Returns how many cores the process may use.
+pub fn cores() -> usize {
+    #[cfg(test)]
+    if world::current().is_some() {
+        return 1;
+    }
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
+
 /// Returns the current time in milliseconds since the Unix epoch.
 pub fn unix_ms() -> u64 {
     #[cfg(test)]

@@ -89,11 +89,6 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Returns the node's budget for expensive work.
     fn work_budget(&self) -> Arc<WorkBudget>;
-
-    /// Returns whether recent reads did not have to wait for the disk.
-    fn is_disk_fast(&self) -> bool {
-        true
-    }
 }
 
 impl Backend for Node {
@@ -181,9 +176,5 @@ impl Backend for Node {
 
     fn check_users_revision(&self, revision: u64) -> Result<()> {
         self.grpc_peers.check_users_revision(revision)
-    }
-
-    fn is_disk_fast(&self) -> bool {
-        self.replicas.is_disk_fast()
     }
 }

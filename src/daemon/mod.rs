@@ -404,7 +404,7 @@ fn reload(sources: &Sources, running: &mut LoadedConfig, level: &logging::LevelH
 /// flushes and compactions, batches that wait for the disk, and the kernel's network stack. More workers would compete
 /// with these threads and with each other, which would cost more than it gains.
 fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
-    let cores = std::thread::available_parallelism().map_or(2, usize::from);
+    let cores = crate::runtime::cores();
     let workers = (cores / 2).max(1);
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(workers)

@@ -32,7 +32,7 @@ use super::codec::{
 };
 use super::expiry::{Expired, Time, index_key, index_value};
 use super::feed::{Recorder, Ring};
-use super::read::{check_assigned, live, verify};
+use super::read::{check_assigned, live, replaced_records, verify};
 use super::seals::Seals;
 use super::totals::{Bookkeeping, Summary, count};
 use super::txn::apply::Keeper;
@@ -520,6 +520,10 @@ impl crate::raft::Machine for Machine {
     fn resumed(&mut self, applied: u64) {
         let floor = self.assignments.revision(self.last_change.min(applied));
         self.feed.resume(floor, self.assignments.revision(applied));
+    }
+
+    fn keys_to_read(&self, command: &[u8]) -> Vec<Bytes> {
+        if self.summary.large > 0 { Vec::new() } else { replaced_records(command) }
     }
 
     fn apply(&mut self, index: u64, command: Bytes, batch: &mut ApplyBatch<'_>) -> Result<Bytes, ApplyError> {

@@ -32,7 +32,7 @@ pub use import::{Import, Imported};
 pub use machine::Machine;
 pub use published::Totals;
 pub use read::{
-    ReadError, get_current, get_in, hash_at, is_splitting, page, scan, state, stored_in, time_in,
+    ReadError, get_current, get_in, hash_at, is_cached, is_splitting, page, scan, state, stored_in, time_in,
     value_bytes, verify,
 };
 #[cfg(test)]

@@ -4,11 +4,12 @@ use std::ops::Bound;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 
+use super::Command;
 #[cfg(test)]
 use super::assignment::Assignment;
 use super::assignment::Assignments;
 use super::checksums::Marks;
-use super::codec::{HEADER_BYTES, decode_stored, decode_value};
+use super::codec::{HEADER_BYTES, decode_command, decode_stored, decode_value};
 use super::expiry::Time;
 use super::machine::{ASSIGNMENTS, HALTS, MARKS, RECORD, SEALS, TIME, TOTALS};
 use super::seals::Seals;
@@ -162,6 +163,20 @@ pub(super) fn get_through(
 #[cfg(test)]
 pub fn get(space: &Space, key: &[u8]) -> Result<Option<Record>, ReadError> {
     get_current(space, key, &Locks::default())
+}
+
+/// Returns the keys in the space of the records that a command of clients replaces.
+pub(super) fn replaced_records(command: &[u8]) -> Vec<Bytes> {
+    match decode_command(command) {
+        Ok(Command::Writes(ops)) => ops.iter().map(|op| record_key(&op.key)).collect(),
+        // The leader has just read the records of a transaction, and an error is left to the apply.
+        _ => Vec::new(),
+    }
+}
+
+/// Returns whether the record of a key is in the record cache.
+pub fn is_cached(space: &Space, key: &[u8]) -> bool {
+    space.is_cached(&record_key(key))
 }
 
 /// Returns about how large the stored value of a key is. If the key can't be read, this returns 0, and leaves it to the real

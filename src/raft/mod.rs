@@ -50,6 +50,7 @@ pub use requests::{Recalled, Request, RequestId, checksum};
 pub use state::engine_rebuild::{RebuildReport, is_due as rebuild_reason, rebuild};
 pub use state::keyspace::{Space, SpaceView};
 pub use state::machine::{ApplyBatch, ApplyError, Key, Machine};
+pub use state::readers::Readers;
 pub use state::replica_store::{Store, StoreError, has_damage};
 pub use state::salvage::{SalvagedSpace, has_intact_state, salvaged_spaces, strip_range};
 

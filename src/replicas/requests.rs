@@ -280,9 +280,8 @@ impl Replicas {
             .write(Error::new(Reason::RequestForgotten, message))
     }
 
-    /// Returns whether recent reads completed without waiting for the disk. If not, each read should run in its own
-    /// task, because it blocks that task.
-    pub fn is_disk_fast(&self) -> bool {
+    /// Returns whether recent reads have hardly waited for the disk. If they have, an uncached read needs a thread of its own.
+    pub(super) fn is_disk_fast(&self) -> bool {
         self.store.engine().reads_are_fast()
     }
 
@@ -313,18 +312,10 @@ impl Replicas {
             {
                 await_locks().await?;
             }
-            // A read from a slow disk takes a thread of its own.
-            let permit = match self.is_disk_fast() {
-                true => None,
-                false => Some(Box::pin(self.work.start(Kind::Get, costs::THREAD, deadline)).await?),
+            let record = match self.is_disk_fast() || kv::is_cached(&space, key) {
+                true => read_small(&replica, &space, key),
+                false => Box::pin(self.read_small_on_thread(&replica, &space, key, deadline)).await?,
             };
-            let is_small =
-                replica.totals.large_values() == 0 || kv::value_bytes(&space, key) <= INLINE_VALUE_BYTES_MAX;
-            let record = is_small.then(|| kv::get_current(&space, key, locks));
-            if permit.is_some() {
-                // The task keeps that thread until it yields, so the permit has to last as long.
-                tokio::task::yield_now().await;
-            }
             if let Some(record) = record {
                 let record = self.found(partition, &replica, record);
                 self.check_key_range(partition, &replica, keys)?;
@@ -345,6 +336,22 @@ impl Replicas {
         let records = read.map_err(|error| self.read_error(partition, &error))??;
         self.check_key_range(partition, &replica, keys)?;
         Ok(records.into_iter().map(|record| self.found(partition, &replica, record)).collect())
+    }
+
+    /// Like [`read_small`]. Meanwhile, the caller's task can start other reads, so that their waits for the disk overlap.
+    async fn read_small_on_thread(
+        &self,
+        replica: &Replica,
+        space: &Space,
+        key: &Bytes,
+        deadline: Deadline,
+    ) -> Result<Option<Found>> {
+        let permit = self.work.start(Kind::Get, costs::THREAD, deadline).await?;
+        let (replica, space, key) = (replica.clone(), space.clone(), key.clone());
+        // The permit limits the length of the queue, so it stays there if the caller gives up.
+        let (found, _permit) =
+            self.store.readers.run(move || (read_small(&replica, &space, &key), permit)).await;
+        Ok(found)
     }
 
     /// Checks that the partition still holds `keys`. Call this after the read and not before it, because a partition
@@ -533,6 +540,13 @@ fn convert_read_error(partition: PartitionId, error: &kv::ReadError) -> Error {
 }
 
 type Found = std::result::Result<Option<kv::Record>, kv::ReadError>;
+
+/// Reads the record of a key, unless its value is larger than [`INLINE_VALUE_BYTES_MAX`].
+fn read_small(replica: &Replica, space: &Space, key: &[u8]) -> Option<Found> {
+    let is_small =
+        replica.totals.large_values() == 0 || kv::value_bytes(space, key) <= INLINE_VALUE_BYTES_MAX;
+    is_small.then(|| kv::get_current(space, key, &replica.totals.pending.locks))
+}
 
 /// Reads records until they fill a message, or until `reserve` fails. The inner result is an error if it fails for the
 /// first record.

@@ -15,6 +15,7 @@ mod engine_dir;
 mod fjall;
 mod memory;
 mod preimages;
+mod read_time;
 mod record_cache;
 mod salvage;
 mod sled;
@@ -293,7 +294,7 @@ pub trait Engine: fmt::Debug + Send + Sync + 'static {
         None
     }
 
-    /// Returns whether recent uncached reads completed without waiting for the disk.
+    /// Returns whether recent uncached reads have hardly waited for the disk.
     fn reads_are_fast(&self) -> bool {
         true
     }

@@ -12,16 +12,14 @@
 
 use std::fmt;
 use std::hash::{BuildHasher as _, RandomState};
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use std::time::Duration;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
-// A simulation pauses this clock, so that a busy machine can't make its reads slow.
-use tokio::time::Instant;
 
+use super::read_time::ReadTime;
 use super::{Batch, Effort, Engine, KeyRange, Kind, Obstacle, Result, Sizes, View, Write};
 
 /// Maximum size of a cached value. For larger values, a cache would save little, because most of the time is spent on
@@ -33,11 +31,6 @@ const OVERHEAD_BYTES: u64 = 128;
 
 /// Number of shards, chosen so that two keys that are written concurrently rarely share one. Each shard takes 16 bytes.
 const SHARDS: usize = 16 * 1024;
-
-/// If a read from the engine takes longer than this, it has probably waited for the disk. For the next [`SLOW_PERIOD`],
-/// other reads are expected to be slow as well.
-const FAST_READ_MAX: Duration = Duration::from_millis(1);
-const SLOW_PERIOD: Duration = Duration::from_secs(1);
 
 /// `None` if the key does not exist.
 type CachedValue = Option<Bytes>;
@@ -71,9 +64,7 @@ pub(super) struct CachedEngine<E> {
     records: Cache<Bytes, CachedValue, Weight>,
     hasher: RandomState,
     shards: Box<[Shard]>,
-    opened: Instant,
-    /// Reads are considered slow until this time, in milliseconds after `opened`.
-    slow_until: AtomicU64,
+    read_time: ReadTime,
 }
 
 impl<E: Engine> CachedEngine<E> {
@@ -84,22 +75,8 @@ impl<E: Engine> CachedEngine<E> {
             records: Cache::with_weighter(records_max, cache_bytes, Weight),
             hasher: RandomState::new(),
             shards: std::iter::repeat_with(Shard::default).take(SHARDS).collect(),
-            opened: Instant::now(),
-            slow_until: AtomicU64::new(0),
+            read_time: ReadTime::default(),
         }
-    }
-
-    /// Reads a value from the engine, and records whether the read was slow.
-    fn read_engine(&self, key: &[u8]) -> Result<Option<Bytes>> {
-        // A slow read during a slow period does not extend the period. When the period ends, reads are assumed to be
-        // fast until one of them is slow again.
-        let was_fast = self.reads_are_fast();
-        let started_at = Instant::now();
-        let found = self.engine.get(key);
-        if was_fast && started_at.elapsed() >= FAST_READ_MAX {
-            self.slow_until.store(millis(self.opened.elapsed() + SLOW_PERIOD), Ordering::Relaxed);
-        }
-        found
     }
 
     fn shard(&self, key: &[u8]) -> &Shard {
@@ -131,10 +108,6 @@ impl<E: Engine> CachedEngine<E> {
     }
 }
 
-fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
-}
-
 fn is_small(value: &Bytes) -> bool {
     value.len() <= VALUE_BYTES_MAX
 }
@@ -164,7 +137,7 @@ impl<E: Engine> Engine for CachedEngine<E> {
             let started = shard.lock();
             (shard.in_flight.load(Ordering::Acquire) == 0).then_some(*started)
         };
-        let found = self.read_engine(key)?;
+        let found = self.read_time.measure(|| self.engine.get(key))?;
         if let Some(before) = started {
             let started = shard.lock();
             if *started == before && found.as_ref().is_none_or(is_small) {
@@ -179,9 +152,7 @@ impl<E: Engine> Engine for CachedEngine<E> {
     }
 
     fn reads_are_fast(&self) -> bool {
-        let slow_until = self.slow_until.load(Ordering::Relaxed);
-        // Avoid reading the clock if no read has been slow so far.
-        slow_until == 0 || slow_until <= millis(self.opened.elapsed())
+        self.read_time.is_fast() && self.engine.reads_are_fast()
     }
 
     fn is_ready(&self) -> bool {

@@ -126,7 +126,7 @@ impl Tls {
         let configs = Configs::new(&settings.names, Inputs::new(secrets, certificate))?;
         let current = RwLock::new(Arc::new(configs));
         // The runtime has a worker thread for every two cores. Leave half of these threads to other tasks.
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let cores = crate::runtime::cores();
         Ok(Some(Arc::new(Tls {
             settings,
             current,

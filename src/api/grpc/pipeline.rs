@@ -21,7 +21,7 @@ use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use prost::Message as _;
 use rushkv_protocol::pipeline::{Service, User};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::JoinHandle;
 use tonic::{Code, Request, Status};
 
 use super::kv;
@@ -393,12 +393,7 @@ impl<N: Backend> Worker<N> {
                     let _grants = grants;
                     op.execute(api, origin, limit, (id, counted)).await
                 };
-                // A read from a slow disk blocks its task. The calls that another node forwards come from many clients, which
-                // must not wait for each other's reads.
                 let work = match self.origin.is_forwarded {
-                    true if is_read && !self.api.node.is_disk_fast() => {
-                        run_in_task(forwarded_for(user_hash, work)).boxed()
-                    }
                     true => forwarded_for(user_hash, work).boxed(),
                     false => work.boxed(),
                 };
@@ -424,17 +419,6 @@ impl<N: Backend> Worker<N> {
         let task_bytes = if self.origin.is_forwarded { 0 } else { CALL_BYTES / 2 };
         let call = self.origin.share.reserve(Resource::Calls, 1)?;
         Ok((call, self.origin.share.reserve(Resource::Requests, bytes + task_bytes)?))
-    }
-}
-
-/// Runs a call in a task of its own. Dropping the future aborts the task.
-async fn run_in_task(call: impl Future<Output = BufferedResponse> + Send + 'static) -> BufferedResponse {
-    let mut task = JoinSet::new();
-    task.spawn(call);
-    match task.join_next().await {
-        Some(Ok(response)) => response,
-        // The task is only aborted when this future is dropped or the runtime stops.
-        Some(Err(_)) | None => std::future::pending().await,
     }
 }
 

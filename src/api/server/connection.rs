@@ -297,7 +297,7 @@ async fn serve_http2(
     must_end: impl Future<Output = ()>,
 ) -> hyper::Result<bool> {
     let aborted = dispatch.metrics.responses_aborted.clone();
-    let mut streams = Streams::new(dispatch.options.response_idle, aborted, dispatch.is_disk_fast.clone());
+    let mut streams = Streams::new(dispatch.options.response_idle, aborted);
     let mut builder = hyper::server::conn::http2::Builder::new(streams.executor());
     builder
         // gRPC does not use this header.

@@ -155,7 +155,6 @@ pub(super) struct Dispatch {
     pub gate: Arc<Gate>,
     /// `None` if the port only accepts plaintext.
     pub tls: Option<Arc<Tls>>,
-    pub is_disk_fast: Arc<dyn Fn() -> bool + Send + Sync>,
     pub metrics: Arc<metrics::Grpc>,
     pub pools: Arc<Pools>,
     /// One permit per connection from a client.
@@ -173,8 +172,6 @@ impl Dispatch {
         let pools = Pools::new(&options, metrics.answer_bytes.clone());
         node.report_problems_of_port(pools.clone());
         let tls = node.tls();
-        let reader = node.clone();
-        let is_disk_fast = Arc::new(move || reader.is_disk_fast());
         let gate = Arc::new(Gate::new(node.clone(), metrics.clone()));
         let services = Arc::new(services);
         let shared = http::Shared {
@@ -189,7 +186,6 @@ impl Dispatch {
             http: http::Routes::new(node, shared, options.has_console)?,
             gate,
             tls,
-            is_disk_fast,
             metrics,
             pools,
             clients: Arc::new(Semaphore::new(options.connections_max)),

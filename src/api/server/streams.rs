@@ -3,9 +3,6 @@
 //! By default, hyper starts a task for each stream. Each of these tasks would wake the connection's task, which would
 //! write every response with a system call of its own. In a single task, all responses that are ready are written
 //! together.
-//!
-//! While the disk is slow, each stream has a task of its own. Otherwise, all calls on a connection would have to wait for
-//! each other's reads.
 
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
@@ -37,7 +34,6 @@ pub(super) struct Streams {
 /// Receives the connection's new streams from hyper.
 #[derive(Clone)]
 pub(super) struct NewStreams {
-    is_disk_fast: Arc<dyn Fn() -> bool + Send + Sync>,
     streams: Arc<Mutex<Vec<BoxFuture<'static, ()>>>>,
     idle: Duration,
     aborted: IntCounter,
@@ -49,10 +45,7 @@ where
 {
     fn execute(&self, stream: F) {
         let stream = response::abort_if_unread(stream, self.idle, self.aborted.clone());
-        match (self.is_disk_fast)() {
-            true => self.lock().push(Box::pin(stream)),
-            false => drop(tokio::spawn(stream)),
-        }
+        self.lock().push(Box::pin(stream));
     }
 }
 
@@ -64,12 +57,8 @@ impl NewStreams {
 
 impl Streams {
     /// A stream is aborted and counted in `aborted` if the client reads nothing of its response for `idle`.
-    pub fn new(
-        idle: Duration,
-        aborted: IntCounter,
-        is_disk_fast: Arc<dyn Fn() -> bool + Send + Sync>,
-    ) -> Streams {
-        let new = NewStreams { is_disk_fast, streams: Arc::default(), idle, aborted };
+    pub fn new(idle: Duration, aborted: IntCounter) -> Streams {
+        let new = NewStreams { streams: Arc::default(), idle, aborted };
         Streams { new, running: FuturesUnordered::new() }
     }
 

@@ -6,12 +6,20 @@
 use std::ops::Bound;
 use std::sync::Arc;
 
-use super::state_machine::blocking;
 use bytes::{BufMut, Bytes, BytesMut};
+use futures_util::{StreamExt as _, stream};
 
+use super::readers::Readers;
+use super::state_machine::blocking;
 pub(super) use crate::storage::space::DATA;
 use crate::storage::space::{FOUR_BYTE_MARKER, TWO_BYTE_MARKER};
 use crate::storage::{self, Batch, Engine, Entry, KeyRange, Order, Pair, View};
+
+/// The reads of clients wait in the same queue, so a replica keeps only a few there.
+const READ_AHEAD_IN_FLIGHT: usize = 8;
+
+/// A thread reads this many keys in a row. With a fast disk, waking one for each key would cost more than it saves.
+const READ_AHEAD_GROUP: usize = 4;
 
 /// The number of a space in its engine. A number is reused only after all keys of the old space have been deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -68,6 +76,21 @@ impl Space {
             Some(found) => Ok(found),
             None => blocking(|| self.engine.get(&key)),
         }
+    }
+
+    /// Returns whether [`Space::get`] would find the key in the record cache.
+    pub fn is_cached(&self, key: &[u8]) -> bool {
+        self.engine.cached(&self.key(key)).is_some()
+    }
+
+    /// Brings these keys into the record cache, with several reads in flight. Errors are left to the reads that follow.
+    pub(super) async fn read_ahead(&self, mut keys: Vec<Bytes>, readers: &Readers) {
+        keys.retain(|key| !self.is_cached(key));
+        let read = |keys: Vec<Bytes>| {
+            let space = self.clone();
+            readers.run(move || keys.iter().for_each(|key| drop(space.get(key))))
+        };
+        stream::iter(keys).chunks(READ_AHEAD_GROUP).for_each_concurrent(READ_AHEAD_IN_FLIGHT, read).await;
     }
 
     /// Returns the size of a key's value, or 0 if there is none. Like [`Space::get_in_task`], it lets other tasks continue.
@@ -310,5 +333,14 @@ mod tests {
         let began = Instant::now();
         (0..READS).for_each(|key| assert_eq!(space.get_in_task(&[key]).unwrap(), None));
         assert!(began.elapsed() < EACH * u32::from(READS) / 2, "it took {:?}", began.elapsed());
+    }
+
+    #[tokio::test]
+    async fn keys_that_were_read_ahead_are_cached() {
+        let space = Space::new(cached(Slow(Duration::from_millis(1)), 1 << 20), SpaceId(1));
+        let keys: Vec<Bytes> = (0..READS).map(|key| vec![key].into()).collect();
+        assert!(!keys.iter().any(|key| space.is_cached(key)));
+        space.read_ahead(keys.clone(), &Readers::default()).await;
+        assert!(keys.iter().all(|key| space.is_cached(key)));
     }
 }

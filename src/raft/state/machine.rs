@@ -103,6 +103,12 @@ pub trait Machine: Send + Sync + 'static {
     /// order and in full.
     fn resumed(&mut self, _applied: u64) {}
 
+    /// Returns keys of the space that [`Machine::apply`] will probably read for this command, and whose values are small. If the
+    /// disk is slow, they are read ahead, and together.
+    fn keys_to_read(&self, _command: &[u8]) -> Vec<Bytes> {
+        Vec::new()
+    }
+
     /// Applies the committed command at `index` and returns the reply.
     fn apply(&mut self, index: u64, command: Bytes, batch: &mut ApplyBatch<'_>) -> Result<Bytes, ApplyError>;
 

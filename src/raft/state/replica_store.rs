@@ -38,6 +38,7 @@ pub(super) use layout::{damage_key, membership_key};
 
 use super::gc;
 use super::keyspace::{Space, SpaceId, prefix};
+use super::readers::Readers;
 use crate::codec::Malformed;
 use crate::raft::codec::{decode_stored_membership, encode_stored_membership, put_log_id};
 use crate::raft::requests::RequestMemory;
@@ -106,6 +107,7 @@ pub struct Store {
     /// A lock that is held while a replica applies a batch that is much larger than its commands.
     pub(super) amplified_batches: Mutex<()>,
     request_memory: Arc<RequestMemory>,
+    pub readers: Readers,
 }
 
 #[derive(Debug)]
@@ -173,6 +175,7 @@ impl Store {
             inner: Mutex::new(inner),
             checkpointing: Mutex::new(()),
             replacing: Mutex::new(()),
+            readers: Readers::default(),
             amplified_batches: Mutex::new(()),
             request_memory: RequestMemory::new(REQUEST_BYTES),
         })

@@ -53,6 +53,9 @@ const AMPLIFIED_BYTES_MIN: usize = 512 * 1024;
 /// 1.22 times as many puts (measured with a limit of 256 KiB).
 const INLINE_BYTES_MAX: usize = 64 * 1024;
 
+/// Maximum number of records that are read ahead for a batch. More of them could leave the cache before they are needed.
+const READ_AHEAD_KEYS_MAX: usize = 1024;
+
 /// Size of the chunks in which an installed snapshot is written.
 const INSTALL_BYTES: usize = 512 * 1024;
 
@@ -448,6 +451,15 @@ impl StateMachine {
         };
         let last = log_id(&last.log_id);
         self.committed.advance(last);
+        if !self.store.engine().reads_are_fast() {
+            let commands = waiting.iter().filter_map(|(entry, _)| match &entry.payload {
+                EntryPayload::Normal(command) => Some(&command.bytes),
+                EntryPayload::Blank | EntryPayload::Membership(_) => None,
+            });
+            let keys = commands.flat_map(|command| self.machine.keys_to_read(command));
+            let keys = keys.take(READ_AHEAD_KEYS_MAX).collect();
+            self.space.read_ahead(keys, &self.store.readers).await;
+        }
         self.log.durability().wait_durable(last.index).await?;
         let (entries, responders): (Vec<Entry>, Vec<_>) = std::mem::take(waiting).into_iter().unzip();
         let is_short = entries.iter().map(payload_bytes).sum::<usize>() <= INLINE_BYTES_MAX;

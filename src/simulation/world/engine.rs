@@ -25,6 +25,8 @@ struct State {
 #[derive(Debug, Clone)]
 pub struct SimEngine {
     recovers_prefix: bool,
+    /// Makes the node read on other threads, and ahead of its applies.
+    has_slow_reads: bool,
     state: Arc<Mutex<State>>,
 }
 
@@ -38,8 +40,8 @@ fn apply(map: &mut Map, writes: &[Write]) {
 }
 
 impl SimEngine {
-    pub fn new(recovers_prefix: bool) -> SimEngine {
-        SimEngine { recovers_prefix, state: Arc::default() }
+    pub fn new(recovers_prefix: bool, has_slow_reads: bool) -> SimEngine {
+        SimEngine { recovers_prefix, has_slow_reads, state: Arc::default() }
     }
 
     /// Returns an engine with the data that survives a crash.
@@ -56,7 +58,7 @@ impl SimEngine {
         }
         let now = Arc::new(map);
         let state = State { checkpoint: now.clone(), now, batches: Vec::new() };
-        SimEngine { recovers_prefix: self.recovers_prefix, state: Arc::new(Mutex::new(state)) }
+        SimEngine { state: Arc::new(Mutex::new(state)), ..*self }
     }
 
     fn map(&self) -> Arc<Map> {
@@ -75,6 +77,10 @@ impl Engine for SimEngine {
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
         Ok(self.state.lock().now.get(key).cloned())
+    }
+
+    fn reads_are_fast(&self) -> bool {
+        !self.has_slow_reads
     }
 
     fn write(&self, writes: &[Write]) -> Result<()> {

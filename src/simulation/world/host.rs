@@ -127,7 +127,8 @@ pub struct Host {
 
 impl Host {
     pub fn new(id: NodeId, recovers_prefix: bool) -> Host {
-        let stopped = StoppedNode { image: Image::default(), engine: SimEngine::new(recovers_prefix) };
+        let engine = SimEngine::new(recovers_prefix, id.0 % 3 == 2);
+        let stopped = StoppedNode { image: Image::default(), engine };
         Host {
             id,
             stopped: Some(stopped),
