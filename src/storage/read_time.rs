@@ -1,4 +1,4 @@
-//! Estimates whether the next read from an engine will wait for the disk, from how long recent ones have waited.
+//! Predicts whether the next read from an engine will wait for the disk: after one has waited, others probably will.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -7,41 +7,52 @@ use nix::sys::resource::{UsageWho, getrusage};
 // A simulation pauses this clock, so that a busy machine can't make its reads slow.
 use tokio::time::Instant;
 
-/// Handing a read to another thread costs about this much. A read from a fast SSD takes twice as long.
-const MEAN_WAIT_MAX: Duration = Duration::from_micros(30);
+/// Handing a read to another thread costs about this much, so a shorter wait does not matter.
+const WAIT_MIN: Duration = Duration::from_micros(30);
 
-/// Each read moves the mean by this part of the difference. So one wait of a millisecond makes the disk count as slow, and the
-/// longer it was, the more fast reads have to follow.
-const WEIGHT: u64 = 32;
+/// After a wait, the disk counts as slow for this many times as long. So tasks spend less than a tenth of their time on waits,
+/// whether these are many and short, or few and long.
+const SLOW_PERIOD_FACTOR: u32 = 10;
 
-/// A moving average of how long a read waits.
-#[derive(Debug, Default)]
+/// A wait can take any time, for example if the process is stopped.
+const SLOW_PERIOD_MAX: Duration = Duration::from_secs(10);
+
+#[derive(Debug)]
 pub(super) struct ReadTime {
-    mean_nanos: AtomicU64,
+    opened: Instant,
+    /// In microseconds after `opened`.
+    slow_until: AtomicU64,
 }
 
 impl ReadTime {
+    pub fn new() -> ReadTime {
+        ReadTime { opened: Instant::now(), slow_until: AtomicU64::new(0) }
+    }
+
     /// Runs a read, and counts its time if its thread has slept. On a busy machine, a read also takes long if other threads get
     /// the core, and more threads would only make that worse.
     pub fn measure<T>(&self, read: impl FnOnce() -> T) -> T {
         let (started, sleeps_before) = (Instant::now(), sleeps());
         let result = read();
         let took = started.elapsed();
-        let has_waited = took > MEAN_WAIT_MAX && (sleeps_before.is_none() || sleeps() != sleeps_before);
-        self.record(if has_waited { took } else { Duration::ZERO });
+        if took > WAIT_MIN && (sleeps_before.is_none() || sleeps() != sleeps_before) {
+            self.record_wait(took);
+        }
         result
     }
 
-    /// Of two concurrent calls, one may be lost. That does not matter for an estimate.
-    fn record(&self, waited: Duration) {
-        let nanos = u64::try_from(waited.as_nanos()).unwrap_or(u64::MAX);
-        let mean = self.mean_nanos.load(Relaxed);
-        self.mean_nanos.store(mean - mean / WEIGHT + nanos / WEIGHT, Relaxed);
+    fn record_wait(&self, took: Duration) {
+        let period = took.saturating_mul(SLOW_PERIOD_FACTOR).min(SLOW_PERIOD_MAX);
+        self.slow_until.fetch_max(micros(self.opened.elapsed() + period), Relaxed);
     }
 
     pub fn is_fast(&self) -> bool {
-        Duration::from_nanos(self.mean_nanos.load(Relaxed)) <= MEAN_WAIT_MAX
+        self.slow_until.load(Relaxed) <= micros(self.opened.elapsed())
     }
+}
+
+fn micros(time: Duration) -> u64 {
+    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
 /// Returns how often this thread has given up its core. Some sandboxes don't count that, and always report 0.
@@ -54,50 +65,35 @@ fn sleeps() -> Option<u64> {
 mod tests {
     use super::*;
 
-    const FROM_MEMORY: Duration = Duration::ZERO;
-    const FROM_SSD: Duration = Duration::from_micros(100);
-
-    /// Returns how many reads it takes until the estimate changes, if it does.
-    fn reads_until_change(time: &ReadTime, reads: &[Duration]) -> Option<usize> {
-        let was_fast = time.is_fast();
-        let mut reads = reads.iter().cycle().take(1000);
-        let position = reads.position(|took| {
-            time.record(*took);
-            time.is_fast() != was_fast
-        });
-        position.map(|position| position + 1)
-    }
-
-    #[test]
-    fn the_disk_is_slow_while_many_reads_wait_for_it() {
-        let time = ReadTime::default();
-        assert_eq!(reads_until_change(&time, &[FROM_MEMORY, FROM_MEMORY, FROM_MEMORY, FROM_SSD]), None);
-        assert!(reads_until_change(&time, &[FROM_SSD]).is_some_and(|reads| reads < 10));
-        assert_eq!(reads_until_change(&time, &[FROM_SSD, FROM_MEMORY]), None);
-        assert!(reads_until_change(&time, &[FROM_MEMORY]).is_some_and(|reads| reads < 30));
-    }
-
-    #[test]
-    fn one_long_wait_is_enough() {
-        let time = ReadTime::default();
-        assert_eq!(reads_until_change(&time, &[Duration::from_millis(10)]), Some(1));
-        assert!(reads_until_change(&time, &[FROM_MEMORY]).is_some_and(|reads| (50..100).contains(&reads)));
+    #[tokio::test(start_paused = true)]
+    async fn the_slow_period_depends_on_the_wait_and_not_on_later_reads() {
+        for (wait_ms, period_ms) in [(1, 10), (200, 2000), (3_600_000, 10_000)] {
+            let time = ReadTime::new();
+            assert!(time.is_fast());
+            time.record_wait(Duration::from_millis(wait_ms));
+            time.record_wait(WAIT_MIN);
+            (0..1000).for_each(|_| time.measure(|| ()));
+            tokio::time::advance(Duration::from_millis(period_ms - 1)).await;
+            assert!(!time.is_fast(), "{wait_ms}");
+            tokio::time::advance(Duration::from_millis(1)).await;
+            assert!(time.is_fast(), "{wait_ms}");
+        }
     }
 
     #[test]
     fn only_a_read_that_sleeps_has_waited() {
-        const LONG: Duration = Duration::from_millis(2);
-        let is_fast_after = |read: fn()| {
-            let time = ReadTime::default();
+        const LONG: Duration = Duration::from_millis(1);
+        let has_waited = |read: fn()| {
+            let time = ReadTime::new();
             time.measure(read);
-            time.is_fast()
+            time.slow_until.into_inner() > 0
         };
         let spin = || {
             let started = Instant::now();
             while started.elapsed() < LONG {}
         };
-        assert!(!is_fast_after(|| std::thread::sleep(LONG)));
+        assert!(has_waited(|| std::thread::sleep(LONG)));
         // A page fault can make any code sleep.
-        assert!(sleeps().is_none() || (0..20).any(|_| is_fast_after(spin)));
+        assert!(sleeps().is_none() || !(0..20).all(|_| has_waited(spin)));
     }
 }

@@ -75,7 +75,7 @@ impl<E: Engine> CachedEngine<E> {
             records: Cache::with_weighter(records_max, cache_bytes, Weight),
             hasher: RandomState::new(),
             shards: std::iter::repeat_with(Shard::default).take(SHARDS).collect(),
-            read_time: ReadTime::default(),
+            read_time: ReadTime::new(),
         }
     }
 
