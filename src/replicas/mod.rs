@@ -161,6 +161,8 @@ pub struct Replicas {
     pub(crate) disk: Disk,
     open: RwLock<BTreeMap<PartitionId, Replica>>,
     pub work: Arc<WorkBudget>,
+    /// For gets from a slow disk.
+    readers: raft::Readers,
     /// Set if a transaction had to step over the tombstones that only a checkpoint removes.
     wants_checkpoint: AtomicBool,
     pub(crate) copy_rate: CopyRate,
@@ -180,6 +182,7 @@ impl Replicas {
             view,
             supervisor,
             work: WorkBudget::new(memory.work_bytes),
+            readers: raft::Readers::default(),
             wants_checkpoint: AtomicBool::new(false),
             feed_memory: kv::feed::FeedMemory::new(memory.feed_bytes),
             memory,

@@ -349,8 +349,7 @@ impl Replicas {
         let permit = self.work.start(Kind::Get, costs::THREAD, deadline).await?;
         let (replica, space, key) = (replica.clone(), space.clone(), key.clone());
         // The permit limits the length of the queue, so it stays there if the caller gives up.
-        let (found, _permit) =
-            self.store.readers.run(move || (read_small(&replica, &space, &key), permit)).await;
+        let (found, _permit) = self.readers.run(move || (read_small(&replica, &space, &key), permit)).await;
         Ok(found)
     }
 

@@ -15,7 +15,7 @@ pub(super) use crate::storage::space::DATA;
 use crate::storage::space::{FOUR_BYTE_MARKER, TWO_BYTE_MARKER};
 use crate::storage::{self, Batch, Engine, Entry, KeyRange, Order, Pair, View};
 
-/// The reads of clients wait in the same queue, so a replica keeps only a few there.
+/// All replicas of a node share one queue, so each keeps only a few groups of keys there.
 const READ_AHEAD_IN_FLIGHT: usize = 8;
 
 /// A thread reads this many keys in a row. With a fast disk, waking one for each key would cost more than it saves.

@@ -107,7 +107,8 @@ pub struct Store {
     /// A lock that is held while a replica applies a batch that is much larger than its commands.
     pub(super) amplified_batches: Mutex<()>,
     request_memory: Arc<RequestMemory>,
-    pub readers: Readers,
+    /// For reading ahead. Gets have other threads, so that they can't delay an apply.
+    pub(super) readers: Readers,
 }
 
 #[derive(Debug)]
