@@ -39,13 +39,15 @@ impl Router {
     /// `limits::SCAN_MESSAGE_BYTES`, whichever comes first.
     pub async fn scan(&self, query: ScanQuery, deadline: Deadline) -> Result<ScanPage> {
         let _call = self.enter()?;
-        let _turn = self.scan_turns.start(Kind::Scan, 1, deadline).await?;
         let retry_until = match query.consistency {
             Consistency::Linearizable => deadline,
             Consistency::Stale => deadline.min(Instant::now() + STALE_RETRY_TIME),
         };
-        let mut previous = None;
+        let mut previous: Option<Error> = None;
         loop {
+            // Other scans get the turn while this one waits for a leader.
+            let turn = self.scan_turns.start(Kind::Scan, 1, deadline).await;
+            let turn = turn.map_err(|error| previous.clone().unwrap_or(error))?;
             let cluster = self.view.require_cluster()?;
             let mut generations = cluster.state.generations();
             generations.retain(|partition, _| !query.skip.contains(partition));
@@ -56,6 +58,7 @@ impl Router {
                         // A restore takes long, and the client should learn why it waits.
                         && !cluster.state.backups.is_closed() =>
                 {
+                    drop(turn);
                     previous = Some(error);
                     tokio::time::sleep(PAUSE).await;
                 }

@@ -31,6 +31,12 @@ use crate::types::PartitionId;
 /// Number of pages that a scan reads ahead, so that the next page is read while the current one is sent to the client.
 const SCAN_PAGES_AHEAD: usize = 1;
 
+/// The memory of a scan that waits for its turn, with its task and its response stream. It also limits how long the line gets.
+const SCAN_BYTES: usize = 40 * 1024;
+
+/// The memory for each partition that a scan skips, in its own set and in that of the query.
+const SKIPPED_BYTES: usize = 24;
+
 impl Request for v1::ScanRequest {
     type Response = ScanStream;
 
@@ -45,6 +51,7 @@ impl Request for v1::ScanRequest {
     async fn run(self, node: &Arc<impl Backend>, origin: &Origin, deadline: Deadline) -> Routed<ScanStream> {
         let start = || {
             let range = range(&self, &origin.caller)?;
+            let bytes = SCAN_BYTES + self.skip_partitions.len() * SKIPPED_BYTES;
             let scan = Scan {
                 consistency: consistency(self.consistency)?,
                 keys_only: self.keys_only,
@@ -58,6 +65,7 @@ impl Request for v1::ScanRequest {
                     timeout => Duration::from_millis(timeout.into()),
                 },
                 share: origin.share.clone(),
+                _grant: origin.share.reserve(Resource::Requests, bytes)?,
             };
             let (pages, stream) = mpsc::channel(SCAN_PAGES_AHEAD);
             // The task ends at the end of the range, at the deadline, or when the stream is dropped.
@@ -109,6 +117,7 @@ struct Scan {
     /// How long the node may take to read a page.
     page_timeout: Duration,
     share: Arc<Share>,
+    _grant: Grant,
 }
 
 /// A page that is waiting to be sent to the client.

@@ -208,3 +208,26 @@ async fn the_responses_of_a_slow_reader_are_not_aborted() {
     server.eventually(&HELD, 0.0).await;
     assert_eq!(server.sample(&ABORTED), 0.0);
 }
+
+/// A scan may have to wait for its turn, and needs much more memory than its request meanwhile.
+#[tokio::test]
+async fn open_scans_count_towards_the_memory_for_requests() {
+    let server = Server::start(Options { request_bytes_max: 8 * MIB, ..Options::default() }).await;
+    let mut kv = server.kv().await;
+    for index in 0..10 {
+        kv.put(put(format!("key{index}"), vec![1; MIB / 4])).await.unwrap();
+    }
+    let mut idle = with_window(&server, 0).await;
+    let request = v1::ScanRequest { skip_partitions: (1000..4000).collect(), ..Default::default() };
+    let mut open = Vec::new();
+    let refusal = loop {
+        match idle.scan(request.clone()).await {
+            Ok(scan) => open.push(scan),
+            Err(status) => break status,
+        }
+        assert!(open.len() < 20, "a connection may use a fifth of the memory");
+    };
+    assert_status(&refusal, Code::ResourceExhausted, "OVERLOADED", "no");
+    assert!(refusal.message().contains("in-flight requests"), "{refusal}");
+    kv.get(get("key0")).await.unwrap();
+}

@@ -151,6 +151,14 @@ def large_scans(attacker):
     attacker.repeat(lambda: attacker.open(b"/rushkv.v1.Kv/Scan") + attacker.data(field(1, b"public/")), 2)
 
 
+def waiting_scans(attacker):
+    # The list of partitions to skip takes much more memory than it has bytes.
+    scan = field(1, b"public/") + field(9, b"".join(map(varint, range(1, 4096))))
+    attacker.is_over.wait(2)
+    attacker.socket.sendall(b"".join(attacker.open(b"/rushkv.v1.Kv/Scan") + attacker.data(scan) for _ in range(60)))
+    attacker.is_over.wait(4)
+
+
 def tiny_frames(attacker):
     attacker.socket.sendall(attacker.open(b"/rushkv.v1.Kv/Get") + frame(DATA, 0, 1, b"\0\0\1\0\0") + frame(DATA, 0, 1, b"x") * 8000)
     attacker.is_over.wait(5)
@@ -195,6 +203,7 @@ ATTACKS = [
     (empty_operations, "guest"), (tiny_keys, "guest"), (idle_watches, "guest"), (idle_watches, "anonymous"),
     (unread_values, "guest"), (unread_pipelines, "guest"), (large_batches, "guest"), (large_scans, "guest"),
     (tiny_frames, "anonymous"), (trailers, "guest"), (unread_large_values, "guest"), (touches, "guest"),
+    (waiting_scans, "guest"),
 ]
 
 
