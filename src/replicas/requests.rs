@@ -347,7 +347,9 @@ impl Replicas {
         deadline: Deadline,
     ) -> Result<Option<Found>> {
         let permit = self.work.start(Kind::Get, costs::THREAD, deadline).await?;
-        let (replica, space, key) = (replica.clone(), space.clone(), key.clone());
+        let replica = replica.clone();
+        let space = space.clone();
+        let key = key.clone();
         // The permit limits the length of the queue, so it stays there if the caller gives up.
         let (found, _permit) = self.readers.run(move || (read_small(&replica, &space, &key), permit)).await;
         Ok(found)

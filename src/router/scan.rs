@@ -34,6 +34,14 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// be created. If the nodes that hold the replicas are down, the caller finds out before its own timeout.
 const STALE_RETRY_TIME: Duration = Duration::from_secs(1);
 
+/// The partitions of a scan that one node probably leads.
+struct Part {
+    leader: Target,
+    partitions: Generations,
+    /// How many records the node is asked for at first.
+    share: usize,
+}
+
 impl Router {
     /// Returns one page of a scan: up to `query.limit` records, `limits::SCAN_MESSAGE_RECORDS` records or about
     /// `limits::SCAN_MESSAGE_BYTES`, whichever comes first.
@@ -88,48 +96,50 @@ impl Router {
         query: &ScanQuery,
         deadline: Deadline,
     ) -> Result<Vec<ScanPage>> {
-        let total = partitions.len();
-        let mut parts: BTreeMap<Target, Generations> = BTreeMap::new();
-        for (partition, generation) in partitions {
-            let leader = self.leader_target(partition.group())?;
-            parts.entry(leader).or_default().insert(partition, generation);
+        let parts = self.group_by_leader(partitions, query)?;
+        let reads = parts.iter().map(|part| self.scan_leader(part, part.share, query, deadline));
+        let mut pages = join_all(reads).await.into_iter().collect::<Result<Vec<ScanPage>>>()?;
+
+        let too_short: Vec<usize> = (0..parts.len())
+            .filter(|&index| is_too_short(&pages[index], parts[index].share, &pages, query))
+            .collect();
+        let reads =
+            too_short.iter().map(|&index| self.scan_leader(&parts[index], query.limit, query, deadline));
+        for (&index, page) in too_short.iter().zip(join_all(reads).await) {
+            pages[index] = page?;
         }
-        let share = |partitions: &Generations| share_of_limit(query, partitions.len() as f64 / total as f64);
-
-        let first = parts.iter().map(|(target, partitions)| async move {
-            let query = ScanQuery { limit: share(partitions), ..query.clone() };
-            self.scan_leader(*target, partitions, &query, deadline).await
-        });
-        let pages = join_all(first).await.into_iter().collect::<Result<Vec<ScanPage>>>()?;
-
-        let shares = parts.values().map(share);
-        let are_short: Vec<bool> =
-            pages.iter().zip(shares).map(|(page, share)| is_too_short(page, share, &pages, query)).collect();
-        let second = parts.iter().zip(pages).zip(are_short).map(
-            |(((target, partitions), page), is_short)| async move {
-                match is_short {
-                    true => self.scan_leader(*target, partitions, query, deadline).await,
-                    false => Ok(page),
-                }
-            },
-        );
-        join_all(second).await.into_iter().collect()
+        Ok(pages)
     }
 
-    /// Reads a page from a node that probably leads these partitions.
+    fn group_by_leader(&self, partitions: Generations, query: &ScanQuery) -> Result<Vec<Part>> {
+        let total = partitions.len();
+        let mut by_leader: BTreeMap<Target, Generations> = BTreeMap::new();
+        for (partition, generation) in partitions {
+            let leader = self.leader_target(partition.group())?;
+            by_leader.entry(leader).or_default().insert(partition, generation);
+        }
+        let parts = by_leader.into_iter().map(|(leader, partitions)| {
+            let share = share_of_limit(query, partitions.len() as f64 / total as f64);
+            Part { leader, partitions, share }
+        });
+        Ok(parts.collect())
+    }
+
+    /// Reads up to `limit` records of a part.
     async fn scan_leader(
         &self,
-        target: Target,
-        partitions: &Generations,
+        part: &Part,
+        limit: usize,
         query: &ScanQuery,
         deadline: Deadline,
     ) -> Result<ScanPage> {
-        let page = self.scan_at(target, partitions, query, deadline).await;
+        let query = ScanQuery { limit, ..query.clone() };
+        let page = self.scan_at(part.leader, &part.partitions, &query, deadline).await;
         if let Err(error) = &page
             && is_worth_repeating(error)
         {
-            for partition in failed_partitions(partitions, error) {
-                self.update_leader_hint(partition.group(), Some(target), error);
+            for partition in failed_partitions(&part.partitions, error) {
+                self.update_leader_hint(partition.group(), Some(part.leader), error);
             }
         }
         page

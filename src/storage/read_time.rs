@@ -32,7 +32,8 @@ impl ReadTime {
     /// Runs a read, and counts its time if its thread has slept. On a busy machine, a read also takes long if other threads get
     /// the core, and more threads would only make that worse.
     pub fn measure<T>(&self, read: impl FnOnce() -> T) -> T {
-        let (started, sleeps_before) = (Instant::now(), sleeps());
+        let started = Instant::now();
+        let sleeps_before = sleeps();
         let result = read();
         let took = started.elapsed();
         if took > WAIT_MIN && (sleeps_before.is_none() || sleeps() != sleeps_before) {
