@@ -230,4 +230,12 @@ async fn open_scans_count_towards_the_memory_for_requests() {
     assert_status(&refusal, Code::ResourceExhausted, "OVERLOADED", "no");
     assert!(refusal.message().contains("in-flight requests"), "{refusal}");
     kv.get(get("key0")).await.unwrap();
+
+    // A scan that its client has dropped frees its memory.
+    open.clear();
+    let deadline = Instant::now() + Duration::from_secs(10);
+    while let Err(status) = idle.scan(request.clone()).await {
+        assert!(Instant::now() < deadline, "{status}");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
 }
