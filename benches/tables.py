@@ -94,7 +94,7 @@ def show(comparison, samples):
 
 
 def draw_scaling(comparison, samples):
-    """Draws docs/scaling.svg: a bar chart for each of the two rows, side by side, with a bar for each column."""
+    """Draws docs/reference/scaling.svg: a bar chart for each of the two rows, side by side, with a bar for each column."""
     rows, columns = rows_and_columns(comparison)
     chart_lefts = (160, 440)
     bar_width_max = 215
@@ -117,4 +117,4 @@ def draw_scaling(comparison, samples):
             shapes.append(f'<text x="{left + width + 6}" y="{top + 15}">{thousands(rates[column])}</text>')
     for column, top in tops.items():
         shapes.append(f'<text x="{chart_lefts[0] - 10}" y="{top + 15}" text-anchor="end">{column}</text>')
-    (REPO / "docs/scaling.svg").write_text("\n".join([*shapes, "</svg>\n"]), encoding="utf-8")
+    (REPO / "docs/reference/scaling.svg").write_text("\n".join([*shapes, "</svg>\n"]), encoding="utf-8")

@@ -1,4 +1,4 @@
-"""Copies the strings of a Redis database to RushKV, with their times to live. docs/coming-from-redis.md shows how to run it.
+"""Copies the strings of a Redis database to RushKV, with their times to live. docs/guides/coming-from-redis.md shows how to run it.
 
 The exit code is 0 if all keys were copied, and 3 if some were left out.
 """

@@ -20,7 +20,7 @@ function token({ id, expires_at_unix_ms: at }) {
 export function users() {
   const about = session.identity.user
     ? "To change users, run rushkvctl user."
-    : "This node needs no token, so everyone who can connect has all rights. See docs/security.md.";
+    : "This node needs no token, so everyone who can connect has all rights. See docs/operations/security.md.";
   const rule = (base64) => h("p", h("code", show(atob(base64))));
   const row = ({ name, rules, tokens }) => [name, h("strong", name), rules.map(rule), tokens.length ? tokens.map(token) : "none"];
   return page("Users", about, "Users/ListUsers", ({ users }) =>

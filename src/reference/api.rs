@@ -23,7 +23,7 @@ and values are bytes, which JSON tools such as `grpcurl` expect in Base64:
 grpcurl -plaintext -d '{\"key\": \"dXNlcjox\"}' localhost:8080 rushkv.v1.Kv/Get
 ```
 
-On a [secured cluster](../security.md#connect-applications), use `-cacert ca.pem -H 'authorization: Bearer TOKEN'` instead of
+On a [secured cluster](../operations/security.md#connect-applications), use `-cacert ca.pem -H 'authorization: Bearer TOKEN'` instead of
 `-plaintext`.
 
 Nodes also serve [reflection](https://grpc.io/docs/guides/reflection/) and the

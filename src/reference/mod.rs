@@ -98,7 +98,7 @@ fn errors() -> String {
     let mut out = format!(
         "{GENERATED}# Errors\n\n\
          Every failed gRPC call has a status code and a `google.rpc.ErrorInfo` with the domain `{}` and one of the \
-         reasons below. The [HTTP API](../http.md#errors-and-retries) returns them as JSON. Reasons are stable; messages are not.\n\n\
+         reasons below. The [HTTP API](../guides/http.md#errors-and-retries) returns them as JSON. Reasons are stable; messages are not.\n\n\
          The column *happened* applies to writes, and is also in the metadata `happened` of the `ErrorInfo`. After `no`, \
          the write did not happen and will not happen later, so it is safe to retry if the cause is temporary. After \
          `unknown`, it may have happened or may still happen: read the key before you retry. An error without \
@@ -129,7 +129,7 @@ fn errors() -> String {
          | `size`, `limit` | `TOO_LARGE` | Actual size and its limit, in the unit that the message names. |\n\
          | `index` | `INVALID_ARGUMENT`, `TOO_LARGE` | Position of the invalid operation or key in the batch, starting \
          at 0. |\n\n\
-         The six calls of the [Go version](../migrate-from-go.md) report failures in the response instead: `success` is \
+         The six calls of the [Go version](../guides/migrate-from-go.md) report failures in the response instead: `success` is \
          false, and `error` contains the message.\n",
     );
     out
@@ -156,7 +156,7 @@ fn sentence(clause: &str) -> String {
 const SERVER: &str = "`rushkv` runs one node. [Configuration](configuration.md) describes its settings.";
 
 const CLI: &str =
-    "`rushkv-cli` reads and writes data. [Scripting](../scripting.md) describes exit codes and JSON output.";
+    "`rushkv-cli` reads and writes data. [Scripting](../guides/scripting.md) describes exit codes and JSON output.";
 
 const CTL: &str = "`rushkvctl` shows the state of a cluster and changes it.";
 

@@ -9,7 +9,7 @@ use crate::api::http::{ROUTES, SINGLE_KEY_METHODS, rpc_methods};
 use crate::error::TABLE;
 use crate::limits::SCAN_MESSAGE_RECORDS;
 
-const ABOUT: &str = "Reads and writes keys on any node; docs/http.md has examples. In JSON, keys and values are text, or else \
+const ABOUT: &str = "Reads and writes keys on any node; docs/guides/http.md has examples. In JSON, keys and values are text, or else \
     Base64 in a field whose name ends with _base64. The administrative calls under /v1/rpc/ use protobuf's JSON mapping instead. \
     Responses may get more fields. A secured cluster needs https and a token.";
 

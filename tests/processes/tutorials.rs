@@ -35,20 +35,20 @@ fn follow(page: &str) {
 
 #[test]
 fn sessions_expire() {
-    follow(include_str!("../../docs/sessions.md"));
+    follow(include_str!("../../docs/guides/sessions.md"));
 }
 
 #[test]
 fn a_resource_rejects_outdated_fencing_tokens() {
-    follow(include_str!("../../docs/locks.md"));
+    follow(include_str!("../../docs/guides/locks.md"));
 }
 
 #[test]
 fn a_job_goes_to_one_worker() {
-    follow(include_str!("../../docs/transactions.md"));
+    follow(include_str!("../../docs/guides/transactions.md"));
 }
 
 #[test]
 fn a_service_follows_its_configuration() {
-    follow(include_str!("../../docs/watch.md"));
+    follow(include_str!("../../docs/guides/watch.md"));
 }

@@ -27,7 +27,7 @@ def test_from_etcd(proxied, tmp_path):
     urls = [f"--{kind}-client-urls={client}" for kind in ("listen", "advertise")]
     urls += [f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}", f"--initial-cluster=default={peer}"]
     env = {"ETCDCTL_ENDPOINTS": client, "RUSHKV_URL": proxied.url, "PATH": f"{binary('rushkv-cli').parent}:{os.environ['PATH']}"}
-    page = (REPO / "docs/coming-from-etcd.md").read_text(encoding="utf-8")
+    page = (REPO / "docs/guides/coming-from-etcd.md").read_text(encoding="utf-8")
     first, second = (["bash", "-ec", commands] for commands in re.findall(r"```bash\n(.*?)```", page, re.S))
     kv = rushkv.connect(proxied.url, timeout=WAIT_MAX)
     with server("etcd", *urls, cwd=tmp_path):

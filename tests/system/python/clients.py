@@ -167,8 +167,8 @@ def main():
             left = node.cli("scan", "--keys-only", "-o", "plain").stdout
             if left.strip():
                 raise Failed(left)
-        with check("the commands of docs/http.md print what the page shows"):
-            page = (REPO / "docs/http.md").read_text(encoding="utf-8").replace("localhost:8080", node.address)
+        with check("the commands of docs/guides/http.md print what the page shows"):
+            page = (REPO / "docs/guides/http.md").read_text(encoding="utf-8").replace("localhost:8080", node.address)
             for commands, shown in re.findall(r"```bash\n(.*?)```\n(?:```text\n(.*?)\n```)?", page, re.S):
                 output = run(["bash", "-euc", commands], env={"no_proxy": "*"}).stdout
                 assert output.rstrip().endswith(shown) and '"happened"' not in output, output

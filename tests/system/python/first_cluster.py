@@ -16,7 +16,7 @@ import sys
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parent))
 from harness import REPO, Failed, Machine, Switch, check, finish, note, packages, root_copy
 
-PAGES = [REPO / "docs/operations" / name for name in ("first-cluster.md", "leader.md", "replace-node.md")]
+PAGES = [REPO / "docs" / name for name in ("tutorial/first-cluster.md", "operations/leader.md", "operations/replace-node.md")]
 MACHINES = {"kv1": "10.0.0.1", "kv2": "10.0.0.2", "kv3": "10.0.0.3", "kv4": "10.0.0.4"}
 BLOCK_SECONDS = 120
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Takes a running cluster from plaintext to TLS in the steps that docs/security.md describes. All three nodes can be
+"""Takes a running cluster from plaintext to TLS in the steps that docs/operations/security.md describes. All three nodes can be
 reached by other hosts. No call may fail in the meantime.
 """
 

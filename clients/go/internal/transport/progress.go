@@ -13,7 +13,7 @@ const (
 )
 
 // progress decides whether a write may be sent again, and what to report otherwise. It follows the table of request ids
-// in docs/client-protocol.md.
+// in docs/reference/client-protocol.md.
 type progress struct {
 	// The cluster and the known revision of the last attempt.
 	cluster  *cluster
