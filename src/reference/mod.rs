@@ -155,8 +155,7 @@ fn sentence(clause: &str) -> String {
 
 const SERVER: &str = "`rushkv` runs one node. [Configuration](configuration.md) describes its settings.";
 
-const CLI: &str =
-    "`rushkv-cli` reads and writes data. [Scripting](../guides/scripting.md) describes exit codes and JSON output.";
+const CLI: &str = "`rushkv-cli` reads and writes data. [Scripting](../guides/scripting.md) describes exit codes and JSON output.";
 
 const CTL: &str = "`rushkvctl` shows the state of a cluster and changes it.";
 

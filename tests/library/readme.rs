@@ -127,7 +127,10 @@ fn both_readmes_have_the_same_structure() {
 #[test]
 fn the_page_of_benchmarks_is_short() {
     let words = include_str!("../../docs/reference/benchmarks.md").split_whitespace().count();
-    assert!(words <= 1500, "docs/reference/benchmarks.md has {words} words; move details into docs/internals/");
+    assert!(
+        words <= 1500,
+        "docs/reference/benchmarks.md has {words} words; move details into docs/internals/"
+    );
 }
 
 #[test]

@@ -238,6 +238,17 @@ async fn a_restore_can_be_replaced_by_a_salvage() {
 }
 
 #[test]
+fn no_backup_is_written_below_an_empty_mount_point() {
+    let dir = tempfile::tempdir().unwrap();
+    let (target, site) = (&path(&dir, "target"), Site::start());
+    site.json(&["backup", "create", target]);
+    fs::remove_dir_all(target).unwrap();
+    site.fails(&["backup", "create", target], 4, "mount it again");
+    assert!(!Path::new(target).exists());
+    site.json(&["backup", "create", target, "--start-over"]);
+}
+
+#[test]
 fn a_cluster_without_room_or_with_keys_is_refused_before_it_is_closed() {
     let dir = tempfile::tempdir().unwrap();
     let (target, old) = (&path(&dir, "target"), Site::start());
@@ -299,7 +310,7 @@ mod slow {
         fs::remove_dir_all(target).unwrap();
         site.fails(&run, 4, "mount it again");
         status_is("failing");
-        site.json(&["backup", "create", target]);
+        site.json(&["backup", "create", target, "--start-over"]);
         assert!(site.json(&["status"])["backup_at"].is_string());
     }
 }

@@ -74,6 +74,9 @@ pub struct Create {
     /// Make this the target of this cluster, which was restored or recovered, and lock the old cluster out
     #[arg(long)]
     pub take_over: bool,
+    /// Make a backup although the earlier ones at this URL are gone; check first that the target is mounted
+    #[arg(long)]
+    pub start_over: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, clap::Args)]

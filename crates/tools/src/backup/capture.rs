@@ -98,10 +98,6 @@ impl Capture {
             Err(_) if take_over => identity.take_over(&cluster)?,
             claim => claim?,
         };
-        if identity.claim.is_none() && cluster.targets.iter().any(|known| known.url_hash == target.url_hash())
-        {
-            setup.note(format!("warning: the earlier backups in {target} are gone; if it is not mounted, this one is not there either"));
-        }
         if cluster.at_unix_ms.abs_diff(text::unix_ms()) > CLOCK_TOLERANCE_MS {
             let (theirs, own) = (text::time(cluster.at_unix_ms), text::time(text::unix_ms()));
             setup.note(format!(

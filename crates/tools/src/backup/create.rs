@@ -6,6 +6,7 @@ use tokio::sync::mpsc;
 
 use super::args::Create;
 use super::capture::{Capture, Setup};
+use super::identity::Identity;
 use super::report::Reporter;
 use super::target::Target;
 use super::timeline::Dated;
@@ -18,8 +19,12 @@ pub const NOTES_MAX: usize = 64;
 
 pub async fn create(args: Create, client: Client, printer: &mut Printer) -> Outcome {
     let target = Target::open(&args.source.place)?;
-    let has_secret = !describe(&client).await?.ca_hashes.is_empty();
+    let cluster = describe(&client).await?;
+    let has_secret = !cluster.ca_hashes.is_empty();
     key::require(&target.key, &args.source.place.key, has_secret)?;
+    if !args.start_over {
+        Identity::read(&target, None).await?.check_not_lost(&target, &cluster)?;
+    }
 
     let (notes, unread) = mpsc::channel(NOTES_MAX);
     let setup = Setup {

@@ -103,6 +103,18 @@ impl Identity {
         target.write(TARGET_FILE, claim).await
     }
 
+    /// Fails if there is no target at a URL that the cluster has used. A new one might be below an empty mount point.
+    pub fn check_not_lost(&self, target: &Target, cluster: &Cut) -> Result<()> {
+        let was_used = cluster.targets.iter().any(|known| known.url_hash == target.url_hash());
+        if self.claim.is_none() && was_used {
+            return Err(refused(format!(
+                "{target} is missing or empty, but this cluster has made backups there; mount it again; if they are gone, \
+                 run rushkvctl backup create --start-over"
+            )));
+        }
+        Ok(())
+    }
+
     /// Fails unless this is the target that a command has opened.
     pub fn check_id(&self, opened: TargetId) -> Result<()> {
         let found = match self.id() {
@@ -112,7 +124,7 @@ impl Identity {
         };
         Err(Fault::Damage(format!(
             "{} is no longer the target {opened:08x}, but {found}; mount it again; if it is gone, run rushkvctl backup \
-             create, and restart backup run",
+             create --start-over, and restart backup run",
             self.url
         )))
     }

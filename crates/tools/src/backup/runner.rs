@@ -98,13 +98,8 @@ pub async fn run(args: Run, client: Client, printer: &mut Printer) -> Outcome {
 /// Returns the id of the target. It creates one only at a URL that the cluster has not used.
 async fn open(target: &Target, cluster: &Cut) -> Result<TargetId> {
     let mut identity = Identity::read(target, None).await?;
+    identity.check_not_lost(target, cluster)?;
     if identity.claim.is_none() {
-        if cluster.targets.iter().any(|known| known.url_hash == target.url_hash()) {
-            return Err(refused(format!(
-                "{target} is missing or empty, but this cluster has made backups there; mount it again; if they are gone, \
-                 start again with rushkvctl backup create"
-            )));
-        }
         identity.establish(target, &identity.claim_for(cluster)?).await?;
         sleep(SETTLE_TIME).await;
         identity = Identity::read(target, None).await?;
