@@ -249,6 +249,30 @@ fn no_backup_is_written_below_an_empty_mount_point() {
 }
 
 #[test]
+fn an_older_backup_does_not_silently_replace_one_that_has_lost_its_points() {
+    let dir = tempfile::tempdir().unwrap();
+    let (target, site) = (&path(&dir, "target"), Site::start());
+    ok(site.cli(&["put", "k", "old"]));
+    let older = site.json(&["backup", "create", target]);
+    ok(site.cli(&["put", "k", "new"]));
+    // The names of backups are precise to a second.
+    std::thread::sleep(Duration::from_secs(1));
+    let newer = site.json(&["backup", "create", target]);
+    for file in fs::read_dir(Path::new(target).join(newer["backup"].as_str().unwrap())).unwrap() {
+        let file = file.unwrap().path();
+        if file.extension().is_none_or(|extension| extension != "data") {
+            fs::remove_file(file).unwrap();
+        }
+    }
+
+    let older = older["backup"].as_str().unwrap();
+    site.fails(&["restore", target, "--prefix=k", "--overwrite"], 1, &format!("--backup {older}"));
+    assert_eq!(ok(site.cli(&["get", "k"])), "new");
+    site.json(&["restore", target, "--prefix=k", "--overwrite", "--backup", older]);
+    assert_eq!(ok(site.cli(&["get", "k"])), "old");
+}
+
+#[test]
 fn a_cluster_without_room_or_with_keys_is_refused_before_it_is_closed() {
     let dir = tempfile::tempdir().unwrap();
     let (target, old) = (&path(&dir, "target"), Site::start());

@@ -13,12 +13,12 @@ use std::time::Duration;
 use rushkv_client::Client;
 
 use super::args::Restore;
-use super::catalog::Backup;
+use super::catalog::{Backup, Catalog};
 use super::target::Target;
 use super::timeline::Dated;
 use super::{Result, confirm, inspect, key};
 use crate::terminal::fault::EXIT_SALVAGED;
-use crate::terminal::{Outcome, Printer, text};
+use crate::terminal::{Fault, Outcome, Printer, text};
 pub(super) use replay::Replay;
 
 /// A call ends after this many bytes of keys and values.
@@ -32,13 +32,7 @@ pub async fn restore(args: Restore, client: &Client, printer: &mut Printer) -> O
     key::require(&target.key, &args.point.place.key, client.identify().await?.has_secret)?;
     let catalog = inspect::read_catalog(&target, args.point.backup.as_deref(), printer).await?;
     let selected = catalog.select(&args.point)?;
-    // A backup that has lost all its points may have been the one to restore.
-    let is_relevant = |backup: &&Backup| backup.name == selected.name.backup || backup.last_point().is_none();
-    for backup in catalog.backups.iter().filter(is_relevant) {
-        if let Err(damage) = backup.check(&target) {
-            printer.message(&format!("warning: a backup is damaged: {damage}"));
-        }
-    }
+    check_backups(&catalog, &args, selected, printer)?;
     check_distance(&args, selected, printer)?;
     let replay = match args.prefix {
         Some(_) => {
@@ -49,6 +43,26 @@ pub async fn restore(args: Restore, client: &Client, printer: &mut Printer) -> O
         None => whole::restore(&catalog, selected, &args, client, printer).await?,
     };
     Ok(if replay.losses().is_some() { EXIT_SALVAGED } else { 0 })
+}
+
+/// Reports missing files in the selected backup, and in those that may have been the one to restore.
+fn check_backups(catalog: &Catalog, args: &Restore, selected: &Dated, printer: &mut Printer) -> Result<()> {
+    let chosen = &selected.name.backup;
+    let wants_newest = args.point.at.is_none() && args.point.backup.is_none();
+    let is_relevant = |backup: &&Backup| backup.name == *chosen || backup.last_point().is_none();
+    for backup in catalog.backups.iter().filter(is_relevant) {
+        let Err(damage) = backup.check(&catalog.target) else { continue };
+        // The name of a backup starts with its date.
+        if wants_newest && backup.name > *chosen {
+            return Err(Fault::Damage(format!(
+                "a newer backup has lost all its points: {damage}; to restore the older point of {}, add --backup {}",
+                selected.time(),
+                chosen.as_str()
+            )));
+        }
+        printer.message(&format!("warning: a backup is damaged: {damage}"));
+    }
+    Ok(())
 }
 
 fn check_distance(args: &Restore, selected: &Dated, printer: &mut Printer) -> Result<()> {
