@@ -161,7 +161,7 @@ pub struct Restore {
     /// Also replace the keys that exist
     #[arg(long, requires = "prefix")]
     pub overwrite: bool,
-    /// Don't ask before overwriting from a point that is more than a day older than --at
+    /// Don't ask before overwriting from a point that is more than a day older than --at, or than now
     #[arg(long, short = 'y')]
     pub yes: bool,
 }

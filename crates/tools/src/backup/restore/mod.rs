@@ -66,15 +66,9 @@ fn check_backups(catalog: &Catalog, args: &Restore, selected: &Dated, printer: &
 }
 
 fn check_distance(args: &Restore, selected: &Dated, printer: &mut Printer) -> Result<()> {
-    let distance = Duration::from_millis(args.point.at.map_or(0, |at| at.saturating_sub(selected.at)));
-    if distance <= DISTANCE_MAX {
+    let Some(problem) = describe_distance(args.point.at, selected.at, text::unix_ms()) else {
         return Ok(());
-    }
-    let problem = format!(
-        "the last point up to that time is {}, which is {} earlier",
-        selected.time(),
-        text::rounded(distance)
-    );
+    };
     if args.overwrite && !args.dry_run && !args.yes {
         return confirm(printer, &format!("{problem}, and --overwrite replaces keys with its values"));
     }
@@ -82,7 +76,35 @@ fn check_distance(args: &Restore, selected: &Dated, printer: &mut Printer) -> Re
     Ok(())
 }
 
+/// Describes a point that is much older than the wanted time, which is `now` by default. All times are Unix milliseconds.
+fn describe_distance(wanted: Option<u64>, point: u64, now: u64) -> Option<String> {
+    let distance = Duration::from_millis(wanted.unwrap_or(now).saturating_sub(point));
+    if distance <= DISTANCE_MAX {
+        return None;
+    }
+    let time = text::time(point);
+    let distance = text::rounded(distance);
+    Some(match wanted {
+        Some(_) => format!("the last point up to that time is {time}, which is {distance} earlier"),
+        None => format!("the point to restore is {time}, which is {distance} old"),
+    })
+}
+
 /// Says what a salvage leaves out.
 fn print_losses(replay: &Replay, printer: &mut Printer) {
     replay.losses().iter().flat_map(|losses| losses.describe()).for_each(|line| printer.message(&line));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_point_is_compared_with_the_wanted_time_or_else_with_the_present() {
+        const DAY: u64 = 86_400_000;
+        assert_eq!(describe_distance(None, 9 * DAY, 10 * DAY), None);
+        assert_eq!(describe_distance(Some(2 * DAY), DAY, 10 * DAY), None);
+        assert!(describe_distance(None, DAY, 10 * DAY).unwrap().ends_with(" old"));
+        assert!(describe_distance(Some(3 * DAY), DAY, 10 * DAY).unwrap().ends_with(" earlier"));
+    }
 }
