@@ -11,6 +11,11 @@ use std::path::Path;
 
 const MARK: &str = "checkpoint.rushkv";
 
+/// Returns whether the engine in `dir` has a mark. Without one, damage at the end of its log looks like a torn write.
+pub fn has_durable_mark(dir: &Path) -> bool {
+    DurableMark::read(dir).is_ok_and(|number| number > 0)
+}
+
 /// For fjall, the sequence number below which all batches are durable. For sled, the number of the last checkpoint.
 #[derive(Debug)]
 pub(super) struct DurableMark(File);

@@ -33,6 +33,7 @@ use bytes::Bytes;
 
 pub use corruption_marker::{clear_corruption_marker, is_from_merge, request_rebuild, suspicion};
 pub use data_dir::{DataDir, FORMAT_VERSION, free_bytes, total_bytes};
+pub use durable_mark::has_durable_mark;
 use record_cache::CachedEngine;
 pub use salvage::{Loss, salvage};
 pub use stall_detection::{InFlightCall, in_flight_calls};

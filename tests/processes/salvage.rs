@@ -135,6 +135,22 @@ async fn a_corrupted_log_matters_only_after_a_crash() {
 
 /// The log alone can't tell this from a torn write.
 #[tokio::test(flavor = "multi_thread")]
+async fn without_the_mark_of_the_engine_a_corrupted_log_also_matters_after_a_clean_stop() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut daemon, records) = fill(&dir.path().join("data"), "fjall").await;
+    assert_eq!(daemon.stop(), Some(0));
+    fs::remove_file(daemon.data_dir.join("engine/checkpoint.rushkv")).unwrap();
+    let (exit, saved, err) = salvage(&daemon.data_dir);
+    assert_eq!((exit, &saved), (0, &records), "{err}");
+
+    for part in ["engine", "wal"] {
+        flip(&daemon.data_dir.join(part), &records["k20"]);
+    }
+    let (exit, _, err) = salvage(&daemon.data_dir);
+    assert_eq!(exit, 3, "{err}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_corrupted_last_batch_of_the_log_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let (mut daemon, _) = fill(&dir.path().join("data"), "fjall").await;

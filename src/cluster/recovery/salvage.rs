@@ -173,14 +173,15 @@ impl Copy<'_> {
             true => Replay::open(self, is_clean),
             false => Err("the list of replicas is corrupted".into()),
         };
+        // After a clean stop, the engine has all writes, and its mark shows if some of them are corrupted.
+        let needs_log = !is_clean || !crate::storage::has_durable_mark(&self.options.dir.join("engine"));
         for replica in replicas {
             let result = match (&replay, replica.key) {
                 (Ok(replay), Some(key)) => replay.apply(key).await,
                 (Ok(_), None) => Ok(()),
                 (Err(why), _) => Err(why.clone()),
             };
-            // After a clean stop, the engine has all writes anyway.
-            if !is_clean {
+            if needs_log {
                 replica.replay_error = result.err();
             }
         }
