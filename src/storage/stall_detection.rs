@@ -1,4 +1,4 @@
-//! Detects calls to an engine that never return. A wrapper around the engine keeps a list of the in-flight write calls,
+//! Detects calls to an engine that never return. A wrapper around the engine keeps a list of the in-flight calls,
 //! which the watchdog checks.
 
 use std::fmt;
@@ -29,11 +29,11 @@ const WRITE_MAX_FJALL: Duration = Duration::from_mins(10);
 /// Limit for a checkpoint, which fsyncs everything that was written since the last one, file by file.
 const CHECKPOINT_MAX: Duration = Duration::from_mins(10);
 
-/// The in-flight write calls of all engines in this process. The list is global so that the watchdog also sees engines
+/// The in-flight calls of all engines in this process. The list is global so that the watchdog also sees engines
 /// that are still being opened or rebuilt.
 pub(super) static PROCESS_CALLS: LazyLock<Calls> = LazyLock::new(Calls::default);
 
-/// Returns the in-flight write calls of all engines in this process.
+/// Returns the in-flight calls of all engines in this process.
 pub fn in_flight_calls() -> Vec<InFlightCall> {
     PROCESS_CALLS.list()
 }
@@ -107,6 +107,11 @@ impl<E: Engine> Engine for MonitoredEngine<E> {
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
+        // Only a read from the disk can hang, and the list would slow down the others.
+        if let Some(found) = self.engine.cached(key) {
+            return Ok(found);
+        }
+        let _call = self.list("reading a record", self.write_max);
         self.engine.get(key)
     }
 
@@ -115,6 +120,7 @@ impl<E: Engine> Engine for MonitoredEngine<E> {
     }
 
     fn value_bytes(&self, key: &[u8]) -> Result<usize> {
+        let _call = self.list("reading a record", self.write_max);
         self.engine.value_bytes(key)
     }
 
@@ -215,7 +221,7 @@ mod tests {
     use super::*;
     use crate::storage::memory::Memory;
 
-    /// An engine that only applies a batch when the test allows it, and that panics during a checkpoint.
+    /// An engine that only applies a batch or reads a record when the test allows it, and that panics during a checkpoint.
     #[derive(Debug)]
     struct BlockingEngine(Memory, Mutex<mpsc::Receiver<()>>);
 
@@ -227,6 +233,7 @@ mod tests {
             true
         }
         fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
+            self.1.lock().recv().unwrap();
             self.0.get(key)
         }
         fn write(&self, writes: &[Write]) -> Result<()> {
@@ -278,5 +285,21 @@ mod tests {
         assert!(calls.list().is_empty());
         let checkpoint = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| engine.checkpoint()));
         assert!(checkpoint.is_err() && calls.list().is_empty());
+    }
+
+    #[test]
+    fn a_read_that_hangs_is_listed() {
+        let (let_go, held) = mpsc::sync_channel(1);
+        let calls = Calls::default();
+        let engine = MonitoredEngine::new(BlockingEngine(Memory::default(), Mutex::new(held)), calls.clone());
+        let reading = std::thread::spawn(move || engine.get(b"key"));
+        let started = std::time::Instant::now();
+        while calls.list().is_empty() && started.elapsed() < Duration::from_secs(30) {
+            std::thread::yield_now();
+        }
+        let listed = calls.list();
+        let_go.send(()).unwrap();
+        reading.join().unwrap().unwrap();
+        assert_eq!(listed.iter().map(|call| call.operation).collect::<Vec<_>>(), ["reading a record"]);
     }
 }
