@@ -12,7 +12,7 @@ use crate::limits::AUDIT_ACTION_BYTES_MAX;
 
 /// How many entries to keep. All nodes must keep the same entries, so changing this number requires a new cluster
 /// version.
-const ENTRIES_MAX: usize = 1000;
+pub(super) const ENTRIES_MAX: usize = 1000;
 
 /// For this many milliseconds, [`Command::RecordOnce`](super::Command::RecordOnce) does not repeat an entry.
 const RECENT_MS: u64 = 600_000;

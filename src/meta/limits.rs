@@ -5,7 +5,7 @@
 //! but it must still apply the commands that are already in the log. The limits on rules per user are an exception: see
 //! [`super::users`].
 
-use super::audit::{Actor, AuditEntry};
+use super::audit::{self, Actor, AuditEntry};
 use super::backups::{BackupCommand, Finding};
 use super::command::{Command, CreateCluster, Join};
 use super::state::{JoinTarget, Member};
@@ -43,6 +43,12 @@ pub fn check_bounds(command: &Command) -> Result<(), String> {
         }
         Command::Recover(_) => Err("a recovery cannot be proposed".into()),
         Command::ChangeUser { name, change } => check_user_change(name, change),
+        // Each update is an entry of the audit log. Beyond its size, the first ones would be gone before a node has logged them.
+        Command::UpdateUsers { updates, .. } if updates.len() > audit::ENTRIES_MAX => Err(format!(
+            "the command changes {} users; the limit is {}; change them in several steps",
+            updates.len(),
+            audit::ENTRIES_MAX
+        )),
         Command::UpdateUsers { updates, .. } => updates.iter().try_for_each(check_user_update),
         Command::ChangeSetting { setting, to, .. } => match setting.check(*to) {
             Ok(_) => Ok(()),
@@ -239,6 +245,17 @@ mod tests {
             disk_id,
             version_max: crate::meta::FIRST_VERSION,
         })
+    }
+
+    #[test]
+    fn a_command_changes_no_more_users_than_the_audit_log_holds() {
+        let update =
+            |number| UserUpdate { name: format!("user{number}"), user: None, action: "remove".into() };
+        let check = |count| {
+            check_bounds(&Command::UpdateUsers { revision: 0, updates: (0..count).map(update).collect() })
+        };
+        assert_eq!(check(1000), Ok(()));
+        assert!(check(1001).unwrap_err().contains("changes 1001 users; the limit is 1000"));
     }
 
     #[test]
