@@ -66,8 +66,14 @@ fn check_backups(catalog: &Catalog, args: &Restore, selected: &Dated, printer: &
 }
 
 fn check_distance(args: &Restore, selected: &Dated, printer: &mut Printer) -> Result<()> {
-    let Some(problem) = describe_distance(args.point.at, selected.at, text::unix_ms()) else {
+    let Some(distance) = excessive_distance(args.point.at, selected.at, text::unix_ms()) else {
         return Ok(());
+    };
+    let time = selected.time();
+    let distance = text::rounded(distance);
+    let problem = match args.point.at {
+        Some(_) => format!("the last point up to that time is {time}, which is {distance} earlier"),
+        None => format!("the point to restore is {time}, which is {distance} old"),
     };
     if args.overwrite && !args.dry_run && !args.yes {
         return confirm(printer, &format!("{problem}, and --overwrite replaces keys with its values"));
@@ -76,18 +82,10 @@ fn check_distance(args: &Restore, selected: &Dated, printer: &mut Printer) -> Re
     Ok(())
 }
 
-/// Describes a point that is much older than the wanted time, which is `now` by default. All times are Unix milliseconds.
-fn describe_distance(wanted: Option<u64>, point: u64, now: u64) -> Option<String> {
+/// Returns how much older a point is than the wanted time, or than `now`, if that is too much. Times are Unix milliseconds.
+fn excessive_distance(wanted: Option<u64>, point: u64, now: u64) -> Option<Duration> {
     let distance = Duration::from_millis(wanted.unwrap_or(now).saturating_sub(point));
-    if distance <= DISTANCE_MAX {
-        return None;
-    }
-    let time = text::time(point);
-    let distance = text::rounded(distance);
-    Some(match wanted {
-        Some(_) => format!("the last point up to that time is {time}, which is {distance} earlier"),
-        None => format!("the point to restore is {time}, which is {distance} old"),
-    })
+    (distance > DISTANCE_MAX).then_some(distance)
 }
 
 /// Says what a salvage leaves out.
@@ -102,9 +100,9 @@ mod tests {
     #[test]
     fn a_point_is_compared_with_the_wanted_time_or_else_with_the_present() {
         const DAY: u64 = 86_400_000;
-        assert_eq!(describe_distance(None, 9 * DAY, 10 * DAY), None);
-        assert_eq!(describe_distance(Some(2 * DAY), DAY, 10 * DAY), None);
-        assert!(describe_distance(None, DAY, 10 * DAY).unwrap().ends_with(" old"));
-        assert!(describe_distance(Some(3 * DAY), DAY, 10 * DAY).unwrap().ends_with(" earlier"));
+        assert_eq!(excessive_distance(None, 9 * DAY, 10 * DAY), None);
+        assert_eq!(excessive_distance(Some(2 * DAY), DAY, 10 * DAY), None);
+        assert_eq!(excessive_distance(None, DAY, 10 * DAY), Some(Duration::from_millis(9 * DAY)));
+        assert_eq!(excessive_distance(Some(3 * DAY), DAY, 10 * DAY), Some(Duration::from_millis(2 * DAY)));
     }
 }
