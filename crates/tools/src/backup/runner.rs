@@ -25,7 +25,7 @@ use super::names::{BackupName, PointName, TargetId};
 use super::report::Reporter;
 use super::target::Target;
 use super::timeline::Aging;
-use super::{Result, describe, key, patiently, prune, random, refused, upload};
+use super::{Result, describe, key, patiently, prune, random, upload};
 use crate::terminal::{Fault, Outcome, Printer, text};
 
 /// A lease lasts for 30 seconds.
