@@ -47,7 +47,11 @@ pub(crate) async fn run(audit: Weak<Audit>, mut events: mpsc::Receiver<Event>) {
                 .await
             {
                 Err(error) if !matches!(error.reason, Reason::ClusterRefused | Reason::InvalidArgument) => {}
-                _ => break,
+                Err(error) => {
+                    tracing::warn!(%error, action, "the audit log lacks an entry: the metadata group has rejected it");
+                    break;
+                }
+                Ok(_) => break,
             }
             drop(audit);
             sleep(PAUSE).await;
