@@ -181,7 +181,9 @@ impl ProblemSource for Pools {
                 let message = format!(
                     "the user {user} has used up its share of the {max} {name}, so its calls may be rejected"
                 );
-                let fix = format!("reduce the load of its clients, or run: rushkvctl user remove {user}");
+                let fix = format!(
+                    "reduce the load of its clients; if they are not yours, run: rushkvctl user remove {user}"
+                );
                 Problem::new(kinds::POOL_EXHAUSTED, message).with_fix(fix)
             }));
             if is_full && largest.is_none() {

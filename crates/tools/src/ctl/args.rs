@@ -268,6 +268,8 @@ pub enum Cluster {
     /// `rushkvctl audit` shows who has changed them, and their old values.
     Settings,
     /// Change a cluster setting, or the weight of a node
+    ///
+    /// A higher number of partitions splits the present ones, which can't be undone.
     Set {
         /// The setting and its new value: replicas=5, partitions=16, replace_after=30m, or weight NODE=2
         #[arg(value_name = "NAME=VALUE", required = true, num_args = 1..=2)]
