@@ -17,6 +17,8 @@ CARGO_DEB_VERSION          := 3.8.0
 CARGO_GENERATE_RPM_VERSION := 0.21.1
 CARGO_FUZZ_VERSION         := 0.13.1
 CARGO_DENY_VERSION         := 0.19.0
+MDBOOK_VERSION             := 0.5.2
+LYCHEE_VERSION             := 0.23.0
 
 BINARIES := rushkv rushkvctl rushkv-cli
 TARGET   := $(or $(CARGO_TARGET_DIR),target)
@@ -36,6 +38,7 @@ CARGO_DEB          := $(CACHE)/tools/cargo-deb-$(CARGO_DEB_VERSION)/bin/cargo-de
 CARGO_GENERATE_RPM := $(CACHE)/tools/cargo-generate-rpm-$(CARGO_GENERATE_RPM_VERSION)/bin/cargo-generate-rpm
 CARGO_FUZZ         := $(CACHE)/tools/cargo-fuzz-$(CARGO_FUZZ_VERSION)/bin/cargo-fuzz
 CARGO_DENY         := $(CACHE)/tools/cargo-deny-$(CARGO_DENY_VERSION)/bin/cargo-deny
+BOOK_TOOLS         := $(CACHE)/tools/mdbook-$(MDBOOK_VERSION)-lychee-$(LYCHEE_VERSION)
 ADVISORIES         := https://github.com/rustsec/advisory-db
 
 # Debian packages for packaging and the system tests. Node.js and npm are not included, because other distributions ship
@@ -47,7 +50,7 @@ DEBS := binutils cpio debootstrap dpkg-dev iproute2 lintian mandoc nftables open
 .DEFAULT_GOAL := build
 .SUFFIXES:
 .PHONY: help run build server cli proto generate generate-go test test-slow test-all test-clients test-release test-deps torture ledger
-.PHONY: bench-peers simulate fuzz lint deny fmt deb rpm stage clean
+.PHONY: bench-peers simulate fuzz lint deny fmt book deb rpm stage clean
 
 help: ## list all commands
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1|\2/p' $(MAKEFILE_LIST) | awk -F'|' '{ printf "%-20s %s\n", $$1, $$2 }'
@@ -122,6 +125,9 @@ deny: $(CARGO_DENY) ## check licences, origins and known vulnerabilities of all 
 fmt: ## format the code
 	$(CARGO) fmt --all
 
+book: $(BOOK_TOOLS)/bin/mdbook ## build the documentation with search into target/book/html, and check its links
+	PATH=$(BOOK_TOOLS)/bin:$$PATH packaging/book/build target/book
+
 test-deps: ## install the Debian packages for packaging and system tests (as root)
 	@set -eu; missing=; for p in $(DEBS); do \
 		dpkg-query -W -f='$${Status}' $$p 2>/dev/null | grep -q 'ok installed' || missing="$$missing $$p"; done; \
@@ -180,6 +186,10 @@ $(CACHE)/tools/%/bin/cargo-deb $(CACHE)/tools/%/bin/cargo-generate-rpm $(CACHE)/
 $(CARGO_DENY):
 	micromamba create --yes --quiet --prefix $(dir $(@D)) --channel conda-forge cargo-deny=$(CARGO_DENY_VERSION) \
 		|| $(CARGO) install --locked --quiet --root $(dir $(@D)) cargo-deny@$(CARGO_DENY_VERSION)
+
+$(BOOK_TOOLS)/bin/mdbook:
+	micromamba create --yes --quiet --prefix $(BOOK_TOOLS) --channel conda-forge lychee=$(LYCHEE_VERSION) mdbook=$(MDBOOK_VERSION) \
+		|| $(CARGO) install --locked --quiet --root $(BOOK_TOOLS) lychee@$(LYCHEE_VERSION) mdbook@$(MDBOOK_VERSION)
 
 clean: ## remove all build output, but not ./data
 	$(CARGO) clean

@@ -162,3 +162,20 @@ fn the_index_lists_every_decision() {
         assert!(name == "README.md" || index.contains(&name), "add {name} to docs/decisions/README.md");
     }
 }
+
+/// The book only has the pages that the index lists.
+#[test]
+fn the_index_lists_every_page() {
+    let index = include_str!("../../docs/README.md");
+    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs");
+    for (file, _) in documents() {
+        let Ok(page) = file.strip_prefix(&docs) else { continue };
+        if page.starts_with("decisions") || page == Path::new("README.md") {
+            continue;
+        }
+        let link = format!("]({})", page.display());
+        let is_listed =
+            index.lines().any(|line| line.trim_start().starts_with("- [") && line.contains(&link));
+        assert!(is_listed, "add {} to docs/README.md", page.display());
+    }
+}
