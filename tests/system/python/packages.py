@@ -68,6 +68,7 @@ def unit_and_examples():
 
     with check("shellcheck accepts the shell scripts"):
         scripts = [REPO / name for name in (".ci/run", "tests/run", "tests/release", "tests/steps.sh", "packaging/stage")]
+        scripts.append(REPO / "packaging/book/build")
         scripts += sorted((REPO / "examples").glob("*.sh"))
         scripts += sorted((REPO / "packaging/deb").glob("p*"))
         run(["shellcheck", "--external-sources", *scripts], cwd=REPO)
