@@ -4,8 +4,7 @@
 # test-deps` installs.
 
 CARGO ?= cargo
-# release: the programs of the packages. dev: unoptimised, builds fastest. pgo: like release, but guided by a profile,
-# which takes three builds and needs Python and `rustup component add llvm-tools`.
+# release: the programs of the packages. dev: unoptimised, builds fastest.
 RUN_MODE := $(or $(MODE),dev)
 MODE     ?= release
 # Number of tests that run side by side.
@@ -29,8 +28,7 @@ BUILT     = $(TARGET)/$(if $(filter dev,$(MODE)),debug,$(MODE))
 # development build is the same as that of `make test`, which then reuses it.
 BUILD_dev     = $(CARGO) build --locked --workspace --example quickstart $(addprefix --bin ,$(1))
 BUILD_release = $(CARGO) build --locked --release --package rushkv --package rushkv-tools --features rushkv-tools/s3 $(addprefix --bin ,$(1))
-BUILD_pgo     = packaging/pgo
-BUILD         = $(or $(call BUILD_$(MODE),$(1)),$(error MODE is "$(MODE)"; use release, dev or pgo))
+BUILD         = $(or $(call BUILD_$(MODE),$(1)),$(error MODE is "$(MODE)"; use release or dev))
 
 FUZZ_TARGET := $(abspath $(TARGET))/fuzz
 
@@ -54,7 +52,7 @@ DEBS := binutils cpio debootstrap dpkg-dev iproute2 lintian mandoc nftables open
 
 help: ## list all commands
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1|\2/p' $(MAKEFILE_LIST) | awk -F'|' '{ printf "%-20s %s\n", $$1, $$2 }'
-	@echo "MODE=dev builds without optimisation, MODE=release as for the packages, MODE=pgo guided by a profile."
+	@echo "MODE=dev builds without optimisation, and MODE=release as for the packages."
 
 run: MODE := $(RUN_MODE)
 run: build ## build without optimisation, and run one node on localhost:8080 with its data in ./data/node1

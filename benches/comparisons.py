@@ -88,8 +88,6 @@ SUMMARY = {
 def all_variants(nodes):
     engines = os.environ.get("ENGINES", "fjall").split(",")
     servers = {engine: partial(clusters.rushkv, nodes, [f"RUSHKV__STORAGE__ENGINE={engine}"]) for engine in engines}
-    if guided := os.environ.get("PGO"):
-        servers["fjall with PGO"] = partial(clusters.rushkv, nodes, build=build_directory(guided))
     variants = [
         Variant(f"{name}, {client_name}", server, client)
         for name, server in servers.items()
