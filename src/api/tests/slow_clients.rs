@@ -1,6 +1,6 @@
 //! Tests how the server handles clients that read their responses slowly or not at all.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
