@@ -13,6 +13,7 @@ use bytes::Buf as _;
 
 use super::internals::{Stored, StoredValue, TableFile, is_intact_block, keyspace_in_catalog};
 use super::journal::{self, Item};
+use super::journal_starts;
 use super::trees::{LIST_KEY, ROOT_ID, listed_prefixes, name};
 use super::version::{Archive, ListedTable, Version, in_file, invalid};
 use super::{FjallError, convert};
@@ -48,6 +49,7 @@ fn check_files(dir: &Path) -> io::Result<()> {
     let catalog = check_keyspace(&path_of(CATALOG_ID))?;
     let root = check_keyspace(&path_of(ROOT_ID))?;
     let list = check_journals(dir, durable, &root)?;
+    journal_starts::check(dir)?;
     let ids = keyspace_ids(&catalog)?;
     let mut needed = BTreeSet::new();
     for name in listed_prefixes(&list).map(name) {

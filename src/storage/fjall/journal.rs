@@ -200,6 +200,16 @@ pub(super) fn journals(dir: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
     Ok(journals)
 }
 
+/// Returns `None` if the journal has no batch, or if fjall has just deleted it.
+pub(super) fn first_sequence_number(path: &Path) -> io::Result<Option<u64>> {
+    let mut file = match File::open(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        file => file?,
+    };
+    let Some([START, _, _, _, _, number @ ..]) = read_array::<13>(&mut file)? else { return Ok(None) };
+    Ok(Some(u64::from_le_bytes(number)))
+}
+
 pub(super) enum Batch {
     Whole {
         sequence_number: u64,

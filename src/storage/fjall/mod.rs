@@ -25,6 +25,7 @@ mod encoding;
 mod gaps;
 mod internals;
 pub(super) mod journal;
+mod journal_starts;
 mod merge_filter;
 mod merge_plan;
 pub(super) mod salvage;
@@ -504,6 +505,10 @@ impl Engine for Fjall {
         db.touch(&db.committing.lock(), [])?;
         let end = db.trees().list_end()?;
         db.sync_journal()?;
+        // The checkpoint does not depend on this file, and must succeed on a full disk.
+        if let Err(error) = journal_starts::record(&db.dir, end) {
+            tracing::debug!(%error, "can't write journals.rushkv");
+        }
         db.mark.write(end).map_err(|error| io_error("writing checkpoint.rushkv", error))
     }
 

@@ -176,6 +176,23 @@ fn an_impossible_sequence_number_is_refused() {
     assert!(matches!(check::check(dir.path()), Err(Error::Corrupt { .. })));
 }
 
+/// No earlier batch shows that this number is wrong.
+#[test]
+fn a_lower_sequence_number_of_the_very_first_batch_is_refused() {
+    let (dir, _) = database();
+    let path = journal(dir.path());
+    let first = journal::first_sequence_number(&path).unwrap().unwrap();
+    let mut whole = fs::read(&path).unwrap();
+    whole[5..13].copy_from_slice(&(first - 1).to_le_bytes());
+    fs::write(&path, whole).unwrap();
+    assert!(matches!(check::check(dir.path()), Err(Error::Corrupt { .. })));
+
+    journal_starts::record(dir.path(), u64::MAX).unwrap();
+    assert!(check::check(dir.path()).is_err(), "a checkpoint must not accept the wrong number");
+    fs::remove_file(dir.path().join("journals.rushkv")).unwrap();
+    check::check(dir.path()).expect("nothing else reveals it");
+}
+
 /// fjall would skip the rest of the first journal, and continue with the second one.
 #[test]
 fn a_sealed_journal_must_be_intact_to_its_end() {
