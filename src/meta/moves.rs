@@ -25,7 +25,7 @@ pub enum MoveControl {
     Cancel(Epoch),
     /// Redistributes the replicas according to the members' weights.
     Rebalance,
-    /// Lets the split of this parent continue after a [mismatch](super::SplitPhase::Mismatch).
+    /// Lets the split into this child continue after a [mismatch](super::SplitPhase::Mismatch).
     FinishSplit(PartitionId),
 }
 
@@ -179,7 +179,7 @@ impl State {
                 self.cancel();
                 Ok(())
             }
-            MoveControl::FinishSplit(parent) => self.finish_split(parent),
+            MoveControl::FinishSplit(child) => self.finish_split(child),
             MoveControl::Rebalance => self.cancellable(|state| {
                 state.rebalance();
                 Ok(())

@@ -178,23 +178,24 @@ impl State {
         Ok(())
     }
 
-    /// Lets a parent remove the moved records in spite of a mismatch.
-    pub(super) fn finish_split(&mut self, parent: PartitionId) -> Result<(), String> {
-        match self.splits.get_mut(&parent).map(|split| &mut split.phase) {
-            Some(phase @ SplitPhase::Mismatch { .. }) => {
-                *phase = SplitPhase::Cleaning;
+    /// Lets a parent remove the moved records in spite of a mismatch. Like each step, this names the child, so a repeated
+    /// command can't approve the parent's next split.
+    pub(super) fn finish_split(&mut self, child: PartitionId) -> Result<(), String> {
+        match self.split_into(child) {
+            Some((parent, split @ Split { phase: SplitPhase::Mismatch { .. }, .. })) => {
+                self.splits.insert(parent, Split { phase: SplitPhase::Cleaning, ..split });
                 self.epoch.0 += 1;
                 Ok(())
             }
-            Some(SplitPhase::Recounting { .. }) => Err(format!(
+            Some((parent, Split { phase: SplitPhase::Recounting { .. }, .. })) => Err(format!(
                 "partition {parent} is still counting its records after the recovery; try again later, and resume the moves \
                  if they are paused"
             )),
             // The command was repeated.
-            Some(SplitPhase::Cleaning) => Ok(()),
-            _ => {
-                Err(format!("partition {parent} has no split that has stopped; see rushkvctl cluster health"))
-            }
+            Some((_, Split { phase: SplitPhase::Cleaning, .. })) => Ok(()),
+            _ => Err(format!(
+                "no split into partition {child} has stopped; name the new partition, as in rushkvctl cluster health"
+            )),
         }
     }
 

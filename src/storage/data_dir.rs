@@ -15,7 +15,7 @@ use crate::hint::START_OVER;
 use crate::{crash_point, disk};
 
 /// The version of the directory layout that this program writes, and the newest one that it can read.
-pub const FORMAT_VERSION: u32 = 14;
+pub const FORMAT_VERSION: u32 = 15;
 
 /// Name of the file that identifies the directory and its format.
 const VERSION: &str = "VERSION";

@@ -91,7 +91,7 @@ fn only_a_stopped_split_can_be_finished() {
     let (exit, _, err) = parts(ctl(&node, &["moves", "finish-split", "p0"]));
     assert!(exit == 2 && err.contains("--yes"), "{exit}: {err}");
     let (exit, _, err) = parts(ctl(&node, &["moves", "finish-split", "p0", "--yes"]));
-    assert!(exit == 4 && err.contains("p0 has no split that has stopped"), "{exit}: {err}");
+    assert!(exit == 4 && err.contains("no split into partition p0 has stopped"), "{exit}: {err}");
 }
 
 #[test]

@@ -149,11 +149,12 @@ impl Client {
         self.send_control(v1::ControlMovesRequest { control, change, partition: None }).await
     }
 
-    /// Ends a split that has the problem `SPLIT_MISMATCH`. The old partition removes its originals of the moved records.
+    /// Ends the split into this new partition, which has the problem `SPLIT_MISMATCH`. The old partition removes its
+    /// originals of the moved records.
     ///
     /// # Errors
     ///
-    /// [`ClusterRefused`](crate::error::Reason::ClusterRefused): the partition has no such split.
+    /// [`ClusterRefused`](crate::error::Reason::ClusterRefused): there is no such split.
     pub async fn finish_split(&self, partition: u32) -> Result<()> {
         let control = v1::MoveControl::FinishSplit.into();
         self.send_control(v1::ControlMovesRequest { control, change: 0, partition: Some(partition) }).await

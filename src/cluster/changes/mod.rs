@@ -405,8 +405,8 @@ impl Changes {
             (v1::MoveControl::Cancel, 0) => return missing("change"),
             (v1::MoveControl::Cancel, change) => (MoveControl::Cancel(Epoch(change)), "cancel".into()),
             (v1::MoveControl::FinishSplit, _) => {
-                let Some(parent) = request.partition.map(PartitionId) else { return missing("partition") };
-                (MoveControl::FinishSplit(parent), format!("finish-split {parent}"))
+                let Some(child) = request.partition.map(PartitionId) else { return missing("partition") };
+                (MoveControl::FinishSplit(child), format!("finish-split {child}"))
             }
             (v1::MoveControl::Unspecified, _) => return missing("control"),
         };

@@ -364,7 +364,8 @@ impl ClusterStatus {
         let problem = |(&parent, split): (&PartitionId, &meta::Split)| {
             let message = split.mismatch(parent)?;
             let fix = format!(
-                "follow docs/operations/corrupted-node.md, which ends with rushkvctl moves finish-split {parent}"
+                "follow docs/operations/corrupted-node.md, which ends with rushkvctl moves finish-split {}",
+                split.child
             );
             Some(
                 Problem::new(kinds::SPLIT_MISMATCH, message)

@@ -7,7 +7,7 @@ const PARENT: PartitionId = PartitionId(0);
 const CHILD: PartitionId = PartitionId(16);
 const COPIED: Tally = Tally { keys: 2, bytes: 20, hash: 7 };
 const OTHER: Tally = Tally { hash: 8, ..COPIED };
-const FINISH: Command = Command::ControlMoves(MoveControl::FinishSplit(PARENT));
+const FINISH: Command = Command::ControlMoves(MoveControl::FinishSplit(CHILD));
 
 /// Applies a step, and returns the phase after it.
 fn step(state: &mut State, command: SplitCommand) -> Option<SplitPhase> {
@@ -30,11 +30,11 @@ fn comparing() -> State {
 fn cleaning_starts_only_after_equal_totals() {
     let mut state = comparing();
     assert_eq!(step(&mut state, SplitCommand::Done(CHILD)), Some(SplitPhase::Comparing { copied: COPIED }));
-    assert_rejected(&mut state, FINISH, "no split that has stopped");
+    assert_rejected(&mut state, FINISH, "no split into partition");
     assert_eq!(step(&mut state, SplitCommand::Compared(CHILD, COPIED)), Some(SplitPhase::Cleaning));
     assert_eq!(step(&mut state, SplitCommand::Compared(CHILD, OTHER)), Some(SplitPhase::Cleaning), "late");
     assert_eq!(step(&mut state, SplitCommand::Done(CHILD)), None);
-    assert_rejected(&mut state, FINISH, "no split that has stopped");
+    assert_rejected(&mut state, FINISH, "no split into partition");
 }
 
 #[test]
@@ -52,6 +52,24 @@ fn only_an_operator_ends_a_mismatch() {
     apply(&mut state, FINISH).unwrap();
     assert_eq!(state.splits[&PARENT].phase, SplitPhase::Cleaning);
     assert_eq!(step(&mut state, SplitCommand::Done(CHILD)), None);
+}
+
+#[test]
+fn a_repeated_command_does_not_end_the_next_mismatch() {
+    let mut state = comparing();
+    state.want_partitions(64).unwrap();
+    step(&mut state, SplitCommand::Compared(CHILD, OTHER));
+    apply(&mut state, FINISH).unwrap();
+    step(&mut state, SplitCommand::Done(CHILD));
+
+    let generation = state.partitions[&PARENT].generation;
+    step(&mut state, SplitCommand::Begin { parent: PARENT, generation, bytes: 0 });
+    let next = state.splits[&PARENT].child;
+    step(&mut state, SplitCommand::Switch(next));
+    step(&mut state, SplitCommand::Opened(next, COPIED));
+    let phase = step(&mut state, SplitCommand::Compared(next, OTHER));
+    assert_eq!(phase, Some(SplitPhase::Mismatch { copied: COPIED, found: OTHER }));
+    assert_rejected(&mut state, FINISH, "no split into partition");
 }
 
 #[test]

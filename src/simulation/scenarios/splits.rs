@@ -198,7 +198,7 @@ pub async fn with_wrong_copy(seed: u64) {
     sim().expects_mismatch.set(true);
     let import = falsification(child, removes);
     call(rng, async move |process, deadline| process.router.import(child, import, deadline).await).await;
-    assert!(!control(MoveControl::FinishSplit(parent)).await, "the comparison can be skipped");
+    assert!(!control(MoveControl::FinishSplit(child)).await, "the comparison can be skipped");
     assert!(control(MoveControl::Resume).await);
 
     until(&|state| state.splits.get(&parent).is_some_and(|split| split.mismatch(parent).is_some())).await;
@@ -210,7 +210,7 @@ pub async fn with_wrong_copy(seed: u64) {
     let reported = problems().await;
     assert_eq!(reported.len(), 1);
     assert_eq!(reported[0].partitions, [parent.0, child.0]);
-    assert!(reported[0].fix.contains(&format!("rushkvctl moves finish-split {parent}")));
+    assert!(reported[0].fix.contains(&format!("rushkvctl moves finish-split {child}")));
     // Backups need the totals of the parent's own keys, which must not depend on the wrong copy.
     let totals = async || {
         let cut = async |process: Process, deadline| process.backups().cut(false, deadline).await;
@@ -221,7 +221,7 @@ pub async fn with_wrong_copy(seed: u64) {
     };
     let during_mismatch = totals().await;
 
-    assert!(control(MoveControl::FinishSplit(parent)).await);
+    assert!(control(MoveControl::FinishSplit(child)).await);
     until(&|state| state.partitions.len() == 4 && !state.is_splitting()).await;
     sleep(5 * SECOND).await;
     assert_eq!(problems().await, []);

@@ -187,7 +187,7 @@ pub enum Moves {
     /// The new partition keeps its records, and the old one removes the originals, which can't be undone. Follow
     /// docs/operations/corrupted-node.md first.
     FinishSplit {
-        /// The old partition, as in `rushkvctl cluster health`
+        /// The new partition, as in `rushkvctl cluster health`
         #[arg(value_parser = partition)]
         partition: u32,
         /// Confirm that the originals are removed
