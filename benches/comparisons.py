@@ -72,7 +72,7 @@ ALL_WORKLOADS = {
     "gets, 4 KiB, 64 clients": (calls("get", 64, value_bytes=4096), ALL_CLIENTS),
 }
 
-# The rows of the summary in docs/internals/measurements.md for each number of nodes, and their clients.
+# The rows of `benches/compare ratios` for each number of nodes, and their clients.
 SUMMARY = {
     1: {"puts, 64 clients": {"stock", "etcd"}},
     3: {
