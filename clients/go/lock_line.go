@@ -24,8 +24,8 @@ const (
 	leaveTimeout = 300 * time.Millisecond
 )
 
-// waiter stands in the line for a lock, as docs/guides/locks.md describes. The line only decides who tries next, so a fault here
-// can make a lock unfair, but can't give it two holders.
+// waiter stands in the line for a lock, as docs/reference/client-protocol.md describes. The line only decides who tries next,
+// so a fault here can make a lock unfair, but can't give it two holders.
 //
 // Each waiter holds a ticket, and watches the ticket before it. The first one watches the lock.
 type waiter struct {

@@ -1,5 +1,5 @@
 //! The line in which contenders wait for a lock. It only decides who tries next, so a fault here can make a lock unfair,
-//! but can't give it two holders. `docs/guides/locks.md` has the protocol.
+//! but can't give it two holders. `docs/reference/client-protocol.md` has the protocol.
 //!
 //! Each waiter holds a ticket, which is a lock of its own, and watches the ticket before it. The first one watches the
 //! lock.
