@@ -3558,7 +3558,7 @@ pub struct ControlMovesRequest {
     /// The change to cancel, as in ListMovesResponse. The call fails if there has been another one since then.
     #[prost(uint64, tag = "2")]
     pub change: u64,
-    /// The old partition of the split to finish.
+    /// The new partition of the split to finish.
     #[prost(uint32, optional, tag = "3")]
     pub partition: ::core::option::Option<u32>,
 }
