@@ -56,6 +56,9 @@ class Site:
 
     start_seconds_max = START_SECONDS_MAX
 
+    def host(self, _number):
+        return HOST
+
     def ports(self, count):
         return [free_port() for _ in range(count)]
 
@@ -123,12 +126,14 @@ def rushkv(nodes, variables=(), build=None, site=Site()):
     program = build / "rushkv" if build else binary("rushkv")
     ctl = build / "rushkvctl" if build else binary("rushkvctl")
     ports = site.ports(nodes)
-    address = ",".join(f"{HOST}:{port}" for port in ports)
+    address = ",".join(f"{site.host(number)}:{port}" for number, port in enumerate(ports, 1))
     settings = ["--set", "metrics.addr=off"]
+    if site.host(1) != HOST:
+        settings += ["--set", "security.insecure=true"]
     if nodes > 1:
         settings += ["--set", f"peers={address}"]
     commands = [
-        ["env", *variables, program, f"-id=node{number}", f"-addr={HOST}", f"-port={port}", "-data=data", *settings]
+        ["env", *variables, program, f"-id=node{number}", f"-addr={site.host(number)}", f"-port={port}", "-data=data", *settings]
         for number, port in enumerate(ports, 1)
     ]
 
@@ -156,8 +161,8 @@ def secured_node():
 def etcd(nodes, variables=(), site=Site()):
     """`variables` are NAME=VALUE for the members. Each of etcd's flags has one."""
     ports = site.ports(2 * nodes)
-    addresses = [f"{HOST}:{port}" for port in ports[:nodes]]
-    peer_urls = {f"node{number}": f"http://{HOST}:{port}" for number, port in enumerate(ports[nodes:], 1)}
+    addresses = [f"{site.host(number)}:{port}" for number, port in enumerate(ports[:nodes], 1)]
+    peer_urls = {f"node{number}": f"http://{site.host(number)}:{port}" for number, port in enumerate(ports[nodes:], 1)}
     members = ",".join(f"{name}={url}" for name, url in peer_urls.items())
     commands = []
     for address, (name, peer_url) in zip(addresses, peer_urls.items()):
