@@ -125,8 +125,7 @@ def summary(nodes):
 
 # Scaling out
 
-PUBLISHED_SIZES = "3,6"
-SIZES = os.environ.get("NODES", PUBLISHED_SIZES)
+SIZES = os.environ.get("NODES", "3,6")
 CORE_PERCENT = int(os.environ.get("CORE_PERCENT", "20"))
 CLIENTS_PER_NODE = 256
 
@@ -146,10 +145,6 @@ def scale():
             cases += each_on_each(workloads, [Variant(f"{name}, {nodes} nodes", server, client)])
     title = f"Scaling out, with {CORE_PERCENT} % of a core for each server"
     return Comparison(title, cases, [tables.RATE, tables.RELATIVE_RATE], baseline=cases[0].column)
-
-
-def is_published_scale():
-    return SIZES == PUBLISHED_SIZES and clusters.program_from("ETCD") is not None
 
 
 # Builds and settings

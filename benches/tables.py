@@ -3,7 +3,7 @@
 import dataclasses
 import statistics
 
-from figures import REPO, table, thousands
+from figures import table, thousands
 from runner import ROUNDS, SECONDS
 
 
@@ -91,30 +91,3 @@ def show(comparison, samples):
         if filled:
             print(kind.title.format(baseline=comparison.baseline) + ":\n")
             table(["work", *filled], [[row, *(cells.get((row, column), "") for column in filled)] for row in rows])
-
-
-def draw_scaling(comparison, samples):
-    """Draws docs/reference/scaling.svg: a bar chart for each of the two rows, side by side, with a bar for each column."""
-    rows, columns = rows_and_columns(comparison)
-    chart_lefts = (160, 440)
-    bar_width_max = 215
-    first_bar_top = 34
-    bar_distance = 26
-    height = first_bar_top + bar_distance * len(columns) + 10
-    shapes = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" width="720" height="{height}"'
-        ' font-family="sans-serif" font-size="13">',
-        '<rect width="100%" height="100%" rx="6" fill="white"/>',
-    ]
-    tops = {column: first_bar_top + bar_distance * number for number, column in enumerate(columns)}
-    for left, row in zip(chart_lefts, rows, strict=True):
-        shapes.append(f'<text x="{left}" y="22" font-weight="bold">{row.capitalize()} per second</text>')
-        rates = {column: median(samples[row, column], "per_s") for column in columns}
-        for column, top in tops.items():
-            width = round(bar_width_max * rates[column] / max(rates.values()))
-            colour = "#1f6feb" if column.startswith("RushKV") else "#8c959f"
-            shapes.append(f'<rect x="{left}" y="{top}" width="{width}" height="20" fill="{colour}"/>')
-            shapes.append(f'<text x="{left + width + 6}" y="{top + 15}">{thousands(rates[column])}</text>')
-    for column, top in tops.items():
-        shapes.append(f'<text x="{chart_lefts[0] - 10}" y="{top + 15}" text-anchor="end">{column}</text>')
-    (REPO / "docs/reference/scaling.svg").write_text("\n".join([*shapes, "</svg>\n"]), encoding="utf-8")
