@@ -31,6 +31,15 @@ def test_a_cancelled_call_disturbs_no_other(shared, connect, key, count):
             assert (at % 3 == 0 and outcome_of(get) == "cancelled") or get.result() == str(at % 100)
 
 
+def test_competing_workers_take_each_job_once(shared, connect, key):
+    client, jobs = connect(shared.url), [f"{{{key}}}/jobs/{number}" for number in range(8)]
+    for job in jobs:
+        client.call("put", key=job, value="")
+    takes = [client.start("take", prefix=f"{{{key}}}/jobs/", key=key) for _ in range(len(jobs) + 2)]
+    assert sorted(filter(None, (take.result() for take in takes))) == jobs
+    assert shared.read(key) == str(len(jobs))
+
+
 def test_a_timeout_does_not_hide_the_outcome(proxied, connect, key):
     client = connect(proxied.url)
     for _ in range(3):

@@ -31,6 +31,14 @@ async def run(request):
                     tx.put(name, int(await tx.get(name) or 0) + amount)
 
             await kv.transact(transfer)
+        case "take", _:
+            async def take(tx):
+                for job in await tx.scan(request["prefix"], limit=1):
+                    tx.delete(job.key)
+                    tx.add(key)
+                    return job.key.decode()
+
+            return await kv.transact(take)
         case "scan", _:
             handles[handle] = kv.scan(request["prefix"])
             await anext(handles[handle])

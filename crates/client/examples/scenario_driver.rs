@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use rushkv_client::error::{Error, Happened, Reason, Result};
 use rushkv_client::{
     Client, Keys, Lock, LockOptions, PutOptions, Record, Registration, ScanOptions, Transaction, WATCH_RESET,
-    Watch, WatchOptions,
+    Watch, WatchOptions, Write,
 };
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -71,6 +71,7 @@ async fn run(client: &Client, request: &Request, handles: &Handles) -> Result<Va
         ("put", _) => drop(client.put_with(key, value, PutOptions { ttl, ..PutOptions::default() }).await?),
         ("add", _) => return Ok(json!(client.add(key, 1).await?.value)),
         ("transfer", _) => client.transact(|tx| transfer(tx, request)).await?,
+        ("take", _) => return Ok(json!(client.transact(|tx| take(tx, request)).await?)),
         ("scan", _) => {
             let mut scan = client.scan(ScanOptions::prefix(request.text("prefix")));
             scan.try_next().await?;
@@ -130,6 +131,13 @@ async fn transfer(tx: Transaction, request: &Request) -> Result<()> {
         tx.put(key, (balance.unwrap_or(0) + amount).to_string());
     }
     Ok(())
+}
+
+async fn take(tx: Transaction, request: &Request) -> Result<Option<String>> {
+    let Some(job) = tx.scan(Keys::prefix(request.text("prefix")), 1).await?.pop() else { return Ok(None) };
+    tx.delete(job.key.clone());
+    tx.write(Write::add(request.text("key"), 1));
+    Ok(Some(text(&job.key)))
 }
 
 fn text(bytes: &[u8]) -> String {

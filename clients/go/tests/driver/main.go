@@ -107,6 +107,8 @@ func (d *driver) run(ctx context.Context, r request) (any, error) {
 		return d.kv.Add(ctx, r.Key, 1)
 	case "transfer":
 		return nil, d.kv.Transact(ctx, func(tx *rushkv.Tx) error { return cmp.Or(change(tx, r.From, -1), change(tx, r.To, 1)) })
+	case "take":
+		return d.take(ctx, r)
 	case "scan":
 		next, _ := iter.Pull2(d.kv.Scan(context.Background(), rushkv.Prefix(r.Prefix)))
 		d.handles.Store(r.Handle, pausedScan(next))
@@ -149,6 +151,21 @@ func (d *driver) run(ctx context.Context, r request) (any, error) {
 		return nil, closeHandle(ctx, handle)
 	}
 	return nil, fmt.Errorf("unknown request %q", r.Op)
+}
+
+func (d *driver) take(ctx context.Context, r request) (taken any, err error) {
+	err = d.kv.Transact(ctx, func(tx *rushkv.Tx) error {
+		taken = nil
+		jobs, err := tx.Scan(rushkv.Prefix(r.Prefix), 1)
+		if err != nil || len(jobs) == 0 {
+			return err
+		}
+		taken = jobs[0].Key
+		tx.Delete(jobs[0].Key)
+		tx.Add(r.Key, 1)
+		return nil
+	})
+	return taken, err
 }
 
 func (d *driver) watch(ctx context.Context, r request) error {
