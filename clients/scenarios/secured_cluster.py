@@ -94,9 +94,10 @@ class Proxy:
 
 
 class SecuredCluster:
-    """`url` is that of the user `app`, who may read and write all keys."""
+    """`url` is that of the user `app`, who may read and write all keys. Each node gets the settings in `config`."""
 
-    def __init__(self, count, behind_proxy=False):
+    def __init__(self, count, behind_proxy=False, config=("cluster.partitions=4",)):
+        self.config = config
         self.scratch = pathlib.Path(tempfile.mkdtemp(prefix="rushkv-clients-", dir="/var/tmp"))
         self.ports = [free_port() for _ in range(count)]
         self.proxy = Proxy(self.ports[0]) if behind_proxy else None
@@ -123,7 +124,7 @@ class SecuredCluster:
         shutil.rmtree(self.scratch)
 
     def start(self, port, peers):
-        settings = [f"security.secret_file={self.scratch / 'secret'}", "cluster.partitions=4"]
+        settings = [f"security.secret_file={self.scratch / 'secret'}", *self.config]
         if peers:
             settings.append("peers=" + ",".join(f"127.0.0.1:{peer}" for peer in peers))
         if self.proxy:
@@ -147,8 +148,8 @@ class SecuredCluster:
         done = self.cli("get", key, ok=(0, 3))
         return done.stdout.removesuffix("\n") if done.returncode == 0 else None
 
-    def add_user(self, name):
-        return json.loads(self.ctl("user", "add", name, "--allow", "read,write *"))["url"]
+    def add_user(self, name, rule="read,write *"):
+        return json.loads(self.ctl("user", "add", name, "--allow", rule))["url"]
 
     def url_of(self, at):
         """Return the URL with the address of only one node."""
