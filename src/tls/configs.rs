@@ -9,12 +9,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use rushkv_protocol::secret::{self, Authority, Secret};
 use rustls::client::danger::ServerCertVerifier as _;
 use rustls::client::{Resumption, WebPkiServerVerifier};
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::{NoServerSessionStorage, WantsServerCert, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::TLS13;
-use rustls::{CertificateError, ClientConfig, ConfigBuilder, RootCertStore, ServerConfig};
+use rustls::{CertificateError, ClientConfig, ConfigBuilder, NamedGroup, RootCertStore, ServerConfig};
 
 use super::CertificateFiles;
 
@@ -87,7 +88,7 @@ impl Configs {
     }
 
     fn build(names: &[String], inputs: Inputs) -> Result<Configs, Box<dyn Error + Send + Sync>> {
-        let provider = rushkv_protocol::tls::provider();
+        let provider = provider();
         let mut authorities: Vec<Authority> = inputs.secrets.iter().map(Authority::new).collect();
         if let [issuer, previous, ..] = &mut authorities[..] {
             issuer.replace(previous);
@@ -140,6 +141,14 @@ impl Configs {
             inputs,
         })
     }
+}
+
+/// Leaves out the key exchange on P-384, which rustls chooses whenever a client offers it. It is many times slower than
+/// X25519 and P-256: with it, the handshakes of 25 nodes on two cores did not finish in time.
+fn provider() -> Arc<CryptoProvider> {
+    let mut provider = Arc::unwrap_or_clone(rushkv_protocol::tls::provider());
+    provider.kx_groups.retain(|group| group.name() != NamedGroup::secp384r1);
+    Arc::new(provider)
 }
 
 fn server_config(

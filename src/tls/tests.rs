@@ -36,6 +36,21 @@ async fn a_connection_to_a_node_is_usable_after_its_first_data() {
     assert_eq!(client.read_u8().await.unwrap(), b'x', "the first data is not lost");
 }
 
+/// The libraries default to P-384, with which a large cluster can't open its connections in time.
+#[tokio::test]
+async fn nodes_use_fast_curves() {
+    // The object identifier 1.2.840.10045.3.1.7, as DER encodes it.
+    const P256: &[u8] = b"\x2a\x86\x48\xce\x3d\x03\x01\x07";
+    let dir = tempfile::tempdir().unwrap();
+    let (one, other) = (node_tls(dir.path(), None), node_tls(dir.path(), None));
+    let (client, server) = connection().await;
+    tokio::spawn(async move { one.connect(client).await });
+    let Accepted::Peer(server) = other.accept(server).await.unwrap() else { panic!("not a peer") };
+    let session = server.get_ref().1;
+    assert_eq!(session.negotiated_key_exchange_group().unwrap().name(), rustls::NamedGroup::X25519);
+    assert!(session.peer_certificates().unwrap()[0].windows(P256.len()).any(|bytes| bytes == P256));
+}
+
 #[tokio::test]
 async fn nodes_with_different_secrets_reject_each_other() {
     let (dir, foreign) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());

@@ -48,7 +48,9 @@ pub fn provider() -> Arc<CryptoProvider> {
     // rustls deprecates ring because it has no post-quantum key exchange. The alternative, aws-lc-rs, takes minutes to
     // build. RSA, ECDSA and X25519 are sufficient here.
     #[allow(deprecated)]
-    let provider = rustls::crypto::ring::default_provider();
+    let mut provider = rustls::crypto::ring::default_provider();
+    // A client sends a key for the first group. Nodes refuse P-384, which only proxies and S3 servers may need.
+    provider.kx_groups.sort_by_key(|group| group.name() == rustls::NamedGroup::secp384r1);
     Arc::new(provider)
 }
 

@@ -136,7 +136,8 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = usages;
         params.use_authority_key_identifier_extension = true;
-        let key = KeyPair::generate()?;
+        // The same curve as the CA. The default, P-384, would make each handshake several times slower.
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let certificate = params.signed_by(&key, &Issuer::from_params(&self.params, &self.key))?;
         let mut chain = vec![CertificateDer::from(certificate)];
         chain.extend_from_slice(&self.chain);
