@@ -2,6 +2,10 @@
 
 use std::process::ExitCode;
 
+/// `backup run` lasts for months. With glibc's allocator, its memory grew with each of the first full backups.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
 fn main() -> ExitCode {
     rushkv_tools::ctl::main()
 }
