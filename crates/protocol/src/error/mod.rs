@@ -315,7 +315,7 @@ pub const TABLE: [Row; 20] = {
             No,
             1,
             "the node's version does not support the request",
-            "compare the versions of the client and the node; the README lists missing features",
+            "compare the versions of the client and the node, and upgrade the node",
         ),
         row(
             Internal,
