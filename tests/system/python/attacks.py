@@ -22,7 +22,7 @@ import threading
 import time
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parent))
-from harness import Failed, binary, check, finish, free_port, live_node, note, run
+from harness import Failed, binary, check, finish, free_port, live_cluster, note, run
 
 SECONDS = float(os.environ.get("RUSHKV_ATTACK_SECONDS", "60"))
 CONNECTIONS = int(os.environ.get("RUSHKV_ATTACK_CONNECTIONS", "200"))
@@ -205,17 +205,23 @@ ATTACKS = [
     (tiny_frames, "anonymous"), (trailers, "guest"), (unread_large_values, "guest"), (touches, "guest"),
     (waiting_scans, "guest"),
 ]
+# These are repeated against one node of three, which forwards most calls.
+FORWARDED_ATTACKS = [(unread_large_values, "guest"), (large_scans, "guest")]
 
 
-def peak_mib(node):
-    status = pathlib.Path(f"/proc/{node.process.pid}/status").read_text(encoding="ascii")
-    return int(status.split("VmHWM:")[1].split()[0]) // 1024
+def peak_mib(nodes):
+    """Return the most memory that one of the nodes has used."""
+    statuses = (pathlib.Path(f"/proc/{node.process.pid}/status").read_text(encoding="ascii") for node in nodes)
+    return max(int(status.split("VmHWM:")[1].split()[0]) // 1024 for status in statuses)
 
 
-def survive(secret, attack, who):
+def survive(secret, attack, who, node_count):
     plaintext = free_port()
-    settings = [f"security.secret_file={secret}", f"security.plaintext_addr=127.0.0.1:{plaintext}", "memory=128MiB"]
-    with live_node(*(word for setting in settings for word in ("--set", setting))) as node:
+    settings = [f"security.secret_file={secret}", "memory=128MiB"]
+    if node_count == 1:
+        settings.append(f"security.plaintext_addr=127.0.0.1:{plaintext}")
+    with live_cluster(node_count, *(word for setting in settings for word in ("--set", setting))) as nodes:
+        node = nodes[0]
 
         def add(name, rule, *flags):
             ctl = [binary("rushkvctl"), "--server", node.socket, "-o", "json"]
@@ -232,7 +238,7 @@ def survive(secret, attack, who):
         records.write_text("\n".join(values) + "\n", encoding="ascii")
         run([binary("rushkv-cli"), "--server", node.socket, "import", records])
         as_app("put", "public/small", "v" * 10_000)
-        idle, is_over = peak_mib(node), threading.Event()
+        idle, is_over = peak_mib(nodes), threading.Event()
         attackers = [Attacker(plaintext if who == "anonymous" else node.port, token, is_over) for _ in range(CONNECTIONS)]
         threads = [threading.Thread(target=attacker.run, args=(attack,)) for attacker in attackers]
         calls, slowest = 0, 0
@@ -249,19 +255,20 @@ def survive(secret, attack, who):
             is_over.set()
             for thread in threads:
                 thread.join()
-        note(f"{idle} MiB before, at most {peak_mib(node)} MiB; {calls} commands, the slowest took {slowest:.1f} s")
-        if peak_mib(node) >= MIB_MAX:
-            raise Failed(f"the node has used {peak_mib(node)} MiB")
+        note(f"{idle} MiB before, at most {peak_mib(nodes)} MiB; {calls} commands, the slowest took {slowest:.1f} s")
+        if peak_mib(nodes) >= MIB_MAX:
+            raise Failed(f"the node has used {peak_mib(nodes)} MiB")
 
 
 def main():
     with tempfile.TemporaryDirectory(prefix="rushkv-attacks-", dir="/var/tmp") as scratch:
         secret = pathlib.Path(scratch) / "cluster.secret"
         run([binary("rushkvctl"), "secret", "generate", secret])
-        for attack, who in ATTACKS:
-            if attack.__name__ in (sys.argv[1:] or [attack.__name__]):
-                with check(f"{attack.__name__} by {who or 'a stranger'}"):
-                    survive(secret, attack, who)
+        for node_count, attacks in ((1, ATTACKS), (3, FORWARDED_ATTACKS)):
+            for attack, who in attacks:
+                if attack.__name__ in (sys.argv[1:] or [attack.__name__]):
+                    with check(f"{attack.__name__} by {who or 'a stranger'}{' in a cluster' if node_count > 1 else ''}"):
+                        survive(secret, attack, who, node_count)
 
 
 if __name__ == "__main__":
