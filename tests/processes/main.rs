@@ -6,6 +6,7 @@ mod backup;
 mod bad_input;
 mod cli_node;
 mod cluster;
+mod compatibility;
 mod config_program;
 mod crash;
 mod ctl_node;
