@@ -4,7 +4,7 @@
 # test-deps` installs.
 
 CARGO ?= cargo
-# release: the programs of the packages. dev: unoptimised, builds fastest.
+# release: optimised, like the programs of the packages. dev: unoptimised, builds fastest.
 RUN_MODE := $(or $(MODE),dev)
 MODE     ?= release
 # Number of tests that run side by side.
@@ -18,6 +18,11 @@ CARGO_FUZZ_VERSION         := 0.13.1
 CARGO_DENY_VERSION         := 0.19.0
 MDBOOK_VERSION             := 0.5.2
 LYCHEE_VERSION             := 0.23.0
+CARGO_ABOUT_VERSION        := 0.9.3
+CARGO_CYCLONEDX_VERSION    := 0.5.10
+HELM_VERSION               := 4.2.0
+# From PyPI.
+ZIG_PACKAGES               := cargo-zigbuild==0.24.1 ziglang==0.15.2 maturin==1.17.2
 
 BINARIES := rushkv rushkvctl rushkv-cli
 TARGET   := $(or $(CARGO_TARGET_DIR),target)
@@ -37,6 +42,11 @@ CARGO_GENERATE_RPM := $(CACHE)/tools/cargo-generate-rpm-$(CARGO_GENERATE_RPM_VER
 CARGO_FUZZ         := $(CACHE)/tools/cargo-fuzz-$(CARGO_FUZZ_VERSION)/bin/cargo-fuzz
 CARGO_DENY         := $(CACHE)/tools/cargo-deny-$(CARGO_DENY_VERSION)/bin/cargo-deny
 BOOK_TOOLS         := $(CACHE)/tools/mdbook-$(MDBOOK_VERSION)-lychee-$(LYCHEE_VERSION)
+CARGO_ABOUT        := $(CACHE)/tools/cargo-about-$(CARGO_ABOUT_VERSION)/bin/cargo-about
+CARGO_CYCLONEDX    := $(CACHE)/tools/cargo-cyclonedx-$(CARGO_CYCLONEDX_VERSION)/bin/cargo-cyclonedx
+HELM               := $(CACHE)/tools/helm-$(HELM_VERSION)/bin/helm
+CARGO_ZIGBUILD     := $(CACHE)/tools/$(subst ==,-,$(subst $() ,-,$(ZIG_PACKAGES)))/bin/cargo-zigbuild
+RELEASE_TOOLS      := $(CARGO_ABOUT) $(CARGO_CYCLONEDX) $(HELM) $(CARGO_ZIGBUILD)
 ADVISORIES         := https://github.com/rustsec/advisory-db
 
 # Debian packages for packaging and the system tests. Node.js and npm are not included, because other distributions ship
@@ -48,7 +58,7 @@ DEBS := binutils cpio debootstrap dpkg-dev iproute2 lintian mandoc nftables open
 .DEFAULT_GOAL := build
 .SUFFIXES:
 .PHONY: help run build server cli proto generate generate-go test test-slow test-all test-clients test-release test-deps torture ledger
-.PHONY: bench-peers simulate fuzz lint deny fmt book deb rpm stage clean
+.PHONY: bench-peers simulate fuzz lint deny fmt book deb rpm stage release clean
 
 help: ## list all commands
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1|\2/p' $(MAKEFILE_LIST) | awk -F'|' '{ printf "%-20s %s\n", $$1, $$2 }'
@@ -169,16 +179,28 @@ stage: $(if $(filter command,$(origin BUILT)),,build)
 	packaging/stage $(BUILT) $(PACKAGES)/stage
 
 deb: stage $(CARGO_DEB) ## build the .deb into target/packages
-	$(CARGO_DEB) --no-build --no-strip --quiet --output $(PACKAGES)/
+	$(CARGO_DEB) --no-build --no-strip --quiet $(DEB_FLAGS) --output $(PACKAGES)/
 	@ls $(PACKAGES)/*.deb
 
+# The first versions of RHEL 8 can't read the default compression, zstd.
 rpm: stage $(CARGO_GENERATE_RPM) ## build the .rpm into target/packages
-	$(CARGO_GENERATE_RPM) --auto-req builtin --output $(PACKAGES)/
+	$(CARGO_GENERATE_RPM) --auto-req builtin --payload-compress gzip --output $(PACKAGES)/
 	@ls $(PACKAGES)/*.rpm
 
+release: $(RELEASE_TOOLS) ## build all files of a release into dist/, for glibc 2.28 (needs Python and micromamba)
+	PATH=$(subst $() ,:,$(dir $(RELEASE_TOOLS))):$$PATH CARGO=$(CARGO) packaging/release/build
+
 # Builds the tools from the registry at an exact version. This happens once and takes some minutes for each.
-$(CACHE)/tools/%/bin/cargo-deb $(CACHE)/tools/%/bin/cargo-generate-rpm $(CACHE)/tools/%/bin/cargo-fuzz:
-	$(CARGO) install --locked --quiet --root $(CACHE)/tools/$* $(shell echo $* | sed 's/-\([0-9.]*\)$$/@\1/')
+$(CARGO_ABOUT): FEATURES := --features cli
+$(CARGO_ABOUT) $(CARGO_CYCLONEDX) $(CARGO_DEB) $(CARGO_FUZZ) $(CARGO_GENERATE_RPM): $(CACHE)/tools/%:
+	$(CARGO) install --locked --quiet --root $(dir $(@D)) $(FEATURES) $(shell echo $* | sed 's|-\([0-9.]*\)/.*|@\1|')
+
+$(CARGO_ZIGBUILD):
+	python3 -m venv $(dir $(@D))
+	$(@D)/pip install --quiet --disable-pip-version-check $(ZIG_PACKAGES)
+
+$(HELM):
+	micromamba create --yes --quiet --prefix $(dir $(@D)) --channel conda-forge kubernetes-helm=$(HELM_VERSION)
 
 # Building this tool takes minutes, so use the program from conda-forge if possible.
 $(CARGO_DENY):
@@ -191,4 +213,5 @@ $(BOOK_TOOLS)/bin/mdbook:
 
 clean: ## remove all build output, but not ./data
 	$(CARGO) clean
+	rm -rf dist
 	rm -f $(BINARIES) proto/rushkv.pb proto/rushkv.pb.part

@@ -68,7 +68,8 @@ def unit_and_examples():
 
     with check("shellcheck accepts the shell scripts"):
         scripts = [REPO / name for name in (".ci/run", "tests/run", "tests/release", "tests/steps.sh", "packaging/stage")]
-        scripts.append(REPO / "packaging/book/build")
+        scripts += [REPO / "packaging" / name for name in ("book/build", "release/build", "release/set-address")]
+        scripts.append(REPO / "tests/fixtures/create")
         scripts += sorted((REPO / "examples").glob("*.sh"))
         scripts += sorted((REPO / "packaging/deb").glob("p*"))
         run(["shellcheck", "--external-sources", *scripts], cwd=REPO)
@@ -107,6 +108,8 @@ def deb(scratch):
         note(f"binaries use GLIBC_{'.'.join(map(str, needed))}; Depends: {depends}")
     with check("the binaries link only to the C library and gcc's runtime"):
         allowed = {"libc.so.6", "libm.so.6", "libgcc_s.so.1", "ld-linux-x86-64.so.2", "ld-linux-aarch64.so.1"}
+        # Before glibc 2.34, these parts were separate files.
+        allowed |= {"libpthread.so.0", "libdl.so.2"}
         for name in BINARIES:
             more = libraries_needed(unpacked / "usr/bin" / name) - allowed
             if more:
