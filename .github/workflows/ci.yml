@@ -1,0 +1,82 @@
+# Tests each push, and publishes a release for a tag such as v0.1.0. See docs/internals/publishing.md.
+name: CI
+
+on:
+  push:
+    branches: ["**"]
+    tags: ["v*"]
+  pull_request:
+
+permissions:
+  contents: read
+
+jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v5
+      - uses: ./.github/actions/toolchain
+      - run: .ci/run
+
+  build:
+    if: github.ref_type == 'tag'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v5
+      - uses: ./.github/actions/toolchain
+      - name: Check that the tag is the version
+        run: grep --max-count=1 '^version = ' Cargo.toml | grep --fixed-strings "\"${GITHUB_REF_NAME#v}\""
+      - run: make release
+      - run: python3 tests/system/python/dist.py
+      - uses: actions/upload-artifact@v4
+        with: { name: dist, path: dist }
+
+  # One job for each place, so that you can repeat one that has failed without the others.
+  publish:
+    needs: [test, build]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    environment: release
+    strategy:
+      fail-fast: false
+      matrix:
+        place: [github, image, go, pypi, crates]
+    permissions:
+      contents: write
+      packages: write
+      id-token: write
+    env:
+      GH_TOKEN: ${{ github.token }}
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/download-artifact@v5
+        with: { name: dist, path: dist }
+
+      - if: matrix.place == 'github'
+        run: gh release create "$GITHUB_REF_NAME" dist/* --verify-tag --notes-file CHANGELOG.md
+
+      - if: matrix.place == 'image'
+        run: |
+          image=ghcr.io/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}
+          tar --extract --file dist/rushkv-*-linux-x86_64.tar.gz --strip-components=2 --wildcards '*/bin/*'
+          docker build --tag "$image" .
+          docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
+          docker push "$image"
+
+      - if: matrix.place == 'go'
+        run: git push origin "HEAD:refs/tags/clients/go/$GITHUB_REF_NAME"
+
+      - if: matrix.place == 'pypi'
+        run: mkdir wheels && cp dist/*.whl wheels
+      - if: matrix.place == 'pypi'
+        uses: pypa/gh-action-pypi-publish@release/v1
+        with: { packages-dir: wheels }
+
+      - if: matrix.place == 'crates'
+        uses: ./.github/actions/toolchain
+      - if: matrix.place == 'crates'
+        run: cargo publish --locked --workspace
+        env:
+          CARGO_REGISTRY_TOKEN: ${{ secrets.CARGO_REGISTRY_TOKEN }}
