@@ -1294,7 +1294,7 @@ type ControlMovesRequest struct {
 	Control MoveControl            `protobuf:"varint,1,opt,name=control,proto3,enum=rushkv.v1.MoveControl" json:"control,omitempty"`
 	// The change to cancel, as in ListMovesResponse. The call fails if there has been another one since then.
 	Change uint64 `protobuf:"varint,2,opt,name=change,proto3" json:"change,omitempty"`
-	// The old partition of the split to finish.
+	// The new partition of the split to finish.
 	Partition     *uint32 `protobuf:"varint,3,opt,name=partition,proto3,oneof" json:"partition,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
