@@ -64,7 +64,7 @@ def programs(scratch):
         for name in PROGRAMS:
             for package in ("deb", "rpm"):
                 run(["cmp", unpacked / "bin" / name, scratch / package / "usr/bin" / name])
-        for folder in (unpacked, scratch / "deb/usr/share/doc/rushkv", scratch / "rpm/usr/share/licenses/rushkv"):
+        for folder in (unpacked, scratch / "deb/usr/share/doc/rushkv/licenses", scratch / "rpm/usr/share/licenses/rushkv"):
             run(["cmp", DIST / LICENCES, folder / "THIRD-PARTY-LICENSES"])
     with check("the packages ask for no newer glibc than 2.28"):
         assert "libc6 (>= 2.28)" in run(["dpkg-deb", "--field", DIST / DEB, "Depends"]).stdout

@@ -58,6 +58,14 @@ def expect_files(listed, wanted):
         raise Failed(f"not in the package: {missing}")
 
 
+def expect_working_links(root):
+    pages = list(root.rglob("*.md"))
+    links = [(page, link) for page in pages for link in re.findall(r"\]\(([^)#:]+)[)#]", page.read_text())]
+    dead = [f"{page.relative_to(root)}: {link}" for page, link in links if not (page.parent / link).exists()]
+    if dead or not links:
+        raise Failed(f"of {len(links)} links, these are dead: {dead}")
+
+
 def unit_and_examples():
     with check("systemd-analyze rates the unit at 1.2 or better"):
         unit = REPO / "systemd/rushkv.service"
@@ -91,6 +99,8 @@ def deb(scratch):
         for name in BINARIES:
             expect_equal(f"mode of {name}", files[f"/usr/bin/{name}"][0], "-rwxr-xr-x")
         expect_equal("mode of rushkv.toml", files["/etc/rushkv/rushkv.toml"][0], "-rw-r--r--")
+    with check("the links between the docs in the .deb work"):
+        expect_working_links(unpacked / "usr/share/doc/rushkv")
     with check("the configuration files are conffiles"):
         seen = sorted((unpacked / "DEBIAN/conffiles").read_text().split())
         expect_equal("conffiles", seen, ["/etc/rushkv/backup.env", "/etc/rushkv/conf.d/README", "/etc/rushkv/rushkv.toml"])
