@@ -7,6 +7,8 @@ FROM ${BASE}
 RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates && rm -rf /var/lib/apt/lists/*
 RUN useradd --uid 10001 --user-group --home-dir /data rushkv && install -d -o rushkv -g rushkv -m 700 /data
 COPY rushkv rushkvctl rushkv-cli /usr/local/bin/
+# For a release, the workflow adds the licences of the dependencies.
+COPY *LICENSE* /usr/share/doc/rushkv/
 
 ENV RUSHKV__ADDR=0.0.0.0:8080 RUSHKV__DATA_DIR=/data
 USER 10001:10001

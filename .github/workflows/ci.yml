@@ -17,6 +17,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - uses: ./.github/actions/toolchain
+      - run: sudo apt-get update && sudo apt-get install --yes debian-archive-keyring
       - run: .ci/run
 
   build:
@@ -47,23 +48,28 @@ jobs:
       contents: write
       packages: write
       id-token: write
-    env:
-      GH_TOKEN: ${{ github.token }}
     steps:
       - uses: actions/checkout@v5
       - uses: actions/download-artifact@v5
         with: { name: dist, path: dist }
 
       - if: matrix.place == 'github'
-        run: gh release create "$GITHUB_REF_NAME" dist/* --verify-tag --notes-file CHANGELOG.md
+        run: |
+          changelog=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/CHANGELOG.md
+          gh release create "$GITHUB_REF_NAME" dist/* --verify-tag --notes "See the [changelog]($changelog)."
+        env:
+          GH_TOKEN: ${{ github.token }}
 
       - if: matrix.place == 'image'
         run: |
           image=ghcr.io/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}
           tar --extract --file dist/rushkv-*-linux-x86_64.tar.gz --strip-components=2 --wildcards '*/bin/*'
+          cp dist/rushkv-*-licenses.txt THIRD-PARTY-LICENSES
           docker build --tag "$image" .
           docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
           docker push "$image"
+        env:
+          GH_TOKEN: ${{ github.token }}
 
       - if: matrix.place == 'go'
         run: git push origin "HEAD:refs/tags/clients/go/$GITHUB_REF_NAME"
@@ -74,9 +80,8 @@ jobs:
         uses: pypa/gh-action-pypi-publish@release/v1
         with: { packages-dir: wheels }
 
+      # `make release` has built the crates. Here, the build scripts of dependencies would see the credentials.
       - if: matrix.place == 'crates'
-        uses: ./.github/actions/toolchain
-      - if: matrix.place == 'crates'
-        run: cargo publish --locked --workspace
+        run: cargo publish --locked --workspace --no-verify
         env:
           CARGO_REGISTRY_TOKEN: ${{ secrets.CARGO_REGISTRY_TOKEN }}

@@ -26,7 +26,7 @@ def build(buildah, context):
         run([*buildah, "add", base, root, "/"], timeout=300)
         run([*buildah, "commit", "--rm", base, "localhost/base"], timeout=300)
     context.mkdir()
-    for path in [REPO / "Dockerfile", REPO / ".dockerignore", *map(binary, ("rushkv", "rushkvctl", "rushkv-cli"))]:
+    for path in [REPO / "Dockerfile", REPO / ".dockerignore", REPO / "LICENSE", *map(binary, ("rushkv", "rushkvctl", "rushkv-cli"))]:
         shutil.copy(path, context)
     options = ["--isolation=chroot", "--format=docker", "--pull-never", "--build-arg=BASE=localhost/base"]
     run([*buildah, "bud", *options, "-t", "rushkv", context], timeout=300)

@@ -8,7 +8,7 @@ import pathlib
 import shutil
 import tempfile
 
-from .checks import Failed, note
+from .checks import note
 from .commands import run
 
 SUITE = "bookworm"
@@ -20,7 +20,7 @@ def _cache():
 
 
 def _mirror():
-    """Return the Debian mirror from apt's sources."""
+    """Return the Debian mirror from apt's sources. Other systems, such as Ubuntu, get Debian's own."""
     lines = run(
         ["apt-get", "indextargets", "--format", "$(CODENAME) $(ORIGIN) $(REPO_URI)", "Created-By: Packages"]
     ).stdout.split("\n")
@@ -28,7 +28,7 @@ def _mirror():
     for row in rows:
         if row[0] == SUITE and row[1] == "Debian":
             return row[2]
-    raise Failed(f"apt has no Debian mirror with {SUITE}; run apt-get update first")
+    return "http://deb.debian.org/debian"
 
 
 def _base():
