@@ -238,6 +238,16 @@ async fn a_restore_can_be_replaced_by_a_salvage() {
 }
 
 #[test]
+fn only_the_target_is_private_and_not_the_parents_that_are_created_for_it() {
+    use std::os::unix::fs::MetadataExt as _;
+    let dir = tempfile::tempdir().unwrap();
+    let mode = |name| fs::metadata(path(&dir, name)).unwrap().mode() & 0o777;
+    Site::start().json(&["backup", "create", &path(&dir, "parent/target")]);
+    fs::create_dir(path(&dir, "usual")).unwrap();
+    assert_eq!((mode("parent"), mode("parent/target")), (mode("usual") & 0o755, 0o700));
+}
+
+#[test]
 fn no_backup_is_written_below_an_empty_mount_point() {
     let dir = tempfile::tempdir().unwrap();
     let (target, site) = (&path(&dir, "target"), Site::start());

@@ -12,6 +12,9 @@ use rustix::io::Errno;
 
 use super::{File, Store, found, too_large};
 
+/// The mode of the directories with backups.
+const PRIVATE: u32 = 0o700;
+
 pub(super) struct Directory(pub PathBuf);
 
 impl Directory {
@@ -27,7 +30,10 @@ impl Directory {
 
 impl Store for Directory {
     fn create_directory(&self, name: &str) -> BoxFuture<'_, io::Result<()>> {
-        self.with(name, if name.is_empty() { create_with_parents } else { create })
+        match name {
+            "" => self.with(name, |path| create_with_parents(path, PRIVATE)),
+            _ => self.with(name, |path| create(path, PRIVATE)),
+        }
     }
 
     fn put(&self, name: &str, partial: &str, content: Bytes) -> BoxFuture<'_, io::Result<()>> {
@@ -127,20 +133,21 @@ fn owner_of_parent(path: &Path) -> io::Result<u32> {
     Ok(fs::metadata(path.parent().ok_or(ErrorKind::NotFound)?)?.uid())
 }
 
-fn create_with_parents(path: &Path) -> io::Result<()> {
+/// Others may enter the parents, so that an operator can give the target to the user of the service.
+fn create_with_parents(path: &Path, mode: u32) -> io::Result<()> {
     if path.try_exists()? {
         return Ok(());
     }
-    create_with_parents(path.parent().ok_or(ErrorKind::NotFound)?)?;
-    match create(path) {
+    create_with_parents(path.parent().ok_or(ErrorKind::NotFound)?, 0o755)?;
+    match create(path, mode) {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
         created => created,
     }
 }
 
 /// Creates a directory durably.
-fn create(path: &Path) -> io::Result<()> {
-    fs::DirBuilder::new().mode(0o700).create(path)?;
+fn create(path: &Path, mode: u32) -> io::Result<()> {
+    fs::DirBuilder::new().mode(mode).create(path)?;
     let _ = lchown(path, Some(owner_of_parent(path)?), None);
     sync_parent(path)
 }

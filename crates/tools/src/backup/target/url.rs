@@ -21,7 +21,7 @@ pub(super) fn parse(url: &str, exists: impl Fn(&Path) -> bool) -> Result<Url<'_>
         Some(("file", path)) if path.starts_with('/') => Ok(Url::Directory(Path::new(path))),
         // Don't repeat the URL: it may contain a password.
         Some(_) => Err(format!("this kind of URL is not supported; {FORMS}")),
-        None if url.is_empty() => Err(format!("the target is empty; {FORMS}")),
+        None if url.is_empty() => Err(format!("no target is given; {FORMS}")),
         None if is_directory(url, exists) => Ok(Url::Directory(Path::new(url))),
         None => Err(format!("the target looks like a mistyped URL; {FORMS}")),
     }
