@@ -32,7 +32,7 @@ const COMMANDS: &[&str] = &[
     "cli import DIR/export",
     "cli import DIR/missing",
     "cli delete key",
-    "cli delete key",
+    "cli delete missing",
     "cli delete --prefix counter --yes",
     "cli cluster",
     "cli stats",
@@ -109,19 +109,33 @@ fn add_flags(promises: &mut Promises, program: &str) {
     }
 }
 
+/// Describes the type in a schema of OpenAPI.
+fn type_of(schema: &Value) -> String {
+    match schema.get("items") {
+        Some(items) => format!("an array of {}", type_of(items)),
+        None => schema.get("type").unwrap_or(&schema["$ref"]).to_string(),
+    }
+}
+
 fn add_http_api(promises: &mut Promises) {
     let api: Value = serde_json::from_str(&page("openapi.json")).unwrap();
     for (path, methods) in api["paths"].as_object().unwrap() {
         for (method, call) in methods.as_object().unwrap() {
             promises.insert(format!("HTTP {method} {path}"));
             let parameters = call["parameters"].as_array().into_iter().flatten();
-            promises.extend(parameters.map(|it| format!("HTTP {method} {path} has {}", it["name"])));
+            for parameter in parameters {
+                let (name, kind) = (&parameter["name"], type_of(&parameter["schema"]));
+                promises.insert(format!("HTTP {method} {path} has {name}, which is {kind}"));
+            }
+            for (media, body) in call["responses"]["200"]["content"].as_object().into_iter().flatten() {
+                promises
+                    .insert(format!("HTTP {method} {path} returns {} as {media}", type_of(&body["schema"])));
+            }
         }
     }
     for (name, schema) in api["components"]["schemas"].as_object().unwrap() {
         for (field, property) in schema["properties"].as_object().into_iter().flatten() {
-            let kind = property.get("type").unwrap_or(&property["$ref"]);
-            promises.insert(format!("HTTP {name}.{field} is {kind}"));
+            promises.insert(format!("HTTP {name}.{field} is {}", type_of(property)));
         }
     }
 }
@@ -153,12 +167,16 @@ fn add_output(promises: &mut Promises) {
         let mut words: Vec<&str> = words.iter().map(String::as_str).collect();
         let tool = if words[0] == "cli" { cli } else { ctl };
         words.splice(..1, ["-ojson", "--timeout=30s"]);
-        let (exit, out, _) = parts(tool(&node, &words));
+        let (exit, out, err) = parts(tool(&node, &words));
 
         let name = format!("output of {command}:");
         promises.insert(format!("{name} exit {exit}"));
         for value in serde_json::Deserializer::from_str(&out).into_iter() {
             add_shape(promises, &format!("{name} $"), &value.expect(command));
+        }
+        // Errors are JSON, too, but other messages are not.
+        for value in err.lines().filter_map(|line| serde_json::from_str(line).ok()) {
+            add_shape(promises, &format!("{name} stderr"), &value);
         }
     }
 }
