@@ -42,7 +42,8 @@ async fn nodes_use_fast_curves() {
     // The object identifier 1.2.840.10045.3.1.7, as DER encodes it.
     const P256: &[u8] = b"\x2a\x86\x48\xce\x3d\x03\x01\x07";
     let dir = tempfile::tempdir().unwrap();
-    let (one, other) = (node_tls(dir.path(), None), node_tls(dir.path(), None));
+    let one = node_tls(dir.path(), None);
+    let other = node_tls(dir.path(), None);
     let (client, server) = connection().await;
     tokio::spawn(async move { one.connect(client).await });
     let Accepted::Peer(server) = other.accept(server).await.unwrap() else { panic!("not a peer") };

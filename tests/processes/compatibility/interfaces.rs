@@ -124,7 +124,8 @@ fn add_http_api(promises: &mut Promises) {
             promises.insert(format!("HTTP {method} {path}"));
             let parameters = call["parameters"].as_array().into_iter().flatten();
             for parameter in parameters {
-                let (name, kind) = (&parameter["name"], type_of(&parameter["schema"]));
+                let name = &parameter["name"];
+                let kind = type_of(&parameter["schema"]);
                 promises.insert(format!("HTTP {method} {path} has {name}, which is {kind}"));
             }
             for (media, body) in call["responses"]["200"]["content"].as_object().into_iter().flatten() {
