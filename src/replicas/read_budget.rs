@@ -7,7 +7,12 @@ use crate::error::Result;
 
 pub trait ReadBudget: Send + Sync {
     /// Fails if the call has no room for this many more bytes of records.
-    fn charge(&self, bytes: usize) -> Result<()>;
+    fn check_room(&self, bytes: usize) -> Result<()>;
+
+    /// Like [`ReadBudget::check_room`], but also counts the bytes. A budget for a single record doesn't have to.
+    fn charge(&self, bytes: usize) -> Result<()> {
+        self.check_room(bytes)
+    }
 }
 
 tokio::task_local! {
@@ -23,4 +28,9 @@ pub fn within_budget<F: Future>(budget: Arc<dyn ReadBudget>, call: F) -> impl Fu
 pub(crate) fn current() -> impl Fn(usize) -> Result<()> + Send {
     let budget = BUDGET.try_with(Arc::clone).ok();
     move |bytes| budget.as_ref().map_or(Ok(()), |budget| budget.charge(bytes))
+}
+
+/// Checks the budget of the current call, if it has one, without charging it.
+pub(crate) fn check_room(bytes: usize) -> Result<()> {
+    BUDGET.try_with(|budget| budget.check_room(bytes)).unwrap_or(Ok(()))
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use rushkv_protocol::pipeline::User;
+use rushkv_protocol::pipeline::ForwardTerms;
 use tokio::time::Instant;
 
 use super::peers::{Hop, Peers, kind_of, kind_of_step};
@@ -81,7 +81,7 @@ impl Peers for GrpcPeers {
         attempt: Option<Attempt>,
     ) -> BoxFuture<'_, Result<Bytes>> {
         Box::pin(async move {
-            let Hop { node, users_revision, user_hash, deadline } = hop;
+            let Hop { node, users_revision, user_hash, deadline, .. } = hop;
             let (request_id, known_revision) = Attempt::to_wire(attempt);
             let (cluster_id, group) = (self.view.cluster_id()?, group.0);
             let request = v1::ProposeRequest {
@@ -107,7 +107,7 @@ impl Peers for GrpcPeers {
         consistency: Consistency,
     ) -> BoxFuture<'_, Result<Vec<Option<Record>>>> {
         Box::pin(async move {
-            let Hop { node, users_revision, user_hash, deadline } = hop;
+            let Hop { node, users_revision, user_hash, allowance, deadline } = hop;
             let stale = consistency == Consistency::Stale;
             let convert = |found: Option<v1::Record>| found.map(|record| Record::from_wire(record).1);
             if let [key] = &keys[..] {
@@ -125,6 +125,7 @@ impl Peers for GrpcPeers {
                 stale,
                 users_revision,
                 user_hash,
+                response_bytes_max: allowance.0,
             };
             let send = |channel, request| async move { peer(channel).read_keys(request).await };
             // Box this future, so that the many calls that use the pipeline don't reserve memory for it.
@@ -173,7 +174,7 @@ impl Peers for GrpcPeers {
         attempt: Option<Attempt>,
     ) -> BoxFuture<'a, Result<v1::TxnResponse>> {
         Box::pin(async move {
-            let Hop { node, users_revision, user_hash, deadline } = hop;
+            let Hop { node, users_revision, user_hash, allowance, deadline } = hop;
             let kind = kind_of(txn);
             match self.forward(hop, kind, || Call::Txn(txn.to_wire(attempt)), txn.bytes()).await? {
                 Some(Response::Txn(response)) => return Ok(response),
@@ -181,7 +182,13 @@ impl Peers for GrpcPeers {
                 None => {}
             }
             let (cluster_id, txn) = (self.view.cluster_id()?, Some(txn.to_wire(attempt)));
-            let request = v1::RunTxnRequest { cluster_id, txn, users_revision, user_hash };
+            let request = v1::RunTxnRequest {
+                cluster_id,
+                txn,
+                users_revision,
+                user_hash,
+                response_bytes_max: allowance.0,
+            };
             let send = |channel, request| async move { peer(channel).run_txn(request).await };
             Box::pin(self.ask_node(node, kind, request, deadline, &send)).await
         })
@@ -279,10 +286,10 @@ impl GrpcPeers {
         call: impl FnOnce() -> Call,
         bytes: usize,
     ) -> Result<Option<Response>> {
-        let Hop { node, users_revision, user_hash, deadline } = hop;
+        let Hop { node, users_revision, user_hash, allowance, deadline } = hop;
         let timeout = deadline.saturating_duration_since(Instant::now()).saturating_sub(MARGIN);
-        let user = User { users_revision, user_hash };
-        let Some(pending) = self.transport.forward(node, call, user, bytes, timeout) else {
+        let terms = ForwardTerms { users_revision, user_hash, response_bytes_max: allowance.0 };
+        let Some(pending) = self.transport.forward(node, call, terms, bytes, timeout) else {
             return Ok(None);
         };
         let Some(result) = pending.response(kind, SEND_TIMEOUT, deadline).await else { return Ok(None) };

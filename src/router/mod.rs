@@ -2,6 +2,7 @@
 //! forwarded at most once, and is retried until its deadline as long as it certainly had no effect. A write with an unknown
 //! outcome is never repeated here; the client can do that safely, with its request id.
 
+pub mod allowance;
 mod authorization;
 pub mod cluster_version;
 mod copy;
@@ -45,6 +46,7 @@ use crate::runtime::injected;
 use crate::supervisor::Supervisor;
 use crate::transport::{Kind, Leader};
 use crate::types::{GroupId, NodeId, PartitionId};
+use allowance::Allowances;
 use cluster_version::Refusal;
 use forward_limit::ForwardLimit;
 use metrics::Metrics;
@@ -88,6 +90,7 @@ pub struct Router {
     tokens: watch::Receiver<Arc<TokenIndex>>,
     routing_metrics: Metrics,
     forward_limit: ForwardLimit,
+    allowances: Allowances,
     /// Has one unit for each scan that collects a page. The budget of the replicas can't cover these: two nodes would each
     /// hold all of it while they wait for the other's.
     scan_turns: Arc<WorkBudget>,
@@ -118,6 +121,7 @@ impl Router {
             tokens,
             routing_metrics: Metrics::register(registry)?,
             forward_limit: ForwardLimit::default(),
+            allowances: Allowances::default(),
             scan_turns: WorkBudget::new(local.replicas.memory.scans_max),
             tails: watcher::Tails::default(),
             hints: Mutex::default(),
@@ -508,9 +512,7 @@ impl Router {
         let attempt = |target, deadline| async move {
             match target {
                 Target::Local => self.replicas.read_local(partition, keys, consistency, deadline).await,
-                Target::Remote(node) => {
-                    self.read_remote(node, partition, keys.to_vec(), consistency, deadline).await
-                }
+                Target::Remote(node) => self.read_remote(node, partition, keys, consistency, deadline).await,
             }
         };
         match consistency {

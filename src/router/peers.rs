@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
+use super::allowance::Allowance;
 use crate::error::Result;
 use crate::kv::feed::Read;
 use crate::kv::txn::steps::{Answer, Step};
@@ -26,7 +27,16 @@ pub struct Hop {
     pub users_revision: u64,
     /// Whose turn the call waits for if it is expensive.
     pub user_hash: UserHash,
+    /// Only gets, and transactions that only read, may have a limited one.
+    pub allowance: Allowance,
     pub deadline: Deadline,
+}
+
+impl Hop {
+    /// Returns the terms of a call that needs no token.
+    pub fn new(node: NodeId, deadline: Deadline) -> Hop {
+        Hop { node, users_revision: 0, user_hash: 0, allowance: Allowance::UNLIMITED, deadline }
+    }
 }
 
 /// Makes single attempts at calls on other nodes, which execute or refuse them, and never forward them again.

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use super::allowance::Allowance;
 use super::forward_limit::CallKind;
 use super::peers::Hop;
 use super::{Router, is_worth_repeating};
@@ -47,7 +48,7 @@ impl Router {
     ) -> Result<Bytes> {
         let (hop, _forward) = match group {
             // Group 0 checks the actor of a command when it applies it.
-            GroupId::META => (Hop { node, users_revision: 0, user_hash: 0, deadline }, None),
+            GroupId::META => (Hop::new(node, deadline), None),
             GroupId(of) => {
                 let forward = self.forward_limit.reserve(node, CallKind::Batch, PartitionId(of - 1))?;
                 (self.hop(node, deadline)?, Some(forward))
@@ -60,16 +61,22 @@ impl Router {
         &self,
         node: NodeId,
         partition: PartitionId,
-        keys: Vec<Bytes>,
+        keys: &[Bytes],
         consistency: Consistency,
         deadline: Deadline,
     ) -> Result<Vec<Result<Option<kv::Record>>>> {
-        let single = keys.first().filter(|_| keys.len() == 1).cloned();
-        let kind = if single.is_some() { CallKind::SingleKey } else { CallKind::Batch };
-        let _forward = self.forward_limit.reserve(node, kind, partition)?;
-        let records = match (self.peers.read(self.hop(node, deadline)?, keys, consistency).await, single) {
-            (Err(error), Some(key)) => return Err(self.unless_moved(error, partition, &key)),
-            (records, _) => records?,
+        let forward = |kind, allowance| async move {
+            let _forward = self.forward_limit.reserve(node, kind, partition)?;
+            self.peers.read(Hop { allowance, ..self.hop(node, deadline)? }, keys.to_vec(), consistency).await
+        };
+        let records = match keys {
+            [key] => {
+                let get = |allowance| forward(CallKind::SingleKey, allowance);
+                let read = self.allowances.read(&self.replicas.work, deadline, get).await;
+                read.map_err(|error| self.unless_moved(error, partition, key))?
+            }
+            // The other node counts a batch until it has been sent, and HTTP/2 limits what waits here.
+            _ => forward(CallKind::Batch, Allowance::UNLIMITED).await?,
         };
         read_budget::current()(records.iter().flatten().map(|record| record.value.len()).sum())?;
         Ok(records.into_iter().map(Ok).collect())
@@ -77,7 +84,8 @@ impl Router {
 
     /// Checks the rights of the caller again, and returns the terms of a call to `node`.
     pub(super) fn hop(&self, node: NodeId, deadline: Deadline) -> Result<Hop> {
-        Ok(Hop { node, users_revision: self.authorize_again()?, user_hash: current_user::hash(), deadline })
+        let users_revision = self.authorize_again()?;
+        Ok(Hop { users_revision, user_hash: current_user::hash(), ..Hop::new(node, deadline) })
     }
 
     /// The other node has looked up the partition of a single key in its own routing table. If the key has moved, the

@@ -47,7 +47,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
-use rushkv_protocol::pipeline::{PendingCall, Pipeline, Service, User};
+use rushkv_protocol::pipeline::{ForwardTerms, PendingCall, Pipeline, Service};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tonic::metadata::MetadataMap;
@@ -294,7 +294,7 @@ impl Transport {
         &self,
         node: NodeId,
         call: impl FnOnce() -> Call,
-        user: User,
+        terms: ForwardTerms,
         bytes: usize,
         timeout: Duration,
     ) -> Option<PendingCall> {
@@ -309,7 +309,7 @@ impl Transport {
             }
             (GatedChannel(channel.clone()), metadata)
         };
-        peer.pipeline.start(call, user, bytes, timeout, open)
+        peer.pipeline.start(call, terms, bytes, timeout, open)
     }
 
     /// Returns the `host:port` of a peer.

@@ -4,8 +4,14 @@
 
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
+use prost::Message as _;
+use rushkv::error::{Happened, Reason, from_status};
 use rushkv::proto::v1::cluster_client::ClusterClient;
-use rushkv::proto::v1::{InfoResponse, LeaveRequest};
+use rushkv::proto::v1::kv_client::KvClient;
+use rushkv::proto::v1::peer_client::PeerClient;
+use rushkv::proto::v1::txn_operation::Operation;
+use rushkv::proto::v1::{GetRequest, InfoResponse, LeaveRequest, ReadKeysRequest, TxnOperation, TxnRequest};
 use rushkv_testkit::cluster::{Cluster, WAIT_MAX, get, info, put};
 use rushkv_testkit::failover::{PauseLimits, kill_all_nodes, kill_one_at_a_time, rolling_restart};
 use rushkv_testkit::load::Load;
@@ -32,6 +38,7 @@ async fn serve_any_key(engine: &'static str) {
             assert_eq!(get(channel, &key).await.unwrap(), Some(format!("v-{key}")));
         }
     }
+    serve_large_values(&channels).await;
     let started = Instant::now();
     for channel in &channels {
         loop {
@@ -46,6 +53,41 @@ async fn serve_any_key(engine: &'static str) {
             assert!(started.elapsed() < WAIT_MAX, "{response:?}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
+    }
+}
+
+/// The leader refuses a response that exceeds its allowance, and the node that has forwarded the read hides that.
+async fn serve_large_values(channels: &[Channel]) {
+    let value = "v".repeat(500_000);
+    put(&channels[0], "large", &value).await.unwrap();
+    let cluster_id = info(channels[0].clone()).await.unwrap().cluster_id;
+    let keys = vec!["large".into()];
+    let read =
+        ReadKeysRequest { cluster_id, keys, stale: true, response_bytes_max: 4096, ..Default::default() };
+    let get_in_txn = Operation::Get(GetRequest { key: "large".into(), consistency: 0 });
+    let txn = TxnRequest { then: vec![TxnOperation { operation: Some(get_in_txn) }], ..Default::default() };
+
+    for channel in channels {
+        let gets = join_all((0..12).map(|_| get(channel, "large")));
+        let txns = join_all((0..12).map(|_| async { KvClient::new(channel.clone()).txn(txn.clone()).await }));
+        let (gets, txns) = tokio::join!(gets, txns);
+        for found in gets {
+            assert!(found.unwrap().as_ref() == Some(&value));
+        }
+        for response in txns {
+            assert!(response.unwrap().get_ref().encoded_len() > value.len());
+        }
+    }
+    // A follower may not have the value yet, but the leader does.
+    let reads = channels
+        .iter()
+        .map(|channel| async { PeerClient::new(channel.clone()).read_keys(read.clone()).await });
+    let refusals: Vec<_> = join_all(reads).await.into_iter().filter_map(Result::err).collect();
+    assert!(!refusals.is_empty());
+    for status in refusals {
+        let error = from_status(&status, Happened::No);
+        assert_eq!(error.reason, Reason::TooLarge, "{error}");
+        assert!(error.metadata["response_bytes"].parse::<usize>().unwrap() >= value.len());
     }
 }
 

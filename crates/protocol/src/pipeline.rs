@@ -77,15 +77,16 @@ pub struct Pipeline {
 #[derive(Debug, Clone, Copy)]
 pub enum Service {
     Kv,
-    /// Each call says for which [`User`] it is made.
+    /// Each call has [`ForwardTerms`].
     Peer,
 }
 
-/// The user for whom a node forwards a call. The fields are those of `ForwardRequest`.
+/// The terms on which a node forwards a call. The fields are those of `ForwardRequest`.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct User {
+pub struct ForwardTerms {
     pub users_revision: u64,
     pub user_hash: u64,
+    pub response_bytes_max: u32,
 }
 
 impl Default for Pipeline {
@@ -106,7 +107,7 @@ struct State {
     calls: u32,
     last_id: u64,
     /// The requests that have not been passed to the HTTP/2 connection yet.
-    queue: VecDeque<(v1::PipelineRequest, User)>,
+    queue: VecDeque<(v1::PipelineRequest, ForwardTerms)>,
     /// The calls without a response, by request id.
     in_flight: HashMap<u64, CallInFlight>,
     /// The total size of the calls in flight.
@@ -169,7 +170,7 @@ impl Pipeline {
     pub fn start(
         &self,
         call: impl FnOnce() -> Call,
-        user: User,
+        terms: ForwardTerms,
         bytes: usize,
         timeout: Duration,
         channel: impl FnOnce() -> (GatedChannel, MetadataMap),
@@ -203,7 +204,7 @@ impl Pipeline {
         state.last_id += 1;
         let id = state.last_id;
         let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1);
-        state.queue.push_back((v1::PipelineRequest { id, timeout_ms, call: Some(call()) }, user));
+        state.queue.push_back((v1::PipelineRequest { id, timeout_ms, call: Some(call()) }, terms));
         let (sender, result) = oneshot::channel();
         state.in_flight.insert(id, CallInFlight { result: sender, bytes, sent: Happened::No });
         state.bytes += bytes;
@@ -332,18 +333,18 @@ impl Drop for PendingCall {
 struct Requests(Arc<Shared>, u64);
 
 impl Stream for Requests {
-    type Item = (v1::PipelineRequest, User);
+    type Item = (v1::PipelineRequest, ForwardTerms);
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let mut state = self.0.lock();
         if state.session != self.1 {
             return Poll::Ready(None);
         }
-        if let Some((request, user)) = state.queue.pop_front() {
+        if let Some((request, terms)) = state.queue.pop_front() {
             if let Some(call) = state.in_flight.get_mut(&request.id) {
                 call.sent = Happened::Unknown;
             }
-            return Poll::Ready(Some((request, user)));
+            return Poll::Ready(Some((request, terms)));
         }
         if state.closed && state.in_flight.is_empty() {
             return Poll::Ready(None);
@@ -363,10 +364,8 @@ async fn open(
             kv_client(channel).pipeline(request.map(|calls| calls.map(|(request, _)| request))).await
         }
         Service::Peer => {
-            let wrap = |(request, User { users_revision, user_hash })| v1::ForwardRequest {
-                request: Some(request),
-                users_revision,
-                user_hash,
+            let wrap = |(request, ForwardTerms { users_revision, user_hash, response_bytes_max })| {
+                v1::ForwardRequest { request: Some(request), users_revision, user_hash, response_bytes_max }
             };
             let mut peer = PeerClient::new(channel).max_decoding_message_size(DECODE_BYTES_MAX);
             peer.forward(request.map(|calls| calls.map(wrap))).await

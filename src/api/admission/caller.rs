@@ -21,73 +21,18 @@ use tokio::time::{sleep, timeout};
 use tonic::codegen::http::{HeaderMap, HeaderValue, header};
 
 use super::connection_state::{Connection, Remote};
-use super::fair_share::{Grant, Resource, Share};
+use super::fair_share::Share;
+use super::origin::Origin;
 use super::refusal_log;
-use super::request_body::CallGrants;
 use crate::access::{Action, Method, Right, Rule, Rules, range_prefix};
 use crate::api::ControlPlane;
 use crate::error::{EXCERPT_BYTES_MAX, Error, Reason, Result};
-use crate::meta::{ANONYMOUS, Actor, Login, TokenError, TokenIndex};
+use crate::meta::{ANONYMOUS, Login, TokenError, TokenIndex};
 use crate::metrics;
-use crate::replicas::read_budget::{ReadBudget, within_budget};
 use crate::runtime::unix_ms;
 
 /// How often to check whether the token of an open connection has expired.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
-
-/// The origin of a call. The dispatcher adds this to every request's extensions.
-#[derive(Debug, Clone)]
-pub(in crate::api) struct Origin {
-    pub connection: Arc<Connection>,
-    pub caller: Caller,
-    /// The share of the caller on this connection.
-    pub share: Arc<Share>,
-    pub grants: Arc<CallGrants>,
-    /// Whether another node has forwarded the call. It is not forwarded again.
-    pub is_forwarded: bool,
-}
-
-impl Origin {
-    pub fn of<T>(request: &tonic::Request<T>) -> &Origin {
-        request.extensions().get().expect("the dispatcher adds the origin to every request")
-    }
-
-    /// Runs a read whose records count as response memory until it returns.
-    pub fn count_records<F: Future>(&self, read: F) -> impl Future<Output = F::Output> + use<F> {
-        within_budget(Arc::new(self.share.empty_grant(Resource::Responses)), read)
-    }
-
-    /// Runs a read of one record, which fails early if its response would have no room.
-    pub fn check_record<F: Future>(&self, read: F) -> impl Future<Output = F::Output> + use<F> {
-        within_budget(self.share.clone(), read)
-    }
-
-    /// Returns the caller as the actor of an administrative change.
-    pub fn actor(&self) -> Actor {
-        let actor = match &self.caller {
-            Caller::User(session) => {
-                Actor { token: session.login.token, ..Actor::named(&session.login.user.name) }
-            }
-            Caller::LocalAdministrator(user_id) | Caller::LocalBackup(user_id) => Actor::local(*user_id),
-            Caller::Node => Actor::secret_holder(),
-            Caller::Anyone | Caller::Unidentified => Actor::named(ANONYMOUS),
-        };
-        Actor { address: self.connection.address.map(|it| it.to_string()).unwrap_or_default(), ..actor }
-    }
-}
-
-impl ReadBudget for Grant {
-    fn charge(&self, bytes: usize) -> Result<()> {
-        self.try_add(bytes)
-    }
-}
-
-/// This reserves nothing, so a get needs no allocation for it.
-impl ReadBudget for Share {
-    fn charge(&self, bytes: usize) -> Result<()> {
-        self.check_room(Resource::Responses, bytes)
-    }
-}
 
 /// The identity of a caller.
 #[derive(Debug, Clone)]
@@ -265,7 +210,7 @@ pub(in crate::api) struct Session {
     authenticator: Arc<Authenticator>,
     client: Option<SocketAddr>,
     share: Arc<Share>,
-    login: Login,
+    pub(super) login: Login,
     /// Why the node serves no users, if that is so.
     outdated: Option<String>,
     /// Reports a change when `login` may be outdated.

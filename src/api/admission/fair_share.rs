@@ -309,6 +309,10 @@ pub(in crate::api) struct Grant {
 }
 
 impl Grant {
+    pub fn share(&self) -> &Share {
+        &self.share
+    }
+
     /// Returns the reserved amount.
     pub fn amount(&self) -> usize {
         self.amount.load(Relaxed)

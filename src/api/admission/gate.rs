@@ -5,14 +5,16 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tonic::codegen::http::HeaderMap;
 
-use super::caller::{Authenticator, Origin, connection_closing};
+use super::caller::{Authenticator, connection_closing};
 use super::connection_state::{Connection, Remote};
+use super::origin::Origin;
 use super::request_body::CallGrants;
 use super::response;
 use crate::access::{Effect, Lifetime, Method};
 use crate::api::{Backend, ControlPlane};
 use crate::error::{Error, Reason, Result, excerpt};
 use crate::metrics;
+use crate::router::allowance::Allowance;
 use crate::transport::{CLUSTER, REQUESTED_CLUSTER};
 
 /// The checks that all calls on a port have to pass.
@@ -56,7 +58,8 @@ impl Gate {
         let share = caller.share(connection).clone();
         response::check_room(method, &share)?;
         let grants = Arc::new(CallGrants::new(method, &share, headers)?);
-        Ok(Origin { connection: connection.clone(), caller, share, grants, is_forwarded: false })
+        let connection = connection.clone();
+        Ok(Origin { connection, caller, share, grants, is_forwarded: false, allowance: Allowance::UNLIMITED })
     }
 }
 

@@ -19,8 +19,8 @@ use futures_util::future::Either;
 use rushkv_protocol::token::bind_request_id;
 
 use super::Backend;
-use super::admission::caller::{Caller, Origin};
-use super::admission::fair_share::Resource;
+use super::admission::caller::Caller;
+use super::admission::origin::Origin;
 use super::deadline::Limit;
 use crate::access::{Action, Effect};
 use crate::error::{Error, Reason, Result};
@@ -166,7 +166,7 @@ impl Request for Get {
         deadline: Deadline,
     ) -> Routed<Option<Record>> {
         let Get(key, consistency) = self;
-        let has_room = |bytes| origin.share.check_room(Resource::Responses, bytes);
+        let has_room = |bytes| origin.check_response(bytes);
         let read = match has_room(0) {
             Err(error) => return Err(error).into(),
             Ok(()) if origin.is_forwarded => {

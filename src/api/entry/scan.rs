@@ -16,8 +16,9 @@ use super::Request;
 use super::page_token::Range;
 use crate::access::{Action, Effect};
 use crate::api::Backend;
-use crate::api::admission::caller::{Caller, Origin};
+use crate::api::admission::caller::Caller;
 use crate::api::admission::fair_share::{Grant, Resource, Share};
+use crate::api::admission::origin::Origin;
 use crate::api::wire::{consistency, invalid};
 use crate::error::{Error, Reason, Result};
 use crate::limits::{

@@ -7,8 +7,9 @@ use rushkv_protocol::txn::Access;
 use super::{Request, bind, check_rights};
 use crate::access::{Action, Effect};
 use crate::api::Backend;
-use crate::api::admission::caller::{Caller, Origin};
+use crate::api::admission::caller::Caller;
 use crate::api::admission::fair_share::Resource;
+use crate::api::admission::origin::Origin;
 use crate::error::Result;
 use crate::kv::Txn;
 use crate::kv::txn::{response_bytes, shortened};
@@ -37,7 +38,7 @@ impl Request for (Txn, Option<Attempt>) {
 
     async fn run(self, node: &Arc<impl Backend>, origin: &Origin, deadline: Deadline) -> Routed<TxnResponse> {
         let (effect, (txn, attempt)) = (self.effect(), self);
-        let has_room = |bytes| origin.share.check_room(Resource::Responses, bytes);
+        let has_room = |bytes| origin.check_response(bytes);
         let bytes = txn.accesses().count() * OPERATION_BYTES;
         let _operations = match has_room(0).and_then(|()| origin.share.reserve(Resource::Requests, bytes)) {
             Ok(grant) => grant,

@@ -8,7 +8,7 @@ use tonic::{Request, Response, Status};
 use super::kv::respond as respond_routed;
 use super::users::{respond, rules, token_hash};
 use crate::access::Action;
-use crate::api::admission::caller::Origin;
+use crate::api::admission::origin::Origin;
 use crate::api::deadline::Clock;
 use crate::api::wire::invalid;
 use crate::cluster::backup::Cut;

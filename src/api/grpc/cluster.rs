@@ -10,7 +10,8 @@ use tonic::{Request, Response, Status};
 
 use crate::access::Action;
 use crate::api::ControlPlane;
-use crate::api::admission::caller::{Caller, Origin};
+use crate::api::admission::caller::Caller;
+use crate::api::admission::origin::Origin;
 use crate::api::deadline::Clock;
 use crate::api::wire;
 use crate::cluster::status::{ClusterInfo, assessment};

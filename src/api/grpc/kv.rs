@@ -6,13 +6,13 @@ use bytes::Bytes;
 use futures_util::stream::{self, MapErr};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
-use rushkv_protocol::pipeline::{self, User};
+use rushkv_protocol::pipeline::{self, ForwardTerms};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::pipeline::Pipeline;
 use super::watch::WatchBody;
 use crate::api::Backend;
-use crate::api::admission::caller::Origin;
+use crate::api::admission::origin::Origin;
 use crate::api::deadline::Clock;
 use crate::api::entry::scan::ScanStream;
 use crate::api::entry::{self, Api, Get, GetBatch};
@@ -124,7 +124,7 @@ impl<N: Backend> Kv for Service<N> {
     type PipelineStream = Pipeline;
 
     async fn pipeline(&self, request: Request<Streaming<v1::PipelineRequest>>) -> RpcResult<Pipeline> {
-        let request = request.map(|calls| calls.map_ok(|call| (call, User::default())).boxed());
+        let request = request.map(|calls| calls.map_ok(|call| (call, ForwardTerms::default())).boxed());
         respond(Pipeline::new(self.api.clone(), self.metrics.clone(), pipeline::Service::Kv, request).into())
     }
 

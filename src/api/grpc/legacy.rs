@@ -8,7 +8,7 @@ use rushkv_protocol::address::HostPort;
 use tonic::{Request, Response, Status};
 
 use crate::api::ControlPlane;
-use crate::api::admission::caller::Origin;
+use crate::api::admission::origin::Origin;
 use crate::api::deadline::{Clock, Limit};
 use crate::api::entry::{self, Api, Get};
 use crate::cluster::status::ClusterInfo;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tonic::{Request, Response, Status};
 
-use crate::api::admission::caller::Origin;
+use crate::api::admission::origin::Origin;
 use crate::api::deadline::Clock;
 use crate::error::{Result, to_status};
 use crate::node::Node;

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use rushkv_protocol::pipeline::{self, User};
+use rushkv_protocol::pipeline::{self, ForwardTerms};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::pipeline::Pipeline;
-use crate::api::admission::caller::{Caller, Origin};
+use crate::api::admission::caller::Caller;
+use crate::api::admission::origin::Origin;
 use crate::api::deadline::Clock;
 use crate::api::entry;
 use crate::api::wire as validate;
@@ -19,6 +20,7 @@ use crate::proto::v1;
 use crate::proto::v1::peer_server::Peer;
 use crate::replicas::current_user::forwarded_for;
 use crate::request::{Attempt, Consistency};
+use crate::router::allowance::Allowance;
 use crate::types::{GroupId, PartitionId};
 
 #[derive(Debug)]
@@ -84,8 +86,8 @@ impl Peer for Service {
     type ForwardStream = Pipeline;
 
     async fn forward(&self, request: Request<Streaming<v1::ForwardRequest>>) -> RpcResult<Pipeline> {
-        let unwrap = |v1::ForwardRequest { request, users_revision, user_hash }| {
-            (request.unwrap_or_default(), User { users_revision, user_hash })
+        let unwrap = |v1::ForwardRequest { request, users_revision, user_hash, response_bytes_max }| {
+            (request.unwrap_or_default(), ForwardTerms { users_revision, user_hash, response_bytes_max })
         };
         let request = request.map(|calls| calls.map_ok(unwrap).boxed());
         let api = entry::Api { node: self.node.clone() };
@@ -114,7 +116,9 @@ impl Peer for Service {
 
     async fn read_keys(&self, request: Request<v1::ReadKeysRequest>) -> RpcResult<v1::ReadKeysResponse> {
         let (limit, origin) = (Clock::of(&request).unary(), Origin::of(&request).clone());
-        let v1::ReadKeysRequest { cluster_id, keys, stale, users_revision, user_hash } = request.into_inner();
+        let v1::ReadKeysRequest { cluster_id, keys, stale, users_revision, user_hash, response_bytes_max } =
+            request.into_inner();
+        let origin = Origin { allowance: Allowance(response_bytes_max), ..origin };
         let read = async {
             self.node.grpc_peers.check_users_revision(users_revision)?;
             let consistency = freshness(stale);
@@ -128,7 +132,11 @@ impl Peer for Service {
                 .map(|(key, found)| v1::FoundRecord { record: found.map(|record| record.to_wire(key)) });
             Ok(v1::ReadKeysResponse { records: records.collect() })
         };
-        respond(limit.read(origin.count_records(forwarded_for(user_hash, read))).await)
+        let read = forwarded_for(user_hash, read);
+        respond(match origin.allowance {
+            Allowance::UNLIMITED => limit.read(origin.count_records(read)).await,
+            _ => limit.read(origin.check_record(read)).await,
+        })
     }
 
     async fn read_range(&self, request: Request<v1::ReadRangeRequest>) -> RpcResult<v1::ReadRangeResponse> {
@@ -150,8 +158,10 @@ impl Peer for Service {
 
     async fn run_txn(&self, request: Request<v1::RunTxnRequest>) -> RpcResult<v1::TxnResponse> {
         let limit = Clock::of(&request).unary();
-        let origin = Origin { is_forwarded: true, ..Origin::of(&request).clone() };
-        let v1::RunTxnRequest { cluster_id, txn, users_revision, user_hash } = request.into_inner();
+        let origin = Origin::of(&request).clone();
+        let v1::RunTxnRequest { cluster_id, txn, users_revision, user_hash, response_bytes_max } =
+            request.into_inner();
+        let origin = Origin { is_forwarded: true, allowance: Allowance(response_bytes_max), ..origin };
         let ran = async {
             self.node.view.check_cluster_id(&cluster_id)?;
             self.node.grpc_peers.check_users_revision(users_revision)?;

@@ -19,16 +19,16 @@ use futures_util::stream::{self, BoxStream, FuturesUnordered};
 use futures_util::task::AtomicWaker;
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use prost::Message as _;
-use rushkv_protocol::pipeline::{Service, User};
+use rushkv_protocol::pipeline::{ForwardTerms, Service};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
 use tokio::task::JoinHandle;
 use tonic::{Code, Request, Status};
 
 use super::kv;
 use crate::api::Backend;
-use crate::api::admission::caller::Origin;
 use crate::api::admission::fair_share::{Grant, Resource, Share};
 use crate::api::admission::gate::check_cluster;
+use crate::api::admission::origin::Origin;
 use crate::api::admission::request_body::PartialMessage;
 use crate::api::deadline::{Clock, Limit};
 use crate::api::entry::{Api, Get, check_write};
@@ -48,6 +48,7 @@ use crate::proto::v1::pipeline_response::Outcome;
 use crate::proto::v1::write_operation::Operation;
 use crate::replicas::current_user::forwarded_for;
 use crate::request::{Attempt, Routed};
+use crate::router::allowance::Allowance;
 use crate::transport::{CLUSTER, Leader};
 
 /// Signals to a long-lived stream that the server is stopping. The dispatcher adds the signal to the request's
@@ -57,8 +58,8 @@ pub(in crate::api) struct ShutdownSignal(pub watch::Receiver<bool>);
 
 type Response = v1::PipelineResponse;
 
-/// The calls of a stream. Only those of other nodes have a user.
-type Requests = BoxStream<'static, Result<(v1::PipelineRequest, User), Status>>;
+/// The calls of a stream. Only those of other nodes have terms.
+type Requests = BoxStream<'static, Result<(v1::PipelineRequest, ForwardTerms), Status>>;
 
 /// The response stream of one pipeline.
 #[derive(Debug)]
@@ -285,7 +286,7 @@ impl<N: Backend> Worker<N> {
                 return Poll::Pending;
             };
             let started = match request {
-                Some(Ok((request, user))) => self.start(request, user),
+                Some(Ok((request, terms))) => self.start(request, terms),
                 Some(Err(status)) => Err(status),
                 None => return Poll::Ready(StopReason::Read),
             };
@@ -339,13 +340,13 @@ impl<N: Backend> Worker<N> {
         self.in_flight.len() + self.unread.count.load(Ordering::Relaxed) < self.calls_max
     }
 
-    fn start(&mut self, request: v1::PipelineRequest, user: User) -> Result<(), Status> {
+    fn start(&mut self, request: v1::PipelineRequest, terms: ForwardTerms) -> Result<(), Status> {
         let received = self.partial.as_ref().map_or(0, |partial| partial.decoded());
         if let Some(backlog) = &mut self.backlog {
             backlog.read_bytes_max += received + FRAME_BYTES;
         }
         let v1::PipelineRequest { id, timeout_ms, call } = request;
-        let User { users_revision, user_hash } = user;
+        let ForwardTerms { users_revision, user_hash, response_bytes_max } = terms;
         if id <= self.last_id {
             let message = format!("request id {id} follows {}; ids must increase", self.last_id);
             return Err(to_status(&Error::new(Reason::InvalidArgument, message)));
@@ -388,7 +389,8 @@ impl<N: Backend> Worker<N> {
         });
         match admitted {
             Ok((op, grants)) => {
-                let (api, origin) = (self.api.clone(), self.origin.clone());
+                let api = self.api.clone();
+                let origin = Origin { allowance: Allowance(response_bytes_max), ..self.origin.clone() };
                 let work = async move {
                     let _grants = grants;
                     op.execute(api, origin, limit, (id, counted)).await

@@ -16,7 +16,7 @@ use tonic::{Code, Status};
 use super::{backup, cluster, health, kv, legacy, maintenance, peer, users};
 use crate::access::{Method, Pool, Right};
 use crate::api::ControlPlane;
-use crate::api::admission::caller::Origin;
+use crate::api::admission::origin::Origin;
 use crate::api::admission::refusal_log;
 use crate::api::admission::request_body::DrainedBody;
 use crate::error::{Error, Happened, Reason, excerpt, from_status, to_status};

@@ -8,7 +8,7 @@ use rushkv_protocol::token::TokenHash;
 use tonic::{Request, Response, Status};
 
 use crate::access::{Rule, Rules};
-use crate::api::admission::caller::Origin;
+use crate::api::admission::origin::Origin;
 use crate::api::deadline::Clock;
 use crate::api::wire::invalid;
 use crate::error::{Error, Reason, Result, excerpt, to_status};

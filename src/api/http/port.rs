@@ -9,9 +9,9 @@ use tokio::sync::watch;
 
 use super::{problem, reply, same_origin};
 use crate::access::Method;
-use crate::api::admission::caller::Origin;
 use crate::api::admission::connection_state::Connection;
 use crate::api::admission::gate::Gate;
+use crate::api::admission::origin::Origin;
 use crate::api::admission::response::CallState;
 use crate::api::grpc::services::Services;
 use crate::error::{Error, Result};

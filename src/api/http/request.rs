@@ -12,7 +12,7 @@ use super::port::Port;
 use super::reply::{self, Reply};
 use super::{body, json};
 use crate::access::Method;
-use crate::api::admission::caller::Origin;
+use crate::api::admission::origin::Origin;
 use crate::api::deadline::Clock;
 use crate::api::wire::invalid;
 use crate::error::{Error, Reason, Result, excerpt};

@@ -21,10 +21,10 @@ use tonic::codegen::http::{Request, Response, Version, header};
 
 use super::{connection, local_socket};
 use crate::access::{self, Lifetime, Method, Pool};
-use crate::api::admission::caller::Origin;
 use crate::api::admission::connection_state::{Connection, Remote};
 use crate::api::admission::fair_share::Pools;
 use crate::api::admission::gate::Gate;
+use crate::api::admission::origin::Origin;
 use crate::api::admission::refusal_log;
 use crate::api::admission::request_body::{PartialMessage, RequestBody};
 use crate::api::admission::response::{CallState, ResponseBody};

@@ -12,9 +12,10 @@ use tonic::{Code, Request, Status};
 use tonic_types::StatusExt as _;
 
 use super::{Fake, Options, Server, assert_status, put};
-use crate::api::admission::caller::{Caller, Origin};
+use crate::api::admission::caller::Caller;
 use crate::api::admission::connection_state::{Connection, Remote};
 use crate::api::admission::fair_share::Pools;
+use crate::api::admission::origin::Origin;
 use crate::api::admission::request_body::CallGrants;
 use crate::api::deadline::Clock;
 use crate::api::grpc::{kv, legacy};
@@ -275,6 +276,7 @@ fn with_short_timeout<T>(message: T) -> Request<T> {
         share,
         grants,
         is_forwarded: false,
+        allowance: Default::default(),
     });
     request
 }

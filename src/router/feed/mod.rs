@@ -57,7 +57,7 @@ impl Router {
     ) -> Result<T> {
         // The changes go to many users, whose streams end when this node learns that it lacks a revocation.
         let users_revision = self.tokens.borrow().users().revision;
-        let hop = Hop { node, users_revision, user_hash: 0, deadline: Instant::now() + CALL_TIMEOUT };
+        let hop = Hop { users_revision, ..Hop::new(node, Instant::now() + CALL_TIMEOUT) };
         let result = tokio::select! {
             biased;
             result = call(hop) => result,

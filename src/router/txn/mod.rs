@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 
 pub(crate) use resolver::Resolver;
 
+use super::allowance::Allowance;
 use super::forward_limit::CallKind;
 use super::peers::{Hop, kind_of, kind_of_step};
 use super::{PAUSE, Router, Target, is_worth_repeating};
@@ -39,8 +40,14 @@ impl Router {
                     let Target::Remote(node) = target else {
                         return self.txn_here(partition, txn.clone(), attempt, deadline).await;
                     };
-                    let _forward = self.forward_limit.reserve(node, CallKind::SingleKey, partition)?;
-                    let result = self.peers.txn(self.hop(node, deadline)?, txn, attempt).await;
+                    let forward = |allowance| async move {
+                        let _forward = self.forward_limit.reserve(node, CallKind::SingleKey, partition)?;
+                        self.peers.txn(Hop { allowance, ..self.hop(node, deadline)? }, txn, attempt).await
+                    };
+                    let result = match txn.is_read_only() {
+                        true => self.allowances.read(&self.replicas.work, deadline, forward).await,
+                        false => forward(Allowance::UNLIMITED).await,
+                    };
                     result.map_err(|error| self.unless_moved(error, partition, key))
                 };
                 match self
@@ -145,7 +152,7 @@ impl Router {
             _ => Some(self.forward_limit.reserve(node, CallKind::Step, partition)?),
         };
         // Only the commit has an effect, and its node checks the rights.
-        let hop = Hop { node, users_revision: 0, user_hash: current_user::hash(), deadline };
+        let hop = Hop { user_hash: current_user::hash(), ..Hop::new(node, deadline) };
         tokio::select! {
             biased;
             result = self.peers.step(hop, partition, step) => result,

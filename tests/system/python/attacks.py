@@ -184,6 +184,15 @@ def unread_large_values(attacker):
     attacker.repeat(lambda: attacker.open(b"/rushkv.v1.Kv/Get") + attacker.data(field(1, b"public/%d" % next(numbers))), 100)
 
 
+def unread_medium_values(attacker):
+    attacker.repeat(lambda: attacker.open(b"/rushkv.v1.Kv/Get") + attacker.data(field(1, b"public/medium/%d" % (attacker.stream % 8))), 100)
+
+
+def unread_transactions(attacker):
+    gets = (field(2, field(5, field(1, b"public/%d" % number))) for number in itertools.cycle(range(LARGE_VALUES)))
+    attacker.repeat(lambda: attacker.open(b"/rushkv.v1.Kv/Txn") + attacker.data(next(gets)), 100)
+
+
 def touches(attacker):
     # Each operation is a touch with a time to live of an hour.
     operations = (field(1, field(3, field(1, b"public/%d" % number) + b"\x10" + varint(3_600_000))) for number in range(16))
@@ -206,7 +215,10 @@ ATTACKS = [
     (waiting_scans, "guest"),
 ]
 # These are repeated against one node of three, which forwards most calls.
-FORWARDED_ATTACKS = [(unread_large_values, "guest"), (large_scans, "guest")]
+FORWARDED_ATTACKS = [
+    (unread_large_values, "guest"), (unread_medium_values, "guest"), (unread_transactions, "guest"), (large_batches, "guest"),
+    (large_scans, "guest"),
+]
 
 
 def peak_mib(nodes):
@@ -238,6 +250,8 @@ def survive(secret, attack, who, node_count):
         records.write_text("\n".join(values) + "\n", encoding="ascii")
         run([binary("rushkv-cli"), "--server", node.socket, "import", records])
         as_app("put", "public/small", "v" * 10_000)
+        for number in range(8):
+            as_app("put", f"public/medium/{number}", "v" * 100_000)
         idle, is_over = peak_mib(nodes), threading.Event()
         attackers = [Attacker(plaintext if who == "anonymous" else node.port, token, is_over) for _ in range(CONNECTIONS)]
         threads = [threading.Thread(target=attacker.run, args=(attack,)) for attacker in attackers]

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::Stream as _;
 
-use super::{Call, Phase, Pipeline, Requests, User};
+use super::{Call, ForwardTerms, Phase, Pipeline, Requests};
 use crate::proto::v1;
 
 struct WakeFlag(AtomicBool);
@@ -27,7 +27,7 @@ fn a_dropped_pipeline_ends_after_the_last_response() {
     let call = pipeline
         .start(
             || Call::Get(v1::GetRequest::default()),
-            User::default(),
+            ForwardTerms::default(),
             1,
             Duration::from_secs(1),
             || unreachable!(),

@@ -7044,6 +7044,10 @@ pub struct ForwardRequest {
     /// As in ProposeRequest.
     #[prost(fixed64, tag = "3")]
     pub user_hash: u64,
+    /// For a get, or a transaction that only reads: if the response would be larger, the call fails with TOO_LARGE, and the
+    /// metadata "response_bytes" has the size. 0 allows any size.
+    #[prost(uint32, tag = "4")]
+    pub response_bytes_max: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProposeRequest {
@@ -7085,6 +7089,9 @@ pub struct ReadKeysRequest {
     /// As in ProposeRequest.
     #[prost(fixed64, tag = "5")]
     pub user_hash: u64,
+    /// As in ForwardRequest. Only for a single key.
+    #[prost(uint32, tag = "6")]
+    pub response_bytes_max: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReadKeysResponse {
@@ -7145,6 +7152,9 @@ pub struct RunTxnRequest {
     /// As in ProposeRequest.
     #[prost(fixed64, tag = "4")]
     pub user_hash: u64,
+    /// As in ForwardRequest.
+    #[prost(uint32, tag = "5")]
+    pub response_bytes_max: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RunStepRequest {
