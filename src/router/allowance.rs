@@ -1,8 +1,7 @@
 //! Limits the memory for the responses to forwarded reads, whose size only the other node knows.
 //!
 //! A get, or a transaction that only reads, is forwarded with an allowance. If its response would be larger, the other node
-//! sends only the size. The read then waits for the [work budget](crate::replicas::work), as a read of a large value on this
-//! node does, and is repeated if its client has room for the response.
+//! sends only the size. The read then waits for its turn, and is repeated if its client has room for the response.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -51,9 +50,12 @@ impl Allowance {
 }
 
 /// Gives out the allowances of one node.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Allowances {
     first_attempts: AtomicUsize,
+    /// Limits the repeated reads. The budget of the replicas can't cover them: two nodes would each hold all of it while
+    /// they wait for the other's.
+    budget: Arc<WorkBudget>,
 }
 
 /// Counts as a first attempt in flight until it is dropped.
@@ -66,13 +68,16 @@ impl Drop for FirstAttempt<'_> {
 }
 
 impl Allowances {
+    pub fn new(budget_bytes: usize) -> Allowances {
+        Allowances { first_attempts: AtomicUsize::new(0), budget: WorkBudget::new(budget_bytes) }
+    }
+
     /// Makes `attempt` until its allowance is large enough.
     ///
     /// # Errors
     /// Returns [`Reason::Overloaded`] if the client has no room for the response, or if its turn does not come in time.
     pub async fn read<T, F: Future<Output = Result<T>>>(
         &self,
-        work: &Arc<WorkBudget>,
         deadline: Deadline,
         attempt: impl Fn(Allowance) -> F,
     ) -> Result<T> {
@@ -91,7 +96,7 @@ impl Allowances {
             allowance = Allowance::of(bytes.saturating_add(bytes / 8));
             // The response is in memory twice while it is decoded. The future is boxed, because few reads need it.
             let cost = bytes.saturating_mul(2);
-            permit = Some(Box::pin(work.start(Kind::Get, cost, deadline)).await?);
+            permit = Some(Box::pin(self.budget.start(Kind::Get, cost, deadline)).await?);
             read_budget::check_room(bytes)?;
         }
     }
@@ -135,9 +140,9 @@ mod tests {
 
         /// Forwards `count` reads at once.
         async fn serve(&self, count: usize, bytes: usize) -> Vec<Result<usize>> {
-            let (allowances, work) = (Allowances::default(), WorkBudget::new(32 * MIB));
+            let allowances = Allowances::new(32 * MIB);
             let deadline = Instant::now() + Duration::from_secs(5);
-            let read = |_| allowances.read(&work, deadline, |allowance| self.respond(allowance, bytes));
+            let read = |_| allowances.read(deadline, |allowance| self.respond(allowance, bytes));
             let results = join_all((0..count).map(read)).await;
             assert_eq!(allowances.first_attempts.load(Ordering::Relaxed), 0);
             results

@@ -121,7 +121,7 @@ impl Router {
             tokens,
             routing_metrics: Metrics::register(registry)?,
             forward_limit: ForwardLimit::default(),
-            allowances: Allowances::default(),
+            allowances: Allowances::new(local.replicas.memory.work_bytes),
             scan_turns: WorkBudget::new(local.replicas.memory.scans_max),
             tails: watcher::Tails::default(),
             hints: Mutex::default(),

@@ -72,7 +72,7 @@ impl Router {
         let records = match keys {
             [key] => {
                 let get = |allowance| forward(CallKind::SingleKey, allowance);
-                let read = self.allowances.read(&self.replicas.work, deadline, get).await;
+                let read = self.allowances.read(deadline, get).await;
                 read.map_err(|error| self.unless_moved(error, partition, key))?
             }
             // The other node counts a batch until it has been sent, and HTTP/2 limits what waits here.

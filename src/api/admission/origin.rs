@@ -60,7 +60,8 @@ impl Origin {
             Caller::Node => Actor::secret_holder(),
             Caller::Anyone | Caller::Unidentified => Actor::named(ANONYMOUS),
         };
-        Actor { address: self.connection.address.map(|it| it.to_string()).unwrap_or_default(), ..actor }
+        let address = self.connection.address.map(|address| address.to_string()).unwrap_or_default();
+        Actor { address, ..actor }
     }
 }
 

@@ -45,7 +45,7 @@ impl Router {
                         self.peers.txn(Hop { allowance, ..self.hop(node, deadline)? }, txn, attempt).await
                     };
                     let result = match txn.is_read_only() {
-                        true => self.allowances.read(&self.replicas.work, deadline, forward).await,
+                        true => self.allowances.read(deadline, forward).await,
                         false => forward(Allowance::UNLIMITED).await,
                     };
                     result.map_err(|error| self.unless_moved(error, partition, key))
