@@ -1,7 +1,8 @@
-//! Limits the memory for the responses to forwarded reads, whose size only the other node knows.
+//! Limits the memory for the responses to forwarded calls, whose size only the other node knows.
 //!
-//! A get, or a transaction that only reads, is forwarded with an allowance. If its response would be larger, the other node
-//! sends only the size. The read then waits for its turn, and is repeated if its client has room for the response.
+//! A get, or a transaction that returns records, is forwarded with an allowance. If its response would be larger, the other
+//! node changes nothing, and sends only the size. The call then waits for its turn, and is repeated if its client has room for
+//! the response.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,7 +12,7 @@ use crate::replicas::read_budget;
 use crate::replicas::work::{Kind, WorkBudget};
 use crate::request::Deadline;
 
-/// The n-th read in flight is allowed an n-th of this. So a few clients get any value at the first attempt, and the
+/// The n-th call in flight is allowed an n-th of this. So a few clients get any value at the first attempt, and the
 /// allowances of thousands add up to less than 20 MiB, apart from [`BYTES_MIN`].
 const BYTES_MAX: usize = 2 * 1024 * 1024;
 
@@ -21,7 +22,7 @@ const BYTES_MIN: usize = 4 * 1024;
 /// The error metadata key that holds the size of a response that exceeds its allowance.
 const RESPONSE_BYTES: &str = "response_bytes";
 
-/// How many bytes the response to a forwarded read may have. The default, 0, allows any size.
+/// How many bytes the response to a forwarded call may have. The default, 0, allows any size.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Allowance(pub u32);
 
@@ -53,7 +54,7 @@ impl Allowance {
 #[derive(Debug)]
 pub(super) struct Allowances {
     first_attempts: AtomicUsize,
-    /// Limits the repeated reads. The budget of the replicas can't cover them: two nodes would each hold all of it while
+    /// Limits the repeated calls. The budget of the replicas can't cover them: two nodes would each hold all of it while
     /// they wait for the other's.
     budget: Arc<WorkBudget>,
 }
@@ -72,12 +73,13 @@ impl Allowances {
         Allowances { first_attempts: AtomicUsize::new(0), budget: WorkBudget::new(budget_bytes) }
     }
 
-    /// Makes `attempt` until its allowance is large enough.
+    /// Makes `attempt` until its allowance is large enough. Between the attempts, it waits in the queue for `kind`.
     ///
     /// # Errors
     /// Returns [`Reason::Overloaded`] if the client has no room for the response, or if its turn does not come in time.
-    pub async fn read<T, F: Future<Output = Result<T>>>(
+    pub async fn call<T, F: Future<Output = Result<T>>>(
         &self,
+        kind: Kind,
         deadline: Deadline,
         attempt: impl Fn(Allowance) -> F,
     ) -> Result<T> {
@@ -92,11 +94,12 @@ impl Allowances {
             let Some(bytes) = result.as_ref().err().and_then(|error| allowance.exceeded_by(error)) else {
                 return result;
             };
-            // Leave some slack, so that a value that keeps growing needs few attempts.
-            allowance = Allowance::of(bytes.saturating_add(bytes / 8));
-            // The response is in memory twice while it is decoded. The future is boxed, because few reads need it.
+            // Leave some slack, so that a value that keeps growing needs few attempts. A transaction that writes is refused
+            // at the first partition that exceeds the allowance, so `bytes` may also be far too low.
+            allowance = Allowance::of(bytes.saturating_add(bytes / 8).max(2 * allowance.0 as usize));
+            // The response is in memory twice while it is decoded. The future is boxed, because few calls need it.
             let cost = bytes.saturating_mul(2);
-            permit = Some(Box::pin(self.budget.start(Kind::Get, cost, deadline)).await?);
+            permit = Some(Box::pin(self.budget.start(kind, cost, deadline)).await?);
             read_budget::check_room(bytes)?;
         }
     }
@@ -142,7 +145,7 @@ mod tests {
         async fn serve(&self, count: usize, bytes: usize) -> Vec<Result<usize>> {
             let allowances = Allowances::new(32 * MIB);
             let deadline = Instant::now() + Duration::from_secs(5);
-            let read = |_| allowances.read(deadline, |allowance| self.respond(allowance, bytes));
+            let read = |_| allowances.call(Kind::Get, deadline, |allowance| self.respond(allowance, bytes));
             let results = join_all((0..count).map(read)).await;
             assert_eq!(allowances.first_attempts.load(Ordering::Relaxed), 0);
             results

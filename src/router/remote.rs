@@ -8,6 +8,7 @@ use super::peers::Hop;
 use super::{Router, is_worth_repeating};
 use crate::error::{Error, Result};
 use crate::kv::{self, Outcome, Write};
+use crate::replicas::work::Kind;
 use crate::replicas::{current_user, read_budget};
 use crate::request::{Attempt, Consistency, Deadline};
 use crate::types::{GroupId, NodeId, PartitionId};
@@ -72,7 +73,7 @@ impl Router {
         let records = match keys {
             [key] => {
                 let get = |allowance| forward(CallKind::SingleKey, allowance);
-                let read = self.allowances.read(deadline, get).await;
+                let read = self.allowances.call(Kind::Get, deadline, get).await;
                 read.map_err(|error| self.unless_moved(error, partition, key))?
             }
             // The other node counts a batch until it has been sent, and HTTP/2 limits what waits here.

@@ -11,7 +11,9 @@ use rushkv::proto::v1::cluster_client::ClusterClient;
 use rushkv::proto::v1::kv_client::KvClient;
 use rushkv::proto::v1::peer_client::PeerClient;
 use rushkv::proto::v1::txn_operation::Operation;
-use rushkv::proto::v1::{GetRequest, InfoResponse, LeaveRequest, ReadKeysRequest, TxnOperation, TxnRequest};
+use rushkv::proto::v1::{
+    AddRequest, GetRequest, InfoResponse, LeaveRequest, ReadKeysRequest, TxnOperation, TxnRequest,
+};
 use rushkv_testkit::cluster::{Cluster, WAIT_MAX, get, info, put};
 use rushkv_testkit::failover::{PauseLimits, kill_all_nodes, kill_one_at_a_time, rolling_restart};
 use rushkv_testkit::load::Load;
@@ -39,6 +41,7 @@ async fn serve_any_key(engine: &'static str) {
         }
     }
     serve_large_values(&channels).await;
+    write_and_return_large_values(&channels).await;
     let started = Instant::now();
     for channel in &channels {
         loop {
@@ -88,6 +91,33 @@ async fn serve_large_values(channels: &[Channel]) {
         let error = from_status(&status, Happened::No);
         assert_eq!(error.reason, Reason::TooLarge, "{error}");
         assert!(error.metadata["response_bytes"].parse::<usize>().unwrap() >= value.len());
+    }
+}
+
+/// Transactions that exceed their allowance run again. Each must take effect once, and return all its results.
+async fn write_and_return_large_values(channels: &[Channel]) {
+    const PER_NODE: usize = 12;
+    put(&channels[0], "{t}large", &"v".repeat(500_000)).await.unwrap();
+    for counter in ["{t}same-tag", "other-tag"] {
+        let add = Operation::Add(AddRequest { key: counter.into(), delta: 1, ..Default::default() });
+        let read = Operation::Get(GetRequest { key: "{t}large".into(), consistency: 0 });
+        let then = [add, read].map(|operation| TxnOperation { operation: Some(operation) }).to_vec();
+        for (node, channel) in channels.iter().enumerate() {
+            let txns = (0..PER_NODE).map(|number| {
+                let mut txn = TxnRequest { then: then.clone(), ..Default::default() };
+                // Every other one has a request id, under which its refusal must not be remembered.
+                if number % 2 == 1 {
+                    txn.request_id = format!("{counter:.8}{node:04}{number:04}").into();
+                    txn.known_revision = 1;
+                }
+                async { KvClient::new(channel.clone()).txn(txn).await }
+            });
+            for response in join_all(txns).await {
+                assert!(response.unwrap().get_ref().encoded_len() > 500_000);
+            }
+        }
+        let expected = (PER_NODE * channels.len()).to_string();
+        assert_eq!(get(&channels[0], counter).await.unwrap(), Some(expected));
     }
 }
 

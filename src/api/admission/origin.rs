@@ -32,7 +32,17 @@ impl Origin {
 
     /// Runs a read whose records count as response memory until it returns.
     pub fn count_records<F: Future>(&self, read: F) -> impl Future<Output = F::Output> + use<F> {
-        within_budget(Arc::new(self.share.empty_grant(Resource::Responses)), read)
+        self.count_records_within(Allowance::UNLIMITED, read)
+    }
+
+    /// Like [`Origin::count_records`], but the call also fails as soon as its records exceed `allowance`.
+    pub fn count_records_within<F: Future>(
+        &self,
+        allowance: Allowance,
+        call: F,
+    ) -> impl Future<Output = F::Output> + use<F> {
+        let grant = self.share.empty_grant(Resource::Responses);
+        within_budget(Arc::new(CountedRecords { allowance, grant }), call)
     }
 
     /// Runs a read of one record, which fails early if its response would have no room.
@@ -65,13 +75,20 @@ impl Origin {
     }
 }
 
-impl ReadBudget for Grant {
+/// The budget of a call that returns several records.
+struct CountedRecords {
+    allowance: Allowance,
+    grant: Grant,
+}
+
+impl ReadBudget for CountedRecords {
     fn check_room(&self, bytes: usize) -> Result<()> {
-        Share::check_room(self.share(), Resource::Responses, bytes)
+        Share::check_room(self.grant.share(), Resource::Responses, bytes)
     }
 
     fn charge(&self, bytes: usize) -> Result<()> {
-        self.try_add(bytes)
+        self.allowance.check(self.grant.amount().saturating_add(bytes))?;
+        self.grant.try_add(bytes)
     }
 }
 

@@ -16,6 +16,7 @@ use crate::kv::txn::{response_bytes, shortened};
 use crate::limits::OPERATION_BYTES;
 use crate::proto::v1::TxnResponse;
 use crate::request::{Attempt, Deadline, Routed};
+use crate::router::allowance::Allowance;
 
 impl Request for (Txn, Option<Attempt>) {
     type Response = TxnResponse;
@@ -38,18 +39,25 @@ impl Request for (Txn, Option<Attempt>) {
 
     async fn run(self, node: &Arc<impl Backend>, origin: &Origin, deadline: Deadline) -> Routed<TxnResponse> {
         let (effect, (txn, attempt)) = (self.effect(), self);
-        let has_room = |bytes| origin.check_response(bytes);
+        let has_room = |bytes| origin.share.check_room(Resource::Responses, bytes);
         let bytes = txn.accesses().count() * OPERATION_BYTES;
         let _operations = match has_room(0).and_then(|()| origin.share.reserve(Resource::Requests, bytes)) {
             Ok(grant) => grant,
             Err(error) => return Err(error).into(),
         };
-        let done = origin.count_records(node.txn(txn, attempt, origin.is_forwarded, deadline)).await;
-        // Results from another node have not been counted yet. After a write, it is too late for an error.
-        done.and_then(|response| match (has_room(response_bytes(&response)), effect) {
-            (Ok(()), _) => Ok(response),
-            (Err(error), Effect::Read) => Err(error),
-            (Err(_), Effect::Write) => Ok(shortened(&response)),
+        let running = node.txn(txn, attempt, origin.is_forwarded, deadline);
+        // A write has to be refused before its commit. A read is refused at its end, when its whole size is known.
+        let allowance = if effect == Effect::Write { origin.allowance } else { Allowance::UNLIMITED };
+        let done = origin.count_records_within(allowance, running).await;
+        // Results from another node have not been counted yet.
+        done.and_then(|response| {
+            let bytes = response_bytes(&response);
+            match effect {
+                Effect::Read => origin.check_response(bytes).map(|()| response),
+                // It is too late for an error.
+                Effect::Write if has_room(bytes).is_err() => Ok(shortened(&response)),
+                Effect::Write => Ok(response),
+            }
         })
     }
 }

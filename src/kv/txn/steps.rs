@@ -4,6 +4,7 @@
 //! A program that refuses a step leaves the draft as it was, and logs a void entry. It makes every check that could refuse it,
 //! because the next programs of its batch build on what it has written.
 
+use std::cell::Cell;
 use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
@@ -230,6 +231,9 @@ fn decide_alone(
     context: Context<'_>,
     draft: &mut Draft,
 ) -> Evaluated<Effect> {
+    // A lack of room for the results is not the outcome of the transaction, so a retry must not get it from the log.
+    let has_no_room = Cell::new(false);
+    let reserve = |bytes| reserve(bytes).inspect_err(|_| has_no_room.set(true));
     Ok(match evaluate(&decide.txn, draft, context.assignment, allowance, reserve)? {
         Ok((mut response, records)) => {
             // Whether several tags share a partition must not show, because a split can change it.
@@ -238,7 +242,7 @@ fn decide_alone(
             }
             Ok(Effect { result: Ok(response), records, decision: None })
         }
-        Err(error) if error.reason == Reason::Overloaded => Err(error),
+        Err(error) if has_no_room.get() || error.reason == Reason::Overloaded => Err(error),
         Err(error) => Ok(Effect::failure(error)),
     })
 }

@@ -9,6 +9,7 @@ mod resolver;
 
 use std::sync::Arc;
 
+use rushkv_protocol::txn::Op;
 use tokio::time::{Instant, sleep};
 
 pub(crate) use resolver::Resolver;
@@ -23,6 +24,7 @@ use crate::kv::txn::{AttemptId, is_locked_error};
 use crate::kv::{self, Txn};
 use crate::placement;
 use crate::proto::v1::TxnResponse;
+use crate::replicas::work::Kind;
 use crate::replicas::{Commit, current_user};
 use crate::request::{Attempt, Deadline, Routed};
 use crate::types::{NodeId, PartitionId};
@@ -44,9 +46,9 @@ impl Router {
                         let _forward = self.forward_limit.reserve(node, CallKind::SingleKey, partition)?;
                         self.peers.txn(Hop { allowance, ..self.hop(node, deadline)? }, txn, attempt).await
                     };
-                    let result = match txn.is_read_only() {
-                        true => self.allowances.read(deadline, forward).await,
-                        false => forward(Allowance::UNLIMITED).await,
+                    let result = match queue_of(txn) {
+                        Some(kind) => self.allowances.call(kind, deadline, forward).await,
+                        None => forward(Allowance::UNLIMITED).await,
                     };
                     result.map_err(|error| self.unless_moved(error, partition, key))
                 };
@@ -173,6 +175,12 @@ impl Router {
                 && attempts.all(|attempt| attempt.cluster != cluster.state.etag_seed())
         })
     }
+}
+
+/// Returns where a forwarded transaction waits if its response exceeds its allowance, or `None` if it returns no records.
+fn queue_of(txn: &Txn) -> Option<Kind> {
+    let returns_records = txn.then.iter().chain(&txn.otherwise).any(|op| !matches!(op, Op::Write(_)));
+    returns_records.then(|| if txn.is_read_only() { Kind::Get } else { Kind::Write })
 }
 
 fn mismatched(partition: PartitionId) -> Error {

@@ -193,6 +193,25 @@ def unread_transactions(attacker):
     attacker.repeat(lambda: attacker.open(b"/rushkv.v1.Kv/Txn") + attacker.data(next(gets)), 100)
 
 
+def unread_transactions_across(attacker):
+    def transaction(number):
+        put, get = field(1, field(1, b"public/flag") + field(2, b"1")), field(5, field(1, b"public/%d" % number))
+        return field(2, put) + field(2, get)
+
+    transactions = map(transaction, itertools.cycle(range(LARGE_VALUES)))
+    attacker.repeat(lambda: attacker.open(b"/rushkv.v1.Kv/Txn") + attacker.data(next(transactions)), 100)
+
+
+def unread_conditional_writes(attacker):
+    def transaction(number):
+        key = field(1, b"public/%d" % number)
+        # The condition fails, so nothing is written.
+        return field(1, key + b"\x40\x01") + field(2, field(2, key)) + field(3, field(5, key))
+
+    transactions = map(transaction, itertools.cycle(range(LARGE_VALUES)))
+    attacker.repeat(lambda: attacker.open(b"/rushkv.v1.Kv/Txn") + attacker.data(next(transactions)), 100)
+
+
 def touches(attacker):
     # Each operation is a touch with a time to live of an hour.
     operations = (field(1, field(3, field(1, b"public/%d" % number) + b"\x10" + varint(3_600_000))) for number in range(16))
@@ -217,7 +236,7 @@ ATTACKS = [
 # These are repeated against one node of three, which forwards most calls.
 FORWARDED_ATTACKS = [
     (unread_large_values, "guest"), (unread_medium_values, "guest"), (unread_transactions, "guest"), (large_batches, "guest"),
-    (large_scans, "guest"),
+    (large_scans, "guest"), (unread_transactions_across, "guest"), (unread_conditional_writes, "guest"),
 ]
 
 

@@ -7044,8 +7044,8 @@ pub struct ForwardRequest {
     /// As in ProposeRequest.
     #[prost(fixed64, tag = "3")]
     pub user_hash: u64,
-    /// For a get, or a transaction that only reads: if the response would be larger, the call fails with TOO_LARGE, and the
-    /// metadata "response_bytes" has the size. 0 allows any size.
+    /// For a get or a transaction: if the response would be larger, the call has no effect and fails with TOO_LARGE. The
+    /// metadata "response_bytes" then has the size, or a lower bound. 0 allows any size.
     #[prost(uint32, tag = "4")]
     pub response_bytes_max: u32,
 }
