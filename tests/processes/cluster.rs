@@ -335,4 +335,31 @@ mod slow {
     async fn a_node_whose_majority_is_paused_is_live_and_not_ready_on_fjall() {
         a_node_without_a_majority("fjall", Outage::Paused).await;
     }
+
+    /// Each node forwards more large gets than its budget holds, while it serves those of the others.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn nodes_that_forward_large_gets_dont_block_each_other() {
+        const CLIENTS: usize = 48;
+        let prepare = |node: Daemon| node.env("RUSHKV__MEMORY", "256MiB");
+        let cluster = Cluster::start_with(Vec::new(), 3, "fjall", prepare).await;
+        let channels = cluster.channels();
+        let keys = cluster.keys_of_all_partitions().await;
+        let value = "v".repeat(1_000_000);
+        for key in &keys {
+            put(&channels[0], key, &value).await.unwrap();
+        }
+        // With so few clients, there is always room for their responses.
+        let client = async |channel: &Channel, first| {
+            for key in keys.iter().cycle().skip(first).take(16) {
+                let mut request = tonic::Request::new(GetRequest { key: key.clone().into(), consistency: 0 });
+                // A deadlock lasts until the deadline, so this can be long enough for a slow machine.
+                request.set_timeout(Duration::from_secs(30));
+                let response = KvClient::new(channel.clone()).get(request).await.unwrap().into_inner();
+                assert!(response.record.is_some_and(|record| record.value == value));
+            }
+        };
+        let client = &client;
+        join_all(channels.iter().flat_map(|channel| (0..CLIENTS).map(move |first| client(channel, first))))
+            .await;
+    }
 }
