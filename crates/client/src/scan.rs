@@ -180,8 +180,8 @@ impl Reader {
         // The endpoints that can't read all partitions, each with the partitions that it can't read.
         let mut incomplete: Vec<(Arc<Endpoint>, Vec<u32>)> = Vec::new();
         loop {
-            let open = match self.open.take() {
-                Some(open) => open,
+            let endpoint = match &self.open {
+                Some(open) => open.endpoint.clone(),
                 None => {
                     let next = rounds.next(self.leader_of_first_key(), deadline).await;
                     let is_untried = |next: &Arc<Endpoint>| incomplete.iter().all(|(tried, _)| tried != next);
@@ -193,19 +193,11 @@ impl Reader {
                         self.request.skip_partitions.extend(missing);
                         return Ok(());
                     }
-                    let endpoint = next?;
-                    match self.open_stream(endpoint.clone(), deadline).await {
-                        Ok(open) => open,
-                        Err(failed) => {
-                            retry_elsewhere(&client, &mut rounds, endpoint, failed)?;
-                            continue;
-                        }
-                    }
+                    next?
                 }
             };
-            let endpoint = open.endpoint.clone();
             let waiting_since = Instant::now();
-            let Err(failed) = self.receive(open, deadline).await else { return Ok(()) };
+            let Err(failed) = self.receive_from(&endpoint, deadline).await else { return Ok(()) };
             let missing = self.new_missing_partitions(&failed.error);
             // A node that hangs looks like a slow page, until the timeout or a ping ends the wait. The others then get a new timeout.
             let was_silent = missing.is_empty() && waiting_since.elapsed() >= client.timeout / 2;
@@ -242,7 +234,12 @@ impl Reader {
         Ok(ServerStream { endpoint, messages, _slot, fresh: true })
     }
 
-    async fn receive(&mut self, mut open: ServerStream, deadline: Instant) -> Result<(), Failed> {
+    /// Receives one message from the open stream, or else from a new one to `endpoint`. A node can hang in either step.
+    async fn receive_from(&mut self, endpoint: &Arc<Endpoint>, deadline: Instant) -> Result<(), Failed> {
+        let mut open = match self.open.take() {
+            Some(open) => open,
+            None => self.open_stream(endpoint.clone(), deadline).await?,
+        };
         let (error, responded) = match timeout_at(deadline, open.messages.next()).await {
             Ok(Some(Ok(message))) => {
                 // The last page has no token.

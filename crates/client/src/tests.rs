@@ -265,6 +265,16 @@ async fn a_scan_continues_after_a_broken_stream() {
 }
 
 #[tokio::test]
+async fn a_scan_leaves_a_node_that_hangs_before_it_opens_the_stream() {
+    let hanging = Fake::with(Box::new(|call, _| if call == "scan" { Act::Hang } else { Act::Work })).await;
+    let other = Fake::start().await;
+    other.put("k", "v");
+    let client = client(&format!("{},{}", hanging.address, other.address));
+    let found: Vec<Record> = client.scan(ScanOptions::all()).try_collect().await.unwrap();
+    assert_eq!((found.len(), hanging.count("scan")), (1, 1));
+}
+
+#[tokio::test]
 async fn a_limit_holds_across_broken_streams() {
     let fake = Fake::with(Box::new(|call, number| match (call, number) {
         ("scan", 0) => Act::Fail(Status::unavailable("lost")),
