@@ -21,16 +21,22 @@ impl Router {
     /// Resolves when `asked` has not been the leader for a while, according to this node's own replica of the group.
     /// Returns the error for the call. Never resolves if this node has no replica of the group.
     pub(super) async fn wait_until_deposed(&self, group: GroupId, asked: NodeId, kind: Kind) -> Error {
+        self.wait_until_deposed_in_any(std::iter::once(group), asked, kind).await
+    }
+
+    /// Like [`Router::wait_until_deposed`], for a call that needs `asked` to lead all of `groups`.
+    pub(super) async fn wait_until_deposed_in_any(
+        &self,
+        groups: impl Iterator<Item = GroupId> + Clone,
+        asked: NodeId,
+        kind: Kind,
+    ) -> Error {
         let mut left = GRACE_PERIOD;
-        loop {
+        while !left.is_zero() {
             sleep(CHECK_INTERVAL).await;
-            match self.known_leader(group) {
-                Some(leader) if leader != asked => left = left.saturating_sub(CHECK_INTERVAL),
-                _ => left = GRACE_PERIOD,
-            }
-            if left.is_zero() {
-                break;
-            }
+            let is_deposed =
+                groups.clone().any(|group| self.known_leader(group).is_some_and(|leader| leader != asked));
+            left = if is_deposed { left.saturating_sub(CHECK_INTERVAL) } else { GRACE_PERIOD };
         }
         let what = format!("{asked} does not respond and is no longer the leader");
         match kind {

@@ -25,6 +25,7 @@ use crate::replicas::Cluster;
 use crate::replicas::requests::PARTITION;
 use crate::replicas::work::Kind;
 use crate::request::{Consistency, Deadline, ScanPage, ScanQuery};
+use crate::transport;
 use crate::types::PartitionId;
 
 /// Pause between attempts while a partition has no leader.
@@ -134,7 +135,18 @@ impl Router {
         deadline: Deadline,
     ) -> Result<ScanPage> {
         let query = ScanQuery { limit, ..query.clone() };
-        let page = self.scan_at(part.leader, &part.partitions, &query, deadline).await;
+        let read = self.scan_at(part.leader, &part.partitions, &query, deadline);
+        let page = match part.leader {
+            Target::Local => read.await,
+            Target::Remote(node) => {
+                let groups = part.partitions.keys().copied().map(PartitionId::group);
+                tokio::select! {
+                    biased;
+                    page = read => page,
+                    error = self.wait_until_deposed_in_any(groups, node, transport::Kind::Read) => Err(error),
+                }
+            }
+        };
         if let Err(error) = &page
             && is_worth_repeating(error)
         {
