@@ -5,6 +5,7 @@
 //! - **Nothing here blocks.** A method returns a [`call::Call`], and Python waits for it on a file descriptor.
 //! - **The background thread never touches Python.** It produces Rust values, which the waiting thread converts.
 //! - **Nothing here calls Python code.** That could release the GIL, and the exit would then end the thread in the middle of Rust code.
+//!   PyO3 itself releases the GIL in a few places. It then parks such a thread, which needs the unwinder of libgcc (`packaging/release/build`).
 
 mod call;
 mod client;

@@ -27,6 +27,28 @@ def test_a_script_exits_silently_and_frees_its_lock(kv, key, run_script, count):
         assert kv.get_many([key, key + "me"]) == [None, None]
 
 
+def test_the_exit_can_meet_a_thread_in_native_code(run_script):
+    # PyO3 releases the GIL when it first needs the name of a method. Python ends a daemon thread that wants it back too late.
+    run_script("""
+        import functools
+        kv.put(key, "")
+        feed, is_near = kv.scan(key)._feed, threading.Lock()
+        rushkv._waiting.block(feed.wait(None))
+        sys.setswitchinterval(0.05)
+
+        class Slow:
+            def __del__(self, sleep=time.sleep): sleep(0.2)
+
+        # The exit lasts until the thread wakes up.
+        sys.slow = Slow()
+        # No bytecode runs between these steps, so the main thread gets the GIL only in the last one.
+        steps = [is_near.release, functools.partial(sum, range(30_000_000)), functools.partial(feed.take_into, [])]
+        is_near.acquire()
+        threading.Thread(target=list, args=(map(functools.partial.__call__, map(functools.partial, steps)),), daemon=True).start()
+        is_near.acquire()
+    """)
+
+
 def test_a_lock_outlives_its_variable_and_a_busy_interpreter(run_script):
     run_script(f"""
         import ctypes
