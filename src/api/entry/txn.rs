@@ -13,7 +13,7 @@ use crate::api::admission::origin::Origin;
 use crate::error::Result;
 use crate::kv::Txn;
 use crate::kv::txn::{response_bytes, shortened};
-use crate::limits::OPERATION_BYTES;
+use crate::limits::{OPERATION_BYTES, TXN_BYTES};
 use crate::proto::v1::TxnResponse;
 use crate::request::{Attempt, Deadline, Routed};
 use crate::router::allowance::Allowance;
@@ -40,15 +40,16 @@ impl Request for (Txn, Option<Attempt>) {
     async fn run(self, node: &Arc<impl Backend>, origin: &Origin, deadline: Deadline) -> Routed<TxnResponse> {
         let (effect, (txn, attempt)) = (self.effect(), self);
         let has_room = |bytes| origin.share.check_room(Resource::Responses, bytes);
-        let bytes = txn.accesses().count() * OPERATION_BYTES;
+        let bytes = TXN_BYTES + txn.accesses().count() * OPERATION_BYTES;
         let _operations = match has_room(0).and_then(|()| origin.share.reserve(Resource::Requests, bytes)) {
             Ok(grant) => grant,
             Err(error) => return Err(error).into(),
         };
-        let running = node.txn(txn, attempt, origin.is_forwarded, deadline);
         // A write has to be refused before its commit. A read is refused at its end, when its whole size is known.
         let allowance = if effect == Effect::Write { origin.allowance } else { Allowance::UNLIMITED };
-        let done = origin.count_records_within(allowance, running).await;
+        let done = origin
+            .count_records_within(allowance, node.txn(txn, attempt, origin.is_forwarded, deadline))
+            .await;
         // Results from another node have not been counted yet.
         done.and_then(|response| {
             let bytes = response_bytes(&response);
