@@ -30,9 +30,10 @@ def test_a_script_exits_silently_and_frees_its_lock(kv, key, run_script, count):
 def test_the_exit_can_meet_a_thread_in_native_code(run_script):
     # PyO3 releases the GIL when it first needs the name of a method. Python ends a daemon thread that wants it back too late.
     run_script("""
-        import functools
+        from functools import partial
         kv.put(key, "")
-        feed, is_near = kv.scan(key)._feed, threading.Lock()
+        feed = kv.scan(key)._feed
+        is_near = threading.Lock()
         rushkv._waiting.block(feed.wait(None))
         sys.setswitchinterval(0.05)
 
@@ -42,9 +43,9 @@ def test_the_exit_can_meet_a_thread_in_native_code(run_script):
         # The exit lasts until the thread wakes up.
         sys.slow = Slow()
         # No bytecode runs between these steps, so the main thread gets the GIL only in the last one.
-        steps = [is_near.release, functools.partial(sum, range(30_000_000)), functools.partial(feed.take_into, [])]
+        steps = [partial(is_near.release), partial(sum, range(30_000_000)), partial(feed.take_into, [])]
         is_near.acquire()
-        threading.Thread(target=list, args=(map(functools.partial.__call__, map(functools.partial, steps)),), daemon=True).start()
+        threading.Thread(target=list, args=(map(partial.__call__, steps),), daemon=True).start()
         is_near.acquire()
     """)
 
