@@ -348,7 +348,6 @@ mod slow {
         for key in &keys {
             put(&channels[0], key, &value).await.unwrap();
         }
-        // With so few clients, there is always room for their responses.
         let client = async |channel: &Channel, first| {
             for key in keys.iter().cycle().skip(first).take(16) {
                 let mut request = tonic::Request::new(GetRequest { key: key.clone().into(), consistency: 0 });
