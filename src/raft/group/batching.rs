@@ -312,6 +312,7 @@ fn propose_error(error: ClientWriteError<TypeConfig>, this: ReplicaId) -> Propos
         ClientWriteError::ForwardToLeader(forward) => ProposeError::NotLeader {
             leader: forward.leader_id.map(ReplicaId).filter(|leader| *leader != this),
         },
+        ClientWriteError::LogEntryDiscarded(_) => ProposeError::Unknown("the leader has changed".into()),
         other => ProposeError::Unknown(other.to_string()),
     }
 }

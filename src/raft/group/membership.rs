@@ -259,6 +259,7 @@ fn membership_error(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) 
             actual,
             ..
         }) => MembershipError::Changed { actual: actual.as_ref().map(log_id) },
+        ClientWriteError::LogEntryDiscarded(_) => MembershipError::Unknown("the leader has changed".into()),
         other => MembershipError::Unknown(other.to_string()),
     }
 }
