@@ -14,7 +14,7 @@ use rushkv::proto::v1::txn_operation::Operation;
 use rushkv::proto::v1::{
     AddRequest, GetRequest, InfoResponse, LeaveRequest, ReadKeysRequest, TxnOperation, TxnRequest,
 };
-use rushkv_testkit::cluster::{Cluster, WAIT_MAX, get, info, put};
+use rushkv_testkit::cluster::{Cluster, WAIT_MAX, get, info, put_until_known};
 use rushkv_testkit::failover::{PauseLimits, kill_all_nodes, kill_one_at_a_time, rolling_restart};
 use rushkv_testkit::load::Load;
 use rushkv_testkit::process::Daemon;
@@ -35,7 +35,7 @@ async fn serve_any_key(engine: &'static str) {
     let channels = cluster.channels();
     for key in 0..40 {
         let key = format!("k{key}");
-        put(&channels[0], &key, &format!("v-{key}")).await.unwrap();
+        put_until_known(&channels[0], &key, &format!("v-{key}")).await.unwrap();
         for channel in &channels {
             assert_eq!(get(channel, &key).await.unwrap(), Some(format!("v-{key}")));
         }
@@ -62,7 +62,7 @@ async fn serve_any_key(engine: &'static str) {
 /// The leader refuses a response that exceeds its allowance, and the node that has forwarded the read hides that.
 async fn serve_large_values(channels: &[Channel]) {
     let value = "v".repeat(500_000);
-    put(&channels[0], "large", &value).await.unwrap();
+    put_until_known(&channels[0], "large", &value).await.unwrap();
     let cluster_id = info(channels[0].clone()).await.unwrap().cluster_id;
     let keys = vec!["large".into()];
     let read =
@@ -97,7 +97,7 @@ async fn serve_large_values(channels: &[Channel]) {
 /// Transactions that exceed their allowance run again. Each must take effect once, and return all its results.
 async fn write_and_return_large_values(channels: &[Channel]) {
     const PER_NODE: usize = 12;
-    put(&channels[0], "{t}large", &"v".repeat(500_000)).await.unwrap();
+    put_until_known(&channels[0], "{t}large", &"v".repeat(500_000)).await.unwrap();
     for counter in ["{t}same-tag", "other-tag"] {
         let add = Operation::Add(AddRequest { key: counter.into(), delta: 1, ..Default::default() });
         let read = Operation::Get(GetRequest { key: "{t}large".into(), consistency: 0 });
@@ -211,7 +211,7 @@ async fn a_node_without_a_majority(engine: &'static str, outage: Outage) {
     println!("{engine}, {outage:?}");
     let mut cluster = Cluster::start_with(Vec::new(), 3, engine, Daemon::with_http).await;
     let channels = cluster.channels();
-    put(&channels[0], "k", "old").await.unwrap();
+    put_until_known(&channels[0], "k", "old").await.unwrap();
     for at in 0..3 {
         wait_for_readiness(&cluster, at, true).await;
     }
@@ -346,7 +346,7 @@ mod slow {
         let keys = cluster.keys_of_all_partitions().await;
         let value = "v".repeat(1_000_000);
         for key in &keys {
-            put(&channels[0], key, &value).await.unwrap();
+            put_until_known(&channels[0], key, &value).await.unwrap();
         }
         let client = async |channel: &Channel, first| {
             for key in keys.iter().cycle().skip(first).take(16) {

@@ -11,7 +11,7 @@ use rushkv_protocol::cluster_url::ClusterUrl;
 use rushkv_protocol::secret;
 use rushkv_protocol::token::Token;
 use rushkv_testkit::bootstrap::{PEERS, ctl, wait_for_log};
-use rushkv_testkit::cluster::{Cluster, WAIT_MAX, get, info, put};
+use rushkv_testkit::cluster::{Cluster, WAIT_MAX, get, info, put, put_until_known};
 use rushkv_testkit::process::{Daemon, SECRET_FILE};
 use tonic::transport::Endpoint;
 
@@ -28,7 +28,7 @@ async fn only_nodes_with_the_same_secret_form_a_cluster() {
     let cluster = Cluster::start_with(Vec::new(), 3, "fjall", |node| node.with_secret(&ours)).await;
     let channels = cluster.channels();
     for key in ["a", "b", "c", "d"] {
-        put(&channels[0], key, "value").await.unwrap();
+        put_until_known(&channels[0], key, "value").await.unwrap();
         for channel in &channels {
             assert_eq!(get(channel, key).await.unwrap().as_deref(), Some("value"));
         }

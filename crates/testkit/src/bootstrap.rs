@@ -6,7 +6,7 @@ use rushkv::proto::original::JoinRequest;
 use rushkv::proto::original::rush_kv_client::RushKvClient;
 use rushkv::proto::v1::InfoResponse;
 
-use crate::cluster::{WAIT_MAX, get, info, put};
+use crate::cluster::{WAIT_MAX, get, info, put_until_known};
 use crate::process::Daemon;
 
 /// Environment variable that names the step at which the node crashes: see `src/crash_point.rs`.
@@ -73,7 +73,7 @@ pub async fn wait_until_one_cluster(nodes: &mut [Daemon], when: &str) -> String 
         tokio::time::sleep(Duration::from_millis(50)).await;
     };
     let channels: Vec<_> = nodes.iter().map(Daemon::channel).collect();
-    let written = put(&channels[0], "k", "v").await;
+    let written = put_until_known(&channels[0], "k", "v").await;
     assert!(written.is_ok(), "{when}: {written:?}\n{}", logs(nodes));
     for channel in &channels {
         let read = get(channel, "k").await;

@@ -243,6 +243,20 @@ pub async fn put(channel: &Channel, key: &str, value: &str) -> Result<(), tonic:
     KvClient::new(channel.clone()).put(PutRequest { key, value, ..Default::default() }).await.map(drop)
 }
 
+/// Like [`put`], but repeats the put while its outcome is unknown. On a busy machine, an election can interrupt any write,
+/// so use this one unless the test is about single attempts.
+pub async fn put_until_known(channel: &Channel, key: &str, value: &str) -> Result<(), tonic::Status> {
+    let started = Instant::now();
+    loop {
+        match put(channel, key, value).await {
+            Err(status) if status.code() == tonic::Code::Unknown && started.elapsed() < WAIT_MAX => {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+            outcome => return outcome,
+        }
+    }
+}
+
 /// Reads a key with a linearizable read.
 pub async fn get(channel: &Channel, key: &str) -> Result<Option<String>, tonic::Status> {
     let mut request = tonic::Request::new(GetRequest { key: key.to_string().into(), consistency: 0 });

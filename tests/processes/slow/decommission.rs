@@ -11,7 +11,7 @@ use rushkv::proto::v1::{
 };
 use rushkv::types::{NodeId, ReplicaId};
 use rushkv_client::Client;
-use rushkv_testkit::cluster::{Cluster, WAIT_MAX, info, put};
+use rushkv_testkit::cluster::{Cluster, WAIT_MAX, info, put, put_until_known};
 use rushkv_testkit::process;
 use tonic::Code;
 use tonic::transport::Channel;
@@ -236,7 +236,7 @@ async fn add_node_while_another_is_down(engine: &'static str) -> Cluster {
     let mut cluster = Cluster::start(4, engine).await;
     cluster.wait_for_members(0, &MEMBERS, |replicas| replicas == 6).await;
     for key in cluster.keys_of_all_partitions().await {
-        put(&cluster.nodes[0].channel(), &key, "v").await.unwrap();
+        put_until_known(&cluster.nodes[0].channel(), &key, "v").await.unwrap();
     }
     cluster.nodes[3].kill();
     let mut added = cluster.daemon(5).env("RUSHKV__PEERS", &cluster.nodes[0].address());

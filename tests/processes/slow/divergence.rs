@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use rushkv::error::Reason;
 use rushkv::proto::v1::{self, Agreement, Comparison, Partition};
 use rushkv_client::Client;
-use rushkv_testkit::cluster::{Cluster, WAIT_MAX, get, info, put};
+use rushkv_testkit::cluster::{Cluster, WAIT_MAX, get, info, put_until_known};
 use rushkv_testkit::corruption;
 use rushkv_testkit::corruption::{Corruption, replace_value};
 use rushkv_testkit::process;
@@ -88,7 +88,7 @@ async fn detect_and_repair(engine: &'static str, leads: bool, detection: Detecti
     let client = client(&cluster);
     let keys = cluster.keys_of_all_partitions().await;
     for key in &keys {
-        put(&cluster.nodes[0].channel(), key, "written").await.unwrap();
+        put_until_known(&cluster.nodes[0].channel(), key, "written").await.unwrap();
     }
     let key = &keys[0];
     let partition = partition_of(&client, key).await;
@@ -303,7 +303,7 @@ async fn diverged_replicas(nodes: usize) {
         Cluster::start_with(Vec::new(), nodes, "fjall", |node| node.env("RUSHKV__CLUSTER__REPLICAS", "2"))
             .await;
     let client = client(&cluster);
-    put(&cluster.nodes[0].channel(), "key", "written").await.unwrap();
+    put_until_known(&cluster.nodes[0].channel(), "key", "written").await.unwrap();
     let partition = partition_of(&client, "key").await;
     let holders: Vec<usize> = (0..nodes)
         .filter(|at| partition.replicas.iter().any(|one| one.node == cluster.nodes[*at].name))
@@ -366,7 +366,7 @@ async fn corrupted_single_voter_halts_the_partition_until_it_is_removed() {
     let mut cluster =
         Cluster::start_with(Vec::new(), 2, "fjall", |node| node.env("RUSHKV__CLUSTER__REPLICAS", "2")).await;
     let client = client(&cluster);
-    put(&cluster.nodes[0].channel(), "key", "written").await.unwrap();
+    put_until_known(&cluster.nodes[0].channel(), "key", "written").await.unwrap();
     let partition = partition_of(&client, "key").await;
     let at = (0..2).find(|at| cluster.nodes[*at].name == partition.leader).unwrap();
     cluster.wait_until_caught_up(1 - at).await;
@@ -422,7 +422,7 @@ async fn corrupted_single_replica_is_quarantined_on_sled() {
 async fn corrupt_single_replica(engine: &'static str, problem: &str, reason: Reason) {
     let mut cluster = Cluster::start(1, engine).await;
     let client = client(&cluster);
-    put(&cluster.nodes[0].channel(), "key", "written").await.unwrap();
+    put_until_known(&cluster.nodes[0].channel(), "key", "written").await.unwrap();
     corrupt_record(&mut cluster, 0, engine, "key", Corruption::Record);
     if engine == "fjall" {
         cluster.wait_until_serving().await;

@@ -19,7 +19,7 @@ use rushkv_testkit::bootstrap::{
     Engine, PEERS, ctl, ctl_until, ctl_until_status, daemon, logs, new_nodes, wait_for_log,
     wait_until_one_cluster,
 };
-use rushkv_testkit::cluster::{Cluster, WAIT_MAX, get, info, put};
+use rushkv_testkit::cluster::{Cluster, WAIT_MAX, get, info, put, put_until_known};
 use rushkv_testkit::process::{Daemon, free_port};
 
 /// Starts three nodes and writes 50 keys.
@@ -28,7 +28,7 @@ async fn cluster_of_three(engine: Engine) -> (tempfile::TempDir, Vec<Daemon>) {
     nodes.iter_mut().for_each(Daemon::start);
     wait_until_one_cluster(&mut nodes, "after the bootstrap").await;
     for number in 0..50 {
-        put(&nodes[0].channel(), &format!("key{number}"), "value").await.unwrap();
+        put_until_known(&nodes[0].channel(), &format!("key{number}"), "value").await.unwrap();
     }
     (dir, nodes)
 }
@@ -185,7 +185,7 @@ async fn a_cluster_without_a_majority_is_recovered(engine: Engine) {
     nodes.iter_mut().for_each(Daemon::start);
     wait_until_one_cluster(&mut nodes, "after the bootstrap").await;
     for number in 0..50 {
-        put(&nodes[0].channel(), &format!("key{number}"), "value").await.unwrap();
+        put_until_known(&nodes[0].channel(), &format!("key{number}"), "value").await.unwrap();
     }
     ctl_until(&nodes[0], &["cluster", "health"], |_| true).await;
     tokio::time::sleep(Duration::from_millis(100)).await;
@@ -273,7 +273,7 @@ async fn leadership_moves_off_a_node_whose_disk_has_become_slow() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     for key in &keys {
-        put(&channel, key, "value").await.unwrap();
+        put_until_known(&channel, key, "value").await.unwrap();
     }
 }
 

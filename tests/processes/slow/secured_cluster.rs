@@ -11,7 +11,7 @@ use bytes::Bytes;
 use rushkv::proto::v1::OverviewRequest;
 use rushkv::proto::v1::cluster_client::ClusterClient;
 use rushkv_protocol::secret::{self, Authority, Secret};
-use rushkv_testkit::cluster::{Cluster, WAIT_MAX, put};
+use rushkv_testkit::cluster::{Cluster, WAIT_MAX, put, put_until_known};
 use rushkv_testkit::process;
 use tokio::net::TcpStream;
 use tokio::time::sleep;
@@ -76,7 +76,7 @@ async fn a_secret_is_replaced_without_a_failed_write() {
     let old = secret::read(&files[0]).unwrap().unwrap().remove(0);
     let new = Secret::generate().unwrap();
     let thief = cluster.nodes[0].channel();
-    put(&thief, "k", "v").await.unwrap();
+    put_until_known(&thief, "k", "v").await.unwrap();
     for secrets in [vec![new.clone(), old], vec![new]] {
         let hash = |secret| Bytes::copy_from_slice(&Authority::new(secret).key_hash());
         let ca_hashes: Vec<Bytes> = secrets.iter().map(hash).collect();
@@ -156,7 +156,7 @@ async fn silent_connections_disturb_neither_clients_nor_other_nodes() {
     let (mut count, mut progressed) = (0, Instant::now());
     while count < 10_000 {
         // Each write uses a new connection.
-        put(&cluster.nodes[0].channel(), "k", "v").await.unwrap();
+        put_until_known(&cluster.nodes[0].channel(), "k", "v").await.unwrap();
         let now = opened.load(Ordering::Relaxed);
         if now > count {
             (count, progressed) = (now, Instant::now());

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use rushkv::proto::v1::cluster_client::ClusterClient;
 use rushkv::proto::v1::{LocateKeyRequest, Partition};
-use rushkv_testkit::cluster::{Cluster, WAIT_MAX, get, put};
+use rushkv_testkit::cluster::{Cluster, WAIT_MAX, get, put, put_until_known};
 use rushkv_testkit::load::Load;
 use rushkv_testkit::metrics::sample;
 use rushkv_testkit::process;
@@ -123,7 +123,7 @@ async fn offline_node_catches_up_by_snapshot_on_sled() {
 #[tokio::test(flavor = "multi_thread")]
 async fn follower_recovers_the_lost_end_of_its_log() {
     let mut cluster = Cluster::start(3, "fjall").await;
-    put(&cluster.nodes[0].channel(), &key(0), "first").await.unwrap();
+    put_until_known(&cluster.nodes[0].channel(), &key(0), "first").await.unwrap();
     let leader = partition(&cluster, 0).await.leader;
     let leader = cluster.nodes.iter().position(|node| node.name == leader).unwrap();
     let follower = (leader + 1) % 3;
@@ -135,13 +135,13 @@ async fn follower_recovers_the_lost_end_of_its_log() {
         cluster.wait_until_caught_up(follower).await;
         let value = format!("value {attempt}");
         cluster.nodes[third].pause();
-        put(&cluster.nodes[leader].channel(), &key(0), &value).await.unwrap();
+        put_until_known(&cluster.nodes[leader].channel(), &key(0), &value).await.unwrap();
         cluster.nodes[follower].kill();
         cluster.nodes[third].resume();
         corrupt_the_end(&cluster.nodes[follower].data_dir.join("wal"));
         cluster.nodes[follower].start();
         cluster.wait_until_serving().await;
-        put(&cluster.nodes[follower].channel(), "another", "value").await.unwrap();
+        put_until_known(&cluster.nodes[follower].channel(), "another", "value").await.unwrap();
         for node in &mut cluster.nodes {
             assert!(!node.has_exited(), "{} has exited\n{}", node.name, node.log());
             assert_eq!(get(&node.channel(), &key(0)).await.unwrap().as_deref(), Some(&*value));
