@@ -27,6 +27,11 @@ step() {
     local name=$1
     local file=${results:?}/${name//[\/:]/-}
     shift
+    # The second step would count as passed without having run.
+    if [[ " ${passed_steps[*]} " == *" $file "* ]]; then
+        echo "=== $name: two steps have this name; rename one of them"
+        exit 1
+    fi
     if [[ -e $file.passed ]]; then
         echo "=== $name: has passed before"
         passed_steps+=("$file")
