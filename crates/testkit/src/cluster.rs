@@ -243,13 +243,16 @@ pub async fn put(channel: &Channel, key: &str, value: &str) -> Result<(), tonic:
     KvClient::new(channel.clone()).put(PutRequest { key, value, ..Default::default() }).await.map(drop)
 }
 
-/// Like [`put`], but repeats the put while its outcome is unknown. On a busy machine, an election can interrupt any write,
-/// so use this one unless the test is about single attempts.
+/// Like [`put`], but repeats the put while the node answers that its outcome is unknown. On a busy machine, an election
+/// can interrupt any write, so use this one unless the test is about single attempts.
 pub async fn put_until_known(channel: &Channel, key: &str, value: &str) -> Result<(), tonic::Status> {
+    // A broken connection can have the same code, but only the answer of a node has details.
+    let is_unknown =
+        |status: &tonic::Status| status.code() == tonic::Code::Unknown && !status.details().is_empty();
     let started = Instant::now();
     loop {
         match put(channel, key, value).await {
-            Err(status) if status.code() == tonic::Code::Unknown && started.elapsed() < WAIT_MAX => {
+            Err(status) if is_unknown(&status) && started.elapsed() < WAIT_MAX => {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
             outcome => return outcome,

@@ -273,7 +273,7 @@ async fn leadership_moves_off_a_node_whose_disk_has_become_slow() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     for key in &keys {
-        put_until_known(&channel, key, "value").await.unwrap();
+        put(&channel, key, "value").await.unwrap();
     }
 }
 

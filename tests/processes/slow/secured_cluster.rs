@@ -156,7 +156,7 @@ async fn silent_connections_disturb_neither_clients_nor_other_nodes() {
     let (mut count, mut progressed) = (0, Instant::now());
     while count < 10_000 {
         // Each write uses a new connection.
-        put_until_known(&cluster.nodes[0].channel(), "k", "v").await.unwrap();
+        put(&cluster.nodes[0].channel(), "k", "v").await.unwrap();
         let now = opened.load(Ordering::Relaxed);
         if now > count {
             (count, progressed) = (now, Instant::now());
