@@ -301,6 +301,14 @@ def secure(node):
         expect(owner, owner == "root:rushkv:640")
         node.systemctl("restart", UNIT)
         node.expect_value("first", "word")
+    with check("while a secured node starts, the tools wait for its socket and don't try its port"):
+        node.systemctl("stop", UNIT)
+        errors = node.cli("get", "first", ok=(5,)).stderr
+        expect(errors, f"unix:{SOCKET}" in errors)
+        node.systemctl("reset-failed", UNIT)
+        node.systemctl("start", "--no-block", UNIT)
+        poll("the node answers", lambda: node.cli("get", "first", ok=None).returncode == 0, 60)
+        node.await_active()
     with check("--check-config, run by root, finds a secret file that the service can't read"):
         check_config = ["rushkv", "--config", SETTINGS, "--check-config"]
         machine.run(check_config)

@@ -1,5 +1,6 @@
 //! Defines the flags that both tools share.
 
+use std::net::{TcpStream, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -27,6 +28,12 @@ const TOKEN_FILE_VARIABLE: &str = "RUSHKV_TOKEN_FILE";
 
 /// The socket that the service provides for local administrators.
 const SOCKET: &str = "/run/rushkv/rushkv.sock";
+
+/// The secret file of the service. The users who may read it are those who may open the socket.
+const SECRET: &str = "/etc/rushkv/cluster.secret";
+
+/// How long to find out whether a port of this machine is open. A closed one refuses the connection at once.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// How long most requests are retried if no server can be reached. This time is short because a user is waiting, and a
 /// mistyped address is more likely than a restart of all servers.
@@ -81,11 +88,15 @@ impl Common {
     /// Returns the builder of a client that retries requests until the timeout, even if no server can be reached.
     pub fn client_builder(&self) -> Result<Builder, Fault> {
         let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.trim().is_empty());
-        self.builder(variable, Path::new(SOCKET))
+        self.builder(variable, Service { socket: Path::new(SOCKET), secret: Path::new(SECRET) })
     }
 
-    /// `variable` returns the value of an environment variable. `socket` is the path of the local node's Unix socket.
-    fn builder(&self, variable: impl Fn(&str) -> Option<String>, socket: &Path) -> Result<Builder, Fault> {
+    /// `variable` returns the value of an environment variable.
+    fn builder(
+        &self,
+        variable: impl Fn(&str) -> Option<String>,
+        service: Service<'_>,
+    ) -> Result<Builder, Fault> {
         if self.server.iter().chain(&self.url).any(|flag| flag.contains(token::PREFIX)) {
             return Err(Fault::Usage(
                 "other users can see the token in this command line; use --token-file or $RUSHKV_URL".into(),
@@ -110,7 +121,12 @@ impl Common {
             }
             builder = builder.url(url);
         } else if self.server.is_empty() {
-            let default = || local_node(&variable, socket, ca_file.is_none() && token_file.is_none());
+            let credentials = match (ca_file.is_some() || token_file.is_some(), &self.secret_file) {
+                (true, _) => Credentials::User,
+                (false, Some(_)) => Credentials::Secret,
+                (false, None) => Credentials::None,
+            };
+            let default = || local_node(&variable, service, credentials);
             builder = builder.endpoint(&variable(SERVER_VARIABLE).unwrap_or_else(default));
         }
         builder = builder.endpoint(&self.server.join(","));
@@ -127,28 +143,69 @@ impl Common {
     }
 }
 
+/// The files of the service on this machine. They need not exist.
+#[derive(Debug, Clone, Copy)]
+struct Service<'a> {
+    socket: &'a Path,
+    secret: &'a Path,
+}
+
+/// What the caller has given to connect with.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Credentials {
+    /// Only the socket of a secured node accepts such a caller.
+    None,
+    Secret,
+    /// A CA file or a token, which are meant for the port.
+    User,
+}
+
 /// Returns the endpoint of the node on this machine. In a container, the variables that configure the node say where it is.
 fn local_node(
     variable: impl Fn(&str) -> Option<String>,
-    service_socket: &Path,
-    may_use_socket: bool,
+    service: Service<'_>,
+    credentials: Credentials,
 ) -> String {
-    let address = variable("RUSHKV__ADDR");
+    let configured = variable("RUSHKV__ADDR");
+    let address = reachable_address(configured.as_deref().unwrap_or(SERVER_DEFAULT));
+    if credentials == Credentials::User {
+        return address;
+    }
+    // If the variables describe a node, the service may be another one.
+    let service = configured.is_none().then_some(service);
     let sockets = [
         variable("RUSHKV__SECURITY__ADMIN_SOCKET").map(PathBuf::from),
         variable("RUSHKV__DATA_DIR").map(|dir| Path::new(&dir).join("admin.sock")),
-        // If the variables describe a node, the service may be another one.
-        address.is_none().then(|| service_socket.into()),
+        service.map(|service| service.socket.into()),
     ];
-    if let Some(socket) = sockets.into_iter().flatten().find(|it| may_use_socket && may_open(it)) {
-        return format!("unix:{}", std::path::absolute(&socket).unwrap_or(socket).display());
+    let sockets: Vec<PathBuf> = sockets.into_iter().flatten().collect();
+    let secret = variable("RUSHKV__SECURITY__SECRET_FILE").map(PathBuf::from);
+    let secret = secret.or(service.map(|service| service.secret.into()));
+    // A node that starts has neither its socket nor its port yet. Retries on the port of a secured one would end with an
+    // error about TLS, so they have to go to the socket.
+    let must_await_socket = || {
+        let is_administrator = secret.is_some_and(|secret| access(&secret, Access::READ_OK).is_ok());
+        credentials == Credentials::None && is_administrator && !is_listening(&address)
+    };
+    let open = sockets.iter().find(|socket| may_open(socket));
+    match open.or_else(|| sockets.first().filter(|_| must_await_socket())) {
+        Some(socket) => format!("unix:{}", std::path::absolute(socket).as_ref().unwrap_or(socket).display()),
+        None => address,
     }
-    let address = address.unwrap_or_else(|| SERVER_DEFAULT.into());
-    match HostPort::parse(&address, Some(8080)) {
+}
+
+/// Returns the address for connections to a node of this machine that listens on `address`.
+fn reachable_address(address: &str) -> String {
+    match HostPort::parse(address, Some(8080)) {
         Ok(parsed) if parsed.is_wildcard() => format!("localhost:{}", parsed.port),
         Ok(parsed) => parsed.to_string(),
-        Err(_) => address,
+        Err(_) => address.to_string(),
     }
+}
+
+fn is_listening(address: &str) -> bool {
+    let mut candidates = address.to_socket_addrs().into_iter().flatten();
+    candidates.any(|candidate| TcpStream::connect_timeout(&candidate, PROBE_TIMEOUT).is_ok())
 }
 
 /// Returns whether this user may connect to a Unix socket.
@@ -187,7 +244,8 @@ mod tests {
         let variable = |name: &str| {
             variables.iter().find(|(known, _)| *known == name).map(|(_, value)| value.to_string())
         };
-        let builder = program.common.builder(variable, socket);
+        let secret = socket.with_file_name("service.secret");
+        let builder = program.common.builder(variable, Service { socket, secret: &secret });
         let client = builder.and_then(|builder| Ok(builder.build()?));
         client.map(|client| client.endpoints()).map_err(|fault| fault.to_string())
     }
@@ -220,6 +278,33 @@ mod tests {
         check(&["-s", "c:1"], &[server], &socket, &["c:1"]);
         let error = endpoints(&[], &[ca_file], &socket).unwrap_err();
         assert!(error.contains("can't use the CA file /missing"), "{error}");
+    }
+
+    #[test]
+    fn administrators_wait_for_the_socket_of_a_secured_node_that_starts() {
+        let dir = tempfile::tempdir().unwrap();
+        let secret = dir.path().join("secret");
+        let port = tokio::net::TcpSocket::new_v4().unwrap();
+        port.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let closed = port.local_addr().unwrap().to_string();
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let open = listener.local_addr().unwrap().to_string();
+        let endpoint = |address: &str, credentials| {
+            let variable = |name: &str| match name {
+                "RUSHKV__ADDR" => Some(address.to_string()),
+                "RUSHKV__DATA_DIR" => Some(dir.path().display().to_string()),
+                "RUSHKV__SECURITY__SECRET_FILE" => Some(secret.display().to_string()),
+                _ => None,
+            };
+            let missing = dir.path().join("missing");
+            local_node(variable, Service { socket: &missing, secret: &missing }, credentials)
+        };
+        assert_eq!(endpoint(&closed, Credentials::None), closed, "the node is not secured");
+        fs::write(&secret, "").unwrap();
+        assert_eq!(endpoint(&closed, Credentials::None), format!("unix:{}/admin.sock", dir.path().display()));
+        assert_eq!(endpoint(&open, Credentials::None), open, "the node runs without this socket");
+        assert_eq!(endpoint(&closed, Credentials::Secret), closed);
+        assert_eq!(endpoint(&closed, Credentials::User), closed);
     }
 
     #[test]
