@@ -230,6 +230,12 @@ impl Segments {
     /// batch would slow down many small batches in a row.
     pub(super) fn prepare(&mut self, left: u64) -> Result<(), Failed> {
         let due = self.segment_bytes.saturating_sub(2 * left);
+        // A late release leaves a partly prepared file behind. That is worth keeping only while releases stay late.
+        if due == 0 && self.has_spare() && self.preparing.take().is_some() {
+            let path = self.dir.join(NEW_NAME);
+            let removed = self.progress.disk_call(|| self.fs.remove(&path));
+            removed.map_err(|error| io_failure("remove", &path, error))?;
+        }
         while !self.has_spare() && self.preparing.as_ref().map_or(0, |it| it.zeroed) < due {
             self.prepare_step(ZERO_STEP_BYTES)?;
         }

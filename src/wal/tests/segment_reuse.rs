@@ -160,6 +160,28 @@ fn spare_files_are_deleted_while_the_disk_is_low() {
 }
 
 #[test]
+fn a_partly_prepared_file_is_deleted_once_a_release_is_on_time() {
+    let sim = Sim::new();
+    let wal = open_with(&sim, Options { segment_bytes: 4 << 20, ..options() }).unwrap();
+    let log = wal.log(key(1));
+    let payload = "a".repeat(100_000);
+    // A segment takes 40 entries, so the first one is released while the third one is being prepared.
+    for index in 1..=90 {
+        append(&log, &[entry(1, index, &payload)]);
+        if index == 68 {
+            sync(|done| log.purge(id(1, index), done)).unwrap();
+        }
+    }
+    settle(&wal);
+    let file_bytes = || sim.paths().iter().map(|path| sim.read(path).len()).sum::<usize>();
+    assert!(file_bytes() > 8 << 20, "the next release may be late, too");
+
+    sync(|done| log.purge(id(1, 90), done)).unwrap();
+    settle(&wal);
+    assert_eq!(file_bytes(), 8 << 20);
+}
+
+#[test]
 fn a_batch_larger_than_a_segment_gets_its_own_segment() {
     let sim = Sim::new();
     let wal = open(&sim);
