@@ -357,6 +357,8 @@ impl Store {
         let mut batch = Batch::default();
         batch.put(state_key(key), encode_initial_state(&initial));
         self.engine.apply(batch)?;
+        // A salvage applies only the logs of the replicas that it finds in the engine's files.
+        self.engine.checkpoint()?;
         Ok(initial)
     }
 
