@@ -3,6 +3,8 @@
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
 
 use bytes::Bytes;
 use rushkv::storage::{self, Batch, Engine, Error, KeyRange, Kind, Options, Order, Pair, View};
@@ -548,6 +550,35 @@ fn sizes_grow_with_the_data(kind: Kind) {
     assert!(grown > 900_000, "1 MiB was written, but the size grew by {grown}");
 }
 
+/// Deadlocks sled if many of its writes are queued while its file shrinks and grows again.
+fn large_batches_follow_small_ones(kind: Kind) {
+    let (progress, steps) = mpsc::sync_channel(1);
+    let writer = std::thread::spawn(move || {
+        let store = Fixture::new(kind);
+        for round in 0..60u32 {
+            let mut puts = Batch::default();
+            let mut deletes = Batch::default();
+            for number in 0..round * 617 % 1000 {
+                puts.put(bytes(number.to_be_bytes()), vec![1; 4000]);
+                deletes.delete(bytes(number.to_be_bytes()));
+            }
+            for large in [puts, deletes] {
+                (0..300u32).for_each(|count| store.put("small", count.to_be_bytes()));
+                store.engine.apply(large).unwrap();
+                progress.send(()).unwrap();
+            }
+        }
+        assert_eq!(keys(&store.all()), [b"small"]);
+    });
+    loop {
+        match steps.recv_timeout(Duration::from_secs(60)) {
+            Ok(()) => {}
+            Err(RecvTimeoutError::Timeout) => panic!("the engine hangs"),
+            Err(RecvTimeoutError::Disconnected) => return writer.join().unwrap(),
+        }
+    }
+}
+
 macro_rules! on_every_engine {
     ($($case:ident),* $(,)?) => {
         mod sled { $(#[test] fn $case() { super::$case(rushkv::storage::Kind::Sled); })* }
@@ -575,9 +606,9 @@ on_every_engine! {
 }
 
 mod slow {
-    use super::reads_see_whole_batches;
+    use super::{large_batches_follow_small_ones, reads_see_whole_batches};
 
-    on_every_engine!(reads_see_whole_batches);
+    on_every_engine!(reads_see_whole_batches, large_batches_follow_small_ones);
 }
 
 /// A crash while sled is opening can leave an incomplete snapshot, which sled would report as corruption at every later

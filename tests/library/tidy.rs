@@ -59,6 +59,7 @@ const HOMES: &[(&str, &[&str])] = &[
     ("sled", &["src/storage/sled"]),
     ("fjall", &["src/storage/fjall"]),
     ("lsm_tree", &["src/storage/fjall/internals"]),
+    ("crossbeam_epoch", &["src/storage/sled/writer.rs"]),
     ("crc32fast", &["src/storage/sled/"]),
     ("rustc_hash", &["src/metrics/grpc.rs"]),
     ("figment", &["src/config/"]),

@@ -3,6 +3,8 @@
 //! At its start, sled reads the log since its last start. It takes each defect there for a torn write: it skips the rest of the
 //! segment, or all later segments, and overwrites them with zeros. It then serves older values, or none. So such a defect
 //! refuses the start. One in an older part of the log does not: sled reports it when it reads the page.
+//!
+//! A lost segment leaves no defect behind, so the records are also compared with the [note](super::note).
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -10,12 +12,17 @@ use std::path::Path;
 
 use super::io_error;
 use super::log::{Body, SEGMENT_BYTES};
-use super::pages::{Cause, Defect, Pages, newest_snapshot};
+use super::note::{Checksum, Note};
+use super::pages::{CHECKPOINT_LEAF, Cause, Defect, FIRST_LEAF, Pages, newest_snapshot};
+use super::tree::Leaf;
 use crate::storage::durable_mark::DurableMark;
 use crate::storage::{Error, Kind, Result};
 
 /// A snapshot has its length between its content and its checksum.
 const SNAPSHOT_LENGTH_BYTES: usize = 8;
+
+pub(super) const LOST_RECORDS: &str =
+    "the records don't match their checksum: a part of the file db is missing";
 
 /// # Errors
 /// [`Error::Corrupt`] names the first file that is corrupted or missing.
@@ -62,7 +69,45 @@ fn find_corruption(dir: &Path) -> io::Result<Option<String>> {
     }
     let is_blob_missing =
         pages.parts.values().flatten().any(|part| part.body == Body::Lost && part.position >= last_start);
-    Ok(is_blob_missing.then(|| "a file in blobs is missing".into()))
+    if is_blob_missing {
+        return Ok(Some("a file in blobs is missing".into()));
+    }
+    Ok(has_lost_records(&pages).then(|| LOST_RECORDS.into()))
+}
+
+/// Returns whether records are missing or outdated, although no defect accounts for that.
+pub(super) fn has_lost_records(pages: &Pages) -> bool {
+    let used = pages.used_segments();
+    let is_in_use = |defect: &Defect| used.contains(&(defect.position / SEGMENT_BYTES as u64));
+    let has_defect = pages.defects.iter().any(is_in_use)
+        || pages.parts.values().flatten().any(|part| part.body == Body::Lost);
+    if has_defect {
+        return false;
+    }
+    match note_in(pages) {
+        None => pages.checkpoint_needed > 0,
+        Some(Note { checksums: None, .. }) => false,
+        Some(Note { checksums: Some(expected), .. }) => {
+            checksum_of(pages).is_none_or(|found| !expected.contains(&found))
+        }
+    }
+}
+
+fn note_in(pages: &Pages) -> Option<Note> {
+    Note::decode(Leaf::read(pages, CHECKPOINT_LEAF)?.records.values().next()?)
+}
+
+/// Follows the links from the first leaf to the last. Returns `None` if one is missing.
+fn checksum_of(pages: &Pages) -> Option<Checksum> {
+    let mut checksum = Checksum::default();
+    let mut leaf = Leaf::read(pages, FIRST_LEAF)?;
+    loop {
+        for (key, value) in &leaf.records {
+            checksum.add(key, value);
+        }
+        let Some(high) = leaf.header.high else { return Some(checksum) };
+        leaf = Leaf::read(pages, leaf.header.next).filter(|next| next.header.low == high)?;
+    }
 }
 
 /// Returns whether a file ends with the checksum of its content. That does not cover the `unchecked` bytes before it.

@@ -223,6 +223,37 @@ mod slow {
         }
     }
 
+    /// Such a segment has zeros, or what it had before sled reused it. Either looks like a segment that sled has freed.
+    #[test]
+    fn lost_segments_are_refused_or_harmless() {
+        let dir = tempfile::tempdir().unwrap();
+        fill(dir.path());
+        let earlier = fs::read(dir.path().join("db")).unwrap();
+        let engine = storage::open(Kind::Sled, dir.path(), &OPTIONS).unwrap();
+        // Each key is written only once, so that old segments stay in use.
+        for number in (0..KEYS).step_by(3) {
+            let mut batch = Batch::default();
+            batch.put(key(number), vec![7; 15_000]);
+            engine.apply(batch).unwrap();
+        }
+        let records = records_of(engine.as_ref());
+        engine.close().unwrap();
+        let whole = files(dir.path());
+        let zeros = vec![0; SEGMENT_BYTES];
+        let mut refusals = 0;
+        for number in 0..whole[Path::new("db")].len() / SEGMENT_BYTES {
+            let segment = number * SEGMENT_BYTES..(number + 1) * SEGMENT_BYTES;
+            for content in earlier.get(segment.clone()).into_iter().chain([&zeros[..]]) {
+                let mut damaged = whole.clone();
+                damaged.get_mut(Path::new("db")).unwrap()[segment.clone()].copy_from_slice(content);
+                let (_, is_refused) =
+                    check_damage(&damaged, &records, KEYS as usize, &format!("segment {number}"));
+                refusals += usize::from(is_refused);
+            }
+        }
+        assert!(refusals > 3, "{refusals}");
+    }
+
     /// The end of a reused segment can reach the disk before its header does.
     #[test]
     fn a_segment_that_is_half_overwritten_is_no_corruption() {

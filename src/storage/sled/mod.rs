@@ -1,6 +1,6 @@
 //! The sled 0.34 storage engine: a log-structured B-link tree.
 //!
-//! This module makes up for four things that sled lacks:
+//! This module makes up for five things that sled lacks:
 //! - **Durability.** sled uses `sync_file_range` instead of fsync, and does not sync blob files at all, so its
 //!   `flush()` does not make data durable. Worse, sled overwrites a segment as soon as it *believes* that the contents
 //!   are safe elsewhere. In a test without the measures below (`tests/system/rust/power_loss_engine.rs`), 30000 batches were
@@ -15,6 +15,8 @@
 //! - **Ordered recovery.** Segments may reach the disk in any order, so after a power loss, a batch may be missing
 //!   although a later one exists. Therefore, `recovers_prefix` returns false, and the layer above replays its log. Each
 //!   batch is still atomic.
+//! - **Backpressure.** sled deadlocks if too many of its writes are queued. So batches are collected in a [buffer], which the
+//!   [writer] applies as one.
 //! - **Detection of corruption.** sled takes a corrupted message for a torn write, and destroys the data after it. So the
 //!   files are [checked](check) first, and a [salvage] reads them without sled.
 //!
@@ -32,14 +34,18 @@
 //! `state` is locked exclusively while a batch is applied. Each read and each chunk of a scan takes a shared lock, so
 //! that the tree does not change while it is being read.
 
+mod buffer;
 pub(super) mod check;
 mod compaction;
 #[cfg(test)]
 mod damage_tests;
 mod log;
+mod note;
 mod pages;
 pub(super) mod salvage;
+mod tree;
 mod view;
+mod writer;
 
 use std::collections::HashSet;
 use std::fmt;
@@ -62,24 +68,9 @@ use super::{
     Effort, Engine, Error, KeyRange, Kind, Obstacle, Options, Result, Sizes, View, Write, check_keys,
     closed_error, corruption_marker, delete_by_batches, engine_dir,
 };
+use buffer::Buffer;
 use view::SledView;
-
-/// Number of unflushed bytes after which sled is flushed. This is necessary because sled can deadlock if too many
-/// writes are queued.
-///
-/// sled writes its buffers with seven threads. It never starts more, because it miscounts them when all of them are
-/// busy. The same threads truncate the unused end of its file. A writer that needs the next 512 KiB segment waits for a
-/// queued truncation, and holds a lock that the threads need. If seven writes are queued before the truncation, all
-/// threads wait forever.
-///
-/// The limit makes a deadlock unlikely, but does not rule it out. Flushing after every second batch would rule it out,
-/// but when we tried this, it reduced the put throughput on a busy disk by 90 %. If the process hangs, the service
-/// manager's watchdog kills it.
-const UNFLUSHED_BYTES_MAX: usize = 256 * 1024;
-
-/// Bytes that a deletion adds to the unflushed count, on top of its key length. A deletion makes sled rewrite a page,
-/// and frees space that sled truncates later.
-const DELETE_COST_BYTES: usize = 1024;
+use writer::Writer;
 
 /// Number of attempts after which a read reports corruption.
 ///
@@ -95,9 +86,6 @@ const VOLATILE_FILE_SYSTEMS: [rustix::fs::FsWord; 2] = [0x0102_1994, 0x8584_58f6
 /// How long to wait for sled's file lock when the engine is opened. sled's background threads may hold the lock for a
 /// moment after the last handle was dropped.
 const LOCK_WAIT: Duration = Duration::from_secs(2);
-
-/// The tree with the number of the last checkpoint, as the value of the empty key.
-const CHECKPOINT_TREE: &str = "checkpoint";
 
 pub(super) struct Sled {
     dir: PathBuf,
@@ -121,14 +109,14 @@ struct Shared {
     /// errors, such as a full disk during a large write, the next write would wait forever for a buffer that is never
     /// completed. The first error is kept so that every later call can report the original reason.
     failed: OnceLock<String>,
-    /// Serialises writers. The value is the number of bytes that have been applied since sled was last flushed.
-    writer: Mutex<usize>,
+    writer: Mutex<Writer>,
     state: RwLock<State>,
 }
 
 struct State {
     /// The database handle, or `None` if the engine is closed.
     db: Option<Db>,
+    buffer: Buffer,
     preimages: Preimages,
 }
 
@@ -156,20 +144,19 @@ impl Sled {
                 }
             }
         };
-        // This tree has to be the second one: `pages.rs` knows the number of its leaf.
-        db.open_tree(CHECKPOINT_TREE)
-            .map_err(|error| convert(error, || format!("opening {}", dir.display())))?;
+        let writer =
+            Writer::open(&db).map_err(|error| convert(error, || format!("opening {}", dir.display())))?;
         let mark = DurableMark::open(dir).map_err(|error| io_error("opening checkpoint.rushkv", error))?;
         // If the old values that open views need exceed this limit, the oldest views expire.
         let preimages = Preimages::new(options.write_buffer_bytes as usize);
-        let state = State { db: Some(db), preimages };
+        let state = State { db: Some(db), buffer: Buffer::default(), preimages };
         Ok(Sled {
             dir: dir.to_path_buf(),
             cache_bytes: options.engine_cache_bytes,
             shared: Arc::new(Shared {
                 dir: dir.to_path_buf(),
                 failed: OnceLock::new(),
-                writer: Mutex::default(),
+                writer: Mutex::new(writer),
                 state: RwLock::new(state),
             }),
             checkpoint: Mutex::default(),
@@ -181,23 +168,18 @@ impl Sled {
     /// Appends the number of a new checkpoint to sled's log, after all batches so far. Returns `None` if the last number already
     /// follows them.
     fn number_checkpoint(&self, db: &Db) -> Result<Option<u64>> {
-        let _writer = self.shared.writer();
-        self.shared.check_not_failed()?;
+        let mut writer = self.shared.writer();
+        writer.write_buffer(&self.shared)?;
         if !self.has_new_records.swap(false, Ordering::Relaxed) {
             return Ok(None);
         }
-        let numbered = db.open_tree(CHECKPOINT_TREE).and_then(|tree| {
-            let last = tree.get([])?.and_then(|value| value.first_chunk().copied());
-            let number = last.map_or(0, u64::from_le_bytes) + 1;
-            tree.insert([], &number.to_le_bytes())?;
-            Ok(Some(number))
-        });
+        let numbered = writer.note_checkpoint(db).map(Some);
         self.shared.record_failure(numbered.map_err(|error| convert(error, || "checkpointing".into())))
     }
 }
 
 impl Shared {
-    fn writer(&self) -> MutexGuard<'_, usize> {
+    fn writer(&self) -> MutexGuard<'_, Writer> {
         self.writer.lock()
     }
 
@@ -239,12 +221,19 @@ impl State {
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
-        Ok(self.stored(key)?.as_ref().map(to_bytes))
+        let db = self.db()?;
+        match self.buffer.get(key) {
+            Some(value) => Ok(value.clone()),
+            None => Ok(stored(db, key)?.as_ref().map(to_bytes)),
+        }
     }
 
-    fn stored(&self, key: &[u8]) -> Result<Option<IVec>> {
+    fn value_bytes(&self, key: &[u8]) -> Result<usize> {
         let db = self.db()?;
-        retry_read(|| db.get(key).map_err(|error| convert(error, || "reading a key".into())))
+        match self.buffer.get(key) {
+            Some(value) => Ok(value.as_ref().map_or(0, Bytes::len)),
+            None => Ok(stored(db, key)?.map_or(0, |value| value.len())),
+        }
     }
 
     fn check(&self, view: ViewId) -> Result<()> {
@@ -269,12 +258,12 @@ impl Engine for Sled {
     }
 
     fn value_bytes(&self, key: &[u8]) -> Result<usize> {
-        Ok(self.shared.read().stored(key)?.map_or(0, |value| value.len()))
+        self.shared.read().value_bytes(key)
     }
 
     fn write(&self, writes: &[Write]) -> Result<()> {
         check_keys(writes, Kind::Sled)?;
-        let mut unflushed = self.shared.writer();
+        let mut writer = self.shared.writer();
         self.shared.check_not_failed()?;
         let mut kept = Vec::new();
         {
@@ -286,28 +275,13 @@ impl Engine for Sled {
             }
         }
         self.has_new_records.store(true, Ordering::Relaxed);
-        *unflushed += writes.iter().map(cost).sum::<usize>();
-        let mut sled_batch = sled::Batch::default();
-        for write in writes {
-            match write {
-                Write::Put(key, value) => sled_batch.insert(key.as_ref(), value.as_ref()),
-                Write::Delete(key) => sled_batch.remove(key.as_ref()),
-            }
-        }
         let mut state = self.shared.write();
         state.db()?;
         state.preimages.record(kept);
-        let applied = state.db()?.apply_batch(sled_batch);
-        self.shared.record_failure(applied.map_err(|error| convert(error, || "applying a batch".into())))?;
-        if *unflushed < UNFLUSHED_BYTES_MAX {
-            return Ok(());
-        }
-        let db = state.db()?.clone();
-        // Readers can continue during the flush.
+        state.buffer.add(writes);
+        let is_full = state.buffer.is_full();
         drop(state);
-        *unflushed = 0;
-        self.shared
-            .record_failure(db.flush().map(|_| ()).map_err(|error| convert(error, || "flushing".into())))
+        if is_full { writer.write_buffer(&self.shared) } else { Ok(()) }
     }
 
     fn view(&self) -> Result<Box<dyn View>> {
@@ -363,7 +337,9 @@ impl Engine for Sled {
 
     fn close(&self) -> Result<()> {
         self.checkpoint()?;
-        let _writer = self.shared.writer();
+        let mut writer = self.shared.writer();
+        // Another thread may have written since the checkpoint.
+        writer.write_buffer(&self.shared)?;
         let db = self.shared.write().db.take().ok_or_else(|| closed_error(Kind::Sled))?;
         release(db, &self.dir, &self.shared)
     }
@@ -371,20 +347,18 @@ impl Engine for Sled {
 
 impl Drop for Sled {
     fn drop(&mut self) {
+        // There is no caller to report errors to.
+        let _ = self.shared.writer().write_buffer(&self.shared);
         // This is the last database handle, because views only hold `shared`.
         if let Some(db) = self.shared.write().db.take() {
-            // The engine was dropped without `close`, so there is no caller to report an error to.
             let _ = release(db, &self.dir, &self.shared);
         }
     }
 }
 
-/// Returns how many bytes a write adds to the unflushed count.
-fn cost(write: &Write) -> usize {
-    match write {
-        Write::Put(key, value) => key.len() + value.len(),
-        Write::Delete(key) => key.len() + DELETE_COST_BYTES,
-    }
+/// Returns the value that sled has for a key, regardless of the buffer.
+fn stored(db: &Db, key: &[u8]) -> Result<Option<IVec>> {
+    retry_read(|| db.get(key).map_err(|error| convert(error, || "reading a key".into())))
 }
 
 /// Sets the inode flag for synchronous writes on the directories and on the file that sled updates in place. New files
@@ -585,6 +559,8 @@ mod tests {
             let mut batch = Batch::default();
             batch.delete(key);
             sled.apply(batch).unwrap();
+            // sled applies a batch in a random order, which decides whether it merges an empty page now or at the next read.
+            sled.checkpoint().unwrap();
         }
         sled.compact(0, Effort::Thorough).unwrap();
         assert!(large() < 1024 * 1024, "{}", large());

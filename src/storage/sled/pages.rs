@@ -14,8 +14,8 @@ use crate::storage::durable_mark::DurableMark;
 /// The first leaf of the records. sled numbers pages in the order in which it creates them, and a first leaf is never freed.
 pub(super) const FIRST_LEAF: u64 = 2;
 
-/// The only leaf of the second tree. Each of its messages ends with the number of a checkpoint.
-const CHECKPOINT_LEAF: u64 = 4;
+/// The only leaf of the second tree, which holds the [note](super::note). Each of its messages ends with the number of a checkpoint.
+pub(super) const CHECKPOINT_LEAF: u64 = 4;
 
 /// A message of a page.
 #[derive(Debug)]
@@ -61,7 +61,7 @@ pub(super) struct Pages {
     /// The position below which sled has seen the log become durable.
     pub durable_below: u64,
     /// The number of the last checkpoint that was durable, and that of the last one in the messages so far.
-    checkpoint_needed: u64,
+    pub checkpoint_needed: u64,
     checkpoint_seen: u64,
     /// The messages of an incomplete batch, and its last position.
     batch: Vec<Message>,

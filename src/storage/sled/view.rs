@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use sled::IVec;
 
+use super::buffer::{Change, overlay};
 use super::{Shared, convert, retry_read, to_bytes};
 use crate::storage::preimages::ViewId;
 use crate::storage::{KeyRange, Order, Pair, Result, View, is_empty_range};
@@ -83,7 +84,7 @@ impl Iterator for Scan<'_> {
 }
 
 impl Scan<'_> {
-    /// Reads the next chunk by merging the tree with the preimages in scan order.
+    /// Reads the next chunk by merging the tree with the buffer and the preimages in scan order.
     fn fill(&mut self, range: KeyRange) -> Result<()> {
         if is_empty_range(&range) {
             return Ok(());
@@ -94,10 +95,11 @@ impl Scan<'_> {
                 .map_err(|error| convert(error, || "scanning".into()))
         });
         let past = state.preimages.range(range.clone(), self.view.view_id);
+        let buffered = state.buffer.range(range.clone());
         state.check(self.view.view_id)?;
         let last = match self.order {
-            Order::Ascending => self.merge(tree, past)?,
-            Order::Descending => self.merge(tree.rev(), past.rev())?,
+            Order::Ascending => self.merge(tree, overlay(past, buffered, self.order))?,
+            Order::Descending => self.merge(tree.rev(), overlay(past.rev(), buffered.rev(), self.order))?,
         };
         self.chunk_pairs = (self.chunk_pairs * 2).min(CHUNK_PAIRS_MAX);
         self.rest = last.map(|last| match self.order {
@@ -112,24 +114,25 @@ impl Scan<'_> {
     fn merge<'p>(
         &mut self,
         tree: impl Iterator<Item = Result<(Bytes, IVec)>>,
-        past: impl Iterator<Item = (&'p Bytes, &'p Option<Bytes>)>,
+        changes: impl Iterator<Item = Change<'p>>,
     ) -> Result<Option<Bytes>> {
-        let (mut tree, mut past) = (tree.peekable(), past.peekable());
+        let mut tree = tree.peekable();
+        let mut changes = changes.peekable();
         let (mut keys, mut bytes) = (0, 0);
         loop {
-            let from_past = match (tree.peek(), past.peek()) {
+            let from_changes = match (tree.peek(), changes.peek()) {
                 (None, None) => return Ok(None),
                 (None, Some(_)) => true,
                 (Some(_), None) | (Some(Err(_)), _) => false,
-                (Some(Ok((now, _))), Some((then, _))) => match self.order {
-                    Order::Ascending => *then <= now,
-                    Order::Descending => *then >= now,
+                (Some(Ok((stored, _))), Some((changed, _))) => match self.order {
+                    Order::Ascending => *changed <= stored,
+                    Order::Descending => *changed >= stored,
                 },
             };
-            let (key, value) = if from_past {
-                let Some((key, value)) = past.next() else { continue };
-                // Skip the key's current value, because it was written after this view was opened.
-                tree.next_if(|pair| pair.as_ref().is_ok_and(|(now, _)| now == key)).transpose()?;
+            let (key, value) = if from_changes {
+                let Some((key, value)) = changes.next() else { continue };
+                // The tree's value is older than the buffer, or newer than this view.
+                tree.next_if(|pair| pair.as_ref().is_ok_and(|(stored, _)| stored == key)).transpose()?;
                 (key.clone(), value.clone())
             } else {
                 let Some((key, value)) = tree.next().transpose()? else { continue };
