@@ -22,7 +22,7 @@ use crate::storage::{Error, Kind, Result};
 const SNAPSHOT_LENGTH_BYTES: usize = 8;
 
 pub(super) const LOST_RECORDS: &str =
-    "the records don't match their checksum: a part of the file db is missing";
+    "the records don't match their checksum: a part of the file db, or a file in blobs, is missing";
 
 /// # Errors
 /// [`Error::Corrupt`] names the first file that is corrupted or missing.
@@ -75,13 +75,12 @@ fn find_corruption(dir: &Path) -> io::Result<Option<String>> {
     Ok(has_lost_records(&pages).then(|| LOST_RECORDS.into()))
 }
 
-/// Returns whether records are missing or outdated, although no defect accounts for that.
+/// Returns whether records are missing or outdated, although no defect accounts for that. A missing blob does not: a lost
+/// segment may have replaced it.
 pub(super) fn has_lost_records(pages: &Pages) -> bool {
     let used = pages.used_segments();
     let is_in_use = |defect: &Defect| used.contains(&(defect.position / SEGMENT_BYTES as u64));
-    let has_defect = pages.defects.iter().any(is_in_use)
-        || pages.parts.values().flatten().any(|part| part.body == Body::Lost);
-    if has_defect {
+    if pages.defects.iter().any(is_in_use) {
         return false;
     }
     match note_in(pages) {

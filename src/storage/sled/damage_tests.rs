@@ -203,6 +203,36 @@ fn a_torn_write_after_the_last_checkpoint_is_no_corruption() {
     }
 }
 
+#[test]
+fn a_missing_blob_from_before_the_last_start_may_hide_any_loss() {
+    let dir = tempfile::tempdir().unwrap();
+    let records = fill(dir.path());
+    storage::open(Kind::Sled, dir.path(), &OPTIONS).unwrap().close().unwrap();
+    let mut damaged = files(dir.path());
+    damaged.retain(|name, _| !name.starts_with("blobs"));
+    let (losses, is_refused) = check_damage(&damaged, &records, 40, "no blobs");
+    assert!(is_refused && matches!(losses[0], Loss::Unknown(_)), "{losses:?}");
+}
+
+/// sled would erase the segments before it, too.
+#[test]
+fn a_lost_durable_segment_after_the_last_checkpoint_refuses_the_start() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = storage::open(Kind::Sled, dir.path(), &OPTIONS).unwrap();
+    write_round(engine.as_ref(), 0, 1);
+    engine.checkpoint().unwrap();
+    (1..4).for_each(|round| write_round(engine.as_ref(), round, 1));
+    drop(engine);
+    let pages = Pages::read(dir.path()).unwrap();
+    let number = (pages.durable_below - 1) / SEGMENT_BYTES as u64;
+    let lost = pages.log.segments().unwrap().into_iter().find(|segment| segment.number == number).unwrap();
+    let start = usize::try_from(lost.offset).unwrap();
+    let mut damaged = files(dir.path());
+    damaged.get_mut(Path::new("db")).unwrap()[start..start + SEGMENT_BYTES].fill(0);
+    let refusal = storage::check(Kind::Sled, dir_with(&damaged).path()).map(drop).unwrap_err();
+    assert!(refusal.to_string().ends_with("a part of the file db is missing"), "{refusal}");
+}
+
 mod slow {
     use super::*;
 

@@ -9,8 +9,8 @@
 //!
 //!   Therefore, this module sets the inode flag for synchronous writes (`chattr +S`) on the files, which makes every
 //!   write as durable as sled believes it to be. If the file system does not support this flag, the engine refuses to
-//!   open. The flag costs little, because sled writes in segments of 512 KiB if periodic flushes are disabled
-//!   (`flush_every_ms(None)`). In addition, a checkpoint fsyncs every file and directory.
+//!   open. Periodic flushes are disabled (`flush_every_ms(None)`), because each write then costs a sync.
+//!   In addition, a checkpoint fsyncs every file and directory.
 //! - **Snapshots.** While views are open, [`Preimages`] keeps the old values of the keys that the views cover.
 //! - **Ordered recovery.** Segments may reach the disk in any order, so after a power loss, a batch may be missing
 //!   although a later one exists. Therefore, `recovers_prefix` returns false, and the layer above replays its log. Each

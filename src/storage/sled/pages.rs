@@ -73,18 +73,26 @@ impl Pages {
     pub fn read(dir: &Path) -> io::Result<Pages> {
         let log = Log::open(dir)?;
         let segments = log.segments()?;
-        let in_headers = segments.iter().filter_map(|segment| segment.durable_below);
+        let in_headers = segments.iter().filter_map(|segment| segment.durable_below).max();
         let in_snapshot = newest_snapshot(dir)?.map(|(position, _)| position);
         let mut pages = Pages {
             log,
             parts: BTreeMap::new(),
             defects: Vec::new(),
-            durable_below: in_headers.chain(in_snapshot).max().unwrap_or(0),
+            durable_below: in_headers.max(in_snapshot).unwrap_or(0),
             checkpoint_needed: DurableMark::read(dir)?,
             checkpoint_seen: 0,
             batch: Vec::new(),
             batch_end: 0,
         };
+        // sled looks for the end of its log from the last durable position. Without that segment, it erases all that was written
+        // since its last start, even if no checkpoint needs the segment.
+        if in_headers > in_snapshot
+            && let Some(position) = pages.durable_below.checked_sub(1)
+            && segments.iter().all(|segment| segment.number != position / SEGMENT_BYTES as u64)
+        {
+            pages.defects.push(Defect { position, offset: None, cause: Cause::Gap });
+        }
         let end = pages.apply_segments(&segments);
         if pages.checkpoint_seen < pages.checkpoint_needed {
             let position = end.max(pages.durable_below);
