@@ -46,7 +46,9 @@ impl Writer {
             Some([before, after]) if before == after => Some(after),
             // The result need not be in the note: if sled has recovered only a part of the batch, the replay completes it.
             // The replica that owns an unreadable record reports it, and the others can still run.
-            _ => checksum_of(db).ok(),
+            _ => checksum_of(db)
+                .inspect_err(|error| tracing::warn!(%error, "can't read all records: no checksum is kept"))
+                .ok(),
         };
         Ok(Writer { checksum, checkpoint: note.checkpoint })
     }
