@@ -4,7 +4,7 @@
 //! silently return to older values. So the note has a checksum of all records. It is written before each batch, and a crash
 //! leaves open whether that batch follows, so it has the checksums for both cases.
 //! ```text
-//! checksum before the batch u64 | checksum after it u64 | number of the last checkpoint u64
+//! checksum before the batch u64 | checksum after it u64 | number of the note u64
 //! ```
 //! The integers are little-endian. The checksums are missing if some records could not be read.
 
@@ -33,7 +33,8 @@ fn hash(key: &[u8], value: &[u8]) -> u64 {
 pub(super) struct Note {
     /// Before and after the next batch. They are equal at a checkpoint.
     pub checksums: Option<[Checksum; 2]>,
-    pub checkpoint: u64,
+    /// Rises with each note. A checkpoint has the number of its note.
+    pub number: u64,
 }
 
 impl Note {
@@ -42,18 +43,15 @@ impl Note {
         for Checksum(checksum) in self.checksums.into_iter().flatten() {
             bytes.put_u64_le(checksum);
         }
-        bytes.put_u64_le(self.checkpoint);
+        bytes.put_u64_le(self.number);
         bytes
     }
 
     pub fn decode(bytes: &[u8]) -> Option<Note> {
-        let (mut rest, checkpoint) = bytes.split_last_chunk()?;
+        let (mut rest, number) = bytes.split_last_chunk()?;
         let before = rest.try_get_u64_le().ok().map(Checksum);
         let after = rest.try_get_u64_le().ok().map(Checksum);
-        Some(Note {
-            checksums: before.zip(after).map(Into::into),
-            checkpoint: u64::from_le_bytes(*checkpoint),
-        })
+        Some(Note { checksums: before.zip(after).map(Into::into), number: u64::from_le_bytes(*number) })
     }
 }
 
@@ -68,7 +66,7 @@ mod tests {
         after.add(b"key", b"value");
         assert_eq!(after, Checksum(0xb19f_cf79_2e11_118e));
 
-        let note = Note { checksums: Some([Checksum(1), Checksum(2)]), checkpoint: 3 };
+        let note = Note { checksums: Some([Checksum(1), Checksum(2)]), number: 3 };
         let bytes = [1u64, 2, 3].map(u64::to_le_bytes).concat();
         assert_eq!(note.encode(), bytes);
         assert_eq!(Note::decode(&bytes), Some(note));

@@ -14,7 +14,7 @@ use crate::storage::durable_mark::DurableMark;
 /// The first leaf of the records. sled numbers pages in the order in which it creates them, and a first leaf is never freed.
 pub(super) const FIRST_LEAF: u64 = 2;
 
-/// The only leaf of the second tree, which holds the [note](super::note). Each of its messages ends with the number of a checkpoint.
+/// The only leaf of the second tree, which holds the [note](super::note). Each of its messages ends with the number of a note.
 pub(super) const CHECKPOINT_LEAF: u64 = 4;
 
 /// A message of a page.
@@ -60,7 +60,7 @@ pub(super) struct Pages {
     pub defects: Vec<Defect>,
     /// The position below which sled has seen the log become durable.
     pub durable_below: u64,
-    /// The number of the last checkpoint that was durable, and that of the last one in the messages so far.
+    /// The number of the last checkpoint that was durable, and that of the last note in the messages so far.
     pub checkpoint_needed: u64,
     checkpoint_seen: u64,
     /// The messages of an incomplete batch, and its last position.

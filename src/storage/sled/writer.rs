@@ -10,7 +10,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use sled::Db;
 
@@ -22,8 +22,7 @@ use crate::storage::Result;
 /// The tree with the note, as the value of the empty key.
 const CHECKPOINT_TREE: &str = "checkpoint";
 
-/// How long a batch waits for reads that keep sled from freeing segments. Only a stalled disk makes them this slow.
-const READERS_WAIT: Duration = Duration::from_secs(10);
+/// How often a batch checks whether reads still keep sled from freeing segments.
 const READERS_WAIT_STEP: Duration = Duration::from_micros(200);
 
 /// Each collection advances the epoch at most once, and runs only some of the work that is due.
@@ -33,8 +32,8 @@ const COLLECTIONS_PER_STEP: usize = 16;
 pub(super) struct Writer {
     /// That of the records in sled, unless some were unreadable at the start.
     checksum: Option<Checksum>,
-    /// The number of the last checkpoint.
-    checkpoint: u64,
+    /// The number of the last note.
+    number: u64,
 }
 
 impl Writer {
@@ -50,18 +49,19 @@ impl Writer {
                 .inspect_err(|error| tracing::warn!(%error, "can't read all records: no checksum is kept"))
                 .ok(),
         };
-        Ok(Writer { checksum, checkpoint: note.checkpoint })
+        Ok(Writer { checksum, number: note.number })
     }
 
-    /// Appends the number of a new checkpoint to sled's log, and returns it.
+    /// Appends a note for a new checkpoint to sled's log, and returns its number.
     pub fn note_checkpoint(&mut self, db: &Db) -> sled::Result<u64> {
-        self.checkpoint += 1;
         self.write_note(db, self.checksum)?;
-        Ok(self.checkpoint)
+        Ok(self.number)
     }
 
-    fn write_note(&self, db: &Db, next: Option<Checksum>) -> sled::Result<()> {
-        let note = Note { checksums: self.checksum.zip(next).map(Into::into), checkpoint: self.checkpoint };
+    fn write_note(&mut self, db: &Db, next: Option<Checksum>) -> sled::Result<()> {
+        // sled skips a write that changes nothing, and would then free its segments during the batch.
+        self.number += 1;
+        let note = Note { checksums: self.checksum.zip(next).map(Into::into), number: self.number };
         db.open_tree(CHECKPOINT_TREE)?.insert([], note.encode()).map(drop)
     }
 
@@ -133,12 +133,14 @@ fn to_batch(buffer: &Buffer) -> sled::Batch {
 
 /// Lets sled find out which segments it can free. It defers that with crossbeam's epochs, until no thread can still read them.
 /// Deferred work runs in order, so all of it has run once ours has.
+///
+/// This waits for as long as a read is stalled, because a batch that started earlier could deadlock. If the read never ends, the
+/// hang detector ends the process.
 pub(super) fn run_deferred_work() {
     let has_run = Arc::new(AtomicBool::new(false));
     let deferred = has_run.clone();
     crossbeam_epoch::pin().defer(move || deferred.store(true, Ordering::Release));
-    let started = Instant::now();
-    while started.elapsed() < READERS_WAIT {
+    loop {
         for _ in 0..COLLECTIONS_PER_STEP {
             crossbeam_epoch::pin().flush();
             if has_run.load(Ordering::Acquire) {
@@ -146,5 +148,24 @@ pub(super) fn run_deferred_work() {
             }
         }
         std::thread::sleep(READERS_WAIT_STEP);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_note_is_written_even_if_its_checksums_are_unchanged_or_missing() {
+        for checksum in [Some(Checksum::default()), None] {
+            let dir = tempfile::tempdir().unwrap();
+            let db = sled::Config::new().path(dir.path()).flush_every_ms(None).open().unwrap();
+            let mut writer = Writer { checksum, number: 0 };
+            for _ in 0..3 {
+                writer.write_note(&db, checksum).unwrap();
+                let written_bytes = db.flush().unwrap();
+                assert!(written_bytes > 0, "sled has skipped the note with {checksum:?}");
+            }
+        }
     }
 }
