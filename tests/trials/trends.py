@@ -16,8 +16,8 @@ class Measure:
 
     title: str
     level: typing.Callable
-    share: float
-    amount: float
+    share: float = 0
+    amount: float = 0
 
 
 # Files pile up until a compaction or a prune removes them. Their median depends on where a window cuts this cycle, and their peak does not.
@@ -30,6 +30,13 @@ MEASURES = {
     "backup_mib": Measure("Size of the backup target, MiB", max, 0.1, 16),
     "p99_ms": Measure("p99 of gets and puts, ms", statistics.median, 0.25, 2),
 }
+# These help to explain a rise. They are shown, but never fail or excuse a check.
+MACHINE_MEASURES = {
+    "cpu_percent": Measure("CPU time of the machine, %", statistics.mean),
+    "computation_ms": Measure("CPU time of a fixed computation, ms", statistics.mean),
+    "fsync_ms": Measure("Duration of an fsync, ms", statistics.median),
+}
+ALL_MEASURES = MEASURES | MACHINE_MEASURES
 
 
 def levels(measure, points, seconds):
@@ -60,7 +67,7 @@ class Samples:
     """Appends each sample to a CSV file, so that you can follow a run."""
 
     def __init__(self, path):
-        self.path, self.series = path, {measure: collections.defaultdict(list) for measure in MEASURES}
+        self.path, self.series = path, {measure: collections.defaultdict(list) for measure in ALL_MEASURES}
         path.write_text("seconds,measure,source,value\n")
 
     def add(self, at, measure, source, value):
@@ -69,7 +76,7 @@ class Samples:
             print(f"{at:.1f},{measure},{source},{value:.1f}", file=file)
 
 
-COLOURS = ["#2a6fdb", "#d9480f", "#2b8a3e", "#9c36b5", "#c99a06", "#0c8599", "#e64980", "#5c940d", "#495057"]
+COLOURS = ["#2a6fdb", "#d9480f", "#2b8a3e", "#9c36b5", "#c99a06", "#0c8599", "#e64980", "#5c940d", "#495057", "#8d5524", "#74a9f5", "#000000"]
 LEFT, WIDTH, HEIGHT, PANEL = 60, 720, 120, 170
 
 
@@ -81,10 +88,10 @@ def draw(samples, faults, seconds, path):
     for measure, series in samples.series.items():
         highest = max((value for points in series.values() for _, value in points), default=0) or 1
         # Faults delay calls by seconds, which would flatten the usual latency.
-        is_logarithmic = measure == "p99_ms"
+        is_logarithmic = measure in ("p99_ms", "fsync_ms")
         scale = math.log1p if is_logarithmic else float
         y = lambda value: top + HEIGHT * (1 - scale(value) / scale(highest))
-        shapes.append(f'<text x="{LEFT}" y="{top - 8}" font-weight="bold">{MEASURES[measure].title}</text>')
+        shapes.append(f'<text x="{LEFT}" y="{top - 8}" font-weight="bold">{ALL_MEASURES[measure].title}</text>')
         shapes.append(f'<rect x="{LEFT}" y="{top}" width="{WIDTH * WARM_UP:.0f}" height="{HEIGHT}" fill="#f1f1f1"/>')
         shapes += [f'<path d="M{x(at):.0f} {top}v{HEIGHT}" stroke="#f3c9c9"/>' for at in faults]
         for tick in [it for it in (1, 10, 100, 1000, 10_000) if it <= highest] if is_logarithmic else (0, highest / 2, highest):
