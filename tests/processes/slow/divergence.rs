@@ -229,6 +229,16 @@ async fn recovers(cluster: &mut Cluster, client: &Client, at: usize) -> bool {
     }
 }
 
+/// Stops a node that has a corrupted page. Until its engine is rebuilt, any write can hit that page and end the process with an
+/// error. That includes the buffered writes, which reach sled with the final checkpoint.
+fn stop_corrupted_node(node: &mut process::Daemon) {
+    let code = node.stop();
+    let log = node.log();
+    let is_rebuild_requested = node.data_dir.join("engine/corrupted.rushkv").exists();
+    let has_hit_page = code == Some(1) && is_rebuild_requested && !log.contains("storage engine was rebuilt");
+    assert!(code == Some(0) || has_hit_page, "exit code {code:?}\n{log}");
+}
+
 /// If a page is corrupted, the replica is rebuilt, but the page stays in the engine's file. Any process that writes
 /// next to it would crash. The engine must therefore be rebuilt at the next start.
 #[tokio::test(flavor = "multi_thread")]
@@ -262,7 +272,7 @@ async fn rebuilds_engine() -> bool {
     // then finds that the page can't be deleted, and the third one rebuilds the engine.
     for start in 0..3 {
         if start > 0 {
-            assert_eq!(cluster.nodes[2].stop(), Some(0), "{}", cluster.nodes[2].log());
+            stop_corrupted_node(&mut cluster.nodes[2]);
         }
         if !recovers(&mut cluster, &client, 2).await {
             return false;
