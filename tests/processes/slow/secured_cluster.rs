@@ -166,7 +166,7 @@ async fn silent_connections_disturb_neither_clients_nor_other_nodes() {
     let refused =
         cluster.nodes[0].sample("rushkv_grpc_connections_refused_total{reason=\"handshake_limit\"}").await;
     assert!(refused.is_some_and(|refused| refused > 0), "the flood has not reached the limit: {refused:?}");
-    assert_eq!(terms(&cluster).await, before, "there was an election");
+    assert_eq!(terms(&cluster).await, before, "there was an election\n{}", cluster.logs());
 
     // A restarted node has to connect to the flooded one.
     assert_eq!(cluster.nodes[2].stop(), Some(0), "{}", cluster.nodes[2].log());
