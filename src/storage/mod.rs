@@ -57,12 +57,13 @@ pub fn open(kind: Kind, dir: &Path, options: &Options) -> Result<Arc<dyn Engine>
 
 /// The first half of [`open`]: looks for corruption that would prevent it, and changes nothing.
 pub fn check(kind: Kind, dir: &Path) -> Result<Checked> {
+    let mut failed_batch = None;
     match kind {
         Kind::Fjall => self::fjall::check::check(dir)?,
-        Kind::Sled => self::sled::check::check(dir)?,
+        Kind::Sled => failed_batch = self::sled::check::check(dir)?,
         Kind::Memory => {}
     }
-    Ok(Checked { kind, dir: dir.to_path_buf() })
+    Ok(Checked { kind, dir: dir.to_path_buf(), failed_batch })
 }
 
 /// An engine that has passed [`check`].
@@ -70,11 +71,15 @@ pub fn check(kind: Kind, dir: &Path) -> Result<Checked> {
 pub struct Checked {
     kind: Kind,
     dir: PathBuf,
+    failed_batch: Option<self::sled::FailedBatch>,
 }
 
 impl Checked {
-    /// The second half of [`open`].
+    /// The second half of [`open`]. No other process may have used the files since the check: [`DataDir`] locks them.
     pub fn open(self, options: &Options) -> Result<Arc<dyn Engine>> {
+        if let Some(batch) = self.failed_batch {
+            batch.roll_back(&self.dir)?;
+        }
         Ok(match self.kind {
             Kind::Fjall => with_record_cache(self::fjall::Fjall::open(&self.dir, options)?, options),
             Kind::Sled => with_record_cache(self::sled::Sled::open(&self.dir, options)?, options),

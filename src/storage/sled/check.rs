@@ -10,6 +10,7 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
+use super::failed_batch::FailedBatch;
 use super::io_error;
 use super::log::{Body, SEGMENT_BYTES};
 use super::note::{Checksum, Note};
@@ -24,25 +25,30 @@ const SNAPSHOT_LENGTH_BYTES: usize = 8;
 pub(super) const LOST_RECORDS: &str =
     "the records don't match their checksum: a part of the file db, or a file in blobs, is missing";
 
+/// Returns the batch that has to be rolled back before sled opens the files, if there is one.
+///
 /// # Errors
 /// [`Error::Corrupt`] names the first file that is corrupted or missing.
-pub(in crate::storage) fn check(dir: &Path) -> Result<()> {
-    match find_corruption(dir).map_err(|error| io_error(format!("checking {}", dir.display()), error))? {
-        None => Ok(()),
-        Some(found) => {
-            Err(Error::Corrupt { engine: Kind::Sled, message: format!("opening {}: {found}", dir.display()) })
+pub(in crate::storage) fn check(dir: &Path) -> Result<Option<FailedBatch>> {
+    let unreadable = |error| io_error(format!("checking {}", dir.display()), error);
+    let corrupt = |found: &str| Error::Corrupt {
+        engine: Kind::Sled,
+        message: format!("opening {}: {found}", dir.display()),
+    };
+    let pages = match Pages::read(dir) {
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            let is_new = DurableMark::read(dir).map_err(unreadable)? == 0;
+            return if is_new { Ok(None) } else { Err(corrupt("the file db is missing")) };
         }
+        pages => pages.map_err(unreadable)?,
+    };
+    match find_corruption(dir, &pages).map_err(unreadable)? {
+        None => Ok(pages.failed_batch),
+        Some(found) => Err(corrupt(&found)),
     }
 }
 
-fn find_corruption(dir: &Path) -> io::Result<Option<String>> {
-    let pages = match Pages::read(dir) {
-        Err(error) if error.kind() == ErrorKind::NotFound => {
-            let is_new = DurableMark::read(dir)? == 0;
-            return Ok((!is_new).then(|| "the file db is missing".into()));
-        }
-        pages => pages?,
-    };
+fn find_corruption(dir: &Path, pages: &Pages) -> io::Result<Option<String>> {
     // sled writes a missing configuration again.
     if fs::read(dir.join("conf")).is_ok_and(|content| !is_intact(&content, 0)) {
         return Ok(Some("the file conf has a wrong checksum".into()));
@@ -72,7 +78,7 @@ fn find_corruption(dir: &Path) -> io::Result<Option<String>> {
     if is_blob_missing {
         return Ok(Some("a file in blobs is missing".into()));
     }
-    Ok(has_lost_records(&pages).then(|| LOST_RECORDS.into()))
+    Ok(has_lost_records(pages).then(|| LOST_RECORDS.into()))
 }
 
 /// Returns whether records are missing or outdated, although no defect accounts for that. A missing blob does not: a lost

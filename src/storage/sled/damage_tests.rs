@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::ops::RangeBounds as _;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
@@ -231,6 +232,57 @@ fn a_lost_durable_segment_after_the_last_checkpoint_refuses_the_start() {
     damaged.get_mut(Path::new("db")).unwrap()[start..start + SEGMENT_BYTES].fill(0);
     let refusal = storage::check(Kind::Sled, dir_with(&damaged).path()).map(drop).unwrap_err();
     assert!(refusal.to_string().ends_with("a part of the file db is missing"), "{refusal}");
+}
+
+/// Returns the files after a batch of several segments has failed at its only blob, and the records before that batch.
+fn fail_a_batch() -> (Files, Records) {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = storage::open(Kind::Sled, dir.path(), &OPTIONS).unwrap();
+    let batch_of = |value_bytes| {
+        let mut batch = Batch::default();
+        (0..KEYS).for_each(|number| batch.put(key(number), vec![7; value_bytes]));
+        batch
+    };
+    engine.apply(batch_of(10)).unwrap();
+    engine.checkpoint().unwrap();
+    let records = records_of(engine.as_ref());
+
+    let mut batch = batch_of(2000);
+    batch.put("large", vec![7; SEGMENT_BYTES]);
+    fs::remove_dir(dir.path().join("blobs")).unwrap();
+    engine.apply(batch).unwrap_err();
+    fs::create_dir(dir.path().join("blobs")).unwrap();
+
+    // sled writes in the background.
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while Pages::read(dir.path()).unwrap().failed_batch.is_none() {
+        assert!(Instant::now() < deadline, "sled has not canceled the batch");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    (files(dir.path()), records)
+}
+
+#[test]
+fn a_batch_that_fails_halfway_is_rolled_back() {
+    // sled applies a batch in a random order, so it can also fail before any of it is in the file.
+    let is_half_written = |(failed, records): &(Files, Records)| {
+        let dir = dir_with(failed);
+        let db = sled::open(dir.path()).unwrap();
+        records.iter().any(|(key, value)| db.get(key).unwrap().unwrap() != value)
+    };
+    let mut attempts = std::iter::repeat_with(fail_a_batch).take(30);
+    let (failed, mut records) = attempts.find(is_half_written).expect("sled alone keeps a part of the batch");
+    assert_eq!(check_damage(&failed, &records, 0, "a failed batch"), (Vec::new(), false));
+
+    // The rest of the batch must not return when the log grows over it.
+    let dir = dir_with(&failed);
+    for round in 0..3 {
+        let engine = storage::open(Kind::Sled, dir.path(), &OPTIONS).unwrap();
+        assert!(records_of(engine.as_ref()) == records, "round {round}");
+        write_round(engine.as_ref(), round, 3);
+        records = records_of(engine.as_ref());
+        engine.close().unwrap();
+    }
 }
 
 mod slow {

@@ -23,6 +23,9 @@ const SEGMENT_HEADER_BYTES: usize = 20;
 /// The largest header of a message. sled leaves the end of a segment unused if it is shorter.
 const HEADER_BYTES_MAX: usize = 32;
 
+/// The page number in the message that starts a batch.
+const BATCH_PAGE: u64 = u64::MAX - 666;
+
 /// The unit in which a disk fails to read.
 const SECTOR_BYTES: usize = 4096;
 
@@ -36,6 +39,8 @@ pub(super) enum Kind {
     Free,
     /// The body is the last position of a batch. The messages up to it count only together.
     Batch,
+    /// What sled writes instead of [`Kind::Batch`] if the batch [fails](super::failed_batch).
+    FailedBatch,
     Canceled,
     /// The rest of the segment is unused.
     End,
@@ -296,7 +301,11 @@ impl Header {
             false => Body::Inline(segment.offset + body_at..segment.offset + end),
         };
         let positions = segment.start() + at as u64..segment.start() + end;
-        Message { kind: self.kind, page: self.page, positions, body }
+        let kind = match (self.kind, self.page) {
+            (Kind::Canceled, BATCH_PAGE) => Kind::FailedBatch,
+            (kind, _) => kind,
+        };
+        Message { kind, page: self.page, positions, body }
     }
 }
 

@@ -14,7 +14,7 @@
 //! - **Snapshots.** While views are open, [`Preimages`] keeps the old values of the keys that the views cover.
 //! - **Ordered recovery.** Segments may reach the disk in any order, so after a power loss, a batch may be missing
 //!   although a later one exists. Therefore, `recovers_prefix` returns false, and the layer above replays its log. Each
-//!   batch is still atomic.
+//!   batch is still atomic, because a start rolls back a [failed one](failed_batch).
 //! - **Backpressure.** sled deadlocks if too many of its writes are queued. So batches are collected in a [buffer], which the
 //!   [writer] applies as one.
 //! - **Detection of corruption.** sled takes a corrupted message for a torn write, and destroys the data after it. So the
@@ -39,6 +39,7 @@ pub(super) mod check;
 mod compaction;
 #[cfg(test)]
 mod damage_tests;
+mod failed_batch;
 mod log;
 mod note;
 mod pages;
@@ -69,6 +70,7 @@ use super::{
     closed_error, corruption_marker, delete_by_batches, engine_dir,
 };
 use buffer::Buffer;
+pub(super) use failed_batch::FailedBatch;
 use view::SledView;
 use writer::Writer;
 

@@ -8,6 +8,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use super::failed_batch::FailedBatch;
 use super::log::{Body, Entry, Kind, Log, Message, SEGMENT_BYTES, Segment};
 use crate::storage::durable_mark::DurableMark;
 
@@ -58,6 +59,8 @@ pub(super) struct Pages {
     /// The content of each page in use, followed by its changes.
     pub parts: BTreeMap<u64, Vec<Part>>,
     pub defects: Vec<Defect>,
+    /// The log ends before this batch. For sled, it does so only after the rollback.
+    pub failed_batch: Option<FailedBatch>,
     /// The position below which sled has seen the log become durable.
     pub durable_below: u64,
     /// The number of the last checkpoint that was durable, and that of the last note in the messages so far.
@@ -79,6 +82,7 @@ impl Pages {
             log,
             parts: BTreeMap::new(),
             defects: Vec::new(),
+            failed_batch: None,
             durable_below: in_headers.max(in_snapshot).unwrap_or(0),
             checkpoint_needed: DurableMark::read(dir)?,
             checkpoint_seen: 0,
@@ -130,7 +134,15 @@ impl Pages {
                 self.durable_below = *position;
             }
             for (position, entry) in entries {
+                let offset = segment.offset + (position - segment.start());
                 let (message, cause) = match entry {
+                    Entry::Intact(message)
+                        if message.kind == Kind::FailedBatch && self.is_torn_at(position) =>
+                    {
+                        let message_bytes = message.positions.count();
+                        self.failed_batch = Some(FailedBatch { offset, message_bytes });
+                        return position;
+                    }
                     Entry::Intact(message) => (Some(message), None),
                     Entry::Corrupted(message) => (Some(message), Some(Cause::Checksum)),
                     Entry::CorruptedBlob(message, path) => (Some(message), Some(Cause::Blob(path))),
@@ -141,8 +153,7 @@ impl Pages {
                     if self.is_torn_at(position) {
                         return position;
                     }
-                    let offset = Some(segment.offset + (position - segment.start()));
-                    self.defects.push(Defect { position, offset, cause });
+                    self.defects.push(Defect { position, offset: Some(offset), cause });
                 }
                 if let Some(message) = message {
                     self.add(message);
@@ -180,7 +191,7 @@ impl Pages {
                 (Kind::Change, Some(parts)) => parts.push(part),
                 (Kind::Free, _) => drop(self.parts.remove(&message.page)),
                 // A change without a page is outdated: sled has moved the page to a later segment, and reused the old one.
-                (Kind::Change, None) | (Kind::Batch | Kind::Canceled | Kind::End, _) => {}
+                (Kind::Change, None) | (Kind::Batch | Kind::FailedBatch | Kind::Canceled | Kind::End, _) => {}
             }
         }
     }

@@ -43,7 +43,7 @@ impl Writer {
         let note = stored.and_then(|bytes| Note::decode(&bytes)).unwrap_or_default();
         let checksum = match note.checksums {
             Some([before, after]) if before == after => Some(after),
-            // The result need not be in the note: if sled has recovered only a part of the batch, the replay completes it.
+            // A crash has left open whether the batch followed the note.
             // The replica that owns an unreadable record reports it, and the others can still run.
             _ => checksum_of(db)
                 .inspect_err(|error| tracing::warn!(%error, "can't read all records: no checksum is kept"))
