@@ -44,12 +44,6 @@ pub struct Daemon {
     dialer: Option<Dialer>,
 }
 
-/// Returns the program to run: the build under test, unless `RUSHKV_PROGRAM` names another one (such as an optimised
-/// build).
-fn program() -> PathBuf {
-    std::env::var_os("RUSHKV_PROGRAM").map_or_else(|| crate::program("rushkv"), PathBuf::from)
-}
-
 impl Daemon {
     /// Creates a daemon without starting it. Its log is written next to `data_dir`.
     pub fn new(data_dir: &Path, engine: &'static str) -> Daemon {
@@ -182,10 +176,20 @@ impl Daemon {
         self.env.extend(value.map(|value| (name, value.to_string())));
     }
 
+    /// Returns the program to run: the build under test, unless `RUSHKV_PROGRAM` names another one (such as the released
+    /// one). A start with a crash point always uses the build under test, because the released one has none.
+    fn program(&self) -> PathBuf {
+        let has_crash_point = self.env.iter().any(|(name, _)| *name == "RUSHKV_CRASH_AT");
+        match std::env::var_os("RUSHKV_PROGRAM") {
+            Some(other) if !has_crash_point => other.into(),
+            _ => crate::program("rushkv"),
+        }
+    }
+
     pub fn start(&mut self) {
         assert!(self.child.is_none());
         let log = std::fs::OpenOptions::new().create(true).append(true).open(&self.log).unwrap();
-        let program = program();
+        let program = self.program();
         let mut command = match &self.namespace {
             // The shell replaces itself with the program, which keeps the process id.
             None if let Some(most) = self.open_files => {
