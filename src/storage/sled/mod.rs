@@ -379,7 +379,7 @@ fn make_synchronous(dir: &Path) -> Result<()> {
     };
     let is_inherited = || -> std::io::Result<bool> {
         let path = dir.join("probe");
-        let flags = File::create(&path).and_then(|file| Ok(ioctl_getflags(&file)?));
+        let flags = ioctl_getflags(File::create(&path)?);
         std::fs::remove_file(&path)?;
         Ok(flags?.contains(IFlags::SYNC))
     };
@@ -390,6 +390,7 @@ fn make_synchronous(dir: &Path) -> Result<()> {
     let why = match marked {
         Ok(true) => return Ok(()),
         Ok(false) => "new files do not inherit the flag".to_string(),
+        Err(error) if error.kind() == ErrorKind::StorageFull => return Err(io(error)),
         Err(error) => error.to_string(),
     };
     let kind = rustix::fs::statfs(dir).map_err(|errno| io(errno.into()))?.f_type;
