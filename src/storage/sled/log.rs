@@ -24,7 +24,7 @@ const SEGMENT_HEADER_BYTES: usize = 20;
 const HEADER_BYTES_MAX: usize = 32;
 
 /// The page number in the message that starts a batch.
-const BATCH_PAGE: u64 = u64::MAX - 666;
+pub(super) const BATCH_PAGE: u64 = u64::MAX - 666;
 
 /// The unit in which a disk fails to read.
 const SECTOR_BYTES: usize = 4096;
@@ -76,6 +76,8 @@ pub(super) enum Entry {
     CorruptedStart,
     /// Bytes that may have held any number of messages. The log normally ends with one.
     Gap,
+    /// A gap of [`HEADER_BYTES_MAX`] at the end of the segment. sled can put a message there, but skips it after a start.
+    ShortGap,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -151,10 +153,8 @@ impl Log {
             } else if search(rest, None).any(|(_, header)| header.segment > segment.number) {
                 return Vec::new();
             } else {
-                // After a start, sled does not use a rest of exactly this size either.
-                if rest.len() > HEADER_BYTES_MAX {
-                    entries.push((position, Entry::Gap));
-                }
+                let gap = if rest.len() > HEADER_BYTES_MAX { Entry::Gap } else { Entry::ShortGap };
+                entries.push((position, gap));
                 at = search(rest, Some(segment.number)).next().map_or(SEGMENT_BYTES, |(found, _)| at + found);
                 continue;
             };

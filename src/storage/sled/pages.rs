@@ -136,18 +136,21 @@ impl Pages {
             for (position, entry) in entries {
                 let offset = segment.offset + (position - segment.start());
                 let (message, cause) = match entry {
-                    Entry::Intact(message)
-                        if message.kind == Kind::FailedBatch && self.is_torn_at(position) =>
-                    {
-                        let message_bytes = message.positions.count();
-                        self.failed_batch = Some(FailedBatch { offset, message_bytes });
-                        return position;
+                    Entry::Intact(Message { kind: Kind::FailedBatch, positions, .. }) => {
+                        if self.is_torn_at(position) {
+                            self.failed_batch =
+                                Some(FailedBatch { offset, message_bytes: positions.count() });
+                        }
+                        // If the log goes on, it lacks the rest of the batch.
+                        (None, Some(Cause::Gap))
                     }
                     Entry::Intact(message) => (Some(message), None),
                     Entry::Corrupted(message) => (Some(message), Some(Cause::Checksum)),
                     Entry::CorruptedBlob(message, path) => (Some(message), Some(Cause::Blob(path))),
                     Entry::CorruptedStart => (None, Some(Cause::Checksum)),
                     Entry::Gap => (None, Some(Cause::Gap)),
+                    Entry::ShortGap if self.is_torn_at(position) => return position,
+                    Entry::ShortGap => continue,
                 };
                 if let Some(cause) = cause {
                     if self.is_torn_at(position) {
@@ -213,4 +216,60 @@ pub(super) fn newest_snapshot(dir: &Path) -> io::Result<Option<(u64, PathBuf)>> 
         newest = newest.max(position.map(|position| (position, entry.path())));
     }
     Ok(newest)
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::BufMut as _;
+
+    use super::super::log::BATCH_PAGE;
+    use super::*;
+
+    const CANCELED: u8 = 1;
+    const PAGE: u8 = 8;
+
+    /// Returns a segment with one message, which is followed by `rest_bytes` zeros.
+    fn segment(number: u64, durable_below: u64, kind: u8, page: u64, rest_bytes: usize) -> Vec<u8> {
+        let mut positions = Vec::new();
+        for position in [number * SEGMENT_BYTES as u64, durable_below.wrapping_sub(1)] {
+            positions.put_i64_le(position.cast_signed() ^ i64::MAX);
+        }
+        // The headers of the segment and of the message have 20 and 32 bytes.
+        let body = vec![7; SEGMENT_BYTES - 20 - 32 - rest_bytes];
+        let mut header = vec![kind];
+        for field in [body.len() as u64, number, page] {
+            header.put_u8(u8::MAX);
+            header.put_u64_le(field);
+        }
+        let checksum = |bytes: &[u8]| (!crc32fast::hash(bytes)).to_le_bytes().to_vec();
+        let of_message = checksum(&[&body[..], &header].concat());
+        [checksum(&positions), positions, of_message, header, body, vec![0; rest_bytes]].concat()
+    }
+
+    /// Reads a log in which a leaf follows this first segment.
+    fn read_with_leaf(first: &[u8], is_first_durable: bool) -> Pages {
+        let durable_below = if is_first_durable { SEGMENT_BYTES as u64 } else { 0 };
+        let second = segment(1, durable_below, PAGE, FIRST_LEAF, 0);
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("db"), [first, &second].concat()).unwrap();
+        Pages::read(dir.path()).unwrap()
+    }
+
+    #[test]
+    fn a_short_gap_ends_the_log_unless_it_was_durable() {
+        for is_durable in [false, true] {
+            let pages = read_with_leaf(&segment(0, 0, CANCELED, 0, 32), is_durable);
+            assert_eq!(pages.parts.contains_key(&FIRST_LEAF), is_durable);
+            assert!(pages.defects.is_empty(), "{:?}", pages.defects);
+        }
+    }
+
+    #[test]
+    fn a_failed_batch_is_a_defect_once_it_is_too_late_for_a_rollback() {
+        for is_durable in [false, true] {
+            let pages = read_with_leaf(&segment(0, 0, CANCELED, BATCH_PAGE, 0), is_durable);
+            assert_eq!(pages.failed_batch.is_none(), is_durable);
+            assert_eq!(pages.defects.len(), usize::from(is_durable));
+        }
+    }
 }
