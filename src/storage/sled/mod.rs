@@ -167,16 +167,16 @@ impl Sled {
         })
     }
 
-    /// Appends the number of a new checkpoint to sled's log, after all batches so far. Returns `None` if the last number already
-    /// follows them.
-    fn number_checkpoint(&self, db: &Db) -> Result<Option<u64>> {
+    /// Appends the number of a new checkpoint to sled's log, after all batches so far, and flushes it. Returns `None` if the last
+    /// number already follows them.
+    fn flush_checkpoint(&self, db: &Db) -> Result<Option<u64>> {
         let mut writer = self.shared.writer();
         writer.write_buffer(&self.shared)?;
-        if !self.has_new_records.swap(false, Ordering::Relaxed) {
-            return Ok(None);
-        }
-        let numbered = writer.note_checkpoint(db).map(Some);
-        self.shared.record_failure(numbered.map_err(|error| convert(error, || "checkpointing".into())))
+        let has_new_records = self.has_new_records.swap(false, Ordering::Relaxed);
+        let numbered = has_new_records.then(|| writer.note_checkpoint(db)).transpose();
+        // Keep the lock: if a batch failed before this flush, the flush could wait for ever for that batch's buffer.
+        let flushed = numbered.and_then(|number| db.flush().map(|_| number));
+        self.shared.record_failure(flushed.map_err(|error| convert(error, || "checkpointing".into())))
     }
 }
 
@@ -307,8 +307,7 @@ impl Engine for Sled {
         // first one has already fsynced.
         let mut synced = self.checkpoint.lock();
         let db = self.shared.read().db()?.clone();
-        let number = self.number_checkpoint(&db)?;
-        self.shared.record_failure(db.flush().map_err(|error| convert(error, || "flushing".into())))?;
+        let number = self.flush_checkpoint(&db)?;
         self.shared.record_failure(
             synced.sync(&self.dir).map_err(|error| io_error("syncing the engine's files", error)),
         )?;
