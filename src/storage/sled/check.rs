@@ -67,8 +67,9 @@ fn find_corruption(dir: &Path, pages: &Pages) -> io::Result<Option<String>> {
         let segment = segment_of(defect.position);
         let ends_the_log = segment >= segment_of(pages.durable_below.saturating_sub(1))
             || matches!(defect.cause, Cause::Blob(_));
-        // A crash can also tear an unused segment, while sled overwrites it.
-        segment >= segment_of(last_start) && (ends_the_log || used.contains(&segment))
+        // A crash can also tear an unused segment, while sled overwrites it. A failed batch can reach into later segments.
+        let affects_pages = used.contains(&segment) || defect.cause == Cause::FailedBatch;
+        segment >= segment_of(last_start) && (ends_the_log || affects_pages)
     };
     if let Some(defect) = pages.defects.iter().find(is_harmful) {
         return Ok(Some(defect.describe()));

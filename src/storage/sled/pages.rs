@@ -32,6 +32,8 @@ pub(super) enum Cause {
     Blob(PathBuf),
     /// Unknown messages are lost.
     Gap,
+    /// A batch has [failed](super::failed_batch), but the log has become durable beyond its start.
+    FailedBatch,
 }
 
 /// A corrupted part of the log.
@@ -47,6 +49,7 @@ impl Defect {
     pub fn describe(&self) -> String {
         match (&self.cause, self.offset) {
             (Cause::Blob(path), _) => format!("{} has a wrong checksum", path.display()),
+            (Cause::FailedBatch, _) => "the file db has a part of a batch that had failed".into(),
             (_, Some(offset)) => format!("the file db has a wrong checksum at byte {offset}"),
             (_, None) => "a part of the file db is missing".into(),
         }
@@ -141,8 +144,7 @@ impl Pages {
                             self.failed_batch =
                                 Some(FailedBatch { offset, message_bytes: positions.count() });
                         }
-                        // If the log goes on, it lacks the rest of the batch.
-                        (None, Some(Cause::Gap))
+                        (None, Some(Cause::FailedBatch))
                     }
                     Entry::Intact(message) => (Some(message), None),
                     Entry::Corrupted(message) => (Some(message), Some(Cause::Checksum)),
@@ -222,6 +224,7 @@ pub(super) fn newest_snapshot(dir: &Path) -> io::Result<Option<(u64, PathBuf)>> 
 mod tests {
     use bytes::BufMut as _;
 
+    use super::super::check::check;
     use super::super::log::BATCH_PAGE;
     use super::*;
 
@@ -271,5 +274,15 @@ mod tests {
             assert_eq!(pages.failed_batch.is_none(), is_durable);
             assert_eq!(pages.defects.len(), usize::from(is_durable));
         }
+    }
+
+    #[test]
+    fn a_durable_failed_batch_refuses_the_start_even_if_its_segment_is_unused() {
+        let leaf = |number| segment(number, number * SEGMENT_BYTES as u64, PAGE, FIRST_LEAF, 0);
+        let log = [segment(0, 0, CANCELED, BATCH_PAGE, 0), leaf(1), leaf(2)];
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("db"), log.concat()).unwrap();
+        let error = check(dir.path()).unwrap_err().to_string();
+        assert!(error.contains("a batch that had failed"), "{error}");
     }
 }

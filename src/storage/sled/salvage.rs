@@ -19,10 +19,11 @@ use crate::storage::salvage::{Loss, Sink};
 pub(in crate::storage) fn read(dir: &Path, sink: &mut Sink<'_>) -> Result<()> {
     let pages =
         Pages::read(dir).map_err(|error| io_error(format!("reading {}", dir.join("db").display()), error))?;
-    let gap = match pages.defects.iter().find(|defect| defect.cause == Cause::Gap) {
-        Some(defect) => Some(defect.describe()),
-        None => has_lost_records(&pages).then(|| LOST_RECORDS.into()),
-    };
+    let gap =
+        match pages.defects.iter().find(|defect| matches!(defect.cause, Cause::Gap | Cause::FailedBatch)) {
+            Some(defect) => Some(defect.describe()),
+            None => has_lost_records(&pages).then(|| LOST_RECORDS.into()),
+        };
     if let Some(gap) = &gap {
         sink.lose(Loss::Unknown(gap.clone()));
     }
