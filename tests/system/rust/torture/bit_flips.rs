@@ -280,6 +280,26 @@ pub async fn flip_and_restart(testbed: &mut Testbed<'_>, node: usize, kind: &'st
     replace_node(testbed, node).await;
 }
 
+/// Starts a scrub on all nodes, and returns how many passes each had completed before. A node can find the corruption
+/// and exit at any moment, or may still be starting after that.
+async fn start_scrub(testbed: &mut Testbed<'_>) -> Vec<u64> {
+    let started = Instant::now();
+    loop {
+        restart_exited_nodes(testbed).await;
+        let mut passes = Vec::new();
+        for one in &testbed.cluster.nodes {
+            passes.extend(one.sample("rushkv_node_scrub_passes_total").await);
+        }
+        if passes.len() == testbed.cluster.nodes.len()
+            && client(testbed).scrub().await.is_ok_and(|scrub| scrub.unreachable_nodes.is_empty())
+        {
+            return passes;
+        }
+        assert!(started.elapsed() < WAIT_MAX, "the scrub does not start\n{}", testbed.cluster.logs());
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
 /// Offset of the nodes' clocks in hours. It increases by two hours after each repair, because a partition is rebuilt at
 /// most once an hour.
 static CLOCK_OFFSET_HOURS: AtomicI64 = AtomicI64::new(0);
@@ -295,16 +315,15 @@ pub async fn wait_until_repaired(testbed: &mut Testbed<'_>, node: usize) {
     }
     wait_for_all_voters(testbed).await;
     verify_cold_data(testbed, node).await;
-    let mut passes = Vec::new();
-    for one in &testbed.cluster.nodes {
-        passes.push(one.sample("rushkv_node_scrub_passes_total").await.unwrap());
-    }
+    let mut passes = start_scrub(testbed).await;
     let client = client(testbed);
-    assert_eq!(client.scrub().await.unwrap().unreachable_nodes, [""; 0]);
     let started = Instant::now();
     let mut last = String::new();
     loop {
-        restart_exited_nodes(testbed).await;
+        // A restart ends the node's scrub, and resets its counter.
+        if testbed.cluster.nodes.iter_mut().any(Daemon::has_exited) {
+            passes = start_scrub(testbed).await;
+        }
         let mut is_done = true;
         for (one, before) in testbed.cluster.nodes.iter().zip(&passes) {
             is_done &= one.sample("rushkv_node_scrub_passes_total").await.is_some_and(|now| now > *before);
