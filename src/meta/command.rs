@@ -573,7 +573,8 @@ impl State {
     pub(super) fn balanced_placement(&self) -> Placement {
         let routes = self.routing().expect("the partitions of an existing cluster cover the hash space");
         let present = self.candidates();
-        let absent = self.active().map(|(number, _)| number).filter(|number| !self.is_candidate(*number));
+        let absent = self.active().filter(|(number, _)| !self.is_candidate(*number));
+        let absent = absent.map(|(number, member)| (number, member.zone.as_str()));
         place_around(&self.placement(), &routes, &present, &absent.collect(), self.replicas)
     }
 }
