@@ -25,6 +25,7 @@ mod tests;
 mod token_index;
 mod users;
 mod version;
+mod voters;
 
 pub use crate::version::{FIRST_VERSION, supported_version};
 pub use audit::{Actor, AuditEntry};
@@ -41,7 +42,8 @@ pub use settings::{Setting, Settings};
 pub use splits::{CHILD_GENERATION, Split, SplitCommand, SplitPhase};
 pub use state::{
     CANT_WRITE, Generations, IMPAIRMENT_MARGIN, JoinTarget, Member, MemberState, State, Tombstone,
-    group0_replica, group0_voters, number_members,
+    group0_replica, number_members,
 };
 pub use token_index::{Login, TokenError, TokenIndex};
 pub use users::{ANONYMOUS, Token, User, UserChange, UserUpdate, Users};
+pub use voters::group0_voters;

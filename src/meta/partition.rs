@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
+use super::voters::{choose_voters, voter_count};
 use crate::types::{NodeId, ReplicaId};
 
 /// Whether a partition's Raft group has been initialized. Only the initial voters may initialize the group, and only
@@ -51,7 +52,7 @@ impl Holders {
 /// The desired membership of a group.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Desired {
-    /// An odd number of voters, starting with the preferred leader.
+    /// The voters, starting with the preferred leader.
     pub voters: Vec<ReplicaId>,
     pub learners: Vec<ReplicaId>,
     /// `None` if it does not matter which voter is the leader.
@@ -67,29 +68,26 @@ pub struct Desired {
 }
 
 impl Desired {
-    /// Returns the desired membership for these replicas. A group has an odd number of voters, so if the number of
-    /// replicas is even, the last one is a learner.
-    fn of(replicas: &[ReplicaId]) -> Desired {
-        let (voters, learners) = replicas.split_at(largest_odd(replicas.len()));
-        let preferred_leader = voters.first().copied();
-        let (voters, learners) = (voters.to_vec(), learners.to_vec());
-        let leaders = voters.clone();
-        Desired { leaders, voters, learners, preferred_leader, replaces_excluded: true, lost: Vec::new() }
-    }
-
-    /// Returns the desired membership for these replicas while members are lost. Lost replicas vote only if there are
-    /// not enough others.
-    pub(super) fn without(
+    /// Returns the desired membership for the replicas of a partition. The voters are spread over the zones. Lost replicas
+    /// vote only if there are not enough others.
+    pub(super) fn new<Zone: Eq>(
         replicas: &[ReplicaId],
         holders: &Holders,
         is_lost: impl Fn(NodeId) -> bool,
+        zone: impl Fn(NodeId) -> Zone,
     ) -> Desired {
-        let is_lost = |replica: &ReplicaId| is_lost(replica.node());
-        let mut replicas = replicas.to_vec();
-        replicas.sort_by_key(is_lost);
+        let is_lost = |replica: ReplicaId| is_lost(replica.node());
+        let voters =
+            choose_voters(replicas, voter_count(replicas.len()), is_lost, |replica| zone(replica.node()));
         let unwanted = holders.replicas.iter().filter(|replica| !replicas.contains(replica));
-        let lost = replicas.iter().chain(unwanted).copied().filter(is_lost).collect();
-        Desired { lost, ..Desired::of(&replicas) }
+        Desired {
+            learners: replicas.iter().copied().filter(|replica| !voters.contains(replica)).collect(),
+            preferred_leader: voters.first().copied(),
+            leaders: voters.clone(),
+            voters,
+            replaces_excluded: true,
+            lost: replicas.iter().chain(unwanted).copied().filter(|replica| is_lost(*replica)).collect(),
+        }
     }
 
     /// Keeps lost `current` voters as voters if their votes would only move to other lost replicas, which have probably
@@ -109,12 +107,6 @@ impl Desired {
     pub fn contains(&self, replica: ReplicaId) -> bool {
         self.voters.contains(&replica) || self.learners.contains(&replica)
     }
-}
-
-/// Returns `count`, or `count - 1` if it is even. A group with an even number of voters tolerates no more failures than
-/// a group with one voter less, but has to wait for one more response.
-pub(super) fn largest_odd(count: usize) -> usize {
-    if count.is_multiple_of(2) { count.saturating_sub(1) } else { count }
 }
 
 /// A range of the hash space and its replicas.
@@ -146,19 +138,22 @@ pub struct Partition {
 const REPLACEMENT_INTERVAL_SECONDS: u64 = 3600;
 
 impl Partition {
-    /// Returns the desired membership of the partition's group.
+    /// Returns the desired membership of the partition's group in a cluster without zones.
+    #[cfg(test)]
     pub fn desired(&self) -> Desired {
         self.desired_without(|_| false)
     }
 
-    /// Returns the desired membership while members are lost. Their replicas vote only if there are not enough others.
+    /// Does the same as [`Partition::desired`] while members are lost.
+    #[cfg(test)]
     pub fn desired_without(&self, is_lost: impl Fn(NodeId) -> bool) -> Desired {
-        Desired::without(&self.replicas, &self.holders, is_lost)
+        Desired::new(&self.replicas, &self.holders, is_lost, |_| "")
     }
 
-    /// Returns the voters that the group is initialized with. The other initial replicas are added afterwards.
+    /// Returns the voters that the group is initialized with. The other initial replicas are added afterwards. Zones
+    /// don't count here: they can change, but all these voters must start with the same members (invariant 8).
     pub fn initial_voters(&self) -> Vec<ReplicaId> {
-        Desired::of(&self.initial_replicas).voters
+        self.initial_replicas[..voter_count(self.initial_replicas.len())].to_vec()
     }
 
     /// Creates a partition with replicas on `nodes`. The first node is the preferred leader.

@@ -8,17 +8,14 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use super::audit::AuditEntry;
 use super::backups::Backups;
 use super::moves::Undo;
-use super::partition::{Desired, Holders, Partition, largest_odd};
+use super::partition::{Desired, Holders, Partition};
 use super::presence::{Move, Presence};
 use super::settings::Settings;
 use super::splits::Split;
 use super::users::Users;
+use super::voters::group0_voters;
 use crate::placement::{Candidate, Placement, Route, RoutingTable};
 use crate::types::{Epoch, GroupId, NodeId, PartitionId, ReplicaId};
-
-/// Maximum number of voters in the metadata group. With five voters, the group tolerates two failures, and a change to
-/// the cluster waits for only three disks.
-const GROUP0_VOTERS_MAX: usize = 5;
 
 /// The impairment of a member that rejects writes.
 pub const CANT_WRITE: u32 = 10;
@@ -132,24 +129,6 @@ pub fn group0_replica(number: NodeId) -> ReplicaId {
     ReplicaId::new(number, 1)
 }
 
-/// Returns the voters of the metadata group: the largest odd number of active members up to five, starting with the
-/// lowest member numbers. Lost members vote only if there are not enough others. Present members are preferred as their
-/// replacements, because absent members may be down.
-pub fn group0_voters(state: &State) -> Vec<NodeId> {
-    let active: Vec<NodeId> = state.active().map(|(number, _)| number).collect();
-    let count = largest_odd(active.len().min(GROUP0_VOTERS_MAX));
-    let rank = |at: usize, number: NodeId| match state.presence(number) {
-        Presence::Lost => 3,
-        _ if at < count => 0,
-        Presence::Present => 1,
-        _ => 2,
-    };
-    let mut ranked: Vec<(u8, NodeId)> =
-        active.iter().enumerate().map(|(at, number)| (rank(at, *number), *number)).collect();
-    ranked.sort_unstable();
-    ranked.into_iter().take(count).map(|(_, number)| number).collect()
-}
-
 /// Numbers the members of a new cluster from 1, in the order of their names.
 pub fn number_members(members: impl IntoIterator<Item = Member>) -> BTreeMap<NodeId, Member> {
     let mut members: Vec<Member> = members.into_iter().collect();
@@ -212,7 +191,12 @@ impl State {
         if group != GroupId::META {
             let id = partition_of(group).filter(|id| self.partitions.contains_key(id))?;
             let holders = &self.partitions[&id].holders;
-            let mut desired = Desired::without(self.current_replicas(id), holders, |node| self.is_gone(node));
+            let mut desired = Desired::new(
+                self.current_replicas(id),
+                holders,
+                |node| self.is_gone(node),
+                |node| self.zone_of(node),
+            );
             // The target of a move may not have any data yet.
             let target = self.moves.get(&id).map(|it| it.to);
             desired.lost.retain(|replica| Some(replica.node()) != target);

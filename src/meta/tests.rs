@@ -7,6 +7,7 @@ mod replacement;
 mod settings;
 mod splits;
 mod users;
+mod zones;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -168,18 +169,18 @@ fn initial_members_are_numbered_by_name() {
 }
 
 #[test]
-fn an_even_number_of_replicas_includes_a_learner() {
-    let state = new_cluster(&["a", "b"]);
-    for partition in state.partitions.values() {
+fn an_even_number_of_replicas_includes_a_learner_unless_there_are_two() {
+    for (count, voters, learners) in [(2, 2, 0), (4, 3, 1), (6, 5, 1)] {
+        let partition = Partition::new(0, &(1..=count).map(NodeId).collect::<Vec<_>>());
         let desired = partition.desired();
-        assert_eq!((desired.voters.len(), desired.learners.len()), (1, 1));
+        assert_eq!((desired.voters.len(), desired.learners.len()), (voters, learners));
         assert_eq!(partition.initial_voters(), desired.voters);
     }
     let counts = [1, 2, 3, 4, 5, 6, 9].map(|count| {
         let names: Vec<String> = (0..count).map(|i| format!("n{i}")).collect();
         group0_voters(&new_cluster(&names.iter().map(|name| &**name).collect::<Vec<_>>())).len()
     });
-    assert_eq!(counts, [1, 1, 3, 3, 5, 5, 5]);
+    assert_eq!(counts, [1, 2, 3, 3, 5, 5, 5]);
 }
 
 #[test]

@@ -252,7 +252,12 @@ fn remove_older(
 fn change_voters(desired: &Desired, observed: &Observed, voters: &BTreeSet<ReplicaId>) -> Step {
     let here = observed.here;
     if !observed.can_vote(&desired.voters, desired) {
-        return Step::Nothing;
+        // A single voter acknowledges writes with one copy, so a second one does not wait for a third.
+        let second = desired.voters.iter().find(|voter| **voter != here && observed.is_complete(**voter));
+        return match second {
+            Some(second) if voters.len() == 1 => Step::ChangeVoters(vec![here, *second]),
+            _ => Step::Nothing,
+        };
     }
     if desired.voters.contains(&here) {
         return Step::ChangeVoters(desired.voters.clone());

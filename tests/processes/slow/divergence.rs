@@ -4,8 +4,9 @@
 use std::time::{Duration, Instant};
 
 use rushkv::error::Reason;
-use rushkv::proto::v1::{self, Agreement, Comparison, Partition};
+use rushkv::proto::v1::{Agreement, Comparison, Partition};
 use rushkv_client::Client;
+use rushkv_testkit::bootstrap::ctl_until_status;
 use rushkv_testkit::cluster::{Cluster, WAIT_MAX, get, info, put_until_known};
 use rushkv_testkit::corruption;
 use rushkv_testkit::corruption::{Corruption, replace_value};
@@ -319,7 +320,7 @@ async fn diverged_replicas(nodes: usize) {
         .filter(|at| partition.replicas.iter().any(|one| one.node == cluster.nodes[*at].name))
         .collect();
     let at = *holders.iter().find(|at| cluster.nodes[**at].name != partition.leader).unwrap();
-    // The learner joins the group a little later, and receives the commit index even later. Wait for both.
+    // The follower receives the commit index a little later.
     cluster.wait_until_caught_up_in(at, |id| id == partition.id).await;
     cluster.wait_until_applied(at, "key").await;
     corrupt_record(&mut cluster, at, "fjall", "key", Corruption::RecordAndHash);
@@ -369,10 +370,10 @@ async fn diverged_replicas(nodes: usize) {
     client.put("key", "another").await.unwrap();
 }
 
-/// With two replicas, only one is a voter. If its own hash proves that it is corrupted, no other replica can take over.
-/// It must reject calls but stay a member of the group, so that the operator can remove its node.
+/// If its own hash proves that one of two replicas is corrupted, the other one takes over. The suspect must keep voting,
+/// because the partition would stop without it.
 #[tokio::test(flavor = "multi_thread")]
-async fn corrupted_single_voter_halts_the_partition_until_it_is_removed() {
+async fn one_of_two_replicas_votes_but_does_not_serve_while_it_is_suspect() {
     let mut cluster =
         Cluster::start_with(Vec::new(), 2, "fjall", |node| node.env("RUSHKV__CLUSTER__REPLICAS", "2")).await;
     let client = client(&cluster);
@@ -383,34 +384,29 @@ async fn corrupted_single_voter_halts_the_partition_until_it_is_removed() {
     corrupt_record(&mut cluster, at, "fjall", "key", Corruption::Record);
     cluster.wait_until_serving().await;
     client.scrub().await.unwrap();
-    let started = Instant::now();
-    loop {
-        match client.get("key").await {
-            Err(error) if error.reason == Reason::PartitionHalted => break,
-            found => assert!(started.elapsed() < WAIT_MAX, "{found:?}\n{}", cluster.logs()),
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    assert_eq!(client.put("key", "another").await.unwrap_err().reason, Reason::PartitionHalted);
-    for asked in [at, 1 - at] {
-        let response = info(cluster.nodes[asked].channel()).await.unwrap();
-        let of = |problem: &&v1::Problem| problem.nodes.contains(&cluster.nodes[at].name);
-        let reasons: Vec<&str> =
-            response.problems.iter().filter(of).map(|problem| &*problem.reason).collect();
-        assert!(reasons.contains(&"REPLICA_SUSPECT"), "asked {asked}: {response:?}");
-    }
     // A restart does not verify the records, but the node must still know that the replica is suspect.
-    assert_eq!(cluster.nodes[at].stop(), Some(0));
-    cluster.nodes[at].start();
-    let started = Instant::now();
-    loop {
-        match client.put("key", "another").await {
-            Err(error) if error.reason == Reason::PartitionHalted => break,
-            Err(error) if error.reason == Reason::Unavailable && started.elapsed() < WAIT_MAX => {}
-            answered => panic!("{answered:?}\n{}", cluster.logs()),
+    for restarts in [false, true] {
+        if restarts {
+            assert_eq!(cluster.nodes[at].stop(), Some(0));
+            cluster.nodes[at].start();
         }
+        let is_reported = |output: &str| {
+            output.lines().any(|line| line.contains("REPLICA_SUSPECT") && line.contains(&partition.leader))
+        };
+        for asked in &cluster.nodes {
+            ctl_until_status(asked, &["cluster", "health"], false, is_reported).await;
+        }
+        let started = Instant::now();
+        let record = loop {
+            match client.get("key").await {
+                Ok(record) => break record.unwrap(),
+                Err(error) => assert!(started.elapsed() < WAIT_MAX, "{error}\n{}", cluster.logs()),
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        };
+        assert_eq!(record.value, "written");
+        client.put("{key}neighbour", "written").await.unwrap();
     }
-    assert_eq!(client.get("key").await.unwrap_err().reason, Reason::PartitionHalted);
 
     client.leave(&cluster.nodes[at].name).await.unwrap();
     let kept = cluster.nodes[1 - at].name.clone();

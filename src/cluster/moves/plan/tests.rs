@@ -105,7 +105,24 @@ fn the_leader_follows_each_rule() {
             observed(&[1, 2, 3], &[]),
             Step::TransferLeader(r(2)),
         ),
-        ("a second copy is a learner", desired(&[1], &[2]), observed(&[1], &[]), Step::AddLearner(r(2))),
+        (
+            "a second copy starts as a learner",
+            desired(&[1, 2], &[]),
+            observed(&[1], &[]),
+            Step::AddLearner(r(2)),
+        ),
+        (
+            "it does not vote while it catches up",
+            desired(&[1, 2], &[]),
+            Observed { matched: [(r(2), 0)].into(), ..observed(&[1], &[2]) },
+            Step::Nothing,
+        ),
+        (
+            "then it votes, even if a third copy is incomplete",
+            desired(&[1, 2, 3], &[]),
+            Observed { matched: observed(&[1], &[2]).matched, ..observed(&[1], &[2, 3]) },
+            Step::ChangeVoters(rs(&[1, 2])),
+        ),
     ];
     for (what, desired, observed, expected) in cases {
         assert_eq!(decide(desired, observed), *expected, "{what}");
