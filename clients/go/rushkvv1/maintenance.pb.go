@@ -862,7 +862,7 @@ type Plan struct {
 	ToleratedAfter  uint32 `protobuf:"varint,7,opt,name=tolerated_after,json=toleratedAfter,proto3" json:"tolerated_after,omitempty"`
 	// Why the change can't be made. Empty if it can.
 	Obstacles []string `protobuf:"bytes,8,rep,name=obstacles,proto3" json:"obstacles,omitempty"`
-	// Why the moves will have to wait, although the change can be made.
+	// Why the moves will have to wait, and which failures would stop the cluster afterwards. The change can still be made.
 	Warnings []string `protobuf:"bytes,9,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	// Says how many failures the cluster would tolerate, if these are fewer than now, or that the change can't be undone.
 	// Empty otherwise.

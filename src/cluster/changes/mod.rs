@@ -333,8 +333,9 @@ impl Changes {
                 }
                 _ => {}
             }
-            let planner =
-                self.view.local_member().ok_or_else(|| self.view.no_leader(GroupId::META))?.number();
+            let local_member = self.view.local_member().ok_or_else(|| self.view.no_leader(GroupId::META))?;
+            let planner = local_member.number();
+            let voters = local_member.meta.status().next_voters.iter().map(|voter| voter.node()).collect();
             let reports = self.healer.reports(&state).await;
             let led: usize = reports.values().map(|report| report.led.len()).sum();
             let is_settled = reports.len() == state.members.len() && led >= state.partitions.len();
@@ -342,7 +343,8 @@ impl Changes {
                 (change.clone(), node.map(joining), self.throttle.copy_rate());
             // Computing the placement of thousands of partitions takes a second.
             let planned = tokio::task::spawn_blocking(move || {
-                let inputs = Inputs { state: &state, planner, reports: &reports, joining, bytes_per_second };
+                let inputs =
+                    Inputs { state: &state, planner, voters, reports: &reports, joining, bytes_per_second };
                 let (plan, commands) = (plan(&change, &inputs), remaining_commands(&change, &inputs));
                 // If there are no commands for the change, the plan contains the reason.
                 Planned { plan, commands: commands.unwrap_or(vec![Command::Approve]), state }

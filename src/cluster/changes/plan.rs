@@ -13,9 +13,12 @@ use crate::meta::{
     Command, Desired, Join, MemberState, MoveControl, Presence, Response, Setting, State, group0_voters,
 };
 use crate::proto::v1;
-use crate::types::{NodeId, PartitionId};
+use crate::types::{GroupId, NodeId, PartitionId};
 
 const MIB: u64 = 1024 * 1024;
+
+const TWO_VOTERS: &str = "with two replicas, both vote: if either node stops, their group stops, too; use three nodes and \
+                          three replicas to tolerate a failure";
 
 /// What a plan is based on.
 #[derive(Debug, Clone)]
@@ -23,6 +26,8 @@ pub struct Inputs<'a> {
     pub state: &'a State,
     /// The member that makes the plan.
     pub planner: NodeId,
+    /// The members that vote in group 0 now. A new member is not among them until it has caught up.
+    pub voters: Vec<NodeId>,
     /// The reports of all members that responded, including the planner.
     pub reports: &'a BTreeMap<NodeId, Report>,
     /// The node at the address in the change, and its report.
@@ -80,7 +85,8 @@ pub fn plan(change: &Change, inputs: &Inputs<'_>) -> v1::Plan {
         match replacement(old, inputs) {
             Replacement::Done => {}
             _ if inputs.reports.contains_key(&old) => obstacles.push(format!(
-                "{name} is running; to move its replicas and remove it, use rushkvctl cluster leave {name}"
+                "{name} is running; to move its replicas and remove it, use rushkvctl cluster leave {name}; to \
+                 replace its disk, start it with an empty data directory first"
             )),
             Replacement::ByOthers => obstacles.extend(replace_lost(&mut after, &reports, inputs.planner)),
             Replacement::InPlace(_) => obstacles.extend(depends_on(old, state, &leaders)),
@@ -90,10 +96,10 @@ pub fn plan(change: &Change, inputs: &Inputs<'_>) -> v1::Plan {
     if let Change::Leave(name) = change {
         needed.extend(unfinished(state, name));
     }
-    let (mut warnings, lacks_space) = check(&needed, &after, &leaders, &reports);
+    let (mut waits, lacks_space) = check(&needed, &after, &leaders, &reports);
     // A new member is useful even if its replicas have to wait. It may be the replacement of the node that they wait for.
     if !matches!(change, Change::Join(_)) {
-        obstacles.append(&mut warnings);
+        obstacles.append(&mut waits);
     }
     obstacles.extend(lacks_space);
     let mut seen = BTreeSet::new();
@@ -103,7 +109,7 @@ pub fn plan(change: &Change, inputs: &Inputs<'_>) -> v1::Plan {
         replace_lost(&mut after, &reports, inputs.planner);
     }
     let moves = moves(state, &after, &leaders);
-    let voters = group0_voters(state);
+    let voters = &inputs.voters;
     if voters.iter().filter(|number| inputs.reports.contains_key(*number)).count() * 2 <= voters.len() {
         obstacles.push(format!("most voters of the metadata group do not respond; {START_OR_RECOVER}"));
     }
@@ -118,16 +124,20 @@ pub fn plan(change: &Change, inputs: &Inputs<'_>) -> v1::Plan {
         leaders.get(&id).is_some_and(|(_, copies)| copies.complete.contains(&node))
     };
     let tolerated_before = tolerated(state, inputs.reports, current, has_copy);
-    let planned = |id: PartitionId| -> Vec<NodeId> {
-        let desired = after.partitions[&id].desired_without(|node| after.presence(node) == Presence::Lost);
-        desired.voters.iter().map(|voter| voter.node()).collect()
-    };
+    // The rest of the plan describes the time after all moves.
+    after.waiting.clear();
+    let voters_after: BTreeMap<GroupId, Vec<NodeId>> = after.voters().collect();
+    let planned = |id: PartitionId| voters_after[&id.group()].clone();
     let tolerated_after = tolerated(&after, &reports, planned, |_, node| reports.contains_key(&node));
     let joining = inputs.joining.as_ref().map(|(join, _)| (&join.name, &join.zone, join.weight));
     let risk = risk(state, &after, (tolerated_before, tolerated_after));
     let splits = splits(state, &after, &leaders);
-    let (waits, lacks_space) = check(&splits, &after, &leaders, &reports);
-    warnings.extend(waits.into_iter().chain(lacks_space));
+    let (split_waits, lacks_space) = check(&splits, &after, &leaders, &reports);
+    waits.extend(split_waits.into_iter().chain(lacks_space));
+    let mut warnings: Vec<String> =
+        waits.iter().map(|why| format!("some replicas will wait: {why}")).collect();
+    warnings.extend(voters_after.values().any(|voters| voters.len() == 2).then(|| TWO_VOTERS.into()));
+    warnings.extend(after.critical_zones().iter().map(|loss| format!("afterwards, {loss}")));
     let assumptions = format!("{} {change} {joining:?} {risk}", state.basis());
     v1::Plan {
         id: change.plan_id(crc32c::crc32c(assumptions.as_bytes())),

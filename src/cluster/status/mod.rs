@@ -183,6 +183,8 @@ impl ClusterStatus {
             problems.push(unreachable_problem(&name, &error, has_majority).report(&[&name], since));
         }
         problems.extend(balance::outlier(&partitions));
+        let zones = state.critical_zones().into_iter().filter(|_| !is_excluded);
+        problems.extend(zones.map(|loss| Problem::new(kinds::ZONE_LOSS_NOT_TOLERATED, loss).report(&[], 0)));
         problems.iter_mut().for_each(name_nodes);
         balance::set_shares(&mut nodes, &partitions);
         let summary = v1::InfoResponse {

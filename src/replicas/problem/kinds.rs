@@ -139,6 +139,13 @@ pub const PARTITION_UNBALANCED: Kind = Kind {
     fix: "spread the keys or calls over more tags",
 };
 
+pub const ZONE_LOSS_NOT_TOLERATED: Kind = Kind {
+    reason: "ZONE_LOSS_NOT_TOLERATED",
+    severity: Severity::Notice,
+    title: "The cluster would not survive the loss of a zone",
+    fix: "use at least three replicas, and three zones of similar size; if you do, run rushkvctl cluster rebalance",
+};
+
 pub const TRANSACTION_BLOCKED: Kind = Kind {
     reason: "TRANSACTION_BLOCKED",
     severity: Severity::Critical,

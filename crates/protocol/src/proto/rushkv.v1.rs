@@ -3487,7 +3487,7 @@ pub struct Plan {
     /// Why the change can't be made. Empty if it can.
     #[prost(string, repeated, tag = "8")]
     pub obstacles: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Why the moves will have to wait, although the change can be made.
+    /// Why the moves will have to wait, and which failures would stop the cluster afterwards. The change can still be made.
     #[prost(string, repeated, tag = "9")]
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Says how many failures the cluster would tolerate, if these are fewer than now, or that the change can't be undone.

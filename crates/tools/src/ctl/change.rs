@@ -312,7 +312,7 @@ fn print(plan: &v1::Plan, with_moves: bool, printer: &mut Printer) -> Result<(),
     }
     // A closed stdout must not end the command with 0 before the change is made.
     let _ = printer.flush();
-    plan.warnings.iter().for_each(|why| printer.message(&format!("warning: some replicas will wait: {why}")));
+    plan.warnings.iter().for_each(|why| printer.message(&format!("warning: {why}")));
     Ok(())
 }
 

@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::meta::{CreateCluster, FIRST_VERSION, Member, MemberState, number_members};
-use crate::types::GroupId;
 
 const GIB: u64 = 1024 * MIB;
 
@@ -59,7 +58,7 @@ fn reports(state: &State, down: &[u32]) -> BTreeMap<NodeId, Report> {
     for id in state.partitions.keys() {
         let nodes = state.current_replicas(*id).iter().map(|replica| replica.node());
         let complete: BTreeSet<NodeId> = nodes.filter(is_up).collect();
-        if complete.len() >= 2 {
+        if complete.len() * 2 > state.current_replicas(*id).len() {
             let leader = *complete.first().unwrap();
             let voters = state.desired(id.group()).unwrap().voters.iter().map(|it| it.node()).collect();
             let copies = Copies { voters, complete, bytes: GIB, ..Copies::default() };
@@ -71,7 +70,14 @@ fn reports(state: &State, down: &[u32]) -> BTreeMap<NodeId, Report> {
 
 fn plan_with(state: &State, reports: &BTreeMap<NodeId, Report>, change: &str) -> v1::Plan {
     let planner = *reports.keys().next().unwrap();
-    let inputs = Inputs { state, planner, reports, joining: None, bytes_per_second: 100 * MIB };
+    let inputs = Inputs {
+        state,
+        voters: group0_voters(state),
+        planner,
+        reports,
+        joining: None,
+        bytes_per_second: 100 * MIB,
+    };
     plan(&change.parse().unwrap(), &inputs)
 }
 
@@ -202,7 +208,14 @@ fn a_new_node_takes_the_place_of_one_that_is_down() {
     let reports = reports(&state, &[3]);
     let joining = Some((join("d"), Report { disk_free_bytes: 100 * GIB, ..Report::default() }));
     let planner = NodeId(1);
-    let inputs = Inputs { state: &state, planner, reports: &reports, joining, bytes_per_second: GIB };
+    let inputs = Inputs {
+        state: &state,
+        voters: group0_voters(&state),
+        planner,
+        reports: &reports,
+        joining,
+        bytes_per_second: GIB,
+    };
     let plan = plan(&"replace c d:1".parse().unwrap(), &inputs);
     assert_eq!((plan.obstacles.len(), plan.moves.len()), (0, 16), "{:?}", plan.obstacles);
     assert!(plan.moves.iter().all(|it| it.from == ["c"] && it.to == ["d"]), "{:?}", plan.moves);
@@ -216,7 +229,14 @@ fn a_joining_node_receives_the_replicas_of_a_lost_one() {
     let reports = reports(&state, &[3]);
     let joining = Some((join("d"), Report { disk_free_bytes: 100 * GIB, ..Report::default() }));
     let planner = NodeId(1);
-    let inputs = Inputs { state: &state, planner, reports: &reports, joining, bytes_per_second: GIB };
+    let inputs = Inputs {
+        state: &state,
+        voters: group0_voters(&state),
+        planner,
+        reports: &reports,
+        joining,
+        bytes_per_second: GIB,
+    };
     let plan = plan(&Change::Join("d:1".into()), &inputs);
     assert_eq!(plan.obstacles, [""; 0]);
     assert_eq!((plan.moves.len(), plan.total_bytes), (16, 16 * GIB));
@@ -230,8 +250,14 @@ fn a_node_can_join_even_if_only_some_lost_replicas_fit_on_it() {
     state.apply(Command::SetPresence { number: NodeId(3), from: None, to: Presence::Lost }).unwrap();
     let reports = reports(&state, &[3]);
     let joining = Some((join("d"), Report { disk_free_bytes: 8 * GIB, ..Report::default() }));
-    let inputs =
-        Inputs { state: &state, planner: NodeId(1), reports: &reports, joining, bytes_per_second: GIB };
+    let inputs = Inputs {
+        state: &state,
+        voters: group0_voters(&state),
+        planner: NodeId(1),
+        reports: &reports,
+        joining,
+        bytes_per_second: GIB,
+    };
     assert_eq!(plan(&Change::Join("d:1".into()), &inputs).obstacles, [""; 0]);
 }
 
@@ -244,8 +270,14 @@ fn a_plan_can_be_applied_again_while_the_replicas_move() {
     ] {
         let is_repeated = |state: &State| {
             let reports = reports(state, &[1]);
-            let inputs =
-                Inputs { state, planner: NodeId(3), reports: &reports, joining: None, bytes_per_second: GIB };
+            let inputs = Inputs {
+                state,
+                voters: group0_voters(state),
+                planner: NodeId(3),
+                reports: &reports,
+                joining: None,
+                bytes_per_second: GIB,
+            };
             is_applied(&text.parse::<Change>().unwrap(), &inputs)
         };
         assert!(!is_repeated(&state), "{text}");
@@ -263,7 +295,14 @@ fn a_plan_is_not_applied_until_its_node_has_joined() {
         let change = text.parse::<Change>().unwrap();
         let joining = Some((join("d"), Report::default()));
         let planner = NodeId(1);
-        let inputs = Inputs { state: &state, planner, reports: &reports, joining, bytes_per_second: GIB };
+        let inputs = Inputs {
+            state: &state,
+            voters: group0_voters(&state),
+            planner,
+            reports: &reports,
+            joining,
+            bytes_per_second: GIB,
+        };
         assert!(!is_applied(&change, &inputs), "{text}");
         assert!(is_applied(&change, &Inputs { joining: None, ..inputs }), "{text}");
     }
@@ -277,7 +316,14 @@ fn a_joining_node_is_part_of_the_plan() {
         let report = Report { disk_free_bytes, ..Report::default() };
         let joining = Some((join("d"), report));
         let planner = NodeId(1);
-        let inputs = Inputs { state: &state, planner, reports: &reports, joining, bytes_per_second: GIB };
+        let inputs = Inputs {
+            state: &state,
+            voters: group0_voters(&state),
+            planner,
+            reports: &reports,
+            joining,
+            bytes_per_second: GIB,
+        };
         plan(&Change::Join("d:1".into()), &inputs)
     };
     let plan = plan_for(100 * GIB);
@@ -322,12 +368,22 @@ fn a_node_can_join_while_another_is_down_and_a_leaving_one_stays() {
     let reports = reports(&state, &[3]);
     let plan_join = |state: &State, name: &str| {
         let joining = Some((join(name), Report { disk_free_bytes: 100 * GIB, ..Report::default() }));
-        let inputs = Inputs { state, planner: NodeId(1), reports: &reports, joining, bytes_per_second: GIB };
+        let inputs = Inputs {
+            state,
+            voters: group0_voters(state),
+            planner: NodeId(1),
+            reports: &reports,
+            joining,
+            bytes_per_second: GIB,
+        };
         let change = Change::Join(format!("{name}:1"));
         (plan(&change, &inputs), remaining_commands(&change, &inputs).unwrap())
     };
     let (plan, _) = plan_join(&state, "e");
-    assert_eq!((plan.obstacles, plan.warnings), (vec![], vec![does_not_respond("c")]));
+    assert_eq!(
+        (plan.obstacles, plan.warnings),
+        (vec![], vec![format!("some replicas will wait: {}", does_not_respond("c"))])
+    );
     assert_eq!(plan_join(&state, "d").1, []);
     state.apply(Command::Leave(NodeId(4))).unwrap();
     assert_eq!(plan_join(&state, "d").1, [Command::CancelLeave(NodeId(4))]);
@@ -350,7 +406,17 @@ fn a_namesake_replaces_a_member_only_if_no_group_needs_the_old_disk() {
     let plan_while = |state: &State, down: &[u32], node: &Join| {
         let joining = Some((node.clone(), Report { disk_free_bytes: 100 * GIB, ..Report::default() }));
         let reports = &reports(state, down);
-        plan(&change, &Inputs { state, planner: NodeId(1), reports, joining, bytes_per_second: MIB })
+        plan(
+            &change,
+            &Inputs {
+                state,
+                voters: group0_voters(state),
+                planner: NodeId(1),
+                reports,
+                joining,
+                bytes_per_second: MIB,
+            },
+        )
     };
     let possible = plan_while(&state, &[5], &new);
     assert_eq!((&possible.obstacles[..], possible.risk.as_str()), (&[][..], ""));
@@ -369,4 +435,36 @@ fn a_namesake_replaces_a_member_only_if_no_group_needs_the_old_disk() {
     state.apply(Command::ReplaceMember(NodeId(5), new.clone())).unwrap();
     let repeated = plan_while(&state, &[5], &new);
     assert_eq!((repeated.obstacles.len(), repeated.moves.len()), (0, 0));
+}
+
+#[test]
+fn a_plan_warns_of_two_voters_and_of_critical_zones() {
+    let warnings = |state: &State, change| plan_with(state, &reports(state, &[]), change).warnings;
+    assert_eq!(warnings(&cluster(&["a", "b", "c"]), "leave c"), [TWO_VOTERS]);
+    let mut state = cluster(&["a", "b", "c", "d"]);
+    assert_eq!(warnings(&state, "set replicas=2"), [TWO_VOTERS]);
+    for (member, zone) in state.members.values_mut().zip(["x", "x", "y", "z"]) {
+        member.zone = zone.into();
+    }
+    assert_eq!(warnings(&state, "leave a"), [""; 0]);
+    assert_eq!(
+        warnings(&state, "leave d"),
+        ["afterwards, the loss of zone \"x\" would stop the metadata group and 16 of 16 partitions"]
+    );
+}
+
+#[test]
+fn a_second_node_that_fails_before_it_votes_can_be_removed() {
+    let mut state = cluster(&["a"]);
+    state.apply(Command::Join(join("b"))).unwrap();
+    let (planner, reports) = (NodeId(1), &reports(&state, &[2]));
+    let inputs = Inputs {
+        state: &state,
+        planner,
+        voters: vec![planner],
+        reports,
+        joining: None,
+        bytes_per_second: MIB,
+    };
+    assert_eq!(plan(&Change::Leave("b".into()), &inputs).obstacles, [""; 0]);
 }

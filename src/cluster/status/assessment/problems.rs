@@ -7,12 +7,13 @@ use crate::proto::v1;
 use crate::replicas::problem::kinds::{self, Kind};
 
 /// Problems that do not affect availability. Scripts must not wait for an operator to solve them.
-const HARMLESS: [Kind; 5] = [
+const HARMLESS: [Kind; 6] = [
     kinds::CLOCKS_DIFFER,
     kinds::PARTITION_UNBALANCED,
     kinds::NODE_DRAINED,
     kinds::NOT_SECURED,
     kinds::TLS_NOT_UPDATED,
+    kinds::ZONE_LOSS_NOT_TOLERATED,
 ];
 
 /// Problems that explain what happens to a node that does not respond, starting with the most important one.
