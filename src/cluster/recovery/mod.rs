@@ -103,6 +103,6 @@ pub struct Choice {
     pub number: u32,
     pub replica: u64,
     pub last_entry: u64,
-    /// Whether the group has lost its majority. If so, acknowledged entries after `last_entry` may be lost.
+    /// Whether most of the group's voters are lost. If so, acknowledged entries after `last_entry` may be lost.
     pub may_lack_writes: bool,
 }

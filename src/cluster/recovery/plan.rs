@@ -13,7 +13,7 @@ use super::{Choice, Cluster, Plan, Replica, Report, VERSION};
 pub fn plan(mut reports: Vec<Report>, lost: &[String]) -> Result<Plan, String> {
     reports.sort_by_key(|report| report.number);
     check(&reports)?;
-    let Some((meta, _)) = choose(&reports, 0, &[]) else {
+    let Some((meta, meta_replica)) = choose(&reports, 0, &[]) else {
         return Err(
             "no report has a usable replica of the metadata group: inspect every node that still has its disk"
                 .into(),
@@ -41,6 +41,8 @@ pub fn plan(mut reports: Vec<Report>, lost: &[String]) -> Result<Plan, String> {
             ),
         });
     }
+    let has_majority = |best: &Replica| survivors_are(&reports, best, |left, all| left * 2 > all);
+    let mut can_serve = has_majority(meta_replica);
     let mut chosen = BTreeMap::from([(0, meta)]);
     let (mut lost_partitions, mut torn_partitions) = (Vec::new(), Vec::new());
     for (partition, named) in partitions {
@@ -48,12 +50,13 @@ pub fn plan(mut reports: Vec<Report>, lost: &[String]) -> Result<Plan, String> {
             Some((choice, replica)) => {
                 torn_partitions
                     .extend((replica.last_hash.as_ref() != last_hashes.get(&partition)).then_some(partition));
+                can_serve &= has_majority(replica);
                 chosen.insert(partition + 1, choice);
             }
             None => lost_partitions.push(partition),
         }
     }
-    if lost_partitions.is_empty() && chosen.values().all(|choice| !choice.may_lack_writes) {
+    if lost_partitions.is_empty() && can_serve {
         return Err(
             "these nodes have a majority of every group, so no recovery is necessary: start them".into()
         );
@@ -99,27 +102,34 @@ fn check(reports: &[Report]) -> Result<(), String> {
 /// such a replica may have acknowledged entries that the other survivors lack. If the logs are equal, a listed replica
 /// is preferred.
 fn choose<'r>(reports: &'r [Report], group: u32, named: &[u64]) -> Option<(Choice, &'r Replica)> {
-    let usable: Vec<(&Report, &Replica)> = (reports.iter())
-        .flat_map(|report| report.replicas.iter().map(move |replica| (report, replica)))
-        .filter(|(_, replica)| replica.group == group && replica.problem.is_none())
-        .collect();
-    let rank = |(report, replica): &&(&Report, &Replica)| {
+    let rank = |(report, replica): &(&Report, &Replica)| {
         let is_named = group == 0 || named.contains(&replica.replica);
         (replica.last_term, replica.last_entry, is_named, std::cmp::Reverse(report.number))
     };
-    let (report, best) = *usable.iter().max_by_key(rank)?;
-    let has_majority = |voters: &Vec<u64>| {
-        let here = voters.iter().filter(|voter| usable.iter().any(|(_, one)| one.replica == **voter));
-        here.count() > voters.len() / 2
-    };
+    let (report, best) = usable(reports, group).max_by_key(rank)?;
     let choice = Choice {
         node: report.node.clone(),
         number: report.number,
         replica: best.replica,
         last_entry: best.last_entry,
-        may_lack_writes: best.voters.is_empty() || !best.voters.iter().all(has_majority),
+        // Half of the voters, such as one of two, overlap with every majority that has acknowledged a write.
+        may_lack_writes: !survivors_are(reports, best, |left, all| left * 2 >= all),
     };
     Some((choice, best))
+}
+
+fn usable(reports: &[Report], group: u32) -> impl Iterator<Item = (&Report, &Replica)> {
+    (reports.iter())
+        .flat_map(|report| report.replicas.iter().map(move |replica| (report, replica)))
+        .filter(move |(_, replica)| replica.group == group && replica.problem.is_none())
+}
+
+/// Returns whether enough replicas are left of each set of voters that `best` knows. `enough` gets the number of these
+/// replicas, and the size of the set.
+fn survivors_are(reports: &[Report], best: &Replica, enough: fn(usize, usize) -> bool) -> bool {
+    let is_left = |voter: &&u64| usable(reports, best.group).any(|(_, one)| one.replica == **voter);
+    !best.voters.is_empty()
+        && best.voters.iter().all(|voters| enough(voters.iter().filter(is_left).count(), voters.len()))
 }
 
 /// Derives a 128-bit cluster id from the reports, and returns it in hexadecimal.
@@ -187,6 +197,16 @@ mod tests {
         let ends: Vec<u64> = plan.chosen.values().map(|choice| choice.last_entry).collect();
         assert_eq!(ends, [10, 20, 30]);
         assert!(plan.chosen.values().all(|choice| choice.may_lack_writes && choice.number == 2));
+    }
+
+    #[test]
+    fn one_of_two_voters_has_all_writes_unless_it_was_losing_its_vote() {
+        for (voters, may_lack_writes) in [(vec![vec![1, 2]], false), (vec![vec![1, 2], vec![2]], true)] {
+            let mut one = survivor(1, [(1, 10); 3]);
+            one.replicas.iter_mut().for_each(|replica| replica.voters.clone_from(&voters));
+            let plan = planned(vec![one]).unwrap();
+            assert!(plan.chosen.values().all(|choice| choice.may_lack_writes == may_lack_writes));
+        }
     }
 
     #[test]
