@@ -165,7 +165,7 @@ bench-peers: build ## run benchmarks against ETCD and REDIS (paths of their bina
 simulate: ## run SEEDS (500) simulated clusters per scenario, starting with seed FROM (1)
 	RUSHKV_SIM_SEEDS=$(or $(SEEDS),500) RUSHKV_SIM_FROM=$(or $(FROM),1) \
 		$(CARGO) test --package rushkv --locked --profile simulate --lib -- --nocapture \
-		simulation::tests::seeds simulation::tests::healing_seeds simulation::tests::watch_seeds split_seeds \
+		simulation::tests::seeds simulation::tests::healing_seeds simulation::tests::watch_seeds split_seeds zone_seeds \
 		simulation::tests::transaction_seeds
 
 # Coverage needs compiler flags that a stable compiler accepts only with RUSTC_BOOTSTRAP. Sanitizers are disabled,

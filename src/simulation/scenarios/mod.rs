@@ -16,3 +16,4 @@ pub mod splits;
 pub mod transaction_steps;
 pub mod transactions;
 pub mod watch;
+pub mod zones;

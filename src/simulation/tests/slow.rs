@@ -7,7 +7,7 @@ use super::{JOIN_AND_LEAVE, TRANSACTIONS, WATCH, message_of, run_seeds};
 use crate::runtime::InjectedBug;
 use crate::simulation::scenarios::{
     backup, drain, expiry, healing, healing_limits, healing_rules, moves, repetition, routing, settings,
-    splits, transaction_steps, transactions, watch,
+    splits, transaction_steps, transactions, watch, zones,
 };
 use crate::simulation::{run, simulate};
 
@@ -156,6 +156,12 @@ fn a_node_is_away_only_if_the_leader_and_a_majority_agree() {
 #[test]
 fn healing_waits_for_a_zone() {
     simulate(1, None, false, healing_limits::lose_zone());
+}
+
+#[test]
+fn zone_seeds() {
+    let run = |seed, verbose| simulate(seed, None, verbose, zones::lose_each(seed));
+    super::run_selected_seeds(super::Scenario { test: "slow::zone_seeds", run }, 4);
 }
 
 #[test]

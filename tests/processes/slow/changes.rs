@@ -54,7 +54,7 @@ async fn a_dead_node_is_replaced_by_a_new_one_and_removed() {
     assert!(status.contains("tolerated failures: 1") && !status.contains("node3"), "{status}");
 }
 
-async fn wait_for_readiness(node: &Daemon, status: u16, reason: &str) {
+pub(super) async fn wait_for_readiness(node: &Daemon, status: u16, reason: &str) {
     let started = Instant::now();
     loop {
         let answer = node.http("/readyz").await;

@@ -29,3 +29,4 @@ mod member_faults;
 mod replacement;
 mod second_cluster;
 mod secured_cluster;
+mod voters;

@@ -57,7 +57,7 @@ fn files(dir: &Path) -> BTreeMap<PathBuf, (u64, SystemTime)> {
 }
 
 /// Returns the path of a plan for these stopped nodes.
-fn plan(dir: &Path, survivors: &[Daemon], lost: &str) -> String {
+pub(super) fn plan(dir: &Path, survivors: &[Daemon], lost: &str) -> String {
     let file = |name: &str| dir.join(name).with_extension("json").display().to_string();
     for node in survivors {
         let before = files(&node.data_dir);
@@ -70,7 +70,7 @@ fn plan(dir: &Path, survivors: &[Daemon], lost: &str) -> String {
     file("plan")
 }
 
-fn apply(plan: &str, node: &Daemon) {
+pub(super) fn apply(plan: &str, node: &Daemon) {
     recover(&["apply", plan, node.data_dir.to_str().unwrap(), "--yes"]);
 }
 
