@@ -2,11 +2,10 @@
 //! only copy.
 
 /// Hint for a data directory from which acknowledged writes are missing.
-pub const START_OVER: &str = "if this is the only node, restore a backup, or save the intact records with rushkv salvage; in a \
-                              cluster of three or more nodes, remove this node (on another node: rushkvctl cluster leave \
-                              NODE --yes --wait); once that has succeeded, move its data_dir away and start it again with a \
-                              member in its peers (don't restore an older copy: it lacks acknowledged writes); for two nodes \
-                              and for details, see docs/operations/corrupted-node.md";
+pub const START_OVER: &str = "if this is the only node, restore a backup, or save the intact records with rushkv salvage; with \
+                              two nodes, use rushkv recover on the other one; with more, move the data_dir away (don't restore \
+                              an older copy: it lacks acknowledged writes), start this node with a member in its peers, and run \
+                              on a member: rushkvctl node replace NODE HOST:PORT; see docs/operations/replace-node.md";
 
 /// Hint for a corrupted replica that no other one can replace.
 pub const SAVE_LAST_COPY: &str = "no other replica can replace it: restore a backup, or stop the node and save the intact \

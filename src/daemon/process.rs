@@ -43,9 +43,7 @@ const PANICKED: &str = "This is a bug. The process stops; the next start recover
 
 /// sled often panics on corrupted files instead of returning an error.
 const SLED_PANICKED: &str = "The storage engine sled can't read its files. The process stops. If this happens on every \
-                             start, the files are corrupted: in a cluster, remove this node (rushkvctl cluster leave \
-                             NODE --yes) and start it with a new data_dir; on a single node, restore the data \
-                             directory from a copy.";
+                             start, the files are corrupted: see docs/operations/replace-node.md.";
 
 fn is_in_sled(file: &str) -> bool {
     file.split(['/', '\\']).any(|part| part.starts_with("sled-"))

@@ -94,7 +94,7 @@ fn obstacle(data_dir: &DataDir, engine: &dyn Engine) -> Result<Option<String>> {
             Ok(false) => data_dir.remove_old_engine().map_err(refused)?,
             Ok(true) => {
                 let why = "engine.old still exists from the last rebuild and may hold the only copy of some data; \
-                           move it out of the data directory, or let this node leave the cluster and join again with a new data_dir";
+                           move it out of the data directory, or follow docs/operations/replace-node.md";
                 return Ok(Some(why.into()));
             }
             Err(error) => return Ok(Some(error.to_string())),

@@ -1,6 +1,5 @@
 //! Faults that consist of several steps. Each step is checked.
 
-use std::process::Command;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rushkv::error::{Happened, Reason, from_status};
@@ -180,8 +179,7 @@ pub async fn wipe(testbed: &mut Testbed<'_>, node: usize, lost: LostData) {
         assert!(log[log_start..].contains(why), "the log does not contain {why:?}:\n{log}");
     }
     std::fs::remove_dir_all(&victim.data_dir).unwrap();
-    start_and_expect(victim, "rushkvctl node replace").await;
-    replace_in_place(testbed, node).await;
+    replace_node(testbed, node).await;
 }
 
 /// Starts a node, and waits until it names this remedy for its disk.
@@ -221,22 +219,10 @@ pub async fn swap_disks(testbed: &mut Testbed<'_>, node: usize, is_replaced: boo
     victim.start();
 }
 
-/// Removes a member that has exited and lost its data, and starts the node again with an empty data directory. It joins
-/// as a new member.
+/// Starts a member that has exited and lost its data, and lets it take its old place.
 pub async fn replace_node(testbed: &mut Testbed<'_>, node: usize) {
-    let other = (node + 1) % NODES;
-    let name = testbed.cluster.nodes[node].name.clone();
-    let address = testbed.cluster.nodes[other].address();
-    let leave = Command::new(rushkv_testkit::program("rushkvctl"))
-        .args(["-s", &address, "cluster", "leave", &name, "--yes"])
-        .output()
-        .unwrap();
-    assert!(leave.status.success(), "{leave:?}\n{}", testbed.cluster.logs());
-    let stay: Vec<String> =
-        testbed.cluster.nodes.iter().map(|node| node.name.clone()).filter(|one| *one != name).collect();
-    let stay: Vec<&str> = stay.iter().map(String::as_str).collect();
-    testbed.cluster.wait_for_members(other, &stay, |_| true).await;
-    testbed.cluster.nodes[node].start();
+    start_and_expect(&mut testbed.cluster.nodes[node], "rushkvctl node replace").await;
+    replace_in_place(testbed, node).await;
 }
 
 /// Starts a member without its data and without peers. The load must not use the cluster that it creates.
