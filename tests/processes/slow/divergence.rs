@@ -398,14 +398,15 @@ async fn one_of_two_replicas_votes_but_does_not_serve_while_it_is_suspect() {
         }
         let started = Instant::now();
         let record = loop {
-            match client.get("key").await {
+            // A suspect that is the preferred leader regains the leadership for a moment, from time to time.
+            let written = client.put("{key}neighbour", "written").await;
+            match written.and(client.get("key").await) {
                 Ok(record) => break record.unwrap(),
                 Err(error) => assert!(started.elapsed() < WAIT_MAX, "{error}\n{}", cluster.logs()),
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         };
         assert_eq!(record.value, "written");
-        client.put("{key}neighbour", "written").await.unwrap();
     }
 
     client.leave(&cluster.nodes[at].name).await.unwrap();
