@@ -19,6 +19,12 @@ const FRAME_MAGIC: &[u8; 4] = b"RKVB";
 pub(super) const FRAME_HEADER_BYTES: usize = 48;
 /// Frames start at multiples of this value, so that a search for frames only has to check a few offsets.
 pub(super) const FRAME_ALIGN: usize = 16;
+/// The first bytes of an end mark.
+const END_MAGIC: &[u8; 4] = b"RKVE";
+
+/// An end mark is aligned like a frame, so it never crosses a sector or a page, and is overwritten completely or not at all.
+pub(super) const END_MARK_BYTES: usize = FRAME_ALIGN;
+
 /// Marks the last frame of a log that was closed. No other frame follows it in the same segment.
 const FLAG_CLOSED: u32 = 1;
 
@@ -50,6 +56,15 @@ pub(super) struct Salt {
 }
 
 impl Salt {
+    /// Returns the mark which shows that no batch was completely written at `offset`.
+    pub(super) fn end_mark(self, offset: u64) -> [u8; END_MARK_BYTES] {
+        let mut mark = [0; END_MARK_BYTES];
+        mark[..4].copy_from_slice(END_MAGIC);
+        mark[4..8].copy_from_slice(&self.checksum(offset, END_MAGIC).to_le_bytes());
+        mark[8..].copy_from_slice(&self.segment.to_le_bytes());
+        mark
+    }
+
     fn checksum(self, offset: u64, bytes: &[u8]) -> u32 {
         let mut location = [0; 24];
         location[..8].copy_from_slice(&self.segment.to_le_bytes());
@@ -72,6 +87,8 @@ pub(super) struct SegmentHeader {
     pub(super) previous_end: u64,
     /// The oldest segment that was still needed when this one was created.
     pub(super) oldest: u64,
+    /// How many doubtful tails recoveries have discarded so far.
+    pub(super) doubtful_tails: u64,
 }
 
 /// The reason why a segment header is invalid.
@@ -94,6 +111,7 @@ impl SegmentHeader {
             self.first_batch,
             self.previous_end,
             self.oldest,
+            self.doubtful_tails,
         ];
         for (i, field) in fields.into_iter().enumerate() {
             block[16 + i * 8..24 + i * 8].copy_from_slice(&field.to_le_bytes());
@@ -121,6 +139,7 @@ impl SegmentHeader {
             first_batch: field(3),
             previous_end: field(4),
             oldest: field(5),
+            doubtful_tails: field(6),
         })
     }
 }
@@ -140,14 +159,6 @@ pub(super) struct FrameHeader {
 
 impl FrameHeader {
     /// Returns the distance from the start of this frame to the next one, in bytes.
-    /// Returns whether `bytes` start with the header of this batch, even if one of its fields is corrupted.
-    pub(super) fn is_recognisable(salt: Salt, batch: u64, bytes: &[u8]) -> bool {
-        let Some(bytes) = bytes.get(..FRAME_HEADER_BYTES) else { return false };
-        let fields =
-            [&bytes[..4] == FRAME_MAGIC, u64_at(bytes, 8) == salt.segment, u64_at(bytes, 16) == batch];
-        fields.into_iter().filter(|matches| *matches).count() >= 2
-    }
-
     pub(super) fn frame_bytes(&self) -> u64 {
         frame_bytes(self.body_bytes as usize) as u64
     }

@@ -126,7 +126,8 @@ struct BuiltSegment {
 fn segment(number: u64, before: Option<&BuiltSegment>, script: &[u8]) -> BuiltSegment {
     let salt = Salt { segment: number, random: 7 };
     let (previous_end, mut batch) = before.map_or((0, 1), |before| (before.end, before.next_batch));
-    let header = SegmentHeader { salt, bytes: 0, first_batch: batch, previous_end, oldest: 1 };
+    let header =
+        SegmentHeader { salt, bytes: 0, first_batch: batch, previous_end, oldest: 1, doubtful_tails: 0 };
     let (mut content, mut rest, mut frame) = (header.encode(), script, Vec::new());
     loop {
         let mut writer = FrameWriter::new(salt, content.len() as u64, &mut frame);

@@ -50,6 +50,7 @@ pub use group_log::Log;
 pub use metrics::Metrics;
 pub use options::Options;
 pub use segments::exists;
+pub use shared::LastBatch;
 use shared::Shared;
 
 use super::hint::START_OVER;
@@ -198,10 +199,19 @@ impl Wal {
         Ok((shared, writer))
     }
 
-    /// Returns whether the log ended with an invalid batch when it was opened. That is a torn write, which was never
-    /// acknowledged, unless the disk has corrupted it later.
-    pub fn has_discarded_batch(&self) -> bool {
-        self.shared().has_discarded_batch
+    /// Returns whether the log had a doubtful tail when it was opened: either a power loss has torn its last batch, or the
+    /// disk has corrupted a batch that may have been acknowledged. A kill never leaves such a tail.
+    pub fn has_doubtful_tail(&self) -> bool {
+        self.shared().has_doubtful_tail
+    }
+
+    /// Returns how many [doubtful tails](Wal::has_doubtful_tail) the log has had since it was created.
+    pub fn doubtful_tails(&self) -> u64 {
+        self.shared().doubtful_tails
+    }
+
+    pub fn last_batch(&self) -> LastBatch {
+        self.shared().last_batch.clone()
     }
 
     /// Returns the sorted keys of all logs that have a vote, a purge point or entries.

@@ -29,7 +29,8 @@ pub(super) struct Recovered {
     /// The new segment, which is empty.
     pub(super) active: Arc<Segment>,
     pub(super) next_batch: u64,
-    pub(super) has_discarded_batch: bool,
+    pub(super) has_doubtful_tail: bool,
+    pub(super) doubtful_tails: u64,
 }
 
 /// An existing segment file.
@@ -142,9 +143,13 @@ pub(super) fn recover(fs: Arc<dyn Fs>, options: &Options, metrics: Metrics) -> R
         cell.lock().check().map_err(|problem| damaged(dir, 0, format!("log {}: {problem}", cell.key)))?;
     }
 
-    let has_discarded_batch = tail.as_ref().is_some_and(|(found, content, end)| {
-        FrameHeader::is_recognisable(found.header.salt, end.next_batch, &content[end.offset as usize..])
+    let has_doubtful_tail = tail.as_ref().is_some_and(|(found, content, end)| {
+        let mark = found.header.salt.end_mark(end.offset);
+        !end.closed && !content[end.offset as usize..].starts_with(&mark)
     });
+    // The new segment's header records the doubt in the same step that discards the tail.
+    let earlier_tails = tail.as_ref().map_or(0, |(found, ..)| found.header.doubtful_tails);
+    let doubtful_tails = earlier_tails.saturating_add(u64::from(has_doubtful_tail));
 
     // The log is valid. No file has been changed before this point.
     if let Some((found, content, end)) = &tail {
@@ -157,7 +162,7 @@ pub(super) fn recover(fs: Arc<dyn Fs>, options: &Options, metrics: Metrics) -> R
     }
     let mut segments = Segments::new(fs, dir.clone(), options.segment_bytes, metrics, used, spares);
     let oldest = replay.usage.oldest().unwrap_or(last_number + 1);
-    let active = segments.start_segment(0, next_batch, previous_end, oldest)?;
+    let active = segments.start_segment(0, next_batch, previous_end, oldest, doubtful_tails)?;
     segments.release_before(oldest)?;
     // Cut off the unused data after the last batch. This is safe, because the new segment's header durably records
     // where the old one ends.
@@ -170,7 +175,7 @@ pub(super) fn recover(fs: Arc<dyn Fs>, options: &Options, metrics: Metrics) -> R
         next_batch,
         "write-ahead log recovered"
     );
-    Ok(Recovered { segments, usage, cache, cells, active, next_batch, has_discarded_batch })
+    Ok(Recovered { segments, usage, cache, cells, active, next_batch, has_doubtful_tail, doubtful_tails })
 }
 
 fn damaged(path: &Path, offset: u64, found: impl Into<String>) -> OpenError {

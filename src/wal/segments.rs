@@ -185,6 +185,7 @@ impl Segments {
         first_batch: u64,
         previous_end: u64,
         oldest: u64,
+        doubtful_tails: u64,
     ) -> Result<Arc<Segment>, Failed> {
         let number = self.used.keys().next_back().map_or(1, |last| last + 1);
         let needed = (SEGMENT_HEADER_BYTES as u64 + room).next_multiple_of(SEGMENT_HEADER_BYTES as u64);
@@ -204,11 +205,14 @@ impl Segments {
             .random()
             .map_err(|error| io_failure("generate a salt for a segment in", &self.dir, error))?;
         let salt = Salt { segment: number, random };
-        let header = SegmentHeader { salt, bytes: spare.bytes, first_batch, previous_end, oldest };
+        let header =
+            SegmentHeader { salt, bytes: spare.bytes, first_batch, previous_end, oldest, doubtful_tails };
+        let mut start = header.encode();
+        start.extend_from_slice(&salt.end_mark(SEGMENT_HEADER_BYTES as u64));
         let path = self.path(number);
         let progress = &self.progress;
         progress
-            .disk_call(|| spare.file.write_at(&header.encode(), 0))
+            .disk_call(|| spare.file.write_at(&start, 0))
             .map_err(|error| io_failure("write the header of", &spare.path, error))?;
         progress.disk_call(|| spare.file.sync()).map_err(|error| io_failure("fsync", &spare.path, error))?;
         let renamed = progress.disk_call(|| self.fs.rename(&spare.path, &path));

@@ -26,8 +26,24 @@ pub(super) struct Shared {
     cached_bytes: Arc<AtomicUsize>,
     disk_bytes: Arc<AtomicU64>,
     is_disk_low: AtomicBool,
-    pub(super) has_discarded_batch: bool,
+    pub(super) has_doubtful_tail: bool,
+    pub(super) doubtful_tails: u64,
+    pub(super) last_batch: LastBatch,
     pub(super) metrics: Metrics,
+}
+
+/// The number of a log's last durable batch. Unlike a [`Wal`](super::Wal), it does not keep the log open.
+#[derive(Debug, Clone, Default)]
+pub struct LastBatch(Arc<AtomicU64>);
+
+impl LastBatch {
+    pub fn get(&self) -> u64 {
+        self.0.load(Ordering::Acquire)
+    }
+
+    pub(super) fn set(&self, batch: u64) {
+        self.0.store(batch, Ordering::Release);
+    }
 }
 
 /// The writer's progress. It shows whether the writer is running, waiting for the disk, or stuck.
@@ -93,7 +109,9 @@ impl Shared {
             cached_bytes: recovered.cache.bytes(),
             disk_bytes: recovered.segments.disk_bytes(),
             is_disk_low: AtomicBool::new(false),
-            has_discarded_batch: recovered.has_discarded_batch,
+            has_doubtful_tail: recovered.has_doubtful_tail,
+            doubtful_tails: recovered.doubtful_tails,
+            last_batch: LastBatch(Arc::new(AtomicU64::new(recovered.next_batch.saturating_sub(1)))),
             metrics,
         }
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::cache::Cache;
-use super::format::{self, ENTRY_OVERHEAD_BYTES, FRAME_ALIGN, FRAME_HEADER_BYTES, FrameWriter};
+use super::format::{self, END_MARK_BYTES, ENTRY_OVERHEAD_BYTES, FRAME_HEADER_BYTES, FrameWriter};
 use super::group_log::{Location, State, read_entries};
 use super::queue::{Change, Item, Phase, Source, Work};
 use super::recovery::Recovered;
@@ -59,9 +59,9 @@ pub(super) struct Writer {
 }
 
 /// Returns how many bytes of records fit into a batch if `room` bytes are left in the segment. Reserves space for an
-/// empty batch after it.
+/// empty batch and the end mark after it.
 fn body_capacity(room: u64) -> usize {
-    (room as usize).saturating_sub(2 * FRAME_HEADER_BYTES + FRAME_ALIGN)
+    (room as usize).saturating_sub(2 * FRAME_HEADER_BYTES + END_MARK_BYTES)
 }
 
 /// The offsets of an item's entries. The list is empty if the item contains no entries.
@@ -160,6 +160,7 @@ impl Writer {
     /// Acknowledges a durable batch, and then does the work that is due between batches. Returns `false` if
     /// the log has failed.
     fn finish_batch(&mut self, (items, offsets): (Vec<Item>, Vec<Offsets>)) -> bool {
+        self.shared.last_batch.set(self.next_batch - 1);
         self.acknowledge(items, offsets);
         self.tidy_or_fail()
     }
@@ -194,10 +195,11 @@ impl Writer {
         }
         let segment = self.active.salt.segment;
         let mut buffer = std::mem::take(&mut self.buffer);
-        if buffer.capacity() < format::frame_bytes(bytes) {
+        let capacity = format::frame_bytes(bytes) + END_MARK_BYTES;
+        if buffer.capacity() < capacity {
             // Allocate the whole buffer up front. Growing it gradually would keep the old and new allocations in memory
             // together, and could leave it twice as large as necessary.
-            buffer = Vec::with_capacity(format::frame_bytes(bytes));
+            buffer = Vec::with_capacity(capacity);
         }
         let mut frame = FrameWriter::new(self.active.salt, self.at, &mut buffer);
         for item in items {
@@ -205,10 +207,18 @@ impl Writer {
         }
         let oldest = self.usage.oldest().unwrap_or(segment).min(segment);
         let records = frame.finish(self.next_batch, oldest, closed);
+        let frame_bytes = buffer.len() as u64;
+        buffer.extend_from_slice(&self.active.salt.end_mark(self.at + frame_bytes));
         assert!(self.at + buffer.len() as u64 <= self.active.bytes, "a batch must fit into its segment");
         let path = || self.segments.path(segment);
         let progress = self.shared.progress();
-        let written = progress.disk_call(|| self.active.file.write_at(&buffer, self.at));
+        // Overwrite the old end mark last. A kill can tear a write, but then leaves the mark, which proves that this batch
+        // was never acknowledged.
+        let (start, rest) = buffer.split_at(END_MARK_BYTES);
+        let written = progress.disk_call(|| {
+            self.active.file.write_at(rest, self.at + END_MARK_BYTES as u64)?;
+            self.active.file.write_at(start, self.at)
+        });
         written.map_err(|error| io_failure("write", &path(), error))?;
         let began = Instant::now();
         let synced = progress.disk_call(|| self.active.file.sync());
@@ -218,9 +228,9 @@ impl Writer {
         let metrics = &self.shared.metrics;
         metrics.fsync_seconds.observe(took.as_secs_f64());
         metrics.batch_records.observe(f64::from(records));
-        metrics.batch_bytes.observe(buffer.len() as f64);
-        metrics.written_bytes.inc_by(buffer.len() as u64);
-        self.at += buffer.len() as u64;
+        metrics.batch_bytes.observe(frame_bytes as f64);
+        metrics.written_bytes.inc_by(frame_bytes);
+        self.at += frame_bytes;
         self.next_batch += 1;
         if buffer.capacity() <= BUFFER_BYTES_KEPT {
             self.buffer = buffer;
@@ -231,8 +241,13 @@ impl Writer {
     fn rotate(&mut self, bytes: usize) -> Result<(), Failed> {
         let room = (format::frame_bytes(bytes) + format::frame_bytes(0)) as u64;
         let oldest = self.segments.oldest().unwrap_or(self.active.salt.segment);
-        self.active =
-            self.segments.start_segment(room + FRAME_ALIGN as u64, self.next_batch, self.at, oldest)?;
+        self.active = self.segments.start_segment(
+            room + END_MARK_BYTES as u64,
+            self.next_batch,
+            self.at,
+            oldest,
+            self.shared.doubtful_tails,
+        )?;
         self.at = format::SEGMENT_HEADER_BYTES as u64;
         self.segments_changed = true;
         Ok(())

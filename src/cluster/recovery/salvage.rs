@@ -275,7 +275,7 @@ impl Replay {
             raft::become_only_voter(key, store, log, machine, &self.metrics, survivor.term + 1, Vec::new());
         // The hint is for a node that does not start.
         applied.await.map_err(|error| error.problem.replace(&format!(": {START_OVER}"), ""))?;
-        if self.wal.has_discarded_batch() {
+        if self.wal.has_doubtful_tail() {
             Err("its last batch is torn or corrupted".into())
         } else if has_lost_entries {
             Err("its end is lost".into())

@@ -4,7 +4,9 @@ use std::path::Path;
 
 use super::simulated_disk::Fault;
 use super::*;
-use crate::wal::format::{FRAME_HEADER_BYTES, FrameHeader, SEGMENT_HEADER_BYTES, SegmentHeader};
+use crate::wal::format::{
+    END_MARK_BYTES, FRAME_HEADER_BYTES, FrameHeader, SEGMENT_HEADER_BYTES, SegmentHeader,
+};
 
 /// Returns the offset of each batch in a segment, its size without padding, and its size with padding.
 fn frames(sim: &Sim, path: &Path) -> Vec<(usize, usize, usize)> {
@@ -73,6 +75,42 @@ fn a_torn_tail_of_any_length_is_cut() {
         }
     }
     drop(wal);
+}
+
+#[test]
+fn any_damage_to_the_last_batch_is_doubtful() {
+    let sim = Sim::new();
+    let _wal = three_batches(&sim);
+    let path = last_segment(&sim);
+    let (start, used, _) = *frames(&sim, &path).last().unwrap();
+    assert_eq!(open(&sim.kill()).doubtful_tails(), 0);
+    for at in (0..FRAME_HEADER_BYTES).chain([FRAME_HEADER_BYTES, used - 1]) {
+        let flipped = sim.kill();
+        flipped.edit(&path, |bytes| bytes[start + at] ^= 1);
+        assert!(open(&flipped).has_doubtful_tail(), "byte {at}");
+    }
+    let zeroed = sim.kill();
+    zeroed.edit(&path, |bytes| bytes[SEGMENT_HEADER_BYTES..].fill(0));
+    assert!(open(&zeroed).has_doubtful_tail());
+    let reopened = open(&zeroed.power_loss(|| false));
+    assert!(!reopened.has_doubtful_tail());
+    assert_eq!(reopened.doubtful_tails(), 1, "the count outlasts the tail");
+}
+
+#[test]
+fn a_process_that_ends_while_it_writes_records_leaves_no_doubt() {
+    let sim = Sim::new();
+    let wal = three_batches(&sim);
+    let path = last_segment(&sim);
+    let (start, _, bytes) = *frames(&sim, &path).last().unwrap();
+    sim.fail(Fault::Write, 0);
+    let log = wal.log(key(1));
+    sync(|done| log.append(vec![entry(1, 5, &"fifth".repeat(1000))], done)).unwrap_err();
+    let torn = sim.kill();
+    assert!(torn.read(&path)[start + bytes + END_MARK_BYTES..].iter().any(|byte| *byte != 0));
+    let wal = open(&torn);
+    assert_eq!(wal.log(key(1)).last(), Some(id(1, 4)));
+    assert_eq!(wal.doubtful_tails(), 0);
 }
 
 /// The closing batch proves that the previous batch was durable, but it may not be durable itself.
