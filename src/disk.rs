@@ -13,6 +13,11 @@ pub trait Files: fmt::Debug + Send + Sync + 'static {
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
     /// See [`write_atomic`].
     fn write_atomic(&self, path: &Path, content: &[u8]) -> io::Result<()>;
+    /// Overwrites the start of a file without an fsync. After a power loss, each sector has its old or its new content.
+    fn overwrite(&self, path: &Path, content: &[u8]) -> io::Result<()> {
+        self.write_atomic(path, content)
+    }
+
     /// Opens a file for in-place writes, and creates it if necessary. The default implementation, for simulated disks,
     /// discards everything that is written.
     fn open_in_place(&self, _path: &Path) -> io::Result<InPlace> {
@@ -53,6 +58,10 @@ impl Files for Disk {
 
     fn write_atomic(&self, path: &Path, content: &[u8]) -> io::Result<()> {
         write_atomic(path, content)
+    }
+
+    fn overwrite(&self, path: &Path, content: &[u8]) -> io::Result<()> {
+        self.open_in_place(path)?.write_at(content, 0)
     }
 
     fn open_in_place(&self, path: &Path) -> io::Result<InPlace> {

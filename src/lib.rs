@@ -26,6 +26,7 @@ pub mod tls;
 pub mod wal;
 
 // Replication and the connections between nodes.
+pub mod lineage;
 pub mod raft;
 pub mod transport;
 

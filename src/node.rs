@@ -19,7 +19,7 @@ use crate::cluster::gauges::{Gauges, Sources};
 use crate::cluster::healing::{self, Healer};
 use crate::cluster::membership::bootstrap::intent::{BOOTSTRAP, FENCE, JOINING};
 use crate::cluster::membership::bootstrap::{join, standalone};
-use crate::cluster::membership::{Membership, addresses, random_id, standing};
+use crate::cluster::membership::{Membership, addresses, outdated, random_id, standing};
 use crate::cluster::moves::throttle::Throttle;
 use crate::cluster::moves::{Hooks, Reconciler, open};
 use crate::cluster::options::Options;
@@ -32,10 +32,13 @@ use crate::compaction::{self, Compaction};
 use crate::error::{Error, Reason, Result};
 use crate::hint::START_OVER;
 use crate::integrity::{Integrity, consistency_check, rebuild_engine, replace_replica, scrub};
+use crate::lineage::Lineage;
 use crate::proto::v1::{Bootstrap, Fence, JoinIntent};
 use crate::replicas::disk_space::Disk;
 use crate::replicas::identity::Identity;
-use crate::replicas::{ClusterView, Foundation, Local, Replicas, checkpoints, reconnection, refused};
+use crate::replicas::{
+    ClusterView, Foundation, Local, Replicas, checkpoints, reconnection, refused, witness,
+};
 use crate::request::Deadline;
 use crate::router::grpc_peers::GrpcPeers;
 use crate::router::{Router, cluster_version, feed};
@@ -44,7 +47,7 @@ use crate::supervisor::Supervisor;
 use crate::tls::{self, Tls};
 use crate::transport::{self, Transport};
 use crate::types::{GroupId, LogKey};
-use crate::{meta, raft, wal};
+use crate::{disk, meta, raft, wal};
 
 /// Returns whether the node with this data directory is a member of a cluster, or has agreed to become one. Also
 /// returns true if one of its files can't be read.
@@ -90,6 +93,7 @@ struct RecoveredState {
     data_dir: Arc<DataDir>,
     wal: wal::Wal,
     store: Arc<raft::Store>,
+    lineage: Arc<Lineage>,
     identity: Option<Identity>,
     bootstrap: Option<Bootstrap>,
     join_intent: Option<JoinIntent>,
@@ -106,19 +110,21 @@ impl Node {
         let opened = tokio::task::spawn_blocking(move || recover(&opening, wal_metrics))
             .await
             .map_err(|error| Error::new(Reason::Internal, error.to_string()))??;
-        let RecoveredState { data_dir, wal, store, identity, bootstrap, join_intent } = opened;
+        let RecoveredState { data_dir, wal, store, lineage, identity, bootstrap, join_intent } = opened;
         raft::complete_deletions(&store, &wal).await.map_err(refused)?;
         let check_metrics = consistency_check::Metrics::register(metrics).map_err(register)?;
         let scrub_metrics = scrub::Metrics::register(metrics).map_err(register)?;
         let transport_metrics = transport::Metrics::register(metrics).map_err(register)?;
         let tls_to_peers = options.security.tls_to_peers();
-        let transport = Transport::new(options.memory.transport, transport_metrics, tls_to_peers);
+        let transport =
+            Transport::new(options.memory.transport, transport_metrics, tls_to_peers, lineage.clone());
         let (audit_events, events) = tokio::sync::mpsc::channel(audit::EVENTS_MAX);
         let is_current =
             |fence: &Fence| identity.as_ref().is_some_and(|it| it.cluster_id == fence.cluster_id);
         let fence = FENCE.read(data_dir.path()).map_err(refused)?.filter(is_current).unwrap_or_default();
         let disk = Disk::new(data_dir.clone(), options.disk_reserve_bytes);
-        let foundation = Foundation { wal, store, metrics: raft_metrics, carrier: transport.clone() };
+        let foundation =
+            Foundation { wal, store, lineage, metrics: raft_metrics, carrier: transport.clone() };
         let local = Local::new(options.name.clone(), options.memory, disk, foundation);
         local.view.exclusion.send_replace(standing::fence_problem(&fence));
         let (grpc_peers, tokens) = (GrpcPeers::new(&local, transport.clone()), watch::Sender::default());
@@ -223,6 +229,8 @@ impl Node {
         tasks.spawn(addresses::run(Arc::downgrade(&node.membership)));
         tasks.spawn(standalone::run(Arc::downgrade(&node.membership)));
         tasks.spawn(standing::run(Arc::downgrade(&node.membership)));
+        tasks.spawn(outdated::run(Arc::downgrade(&node.membership)));
+        tasks.spawn(witness::run(Arc::downgrade(&node.replicas)));
         tasks.spawn(reconnection::run(Arc::downgrade(&node.replicas), node.transport.reached()));
         tasks.spawn(consistency_check::run(Arc::downgrade(&node.integrity)));
         tasks.spawn(scrub::run(Arc::downgrade(&node.integrity), scrub_metrics));
@@ -306,6 +314,7 @@ impl Node {
             replicas.store.checkpoint().map_err(refused)?;
             replicas.store.engine().close().map_err(refused)?;
             replicas.wal.close().map_err(refused)?;
+            replicas.lineage.save_all().map_err(refused)?;
             if whole {
                 data_dir.mark_clean_stop().map_err(refused)?;
             }
@@ -434,13 +443,24 @@ fn recover(options: &Options, wal_metrics: wal::Metrics) -> Result<RecoveredStat
             options.data_dir.display()
         )));
     }
+    let lineage = Lineage::open(Arc::new(disk::Disk), data_dir.path(), &options.advertise_addr, &wal)
+        .map_err(refused)?;
+
     let started = Instant::now();
     let clean = data_dir.take_clean_stop().map_err(refused)?;
     let engine = rebuild_engine::open_engine(&data_dir, engine, options, clean)?;
     let store = raft::Store::open(engine, data_dir.path(), clean).map_err(refused)?;
     store.limit_requests(options.memory.outcome_bytes);
     tracing::info!(engine = %options.engine, clean, seconds = started.elapsed().as_secs_f64(), "engine opened");
-    Ok(RecoveredState { data_dir, wal, store: Arc::new(store), identity, bootstrap, join_intent })
+    Ok(RecoveredState {
+        data_dir,
+        wal,
+        store: Arc::new(store.with_doubts(lineage.doubts().clone())),
+        lineage,
+        identity,
+        bootstrap,
+        join_intent,
+    })
 }
 
 impl Node {

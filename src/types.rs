@@ -52,7 +52,7 @@ impl ReplicaId {
 ///
 /// The group alone is not enough: a node can store a replica of a group, delete it, and get another one later. The
 /// second replica must not use the log of the first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, BorshSerialize, BorshDeserialize)]
 pub struct LogKey {
     pub group: GroupId,
     pub replica: ReplicaId,

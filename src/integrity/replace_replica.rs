@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use super::Integrity;
 use crate::types::{LogKey, PartitionId};
-use crate::{dev_build, meta, raft};
+use crate::{dev_build, kv, meta, raft};
 
 /// How often to look for corrupted replicas on this node.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -37,6 +37,14 @@ async fn replace(integrity: Weak<Integrity>) {
         }
         for (partition, replica) in integrity.replicas.all() {
             let key = replica.group.key();
+            // A majority with an outdated node can use a log id twice, and then only the hashes show the contradiction.
+            let is_outvoted = replica.group.damage().is_some_and(|why| why.contains(kv::OUTVOTED));
+            if is_outvoted && integrity.replicas.lineage.has_witnessed_loss() {
+                integrity.replicas.store.doubts().mark_contradicted(key);
+            }
+            if replica.group.is_contradicted() {
+                continue;
+            }
             let is_due =
                 tried.get(&key).is_none_or(|last| last.elapsed() >= dev_build::pause(RETRY_INTERVAL));
             let is_corrupted = replica.group.damage().is_some();

@@ -56,6 +56,9 @@ pub(super) const IMPORT: &[u8] = b"i";
 pub(super) const TIME: &[u8] = b"c";
 pub(super) const EXPIRIES: u8 = b'e';
 
+/// The stored reason of a quarantine contains this if the replica is intact, but differs from the others.
+pub const OUTVOTED: &str = "the majority of the replicas has";
+
 /// Maximum number of tombstones to delete in one batch. This limit prevents a very large batch after a checkpoint.
 const TOMBSTONES_PER_BATCH: usize = 1024;
 
@@ -386,10 +389,8 @@ impl Machine {
                 // A replay skips the comparison, because it was made when the verdict was first applied.
                 let own = self.marks.at(mark).filter(|_| index > self.replay_until);
                 if let Some(own) = own.filter(|own| *own != hash) {
-                    let problem = format!(
-                        "their hash at log index {mark} is {own:032x}; the majority of the replicas has \
-                         {hash:032x}"
-                    );
+                    let problem =
+                        format!("their hash at log index {mark} is {own:032x}; {OUTVOTED} {hash:032x}");
                     return Err(ApplyError::Malformed(Malformed::new("records", problem)));
                 }
                 false

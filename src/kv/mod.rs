@@ -29,7 +29,7 @@ pub use assignment::Assignment;
 pub use codec::{decode_command, decode_response, encode_command};
 pub use expiry::{Expired, expire};
 pub use import::{Import, Imported};
-pub use machine::Machine;
+pub use machine::{Machine, OUTVOTED};
 pub use published::Totals;
 pub use read::{
     ReadError, get_current, get_in, hash_at, is_cached, is_splitting, page, scan, state, stored_in, time_in,

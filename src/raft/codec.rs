@@ -172,12 +172,15 @@ pub(crate) fn take_log_id(input: &mut Reader) -> Result<Option<LogId>, Malformed
 }
 
 fn put_membership(out: &mut BytesMut, membership: &Membership) {
-    let configs = membership.get_joint_config();
-    put_count(out, configs.len());
-    for config in configs {
-        put_replicas(out, config.iter().copied());
-    }
+    put_voters(out, membership.get_joint_config());
     put_replicas(out, membership.nodes().map(|(id, ())| *id));
+}
+
+pub(crate) fn put_voters(out: &mut BytesMut, sets: &[BTreeSet<u64>]) {
+    put_count(out, sets.len());
+    for set in sets {
+        put_replicas(out, set.iter().copied());
+    }
 }
 
 fn put_replicas(out: &mut BytesMut, ids: impl Iterator<Item = u64>) {
@@ -193,14 +196,17 @@ fn put_count(out: &mut BytesMut, count: usize) {
 }
 
 fn take_membership(input: &mut Reader) -> Result<Membership, Malformed> {
-    let configs =
-        (0..input.u32()?).map(|_| take_replicas(input)).collect::<Result<Vec<BTreeSet<u64>>, Malformed>>()?;
+    let configs = take_voters(input)?;
     let nodes = take_replicas(input)?;
     Membership::new(
         configs,
         nodes.into_iter().map(|id| (id, ())).collect::<std::collections::BTreeMap<_, _>>(),
     )
     .map_err(|error| input.error(error.to_string()))
+}
+
+pub(crate) fn take_voters(input: &mut Reader) -> Result<Vec<BTreeSet<u64>>, Malformed> {
+    (0..input.u32()?).map(|_| take_replicas(input)).collect()
 }
 
 fn take_replicas(input: &mut Reader) -> Result<BTreeSet<u64>, Malformed> {

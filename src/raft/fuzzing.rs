@@ -8,10 +8,10 @@ use super::codec::{
 };
 use super::types::raft_log_id;
 use crate::raft::network::message::{
-    Request, decode_append_answer, decode_confirm_answer, decode_snapshot_answer, decode_transfer_answer,
-    decode_vote_answer, encode_append, encode_append_answer, encode_confirm, encode_confirm_answer,
-    encode_snapshot, encode_snapshot_answer, encode_transfer, encode_transfer_answer, encode_vote_answer,
-    encode_vote_request,
+    Request, decode_append_answer, decode_confirm_answer, decode_report, decode_snapshot_answer,
+    decode_transfer_answer, decode_vote_answer, encode_append, encode_append_answer, encode_confirm,
+    encode_confirm_answer, encode_report, encode_report_request, encode_snapshot, encode_snapshot_answer,
+    encode_transfer, encode_transfer_answer, encode_vote_answer, encode_vote_request,
 };
 use crate::types::{LogId, ReplicaId};
 use crate::wal;
@@ -25,6 +25,7 @@ fn encode(request: &Request) -> Bytes {
         Request::PreVote(vote) => encode_vote_request(vote, true),
         Request::TransferLeader(transfer) => encode_transfer(transfer),
         Request::Snapshot(part) => encode_snapshot(part),
+        Request::Report => encode_report_request(),
         Request::Confirm(vote) => encode_confirm(vote),
     }
 }
@@ -56,7 +57,11 @@ pub fn answer(input: &[u8]) -> bool {
     ];
     let read = written.iter().flatten().count();
     assert!(written.iter().flatten().all(|written| *written == bytes));
-    read > 0
+    let report = decode_report(bytes);
+    if let Ok(report) = &report {
+        assert_eq!(decode_report(encode_report(report)).ok().as_ref(), Some(report));
+    }
+    read > 0 || report.is_ok()
 }
 
 /// Decodes the input as a stored entry, as a vote and as a membership. Returns whether at least one decoder accepts the
@@ -127,6 +132,7 @@ pub fn message_seeds() -> Vec<Vec<u8>> {
         records.concat(),
         [vec![1, 7], vec![0; 16]].concat(),
         [vec![1, 8], vote(5, 1)].concat(),
+        vec![1, 9],
     ]
 }
 
@@ -141,6 +147,7 @@ pub fn answer_seeds() -> Vec<Vec<u8>> {
         vec![1, 8, 0],
         vec![1, 8, 1],
         vec![1, 8, 2],
+        [vec![1, 9], vec![0; 8], log_id(4, 8), vec![0; 4], vec![1, 0, 0]].concat(),
     ]
 }
 

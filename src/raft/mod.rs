@@ -15,6 +15,7 @@
 
 mod clock;
 mod codec;
+mod doubt;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
 mod gate;
@@ -34,6 +35,7 @@ mod tests;
 mod types;
 
 pub use clock::Clock;
+pub use doubt::{Doubts, StoredDoubts};
 pub use gate::{Demand, Gate, Needs, Queued, Turn};
 pub use group::creation::create_log;
 pub use group::destroy::complete_deletions;
@@ -43,6 +45,7 @@ pub use group::status::{Changes, Role, Status};
 pub use group::{Group, OpenError, ProposeError, ReadError};
 pub use metrics::Metrics;
 pub use network::carrier::{Carrier, CarrierError, Class, Inbox, NoPeers, Route};
+pub use network::message::encode_report_request;
 pub use network::snapshot_send::Transfer;
 pub use program::{Draft, Program};
 pub use recovery::{Survivor, become_only_voter, forget, load, survivors};

@@ -56,6 +56,14 @@ pub fn retain(group: &Group, tail_bytes: u64, lag_bytes: u64, snapshot_bytes: u6
     group.set_retention(Retention { tail_bytes, lag_bytes, snapshot_bytes });
 }
 
+/// Returns whether the log has all entries that the engine has applied. Otherwise, a node refuses to start.
+pub fn has_applied_entries(store: &Store, wal: &wal::Wal) -> bool {
+    store.unopened().into_iter().all(|key| {
+        let replica = store.replica(key).unwrap();
+        replica.claimed.max(replica.applied).is_none_or(|id| wal.log(key).id_at(id.index) == Some(id))
+    })
+}
+
 /// Returns a batch that is never written to the engine.
 pub fn batch(space: &Space) -> ApplyBatch<'_> {
     ApplyBatch::new(space)

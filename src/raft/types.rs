@@ -21,6 +21,7 @@ openraft::declare_raft_types!(
 
 pub(crate) type RaftLogId = openraft::alias::LogIdOf<TypeConfig>;
 pub(crate) type Vote = openraft::alias::VoteOf<TypeConfig>;
+pub(crate) type VoteRequest = openraft::raft::VoteRequest<TypeConfig>;
 pub(crate) type Entry = openraft::alias::EntryOf<TypeConfig>;
 pub(crate) type Payload = openraft::EntryPayload<Command, Membership>;
 pub(crate) type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;

@@ -25,6 +25,7 @@ mod saved_feed;
 mod scan;
 pub mod scrub_requests;
 mod txn;
+pub mod witness;
 pub mod work;
 
 use std::collections::BTreeMap;
@@ -38,6 +39,7 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::error::{Error, Reason, Result};
 use crate::hint::START_OVER;
+use crate::lineage::Lineage;
 use crate::raft::{self, Carrier, Class, Inbox, Role, Route};
 use crate::request::{Consistency, Deadline};
 use crate::supervisor::Supervisor;
@@ -125,6 +127,7 @@ impl Confirmed {
 pub struct Foundation {
     pub wal: wal::Wal,
     pub store: Arc<raft::Store>,
+    pub lineage: Arc<Lineage>,
     pub metrics: raft::Metrics,
     pub carrier: Arc<dyn Carrier>,
 }
@@ -156,6 +159,7 @@ pub struct Replicas {
     pub(crate) feed_memory: Arc<kv::feed::FeedMemory>,
     pub(crate) wal: wal::Wal,
     pub(crate) store: Arc<raft::Store>,
+    pub(crate) lineage: Arc<Lineage>,
     raft_metrics: raft::Metrics,
     carrier: Arc<dyn Carrier>,
     pub(crate) disk: Disk,
@@ -177,7 +181,7 @@ impl Replicas {
         disk: Disk,
         foundation: Foundation,
     ) -> Arc<Replicas> {
-        let Foundation { wal, store, metrics, carrier } = foundation;
+        let Foundation { wal, store, lineage, metrics, carrier } = foundation;
         Arc::new(Replicas {
             view,
             supervisor,
@@ -188,6 +192,7 @@ impl Replicas {
             memory,
             wal,
             store,
+            lineage,
             raft_metrics: metrics,
             carrier,
             disk,
@@ -236,6 +241,12 @@ impl Replicas {
     pub(crate) fn all(&self) -> Vec<(PartitionId, Replica)> {
         let replicas = self.open.read();
         replicas.iter().map(|(id, replica)| (*id, replica.clone())).collect()
+    }
+
+    /// Returns the open replicas of all groups, including that of group 0.
+    pub(crate) fn groups(&self) -> Vec<raft::Group> {
+        let meta = self.view.local_member().map(|member| member.meta.clone());
+        meta.into_iter().chain(self.all().into_iter().map(|(_, replica)| replica.group.clone())).collect()
     }
 
     pub(crate) fn replica(&self, partition: PartitionId) -> Option<Replica> {
@@ -303,6 +314,12 @@ impl Replicas {
             let why = group.stopped().await;
             let Some(node) = node.upgrade() else { return };
             match group.damage() {
+                Some(_) if group.is_contradicted() => {
+                    tracing::error!(
+                        why,
+                        "replica stopped and kept: the cluster may have lost acknowledged writes"
+                    );
+                }
                 Some(_) if group.key().group != GroupId::META => {
                     // Shut the replica down: it may still be running, and if it is the leader, it must not keep the
                     // leadership, because it can't serve requests.

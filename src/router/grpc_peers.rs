@@ -368,6 +368,13 @@ impl GrpcPeers {
         S: Fn(GatedChannel, tonic::Request<M>) -> F,
         F: Future<Output = std::result::Result<tonic::Response<R>, tonic::Status>>,
     {
+        if !self.transport.may_forward() {
+            let why = format!(
+                "no other member has accepted the data directory of node \"{}\" yet",
+                self.view.name()
+            );
+            return Err(Error::new(Reason::Unavailable, why));
+        }
         let channel = self.transport.channel(node).ok_or_else(|| {
             Error::new(
                 Reason::Unavailable,

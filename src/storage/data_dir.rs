@@ -15,7 +15,7 @@ use crate::hint::START_OVER;
 use crate::{crash_point, disk};
 
 /// The version of the directory layout that this program writes, and the newest one that it can read.
-pub const FORMAT_VERSION: u32 = 15;
+pub const FORMAT_VERSION: u32 = 16;
 
 /// Name of the file that identifies the directory and its format.
 const VERSION: &str = "VERSION";
@@ -41,7 +41,8 @@ const SUBDIRECTORIES: [&str; 4] = [ENGINE, ENGINE_NEW, ENGINE_OLD, WAL];
 const ASIDE_PREFIX: &str = "removed-";
 /// Files that are useless without the subdirectories and are deleted along with them. Most of these files belong to
 /// higher layers.
-const OTHER_FILES: [&str; 7] = [CLEAN, "IDENTITY", "BOOTSTRAP", "FENCE", "FEED", "committed", "checkpoint"];
+const OTHER_FILES: [&str; 9] =
+    [CLEAN, "IDENTITY", "BOOTSTRAP", "FENCE", "FEED", "LINEAGE", "committed", "checkpoint", "witnessed"];
 
 /// A data directory that is locked by this process until the value is dropped.
 #[derive(Debug)]

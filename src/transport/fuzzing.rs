@@ -51,15 +51,15 @@ pub fn leader(input: &[u8]) -> bool {
 pub fn frame_seeds() -> Vec<Vec<u8>> {
     let theirs = Local { cluster_id: "c1".to_string(), number: NodeId(2) };
     let opening = |class: Class| v1::Frame {
-        handshake: Some(offer(&theirs, NodeId(1), class)),
+        handshake: Some(offer(&theirs, NodeId(1), class, bytes::Bytes::new())),
         messages: vec![],
-        users_revision: 0,
+        ..v1::Frame::default()
     };
     let message =
         v1::Message { request: 1, group: 2, from: 3, to: 4, body: "body".into(), refusal: "no".into() };
     let mut seeds: Vec<Vec<u8>> = CLASSES.map(|class| opening(class).encode_to_vec()).to_vec();
     seeds.push(
-        v1::Frame { handshake: None, messages: vec![message.clone(), message], users_revision: 0 }
+        v1::Frame { handshake: None, messages: vec![message.clone(), message], ..v1::Frame::default() }
             .encode_to_vec(),
     );
     seeds

@@ -6,6 +6,8 @@
 
 use std::fmt;
 
+use bytes::Bytes;
+
 use crate::limits::ID_BYTES_MAX;
 use crate::proto::v1::{self, MessageClass};
 use crate::raft::Class;
@@ -48,10 +50,11 @@ impl fmt::Display for Refusal {
 }
 
 /// All possible values of [`Refusal::reason`].
-pub(super) const REASONS: [&str; 6] = ["no_cluster", "malformed", "cluster", "node", "protocol", "class"];
+pub(super) const REASONS: [&str; 7] =
+    ["no_cluster", "malformed", "cluster", "node", "protocol", "class", "outdated"];
 
 /// Returns the handshake that this node sends to `to`.
-pub(super) fn offer(local: &Local, to: NodeId, class: Class) -> v1::Handshake {
+pub(super) fn offer(local: &Local, to: NodeId, class: Class, greeting: Bytes) -> v1::Handshake {
     v1::Handshake {
         cluster_id: local.cluster_id.clone(),
         from_node: local.number.0,
@@ -59,6 +62,7 @@ pub(super) fn offer(local: &Local, to: NodeId, class: Class) -> v1::Handshake {
         class: class_to_wire(class).into(),
         protocol_min: PROTOCOL_MIN,
         protocol_max: PROTOCOL_MAX,
+        greeting,
     }
 }
 
@@ -169,7 +173,7 @@ mod tests {
     #[test]
     fn a_handshake_is_accepted_by_the_expected_node() {
         for class in CLASSES {
-            let offer = offer(&local(1), NodeId(2), class);
+            let offer = offer(&local(1), NodeId(2), class, Bytes::new());
             let accepted = check(&local(2), &offer).unwrap();
             assert_eq!(accepted, Accepted { from: NodeId(1), class, protocol: PROTOCOL_MAX });
         }
@@ -196,28 +200,28 @@ mod tests {
             ("class", |h| h.class = 77, &["n1", "n2", "77"]),
         ];
         for (reason, change, words) in cases {
-            let mut offer = offer(&local(1), NodeId(2), Class::Append);
+            let mut offer = offer(&local(1), NodeId(2), Class::Append, Bytes::new());
             change(&mut offer);
             let refusal = check(&local(2), &offer).unwrap_err();
             assert_eq!(refusal.reason, reason, "{refusal}");
             assert!(REASONS.contains(&refusal.reason));
             assert!(words.iter().all(|word| refusal.why.contains(word)), "{refusal}");
         }
-        let mut none = offer(&local(1), NodeId(2), Class::Append);
+        let mut none = offer(&local(1), NodeId(2), Class::Append, Bytes::new());
         none.class = MessageClass::Unspecified.into();
         assert_eq!(check(&local(2), &none).unwrap_err().reason, "class");
     }
 
     #[test]
     fn nodes_use_the_newest_common_version() {
-        let mut offer = offer(&local(1), NodeId(2), Class::Append);
+        let mut offer = offer(&local(1), NodeId(2), Class::Append, Bytes::new());
         offer.protocol_max = PROTOCOL_MAX + 5;
         assert_eq!(check(&local(2), &offer).unwrap().protocol, PROTOCOL_MAX);
     }
 
     #[test]
     fn a_response_from_another_node_or_class_is_rejected() {
-        let answer = offer(&local(2), NodeId(1), Class::Append);
+        let answer = offer(&local(2), NodeId(1), Class::Append, Bytes::new());
         assert!(check_answer(&local(1), NodeId(2), Class::Append, &answer).is_ok());
         assert_eq!(check_answer(&local(1), NodeId(3), Class::Append, &answer).unwrap_err().reason, "node");
         assert_eq!(check_answer(&local(1), NodeId(2), Class::Control, &answer).unwrap_err().reason, "class");

@@ -11,7 +11,8 @@
 //! - Every queue is bounded, and rejects messages when it is full.
 //! - When a connection breaks, stalls or is rejected, all callers that wait for a response on it immediately receive an
 //!   error.
-//! - The first frame in each direction identifies the nodes, and a mismatch closes the connection.
+//! - The first frame in each direction identifies the nodes, and a mismatch closes the connection. So does an
+//!   outdated data directory: see [`Lineage`].
 //!
 //! The transport does not interpret messages, does not know their deadlines, and never sends a message twice.
 //!
@@ -55,6 +56,7 @@ use tonic::transport::Channel;
 
 use crate::error::Result;
 use crate::limits::{FORWARDED_CALLS_MAX, PEER_FRAME_BYTES_MAX};
+use crate::lineage::Lineage;
 use crate::proto::v1::pipeline_request::Call;
 use crate::proto::v1::transport_server::TransportServer;
 use crate::raft::{Carrier, CarrierError, Class, Inbox, Route};
@@ -95,6 +97,7 @@ pub struct Transport {
     outgoing_rate: RateLimit,
     incoming_rate: Arc<RateLimit>,
     users_revision: Arc<UsersRevision>,
+    lineage: Arc<Lineage>,
 }
 
 /// For each peer, the number of connections that have been established to it for log entries ([`Class::Append`]).
@@ -116,7 +119,12 @@ struct Peer {
 impl Transport {
     /// Creates the transport for a node that has no cluster and no peers yet. Without `tls`, the node connects to
     /// others in plaintext.
-    pub fn new(options: Options, metrics: Metrics, tls: Option<Arc<Tls>>) -> Arc<Transport> {
+    pub fn new(
+        options: Options,
+        metrics: Metrics,
+        tls: Option<Arc<Tls>>,
+        lineage: Arc<Lineage>,
+    ) -> Arc<Transport> {
         Arc::new(Transport {
             options,
             dialer: Arc::new(Dialer::new(options, tls)),
@@ -129,6 +137,7 @@ impl Transport {
             outgoing_rate: RateLimit::default(),
             incoming_rate: Arc::default(),
             users_revision: Arc::default(),
+            lineage,
         })
     }
 
@@ -150,6 +159,7 @@ impl Transport {
     /// Sets the identity of this node. Before the first call, nothing is sent and every handshake is rejected. When the
     /// identity changes, all connections are replaced.
     pub fn set_local(&self, cluster_id: &str, number: NodeId) {
+        self.lineage.set_cluster(cluster_id);
         let new = Arc::new(Local { cluster_id: cluster_id.to_string(), number });
         let changed = self.local.send_if_modified(|local| {
             let changed = local.as_ref() != Some(&new);
@@ -162,6 +172,17 @@ impl Transport {
                 self.drop_peer(number, own, "the peer is this node itself");
             }
         }
+    }
+
+    /// Closes all connections for Raft messages, so that each needs a new handshake.
+    pub fn disconnect(&self, why: &str) {
+        self.local.send_modify(|_| ());
+        self.incoming.clear(why);
+    }
+
+    /// Returns whether this node may forward calls to its peers: see [`Lineage::may_forward`].
+    pub fn may_forward(&self) -> bool {
+        self.lineage.may_forward()
     }
 
     fn local(&self) -> Option<Arc<Local>> {
@@ -232,6 +253,7 @@ impl Transport {
             refusal: LastRefusal::default(),
             reached: self.reached.clone(),
             users_revision: self.users_revision.clone(),
+            lineage: self.lineage.clone(),
         });
         let links =
             CLASSES.map(|class| Link::new(number, class, self.options, self.metrics.outgoing(number, class)));
@@ -298,7 +320,7 @@ impl Transport {
         bytes: usize,
         timeout: Duration,
     ) -> Option<PendingCall> {
-        let local = self.local()?;
+        let local = self.local().filter(|_| self.may_forward())?;
         let peers = self.peers();
         let peer = peers.get(&node)?;
         let channel = peer.channel()?;

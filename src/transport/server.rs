@@ -26,6 +26,7 @@ use super::rate_limit::RateLimit;
 use super::{Transport, UsersRevision};
 use crate::error::excerpt;
 use crate::limits::{PEER_FRAME_BYTES, PEER_FRAME_MESSAGES_MAX, PEER_MESSAGE_BYTES_MAX};
+use crate::lineage::{Lineage, PeerRun};
 use crate::proto::v1;
 use crate::raft::{Class, Inbox, Route};
 use crate::types::{GroupId, NodeId, ReplicaId};
@@ -64,7 +65,7 @@ impl v1::transport_server::Transport for Server {
         else {
             return refuse("malformed", Status::deadline_exceeded("the handshake did not arrive in time"));
         };
-        let Some(v1::Frame { handshake: Some(theirs), messages, users_revision }) = first? else {
+        let Some(v1::Frame { handshake: Some(theirs), messages, users_revision, .. }) = first? else {
             return refuse("malformed", Status::invalid_argument("the first frame contains no handshake"));
         };
         if !messages.is_empty() {
@@ -81,8 +82,8 @@ impl v1::transport_server::Transport for Server {
             }
         };
         let Accepted { from, class, protocol } = accepted;
-        transport.users_revision.report(users_revision);
-        tracing::debug!(peer = %from, class = handshake::name(class), protocol, "accepted a connection");
+        let peer = transport.lineage.accept(from, &theirs.greeting).ok();
+        let greeting = durable_greeting(&transport.lineage, from).await?;
         let incoming = Arc::new(IncomingStream {
             from,
             class,
@@ -91,15 +92,24 @@ impl v1::transport_server::Transport for Server {
             metrics: transport.metrics.incoming(from, class),
             snapshot_rate: transport.incoming_rate.clone(),
             users_revision: transport.users_revision.clone(),
+            lineage: transport.lineage.clone(),
+            peer,
             state: Mutex::new(State::Open(Box::new(Open {
-                opening: Some(handshake::offer(&local, from, class)),
-                requests: Some(requests),
+                opening: Some(handshake::offer(&local, from, class, greeting)),
+                requests: peer.map(|_| requests),
                 pending: FuturesUnordered::new(),
                 pending_bytes: 0,
                 inbox: self.inbox.clone(),
                 waker: None,
             }))),
         });
+        if peer.is_none() {
+            // The stream ends after the greeting, from which the peer learns whether it is outdated.
+            transport.metrics.refused("outdated");
+            return Ok(Response::new(Answers { incoming, transport: transport.clone() }));
+        }
+        transport.users_revision.report(users_revision);
+        tracing::debug!(peer = %from, class = handshake::name(class), protocol, "accepted a connection");
         transport.incoming.replace(&incoming);
         // Check again, because the transport may have been stopped, or the identity of this node may have changed,
         // before the stream was added to the incoming streams.
@@ -110,6 +120,17 @@ impl v1::transport_server::Transport for Server {
         transport.peer_connected(from);
         Ok(Response::new(Answers { incoming, transport: transport.clone() }))
     }
+}
+
+/// The peer forgets the state that it has witnessed once a greeting covers it, so the doubt has to be durable by then.
+async fn durable_greeting(lineage: &Arc<Lineage>, to: NodeId) -> Result<Bytes, Status> {
+    let greeting = lineage.greeting(Some(to));
+    if !lineage.is_saved() {
+        let lineage = lineage.clone();
+        let saved = tokio::task::spawn_blocking(move || lineage.save()).await.map_err(|_| stopping())?;
+        saved.map_err(|error| Status::unavailable(error.to_string()))?;
+    }
+    Ok(greeting)
 }
 
 fn stopping() -> Status {
@@ -166,6 +187,9 @@ pub(super) struct IncomingStream {
     metrics: Incoming,
     snapshot_rate: Arc<RateLimit>,
     users_revision: Arc<UsersRevision>,
+    lineage: Arc<Lineage>,
+    /// `None` if the peer was refused.
+    peer: Option<PeerRun>,
     state: Mutex<State>,
 }
 
@@ -233,7 +257,12 @@ impl IncomingStream {
     }
 
     fn frame(&self, handshake: Option<v1::Handshake>, messages: Vec<v1::Message>) -> v1::Frame {
-        v1::Frame { handshake, messages, users_revision: self.users_revision.own() }
+        v1::Frame {
+            handshake,
+            messages,
+            users_revision: self.users_revision.own(),
+            last_batch: self.lineage.last_batch(),
+        }
     }
 
     /// Reads requests as long as there is capacity, and collects the responses that are ready.
@@ -310,6 +339,9 @@ impl IncomingStream {
             }
         }
         self.users_revision.report(frame.users_revision);
+        if let Some(peer) = self.peer {
+            self.lineage.witness(peer, frame.last_batch);
+        }
         self.metrics.frames.inc();
         self.metrics.messages.inc_by(count as u64);
         let mut bytes = 0;

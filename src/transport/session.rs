@@ -17,6 +17,7 @@ use super::link::{Link, Requests};
 use super::options::Options;
 use super::{ConnectionCounts, UsersRevision};
 use crate::limits::PEER_FRAME_BYTES_MAX;
+use crate::lineage::{Lineage, PeerRun};
 use crate::proto::v1;
 use crate::proto::v1::transport_client::TransportClient;
 use crate::raft::Class;
@@ -32,6 +33,7 @@ pub(super) struct Target {
     pub refusal: LastRefusal,
     pub reached: watch::Sender<ConnectionCounts>,
     pub users_revision: Arc<UsersRevision>,
+    pub lineage: Arc<Lineage>,
 }
 
 /// Keeps `link` connected until the transport is dropped. To stop earlier, abort the task.
@@ -67,7 +69,7 @@ pub(super) async fn run(link: Arc<Link>, target: Arc<Target>) {
                 }
                 let began = Instant::now();
                 let why = tokio::select! {
-                    why = opened.run(&link, &target.users_revision) => why,
+                    why = opened.run(&link, &target) => why,
                     changed = local.changed() => match changed {
                         Ok(()) => "this node's identity has changed".to_string(),
                         Err(_) => return,
@@ -110,7 +112,7 @@ impl Target {
     fn refused(&self, link: &Link, why: String) {
         if self.refusal.is_new(&why) {
             tracing::warn!(peer = %link.peer, address = %self.address, why,
-                "handshake rejected: wrong address, or the nodes are incompatible");
+                "handshake rejected: wrong address, outdated data, or incompatible versions");
         }
     }
 
@@ -160,6 +162,7 @@ impl fmt::Display for Failure {
 /// A connection whose handshake has succeeded.
 struct Session {
     number: u64,
+    peer: PeerRun,
     answers: Streaming<v1::Frame>,
     /// Closes the connection when the session is dropped.
     _close_guard: CloseGuard,
@@ -178,10 +181,14 @@ impl Session {
             .map_err(|_| late("no connection", connect_timeout))?
             .map_err(|error| Failure::Failed(causes(&error)))?;
         let shake = async {
-            let offer = handshake::offer(me, link.peer, link.class);
+            let offer = handshake::offer(me, link.peer, link.class, target.lineage.greeting(Some(link.peer)));
+            let lineage = target.lineage.clone();
             let revision = target.users_revision.clone();
-            let requests = Requests::new(link.clone(), number, offer)
-                .map(move |frame| v1::Frame { users_revision: revision.own(), ..frame });
+            let requests = Requests::new(link.clone(), number, offer).map(move |frame| v1::Frame {
+                users_revision: revision.own(),
+                last_batch: lineage.last_batch(),
+                ..frame
+            });
             let mut answers = TransportClient::new(channel)
                 .max_decoding_message_size(PEER_FRAME_BYTES_MAX)
                 .max_encoding_message_size(PEER_FRAME_BYTES_MAX)
@@ -196,24 +203,29 @@ impl Session {
                 })?;
             handshake::check_answer(me, link.peer, link.class, &theirs)
                 .map_err(|refusal| Failure::Refused(refusal.to_string()))?;
+            let peer = target
+                .lineage
+                .connected(link.peer, &theirs.greeting)
+                .map_err(|refused| Failure::Refused(refused.to_string()))?;
             target.users_revision.report(revision);
-            Ok(answers)
+            Ok((peer, answers))
         };
-        let answers = tokio::time::timeout(options.handshake_timeout, shake)
+        let (peer, answers) = tokio::time::timeout(options.handshake_timeout, shake)
             .await
             .map_err(|_| late("no response to the handshake", options.handshake_timeout))??;
-        Ok(Session { number, answers, _close_guard: close_guard })
+        Ok(Session { number, peer, answers, _close_guard: close_guard })
     }
 
     /// Passes responses to their callers until the connection breaks. Returns the reason why it broke.
-    async fn run(mut self, link: &Link, users_revision: &UsersRevision) -> String {
+    async fn run(mut self, link: &Link, target: &Target) -> String {
         let mut tick = tokio::time::interval(link.stall_check());
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 frame = self.answers.message() => match frame {
                     Ok(Some(frame)) if frame.handshake.is_none() => {
-                        users_revision.report(frame.users_revision);
+                        target.users_revision.report(frame.users_revision);
+                        target.lineage.witness(self.peer, frame.last_batch);
                         link.complete(self.number, frame.messages);
                     }
                     Ok(Some(_)) => return "the peer sent a second handshake".to_string(),

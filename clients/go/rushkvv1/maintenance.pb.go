@@ -702,6 +702,87 @@ func (x *UnfenceResponse) GetChanged() bool {
 	return false
 }
 
+type AcceptLossRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AcceptLossRequest) Reset() {
+	*x = AcceptLossRequest{}
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AcceptLossRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AcceptLossRequest) ProtoMessage() {}
+
+func (x *AcceptLossRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AcceptLossRequest.ProtoReflect.Descriptor instead.
+func (*AcceptLossRequest) Descriptor() ([]byte, []int) {
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{10}
+}
+
+type AcceptLossResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The names of the nodes that were waiting, and now continue.
+	Nodes         []string `protobuf:"bytes,1,rep,name=nodes,proto3" json:"nodes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AcceptLossResponse) Reset() {
+	*x = AcceptLossResponse{}
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AcceptLossResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AcceptLossResponse) ProtoMessage() {}
+
+func (x *AcceptLossResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AcceptLossResponse.ProtoReflect.Descriptor instead.
+func (*AcceptLossResponse) Descriptor() ([]byte, []int) {
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *AcceptLossResponse) GetNodes() []string {
+	if x != nil {
+		return x.Nodes
+	}
+	return nil
+}
+
 type RejoinRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the node. The call fails if it reaches another one. If empty, any node accepts the call.
@@ -712,7 +793,7 @@ type RejoinRequest struct {
 
 func (x *RejoinRequest) Reset() {
 	*x = RejoinRequest{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[10]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -724,7 +805,7 @@ func (x *RejoinRequest) String() string {
 func (*RejoinRequest) ProtoMessage() {}
 
 func (x *RejoinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[10]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -737,7 +818,7 @@ func (x *RejoinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RejoinRequest.ProtoReflect.Descriptor instead.
 func (*RejoinRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{10}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *RejoinRequest) GetNode() string {
@@ -759,7 +840,7 @@ type RejoinResponse struct {
 
 func (x *RejoinResponse) Reset() {
 	*x = RejoinResponse{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[11]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -771,7 +852,7 @@ func (x *RejoinResponse) String() string {
 func (*RejoinResponse) ProtoMessage() {}
 
 func (x *RejoinResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[11]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -784,7 +865,7 @@ func (x *RejoinResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RejoinResponse.ProtoReflect.Descriptor instead.
 func (*RejoinResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{11}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *RejoinResponse) GetNode() string {
@@ -812,7 +893,7 @@ type PlanChangeRequest struct {
 
 func (x *PlanChangeRequest) Reset() {
 	*x = PlanChangeRequest{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[12]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -824,7 +905,7 @@ func (x *PlanChangeRequest) String() string {
 func (*PlanChangeRequest) ProtoMessage() {}
 
 func (x *PlanChangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[12]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -837,7 +918,7 @@ func (x *PlanChangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanChangeRequest.ProtoReflect.Descriptor instead.
 func (*PlanChangeRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{12}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *PlanChangeRequest) GetChange() string {
@@ -875,7 +956,7 @@ type Plan struct {
 
 func (x *Plan) Reset() {
 	*x = Plan{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[13]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -887,7 +968,7 @@ func (x *Plan) String() string {
 func (*Plan) ProtoMessage() {}
 
 func (x *Plan) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[13]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -900,7 +981,7 @@ func (x *Plan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Plan.ProtoReflect.Descriptor instead.
 func (*Plan) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{13}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Plan) GetId() string {
@@ -989,7 +1070,7 @@ type ApplyPlanRequest struct {
 
 func (x *ApplyPlanRequest) Reset() {
 	*x = ApplyPlanRequest{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[14]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1001,7 +1082,7 @@ func (x *ApplyPlanRequest) String() string {
 func (*ApplyPlanRequest) ProtoMessage() {}
 
 func (x *ApplyPlanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[14]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1014,7 +1095,7 @@ func (x *ApplyPlanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyPlanRequest.ProtoReflect.Descriptor instead.
 func (*ApplyPlanRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{14}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ApplyPlanRequest) GetId() string {
@@ -1036,7 +1117,7 @@ type ApplyPlanResponse struct {
 
 func (x *ApplyPlanResponse) Reset() {
 	*x = ApplyPlanResponse{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[15]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1048,7 +1129,7 @@ func (x *ApplyPlanResponse) String() string {
 func (*ApplyPlanResponse) ProtoMessage() {}
 
 func (x *ApplyPlanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[15]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1061,7 +1142,7 @@ func (x *ApplyPlanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyPlanResponse.ProtoReflect.Descriptor instead.
 func (*ApplyPlanResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{15}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ApplyPlanResponse) GetNode() string {
@@ -1101,7 +1182,7 @@ type Move struct {
 
 func (x *Move) Reset() {
 	*x = Move{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[16]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1113,7 +1194,7 @@ func (x *Move) String() string {
 func (*Move) ProtoMessage() {}
 
 func (x *Move) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[16]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1126,7 +1207,7 @@ func (x *Move) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Move.ProtoReflect.Descriptor instead.
 func (*Move) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{16}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Move) GetPartition() uint32 {
@@ -1200,7 +1281,7 @@ type ListMovesRequest struct {
 
 func (x *ListMovesRequest) Reset() {
 	*x = ListMovesRequest{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[17]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1212,7 +1293,7 @@ func (x *ListMovesRequest) String() string {
 func (*ListMovesRequest) ProtoMessage() {}
 
 func (x *ListMovesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[17]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1225,7 +1306,7 @@ func (x *ListMovesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListMovesRequest.ProtoReflect.Descriptor instead.
 func (*ListMovesRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{17}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{19}
 }
 
 type ListMovesResponse struct {
@@ -1240,7 +1321,7 @@ type ListMovesResponse struct {
 
 func (x *ListMovesResponse) Reset() {
 	*x = ListMovesResponse{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[18]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1252,7 +1333,7 @@ func (x *ListMovesResponse) String() string {
 func (*ListMovesResponse) ProtoMessage() {}
 
 func (x *ListMovesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[18]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1265,7 +1346,7 @@ func (x *ListMovesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListMovesResponse.ProtoReflect.Descriptor instead.
 func (*ListMovesResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{18}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ListMovesResponse) GetMoves() []*Move {
@@ -1302,7 +1383,7 @@ type ControlMovesRequest struct {
 
 func (x *ControlMovesRequest) Reset() {
 	*x = ControlMovesRequest{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[19]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1314,7 +1395,7 @@ func (x *ControlMovesRequest) String() string {
 func (*ControlMovesRequest) ProtoMessage() {}
 
 func (x *ControlMovesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[19]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1327,7 +1408,7 @@ func (x *ControlMovesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ControlMovesRequest.ProtoReflect.Descriptor instead.
 func (*ControlMovesRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{19}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ControlMovesRequest) GetControl() MoveControl {
@@ -1359,7 +1440,7 @@ type ControlMovesResponse struct {
 
 func (x *ControlMovesResponse) Reset() {
 	*x = ControlMovesResponse{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[20]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1371,7 +1452,7 @@ func (x *ControlMovesResponse) String() string {
 func (*ControlMovesResponse) ProtoMessage() {}
 
 func (x *ControlMovesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[20]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1384,7 +1465,7 @@ func (x *ControlMovesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ControlMovesResponse.ProtoReflect.Descriptor instead.
 func (*ControlMovesResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{20}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{22}
 }
 
 type ScrubRequest struct {
@@ -1395,7 +1476,7 @@ type ScrubRequest struct {
 
 func (x *ScrubRequest) Reset() {
 	*x = ScrubRequest{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[21]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1407,7 +1488,7 @@ func (x *ScrubRequest) String() string {
 func (*ScrubRequest) ProtoMessage() {}
 
 func (x *ScrubRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[21]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1420,7 +1501,7 @@ func (x *ScrubRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScrubRequest.ProtoReflect.Descriptor instead.
 func (*ScrubRequest) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{21}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{23}
 }
 
 type ScrubResponse struct {
@@ -1434,7 +1515,7 @@ type ScrubResponse struct {
 
 func (x *ScrubResponse) Reset() {
 	*x = ScrubResponse{}
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[22]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1446,7 +1527,7 @@ func (x *ScrubResponse) String() string {
 func (*ScrubResponse) ProtoMessage() {}
 
 func (x *ScrubResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_rushkv_v1_maintenance_proto_msgTypes[22]
+	mi := &file_rushkv_v1_maintenance_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1459,7 +1540,7 @@ func (x *ScrubResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScrubResponse.ProtoReflect.Descriptor instead.
 func (*ScrubResponse) Descriptor() ([]byte, []int) {
-	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{22}
+	return file_rushkv_v1_maintenance_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ScrubResponse) GetNodeCount() uint32 {
@@ -1510,7 +1591,10 @@ const file_rushkv_v1_maintenance_proto_rawDesc = "" +
 	"\x0eUnfenceRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\"+\n" +
 	"\x0fUnfenceResponse\x12\x18\n" +
-	"\achanged\x18\x01 \x01(\bR\achanged\"#\n" +
+	"\achanged\x18\x01 \x01(\bR\achanged\"\x13\n" +
+	"\x11AcceptLossRequest\"*\n" +
+	"\x12AcceptLossResponse\x12\x14\n" +
+	"\x05nodes\x18\x01 \x03(\tR\x05nodes\"#\n" +
 	"\rRejoinRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\"F\n" +
 	"\x0eRejoinResponse\x12\x12\n" +
@@ -1583,13 +1667,15 @@ const file_rushkv_v1_maintenance_proto_rawDesc = "" +
 	"\x12MOVE_CONTROL_PAUSE\x10\x01\x12\x17\n" +
 	"\x13MOVE_CONTROL_RESUME\x10\x02\x12\x17\n" +
 	"\x13MOVE_CONTROL_CANCEL\x10\x03\x12\x1d\n" +
-	"\x19MOVE_CONTROL_FINISH_SPLIT\x10\x042\xc3\x05\n" +
+	"\x19MOVE_CONTROL_FINISH_SPLIT\x10\x042\x8e\x06\n" +
 	"\vMaintenance\x12[\n" +
 	"\x10CheckConsistency\x12\".rushkv.v1.CheckConsistencyRequest\x1a#.rushkv.v1.CheckConsistencyResponse\x12:\n" +
 	"\x05Scrub\x12\x17.rushkv.v1.ScrubRequest\x1a\x18.rushkv.v1.ScrubResponse\x12@\n" +
 	"\aCompact\x12\x19.rushkv.v1.CompactRequest\x1a\x1a.rushkv.v1.CompactResponse\x12:\n" +
 	"\x05Drain\x12\x17.rushkv.v1.DrainRequest\x1a\x18.rushkv.v1.DrainResponse\x12@\n" +
-	"\aUnfence\x12\x19.rushkv.v1.UnfenceRequest\x1a\x1a.rushkv.v1.UnfenceResponse\x12=\n" +
+	"\aUnfence\x12\x19.rushkv.v1.UnfenceRequest\x1a\x1a.rushkv.v1.UnfenceResponse\x12I\n" +
+	"\n" +
+	"AcceptLoss\x12\x1c.rushkv.v1.AcceptLossRequest\x1a\x1d.rushkv.v1.AcceptLossResponse\x12=\n" +
 	"\x06Rejoin\x12\x18.rushkv.v1.RejoinRequest\x1a\x19.rushkv.v1.RejoinResponse\x12;\n" +
 	"\n" +
 	"PlanChange\x12\x1c.rushkv.v1.PlanChangeRequest\x1a\x0f.rushkv.v1.Plan\x12F\n" +
@@ -1611,7 +1697,7 @@ func file_rushkv_v1_maintenance_proto_rawDescGZIP() []byte {
 }
 
 var file_rushkv_v1_maintenance_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_rushkv_v1_maintenance_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
+var file_rushkv_v1_maintenance_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
 var file_rushkv_v1_maintenance_proto_goTypes = []any{
 	(Agreement)(0),                   // 0: rushkv.v1.Agreement
 	(MoveState)(0),                   // 1: rushkv.v1.MoveState
@@ -1626,50 +1712,54 @@ var file_rushkv_v1_maintenance_proto_goTypes = []any{
 	(*DrainResponse)(nil),            // 10: rushkv.v1.DrainResponse
 	(*UnfenceRequest)(nil),           // 11: rushkv.v1.UnfenceRequest
 	(*UnfenceResponse)(nil),          // 12: rushkv.v1.UnfenceResponse
-	(*RejoinRequest)(nil),            // 13: rushkv.v1.RejoinRequest
-	(*RejoinResponse)(nil),           // 14: rushkv.v1.RejoinResponse
-	(*PlanChangeRequest)(nil),        // 15: rushkv.v1.PlanChangeRequest
-	(*Plan)(nil),                     // 16: rushkv.v1.Plan
-	(*ApplyPlanRequest)(nil),         // 17: rushkv.v1.ApplyPlanRequest
-	(*ApplyPlanResponse)(nil),        // 18: rushkv.v1.ApplyPlanResponse
-	(*Move)(nil),                     // 19: rushkv.v1.Move
-	(*ListMovesRequest)(nil),         // 20: rushkv.v1.ListMovesRequest
-	(*ListMovesResponse)(nil),        // 21: rushkv.v1.ListMovesResponse
-	(*ControlMovesRequest)(nil),      // 22: rushkv.v1.ControlMovesRequest
-	(*ControlMovesResponse)(nil),     // 23: rushkv.v1.ControlMovesResponse
-	(*ScrubRequest)(nil),             // 24: rushkv.v1.ScrubRequest
-	(*ScrubResponse)(nil),            // 25: rushkv.v1.ScrubResponse
+	(*AcceptLossRequest)(nil),        // 13: rushkv.v1.AcceptLossRequest
+	(*AcceptLossResponse)(nil),       // 14: rushkv.v1.AcceptLossResponse
+	(*RejoinRequest)(nil),            // 15: rushkv.v1.RejoinRequest
+	(*RejoinResponse)(nil),           // 16: rushkv.v1.RejoinResponse
+	(*PlanChangeRequest)(nil),        // 17: rushkv.v1.PlanChangeRequest
+	(*Plan)(nil),                     // 18: rushkv.v1.Plan
+	(*ApplyPlanRequest)(nil),         // 19: rushkv.v1.ApplyPlanRequest
+	(*ApplyPlanResponse)(nil),        // 20: rushkv.v1.ApplyPlanResponse
+	(*Move)(nil),                     // 21: rushkv.v1.Move
+	(*ListMovesRequest)(nil),         // 22: rushkv.v1.ListMovesRequest
+	(*ListMovesResponse)(nil),        // 23: rushkv.v1.ListMovesResponse
+	(*ControlMovesRequest)(nil),      // 24: rushkv.v1.ControlMovesRequest
+	(*ControlMovesResponse)(nil),     // 25: rushkv.v1.ControlMovesResponse
+	(*ScrubRequest)(nil),             // 26: rushkv.v1.ScrubRequest
+	(*ScrubResponse)(nil),            // 27: rushkv.v1.ScrubResponse
 }
 var file_rushkv_v1_maintenance_proto_depIdxs = []int32{
 	5,  // 0: rushkv.v1.CheckConsistencyResponse.comparisons:type_name -> rushkv.v1.Comparison
 	0,  // 1: rushkv.v1.Comparison.agreement:type_name -> rushkv.v1.Agreement
 	6,  // 2: rushkv.v1.Comparison.replicas:type_name -> rushkv.v1.ReplicaHash
-	19, // 3: rushkv.v1.Plan.moves:type_name -> rushkv.v1.Move
+	21, // 3: rushkv.v1.Plan.moves:type_name -> rushkv.v1.Move
 	1,  // 4: rushkv.v1.Move.state:type_name -> rushkv.v1.MoveState
-	19, // 5: rushkv.v1.ListMovesResponse.moves:type_name -> rushkv.v1.Move
+	21, // 5: rushkv.v1.ListMovesResponse.moves:type_name -> rushkv.v1.Move
 	2,  // 6: rushkv.v1.ControlMovesRequest.control:type_name -> rushkv.v1.MoveControl
 	3,  // 7: rushkv.v1.Maintenance.CheckConsistency:input_type -> rushkv.v1.CheckConsistencyRequest
-	24, // 8: rushkv.v1.Maintenance.Scrub:input_type -> rushkv.v1.ScrubRequest
+	26, // 8: rushkv.v1.Maintenance.Scrub:input_type -> rushkv.v1.ScrubRequest
 	7,  // 9: rushkv.v1.Maintenance.Compact:input_type -> rushkv.v1.CompactRequest
 	9,  // 10: rushkv.v1.Maintenance.Drain:input_type -> rushkv.v1.DrainRequest
 	11, // 11: rushkv.v1.Maintenance.Unfence:input_type -> rushkv.v1.UnfenceRequest
-	13, // 12: rushkv.v1.Maintenance.Rejoin:input_type -> rushkv.v1.RejoinRequest
-	15, // 13: rushkv.v1.Maintenance.PlanChange:input_type -> rushkv.v1.PlanChangeRequest
-	17, // 14: rushkv.v1.Maintenance.ApplyPlan:input_type -> rushkv.v1.ApplyPlanRequest
-	20, // 15: rushkv.v1.Maintenance.ListMoves:input_type -> rushkv.v1.ListMovesRequest
-	22, // 16: rushkv.v1.Maintenance.ControlMoves:input_type -> rushkv.v1.ControlMovesRequest
-	4,  // 17: rushkv.v1.Maintenance.CheckConsistency:output_type -> rushkv.v1.CheckConsistencyResponse
-	25, // 18: rushkv.v1.Maintenance.Scrub:output_type -> rushkv.v1.ScrubResponse
-	8,  // 19: rushkv.v1.Maintenance.Compact:output_type -> rushkv.v1.CompactResponse
-	10, // 20: rushkv.v1.Maintenance.Drain:output_type -> rushkv.v1.DrainResponse
-	12, // 21: rushkv.v1.Maintenance.Unfence:output_type -> rushkv.v1.UnfenceResponse
-	14, // 22: rushkv.v1.Maintenance.Rejoin:output_type -> rushkv.v1.RejoinResponse
-	16, // 23: rushkv.v1.Maintenance.PlanChange:output_type -> rushkv.v1.Plan
-	18, // 24: rushkv.v1.Maintenance.ApplyPlan:output_type -> rushkv.v1.ApplyPlanResponse
-	21, // 25: rushkv.v1.Maintenance.ListMoves:output_type -> rushkv.v1.ListMovesResponse
-	23, // 26: rushkv.v1.Maintenance.ControlMoves:output_type -> rushkv.v1.ControlMovesResponse
-	17, // [17:27] is the sub-list for method output_type
-	7,  // [7:17] is the sub-list for method input_type
+	13, // 12: rushkv.v1.Maintenance.AcceptLoss:input_type -> rushkv.v1.AcceptLossRequest
+	15, // 13: rushkv.v1.Maintenance.Rejoin:input_type -> rushkv.v1.RejoinRequest
+	17, // 14: rushkv.v1.Maintenance.PlanChange:input_type -> rushkv.v1.PlanChangeRequest
+	19, // 15: rushkv.v1.Maintenance.ApplyPlan:input_type -> rushkv.v1.ApplyPlanRequest
+	22, // 16: rushkv.v1.Maintenance.ListMoves:input_type -> rushkv.v1.ListMovesRequest
+	24, // 17: rushkv.v1.Maintenance.ControlMoves:input_type -> rushkv.v1.ControlMovesRequest
+	4,  // 18: rushkv.v1.Maintenance.CheckConsistency:output_type -> rushkv.v1.CheckConsistencyResponse
+	27, // 19: rushkv.v1.Maintenance.Scrub:output_type -> rushkv.v1.ScrubResponse
+	8,  // 20: rushkv.v1.Maintenance.Compact:output_type -> rushkv.v1.CompactResponse
+	10, // 21: rushkv.v1.Maintenance.Drain:output_type -> rushkv.v1.DrainResponse
+	12, // 22: rushkv.v1.Maintenance.Unfence:output_type -> rushkv.v1.UnfenceResponse
+	14, // 23: rushkv.v1.Maintenance.AcceptLoss:output_type -> rushkv.v1.AcceptLossResponse
+	16, // 24: rushkv.v1.Maintenance.Rejoin:output_type -> rushkv.v1.RejoinResponse
+	18, // 25: rushkv.v1.Maintenance.PlanChange:output_type -> rushkv.v1.Plan
+	20, // 26: rushkv.v1.Maintenance.ApplyPlan:output_type -> rushkv.v1.ApplyPlanResponse
+	23, // 27: rushkv.v1.Maintenance.ListMoves:output_type -> rushkv.v1.ListMovesResponse
+	25, // 28: rushkv.v1.Maintenance.ControlMoves:output_type -> rushkv.v1.ControlMovesResponse
+	18, // [18:29] is the sub-list for method output_type
+	7,  // [7:18] is the sub-list for method input_type
 	7,  // [7:7] is the sub-list for extension type_name
 	7,  // [7:7] is the sub-list for extension extendee
 	0,  // [0:7] is the sub-list for field type_name
@@ -1680,14 +1770,14 @@ func file_rushkv_v1_maintenance_proto_init() {
 	if File_rushkv_v1_maintenance_proto != nil {
 		return
 	}
-	file_rushkv_v1_maintenance_proto_msgTypes[19].OneofWrappers = []any{}
+	file_rushkv_v1_maintenance_proto_msgTypes[21].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_rushkv_v1_maintenance_proto_rawDesc), len(file_rushkv_v1_maintenance_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   23,
+			NumMessages:   25,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

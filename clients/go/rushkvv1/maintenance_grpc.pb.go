@@ -26,6 +26,7 @@ const (
 	Maintenance_Compact_FullMethodName          = "/rushkv.v1.Maintenance/Compact"
 	Maintenance_Drain_FullMethodName            = "/rushkv.v1.Maintenance/Drain"
 	Maintenance_Unfence_FullMethodName          = "/rushkv.v1.Maintenance/Unfence"
+	Maintenance_AcceptLoss_FullMethodName       = "/rushkv.v1.Maintenance/AcceptLoss"
 	Maintenance_Rejoin_FullMethodName           = "/rushkv.v1.Maintenance/Rejoin"
 	Maintenance_PlanChange_FullMethodName       = "/rushkv.v1.Maintenance/PlanChange"
 	Maintenance_ApplyPlan_FullMethodName        = "/rushkv.v1.Maintenance/ApplyPlan"
@@ -51,6 +52,9 @@ type MaintenanceClient interface {
 	Drain(ctx context.Context, in *DrainRequest, opts ...grpc.CallOption) (*DrainResponse, error)
 	// Lets the called node serve clients again after it has reported NODE_FENCED. Repeating the call has no effect.
 	Unfence(ctx context.Context, in *UnfenceRequest, opts ...grpc.CallOption) (*UnfenceResponse, error)
+	// Lets the nodes that report VOTER_MISSING or NODE_OUTDATED continue, although acknowledged writes may be lost. Needs no
+	// majority, and affects the nodes that the called one reaches. Repeat the call until these problems have ended.
+	AcceptLoss(ctx context.Context, in *AcceptLossRequest, opts ...grpc.CallOption) (*AcceptLossResponse, error)
 	// Lets the called node join its cluster again after it has reported NODE_REMOVED. Responds once the decision is durable.
 	// The node then restarts, and sets its old data aside. Repeating the call has no effect.
 	Rejoin(ctx context.Context, in *RejoinRequest, opts ...grpc.CallOption) (*RejoinResponse, error)
@@ -117,6 +121,16 @@ func (c *maintenanceClient) Unfence(ctx context.Context, in *UnfenceRequest, opt
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(UnfenceResponse)
 	err := c.cc.Invoke(ctx, Maintenance_Unfence_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *maintenanceClient) AcceptLoss(ctx context.Context, in *AcceptLossRequest, opts ...grpc.CallOption) (*AcceptLossResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(AcceptLossResponse)
+	err := c.cc.Invoke(ctx, Maintenance_AcceptLoss_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -191,6 +205,9 @@ type MaintenanceServer interface {
 	Drain(context.Context, *DrainRequest) (*DrainResponse, error)
 	// Lets the called node serve clients again after it has reported NODE_FENCED. Repeating the call has no effect.
 	Unfence(context.Context, *UnfenceRequest) (*UnfenceResponse, error)
+	// Lets the nodes that report VOTER_MISSING or NODE_OUTDATED continue, although acknowledged writes may be lost. Needs no
+	// majority, and affects the nodes that the called one reaches. Repeat the call until these problems have ended.
+	AcceptLoss(context.Context, *AcceptLossRequest) (*AcceptLossResponse, error)
 	// Lets the called node join its cluster again after it has reported NODE_REMOVED. Responds once the decision is durable.
 	// The node then restarts, and sets its old data aside. Repeating the call has no effect.
 	Rejoin(context.Context, *RejoinRequest) (*RejoinResponse, error)
@@ -227,6 +244,9 @@ func (UnimplementedMaintenanceServer) Drain(context.Context, *DrainRequest) (*Dr
 }
 func (UnimplementedMaintenanceServer) Unfence(context.Context, *UnfenceRequest) (*UnfenceResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Unfence not implemented")
+}
+func (UnimplementedMaintenanceServer) AcceptLoss(context.Context, *AcceptLossRequest) (*AcceptLossResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method AcceptLoss not implemented")
 }
 func (UnimplementedMaintenanceServer) Rejoin(context.Context, *RejoinRequest) (*RejoinResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Rejoin not implemented")
@@ -354,6 +374,24 @@ func _Maintenance_Unfence_Handler(srv interface{}, ctx context.Context, dec func
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Maintenance_AcceptLoss_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(AcceptLossRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MaintenanceServer).AcceptLoss(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Maintenance_AcceptLoss_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MaintenanceServer).AcceptLoss(ctx, req.(*AcceptLossRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Maintenance_Rejoin_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(RejoinRequest)
 	if err := dec(in); err != nil {
@@ -470,6 +508,10 @@ var Maintenance_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Unfence",
 			Handler:    _Maintenance_Unfence_Handler,
+		},
+		{
+			MethodName: "AcceptLoss",
+			Handler:    _Maintenance_AcceptLoss_Handler,
 		},
 		{
 			MethodName: "Rejoin",

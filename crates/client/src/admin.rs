@@ -83,6 +83,14 @@ impl Client {
         Ok(answer.changed)
     }
 
+    /// Lets the nodes that report `VOTER_MISSING` or `NODE_OUTDATED` continue, although acknowledged writes may be lost.
+    /// Returns their names. Repeat the call until these problems have ended.
+    pub async fn accept_loss(&self) -> Result<Vec<String>> {
+        let send = |channel, request| async move { maintenance_client(channel).accept_loss(request).await };
+        let answer: v1::AcceptLossResponse = self.query(v1::AcceptLossRequest {}, send).await?;
+        Ok(answer.nodes)
+    }
+
     /// Makes a removed node set its data aside and join again. The client has to be connected to this node. If `node` is
     /// empty, the node that responds does so.
     ///

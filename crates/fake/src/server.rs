@@ -506,6 +506,13 @@ impl v1::maintenance_server::Maintenance for State {
         Err(Status::unimplemented("rejoin"))
     }
 
+    async fn accept_loss(
+        &self,
+        _: Request<v1::AcceptLossRequest>,
+    ) -> Result<Response<v1::AcceptLossResponse>, Status> {
+        Err(Status::unimplemented("accept_loss"))
+    }
+
     async fn unfence(&self, _: Request<v1::UnfenceRequest>) -> Result<Response<v1::UnfenceResponse>, Status> {
         Err(Status::unimplemented("unfence"))
     }

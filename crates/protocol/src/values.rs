@@ -105,11 +105,12 @@ pub fn prefix_end(prefix: &[u8]) -> Option<Bytes> {
     Some(end.into())
 }
 
-/// Returns the problem `NODE_REMOVED` or `NODE_FENCED` if the responding node serves no clients.
+/// Returns the problem because of which the responding node serves no clients, such as `NODE_REMOVED`.
 pub fn removed(info: &v1::InfoResponse) -> Option<&v1::Problem> {
     let name = &info.answered_by.as_ref()?.name;
     info.problems.iter().find(|problem| {
-        ["NODE_REMOVED", "NODE_FENCED"].contains(&&*problem.reason) && problem.nodes.contains(name)
+        ["NODE_REMOVED", "NODE_FENCED", "NODE_OUTDATED", "GROUP0_CONTRADICTED"].contains(&&*problem.reason)
+            && problem.nodes.contains(name)
     })
 }
 

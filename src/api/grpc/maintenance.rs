@@ -90,6 +90,22 @@ impl Maintenance for Service {
         respond(limit.write(self.node.membership.rejoin(&request.get_ref().node, &by)).await)
     }
 
+    async fn accept_loss(
+        &self,
+        request: Request<v1::AcceptLossRequest>,
+    ) -> RpcResult<v1::AcceptLossResponse> {
+        let limit = Clock::of(&request).unary();
+        let accepted = limit.write(self.node.membership.accept_loss(limit.node)).await;
+        if let Some(v1::AcceptLossResponse { nodes }) =
+            accepted.as_ref().ok().filter(|accepted| !accepted.nodes.is_empty())
+        {
+            self.node
+                .audit
+                .record(Origin::of(&request).actor(), format!("cluster accept-loss: {}", nodes.join(",")));
+        }
+        respond(accepted)
+    }
+
     async fn unfence(&self, request: Request<v1::UnfenceRequest>) -> RpcResult<v1::UnfenceResponse> {
         let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
         let changed = limit.write(self.node.membership.unfence(&request.get_ref().node, &by)).await;

@@ -246,6 +246,13 @@ impl Peer for Service {
         )
     }
 
+    async fn accept_loss_here(
+        &self,
+        request: Request<v1::AcceptLossHereRequest>,
+    ) -> RpcResult<v1::AcceptLossResponse> {
+        respond(self.node.membership.accept_loss_here(&request.get_ref().cluster_id).await)
+    }
+
     async fn scrub_here(&self, request: Request<v1::ScrubHereRequest>) -> RpcResult<v1::ScrubHereResponse> {
         let started = self.node.integrity.peer_scrub(&request.get_ref().cluster_id);
         respond(started.map(|()| v1::ScrubHereResponse {}))

@@ -23,6 +23,7 @@ use tokio::time::sleep;
 
 use super::Membership;
 use super::bootstrap::join::{Channels, HELLO_INTERVAL, call_peer};
+use crate::limits::MEMBERS_MAX;
 use crate::meta;
 use crate::proto::v1::{self, Member};
 use crate::types::NodeId;
@@ -111,6 +112,9 @@ impl Membership {
         else {
             return false;
         };
+        if self.is_copy(peer_state) {
+            return false;
+        }
         let state = me.state.borrow().clone();
         if !me.is_listed_in(&state) {
             // Only the others know this member's last announcement, which its next one has to exceed.
@@ -130,7 +134,9 @@ impl Membership {
                 continue; // group 0 would not record it
             }
             let mut announcements = self.announcements.lock();
-            if is_newer(&state, &announcements, one) {
+            // A doubtful replica accepts no entries until it has asked the voters, even those that only these entries name.
+            let is_needed = me.meta.is_doubtful() && is_newer_stranger(&state, &announcements, one);
+            if is_needed || is_newer(&state, &announcements, one) {
                 tracing::info!(
                     node = one.name,
                     address = one.address,
@@ -165,10 +171,11 @@ impl Membership {
     pub(crate) fn connect_members(&self, state: &meta::State) {
         let is_news = |number: &NodeId, one: &mut Member| match state.members.get(number) {
             Some(known) => known.update_number < one.update_number,
-            None => one.disk_id == self.data_dir.disk_id(),
+            None => one.disk_id == self.data_dir.disk_id() || !state.removed.contains_key(number),
         };
         self.announcements.lock().retain(is_news);
-        let members = self.members(state).into_iter().filter(|one| !one.address.is_empty());
+        let announced: Vec<Member> = self.announcements.lock().values().cloned().collect();
+        let members = announced.into_iter().chain(self.members(state)).filter(|one| !one.address.is_empty());
         self.transport.set_peers(members.map(|one| (NodeId(one.number), one.address)).collect());
     }
 
@@ -192,6 +199,17 @@ fn is_newer(state: &meta::State, announcements: &BTreeMap<NodeId, Member>, one: 
     // Compare the disk id, too, because another node could have the same number and name.
     let is_the_member = (&member.name, &member.disk_id) == (&one.name, &one.disk_id);
     is_the_member && !one.address.is_empty() && one.update_number > known
+}
+
+/// Like [`is_newer`], for a member that has joined after `state`.
+fn is_newer_stranger(state: &meta::State, announcements: &BTreeMap<NodeId, Member>, one: &Member) -> bool {
+    let number = NodeId(one.number);
+    let is_stranger = !state.members.contains_key(&number) && !state.removed.contains_key(&number);
+    is_stranger
+        && match announcements.get(&number) {
+            Some(known) => one.update_number > known.update_number,
+            None => announcements.len() < MEMBERS_MAX,
+        }
 }
 
 /// Returns the number for this node's announcement. It is higher than the numbers of all known announcements with

@@ -61,7 +61,9 @@ impl Membership {
                 };
                 self.set_local_member(identity, None, origin, &[]).await?;
                 // Check this before the node connects to other nodes as this member.
+                self.ask_witnesses().await;
                 self.reject_copies().await?;
+                self.publish_isolation();
             }
             (None, Some(bootstrap)) => self.prepare_bootstrap(bootstrap).await?,
             (None, None) if self.options.may_bootstrap && !has_peers => {
@@ -69,6 +71,9 @@ impl Membership {
                 self.set_local_member(identity, None, Group0Origin::Initialize, &[]).await?;
             }
             (None, None) => {}
+        }
+        if let Some(me) = self.view.local_member() {
+            me.meta.elect_if_alone().await;
         }
         Ok(())
     }
@@ -90,10 +95,13 @@ impl Membership {
         let key = LogKey { group: GroupId::META, replica };
         let (machine, state) = meta::Machine::new();
         let meta = self.replicas.open_group(key, machine).await?;
-        if let Some(why) = meta.damage() {
+        if let Some(why) = meta.damage().filter(|_| !meta.is_contradicted()) {
             return Err(refused(format!("group 0 can't be read: {why}: {START_OVER}")));
         }
-        if !meta.is_initialized().await.map_err(refused)? && origin == Group0Origin::Initialize {
+        if origin == Group0Origin::Initialize
+            && !meta.is_contradicted()
+            && !meta.is_initialized().await.map_err(refused)?
+        {
             if state.borrow().has_cluster() || self.replicas.wal.keys().iter().any(|other| *other != key) {
                 return Err(refused(format!(
                     "group 0's log is empty, but the directory has data of cluster {}: {START_OVER}",
@@ -102,7 +110,7 @@ impl Membership {
             }
             meta.initialize(&[replica]).await.map_err(refused)?;
         }
-        meta.elect_if_alone().await;
+
         let current = state.borrow().clone();
         if current.has_cluster() && current.cluster_id != identity.cluster_id {
             return Err(refused(format!(

@@ -4,6 +4,7 @@ use super::Membership;
 use crate::error::{Error, Reason, Result};
 use crate::proto::v1;
 use crate::replicas::{IN_OTHER_CLUSTER, NO_CLUSTER_YET};
+use crate::types::NodeId;
 
 impl Membership {
     pub async fn peer_hello(&self, request: v1::HelloRequest) -> v1::HelloResponse {
@@ -14,8 +15,14 @@ impl Membership {
             .view
             .local_member()
             .is_some_and(|me| me.identity.former_cluster_ids.contains(&from.cluster_id));
-        let removed = self.has_removed(&from.node.unwrap_or_default().disk_id);
-        v1::HelloResponse { peer_state: Some(self.peer_state()), removed, replaced }
+        let caller = from.node.unwrap_or_default();
+        let removed = self.has_removed(&caller.disk_id);
+        let greeting = self.replicas.lineage.greeting(Some(NodeId(caller.number)));
+        v1::HelloResponse {
+            peer_state: Some(v1::PeerState { greeting, ..self.peer_state() }),
+            removed,
+            replaced,
+        }
     }
 
     /// Checks that a request from another node is meant for this node. `number` is the member number in the request, if

@@ -18,6 +18,7 @@ use super::Membership;
 use super::bootstrap::intent::{FENCE, JOINING};
 use crate::error::{Error, Reason, Result, excerpt};
 use crate::proto::v1;
+use crate::raft::Role;
 use crate::replicas::local_member::LocalMember;
 use crate::replicas::problem::{Problem, kinds};
 use crate::replicas::refused;
@@ -67,13 +68,18 @@ impl Membership {
         Ok(())
     }
 
-    /// Sends `Hello` to the members that are not connected, or to all of them. One report that this node was removed is
+    /// Sends `Hello` to the members that are out of contact, or to all of them. One report that this node was removed is
     /// sufficient, because members apply only committed entries of group 0.
     pub(super) async fn ask_members(&self, me: &LocalMember, state: &meta::State, ask_all: bool) {
+        let group0 = me.meta.status();
+        // A doubtful member is connected, but refuses the leader until it knows the addresses of the voters.
+        let follows = |node| {
+            group0.answered.iter().any(|(replica, ago)| replica.node() == node && *ago < CHECK_INTERVAL)
+        };
+        let is_in_contact =
+            |node| self.transport.is_connected(node) && (group0.role != Role::Leader || follows(node));
         let mut members = self.members(state);
-        members.retain(|it| {
-            it.number != me.number().0 && (ask_all || !self.transport.is_connected(NodeId(it.number)))
-        });
+        members.retain(|it| it.number != me.number().0 && (ask_all || !is_in_contact(NodeId(it.number))));
         let mut asked: BTreeSet<String> = members.iter().map(|member| member.address.clone()).collect();
         // The members that a long-removed node knows may all have left since.
         if ask_all || (me.bootstrap.is_none() && !me.is_listed_in(state)) {
@@ -86,11 +92,12 @@ impl Membership {
             let v1::HelloResponse { peer_state, removed, replaced } =
                 self.hello_response(address).await.ok()?;
             let other = peer_state?;
+            self.learn_lineage(&other);
             self.learn_addresses(&other);
             if replaced && let Some(name) = member_at(members, address, &other) {
                 self.fence(&other.cluster_id, self.replaced_message(name, removed)).await;
             }
-            if removed && other.cluster_id == me.identity.cluster_id {
+            if removed && other.cluster_id == me.identity.cluster_id && !self.is_copy(&other) {
                 self.note_removal(&other);
             }
             Some(())

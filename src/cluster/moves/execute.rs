@@ -55,6 +55,10 @@ pub(crate) async fn run(reconciler: Weak<Reconciler>) {
         else {
             continue;
         };
+        // A node that is out of its cluster deletes nothing.
+        if reconciler.replicas.lineage.is_isolated() {
+            continue;
+        }
         let state = &cluster.state;
         let replicas = reconciler.replicas.all();
 
@@ -80,6 +84,7 @@ pub(crate) async fn run(reconciler: Weak<Reconciler>) {
         });
         join_all(taken).await;
         reconciler.close_excluded(&mut memory, &local_member, state).await;
+        reconciler.resolve_doubt(&local_member).await;
         if leads(&local_member.meta) {
             for number in state.removable() {
                 let removed = meta::Command::RemoveMember(number);
@@ -217,6 +222,31 @@ impl Reconciler {
         }
     }
 
+    /// Names the other replicas of their groups to doubtful ones. Ends the node's doubt once it has opened all replicas that
+    /// it may have forgotten, and none is doubtful.
+    async fn resolve_doubt(self: &Arc<Reconciler>, me: &LocalMember) {
+        let doubts = self.replicas.store.doubts();
+        if let Some(witness) = doubts.witness() {
+            doubts.set_holders(me.meta.key(), vec![meta::group0_replica(witness)]);
+        }
+        if !doubts.is_raised() || me.meta.is_doubtful() || !me.meta.has_caught_up() {
+            return;
+        }
+        if let Err(error) = super::open::catch_up(self).await {
+            return self.supervisor.fail(error.to_string());
+        }
+        let state = me.state.borrow().clone();
+        for (id, replica) in self.replicas.all() {
+            // The leader reports the holders only after a change, so the wanted replicas may vote already.
+            let reported = state.holders(id.group()).into_iter().flat_map(|holders| &holders.replicas);
+            doubts.set_holders(
+                replica.group.key(),
+                reported.chain(state.current_replicas(id)).copied().collect(),
+            );
+        }
+        doubts.end(&self.replicas.groups().iter().map(Group::key).collect::<Vec<_>>());
+    }
+
     /// Destroys replicas that their groups have excluded. Their ids are never reused.
     async fn close_excluded(
         self: &Arc<Reconciler>,
@@ -249,6 +279,7 @@ impl Reconciler {
             let _lock = self.state_lock.lock().await;
             let state = local_member.state.borrow().clone();
             let present: Vec<Present> = (self.replicas.all().iter())
+                .filter(|(_, replica)| !replica.group.is_contradicted())
                 .map(|(partition, replica)| Present {
                     confirmed: reports.get(&replica.group.key()).cloned(),
                     ..memory.present(*partition, &replica.group)

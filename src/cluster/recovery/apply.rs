@@ -14,7 +14,7 @@ use crate::cluster::membership::bootstrap::intent::{FENCE, JOINING};
 use crate::proto::v1::JoinIntent;
 use crate::replicas::identity::Identity;
 use crate::types::{GroupId, LogKey, NodeId, PartitionId, ReplicaId};
-use crate::{disk, kv, meta, raft};
+use crate::{disk, kv, lineage, meta, raft};
 
 /// This file exists while a recovery is in progress. A node does not start if its data directory contains it.
 const MARKER: &str = "RECOVERY";
@@ -161,6 +161,7 @@ pub async fn apply(plan: &Plan, dir: &Path, copy: &Path) -> Result<Applied, Stri
     let stopped = StoppedNode::open(dir).await?;
     become_only_voter(plan, marker.term, &stopped).await?;
     stopped.close()?;
+    lineage::forget(dir).map_err(|error| format!("{here}: {error}"))?;
     let partitions = chosen_here(plan, &identity).count();
     let cluster_id = plan.new_cluster_id.clone();
     let clusters = plan.reports.iter().filter_map(|report| report.cluster.as_ref());

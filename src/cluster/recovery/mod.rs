@@ -59,6 +59,9 @@ pub struct Replica {
     pub last_hash: Option<u64>,
     /// Why the replica can't be used, or `None` if it can.
     pub problem: Option<String>,
+    /// Whether the replica may lack writes that it has acknowledged, or is kept out of its group. It can be chosen, but counts
+    /// for no majority.
+    pub is_doubtful: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -103,6 +106,6 @@ pub struct Choice {
     pub number: u32,
     pub replica: u64,
     pub last_entry: u64,
-    /// Whether most of the group's voters are lost. If so, acknowledged entries after `last_entry` may be lost.
+    /// Whether most of the group's voters are lost or doubtful. If so, acknowledged entries after `last_entry` may be lost.
     pub may_lack_writes: bool,
 }

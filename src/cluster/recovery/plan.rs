@@ -127,7 +127,8 @@ fn usable(reports: &[Report], group: u32) -> impl Iterator<Item = (&Report, &Rep
 /// Returns whether enough replicas are left of each set of voters that `best` knows. `enough` gets the number of these
 /// replicas, and the size of the set.
 fn survivors_are(reports: &[Report], best: &Replica, enough: fn(usize, usize) -> bool) -> bool {
-    let is_left = |voter: &&u64| usable(reports, best.group).any(|(_, one)| one.replica == **voter);
+    let is_left =
+        |voter: &&u64| usable(reports, best.group).any(|(_, one)| one.replica == **voter && !one.is_doubtful);
     !best.voters.is_empty()
         && best.voters.iter().all(|voters| enough(voters.iter().filter(is_left).count(), voters.len()))
 }
@@ -152,6 +153,7 @@ mod tests {
             term: last.0,
             voters: vec![vec![1, 2, 3]],
             problem: None,
+            is_doubtful: false,
             last_hash: None,
         }
     }
@@ -207,6 +209,14 @@ mod tests {
             let plan = planned(vec![one]).unwrap();
             assert!(plan.chosen.values().all(|choice| choice.may_lack_writes == may_lack_writes));
         }
+    }
+
+    #[test]
+    fn a_doubtful_replica_counts_for_no_majority() {
+        let mut two = survivor(2, [(1, 12); 3]);
+        two.replicas.iter_mut().for_each(|replica| replica.is_doubtful = true);
+        let plan = planned(vec![survivor(1, [(1, 10); 3]), two]).unwrap();
+        assert!(plan.chosen.values().all(|choice| choice.may_lack_writes && choice.number == 2));
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::{Cluster, Replica, Report, VERSION};
+use crate::lineage::Lineage;
 use crate::replicas::identity::Identity;
 use crate::storage::{self, DataDir};
 use crate::types::{GroupId, LogKey};
@@ -57,6 +58,9 @@ impl StoppedNode {
     async fn report(&self) -> Result<Report, String> {
         let mut replicas = Vec::new();
         let mut cluster = None;
+        let lineage =
+            Lineage::open(Arc::new(crate::disk::Disk), self.data_dir.path(), "", &self.wal).map_err(text)?;
+        let doubts = lineage.doubts();
         for survivor in raft::survivors(&self.store, &self.wal).map_err(text)? {
             let (key, machine) = (survivor.key, kv::Machine::new(self.store.engine().recovers_prefix()));
             let totals = machine.totals();
@@ -80,6 +84,7 @@ impl StoppedNode {
                 last_hash: totals.assignment().filter(|it| it.is_open).map(|it| it.last),
                 voters: survivor.voters.iter().map(|set| set.iter().map(|id| id.0).collect()).collect(),
                 problem,
+                is_doubtful: lineage.is_isolated() || doubts.is_doubtful(key) || doubts.is_contradicted(key),
             });
         }
         Ok(Report {

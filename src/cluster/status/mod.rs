@@ -4,6 +4,7 @@
 pub mod absence;
 pub mod assessment;
 mod balance;
+mod doubts;
 pub mod problems;
 mod readiness;
 pub mod replicas;
@@ -177,10 +178,18 @@ impl ClusterStatus {
         let unknown = self.unknown_leaders(state, &partitions, &problems);
         problems.extend(unknown);
         let has_majority = assessment::has_leaders(&problems);
+        // An isolated node has not called the others, so it knows nothing about them.
+        unreachable.retain(|_| !self.replicas.lineage.is_isolated());
         for (number, error) in unreachable {
             let name = state.name_of(number).unwrap_or_default();
             let since = self.problem_tracker.since(Subject::Unreachable(number));
-            problems.push(unreachable_problem(&name, &error, has_majority).report(&[&name], since));
+            let mut problem = unreachable_problem(&name, &error, has_majority);
+            if !self.replicas.lineage.may_forward() {
+                problem = problem.with_fix(
+                    "start it; if it runs on a copy of its data, see docs/operations/outdated-node.md",
+                );
+            }
+            problems.push(problem.report(&[&name], since));
         }
         problems.extend(balance::outlier(&partitions));
         let zones = state.critical_zones().into_iter().filter(|_| !is_excluded);

@@ -49,8 +49,14 @@ fn leaving_members(state: &meta::State) -> impl Iterator<Item = (NodeId, &str)> 
     leaving.map(|(number, member)| (*number, member.name.as_str()))
 }
 
-/// Describes a replica that is quarantined or suspect.
+/// Describes a replica that is contradicted, quarantined or suspect.
 fn corruption(id: PartitionId, replica: &Replica) -> Option<Problem> {
+    if replica.group.is_contradicted() {
+        let message = format!(
+            "the replica of partition {id} is stopped and kept: its leader contradicts writes that it has applied"
+        );
+        return Some(Problem::new(kinds::REPLICA_CONTRADICTED, message).in_partitions([id]));
+    }
     let problem = if let Some(why) = replica.group.damage() {
         Problem::new(
             kinds::REPLICA_QUARANTINED,
@@ -198,6 +204,7 @@ impl ClusterStatus {
             problems.push(Problem::new(kinds::REPLICAS_MOVING, message).report(&[name], since));
         }
         problems.extend(self.absent_members(&cluster.state));
+        problems.extend(self.missing_voters());
         if cluster.state.is_paused() {
             let message = "all moves are paused, and failed nodes are not replaced";
             let since = self.problem_tracker.since(Subject::Paused);
@@ -349,6 +356,7 @@ impl ClusterStatus {
             .into_iter()
             .chain(self.view.foreign_peer.borrow().clone())
             .chain(of_cluster)
+            .chain(self.doubtful_replicas())
             .chain(reads)
             .chain(indexes)
             .chain(

@@ -35,6 +35,9 @@ pub async fn create_log(log: wal::Log, voters: &[ReplicaId]) -> Result<bool, Ope
 impl Group {
     /// Starts the first election of a new group: now if this replica is preferred, or else if no leader appears.
     pub async fn start_first_election(&self, is_preferred: bool) {
+        if !self.may_lead() {
+            return;
+        }
         let raft = self.raft.clone();
         if is_preferred {
             // An error means that the group has stopped, which `Group::stopped` reports.

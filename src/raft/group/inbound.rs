@@ -8,10 +8,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use super::read_index;
 use super::read_index::Verdict;
 use crate::raft::Group;
+use crate::raft::doubt::survey;
 use crate::raft::network::carrier::{Class, Route};
 use crate::raft::network::message::{
-    Request, encode_append_answer, encode_confirm_answer, encode_snapshot_answer, encode_transfer_answer,
-    encode_vote_answer,
+    Request, SnapshotRequest, encode_append_answer, encode_confirm_answer, encode_report,
+    encode_snapshot_answer, encode_transfer_answer, encode_vote_answer,
 };
 use crate::raft::network::snapshot_receive::Part;
 use crate::raft::types::log_id;
@@ -44,6 +45,27 @@ impl Group {
         })
     }
 
+    /// Returns whether this replica may have forgotten votes or entries.
+    pub fn is_doubtful(&self) -> bool {
+        self.store.doubts().is_doubtful(self.key)
+    }
+
+    /// Refuses a request that this replica might have refused before it became doubtful (invariant 38).
+    fn check_doubt(&self, request: &Request) -> Result<(), String> {
+        let doubts = self.store.doubts();
+        let leader = match request {
+            Request::Vote(vote) => return doubts.check(self.key, |floor| floor.allows_vote(vote)),
+            Request::PreVote(vote) => return doubts.check(self.key, |floor| floor.allows_pre_vote(vote)),
+            Request::Append(append) => &append.vote,
+            Request::TransferLeader(transfer) => transfer.from_leader(),
+            Request::Confirm(vote) | Request::Snapshot(SnapshotRequest::Begin { vote, .. }) => vote,
+            Request::Snapshot(_) | Request::Report => return Ok(()),
+        };
+        // Once this replica has the floor's term, the core rejects a deposed leader, which then steps down.
+        let own_term = || self.log_store.vote().map_or(0, |own| own.leader_id.term);
+        doubts.check(self.key, |floor| leader.leader_id.term.max(own_term()) >= floor.term)
+    }
+
     fn admit(
         &self,
         route: Route,
@@ -53,14 +75,37 @@ impl Group {
         if route.group != self.key.group || route.to != self.key.replica {
             return Err(format!("message for {route}, but this is {}", self.key));
         }
-        if let Some(why) = self.damage() {
-            return Err(format!("the replica is quarantined: {why}"));
-        }
+
         let bytes = message.len();
         let raft = self.raft.clone();
-        match Request::decode(route.from, message).map_err(|error| error.to_string())? {
+        let request = Request::decode(route.from, message).map_err(|error| error.to_string())?;
+        if let Some(why) = self.damage() {
+            return match request {
+                Request::Report if self.is_contradicted() => {
+                    Ok(Box::pin(std::future::ready(Ok(encode_report(&self.report_stopped())))))
+                }
+                _ => Err(format!("the replica is quarantined: {why}")),
+            };
+        }
+        self.check_history(&request)?;
+        // A replica without a log learns from a candidate whom to ask for reports.
+        let is_first_contact =
+            matches!(request, Request::PreVote(_) | Request::Vote(_)) && self.log.last().is_none();
+        if is_first_contact || matches!(request, Request::Append(_)) {
+            self.last_contact.note(route.from);
+        }
+        self.check_doubt(&request)?;
+        match request {
+            Request::Report => {
+                let permit = reserve(&self.controls, 1)?;
+                let is_doubtful = self.is_doubtful();
+                Ok(enqueue(async move {
+                    let _permit = permit;
+                    let report = survey::report(&raft, is_doubtful).await.ok_or("the group has stopped")?;
+                    Ok(encode_report(&report))
+                }))
+            }
             Request::Append(append) => {
-                self.last_contact.note(route.from);
                 let permit = match class {
                     Class::Control => {
                         self.metrics.heartbeats_received.inc();

@@ -4,6 +4,7 @@
 //! confirmation. Queues are bounded. If a queue is full, a new request is rejected before it has any effect.
 
 pub(super) mod batching;
+mod contradiction;
 pub(super) mod creation;
 pub(super) mod destroy;
 mod election;
@@ -28,6 +29,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::clock::Stamper;
+use super::doubt::survey::Surveyor;
 use super::network::snapshot_receive;
 use super::requests::{Caller, Recalled, Request, Requests};
 use super::types::{TypeConfig, log_id};
@@ -129,6 +131,8 @@ pub struct Group {
     pub(super) controls: Arc<Semaphore>,
     pub(super) snapshots: mpsc::Sender<snapshot_receive::Part>,
     pub(super) last_contact: LastContact,
+    /// The task of the surveys ends with the last handle.
+    _surveys: mpsc::Sender<()>,
     pub(super) committed: CommitRecord,
     pub(super) outgoing: Outgoing,
     pub(super) log: wal::Log,
@@ -205,9 +209,13 @@ impl Group {
         let (damage, failure) = (state_machine.damage(), state_machine.failure());
         let (machine_lifetime, committed) = (state_machine.lifetime(), state_machine.commit_record());
         let requests = state_machine.requests();
+        let doubts = store.doubts().clone();
+        if doubts.is_contradicted(key) {
+            damage.get_or_init(|| contradiction::CONTRADICTED.to_string());
+        }
         let config = config(key).validate().map_err(|error| open_error(error.to_string()))?;
         let outgoing = Outgoing::default();
-        let peers = Peers::new(key, carrier.clone(), metrics.clone(), outgoing.clone());
+        let peers = Peers::new(key, carrier.clone(), metrics.clone(), outgoing.clone(), doubts.clone());
         let raft = Raft::build(key.replica.0, Arc::new(config), peers, log_store.clone(), state_machine)
             .await
             .map_err(|error| open_error(error.to_string()))?;
@@ -227,7 +235,24 @@ impl Group {
         };
         runtime::spawn(proposer.run(queue));
         let (readers, read_queue) = mpsc::channel(READERS_MAX);
-        runtime::spawn(read_all(raft.clone(), read_queue, log_store.clone(), carrier, metrics.clone()));
+        runtime::spawn(read_all(
+            raft.clone(),
+            read_queue,
+            log_store.clone(),
+            carrier.clone(),
+            metrics.clone(),
+        ));
+        let last_contact = LastContact::default();
+        let (surveys, handles) = mpsc::channel(1);
+        let surveyor = Surveyor {
+            key,
+            raft: raft.clone(),
+            log: log_store.clone(),
+            carrier,
+            doubts,
+            last_contact: last_contact.clone(),
+        };
+        runtime::spawn(surveyor.run(handles));
         let (snapshots, parts) = mpsc::channel(snapshot_receive::QUEUE_MAX);
         let receiver = snapshot_receive::Receiver {
             key,
@@ -255,7 +280,8 @@ impl Group {
             appends: Arc::new(Semaphore::new(APPEND_BYTES_MAX)),
             controls: Arc::new(Semaphore::new(CONTROLS_MAX)),
             snapshots,
-            last_contact: LastContact::default(),
+            last_contact,
+            _surveys: surveys,
             committed,
             outgoing,
             log,
@@ -306,9 +332,13 @@ impl Group {
         }
     }
 
+    fn may_lead(&self) -> bool {
+        self.store.doubts().may_lead(&self.log)
+    }
+
     /// Starts an election immediately if this replica is the only voter, instead of waiting for the election timeout.
     pub async fn elect_if_alone(&self) {
-        if self.damage().is_some() {
+        if self.damage().is_some() || !self.may_lead() {
             return;
         }
         let status = self.status();
@@ -336,6 +366,9 @@ impl Group {
     ) -> Result<Bytes, ProposeError> {
         if let Some(why) = self.damage() {
             return Err(ProposeError::Damaged(why.to_string()));
+        }
+        if !self.may_lead() {
+            return Err(ProposeError::NotLeader { leader: None });
         }
         let bytes = u32::try_from(command.len()).map_err(|_| ProposeError::Overloaded)?;
         let permit = self
@@ -388,6 +421,9 @@ impl Group {
     pub async fn read(&self, deadline: Instant) -> Result<Space, ReadError> {
         if let Some(why) = self.damage() {
             return Err(ReadError::Damaged(why.to_string()));
+        }
+        if !self.may_lead() {
+            return Err(ReadError::NotLeader { leader: None });
         }
         if self.leads_alone() {
             return Ok(self.space.get());

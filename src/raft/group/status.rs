@@ -176,6 +176,10 @@ impl LastContact {
         *self.0.lock() = Some((from, Instant::now()));
     }
 
+    pub fn sender(&self) -> Option<ReplicaId> {
+        self.0.lock().map(|(from, _)| from)
+    }
+
     fn ago(&self, leader: ReplicaId) -> Option<Duration> {
         let last_contact = *self.0.lock();
         last_contact.filter(|(from, _)| *from == leader).map(|(_, at)| at.elapsed())

@@ -153,6 +153,11 @@ impl LogStore {
         &self.log
     }
 
+    /// Returns the latest vote, which may not be durable yet.
+    pub(crate) fn vote(&self) -> Option<Vote> {
+        decode_vote(self.log.vote()?).ok()
+    }
+
     /// Returns the sets of voters of the last membership entry, if that is from `term`. No other replica can have
     /// received a newer one from this replica (invariant 20).
     pub(crate) fn voters_appended_in(&self, term: u64) -> Option<Vec<BTreeSet<u64>>> {

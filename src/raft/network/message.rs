@@ -11,9 +11,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 
 pub(crate) use answer::{
-    decode_append_answer, decode_confirm_answer, decode_snapshot_answer, decode_transfer_answer,
-    decode_vote_answer, encode_append_answer, encode_confirm_answer, encode_snapshot_answer,
-    encode_transfer_answer, encode_vote_answer,
+    decode_append_answer, decode_confirm_answer, decode_report, decode_snapshot_answer,
+    decode_transfer_answer, decode_vote_answer, encode_append_answer, encode_confirm_answer, encode_report,
+    encode_snapshot_answer, encode_transfer_answer, encode_vote_answer,
 };
 
 use crate::codec::{Malformed, Reader, Writer as _};
@@ -37,6 +37,7 @@ const SNAPSHOT_BEGIN: u8 = 5;
 const SNAPSHOT_RECORDS: u8 = 6;
 const SNAPSHOT_END: u8 = 7;
 const CONFIRM: u8 = 8;
+const REPORT: u8 = 9;
 
 pub(crate) type Append = AppendEntriesRequest<TypeConfig>;
 
@@ -50,6 +51,8 @@ pub(crate) enum Request {
     Snapshot(SnapshotRequest),
     /// Asks whether the leader's vote is still the newest vote that the receiver has granted.
     Confirm(Vote),
+    /// Asks for the state of the receiver, on behalf of a doubtful replica.
+    Report,
 }
 
 /// A message that transfers a part of a snapshot. The sender chooses a `session` number, which identifies the transfer.
@@ -184,6 +187,11 @@ pub(crate) fn encode_confirm(vote: &Vote) -> Bytes {
     out.freeze()
 }
 
+/// Encodes the request for a report. It changes nothing on its receiver.
+pub fn encode_report_request() -> Bytes {
+    start(REPORT, 0).freeze()
+}
+
 impl Request {
     /// Decodes a request from the replica `from`. Rejects requests that contain another replica's vote.
     pub(crate) fn decode(from: ReplicaId, message: Bytes) -> Result<Request, Malformed> {
@@ -206,6 +214,7 @@ impl Request {
                 Request::Snapshot(SnapshotRequest::End { session, messages })
             }
             CONFIRM => Request::Confirm(take_leaders_vote(&mut input)?),
+            REPORT => Request::Report,
             other => return Err(input.error(format!("unknown kind {other}"))),
         };
         let sender_vote = match &request {
@@ -213,7 +222,7 @@ impl Request {
             Request::Vote(vote) | Request::PreVote(vote) => Some(vote.vote),
             Request::TransferLeader(transfer) => Some(*transfer.from_leader()),
             Request::Snapshot(SnapshotRequest::Begin { vote, .. }) | Request::Confirm(vote) => Some(*vote),
-            Request::Snapshot(_) => None,
+            Request::Snapshot(_) | Request::Report => None,
         };
         match sender_vote {
             Some(vote) if vote.leader_id.voted_for != from.0 => {

@@ -40,6 +40,7 @@ use super::gc;
 use super::keyspace::{Space, SpaceId, prefix};
 use super::readers::Readers;
 use crate::codec::Malformed;
+use crate::raft::Doubts;
 use crate::raft::codec::{decode_stored_membership, encode_stored_membership, put_log_id};
 use crate::raft::requests::RequestMemory;
 use crate::raft::types::StoredMembership;
@@ -107,6 +108,7 @@ pub struct Store {
     /// A lock that is held while a replica applies a batch that is much larger than its commands.
     pub(super) amplified_batches: Mutex<()>,
     request_memory: Arc<RequestMemory>,
+    doubts: Arc<Doubts>,
     /// For reading ahead. Gets have other threads, so that they can't delay an apply.
     pub(super) readers: Readers,
 }
@@ -179,7 +181,18 @@ impl Store {
             readers: Readers::default(),
             amplified_batches: Mutex::new(()),
             request_memory: RequestMemory::new(REQUEST_BYTES),
+            doubts: Arc::default(),
         })
+    }
+
+    /// Makes the replicas follow the doubts of their node. Offline tools leave this out, and so can open contradicted replicas.
+    #[must_use]
+    pub fn with_doubts(self, doubts: Arc<Doubts>) -> Store {
+        Store { doubts, ..self }
+    }
+
+    pub fn doubts(&self) -> &Arc<Doubts> {
+        &self.doubts
     }
 
     /// Limits the total memory that the replicas use to remember requests.

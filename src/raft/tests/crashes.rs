@@ -235,7 +235,8 @@ async fn a_quarantined_replica_does_not_respond() {
     cluster.start(away).await;
     let other = cluster.leader_except(away).await;
     let route = Route { group: GROUP, from: ReplicaId(other), to: ReplicaId(away) };
-    let answer = cluster.group(away).receive(route, Class::Control, bytes::Bytes::new()).await;
+    let answer =
+        cluster.group(away).receive(route, Class::Control, crate::raft::encode_report_request()).await;
     assert!(answer.unwrap_err().contains("a test"));
     cluster.write_except(away, "b ").await;
     cluster.wait_until_applied(other, "a b ").await;

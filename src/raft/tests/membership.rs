@@ -302,12 +302,12 @@ async fn a_snapshot_that_contradicts_committed_entries_is_rejected() {
     cluster.write("a ").await;
     let term = cluster.group(1).status().term;
     let liar = Vote::new_committed(term + 1, 2);
-    for last in [LogId { term: term - 1, index: 1_000_000 }, LogId { term: term + 1, index: 1 }] {
-        assert_eq!(send_part(&cluster, liar, 1, begin(liar, last)).await, Ok(SnapshotAnswer::Accepted));
-        let end = send_part(&cluster, liar, 1, SnapshotRequest::End { session: 1, messages: 0 }).await;
-        assert!(end.unwrap_err().contains("contradicts"), "{last}");
-    }
+    // The replica commits another entry at this index while the snapshot arrives.
+    let last = LogId { term: term + 1, index: cluster.nodes[&1].log().last().unwrap().index + 1 };
+    assert_eq!(send_part(&cluster, liar, 1, begin(liar, last)).await, Ok(SnapshotAnswer::Accepted));
     cluster.write("b ").await;
+    let end = send_part(&cluster, liar, 1, SnapshotRequest::End { session: 1, messages: 0 }).await;
+    assert!(end.unwrap_err().contains("contradicts"));
     cluster.converge("a b ").await;
 }
 

@@ -1,7 +1,8 @@
 //! Tests with real replicas in one process: openraft's storage suite, replication, membership changes and crashes.
 
 pub(super) mod cluster;
-pub(super) mod crashes;
+pub(super) mod contradictions;
+mod crashes;
 pub(super) mod membership;
 pub(super) mod replication;
 mod slow_views;

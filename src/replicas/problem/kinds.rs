@@ -21,6 +21,9 @@ const START_MAJORITY: &str = "start the nodes that are down, or repair the netwo
 const CHECK_NODE: &str = "if this lasts, check the process, the disk and the network of {nodes}";
 const CHECK_PARTITIONS: &str = "run rushkvctl partition check, and follow docs/operations/corrupted-node.md";
 
+const SAVE_CONTRADICTED: &str = "stop {nodes}, save its records with rushkv salvage, and then replace it; see \
+                                 docs/operations/outdated-node.md";
+
 // Nodes.
 
 pub const NODE_UNREACHABLE: Kind = Kind {
@@ -51,6 +54,13 @@ pub const NODE_FENCED: Kind = Kind {
     severity: Severity::Critical,
     title: "{nodes} is fenced",
     fix: "follow docs/operations/fenced-node.md",
+};
+
+pub const NODE_OUTDATED: Kind = Kind {
+    reason: "NODE_OUTDATED",
+    severity: Severity::Critical,
+    title: "{nodes} runs on an outdated copy",
+    fix: "follow docs/operations/outdated-node.md",
 };
 
 pub const NODE_REMOVED: Kind = Kind {
@@ -116,6 +126,14 @@ pub const GROUP0_WITHOUT_LEADER: Kind = Kind {
     severity: Severity::Critical,
     title: "Nodes and users can't be changed",
     fix: START_MAJORITY,
+};
+
+pub const VOTER_MISSING: Kind = Kind {
+    reason: "VOTER_MISSING",
+    severity: Severity::Critical,
+    title: "Only {nodes} may have the latest writes",
+    fix: "start {nodes}; if you can't, and accept that acknowledged writes may be lost, run: rushkvctl cluster accept-loss \
+          --yes",
 };
 
 pub const PARTITION_DEGRADED: Kind = Kind {
@@ -223,6 +241,27 @@ pub const REPLICA_SUSPECT: Kind = Kind {
     severity: Severity::Critical,
     title: "A replica on {nodes} may be corrupted",
     fix: CHECK_PARTITIONS,
+};
+
+pub const REPLICA_DOUBTFUL: Kind = Kind {
+    reason: "REPLICA_DOUBTFUL",
+    severity: Severity::Warning,
+    title: "{nodes} may have lost its latest writes",
+    fix: "start the nodes that are down; the replicas then catch up automatically",
+};
+
+pub const REPLICA_CONTRADICTED: Kind = Kind {
+    reason: "REPLICA_CONTRADICTED",
+    severity: Severity::Critical,
+    title: "{nodes} has writes that the cluster has lost",
+    fix: SAVE_CONTRADICTED,
+};
+
+pub const GROUP0_CONTRADICTED: Kind = Kind {
+    reason: "GROUP0_CONTRADICTED",
+    severity: Severity::Critical,
+    title: "{nodes} has metadata that the cluster has lost",
+    fix: SAVE_CONTRADICTED,
 };
 
 pub const PARTITION_HALTED: Kind = Kind {

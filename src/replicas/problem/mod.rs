@@ -62,6 +62,9 @@ impl Problem {
     pub fn blocks_startup(&self) -> bool {
         let fixed_while_serving = [
             kinds::NODE_FENCED,
+            kinds::NODE_OUTDATED,
+            kinds::GROUP0_CONTRADICTED,
+            kinds::REPLICA_CONTRADICTED,
             kinds::DISK_LOW,
             kinds::DISK_STALLED,
             kinds::REPLICA_QUARANTINED,

@@ -21,6 +21,11 @@ impl ReplicaIds {
         assert!(!state.is_destroyed, "replica ids: {key} was opened again after it was destroyed");
     }
 
+    /// An old copy of a node has replicas that were destroyed later.
+    pub fn rolled_back(&mut self, node: NodeId) {
+        self.0.values_mut().filter(|state| state.node == node).for_each(|state| state.is_destroyed = false);
+    }
+
     pub fn destroyed(&mut self, key: LogKey) {
         if let Some(state) = self.0.get_mut(&key) {
             state.is_destroyed = true;

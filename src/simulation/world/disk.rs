@@ -95,6 +95,21 @@ impl Image {
         }
     }
 
+    /// Flips a bit in the last batch of the log, if its last segment has one.
+    pub fn damage_tail(&mut self, rng: &Rng) {
+        let is_segment = |path: &Path| path.extension().is_some_and(|extension| extension == "wal");
+        let Some((_, id)) = self.names.iter().rfind(|(path, _)| is_segment(path)) else { return };
+        let content = self.files.get_mut(id).unwrap();
+        // A reused file also has batches with the number of another segment.
+        let segment = &content.current[16..24];
+        let is_batch = |start: &[u8]| start.starts_with(b"RKVB") && start.ends_with(segment);
+        let Some(last) = content.current.chunks(16).rposition(is_batch) else { return };
+        // The header of the batch and that of its first record have 72 bytes.
+        content.current[last * 16 + rng.below(72) as usize] ^= 1 << rng.below(8);
+        content.durable = content.current.clone();
+        content.unsynced.clear();
+    }
+
     /// Drops some of the data that was not fsynced, as in a power loss.
     fn lose_power(&mut self, rng: &Rng) {
         if rng.chance(50) {
@@ -173,6 +188,11 @@ impl Disk {
         }
     }
 
+    /// Returns a copy of the disk as the node sees it now.
+    pub fn snapshot(&self) -> Image {
+        self.read_image(Image::clone)
+    }
+
     /// Stops the disk and returns its contents after a crash, in which either the power fails or only the process is
     /// killed.
     pub fn crash(&self, power_loss: bool, rng: &Rng) -> Image {
@@ -182,6 +202,11 @@ impl Disk {
         let mut image = std::mem::take(&mut state.persisted);
         for operation in &state.pending[..applied] {
             image.apply(operation);
+        }
+        // A write that was in progress ends at a sector boundary.
+        if let Some(Operation::Write(id, offset, bytes)) = state.pending.get(applied) {
+            let end = (offset + bytes.len() - 1) / SECTOR * SECTOR;
+            image.apply(&Operation::Write(*id, *offset, bytes.slice(..end.saturating_sub(*offset))));
         }
         if power_loss {
             image.lose_power(rng);

@@ -22,6 +22,7 @@ use crate::cluster::options::{BootstrapOptions, Security};
 use crate::cluster::settings::ClusterSettings;
 use crate::cluster::status::ClusterStatus;
 use crate::error::Result;
+use crate::lineage::Lineage;
 use crate::meta::{self, Setting};
 use crate::raft::{self, Group, Machine, Store};
 use crate::replicas::checkpoints::CHECK_INTERVAL;
@@ -29,7 +30,7 @@ use crate::replicas::disk_space::{self, Volume};
 use crate::replicas::identity::Identity;
 use crate::replicas::local_member::LocalMember;
 use crate::replicas::memory::Memory;
-use crate::replicas::{ClusterView, Foundation, Local, Replicas};
+use crate::replicas::{ClusterView, Foundation, Local, Replicas, witness};
 use crate::router::Router;
 use crate::runtime::{self, InjectedBug};
 use crate::simulation::{CLUSTER_ID, PARTITIONS, REPLICAS, sim};
@@ -67,9 +68,11 @@ impl Volume for FreeSpace {
 
 /// The persistent state of a stopped node.
 #[derive(Debug)]
-struct StoppedNode {
+pub struct StoppedNode {
     image: Image,
     engine: SimEngine,
+    /// Whether more than a kill has happened to the end of the log.
+    may_be_doubtful: bool,
 }
 
 /// The parts of a running node that receive calls.
@@ -128,7 +131,7 @@ pub struct Host {
 impl Host {
     pub fn new(id: NodeId, recovers_prefix: bool) -> Host {
         let engine = SimEngine::new(recovers_prefix, id.0 % 3 == 2);
-        let stopped = StoppedNode { image: Image::default(), engine };
+        let stopped = StoppedNode { image: Image::default(), engine, may_be_doubtful: false };
         Host {
             id,
             stopped: Some(stopped),
@@ -149,21 +152,21 @@ impl Host {
         if !self.is_member {
             return;
         }
-        let Some(StoppedNode { image, engine }) = self.stopped.take() else { return };
+        let Some(StoppedNode { image, engine, may_be_doubtful }) = self.stopped.take() else { return };
         self.starts += 1;
         self.clock_percent = *sim().disk_rng.pick(&[70, 90, 100, 100, 110, 140]);
         // Make the log use different salts after each start.
         let disk = Disk::new(image, u64::from(self.id.0) << 32 | self.starts << 16);
         let registry = prometheus::Registry::new();
-        let options = wal::Options {
-            segment_bytes: 32 * 1024,
-            cache_bytes: 16 * 1024,
-            queue_bytes: 64 * 1024,
-            ..wal::Options::new("/wal")
-        };
+
         let metrics = wal::Metrics::register(&registry).unwrap();
-        let opened = wal::Wal::open_as_task(Arc::new(disk.clone()), options, metrics, fsync(self.id, &disk));
+        let opened =
+            wal::Wal::open_as_task(Arc::new(disk.clone()), wal_options(), metrics, fsync(self.id, &disk));
         let wal = opened.unwrap_or_else(|error| panic!("{} can't recover its log: {error}", self.id));
+        assert!(may_be_doubtful || !wal.has_doubtful_tail(), "a kill has left {} a doubtful tail", self.id);
+        let lineage =
+            Lineage::open(Arc::new(disk.clone()), Path::new("/node"), &format!("node{}:1", self.id.0), &wal)
+                .unwrap();
         // Use a small cache, so that records are evicted.
         let cached = storage::testing::cached(engine.clone(), 4 * 1024);
         let store = Store::open_on(Arc::new(disk.clone()), cached, Path::new("/node"), false);
@@ -171,8 +174,13 @@ impl Host {
         // Limit each replica to a few dozen remembered requests, so that it forgets some before they are retried.
         store.limit_requests(8 * 1024);
         let metrics = raft::Metrics::register(&registry).unwrap();
-        let foundation =
-            Foundation { wal, store: Arc::new(store), metrics, carrier: Arc::new(SimulatedCarrier) };
+        let foundation = Foundation {
+            wal,
+            store: Arc::new(store.with_doubts(lineage.doubts().clone())),
+            lineage,
+            metrics,
+            carrier: Arc::new(SimulatedCarrier),
+        };
         let space = disk_space::Disk::new(self.volume.clone(), DISK_RESERVE_BYTES);
         // Keep few changes, so that they are evicted, and so that responses are full.
         let memory = Memory { feed_bytes: 24 * 1024, ..Memory::default() };
@@ -197,13 +205,56 @@ impl Host {
         self.running = Some(RunningNode { process, disk, engine });
     }
 
+    /// Copies the volume of the running node.
+    pub fn snapshot(&self) -> StoppedNode {
+        let running = self.running.as_ref().expect("the node is running");
+        StoppedNode {
+            image: running.disk.snapshot(),
+            engine: running.engine.crash(&sim().disk_rng),
+            may_be_doubtful: false,
+        }
+    }
+
+    /// Puts the stopped node back to a snapshot.
+    pub fn roll_back(&mut self, snapshot: StoppedNode) {
+        self.stopped = Some(snapshot);
+    }
+
+    /// Damages the last batch of the stopped node, unless its other files would prove the loss: it would then refuse to start.
+    pub fn damage_tail(&mut self) {
+        let stopped = self.stopped.as_mut().expect("the node is stopped");
+        let rng = &sim().disk_rng;
+        let mut image = stopped.image.clone();
+        image.damage_tail(rng);
+        let disk = Arc::new(Disk::new(image.clone(), 0));
+        let metrics = wal::Metrics::register(&prometheus::Registry::new()).unwrap();
+        let Ok(wal) = wal::Wal::open_on(disk.clone(), wal_options(), metrics) else { return };
+        let store =
+            Store::open_on(disk, Arc::new(stopped.engine.crash(rng)), Path::new("/node"), false).unwrap();
+        if raft::testing::has_applied_entries(&store, &wal) {
+            stopped.image = image;
+            stopped.may_be_doubtful = true;
+        }
+    }
+
     /// Stops the process immediately.
     pub fn crash(&mut self, power_loss: bool) -> Option<RunningNode> {
         let running = self.running.take()?;
         let rng = &sim().disk_rng;
         let image = running.disk.crash(power_loss, rng);
-        self.stopped = Some(StoppedNode { image, engine: running.engine.crash(rng) });
+        // The recovery of a doubtful tail may not have reached the disk.
+        let may_be_doubtful = power_loss || running.process.replicas.wal.has_doubtful_tail();
+        self.stopped = Some(StoppedNode { image, engine: running.engine.crash(rng), may_be_doubtful });
         Some(running)
+    }
+}
+
+fn wal_options() -> wal::Options {
+    wal::Options {
+        segment_bytes: 32 * 1024,
+        cache_bytes: 16 * 1024,
+        queue_bytes: 64 * 1024,
+        ..wal::Options::new("/wal")
     }
 }
 
@@ -263,6 +314,7 @@ async fn run(number: NodeId, process: Process, healer: Arc<Healer>) {
     let reconciler = Reconciler::new(&local, router, hooks);
     reconciler.start();
     runtime::spawn(write_checkpoints(replicas.clone()));
+    runtime::spawn(witness::run(Arc::downgrade(&replicas)));
     runtime::spawn(run_checks(replicas.clone(), status));
     let mut is_healing = sim().is_healing.subscribe();
     runtime::spawn(async move {
@@ -310,6 +362,19 @@ async fn run_checks(replicas: Arc<Replicas>, status: Arc<ClusterStatus>) {
         sleep(CHECK_INTERVAL).await;
         replicas.disk.refresh();
         status.update_problems();
+        accept_loss_of_failed_nodes(&replicas);
+    }
+}
+
+/// Does what an operator does if a group waits for nodes that have failed permanently. After a mere power loss, that is safe.
+fn accept_loss_of_failed_nodes(replicas: &Replicas) {
+    let doubts = replicas.store.doubts();
+    let members = sim().members();
+    for key in replicas.groups().iter().map(Group::key) {
+        let may_return = doubts.missing_voters(key).iter().any(|voter| members.contains(&voter.node()));
+        if !may_return && doubts.accept_loss(key) {
+            sim().log(format!("the operator accepts a loss for {key}"));
+        }
     }
 }
 

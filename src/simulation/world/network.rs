@@ -7,6 +7,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,6 +18,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::rng::Rng;
 use super::trace::{Event, hash_of};
+use crate::lineage::{Lineage, PeerRun, Refused};
 use crate::raft::{Carrier, CarrierError, Class, Route};
 use crate::simulation::sim;
 use crate::types::{GroupId, NodeId};
@@ -30,6 +32,37 @@ struct Packet {
     /// The number of the connection that the message was sent on.
     connection: u64,
     answer: oneshot::Sender<SendResult>,
+    /// The sender's process, which may have crashed by the time of the delivery, and its last batch when it sent this.
+    sender: Arc<Lineage>,
+    last_batch: u64,
+}
+
+/// Two processes that have accepted each other's greetings.
+#[derive(Clone)]
+struct Session {
+    caller: Arc<Lineage>,
+    callee: Arc<Lineage>,
+    caller_run: PeerRun,
+    callee_run: PeerRun,
+}
+
+impl Session {
+    /// Exchanges the greetings like the handshake of the real transport.
+    fn open(
+        from: NodeId,
+        caller: &Arc<Lineage>,
+        to: NodeId,
+        callee: &Arc<Lineage>,
+    ) -> Result<Session, Refused> {
+        let accepted = callee.accept(from, &caller.greeting(Some(to)));
+        callee.save().map_err(|_| Refused)?;
+        let callee_run = caller.connected(to, &callee.greeting(Some(from)))?;
+        Ok(Session { caller: caller.clone(), callee: callee.clone(), caller_run: accepted?, callee_run })
+    }
+}
+
+fn lineage(node: NodeId) -> Option<Arc<Lineage>> {
+    Some(sim().process(node)?.replicas.lineage.clone())
 }
 
 /// The link from one node to another for one message class.
@@ -42,6 +75,26 @@ struct Link {
     /// The number of the current connection. A broken connection is replaced immediately.
     connection: Cell<u64>,
     last_arrival: Cell<Instant>,
+    session: RefCell<Option<Session>>,
+}
+
+impl Link {
+    /// Returns the session between `sender` and the process that now runs at the other end, if they accept each other.
+    fn session(&self, sender: &Arc<Lineage>) -> Option<Session> {
+        let receiver = lineage(self.to)?;
+        let mut session = self.session.borrow_mut();
+        if session
+            .as_ref()
+            .is_none_or(|open| !Arc::ptr_eq(&open.caller, sender) || !Arc::ptr_eq(&open.callee, &receiver))
+        {
+            *session = Session::open(self.from, sender, self.to, &receiver).ok();
+            // Real nodes connect in both directions, even if they have nothing to send.
+            if let Some(running) = lineage(self.from) {
+                drop(Session::open(self.to, &receiver, self.from, &running));
+            }
+        }
+        session.clone()
+    }
 }
 
 /// The links between all nodes.
@@ -123,6 +176,7 @@ impl Network {
                 pushed: Notify::new(),
                 connection: Cell::new(0),
                 last_arrival: Cell::new(Instant::now()),
+                session: RefCell::default(),
             });
             let executor = &sim().executor;
             executor.on(None, || executor.spawn(deliver(link.clone()).boxed_local()));
@@ -138,7 +192,17 @@ impl Network {
         link.last_arrival.set(at);
         let (answer, response) = oneshot::channel();
         let connection = link.connection.get();
-        link.queue.borrow_mut().push_back(Packet { route, message, at, connection, answer });
+        let Some(sender) = lineage(link.from) else { return response };
+        let last_batch = sender.last_batch();
+        link.queue.borrow_mut().push_back(Packet {
+            route,
+            message,
+            at,
+            connection,
+            answer,
+            sender,
+            last_batch,
+        });
         link.pushed.notify_one();
         if self.rng.below(1000) < 2 {
             link.connection.set(connection + 1);
@@ -157,7 +221,7 @@ pub async fn wait_while_cut(from: NodeId, to: NodeId) {
 async fn deliver(link: Rc<Link>) {
     loop {
         let next = link.queue.borrow_mut().pop_front();
-        let Some(Packet { route, message, at, connection, answer }) = next else {
+        let Some(Packet { route, message, at, connection, answer, sender, last_batch }) = next else {
             link.pushed.notified().await;
             continue;
         };
@@ -168,6 +232,11 @@ async fn deliver(link: Rc<Link>) {
             let _ = answer.send(Err(CarrierError::Broken("the connection broke".into())));
             continue;
         }
+        let Some(session) = link.session(&sender) else {
+            let _ = answer.send(Err(CarrierError::Unreachable("the handshake has failed".into())));
+            continue;
+        };
+        session.callee.witness(session.caller_run, last_batch);
         sim.record(Event::Delivered(route, link.class, hash_of(&message)));
         let class = link.class;
         let node = Some(route.to.node());
@@ -184,7 +253,7 @@ async fn deliver(link: Rc<Link>) {
                 self::sim().check_response(route, class, request, bytes.clone());
             }
             let executor = &self::sim().executor;
-            let response = deliver_response(link, route, connection, result, answer);
+            let response = deliver_response(link, session, route, connection, result, answer);
             executor.on(None, || executor.spawn(response.boxed_local()));
         };
         sim.executor.on(node, || sim.executor.spawn(task.boxed_local()));
@@ -193,15 +262,20 @@ async fn deliver(link: Rc<Link>) {
 
 async fn deliver_response(
     link: Rc<Link>,
+    session: Session,
     route: Route,
     connection: u64,
     result: SendResult,
     answer: oneshot::Sender<SendResult>,
 ) {
+    let last_batch = session.callee.last_batch();
     sleep(sim().network.delay()).await;
     wait_while_cut(link.to, link.from).await;
     let result = match link.connection.get() == connection {
-        true => result,
+        true => {
+            session.caller.witness(session.callee_run, last_batch);
+            result
+        }
         false => Err(CarrierError::Broken("the connection broke before the response".into())),
     };
     let shown = result.as_ref().map(|bytes| hash_of(bytes)).map_err(ToString::to_string);

@@ -229,7 +229,12 @@ async fn messages_of_dropped_callers_still_arrive() {
 #[tokio::test]
 async fn a_node_without_a_cluster_sends_nothing() {
     let two = Host::start(2, Options::default());
-    let transport = Transport::new(Options::default(), Metrics::unregistered(), None);
+    let transport = Transport::new(
+        Options::default(),
+        Metrics::unregistered(),
+        None,
+        crate::lineage::Lineage::unchanging(),
+    );
     transport.set_peers([(NodeId(2), two.address.to_string()), (NodeId(1), two.address.to_string())].into());
     let send = || transport.send(route(1, 2, 1), Class::Control, number(1, 8));
     let why = unreachable_reason(send().await);

@@ -17,6 +17,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::support::*;
 use crate::limits::{PEER_FRAME_BYTES_MAX, PEER_FRAME_MESSAGES_MAX, PEER_MESSAGE_BYTES_MAX};
+use crate::lineage::Lineage;
 use crate::proto::v1;
 use crate::proto::v1::transport_client::TransportClient;
 use crate::proto::v1::transport_server::{Transport as Service, TransportServer};
@@ -27,11 +28,16 @@ use crate::types::{NodeId, ReplicaId};
 
 /// Returns the handshake that node 1 sends to node 2.
 fn handshake(class: Class) -> v1::Handshake {
-    offer(&Local { cluster_id: CLUSTER.to_string(), number: NodeId(1) }, NodeId(2), class)
+    offer(
+        &Local { cluster_id: CLUSTER.to_string(), number: NodeId(1) },
+        NodeId(2),
+        class,
+        Lineage::unchanging().greeting(None),
+    )
 }
 
 fn opening(handshake: v1::Handshake) -> v1::Frame {
-    v1::Frame { handshake: Some(handshake), messages: Vec::new(), users_revision: 0 }
+    v1::Frame { handshake: Some(handshake), messages: Vec::new(), ..v1::Frame::default() }
 }
 
 fn message(request: u64) -> v1::Message {
@@ -46,7 +52,7 @@ fn message(request: u64) -> v1::Message {
 }
 
 fn frame(messages: Vec<v1::Message>) -> v1::Frame {
-    v1::Frame { handshake: None, messages, users_revision: 0 }
+    v1::Frame { handshake: None, messages, ..v1::Frame::default() }
 }
 
 async fn exchange(
@@ -257,7 +263,12 @@ async fn scripted(frames: Vec<v1::Frame>) -> SocketAddr {
 
 /// Returns the handshake with which node `from` responds to node 1.
 fn answer(from: u32, class: Class) -> v1::Frame {
-    opening(offer(&Local { cluster_id: CLUSTER.to_string(), number: NodeId(from) }, NodeId(1), class))
+    opening(offer(
+        &Local { cluster_id: CLUSTER.to_string(), number: NodeId(from) },
+        NodeId(1),
+        class,
+        Lineage::unchanging().greeting(None),
+    ))
 }
 
 #[tokio::test]

@@ -173,7 +173,12 @@ impl Host {
 
     pub(super) fn start_at(number: u32, options: Options, address: SocketAddr) -> Host {
         let registry = Registry::new();
-        let transport = Transport::new(options, Metrics::register(&registry).unwrap(), None);
+        let transport = Transport::new(
+            options,
+            Metrics::register(&registry).unwrap(),
+            None,
+            crate::lineage::Lineage::unchanging(),
+        );
         transport.set_local(CLUSTER, NodeId(number));
         let inbox = Recorder::new();
         let runtime = tokio::runtime::Builder::new_multi_thread()

@@ -2991,6 +2991,9 @@ pub struct Frame {
     /// The number of changes to users that the sender has applied.
     #[prost(uint64, tag = "3")]
     pub users_revision: u64,
+    /// The number of the last durable batch in the sender's write-ahead log.
+    #[prost(uint64, tag = "4")]
+    pub last_batch: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Handshake {
@@ -3008,6 +3011,9 @@ pub struct Handshake {
     pub protocol_min: u32,
     #[prost(uint32, tag = "6")]
     pub protocol_max: u32,
+    /// The lineage of the sender's data directory, and what it has witnessed of the recipient's.
+    #[prost(bytes = "bytes", tag = "7")]
+    pub greeting: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Message {
@@ -3441,6 +3447,14 @@ pub struct UnfenceResponse {
     /// Whether the node was fenced.
     #[prost(bool, tag = "1")]
     pub changed: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AcceptLossRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AcceptLossResponse {
+    /// The names of the nodes that were waiting, and now continue.
+    #[prost(string, repeated, tag = "1")]
+    pub nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RejoinRequest {
@@ -3899,6 +3913,32 @@ pub mod maintenance_client {
                 .insert(GrpcMethod::new("rushkv.v1.Maintenance", "Unfence"));
             self.inner.unary(req, path, codec).await
         }
+        /// Lets the nodes that report VOTER_MISSING or NODE_OUTDATED continue, although acknowledged writes may be lost. Needs no
+        /// majority, and affects the nodes that the called one reaches. Repeat the call until these problems have ended.
+        pub async fn accept_loss(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AcceptLossRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AcceptLossResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::codec::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/rushkv.v1.Maintenance/AcceptLoss",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("rushkv.v1.Maintenance", "AcceptLoss"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Lets the called node join its cluster again after it has reported NODE_REMOVED. Responds once the decision is durable.
         /// The node then restarts, and sets its old data aside. Repeating the call has no effect.
         pub async fn rejoin(
@@ -4068,6 +4108,15 @@ pub mod maintenance_server {
             &self,
             request: tonic::Request<super::UnfenceRequest>,
         ) -> std::result::Result<tonic::Response<super::UnfenceResponse>, tonic::Status>;
+        /// Lets the nodes that report VOTER_MISSING or NODE_OUTDATED continue, although acknowledged writes may be lost. Needs no
+        /// majority, and affects the nodes that the called one reaches. Repeat the call until these problems have ended.
+        async fn accept_loss(
+            &self,
+            request: tonic::Request<super::AcceptLossRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AcceptLossResponse>,
+            tonic::Status,
+        >;
         /// Lets the called node join its cluster again after it has reported NODE_REMOVED. Responds once the decision is durable.
         /// The node then restarts, and sets its old data aside. Repeating the call has no effect.
         async fn rejoin(
@@ -4387,6 +4436,51 @@ pub mod maintenance_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = UnfenceSvc(inner);
+                        let codec = crate::proto::codec::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/rushkv.v1.Maintenance/AcceptLoss" => {
+                    #[allow(non_camel_case_types)]
+                    struct AcceptLossSvc<T: Maintenance>(pub Arc<T>);
+                    impl<
+                        T: Maintenance,
+                    > tonic::server::UnaryService<super::AcceptLossRequest>
+                    for AcceptLossSvc<T> {
+                        type Response = super::AcceptLossResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AcceptLossRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Maintenance>::accept_loss(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AcceptLossSvc(inner);
                         let codec = crate::proto::codec::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -6945,6 +7039,9 @@ pub struct PeerState {
     /// As in Node.
     #[prost(bool, tag = "19")]
     pub bootstraps_alone: bool,
+    /// As in Handshake.
+    #[prost(bytes = "bytes", tag = "20")]
+    pub greeting: ::prost::bytes::Bytes,
 }
 /// A node behind an entry of the setting peers.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7445,6 +7542,11 @@ pub struct CompactHereRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CompactHereResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AcceptLossHereRequest {
+    #[prost(string, tag = "1")]
+    pub cluster_id: ::prost::alloc::string::String,
+}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum FeedDetail {
@@ -8069,6 +8171,31 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("rushkv.v1.Peer", "CompactHere"));
             self.inner.unary(req, path, codec).await
         }
+        /// Like Maintenance.AcceptLoss, but only on the called node.
+        pub async fn accept_loss_here(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AcceptLossHereRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AcceptLossResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::codec::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/rushkv.v1.Peer/AcceptLossHere",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("rushkv.v1.Peer", "AcceptLossHere"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -8209,6 +8336,14 @@ pub mod peer_server {
             request: tonic::Request<super::CompactHereRequest>,
         ) -> std::result::Result<
             tonic::Response<super::CompactHereResponse>,
+            tonic::Status,
+        >;
+        /// Like Maintenance.AcceptLoss, but only on the called node.
+        async fn accept_loss_here(
+            &self,
+            request: tonic::Request<super::AcceptLossHereRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AcceptLossResponse>,
             tonic::Status,
         >;
     }
@@ -9095,6 +9230,51 @@ pub mod peer_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CompactHereSvc(inner);
+                        let codec = crate::proto::codec::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/rushkv.v1.Peer/AcceptLossHere" => {
+                    #[allow(non_camel_case_types)]
+                    struct AcceptLossHereSvc<T: Peer>(pub Arc<T>);
+                    impl<
+                        T: Peer,
+                    > tonic::server::UnaryService<super::AcceptLossHereRequest>
+                    for AcceptLossHereSvc<T> {
+                        type Response = super::AcceptLossResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AcceptLossHereRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::accept_loss_here(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AcceptLossHereSvc(inner);
                         let codec = crate::proto::codec::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

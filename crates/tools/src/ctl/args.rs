@@ -283,6 +283,16 @@ pub enum Cluster {
     /// the setting `scrub_interval`. A replica that fails verification is quarantined, and replaced if its partition
     /// has three replicas or more. `rushkvctl cluster health` reports it.
     Scrub,
+    /// Continue after VOTER_MISSING or NODE_OUTDATED, although acknowledged writes may be lost
+    ///
+    /// A node that may have lost data waits for the nodes that have it. Start those if you can. After this command, the
+    /// cluster continues with the newest data on the running nodes. Run it on any of them; it needs no leader. It exits
+    /// with 0 once all partitions have a leader. See docs/operations/outdated-node.md.
+    AcceptLoss {
+        /// Confirm that acknowledged writes may be lost
+        #[arg(long, short = 'y', required = true)]
+        yes: bool,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Subcommand)]

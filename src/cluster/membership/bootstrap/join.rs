@@ -117,6 +117,7 @@ impl Membership {
             protocol_min: PROTOCOL_MIN,
             protocol_max: PROTOCOL_MAX,
             process_id: self.process_id.clone(),
+            greeting: self.replicas.lineage.greeting(None),
             written: self.replicas.all().iter().any(|(_, replica)| replica.totals.is_written()),
             disk_free_bytes: self.replicas.disk.free_bytes(),
             disk_reserve_bytes: self.replicas.disk.reserve_bytes(),
@@ -308,6 +309,9 @@ impl Membership {
         if known.is_none_or(|known| known.update_number == mine.update_number) {
             return Ok(true);
         }
+        if self.replicas.lineage.is_isolated() {
+            return Ok(false);
+        }
         if let Err(copy) = self.reject_copies().await {
             self.supervisor.fail(copy.to_string());
             return Ok(false);
@@ -389,7 +393,7 @@ impl Membership {
     }
 
     /// Sends one idempotent request to the node at this address. The node does not have to be a member.
-    pub(super) async fn call_at<R, F>(
+    pub(in crate::cluster::membership) async fn call_at<R, F>(
         &self,
         address: &str,
         deadline: Deadline,

@@ -134,7 +134,8 @@ impl Membership {
             Reason::ClusterRefused,
             format!(
                 "a node runs at {} on a copy of this data directory, {}, as the same member: stop one of the \
-                 two, and start it with a new data_dir and a node_id of its own",
+                 two, and start it with a new data_dir and a node_id of its own; for a staging cluster, see \
+                 docs/operations/outdated-node.md",
                 known.address,
                 self.data_dir.path().display()
             ),

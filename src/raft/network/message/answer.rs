@@ -7,7 +7,8 @@ use openraft::raft::{
 };
 
 use super::*;
-use crate::raft::codec::put_vote;
+use crate::raft::codec::{put_vote, put_voters, take_voters};
+use crate::raft::doubt::floor::Report;
 use crate::raft::group::read_index::Verdict;
 use crate::raft::types::{RaftLogId, TypeConfig};
 
@@ -155,6 +156,34 @@ pub(crate) fn decode_snapshot_answer(answer: Bytes) -> Result<SnapshotAnswer, Ma
     };
     input.end()?;
     Ok(answer)
+}
+
+pub(crate) fn encode_report(report: &Report) -> Bytes {
+    let mut out = start(REPORT, 128);
+    out.put_u64_le(report.term);
+    put_log_id(&mut out, report.last);
+    put_voters(&mut out, &report.voters);
+    out.put_u8(u8::from(report.leads));
+    out.put_u8(u8::from(report.is_doubtful));
+    out.put_u8(u8::from(report.is_stopped));
+    out.freeze()
+}
+
+pub(crate) fn decode_report(answer: Bytes) -> Result<Report, Malformed> {
+    let mut input = answer_to(REPORT, answer)?;
+    let report = Report {
+        term: input.u64()?,
+        last: take_log_id(&mut input)?,
+        voters: take_voters(&mut input)?,
+        leads: take_flag(&mut input)?,
+        is_doubtful: take_flag(&mut input)?,
+        is_stopped: take_flag(&mut input)?,
+    };
+    if report.term > COUNTER_MAX {
+        return Err(input.error(format!("term {} is too high", report.term)));
+    }
+    input.end()?;
+    Ok(report)
 }
 
 fn answer_to(kind: u8, answer: Bytes) -> Result<Reader, Malformed> {

@@ -28,10 +28,12 @@ fn handshake(cluster_id: &str, from: u32, class: i32) -> v1::Frame {
         from_node: from,
         to_node: 1,
         class,
-        protocol_min: 1,
-        protocol_max: 1,
+        protocol_min: rushkv::transport::PROTOCOL_MIN,
+        protocol_max: rushkv::transport::PROTOCOL_MAX,
+        // The greeting of a directory without a past.
+        greeting: vec![0; 26].into(),
     };
-    v1::Frame { handshake: Some(handshake), messages: Vec::new(), users_revision: 0 }
+    v1::Frame { handshake: Some(handshake), messages: Vec::new(), ..v1::Frame::default() }
 }
 
 fn data(stream: u32, frame_of_messages: &v1::Frame) -> Vec<u8> {
@@ -64,12 +66,12 @@ async fn invalid_messages_after_a_valid_handshake() {
                 connection.send(&[open(1, EXCHANGE), data(1, &handshake(&cluster, from, class))].concat());
             for request in 0..200 {
                 // Send each kind of message with a random tail, to existing and unknown groups.
-                let mut body = vec![1, rng.below(9) as u8];
+                let mut body = vec![1, rng.below(10) as u8];
                 let length = rng.below(100) as usize;
                 body.extend(rng.bytes(length));
                 let messages = vec![to_replica(request, rng.below(7) as u32, from, body)];
                 if connection
-                    .send(&data(1, &v1::Frame { handshake: None, messages, users_revision: 0 }))
+                    .send(&data(1, &v1::Frame { handshake: None, messages, ..v1::Frame::default() }))
                     .is_err()
                 {
                     break;
@@ -119,8 +121,8 @@ async fn peer_that_never_reads() {
             // Send messages until the server stops reading or the time is up.
             for request in 0..4000 {
                 let messages = vec![to_replica(request, 1, 2, vec![7; 64 * 1024])];
-                let sent =
-                    connection.send(&data(1, &v1::Frame { handshake: None, messages, users_revision: 0 }));
+                let sent = connection
+                    .send(&data(1, &v1::Frame { handshake: None, messages, ..v1::Frame::default() }));
                 if sent.is_err() || Instant::now() > end {
                     break;
                 }
