@@ -166,7 +166,7 @@ simulate: ## run SEEDS (500) simulated clusters per scenario, starting with seed
 	RUSHKV_SIM_SEEDS=$(or $(SEEDS),500) RUSHKV_SIM_FROM=$(or $(FROM),1) \
 		$(CARGO) test --package rushkv --locked --profile simulate --lib -- --nocapture \
 		simulation::tests::seeds simulation::tests::healing_seeds simulation::tests::watch_seeds split_seeds zone_seeds \
-		simulation::tests::transaction_seeds
+		simulation::tests::transaction_seeds forgetting_seeds
 
 # Coverage needs compiler flags that a stable compiler accepts only with RUSTC_BOOTSTRAP. Sanitizers are disabled,
 # because the crate has no unsafe code and runs three times as fast without them.

@@ -4,6 +4,7 @@
 pub mod backup;
 pub mod drain;
 pub mod expiry;
+pub mod forgetting;
 pub mod healing;
 pub mod healing_limits;
 pub mod healing_rules;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use super::{JOIN_AND_LEAVE, TRANSACTIONS, WATCH, message_of, run_seeds};
 use crate::runtime::InjectedBug;
 use crate::simulation::scenarios::{
-    backup, drain, expiry, healing, healing_limits, healing_rules, moves, repetition, routing, settings,
-    splits, transaction_steps, transactions, watch, zones,
+    backup, drain, expiry, forgetting, healing, healing_limits, healing_rules, moves, repetition, routing,
+    settings, splits, transaction_steps, transactions, watch, zones,
 };
 use crate::simulation::{run, simulate};
 
@@ -23,6 +23,12 @@ fn calls_are_linearizable_while_leaders_are_isolated() {
     for seed in 1..=4 {
         simulate(seed, None, false, routing::isolate_leaders(seed));
     }
+}
+
+#[test]
+fn forgetting_seeds() {
+    let run = |seed, verbose| simulate(seed, None, verbose, forgetting::forget(seed));
+    super::run_selected_seeds(super::Scenario { test: "slow::forgetting_seeds", run }, 12);
 }
 
 #[test]
