@@ -26,6 +26,7 @@ mod divergence;
 mod forwarding;
 mod hostile;
 mod member_faults;
+mod outdated;
 mod replacement;
 mod second_cluster;
 mod secured_cluster;
