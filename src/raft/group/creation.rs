@@ -39,11 +39,12 @@ impl Group {
             return;
         }
         let raft = self.raft.clone();
+        raft.runtime_config().elect(is_preferred);
         if is_preferred {
             // An error means that the group has stopped, which `Group::stopped` reports.
             return drop(raft.trigger().elect(false).await);
         }
-        raft.runtime_config().elect(false);
+
         runtime::spawn(async move {
             drop(
                 raft.wait(Some(HEAD_START)).metrics(|now| now.current_leader.is_some(), "first leader").await,

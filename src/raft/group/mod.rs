@@ -44,7 +44,7 @@ use crate::raft::state::keyspace::Space;
 use crate::raft::state::machine::{AnyMachine, Machine};
 use crate::raft::state::replica_store::{CommitRecord, Store};
 use crate::raft::state::state_machine::{CurrentSpace, Damage, Failure, MachineLifetime, StateMachine};
-use crate::types::{LogId, LogKey, NodeId, ReplicaId};
+use crate::types::{GroupId, LogId, LogKey, NodeId, ReplicaId};
 use crate::{runtime, storage, wal};
 use batching::{Proposal, ProposalGate, Proposer, READERS_MAX, Reader, read_all};
 use election::{config, count_elections};
@@ -252,7 +252,6 @@ impl Group {
             doubts,
             last_contact: last_contact.clone(),
         };
-        runtime::spawn(surveyor.run(handles));
         let (snapshots, parts) = mpsc::channel(snapshot_receive::QUEUE_MAX);
         let receiver = snapshot_receive::Receiver {
             key,
@@ -294,6 +293,11 @@ impl Group {
             store: group_store,
         };
         runtime::spawn(count_elections(group.changes(), metrics.elections_won.clone()));
+        // A sole voter elects itself as soon as it runs. That of group 0 waits for `elect_if_alone`, because its node can only
+        // ask whether it is outdated once this replica is open.
+        let waits_for_node = key.group == GroupId::META && group.is_last_copy();
+        group.raft.runtime_config().elect(group.may_lead() && !waits_for_node);
+        runtime::spawn(surveyor.run(handles));
         match group.damage() {
             Some(why) => tracing::error!(%key, why, "replica is quarantined and stays stopped"),
             None => group.raft.run(),
@@ -341,6 +345,7 @@ impl Group {
         if self.damage().is_some() || !self.may_lead() {
             return;
         }
+        self.raft.runtime_config().elect(true);
         let status = self.status();
         if status.voters == [self.key.replica] && status.role != Role::Leader {
             // Ignore the error: it means that the group has stopped, and `Group::stopped` reports the reason.
