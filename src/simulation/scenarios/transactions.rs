@@ -292,6 +292,8 @@ pub async fn lose_home() {
     watch::start_calm().await;
     lock_first_key(transfer(PAIR[0], PAIR[1]), 30 * SECOND).await;
     sim().network.muted.replace([PartitionId(1).group()].into());
+    // One late message must not use up a short deadline before the read has reached the lock.
+    sim().network.delay_max.set(Duration::from_millis(15));
     sleep(8 * SECOND).await;
     let participant = leader_of(0).unwrap();
     let error = read_pair(participant, SECOND).await.unwrap_err();

@@ -409,7 +409,9 @@ fn transactions_survive_rare_orders_of_their_steps() {
 
 #[test]
 fn transactions_name_the_home_that_blocks_them() {
-    simulate(1, None, false, transactions::lose_home());
+    for seed in 1..=3 {
+        simulate(seed, None, false, transactions::lose_home());
+    }
 }
 
 #[test]

@@ -106,6 +106,8 @@ pub struct Network {
     pub lost_percent: Cell<u64>,
     /// All messages of these groups are lost.
     pub muted: RefCell<BTreeSet<GroupId>>,
+    /// The longest delay of a message on a network that is not slow.
+    pub delay_max: Cell<Duration>,
     /// Factor by which delays are multiplied.
     slowness: Cell<u32>,
 }
@@ -118,6 +120,7 @@ impl Network {
             rng,
             lost_percent: Cell::new(2),
             muted: RefCell::default(),
+            delay_max: Cell::new(Duration::MAX),
             slowness: Cell::new(1),
         }
     }
@@ -152,7 +155,7 @@ impl Network {
             80..98 => self.rng.ms(2, 15),
             _ => self.rng.ms(15, 150),
         };
-        delay * self.slowness.get()
+        delay.min(self.delay_max.get()) * self.slowness.get()
     }
 
     /// Breaks all connections to a crashed node, and some of its outgoing ones. Messages on the remaining connections
