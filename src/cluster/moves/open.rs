@@ -64,7 +64,8 @@ pub(crate) async fn run(reconciler: Weak<Reconciler>) {
         let changed = async {
             tokio::select! {
                 biased;
-                _ = states.changed() => {}
+                // A contradicted replica of group 0 has closed this channel for good.
+                Ok(()) = states.changed() => {}
                 _ = local_members.changed() => {}
             }
         };
