@@ -86,6 +86,8 @@ struct Simulation {
     partitions: Cell<u32>,
     /// Whether the scenario has falsified the copy of a split. Otherwise, a mismatch is a violation.
     expects_mismatch: Cell<bool>,
+    /// Whether a majority has forgotten a write. Otherwise, a contradicted replica is a violation.
+    expects_contradiction: Cell<bool>,
     started: Instant,
     /// The latest time in the history.
     last_ns: Cell<u64>,
@@ -200,6 +202,7 @@ fn simulate<T: 'static>(
         snapshots: Cell::new(0),
         partitions: Cell::new(PARTITIONS),
         expects_mismatch: Cell::new(false),
+        expects_contradiction: Cell::new(false),
         started,
         last_ns: Cell::new(0),
     });

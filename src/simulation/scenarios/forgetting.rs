@@ -1,11 +1,12 @@
-//! Lets one node forget votes and entries, through a damaged tail or a rollback, while the nodes that know them are away.
+//! Lets nodes forget votes and entries, through a damaged tail or a rollback, while the nodes that know them are away.
 
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
 use tokio::time::{Instant, sleep};
 
-use super::healing;
+use super::{healing, watch};
+use crate::kv::Write;
 use crate::simulation::world::client::Client;
 use crate::simulation::world::faults;
 use crate::simulation::world::host::StoppedNode;
@@ -73,6 +74,72 @@ async fn forget_once(rng: &Rng) {
     }
     sleep(rng.ms(1500, 4000)).await;
     faults::heal();
+}
+
+/// All nodes are killed in the middle of their writes. A majority then serves without an operator.
+pub async fn kill_during_writes(seed: u64) {
+    let rng = Rng::new(seed, "kills");
+    watch::start_calm().await;
+    let nodes = sim().members();
+    for _ in 0..5 {
+        nodes.iter().for_each(|node| faults::set_disk_slowness(*node, 300));
+        // The value spans several sectors, so a kill can tear it.
+        let write = Write::put("large", vec![7; 3000]);
+        drop(sim().run_on(nodes[0], async |node| node.router.write(write, Instant::now() + LOAD_FOR).await));
+        sleep(rng.ms(20, 200)).await;
+        for node in &nodes {
+            sim().crash(*node, false);
+            faults::set_disk_slowness(*node, 1);
+        }
+        let absent = *rng.pick(&nodes[1..]);
+        nodes.iter().filter(|node| **node != absent).for_each(|node| sim().start(*node));
+        put(nodes[0], "large").await;
+        faults::heal();
+        await_recovery().await;
+    }
+}
+
+/// A majority is rolled back, and continues without a write. The replica that has applied it is stopped and kept.
+pub async fn roll_back_majority(seed: u64) {
+    watch::start_calm().await;
+    let sim = sim();
+    let mut majority = sim.members();
+    let keeper = majority.swap_remove(seed as usize % 3);
+    let snapshots: Vec<_> = majority.iter().map(|node| sim.nodes.borrow()[node].snapshot()).collect();
+    put(keeper, "key").await;
+    sleep(Duration::from_secs(1)).await;
+    let (_, partition) = sim.process(keeper).unwrap().view.locate(b"key").unwrap();
+    let (_, replica) = sim.data_replicas(keeper).into_iter().find(|(id, _)| *id == partition).unwrap();
+    let applied = replica.status().applied;
+
+    watch::isolate(keeper);
+    for (node, snapshot) in majority.iter().zip(snapshots) {
+        sim.crash(*node, false);
+        sim.nodes.borrow_mut().get_mut(node).unwrap().roll_back(snapshot);
+    }
+    // The majority begins another history.
+    sim.invariants.take();
+    sim.expects_contradiction.set(true);
+    majority.iter().for_each(|node| sim.start(*node));
+    put(majority[0], "key").await;
+    faults::heal();
+    sleep(Duration::from_secs(15)).await;
+
+    assert!(replica.is_contradicted(), "the replica follows the other history");
+    let log = sim.process(keeper).unwrap().replicas.wal.log(replica.key());
+    assert_eq!(log.id_at(applied.unwrap().index), applied, "the entry is kept");
+    put(majority[0], "key").await;
+}
+
+/// Repeats a put until it succeeds.
+async fn put(node: NodeId, key: &'static str) {
+    let deadline = Instant::now() + CONVERGES_WITHIN;
+    let attempt =
+        || sim().run_on(node, async move |node| node.router.write(Write::put(key, "1"), deadline).await);
+    while let Err(error) = attempt().await.expect("the node is running") {
+        assert!(Instant::now() < deadline, "the majority does not serve: {error}");
+        sleep(Duration::from_millis(100)).await;
+    }
 }
 
 /// Crashes or isolates each node. An isolated leader does not learn that it was replaced.

@@ -34,7 +34,8 @@ const SERVES_WITHIN: Duration = Duration::from_secs(30);
 /// serving, and all responses to clients are linearizable.
 pub async fn lose_each(seed: u64) -> Summary {
     let rng = Rng::new(seed, "zones");
-    let (layout, replicas) = (*rng.pick(&LAYOUTS), *rng.pick(&[3, 4, 5, 6]));
+    let layout = *rng.pick(&LAYOUTS);
+    let replicas = *rng.pick(&[3, 4, 5, 6]);
     healing::start_in_zones(layout, replicas, PARTITIONS, healing::REPLACE_AFTER).await;
     let end = Instant::now() + Duration::from_secs(60);
     let clients = (1..=CLIENTS).map(|number| {
@@ -43,7 +44,8 @@ pub async fn lose_each(seed: u64) -> Summary {
     });
     let losses = async {
         for zone in ["a", "b", "c"] {
-            let (number, weight) = (*rng.pick(&sim().members()), *rng.pick(&[2, 5]));
+            let number = *rng.pick(&sim().members());
+            let weight = *rng.pick(&[2, 5]);
             operator::propose(&rng, Command::SetWeight { number, weight }).await;
             sim().changes.set(sim().changes.get() + 1);
             faults::run(Rng::new(rng.draw(), "faults"), Instant::now() + FAULTS_PER_LOSS).await;

@@ -32,6 +32,20 @@ fn forgetting_seeds() {
 }
 
 #[test]
+fn a_majority_serves_after_kills_that_tear_writes() {
+    for seed in 1..=super::number("RUSHKV_SIM_SEEDS").unwrap_or(3) {
+        simulate(seed, None, false, forgetting::kill_during_writes(seed));
+    }
+}
+
+#[test]
+fn a_replica_is_kept_if_a_majority_forgets_its_write() {
+    for seed in 1..=super::number("RUSHKV_SIM_SEEDS").unwrap_or(3) {
+        simulate(seed, None, false, forgetting::roll_back_majority(seed));
+    }
+}
+
+#[test]
 fn more_seeds_from_3() {
     run_seeds(JOIN_AND_LEAVE, 3, 2);
 }

@@ -336,6 +336,9 @@ async fn open_observed(replicas: &Replicas, key: LogKey, machine: impl Machine) 
     let (watched, store) = (group.clone(), replicas.store.clone());
     runtime::spawn(async move {
         let why = watched.stopped().await;
+        if watched.is_contradicted() && sim().expects_contradiction.get() {
+            return;
+        }
         // A node would only quarantine such a replica, but nothing here corrupts data.
         assert!(watched.damage().is_none(), "{key} is corrupted: {why}");
         while !store.tombstones().unwrap().contains(&key) {
