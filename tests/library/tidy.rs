@@ -69,7 +69,7 @@ const HOMES: &[(&str, &[&str])] = &[
     ("clap_complete", &["src/daemon/", "crates/tools/src/terminal/"]),
     ("clap_mangen", &["src/daemon/", "crates/tools/src/terminal/"]),
     ("rustyline", &["crates/tools/src/cli/"]),
-    ("object_store", &["crates/tools/src/backup/target/s3/"]),
+    ("object_store", &["crates/tools/src/backup/location/s3/"]),
     ("lz4_flex", &["src/storage/fjall/salvage/", "crates/tools/src/backup/format.rs"]),
     ("hdrhistogram", &["crates/tools/src/cli/bench/histogram.rs"]),
     ("chrono", &["crates/tools/src/terminal/"]),
@@ -292,8 +292,9 @@ fn collect(dir: &Path, files: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         match path.is_dir() {
-            // Fuzzers and package managers leave these directories behind.
-            true if ["target", "node_modules", "corpus"].iter().any(|name| path.ends_with(name)) => {}
+            // Cargo, fuzzers and package managers leave these directories behind.
+            true if path.ends_with("target") && dir.join("Cargo.toml").exists() => {}
+            true if ["node_modules", "corpus"].iter().any(|name| path.ends_with(name)) => {}
             true => collect(&path, files),
             false => files.push(path),
         }

@@ -17,9 +17,9 @@ use tokio::time::{Instant, sleep};
 
 use super::catalog::Catalog;
 use super::format::Point;
+use super::location::Target;
 use super::names::{BackupName, PointName, Position, TargetId};
 use super::recorder::{Output, Recorder};
-use super::target::Target;
 use super::timeline::CLOCK_TOLERANCE_MS;
 use super::upload::{self, Upload};
 use super::{PATIENCE, Result, is_transient, patiently, random, refused};

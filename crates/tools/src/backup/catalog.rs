@@ -7,8 +7,8 @@ use futures_util::{StreamExt as _, stream};
 use super::Result;
 use super::args::PointInTime;
 use super::identity::Identity;
+use super::location::{File, Target};
 use super::names::{BackupName, FileName, PointName};
-use super::target::{File, Target};
 use super::timeline::{Dated, Timeline};
 use crate::terminal::{Fault, text};
 

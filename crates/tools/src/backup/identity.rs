@@ -10,8 +10,8 @@ use rushkv_protocol::proto::v1::Cut;
 
 use super::format::{self, Claim};
 use super::key::{Key, KeyId};
+use super::location::Target;
 use super::names::{BackupName, TARGET_FILE, TargetId};
-use super::target::Target;
 use super::{Result, refused};
 use crate::terminal::Fault;
 

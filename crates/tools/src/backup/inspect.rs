@@ -3,7 +3,7 @@
 use super::args::PointInTime;
 use super::catalog::{Backup, Catalog, describe_strangers};
 use super::format::Point;
-use super::target::Target;
+use super::location::Target;
 use super::timeline::{Dated, late_after};
 use super::{Result, bar, verify};
 use crate::terminal::table::column;

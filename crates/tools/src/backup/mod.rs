@@ -17,13 +17,13 @@ mod format;
 mod identity;
 mod inspect;
 mod key;
+mod location;
 mod names;
 mod prune;
 mod recorder;
 mod report;
 mod restore;
 mod runner;
-mod target;
 #[cfg(test)]
 mod tests;
 mod timeline;
@@ -41,8 +41,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::terminal::{Common, Fault, Format, Outcome, Printer};
 use args::Command;
+use location::Target;
 pub use restore::restore;
-use target::Target;
 
 type Result<T> = std::result::Result<T, Fault>;
 

@@ -10,9 +10,9 @@ use rushkv_protocol::proto::v1::Cut;
 
 use super::args::Prune;
 use super::catalog::{Backup, Catalog, describe_strangers};
+use super::location::Target;
 use super::names::{BackupName, PointName};
 use super::report::Reporter;
-use super::target::Target;
 use super::timeline::{Aging, CLOCK_TOLERANCE_MS};
 use super::{Result, bar, confirm, describe, verify};
 use crate::terminal::table::column;

@@ -5,8 +5,8 @@ use rushkv_protocol::limits::BACKUP_TEXT_BYTES_MAX;
 use rushkv_protocol::proto::v1::report_backup_request::Finding;
 use rushkv_protocol::proto::v1::{Cut, ReportBackupRequest, VerifiedPoint};
 
+use super::location::Target;
 use super::names::{PointName, TargetId};
-use super::target::Target;
 use super::{Result, patiently};
 
 pub struct Reporter<'a> {

@@ -10,8 +10,8 @@ use rushkv_protocol::write::effect::Record;
 use super::Result;
 use super::catalog::Backup;
 use super::format::{Frame, Point, Segment};
+use super::location::Target;
 use super::names::{BackupName, PointName};
-use super::target::Target;
 use crate::terminal::Fault;
 
 /// How many segments, and how many points, are read concurrently.

@@ -14,7 +14,7 @@ use rushkv_client::Client;
 
 use super::args::Restore;
 use super::catalog::{Backup, Catalog};
-use super::target::Target;
+use super::location::Target;
 use super::timeline::Dated;
 use super::{Result, confirm, inspect, key};
 use crate::terminal::fault::EXIT_SALVAGED;

@@ -9,7 +9,7 @@ use rushkv_protocol::proto::v1::{Cut, PartitionState};
 use super::salvage::Losses;
 use crate::backup::catalog::Catalog;
 use crate::backup::format::{Frame, Point};
-use crate::backup::target::Target;
+use crate::backup::location::Target;
 use crate::backup::timeline::Dated;
 use crate::backup::verify::{self, Sums};
 use crate::backup::{Result, bar};
