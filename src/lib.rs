@@ -3,20 +3,15 @@
 //! The modules are listed from the lowest layer to the highest, and import only from lower layers. `ARCHITECTURE.md`
 //! describes them and shows which file to edit for each kind of change.
 
+// The lower layers are crates of their own.
+pub use rushkv_base::{codec, crash_point, disk, hint, limits, runtime, types, version};
+
 // Helpers for all layers.
-pub mod codec;
-pub mod crash_point;
 mod dev_build;
-pub mod disk;
-mod hint;
-pub mod limits;
 pub mod proto;
-pub mod runtime;
-pub mod types;
 
 pub mod access;
 pub mod supervisor;
-pub mod version;
 
 // Independent building blocks.
 pub mod metrics;

@@ -24,6 +24,7 @@ pub mod txn;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use bytes::Bytes;
+use rushkv_base::dev_build;
 
 pub use assignment::Assignment;
 pub use codec::{decode_command, decode_response, encode_command};
@@ -43,7 +44,6 @@ pub use totals::{LARGE_VALUE_BYTES, Summary};
 pub use rushkv_protocol::write::effect::{Cause, Record, Rejection};
 pub use rushkv_protocol::{Action, Etag, Keys, Outcome, Precondition, Txn, Write};
 
-use crate::dev_build;
 use crate::version::FIRST_VERSION;
 
 /// A command in a partition's log. The order of the variants is part of the format, so add new ones at the end.
@@ -153,7 +153,7 @@ impl Command {
 
 /// Returns the lowest cluster version that allows a write.
 pub fn needed_version(write: &Write) -> u32 {
-    let is_next_feature = dev_build::is_next_release() && write.key.starts_with(b"next-release");
+    let is_next_feature = dev_build::needs_next_release(&write.key);
     write.action.properties().cluster_version + u32::from(is_next_feature)
 }
 

@@ -571,7 +571,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let dir = DataDir::open(root.path(), Kind::Memory).unwrap();
         for clean in [true, false] {
-            let synced = disk::tests::synced_by(|| assert_eq!(dir.take_clean_stop().unwrap(), clean));
+            let synced = disk::testing::synced_by(|| assert_eq!(dir.take_clean_stop().unwrap(), clean));
             assert_eq!(synced, [root.path()]);
         }
     }

@@ -7,11 +7,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The layers of `src/`, from the lowest to the highest. A module may import from lower layers only. `ARCHITECTURE.md`
-/// describes them.
+/// The sources of the server.
+const SERVER: &[&str] = &["crates/base/src", "src"];
+
+/// The sources of the packages that the server works with.
+const OTHERS: &[&str] = &["crates/client/src", "crates/fake/src", "crates/protocol/src", "crates/tools/src"];
+
+/// The layers of the server, from the lowest to the highest. A module may import from lower layers only. Between crates,
+/// the compiler checks this. `ARCHITECTURE.md` describes the layers.
 const LAYERS: &[&[&str]] = &[
     &["limits", "types"],
-    &["codec", "crash_point", "dev_build", "disk", "hint", "proto", "runtime"],
+    &["codec", "crash_point", "disk", "hint", "proto", "runtime"],
+    &["dev_build"],
     &["access", "supervisor", "version"],
     &["wal", "storage", "placement", "metrics", "tls"],
     &["raft"],
@@ -117,7 +124,7 @@ const HOMES: &[(&str, &[&str])] = &[
         "SystemTime",
         &[
             "src/metrics/process.rs",
-            "src/runtime.rs",
+            "crates/base/src/runtime.rs",
             "src/integrity/scrub.rs",
             "src/integrity/replace_replica.rs",
             "src/tls/",
@@ -142,7 +149,7 @@ const HOMES: &[(&str, &[&str])] = &[
             "crates/tools/src/backup/format.rs",
         ],
     ),
-    ("rand_core", &["src/runtime.rs"]),
+    ("rand_core", &["crates/base/src/runtime.rs"]),
     // TLS and cryptography.
     (
         "rustls",
@@ -221,7 +228,13 @@ const SIMULATED: &[(&str, &[(&str, &str)])] = &[
     ("codec", &[]),
     ("limits", &[]),
     ("types", &[]),
-    ("runtime", &[("src/runtime.rs", "provides the tasks and random numbers that the simulation replaces")]),
+    (
+        "runtime",
+        &[(
+            "crates/base/src/runtime.rs",
+            "provides the tasks and random numbers that the simulation replaces",
+        )],
+    ),
 ];
 
 /// Modules that the simulation does not run, with the reason.
@@ -263,8 +276,7 @@ struct Source {
 fn sources() -> Vec<Source> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut sources = Vec::new();
-    for package in ["src", "crates/client/src", "crates/fake/src", "crates/protocol/src", "crates/tools/src"]
-    {
+    for package in SERVER.iter().chain(OTHERS) {
         let mut files = Vec::new();
         collect(&root.join(package), &mut files);
         files.retain(|file| file.extension().is_some_and(|extension| extension == "rs"));
@@ -277,7 +289,7 @@ fn sources() -> Vec<Source> {
 }
 
 fn server_sources() -> impl Iterator<Item = Source> {
-    sources().into_iter().filter(|source| source.path.starts_with("src/"))
+    sources().into_iter().filter(|source| SERVER.iter().any(|package| source.path.starts_with(package)))
 }
 
 fn source(root: &Path, package: &str, file: &Path) -> Source {

@@ -1,4 +1,4 @@
-//! Daemons that bootstrap or join a cluster and crash at a named step. `src/crash_point.rs` describes the steps.
+//! Daemons that bootstrap or join a cluster and crash at a named step. `crates/base/src/crash_point.rs` describes the steps.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,7 @@ use rushkv::proto::v1::InfoResponse;
 use crate::cluster::{WAIT_MAX, get, info, put_until_known};
 use crate::process::Daemon;
 
-/// Environment variable that names the step at which the node crashes: see `src/crash_point.rs`.
+/// Environment variable that names the step at which the node crashes: see `crates/base/src/crash_point.rs`.
 pub const CRASH_AT: &str = "RUSHKV_CRASH_AT";
 
 pub const PEERS: &str = "RUSHKV__PEERS";

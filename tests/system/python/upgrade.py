@@ -28,7 +28,9 @@ def next_daemon(scratch):
     # Only a development build has crash points.
     if b"RUSHKV_CRASH_AT" not in daemon.read_bytes():
         target = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", REPO / "target"))
-        run([os.environ.get("CARGO", "cargo"), "build", "--locked", "--bin", "rushkv"], timeout=BUILD_SECONDS, cwd=REPO)
+        # As in the Makefile, the example makes cargo enable the test hooks.
+        build = ["build", "--locked", "--workspace", "--example", "quickstart", "--bin", "rushkv"]
+        run([os.environ.get("CARGO", "cargo"), *build], timeout=BUILD_SECONDS, cwd=REPO)
         daemon = target / "debug/rushkv"
     program = pathlib.Path(scratch) / "next"
     program.write_text(f'#!/bin/sh\nRUSHKV_NEXT_RELEASE=1 exec {shlex.quote(str(daemon))} "$@"\n', encoding="utf-8")

@@ -2,27 +2,35 @@
 //!
 //! Code that runs in a simulation (`tests/library/tidy.rs` lists the modules) must use this module instead of spawning tasks or
 //! generating random numbers directly, and must read the time from Tokio's clock. In production, tasks run on Tokio and
-//! random numbers come from the operating system. In a test build, a thread can enter a `World`, which then runs
-//! everything that is spawned on that thread.
+//! random numbers come from the operating system. With the feature `testing`, a thread can enter a `World`, which then
+//! runs everything that is spawned on that thread.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-#[cfg(test)]
+#[cfg(feature = "testing")]
 pub use world::{InjectedBug, World, WorldGuard, enter, is_injected};
 
+pub use crate::injected;
+
 /// Returns whether a simulation has injected this bug. Always false outside of tests.
+#[cfg(feature = "testing")]
+#[macro_export]
 macro_rules! injected {
-    ($bug:ident) => {{
-        #[cfg(test)]
-        let is_injected = $crate::runtime::is_injected($crate::runtime::InjectedBug::$bug);
-        #[cfg(not(test))]
-        let is_injected = false;
-        is_injected
-    }};
+    ($bug:ident) => {
+        $crate::runtime::is_injected($crate::runtime::InjectedBug::$bug)
+    };
 }
-pub(crate) use injected;
+
+/// Returns false, because this build has no test hooks.
+#[cfg(not(feature = "testing"))]
+#[macro_export]
+macro_rules! injected {
+    ($bug:ident) => {
+        false
+    };
+}
 
 /// Handle to a spawned task. The task keeps running if the handle is dropped.
 #[derive(Debug)]
@@ -31,7 +39,7 @@ pub struct Task<T>(Inner<T>);
 #[derive(Debug)]
 enum Inner<T> {
     Tokio(tokio::task::JoinHandle<T>),
-    #[cfg(test)]
+    #[cfg(feature = "testing")]
     Simulated(tokio::sync::oneshot::Receiver<T>),
 }
 
@@ -57,7 +65,7 @@ impl<T> Task<T> {
     fn handle(&self) -> Option<&tokio::task::JoinHandle<T>> {
         match &self.0 {
             Inner::Tokio(handle) => Some(handle),
-            #[cfg(test)]
+            #[cfg(feature = "testing")]
             Inner::Simulated(_) => None,
         }
     }
@@ -72,7 +80,7 @@ impl<T> Future for Task<T> {
                 true => TaskError::Panicked(error.to_string()),
                 false => TaskError::Cancelled,
             }),
-            #[cfg(test)]
+            #[cfg(feature = "testing")]
             Inner::Simulated(result) => Pin::new(result).poll(context).map_err(|_| TaskError::Cancelled),
         }
     }
@@ -84,7 +92,7 @@ where
     F: Future + Send + 'static,
     F::Output: Send + 'static,
 {
-    #[cfg(test)]
+    #[cfg(feature = "testing")]
     if let Some(world) = world::current() {
         return Task(Inner::Simulated(world::spawn_in(world.as_ref(), future)));
     }
@@ -97,17 +105,23 @@ where
     T: Send + 'static,
     W: FnOnce() -> T + Send + 'static,
 {
-    #[cfg(test)]
+    #[cfg(feature = "testing")]
     if let Some(world) = world::current() {
         return Task(Inner::Simulated(world::spawn_in(world.as_ref(), async move { work() })));
     }
     Task(Inner::Tokio(tokio::task::spawn_blocking(work)))
 }
 
+/// Returns whether this thread runs a simulation.
+#[cfg(feature = "testing")]
+pub(crate) fn is_simulated() -> bool {
+    world::current().is_some()
+}
+
 /// Returns how many cores the process may use.
 pub fn cores() -> usize {
-    #[cfg(test)]
-    if world::current().is_some() {
+    #[cfg(feature = "testing")]
+    if is_simulated() {
         return 1;
     }
     std::thread::available_parallelism().map_or(1, usize::from)
@@ -115,7 +129,7 @@ pub fn cores() -> usize {
 
 /// Returns the current time in milliseconds since the Unix epoch.
 pub fn unix_ms() -> u64 {
-    #[cfg(test)]
+    #[cfg(feature = "testing")]
     if let Some(world) = world::current() {
         return world.unix_ms();
     }
@@ -125,7 +139,7 @@ pub fn unix_ms() -> u64 {
 
 /// Scales a duration to the speed of this node's clock. In a simulation, clocks can run fast or slow.
 pub fn paced(duration: Duration) -> Duration {
-    #[cfg(test)]
+    #[cfg(feature = "testing")]
     if let Some(world) = world::current() {
         return world.paced(duration);
     }
@@ -135,7 +149,7 @@ pub fn paced(duration: Duration) -> Duration {
 /// Returns how much time this node's clock measures while `duration` passes. In a simulation, clocks can run fast or
 /// slow.
 pub fn measured(duration: Duration) -> Duration {
-    #[cfg(test)]
+    #[cfg(feature = "testing")]
     if let Some(world) = world::current() {
         return world.measured(duration);
     }
@@ -144,7 +158,7 @@ pub fn measured(duration: Duration) -> Duration {
 
 /// Returns a random number that no other node or run is likely to get, or `None` if the operating system has none.
 pub fn random_id() -> Option<u64> {
-    #[cfg(test)]
+    #[cfg(feature = "testing")]
     if let Some(world) = world::current() {
         return Some(world.random());
     }
@@ -168,7 +182,7 @@ impl<R: rand_core::Rng> rand_core::TryRng for Random<R> {
     type Error = std::convert::Infallible;
 
     fn try_next_u32(&mut self) -> Result<u32, Self::Error> {
-        #[cfg(test)]
+        #[cfg(feature = "testing")]
         if let Some(world) = world::current() {
             return Ok((world.random() >> 32) as u32);
         }
@@ -176,7 +190,7 @@ impl<R: rand_core::Rng> rand_core::TryRng for Random<R> {
     }
 
     fn try_next_u64(&mut self) -> Result<u64, Self::Error> {
-        #[cfg(test)]
+        #[cfg(feature = "testing")]
         if let Some(world) = world::current() {
             return Ok(world.random());
         }
@@ -184,7 +198,7 @@ impl<R: rand_core::Rng> rand_core::TryRng for Random<R> {
     }
 
     fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Self::Error> {
-        #[cfg(test)]
+        #[cfg(feature = "testing")]
         if let Some(world) = world::current() {
             for chunk in bytes.chunks_mut(8) {
                 chunk.copy_from_slice(&world.random().to_le_bytes()[..chunk.len()]);
@@ -196,7 +210,7 @@ impl<R: rand_core::Rng> rand_core::TryRng for Random<R> {
     }
 }
 
-#[cfg(test)]
+#[cfg(feature = "testing")]
 mod world {
     //! The interface between this module and a simulation.
 

@@ -4,5 +4,9 @@ pub use crate::types::FIRST_VERSION;
 
 /// Returns the newest cluster version that this program supports.
 pub fn supported_version() -> u32 {
-    FIRST_VERSION + u32::from(crate::dev_build::is_next_release())
+    #[cfg(feature = "testing")]
+    if crate::dev_build::is_next_release() {
+        return FIRST_VERSION + 1;
+    }
+    FIRST_VERSION
 }

@@ -129,7 +129,7 @@ impl Writer for BytesMut {
 }
 
 /// Formats encoded values for a snapshot.
-#[cfg(test)]
+#[cfg(feature = "testing")]
 pub fn hex_lines(values: &[Vec<u8>]) -> String {
     values
         .iter()
@@ -138,7 +138,7 @@ pub fn hex_lines(values: &[Vec<u8>]) -> String {
 }
 
 /// Checks that `values` contain each variant of an enum, so that a snapshot of their bytes can't miss a new one.
-#[cfg(test)]
+#[cfg(feature = "testing")]
 pub fn assert_each_variant<'a, T>(values: impl IntoIterator<Item = &'a T>)
 where
     T: borsh::BorshSerialize + borsh::de::EnumExt + 'a,

@@ -73,8 +73,8 @@ impl Files for Disk {
 /// Makes the creation, renaming and removal of files in `dir` durable.
 pub fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()?;
-    #[cfg(test)]
-    tests::SYNCED.with_borrow_mut(|synced| synced.push(dir.to_path_buf()));
+    #[cfg(any(test, feature = "testing"))]
+    testing::record_sync(dir);
     Ok(())
 }
 
@@ -140,24 +140,38 @@ fn parent(path: &Path) -> &Path {
     path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-#[cfg(test)]
-pub(crate) mod tests {
-    use std::cell::RefCell;
-    use std::path::PathBuf;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing {
+    //! Lets tests observe fsyncs of directories.
 
-    use super::*;
+    use std::cell::RefCell;
+    use std::path::{Path, PathBuf};
 
     thread_local! {
-        /// The directories that this thread has synced.
-        pub(super) static SYNCED: RefCell<Vec<PathBuf>> = const { RefCell::new(Vec::new()) };
+        /// The directories that this thread has synced within [`synced_by`].
+        static SYNCED: RefCell<Option<Vec<PathBuf>>> = const { RefCell::new(None) };
+    }
+
+    pub(super) fn record_sync(dir: &Path) {
+        SYNCED.with_borrow_mut(|synced| {
+            if let Some(synced) = synced {
+                synced.push(dir.to_path_buf());
+            }
+        });
     }
 
     /// Returns the directories that `call` syncs.
-    pub(crate) fn synced_by<T>(call: impl FnOnce() -> T) -> Vec<PathBuf> {
-        SYNCED.take();
+    pub fn synced_by<T>(call: impl FnOnce() -> T) -> Vec<PathBuf> {
+        SYNCED.set(Some(Vec::new()));
         call();
-        SYNCED.take()
+        SYNCED.take().unwrap_or_default()
     }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::testing::synced_by;
+    use super::*;
 
     #[test]
     fn existing_directories_are_synced_too() {

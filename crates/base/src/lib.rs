@@ -1,0 +1,34 @@
+//! The ids, limits and helpers that all layers of the RushKV server share. This crate is a part of the server, and its
+//! interface may change in any release.
+//!
+//! | module | use it to |
+//! |---|---|
+//! | [`types`] | identify nodes, replicas and log entries |
+//! | [`limits`] | look up a limit, and the reason for it |
+//! | [`codec`] | encode and decode binary formats |
+//! | [`disk`] | create and replace files durably |
+//! | [`runtime`] | spawn tasks, read the wall clock and generate random numbers |
+//! | [`hint`] | tell an operator what to do about an error |
+//! | [`version`] | find the cluster versions that this program supports |
+//!
+//! # Test hooks
+//!
+//! The feature `testing` lets tests change how the server behaves. Without it, each hook is a constant or does nothing,
+//! so callers need no `cfg`. Only dev-dependencies enable the feature (`docs/decisions/0065-server-crates.md`).
+//!
+//! | hook | lets a test |
+//! |---|---|
+//! | `runtime::World` | run all tasks on one thread, with simulated time and random numbers |
+//! | [`injected!`] | enable a bug, to check that the simulation detects it |
+//! | [`crash_point`] | kill the process at a named place |
+//! | [`dev_build`] | shorten the pauses of background loops, or run a node as the next release |
+
+pub mod codec;
+pub mod crash_point;
+pub mod dev_build;
+pub mod disk;
+pub mod hint;
+pub mod limits;
+pub mod runtime;
+pub mod types;
+pub mod version;
