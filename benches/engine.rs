@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
-use rushkv::storage::{self, Batch, Engine, Kind, Options, Order};
+use rushkv_storage::{self as storage, Batch, Engine, Kind, Options, Order};
 
 const RECORDS: u64 = 200_000;
 const BATCH: u64 = 100;

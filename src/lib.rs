@@ -5,6 +5,7 @@
 
 // The lower layers are crates of their own.
 pub use rushkv_base::{codec, crash_point, disk, hint, limits, runtime, types, version};
+pub use rushkv_storage::{self as storage, wal};
 
 // Helpers for all layers.
 mod dev_build;
@@ -16,9 +17,7 @@ pub mod supervisor;
 // Independent building blocks.
 pub mod metrics;
 pub mod placement;
-pub mod storage;
 pub mod tls;
-pub mod wal;
 
 // Replication and the connections between nodes.
 pub mod lineage;

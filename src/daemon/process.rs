@@ -145,7 +145,7 @@ mod tests {
     #[test]
     fn distinguishes_panics_in_sled() {
         assert!(is_in_sled("/somewhere/sled-0.34.7/src/serialization.rs"));
-        assert!(!is_in_sled("src/storage/sled/mod.rs"));
+        assert!(!is_in_sled("crates/storage/src/sled/mod.rs"));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The sources of the server.
-const SERVER: &[&str] = &["crates/base/src", "src"];
+const SERVER: &[&str] = &["crates/base/src", "crates/storage/src", "src"];
 
 /// The sources of the packages that the server works with.
 const OTHERS: &[&str] = &["crates/client/src", "crates/fake/src", "crates/protocol/src", "crates/tools/src"];
@@ -64,11 +64,11 @@ const API_LAYERS: &[&[&str]] = &[
 /// External crates and types that may be used only in certain places, with the path prefixes of these places.
 const HOMES: &[(&str, &[&str])] = &[
     ("openraft", &["src/raft/"]),
-    ("sled", &["src/storage/sled"]),
-    ("fjall", &["src/storage/fjall"]),
-    ("lsm_tree", &["src/storage/fjall/internals"]),
-    ("crossbeam_epoch", &["src/storage/sled/writer.rs"]),
-    ("crc32fast", &["src/storage/sled/"]),
+    ("sled", &["crates/storage/src/sled"]),
+    ("fjall", &["crates/storage/src/fjall"]),
+    ("lsm_tree", &["crates/storage/src/fjall/internals"]),
+    ("crossbeam_epoch", &["crates/storage/src/sled/writer.rs"]),
+    ("crc32fast", &["crates/storage/src/sled/"]),
     ("rustc_hash", &["src/metrics/grpc.rs"]),
     ("figment", &["src/config/"]),
     ("toml", &["src/config/", "crates/tools/src/ctl/declared_users.rs"]),
@@ -77,7 +77,7 @@ const HOMES: &[(&str, &[&str])] = &[
     ("clap_mangen", &["src/daemon/", "crates/tools/src/terminal/"]),
     ("rustyline", &["crates/tools/src/cli/"]),
     ("object_store", &["crates/tools/src/backup/location/s3/"]),
-    ("lz4_flex", &["src/storage/fjall/salvage/", "crates/tools/src/backup/format.rs"]),
+    ("lz4_flex", &["crates/storage/src/fjall/salvage/", "crates/tools/src/backup/format.rs"]),
     ("hdrhistogram", &["crates/tools/src/cli/bench/histogram.rs"]),
     ("chrono", &["crates/tools/src/terminal/"]),
     ("indicatif", &["crates/tools/src/backup/", "crates/tools/src/terminal/", "crates/tools/src/cli/"]),
@@ -106,7 +106,7 @@ const HOMES: &[(&str, &[&str])] = &[
             "crates/tools/src/cli/",
             "src/placement/",
             "src/api/",
-            "src/storage/",
+            "crates/storage/src/",
             "src/raft/network/client.rs",
             "src/raft/state/engine_rebuild/",
             "src/kv/totals.rs",
@@ -134,8 +134,7 @@ const HOMES: &[(&str, &[&str])] = &[
     (
         "crc32c",
         &[
-            "src/wal/",
-            "src/storage/",
+            "crates/storage/src/",
             "src/raft/",
             "src/kv/",
             "src/meta/",
@@ -193,9 +192,15 @@ const SIMULATED: &[(&str, &[(&str, &str)])] = &[
     (
         "wal",
         &[
-            ("src/wal/fs.rs", "implements the interface to the disk that the simulation replaces"),
-            ("src/wal/mod.rs", "starts the writer's thread, which is a task in the simulation"),
-            ("src/wal/writer.rs", "reports that its thread panicked"),
+            (
+                "crates/storage/src/wal/fs.rs",
+                "implements the interface to the disk that the simulation replaces",
+            ),
+            (
+                "crates/storage/src/wal/mod.rs",
+                "starts the writer's thread, which is a task in the simulation",
+            ),
+            ("crates/storage/src/wal/writer.rs", "reports that its thread panicked"),
         ],
     ),
     ("access", &[]),
@@ -263,9 +268,11 @@ const NOT_SIMULATED: &[(&str, &str)] = &[
 const LINES_MAX: usize = 700;
 
 struct Source {
+    /// A member of [`SERVER`] or [`OTHERS`].
+    package: &'static str,
     /// Path relative to the repository.
     path: String,
-    /// The top-level module in its package.
+    /// The top-level module in its package, as [`layer_name`] returns it.
     module: String,
     text: String,
     /// The text without comments.
@@ -289,15 +296,24 @@ fn sources() -> Vec<Source> {
 }
 
 fn server_sources() -> impl Iterator<Item = Source> {
-    sources().into_iter().filter(|source| SERVER.iter().any(|package| source.path.starts_with(package)))
+    sources().into_iter().filter(|source| SERVER.contains(&source.package))
 }
 
-fn source(root: &Path, package: &str, file: &Path) -> Source {
+fn source(root: &Path, package: &'static str, file: &Path) -> Source {
     let text = fs::read_to_string(file).unwrap();
     let path = file.strip_prefix(root).unwrap().to_str().unwrap().to_string();
-    let module = path[package.len() + 1..].split('/').next().unwrap().trim_end_matches(".rs").to_string();
+    let module = path[package.len() + 1..].split('/').next().unwrap().trim_end_matches(".rs");
+    let module = layer_name(package, module).to_string();
     let code = text.lines().map(|line| line.split("//").next().unwrap()).collect::<Vec<_>>().join("\n");
-    Source { path, module, text, code }
+    Source { package, path, module, text, code }
+}
+
+/// Returns the name in [`LAYERS`] of a top-level module or item of a package.
+fn layer_name<'a>(package: &str, name: &'a str) -> &'a str {
+    match package {
+        "crates/storage/src" if name != "wal" => "storage",
+        _ => name,
+    }
 }
 
 fn collect(dir: &Path, files: &mut Vec<PathBuf>) {
@@ -361,7 +377,8 @@ fn modules_import_from_lower_layers_only() {
         // The tests of a part may start a whole node to reach it.
         let is_part = (layer["replicas"]..layer["node"]).contains(own);
         for import in imports(if is_part { without_tests(&source) } else { &source.code }) {
-            let Some(other) = layer.get(import.as_str()) else {
+            let import = layer_name(source.package, &import);
+            let Some(other) = layer.get(import) else {
                 continue;
             };
             if import != source.module && other >= own {
@@ -588,7 +605,7 @@ const HIDDEN_IN_FJALL: &[&str] = &[
 #[test]
 fn hidden_calls_of_fjall_are_in_one_file() {
     let is_checked = |path: &str| {
-        path.starts_with("src/storage/fjall/")
+        path.starts_with("crates/storage/src/fjall/")
             && !path.ends_with("internals.rs")
             && !path.ends_with("tests.rs")
     };
