@@ -5,6 +5,7 @@
 
 // The lower layers are crates of their own.
 pub use rushkv_base::{codec, crash_point, disk, hint, limits, runtime, types, version};
+pub use rushkv_raft as raft;
 pub use rushkv_storage::{self as storage, wal};
 
 // Helpers for all layers.
@@ -21,7 +22,6 @@ pub mod tls;
 
 // Replication and the connections between nodes.
 pub mod lineage;
-pub mod raft;
 pub mod transport;
 
 // The state machines of the partitions and of the metadata group.

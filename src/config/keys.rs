@@ -57,7 +57,7 @@ pub enum Kind {
     Memory,
     /// One of these strings.
     Choice(&'static [&'static str]),
-    /// A log level, optionally with levels per module: `info,rushkv::raft=debug`.
+    /// A log level, optionally with levels per module: `info,rushkv_raft=debug`.
     LogLevel,
     /// A value of this cluster setting, such as `10m` or `off`.
     Cluster(Setting),
@@ -259,7 +259,7 @@ settings! {
     "metrics.open" = false => are_metrics_open: bool, Kind::Bool, Reload::Restart;
 
     /// Log level of RushKV: off, error, warn, info, debug or trace. Libraries log only errors and warnings. To set
-    /// levels per module, use a list: "info,rushkv::raft=debug,h2=info".
+    /// levels per module, use a list: "info,rushkv_raft=debug,h2=info".
     "log.level" = "info" => log_level: String, Kind::LogLevel, Reload::Live;
 
     /// "text", or "json" for one object per line. Errors in the configuration and panics are always text.

@@ -431,7 +431,7 @@ const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 /// a mistyped level as a module name.
 fn log_level(input: &str) -> Result<String, ValueError> {
     const HINT: &str = "use error, warn, info, debug, trace or off, or a list such as \
-                           \"info,rushkv::raft=debug\"";
+                           \"info,rushkv_raft=debug\"";
     for part in input.split(',') {
         let (module, level) = match part.split_once('=') {
             Some((module, level)) => (Some(module), level),

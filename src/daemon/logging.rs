@@ -271,14 +271,14 @@ mod tests {
 
     #[test]
     fn accepted_levels_are_valid_filters() {
-        for level in ["off", "error", "info", "info,rushkv::raft=debug", "trace,h2=off", "a::b=warn"] {
+        for level in ["off", "error", "info", "info,rushkv_raft=debug", "trace,h2=off", "a::b=warn"] {
             let value = crate::config::value::RawValue::Text(level.to_string());
             crate::config::value::accept(crate::config::keys::Kind::LogLevel, &value).expect(level);
             filter(level).expect(level);
         }
         assert_eq!(
-            directives("info,rushkv::raft=debug"),
-            format!("warn,{LOG_FILTER},rushkv=info,rushkv::raft=debug")
+            directives("info,rushkv_raft=debug"),
+            format!("warn,{LOG_FILTER},rushkv=info,rushkv_raft=debug")
         );
         assert_eq!(directives("error"), "error");
     }

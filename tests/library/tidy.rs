@@ -8,7 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The sources of the server.
-const SERVER: &[&str] = &["crates/base/src", "crates/storage/src", "src"];
+const SERVER: &[&str] = &["crates/base/src", "crates/storage/src", "crates/raft/src", "src"];
 
 /// The sources of the packages that the server works with.
 const OTHERS: &[&str] = &["crates/client/src", "crates/fake/src", "crates/protocol/src", "crates/tools/src"];
@@ -17,7 +17,7 @@ const OTHERS: &[&str] = &["crates/client/src", "crates/fake/src", "crates/protoc
 /// the compiler checks this. `ARCHITECTURE.md` describes the layers.
 const LAYERS: &[&[&str]] = &[
     &["limits", "types"],
-    &["codec", "crash_point", "disk", "hint", "proto", "runtime"],
+    &["codec", "crash_point", "disk", "hint", "proto", "runtime", "test_logs"],
     &["dev_build"],
     &["access", "supervisor", "version"],
     &["wal", "storage", "placement", "metrics", "tls"],
@@ -63,7 +63,7 @@ const API_LAYERS: &[&[&str]] = &[
 
 /// External crates and types that may be used only in certain places, with the path prefixes of these places.
 const HOMES: &[(&str, &[&str])] = &[
-    ("openraft", &["src/raft/"]),
+    ("openraft", &["crates/raft/src/"]),
     ("sled", &["crates/storage/src/sled"]),
     ("fjall", &["crates/storage/src/fjall"]),
     ("lsm_tree", &["crates/storage/src/fjall/internals"]),
@@ -96,7 +96,7 @@ const HOMES: &[(&str, &[&str])] = &[
     ("tonic_reflection", &["src/api/"]),
     ("tonic_types", &["crates/protocol/src/error/", "src/api/grpc/services.rs", "src/api/tests/"]),
     ("sd_notify", &["src/daemon/"]),
-    ("tracing_subscriber", &["src/daemon/"]),
+    ("tracing_subscriber", &["src/daemon/", "crates/base/src/test_logs.rs"]),
     // The hash in `partitioning.rs` decides where keys are stored, so it can never change. The others only compare
     // data.
     (
@@ -107,8 +107,8 @@ const HOMES: &[(&str, &[&str])] = &[
             "src/placement/",
             "src/api/",
             "crates/storage/src/",
-            "src/raft/network/client.rs",
-            "src/raft/state/engine_rebuild/",
+            "crates/raft/src/network/client.rs",
+            "crates/raft/src/state/engine_rebuild/",
             "src/kv/totals.rs",
             "src/kv/machine.rs",
             "src/meta/state.rs",
@@ -135,7 +135,7 @@ const HOMES: &[(&str, &[&str])] = &[
         "crc32c",
         &[
             "crates/storage/src/",
-            "src/raft/",
+            "crates/raft/src/",
             "src/kv/",
             "src/meta/",
             "src/lineage/",
@@ -250,6 +250,7 @@ const NOT_SIMULATED: &[(&str, &str)] = &[
     ("disk", "implements an interface that the simulation replaces"),
     ("dev_build", "affects only processes; the simulation has its own time"),
     ("crash_point", "exits the process; simulated nodes crash differently"),
+    ("test_logs", "prints the log lines of tests"),
     ("hint", "formats messages"),
     ("proto", "only contains messages"),
     ("metrics", "is never read by the server"),
@@ -312,6 +313,7 @@ fn source(root: &Path, package: &'static str, file: &Path) -> Source {
 fn layer_name<'a>(package: &str, name: &'a str) -> &'a str {
     match package {
         "crates/storage/src" if name != "wal" => "storage",
+        "crates/raft/src" => "raft",
         _ => name,
     }
 }

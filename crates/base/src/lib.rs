@@ -30,5 +30,7 @@ pub mod disk;
 pub mod hint;
 pub mod limits;
 pub mod runtime;
+#[cfg(feature = "test-logs")]
+pub mod test_logs;
 pub mod types;
 pub mod version;

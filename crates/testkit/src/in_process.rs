@@ -84,7 +84,7 @@ impl TestNode {
         partitions: u32,
         memory: Memory,
     ) -> TestNode {
-        crate::logs::capture();
+        rushkv_base::test_logs::capture();
         let metrics = Metrics::new();
         let grpc_metrics = metrics::Grpc::register(&metrics.registry).unwrap();
         let (grpc, http) = (grpc_listener.local_addr().unwrap(), http_listener.local_addr().unwrap());

@@ -9,7 +9,6 @@
 pub mod cluster;
 pub mod http;
 pub mod in_process;
-pub mod logs;
 pub mod metrics;
 mod ports;
 pub mod process;

@@ -1,0 +1,376 @@
+//! Batches concurrent requests: proposals are passed to the consensus core in one message, and reads share one
+//! leadership confirmation.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use openraft::async_runtime::watch::WatchReceiver as _;
+use openraft::error::ClientWriteError;
+use openraft::metrics::RaftMetrics;
+use openraft::raft::WriteOption;
+use openraft::{Raft, ServerState};
+use rushkv_base::runtime;
+use rushkv_base::types::ReplicaId;
+use tokio::sync::{RwLock, mpsc, oneshot};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::read_index::{Claim, Confirmer, Verdict};
+use super::{ProposeError, ReadError};
+use crate::clock::Stamper;
+use crate::log::storage::LogStore;
+use crate::network::carrier::Carrier;
+use crate::requests::{Caller, Request, RequestId, Requests};
+use crate::state::state_machine::{CurrentSpace, StateMachine};
+use crate::types::{Command, TypeConfig};
+use crate::{Demand, Draft, Gate, Metrics, Needs, Program, Queued, Turn};
+
+/// Maximum number of proposals that are taken from the queue together, and of programs that are postponed.
+const PROPOSALS_PER_MESSAGE: usize = 512;
+
+/// Maximum number of reads that can wait for a leadership confirmation. Further reads are rejected.
+pub(super) const READERS_MAX: usize = 16 * 1024;
+
+/// How long reads wait for a new leader to apply the first entry of its term. This is longer than a batch takes to
+/// apply, but shorter than the deadline of a call, because all queued reads have to wait.
+const FIRST_APPLY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A queued command.
+pub(super) struct Proposal {
+    pub command: Bytes,
+    pub program: Option<Program>,
+    pub request: Option<Request>,
+    pub demand: Demand,
+    pub caller: Caller,
+    pub deadline: Instant,
+}
+
+/// Reports the result of the leadership confirmation to a pending read.
+pub(crate) type Reader = oneshot::Sender<Result<(), ReadError>>;
+
+/// A lock that lets a leadership transfer wait for in-flight proposals. Proposals hold the read lock from the time they
+/// are passed to the consensus core until they are answered. A transfer takes the write lock, so new proposals stay in
+/// the queue until the transfer is over.
+pub(super) type ProposalGate = Arc<RwLock<()>>;
+
+/// Maximum time that a batch of proposals waits for the previous batch to be answered. Waiting makes the batches
+/// larger, which saves resources, because every message has a high fixed cost for the core, the network and the other
+/// replicas. If the previous batch takes longer, the replicas are slow or far apart, and the next batch is sent anyway.
+///
+/// A group with a single replica does not wait at all, because its log and state machine do their own batching.
+const BATCH_DELAY_MAX: Duration = Duration::from_millis(5);
+
+/// How long programs wait for the earlier proposals to be applied. After that, the leader has probably lost its majority.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How often the gate is asked again about waiting proposals if no lock is released. It then refuses those that are late.
+const WAITING_CHECK_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Passes queued proposals to the core in batches, with one message per batch.
+pub(super) struct Proposer {
+    pub raft: Raft<TypeConfig, StateMachine>,
+    pub log: LogStore,
+    pub space: CurrentSpace,
+    pub proposal_gate: ProposalGate,
+    /// Stamps the commands that depend on the time, if there are any.
+    pub stamper: Option<Stamper>,
+    pub gate: Option<Arc<dyn Gate>>,
+    pub requests: Arc<Requests>,
+    /// The last term in which this replica was the leader and had applied all entries of earlier leaders.
+    pub term: u64,
+    pub metrics: Metrics,
+}
+
+/// A proposal that was passed to the core.
+struct Proposed {
+    caller: Caller,
+    request: Option<RequestId>,
+}
+
+impl Proposer {
+    pub async fn run(mut self, mut queue: mpsc::Receiver<Proposal>) {
+        let raft_metrics = self.raft.metrics();
+        let mut batch = Vec::with_capacity(PROPOSALS_PER_MESSAGE);
+        let mut unanswered = None;
+        // Whether the last batch that went to the core takes locks. The gate sees them only once they are applied.
+        let mut is_locking = false;
+        // Whether all proposals in `batch` have just been told to wait.
+        let mut is_stuck = false;
+        while self.collect(&mut queue, &mut batch, is_stuck).await {
+            is_stuck = false;
+            if is_locking || batch.iter().any(|one| one.program.is_some()) {
+                if !is_leader(&raft_metrics.borrow_watched(), self.term) {
+                    unanswered = None;
+                }
+                if let Some(previous) = &mut unanswered
+                    && timeout(DRAIN_TIMEOUT, previous).await.is_ok()
+                {
+                    unanswered = None;
+                }
+                is_locking &= unanswered.is_some();
+                // Postponed and waiting proposals must not keep others in the queue.
+                batch.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(PROPOSALS_PER_MESSAGE));
+                let is_late =
+                    |one: &mut Proposal| unanswered.is_some() && (is_locking || one.program.is_some());
+                for late in batch.extract_if(.., is_late) {
+                    let _ = late.caller.answer.send(Err(ProposeError::NotLeader { leader: None }));
+                }
+            }
+            let in_flight = self.proposal_gate.clone().read_owned().await;
+            let is_current = is_leader(&raft_metrics.borrow_watched(), self.term);
+            let needs_term = self.stamper.is_some() || batch.iter().any(|one| one.request.is_some());
+            if needs_term
+                && !is_current
+                && let Err(error) = self.start_term().await
+            {
+                for Proposal { caller, .. } in batch.drain(..) {
+                    let _ = caller.answer.send(Err(error.clone()));
+                }
+                continue;
+            }
+            let now = Instant::now();
+            let mut waiting = self.pass_gate(&mut batch);
+            let takes_locks = batch.iter().any(|one| matches!(one.demand.needs, Needs::Lock(_)));
+            let (commands, proposed) = self.admit_all(&mut batch, now);
+            batch.append(&mut waiting);
+            if commands.is_empty() {
+                is_stuck = true;
+                continue;
+            }
+            is_locking = takes_locks;
+            self.metrics.proposals_per_message.observe(commands.len() as f64);
+            let (this, term) = (self.log.log().key().replica, self.term);
+            let results =
+                self.raft.client_write_many(commands, write_option(needs_term.then_some(term))).await;
+            let (requests, propose_seconds) = (self.requests.clone(), self.metrics.propose_seconds.clone());
+            let mut answering = Box::pin(async move {
+                let _in_flight = in_flight;
+                // After a fatal error, the stream ends before all proposals are answered. Without `fuse`, it would
+                // panic when it is polled again.
+                let mut results =
+                    results.map(StreamExt::fuse).map_err(|fatal| ProposeError::Unknown(fatal.to_string()));
+                for Proposed { caller, request } in proposed {
+                    let result = match &mut results {
+                        Ok(results) => match results.next().await {
+                            Some(Ok(Ok(written))) => Ok(written.response.0),
+                            Some(Ok(Err(error))) => Err(propose_error(error, this)),
+                            Some(Err(fatal)) => Err(ProposeError::Unknown(fatal.to_string())),
+                            None => Err(ProposeError::Unknown("the group has stopped".into())),
+                        },
+                        Err(error) => Err(error.clone()),
+                    };
+                    propose_seconds.observe(now.elapsed().as_secs_f64());
+                    if let Some(id) = request {
+                        requests.finish(id, term, &result);
+                    }
+                    // Ignore a failed send: the caller may have stopped waiting, but the write takes effect anyway.
+                    let _ = caller.answer.send(result);
+                }
+            });
+            let is_alone = has_one_replica(&raft_metrics.borrow_watched());
+            if is_alone || timeout(BATCH_DELAY_MAX, &mut answering).await.is_err() {
+                unanswered = Some(runtime::spawn(answering));
+            }
+        }
+    }
+
+    /// Adds new proposals to those that are left from the last batch. Returns false if the group has stopped.
+    async fn collect(
+        &self,
+        queue: &mut mpsc::Receiver<Proposal>,
+        batch: &mut Vec<Proposal>,
+        is_stuck: bool,
+    ) -> bool {
+        if batch.is_empty() {
+            return queue.recv_many(batch, PROPOSALS_PER_MESSAGE).await > 0;
+        }
+        let Some(gate) = self.gate.as_ref().filter(|_| is_stuck) else {
+            batch.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(PROPOSALS_PER_MESSAGE));
+            return true;
+        };
+        tokio::select! {
+            biased;
+            count = queue.recv_many(batch, PROPOSALS_PER_MESSAGE) => count > 0,
+            () = gate.changed().notified() => true,
+            () = sleep(WAITING_CHECK_INTERVAL) => true,
+        }
+    }
+
+    /// Leaves the proposals that may enter the log in `batch`, and returns those that have to wait for a lock.
+    fn pass_gate(&self, batch: &mut Vec<Proposal>) -> Vec<Proposal> {
+        let needs_gate = |one: &Proposal| matches!(one.demand.needs, Needs::Lock(_) | Needs::Decide(_));
+        let Some(gate) = self.gate.as_ref().filter(|gate| !gate.is_open() || batch.iter().any(needs_gate))
+        else {
+            return Vec::new();
+        };
+        batch.retain(|one| !one.caller.answer.is_closed());
+        let mut queue: Vec<Queued<'_>> = batch
+            .iter_mut()
+            .map(|one| Queued { command: &one.command, demand: &mut one.demand, deadline: one.deadline })
+            .collect();
+        let turns = gate.admit(&mut queue);
+        let mut waiting = Vec::new();
+        for (proposal, turn) in std::mem::take(batch).into_iter().zip(turns) {
+            match turn {
+                Turn::Go => batch.push(proposal),
+                Turn::Wait => waiting.push(proposal),
+                Turn::Refuse(error) => drop(proposal.caller.answer.send(Err(error))),
+            }
+        }
+        waiting
+    }
+
+    /// Returns the commands for the core. Programs that would take too long stay in `batch`.
+    fn admit_all(&mut self, batch: &mut Vec<Proposal>, now: Instant) -> (Vec<Command>, Vec<Proposed>) {
+        // Programs come first, so that they need not know what the other commands will do. All proposals of a batch are
+        // concurrent, so any order is linearizable.
+        if batch.iter().any(|one| one.program.is_some()) {
+            batch.sort_by_key(|one| one.program.is_none());
+        }
+        let (mut commands, mut proposed) = (Vec::with_capacity(batch.len()), Vec::with_capacity(batch.len()));
+        let (mut draft, mut postponed) = (None, Vec::new());
+        for mut proposal in batch.drain(..) {
+            if proposal.program.is_some() && draft.as_ref().is_some_and(Draft::is_full) {
+                match postponed.len() < PROPOSALS_PER_MESSAGE {
+                    true => postponed.push(proposal),
+                    false => drop(proposal.caller.answer.send(Err(ProposeError::Overloaded))),
+                }
+                continue;
+            }
+            let program = proposal.program.take();
+            let Some((mut command, proposal)) = self.admit(proposal, now) else { continue };
+            if let Some(program) = program {
+                // Read the index before the records. If they are newer, the entry ends up at a later index.
+                let applied = self.requests.applied();
+                let draft = draft.get_or_insert_with(|| Draft::new(self.space.get(), None, applied));
+                draft.term = self.term;
+                command.bytes = draft.run(program, command.stamp.unwrap_or(0));
+            }
+            commands.push(command);
+            proposed.push(proposal);
+        }
+        batch.append(&mut postponed);
+        (commands, proposed)
+    }
+
+    /// Returns the command for the core, or `None` if there is nothing to propose.
+    fn admit(&mut self, proposal: Proposal, now: Instant) -> Option<(Command, Proposed)> {
+        let Proposal { command: bytes, request, mut caller, deadline, .. } = proposal;
+        if deadline <= now {
+            // Ignore a failed send: the caller may have stopped waiting, and the command was not submitted.
+            let _ = caller.answer.send(Err(ProposeError::DeadlineBefore));
+            return None;
+        }
+        if caller.answer.is_closed() {
+            return None;
+        }
+        if let Some(request) = request {
+            caller = self.requests.admit(request, &bytes, self.term, caller)?;
+        }
+        let stamp = self.stamper.as_mut().and_then(|stamper| stamper.stamp(&bytes));
+        let request = request.map(|request| request.id);
+        Some((Command { stamp, request, bytes }, Proposed { caller, request }))
+    }
+
+    /// Starts a new term with this replica as the leader. Waits until all entries from earlier leaders have been
+    /// applied, because those entries may carry newer stamps or contain the same requests.
+    async fn start_term(&mut self) -> Result<(), ProposeError> {
+        match leader_claim(&self.raft, &self.log).await {
+            Ok(claim) => {
+                self.term = claim.vote.leader_id.term;
+                self.stamper.iter_mut().for_each(Stamper::start_term);
+                Ok(())
+            }
+            Err(ReadError::NotLeader { leader }) => Err(ProposeError::NotLeader { leader }),
+            Err(_) => Err(ProposeError::NotLeader { leader: None }),
+        }
+    }
+}
+
+/// Makes the core reject commands unless this replica still leads in the term in which it checked them (invariant 14).
+///
+/// A leader can be deposed and elected again between its checks and the append. By then, a stamp may be older than those
+/// of earlier entries, a command without a stamp may need one, and another leader may have carried out the same request.
+pub(crate) fn write_option(checked_in: Option<u64>) -> WriteOption<TypeConfig> {
+    checked_in.map_or_else(WriteOption::default, WriteOption::expect_leader)
+}
+
+fn is_leader(metrics: &RaftMetrics<TypeConfig>, term: u64) -> bool {
+    metrics.state == ServerState::Leader && metrics.current_term == term
+}
+
+/// Returns whether the group has only one member, including learners. In that case, proposals need no replication.
+fn has_one_replica(metrics: &RaftMetrics<TypeConfig>) -> bool {
+    metrics.membership_config.membership().nodes().count() == 1
+}
+
+/// Converts a write error from openraft. Only a write that was rejected before the append is guaranteed to have no
+/// effect (invariant 10).
+fn propose_error(error: ClientWriteError<TypeConfig>, this: ReplicaId) -> ProposeError {
+    match error {
+        ClientWriteError::ForwardToLeader(forward) => ProposeError::NotLeader {
+            leader: forward.leader_id.map(ReplicaId).filter(|leader| *leader != this),
+        },
+        ClientWriteError::LogEntryDiscarded(_) => ProposeError::Unknown("the leader has changed".into()),
+        other => ProposeError::Unknown(other.to_string()),
+    }
+}
+
+/// Confirms this replica's leadership for queued reads. All reads in a batch share one confirmation.
+pub(crate) async fn read_all(
+    raft: Raft<TypeConfig, StateMachine>,
+    mut queue: mpsc::Receiver<Reader>,
+    log: LogStore,
+    carrier: Arc<dyn Carrier>,
+    metrics: Metrics,
+) {
+    let mut confirmer = Confirmer::new(log.log().key(), carrier);
+    let mut batch = Vec::new();
+    while queue.recv_many(&mut batch, READERS_MAX).await > 0 {
+        metrics.readers_per_round.observe(batch.len() as f64);
+        let result = match leader_claim(&raft, &log).await {
+            Ok(claim) => match confirmer.confirm(&claim).await {
+                Verdict::Confirmed => Ok(()),
+                Verdict::Superseded => Err(ReadError::NotLeader { leader: None }),
+                Verdict::Unknown => Err(ReadError::NoQuorum),
+            },
+            Err(error) => Err(error),
+        };
+        if result == Err(ReadError::NoQuorum) {
+            metrics.read_rounds_unconfirmed.inc();
+        }
+        for reader in batch.drain(..) {
+            // Ignore a failed send: the reader may have stopped waiting.
+            let _ = reader.send(result.clone());
+        }
+    }
+}
+
+/// Returns this replica's claim to be the leader, or an error if the replica is not the leader. If the leader is new,
+/// waits until it has applied an entry of its term.
+async fn leader_claim(raft: &Raft<TypeConfig, StateMachine>, log: &LogStore) -> Result<Claim, ReadError> {
+    let this = log.log().key().replica;
+    let mut metrics = raft.metrics();
+    let claim = async {
+        loop {
+            {
+                let now = metrics.borrow_watched();
+                if let Some(claim) = Claim::of(&now, log) {
+                    return Ok(claim);
+                }
+                if let Err(fatal) = &now.running_state {
+                    return Err(ReadError::Stopped(fatal.to_string()));
+                }
+                if now.state != ServerState::Leader {
+                    let leader = now.current_leader.map(ReplicaId).filter(|leader| *leader != this);
+                    return Err(ReadError::NotLeader { leader });
+                }
+            }
+            if metrics.changed().await.is_err() {
+                return Err(ReadError::Stopped("closed".into()));
+            }
+        }
+    };
+    timeout(FIRST_APPLY_TIMEOUT, claim).await.unwrap_or(Err(ReadError::NoQuorum))
+}

@@ -1,0 +1,684 @@
+//! Runs one replica of a Raft group: handles its proposals and reads, and starts and stops the replica.
+//!
+//! Concurrent proposals are passed to the consensus core in one message, and concurrent reads share one leadership
+//! confirmation. Queues are bounded. If a queue is full, a new request is rejected before it has any effect.
+
+pub(super) mod batching;
+mod contradiction;
+pub(super) mod creation;
+pub(super) mod destroy;
+mod election;
+pub(super) mod inbound;
+pub(super) mod membership;
+pub(super) mod read_index;
+pub(super) mod startup;
+pub(super) mod status;
+pub(super) mod suspect;
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use openraft::Raft;
+use openraft::async_runtime::watch::WatchReceiver as _;
+use openraft::error::RaftError;
+use parking_lot::Mutex;
+use rushkv_base::limits::{GROUP_PENDING_BYTES_MAX, GROUP_PENDING_MAX};
+use rushkv_base::runtime;
+use rushkv_base::types::{GroupId, LogId, LogKey, NodeId, ReplicaId};
+use rushkv_storage::{self as storage, wal};
+use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::clock::Stamper;
+use super::doubt::survey::Surveyor;
+use super::network::snapshot_receive;
+use super::requests::{Caller, Recalled, Request, Requests};
+use super::types::{TypeConfig, log_id};
+use super::{Demand, Metrics, Program, SpaceView};
+use crate::log::retention::{Follower, PurgeInput, Retention};
+use crate::log::storage::LogStore;
+use crate::network::carrier::Carrier;
+use crate::network::client::Peers;
+use crate::network::snapshot_send::{Outgoing, Transfer};
+use crate::state::keyspace::Space;
+use crate::state::machine::{AnyMachine, Machine};
+use crate::state::replica_store::{CommitRecord, Store};
+use crate::state::state_machine::{CurrentSpace, Damage, Failure, MachineLifetime, StateMachine};
+use batching::{Proposal, ProposalGate, Proposer, READERS_MAX, Reader, read_all};
+use election::{config, count_elections};
+use inbound::{APPEND_BYTES_MAX, CONTROLS_MAX};
+use read_index::Claim;
+use startup::OpenedReplica;
+use status::{LastContact, Role};
+use suspect::Suspicion;
+
+/// Why a proposal failed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ProposeError {
+    /// The command was not appended, because another replica is the leader or there is no leader.
+    #[error("{}", describe_leader(.leader))]
+    NotLeader { leader: Option<ReplicaId> },
+    /// The command was not appended, because this replica is quarantined.
+    #[error("this replica is quarantined: {0}")]
+    Damaged(String),
+    /// The command was not appended, because the queue is full.
+    #[error("too many pending proposals")]
+    Overloaded,
+    /// The command was not appended, because its deadline passed while it was in the queue.
+    #[error("the deadline passed while the proposal was queued")]
+    DeadlineBefore,
+    /// The command was not appended, because this replica no longer knows whether an earlier attempt at the same
+    /// request took effect. `applied` is the index of the last entry that this replica has applied.
+    #[error("an earlier attempt may have taken effect")]
+    Forgotten { applied: u64 },
+    /// The command was not appended, because a different command had the same request id.
+    #[error("another write had the same request id")]
+    Reused,
+    /// The command was not appended, because the [gate](super::Gate) did not let it through in time.
+    #[error("{0}")]
+    Locked(String),
+    /// The command may already be committed, or may still be committed later.
+    #[error("the outcome is unknown: {0}")]
+    Unknown(String),
+}
+
+/// Why a read failed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ReadError {
+    #[error("{}", describe_leader(.leader))]
+    NotLeader { leader: Option<ReplicaId> },
+    #[error("this replica is quarantined: {0}")]
+    Damaged(String),
+    #[error("no majority has confirmed that this replica is the leader")]
+    NoQuorum,
+    #[error("too many pending reads")]
+    Overloaded,
+    #[error("the deadline passed")]
+    Deadline,
+    #[error("the group has stopped: {0}")]
+    Stopped(String),
+}
+
+fn describe_leader(leader: &Option<ReplicaId>) -> String {
+    match leader {
+        Some(leader) => format!("this replica is not the leader; {leader} is"),
+        None => "this replica is not the leader, and the leader is unknown".to_string(),
+    }
+}
+
+/// A handle to one replica of a group. Clones refer to the same replica.
+#[derive(Clone)]
+pub struct Group {
+    pub(super) key: LogKey,
+    pub(super) raft: Raft<TypeConfig, StateMachine>,
+    pub(super) metrics: Metrics,
+    pub(super) space: CurrentSpace,
+    damage: Damage,
+    failure: Failure,
+    pub(super) suspicion: Suspicion,
+    machine_lifetime: MachineLifetime,
+    proposals: mpsc::Sender<Proposal>,
+    requests: Arc<Requests>,
+    pub(super) proposal_gate: ProposalGate,
+    /// Limits the total size of unanswered proposals.
+    proposal_bytes: Arc<Semaphore>,
+    readers: mpsc::Sender<Reader>,
+    /// Limits the total size of incoming appends that are waiting for the consensus core.
+    pub(super) appends: Arc<Semaphore>,
+    /// Limits the number of other incoming messages that are waiting for the consensus core.
+    pub(super) controls: Arc<Semaphore>,
+    pub(super) snapshots: mpsc::Sender<snapshot_receive::Part>,
+    pub(super) last_contact: LastContact,
+    /// The task of the surveys ends with the last handle.
+    _surveys: mpsc::Sender<()>,
+    pub(super) committed: CommitRecord,
+    pub(super) outgoing: Outgoing,
+    pub(super) log: wal::Log,
+    pub(super) log_store: LogStore,
+    purge_state: Arc<PurgeState>,
+    pub(super) store: Arc<Store>,
+}
+
+/// State that determines how much of the log is kept after a checkpoint.
+#[derive(Debug)]
+pub(super) struct PurgeState {
+    /// Index of the last log entry at the time of the last checkpoint.
+    last: AtomicU64,
+    /// See [`PurgeInput::snapshot_log_bytes`].
+    snapshot_log_bytes: AtomicU64,
+    pub(super) retention: Mutex<Retention>,
+}
+
+impl fmt::Debug for Group {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Group").field("key", &self.key).finish_non_exhaustive()
+    }
+}
+
+/// Why a replica could not be started, or why an operation on it failed.
+#[derive(Debug, thiserror::Error)]
+#[error("{key}: {problem}")]
+pub struct OpenError {
+    pub key: LogKey,
+    pub problem: String,
+    /// True if the data is intact but was written by a newer version of the program.
+    pub is_unsupported: bool,
+}
+
+impl OpenError {
+    pub(crate) fn new(key: LogKey, problem: impl fmt::Display) -> OpenError {
+        OpenError { key, problem: problem.to_string(), is_unsupported: false }
+    }
+}
+
+impl Group {
+    /// Starts a replica from its log and its stored state. If neither exists, creates an empty replica. The replica
+    /// sends messages to the other replicas through `carrier`, and receives messages through [`Group::receive`].
+    pub async fn open(
+        key: LogKey,
+        store: Arc<Store>,
+        log: wal::Log,
+        machine: impl Machine,
+        metrics: &Metrics,
+        carrier: Arc<dyn Carrier>,
+    ) -> Result<Group, OpenError> {
+        Group::start(key, store, log, AnyMachine::new(machine), metrics, carrier).await
+    }
+
+    async fn start(
+        key: LogKey,
+        store: Arc<Store>,
+        log: wal::Log,
+        machine: AnyMachine,
+        metrics: &Metrics,
+        carrier: Arc<dyn Carrier>,
+    ) -> Result<Group, OpenError> {
+        let open_error = |problem: String| OpenError::new(key, problem);
+        let group_store = store.clone();
+        let stamper = machine.machine.clock().map(|clock| Stamper::new(clock, machine.needs_time));
+        let gate = machine.machine.gate();
+        let verify = machine.verify;
+        let OpenedReplica { log_store, state_machine } =
+            startup::start(key, store.clone(), log.clone(), machine, metrics).await?;
+        startup::check_log_end(key, &group_store, &log)?;
+        let space = state_machine.current_space();
+        let suspicion = group_store.suspicion(key).map_err(|error| open_error(error.to_string()))?;
+        let suspicion = Suspicion::restore(space.get().id(), suspicion);
+        let (damage, failure) = (state_machine.damage(), state_machine.failure());
+        let (machine_lifetime, committed) = (state_machine.lifetime(), state_machine.commit_record());
+        let requests = state_machine.requests();
+        let doubts = store.doubts().clone();
+        if doubts.is_contradicted(key) {
+            damage.get_or_init(|| contradiction::CONTRADICTED.to_string());
+        }
+        let config = config(key).validate().map_err(|error| open_error(error.to_string()))?;
+        let outgoing = Outgoing::default();
+        let peers = Peers::new(key, carrier.clone(), metrics.clone(), outgoing.clone(), doubts.clone());
+        let raft = Raft::build(key.replica.0, Arc::new(config), peers, log_store.clone(), state_machine)
+            .await
+            .map_err(|error| open_error(error.to_string()))?;
+
+        let (proposals, queue) = mpsc::channel(GROUP_PENDING_MAX);
+        let proposal_gate = ProposalGate::default();
+        let proposer = Proposer {
+            raft: raft.clone(),
+            log: log_store.clone(),
+            proposal_gate: proposal_gate.clone(),
+            space: space.clone(),
+            stamper,
+            gate,
+            requests: requests.clone(),
+            term: 0,
+            metrics: metrics.clone(),
+        };
+        runtime::spawn(proposer.run(queue));
+        let (readers, read_queue) = mpsc::channel(READERS_MAX);
+        runtime::spawn(read_all(
+            raft.clone(),
+            read_queue,
+            log_store.clone(),
+            carrier.clone(),
+            metrics.clone(),
+        ));
+        let last_contact = LastContact::default();
+        let (surveys, handles) = mpsc::channel(1);
+        let surveyor = Surveyor {
+            key,
+            raft: raft.clone(),
+            log: log_store.clone(),
+            carrier,
+            doubts,
+            last_contact: last_contact.clone(),
+        };
+        let (snapshots, parts) = mpsc::channel(snapshot_receive::QUEUE_MAX);
+        let receiver = snapshot_receive::Receiver {
+            key,
+            raft: raft.clone(),
+            store,
+            verify,
+            failure: failure.clone(),
+            metrics: metrics.clone(),
+        };
+        runtime::spawn(receiver.run(parts));
+        let group = Group {
+            key,
+            raft,
+            metrics: metrics.clone(),
+            space,
+            damage,
+            failure,
+            suspicion,
+            machine_lifetime,
+            proposals,
+            requests,
+            proposal_gate,
+            proposal_bytes: Arc::new(Semaphore::new(GROUP_PENDING_BYTES_MAX)),
+            readers,
+            appends: Arc::new(Semaphore::new(APPEND_BYTES_MAX)),
+            controls: Arc::new(Semaphore::new(CONTROLS_MAX)),
+            snapshots,
+            last_contact,
+            _surveys: surveys,
+            committed,
+            outgoing,
+            log,
+            log_store,
+            purge_state: Arc::new(PurgeState {
+                last: AtomicU64::new(0),
+                snapshot_log_bytes: AtomicU64::new(0),
+                retention: Mutex::new(Retention::DEFAULT),
+            }),
+            store: group_store,
+        };
+        runtime::spawn(count_elections(group.changes(), metrics.elections_won.clone()));
+        // A sole voter elects itself as soon as it runs. That of group 0 waits for `elect_if_alone`, because its node can only
+        // ask whether it is outdated once this replica is open.
+        let waits_for_node = key.group == GroupId::META && group.is_last_copy();
+        group.raft.runtime_config().elect(group.may_lead() && !waits_for_node);
+        runtime::spawn(surveyor.run(handles));
+        match group.damage() {
+            Some(why) => tracing::error!(%key, why, "replica is quarantined and stays stopped"),
+            None => group.raft.run(),
+        }
+        Ok(group)
+    }
+
+    /// Returns whether both handles refer to the same running replica, and not just to replicas with the same key.
+    pub fn is_same(&self, other: &Group) -> bool {
+        Arc::ptr_eq(&self.purge_state, &other.purge_state)
+    }
+
+    pub fn key(&self) -> LogKey {
+        self.key
+    }
+
+    /// Returns why this replica is quarantined, or `None` if it is not. A quarantined replica is stopped, while the
+    /// node's other replicas keep running.
+    pub fn damage(&self) -> Option<&str> {
+        self.damage.get().map(String::as_str)
+    }
+
+    /// Returns whether this replica has ever been part of a group.
+    pub async fn is_initialized(&self) -> Result<bool, OpenError> {
+        let initialized = self.raft.is_initialized().await;
+        initialized.map_err(|error| self.failed(&error))
+    }
+
+    /// Initializes a new group with `voters` as its first members. Only these voters may call this, and all of them
+    /// must pass the same list (invariant 8). Repeated calls have no effect.
+    pub async fn initialize(&self, voters: &[ReplicaId]) -> Result<(), OpenError> {
+        let members: std::collections::BTreeMap<u64, ()> = voters.iter().map(|id| (id.0, ())).collect();
+        match self.raft.initialize(members).await {
+            Ok(()) | Err(RaftError::APIError(openraft::error::InitializeError::NotAllowed(_))) => Ok(()),
+            Err(error) => Err(self.failed(&error)),
+        }
+    }
+
+    fn may_lead(&self) -> bool {
+        self.store.doubts().may_lead(&self.log)
+    }
+
+    /// Starts an election immediately if this replica is the only voter, instead of waiting for the election timeout.
+    pub async fn elect_if_alone(&self) {
+        if self.damage().is_some() || !self.may_lead() {
+            return;
+        }
+        self.raft.runtime_config().elect(true);
+        let status = self.status();
+        if status.voters == [self.key.replica] && status.role != Role::Leader {
+            // Ignore the error: it means that the group has stopped, and `Group::stopped` reports the reason.
+            let _ = self.raft.trigger().elect(false).await;
+        }
+    }
+
+    /// Replicates a command. Returns the state machine's reply once a majority has stored the command durably and this
+    /// replica has applied it. Dropping the future does not cancel the command.
+    pub async fn propose(&self, command: Bytes, deadline: Instant) -> Result<Bytes, ProposeError> {
+        self.propose_request(command, None, None, Demand::default(), deadline).await
+    }
+
+    /// Replicates a command like [`Group::propose`]. If an earlier attempt at the same request took effect, returns its
+    /// reply instead. If there is a program, its result is replicated, and `command` only describes the request.
+    pub async fn propose_request(
+        &self,
+        command: Bytes,
+        program: Option<Program>,
+        request: Option<Request>,
+        demand: Demand,
+        deadline: Instant,
+    ) -> Result<Bytes, ProposeError> {
+        if let Some(why) = self.damage() {
+            return Err(ProposeError::Damaged(why.to_string()));
+        }
+        if !self.may_lead() {
+            return Err(ProposeError::NotLeader { leader: None });
+        }
+        let bytes = u32::try_from(command.len()).map_err(|_| ProposeError::Overloaded)?;
+        let permit = self
+            .proposal_bytes
+            .clone()
+            .try_acquire_many_owned(bytes)
+            .map_err(|_| ProposeError::Overloaded)?;
+        let (answer, answered) = oneshot::channel();
+        let caller = Caller { answer, _permit: permit };
+        let proposal = Proposal { command, program, request, demand, caller, deadline };
+        match self.proposals.try_send(proposal) {
+            Ok(()) => {}
+            Err(mpsc::error::TrySendError::Full(_)) => return Err(ProposeError::Overloaded),
+            Err(mpsc::error::TrySendError::Closed(_)) => {
+                return Err(ProposeError::NotLeader { leader: None });
+            }
+        }
+        match timeout_at(deadline, answered).await {
+            Ok(Ok(result)) => result,
+            Ok(Err(_)) => Err(ProposeError::Unknown("the group has stopped".into())),
+            Err(_) => Err(ProposeError::Unknown("no response before the deadline".into())),
+        }
+    }
+
+    /// Looks up a request that can only have taken effect up to the entry `end`.
+    pub fn recall(&self, request: Request, command: &[u8], end: u64) -> Recalled {
+        self.requests.recall(request, command, end)
+    }
+
+    /// Waits until every proposal to this replica has been answered, or until the deadline. After a leadership
+    /// transfer, the old leader can answer its proposals only once the new leader reports them as committed.
+    pub async fn wait_for_proposals(&self, deadline: Instant) {
+        // Every unanswered proposal holds some of the semaphore's permits.
+        while self.proposal_bytes.available_permits() < GROUP_PENDING_BYTES_MAX && Instant::now() < deadline {
+            sleep(ANSWERED_CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Waits for the proposals in flight. New ones stay in the queue until the result is dropped.
+    pub async fn hold_proposals(&self) -> impl Send + use<> {
+        (self.metrics.hold_seconds.start_timer(), self.proposal_gate.clone().write_owned().await)
+    }
+
+    /// Waits for the proposals in flight.
+    pub async fn flush_proposals(&self) {
+        drop(self.proposal_gate.write().await);
+    }
+
+    /// Starts a linearizable read. The returned space contains every write that was acknowledged before this call.
+    pub async fn read(&self, deadline: Instant) -> Result<Space, ReadError> {
+        if let Some(why) = self.damage() {
+            return Err(ReadError::Damaged(why.to_string()));
+        }
+        if !self.may_lead() {
+            return Err(ReadError::NotLeader { leader: None });
+        }
+        if self.leads_alone() {
+            return Ok(self.space.get());
+        }
+        let (ready, readied) = oneshot::channel();
+        match self.readers.try_send(ready) {
+            Ok(()) => {}
+            Err(mpsc::error::TrySendError::Full(_)) => return Err(ReadError::Overloaded),
+            Err(mpsc::error::TrySendError::Closed(_)) => return Err(ReadError::Stopped("closed".into())),
+        }
+        match timeout_at(deadline, readied).await {
+            Ok(Ok(result)) => result.map(|()| self.space.get()),
+            Ok(Err(_)) => Err(ReadError::Stopped("closed".into())),
+            Err(_) => Err(ReadError::Deadline),
+        }
+    }
+
+    /// Returns whether this replica is the leader and the only voter. In that case, no other replica has to confirm a
+    /// read.
+    fn leads_alone(&self) -> bool {
+        let claim = Claim::of(&self.raft.metrics().borrow_watched(), &self.log_store);
+        claim.is_some_and(|claim| claim.is_alone(self.key.replica))
+    }
+
+    /// Returns whether this replica is the leader as far as it knows, without asking others. If so, each later linearizable
+    /// read sees what it has applied. That is not true of a follower, which can apply an entry before its leader.
+    pub fn leads(&self) -> bool {
+        self.leading_term().is_some()
+    }
+
+    /// Returns the term in which this replica [leads](Group::leads).
+    pub fn leading_term(&self) -> Option<u64> {
+        Claim::of(&self.raft.metrics().borrow_watched(), &self.log_store)
+            .map(|claim| claim.vote.leader_id.term)
+    }
+
+    /// Opens a view between two applies, and returns the index of the last entry in it. Returns `None` if the replica has
+    /// stopped, or is busy until the deadline.
+    pub async fn view(&self, deadline: Instant) -> Option<storage::Result<(SpaceView, u64)>> {
+        // `with_state_machine` would log an error whenever the caller has stopped waiting.
+        let (sender, view) = oneshot::channel();
+        let request = self.raft.external_state_machine_request(move |machine| {
+            drop(sender.send(machine.view()));
+            Box::pin(std::future::ready(()))
+        });
+        let opened = async {
+            request.await.ok()?;
+            view.await.ok()
+        };
+        timeout_at(deadline, opened).await.ok()?
+    }
+
+    /// Returns this replica's records without contacting other replicas. The records may be stale.
+    ///
+    /// A quarantined replica only returns them if it is the last copy. It has stopped before the entry that it could not
+    /// apply, and no majority can have outvoted it, so each record with a valid checksum was once current.
+    pub fn stale(&self) -> Result<Space, ReadError> {
+        match self.damage() {
+            Some(why) if !self.is_last_copy() => Err(ReadError::Damaged(why.to_string())),
+            _ => Ok(self.space.get()),
+        }
+    }
+
+    /// Returns whether this replica is the only voter. No other one is then certain to have all its records.
+    pub fn is_last_copy(&self) -> bool {
+        self.store.is_only_voter(self.key)
+    }
+
+    /// Purges the log up to `upto`, except for entries that other replicas still need. Call this after a checkpoint
+    /// that covers all entries up to `upto`. At most `lagging_entries_max` entries are kept for lagging followers, and
+    /// fewer if disk space is low.
+    pub async fn checkpointed(
+        &self,
+        upto: LogId,
+        is_disk_low: bool,
+        lagging_entries_max: u64,
+    ) -> Result<(), OpenError> {
+        if self.damage().is_some() {
+            // Keep the log of a quarantined replica, because it may be needed to recover data.
+            return Ok(());
+        }
+        self.raft
+            .with_state_machine(move |machine| Box::pin(std::future::ready(machine.checkpointed(upto.index))))
+            .await
+            .map_err(|error| self.failed(&error))?
+            .map_err(|error| self.failed(&error))?;
+        // openraft purges only entries that are covered by a snapshot, so take one first. This is cheap, because a
+        // snapshot is only a view of the current state.
+        self.raft.trigger().snapshot().await.map_err(|error| self.failed(&error))?;
+        self.raft
+            .wait(Some(SNAPSHOT_RECORD_TIMEOUT))
+            .metrics(|metrics| metrics.snapshot.as_ref().map(log_id) >= Some(upto), "snapshot recorded")
+            .await
+            .map_err(|error| self.failed(&error))?;
+        match self.purge_to(upto.index, is_disk_low, lagging_entries_max) {
+            Some(upto) => self.raft.trigger().purge_log(upto).await.map_err(|error| self.failed(&error)),
+            None => Ok(()),
+        }
+    }
+
+    /// Allows later purges to keep up to `bytes` of the log for a replica that is receiving a snapshot. If the log grew
+    /// larger than the snapshot itself, the replica would never catch up.
+    pub fn set_snapshot_log_bytes(&self, bytes: u64) {
+        self.purge_state.snapshot_log_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns how many log entries the slowest follower is missing, or 0 if this replica is not the leader. For a
+    /// follower that is receiving a snapshot, only the entries after the snapshot count.
+    pub fn lagging_entries(&self) -> u64 {
+        let status = self.status();
+        let purged = status.purged.map_or(0, |purged| purged.index);
+        let lacking = status.matched.iter().map(|(replica, matched)| {
+            let has = self.outgoing.index(*replica).unwrap_or(0).max(*matched).max(purged);
+            status.last_index.saturating_sub(has)
+        });
+        lacking.max().unwrap_or(0)
+    }
+
+    /// Returns the progress of the snapshot that this replica is sending to `to`, including the error if the last
+    /// attempt failed.
+    pub fn transfer(&self, to: ReplicaId) -> Option<Transfer> {
+        self.outgoing.transfer(to)
+    }
+
+    /// Returns the index up to which the log can be purged, or `None` if there is nothing to purge.
+    fn purge_to(&self, upto: u64, is_disk_low: bool, lagging_entries_max: u64) -> Option<u64> {
+        let status = self.status();
+        let followers = status.matched.iter().map(|(replica, matched)| Follower {
+            replica: *replica,
+            matched: *matched,
+            snapshot: self.outgoing.index(*replica),
+        });
+        let input = PurgeInput {
+            upto,
+            alone: status.voters == [self.key.replica] && status.learners.is_empty(),
+            idle: self.purge_state.last.swap(status.last_index, Ordering::Relaxed) == status.last_index,
+            first_for_lagging: (status.last_index + 1).saturating_sub(lagging_entries_max),
+            snapshot_log_bytes: self.purge_state.snapshot_log_bytes.load(Ordering::Relaxed),
+            followers: (status.role == Role::Leader).then(|| followers.collect()),
+        };
+        let mut retention = *self.purge_state.retention.lock();
+        if is_disk_low {
+            retention = retention.on_low_disk();
+        }
+        let upto = retention.purge_to(&input, |bytes| self.log.tail_index(bytes));
+        let purged = self.log.purged().map(|purged| purged.index);
+        upto.filter(|upto| Some(*upto) > purged)
+    }
+
+    /// Returns whether `space` is still this replica's current space. Installing a snapshot replaces the current space.
+    pub fn holds(&self, space: &Space) -> bool {
+        self.space.get().id() == space.id()
+    }
+
+    /// Quarantines this replica durably and stops it. The replica then no longer responds to messages (invariant 15).
+    /// If this returns an error, the process must exit.
+    pub async fn quarantine(&self, why: String) -> Result<(), OpenError> {
+        let (store, key, reason) = (self.store.clone(), self.key, why.clone());
+        runtime::spawn_blocking(move || store.mark_damaged(key, &reason))
+            .await
+            .map_err(|error| OpenError::new(key, error))?
+            .map_err(|error| OpenError::new(key, error))?;
+        self.damage.get_or_init(|| why);
+        self.shutdown().await;
+        Ok(())
+    }
+
+    #[cfg(any(test, feature = "testing"))]
+    pub(super) fn set_retention(&self, retention: Retention) {
+        *self.purge_state.retention.lock() = retention;
+    }
+
+    /// Converts an error from openraft. If the state machine has failed, returns the state machine's error instead,
+    /// because it is the actual cause.
+    fn failed(&self, openraft_error: &dyn fmt::Display) -> OpenError {
+        match self.failure.get() {
+            Some(failure) => OpenError::new(self.key, failure),
+            None => OpenError::new(self.key, openraft_error),
+        }
+    }
+
+    /// Waits until the group has stopped, and returns the reason. If this replica was quarantined (see
+    /// [`Group::damage`]), the process can continue. Otherwise, it must exit.
+    pub async fn stopped(&self) -> String {
+        self.core_failure().await.to_string()
+    }
+
+    async fn core_failure(&self) -> OpenError {
+        let error = |problem: String| OpenError::new(self.key, problem);
+        let mut metrics = self.raft.metrics();
+        loop {
+            if let Some(why) = self.damage() {
+                return error(format!("the replica is quarantined: {why}"));
+            }
+            if let Err(fatal) = &metrics.borrow_watched().running_state {
+                return self.failed(fatal);
+            }
+            if metrics.changed().await.is_err() {
+                return error("the consensus core has stopped".into());
+            }
+        }
+    }
+
+    /// Checks that the consensus core still processes messages.
+    pub async fn probe(&self) -> Result<(), OpenError> {
+        if self.damage().is_some() {
+            return Ok(());
+        }
+        tokio::select! {
+            biased;
+            passed = self.raft.with_raft_state(|_| ()) => passed.map_err(|error| self.failed(&error)),
+            // Watch for failures as well, because a core that is stopping may never respond.
+            failure = self.core_failure() => Err(failure),
+        }
+    }
+
+    /// Immediately retries replication to the replicas on `node`, if this replica is the leader. Call this when the
+    /// node becomes reachable again. Otherwise, the next attempt has to wait for the backoff delay.
+    pub async fn resume_replication(&self, node: NodeId) {
+        let status = self.status();
+        if status.role != Role::Leader {
+            return;
+        }
+        let its = status.voters.iter().chain(&status.learners).filter(|replica| replica.node() == node);
+        let its: Vec<u64> = its.map(|replica| replica.0).collect();
+        if its.is_empty() {
+            // Return early, because openraft would interpret an empty list as all replicas.
+            return;
+        }
+        if let Err(error) = self.raft.trigger().reset_backoff(its).await {
+            tracing::debug!(key = %self.key, %error, "can't resume replication: the group has stopped");
+        }
+    }
+
+    /// Stops the replica. Once this returns, the replica no longer changes any data. Requests that were in flight may
+    /// or may not have taken effect.
+    pub async fn shutdown(&self) {
+        if let Err(error) = self.raft.try_shutdown().await {
+            tracing::error!(key = %self.key, %error, "consensus core did not stop cleanly");
+        }
+        self.machine_lifetime.clone().ended().await;
+    }
+}
+
+/// How long to wait for openraft to record a snapshot. This needs no I/O, but may have to wait for an apply that is
+/// blocked in the storage engine. The timeout therefore exceeds the stall limit for engine writes, after which the
+/// process is terminated (`storage/stall_detection.rs`).
+const SNAPSHOT_RECORD_TIMEOUT: Duration = Duration::from_mins(11);
+
+/// Interval at which [`Group::wait_for_proposals`] checks for unanswered proposals. The interval is short because a
+/// shutdown has to wait for these proposals.
+const ANSWERED_CHECK_INTERVAL: Duration = Duration::from_millis(2);

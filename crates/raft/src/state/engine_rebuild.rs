@@ -1,0 +1,162 @@
+//! Rebuilds a storage engine that contains corrupted pages or blocks, by copying everything readable to a new engine.
+//!
+//! Corrupted data is never served, and corrupted replicas are replaced from healthy ones. But the corrupted data
+//! remains in the engine's files, and can terminate the process when the engine writes next to it or merges it. So the
+//! engine is rebuilt at startup in two cases: if a write has run into corrupted data, or if there are corrupted records
+//! that no replica uses.
+//!
+//! If a replica can't be read completely, it is quarantined in the new engine before the new engine replaces the old
+//! one (invariant 15).
+
+use std::ops::Bound;
+
+use bytes::Bytes;
+use rushkv_base::types::{GroupId, LogKey};
+use rushkv_storage::{self as storage, Batch, Engine, Error, KeyRange, Order};
+
+use super::gc;
+use super::keyspace::{DATA, prefix, whole};
+use super::replica_store::{InitialState, StoreError, damage_key, initial_states, membership_key};
+use crate::codec::decode_stored_membership;
+
+/// Size limits for a chunk. Each chunk is read from one view and written in one batch.
+const CHUNK_BYTES: usize = 256 * 1024;
+const CHUNK_RECORDS: usize = 1024;
+
+/// The result of a rebuild.
+#[derive(Debug, Default)]
+pub struct RebuildReport {
+    pub records: u64,
+    /// Replicas that are now quarantined because their records are unreadable.
+    pub damaged: Vec<LogKey>,
+}
+
+/// Returns why the engine has to be rebuilt, or `None` if it does not. Set `is_suspect` if a write may have run into
+/// corrupted data. In that case, this reads the whole engine to check it.
+pub fn is_due(engine: &dyn Engine, is_suspect: bool) -> Result<Option<String>, StoreError> {
+    if gc::has_unreadable_spaces(engine)? {
+        return Ok(Some("it contains corrupted records that no replica uses".into()));
+    }
+    if !is_suspect {
+        return Ok(None);
+    }
+    match for_each_chunk(engine, (Bound::Unbounded, Bound::Unbounded), &mut |_| Ok(()))? {
+        Err(error @ Error::Corrupt { .. }) => Ok(Some(error.to_string())),
+        read => Ok(read.map(|()| None)?),
+    }
+}
+
+/// Copies everything readable from `old` to `new`, which must be empty, and makes the copy durable. Data that does not
+/// belong to any replica is left out. The inner error explains why the engine can't be rebuilt: either the list of
+/// replicas is unreadable, or a replica is unreadable and can't be replaced from others.
+///
+/// # Errors
+/// Fails if `new` can't be written.
+pub fn rebuild(old: &dyn Engine, new: &dyn Engine) -> Result<Result<RebuildReport, String>, StoreError> {
+    let mut report = RebuildReport::default();
+    let others = [
+        (Bound::Unbounded, Bound::Excluded(Bytes::from_static(&[DATA]))),
+        (Bound::Included(Bytes::from_static(&[DATA + 1])), Bound::Unbounded),
+    ];
+    for range in others {
+        match copy(old, new, range)? {
+            Ok(records) => report.records += records,
+            Err(error) => return Ok(Err(format!("the list of replicas is unreadable: {error}"))),
+        }
+    }
+    for (key, initial) in initial_states(new)? {
+        if new.get(&damage_key(key))?.is_some() {
+            if !can_be_rebuilt(new, key, &initial)? {
+                return Ok(Err(format!("{key} is quarantined and can't be replaced from other replicas")));
+            }
+            // Skip the replica's records, because it was already quarantined.
+            continue;
+        }
+        new.load(&prefix(initial.space), &[], true)?;
+        match copy(old, new, whole(initial.space))? {
+            Ok(records) => report.records += records,
+            Err(error) if !can_be_rebuilt(new, key, &initial)? => {
+                return Ok(Err(format!(
+                    "{key} is unreadable and can't be replaced from other replicas: {error}"
+                )));
+            }
+            Err(error @ Error::Corrupt { .. }) => {
+                new.delete_range(whole(initial.space))?;
+                let mut batch = Batch::default();
+                batch.put(damage_key(key), error.to_string());
+                new.apply(batch)?;
+                report.damaged.push(key);
+            }
+            Err(error) => return Ok(Err(error.to_string())),
+        }
+    }
+    new.checkpoint()?;
+    Ok(Ok(report))
+}
+
+/// Returns whether this replica can be replaced from other replicas. That requires the remaining voters, as far as this
+/// node knows them, to form a majority, so the group needs at least three voters. Replicas of group 0 are never
+/// replaced.
+fn can_be_rebuilt(engine: &dyn Engine, key: LogKey, initial: &InitialState) -> Result<bool, StoreError> {
+    let membership = match engine.get(&membership_key(key))? {
+        Some(bytes) => decode_stored_membership(bytes)?,
+        None => initial.membership.clone(),
+    };
+    let voters = membership.membership().get_joint_config();
+    Ok(key.group != GroupId::META && voters.iter().all(|voters| voters.len() >= 3))
+}
+
+/// Copies a range and returns the number of copied records. An inner error means that `old` could not be read.
+fn copy(old: &dyn Engine, new: &dyn Engine, range: KeyRange) -> Result<storage::Result<u64>, StoreError> {
+    let mut records = 0;
+    let copied = for_each_chunk(old, range, &mut |pairs| {
+        let mut batch = Batch::default();
+        for (key, value) in pairs {
+            // Skip notes about unused spaces, because the new engine does not contain these spaces.
+            if !gc::is_note(&key) {
+                batch.put(key, value);
+                records += 1;
+            }
+        }
+        Ok(new.apply(batch)?)
+    });
+    Ok(copied?.map(|()| records))
+}
+
+/// Calls `each` for every chunk of a range. Each chunk is read from a new view, which is safe because nothing else
+/// writes to the engine. An inner error means that the engine could not be read.
+fn for_each_chunk(
+    engine: &dyn Engine,
+    (mut low, high): KeyRange,
+    each: &mut dyn FnMut(Vec<storage::Pair>) -> Result<(), StoreError>,
+) -> Result<storage::Result<()>, StoreError> {
+    loop {
+        let pairs = match chunk(engine, (low, high.clone())) {
+            Ok(pairs) => pairs,
+            Err(error) => return Ok(Err(error)),
+        };
+        match pairs.last() {
+            Some((key, _)) => low = Bound::Excluded(key.clone()),
+            None => return Ok(Ok(())),
+        }
+        each(pairs)?;
+    }
+}
+
+fn chunk(engine: &dyn Engine, range: KeyRange) -> storage::Result<Vec<storage::Pair>> {
+    let view = engine.view()?;
+    let mut pairs = Vec::new();
+    let mut bytes = 0;
+    for pair in view.scan(range, Order::Ascending).take(CHUNK_RECORDS) {
+        let (key, value) = pair?;
+        bytes += key.len() + value.len();
+        pairs.push((key, value));
+        if bytes >= CHUNK_BYTES {
+            break;
+        }
+    }
+    Ok(pairs)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,293 @@
+//! Deletes the key [spaces](super::keyspace) that no replica uses, and abandons those that are unreadable.
+//!
+//! Deleting corrupted records can fail, because sled reads the records that it deletes. In that case, the space is
+//! *abandoned*: it stays on the disk, its number is not reused, and nothing reads it.
+//!
+//! An error in the middle of a write terminates the process. To avoid this, a space that may be corrupted is read
+//! completely before any of it is deleted. The process may be terminated anyway, so a durable note counts the attempts
+//! to delete the space. After a few unfinished attempts, the space is abandoned.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use rushkv_storage::{self as storage, Batch, Engine, Error, Order};
+
+use super::keyspace::{SpaceId, next_space, prefix, whole};
+
+/// First byte of a note's key. A note marks an unused space that may be corrupted.
+const NOTE: u8 = b'u';
+
+/// Size limits for a chunk. Each chunk is read from one view.
+const READ_BYTES: usize = 256 * 1024;
+const READ_RECORDS: usize = 1024;
+
+/// A space is abandoned after this many unfinished attempts to delete it at startup.
+const ATTEMPTS_MAX: u8 = 2;
+/// Value of the note on an abandoned space, which must not be read again.
+const UNREADABLE: u8 = u8::MAX;
+
+/// How many space numbers to skip when it is unknown which ones are in use. Interrupted snapshot installations never
+/// use up this many numbers within one process.
+const GAP: u32 = 1 << 16;
+
+/// Adds a note for `space` to `batch`. This is required before deleting a space that may be corrupted. [`delete`]
+/// removes the note.
+pub(crate) fn note(batch: &mut Batch, space: SpaceId) {
+    batch.put(note_key(space), Bytes::from_static(&[0]));
+}
+
+fn note_key(space: SpaceId) -> Bytes {
+    let mut key = BytesMut::with_capacity(5);
+    key.put_u8(NOTE);
+    key.put_u32(space.0);
+    key.freeze()
+}
+
+/// Returns the spaces that have a note, and how many times the node has tried to delete each of them at startup.
+fn noted(engine: &dyn Engine) -> storage::Result<BTreeMap<SpaceId, u8>> {
+    let view = engine.view()?;
+    let mut found = BTreeMap::new();
+    for pair in view.scan(storage::prefix_range(&[NOTE]), Order::Ascending) {
+        let (key, value) = pair?;
+        // All of these keys contain a valid id, because only this module writes them.
+        if let Some(id) = key.get(1..).and_then(|id| id.try_into().ok()) {
+            found.insert(SpaceId(u32::from_be_bytes(id)), value.first().copied().unwrap_or(UNREADABLE));
+        }
+    }
+    Ok(found)
+}
+
+/// Returns whether the engine contains unreadable records that no replica uses.
+pub(crate) fn has_unreadable_spaces(engine: &dyn Engine) -> storage::Result<bool> {
+    Ok(noted(engine)?.into_values().any(|attempts| attempts == UNREADABLE))
+}
+
+pub(super) fn is_note(key: &[u8]) -> bool {
+    key.first() == Some(&NOTE)
+}
+
+/// Deletes a space, or abandons it if it is unreadable.
+pub(super) fn delete(engine: &dyn Engine, space: SpaceId) -> storage::Result<()> {
+    let note = note_key(space);
+    let is_noted = engine.get(&note)?.is_some();
+    let deleted = engine.drop_space(&prefix(space)).and_then(|is_dropped| match is_dropped {
+        true => Ok(()),
+        false if is_noted => read_all(engine, space).and_then(|()| engine.delete_range(whole(space))),
+        false => engine.delete_range(whole(space)),
+    });
+    let mut batch = Batch::default();
+    match deleted {
+        Ok(()) if is_noted => batch.delete(note),
+        Ok(()) => return Ok(()),
+        Err(error @ Error::Corrupt { .. }) => {
+            tracing::error!(
+                space = space.0,
+                %error,
+                "unused records are corrupted; the next start rebuilds the engine without them"
+            );
+            batch.put(note, Bytes::from_static(&[UNREADABLE]));
+        }
+        Err(error) => return Err(error),
+    }
+    engine.apply(batch)
+}
+
+/// Reads a whole space to check that it is readable. Uses many short-lived views, because a long-lived one is expensive
+/// while other tasks write to the engine.
+fn read_all(engine: &dyn Engine, space: SpaceId) -> storage::Result<()> {
+    let (mut low, high) = whole(space);
+    loop {
+        let view = engine.view()?;
+        let (mut last, mut bytes) = (None, 0);
+        for pair in view.scan((low, high.clone()), Order::Ascending).take(READ_RECORDS) {
+            let (key, value) = pair?;
+            bytes += key.len() + value.len();
+            last = Some(key);
+            if bytes >= READ_BYTES {
+                break;
+            }
+        }
+        match last {
+            Some(key) => low = Bound::Excluded(key),
+            None => return Ok(()),
+        }
+    }
+}
+
+/// Deletes every space that is not in `used`. Such spaces have a note or were left behind by an interrupted snapshot
+/// installation. Returns the lowest number that is available for a new space.
+pub(super) fn sweep(engine: &dyn Engine, used: &BTreeSet<SpaceId>) -> storage::Result<u32> {
+    let mut swept = false;
+    let mut abandoned = BTreeSet::new();
+    for (space, attempts) in noted(engine)? {
+        // The space can't be in use, because the batch that wrote the note also removed the space from its replica.
+        // Check anyway, because a mistake would destroy a replica.
+        if attempts < ATTEMPTS_MAX && !used.contains(&space) {
+            swept = true;
+            try_delete(engine, space, attempts + 1)?;
+        }
+        if engine.get(&note_key(space))?.is_some() {
+            abandoned.insert(space);
+        }
+    }
+    if !abandoned.is_empty() {
+        tracing::warn!(spaces = abandoned.len(), "the engine contains unused records that can't be deleted");
+    }
+    let mut known: BTreeSet<SpaceId> = abandoned.union(used).copied().collect();
+    let mut gap = 0;
+    let mut from = Some(SpaceId(0));
+    while let Some(at) = from {
+        match next_unknown(engine, at, &known)? {
+            Next::None => break,
+            Next::Unreadable => {
+                gap = GAP;
+                tracing::error!(
+                    "the last records of the engine are unreadable; records of unfinished snapshots may remain"
+                );
+                break;
+            }
+            Next::Space(found) => {
+                swept = true;
+                tracing::info!(space = found.0, "deleting the records of an unfinished snapshot");
+                try_delete(engine, found, 1)?;
+                if engine.get(&note_key(found))?.is_some() {
+                    known.insert(found);
+                }
+                from = next_id(found);
+            }
+        }
+    }
+    if swept {
+        // The space numbers will be reused, so the deletions must be durable.
+        engine.checkpoint()?;
+    }
+    Ok(known.last().map_or(0, |space| space.0.saturating_add(1)).saturating_add(gap))
+}
+
+/// Tries to delete a space, after writing a durable note about the attempt.
+fn try_delete(engine: &dyn Engine, space: SpaceId, attempts: u8) -> storage::Result<()> {
+    let mut batch = Batch::default();
+    batch.put(note_key(space), vec![attempts]);
+    engine.apply(batch)?;
+    engine.checkpoint()?;
+    delete(engine, space)
+}
+
+fn next_id(space: SpaceId) -> Option<SpaceId> {
+    space.0.checked_add(1).map(SpaceId)
+}
+
+enum Next {
+    Space(SpaceId),
+    /// The rest of the engine is unreadable. It may contain more unknown spaces, but no known ones.
+    Unreadable,
+    None,
+}
+
+/// Returns the first space at or after `from` that contains records and is not in `known`.
+fn next_unknown(engine: &dyn Engine, mut from: SpaceId, known: &BTreeSet<SpaceId>) -> storage::Result<Next> {
+    loop {
+        // Skip known spaces without reading them, because they may be corrupted.
+        while known.contains(&from) {
+            match next_id(from) {
+                Some(next) => from = next,
+                None => return Ok(Next::None),
+            }
+        }
+        let view = engine.view()?;
+        match next_space(view.as_ref(), from) {
+            Ok(Some(found)) if known.contains(&found) => from = found,
+            Ok(found) => return Ok(found.map_or(Next::None, Next::Space)),
+            // Continue at the next known space, because its first records may be on the unreadable page as well. Any
+            // unknown records before that space are abandoned.
+            Err(Error::Corrupt { .. }) => match known.range(from..).next() {
+                Some(next) => from = *next,
+                None => return Ok(Next::Unreadable),
+            },
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use rushkv_storage::testing::Damaged;
+    use rushkv_storage::{Kind, Options};
+
+    use super::*;
+    use crate::state::keyspace::Space;
+
+    fn put(engine: &Arc<dyn Engine>, space: u32, key: &'static str) {
+        let space = Space::new(engine.clone(), SpaceId(space));
+        let mut batch = Batch::default();
+        batch.put(space.key(key.as_bytes()), Bytes::from_static(b"value"));
+        engine.apply(batch).unwrap();
+    }
+
+    fn spaces(engine: &dyn Engine) -> Vec<u32> {
+        let view = engine.view().unwrap();
+        let mut found = Vec::new();
+        let mut from = SpaceId(0);
+        while let Some(space) = next_space(view.as_ref(), from).unwrap() {
+            found.push(space.0);
+            from = SpaceId(space.0 + 1);
+        }
+        found
+    }
+
+    #[test]
+    fn unreadable_spaces_are_abandoned_and_their_numbers_not_reused() {
+        for kind in [Kind::Fjall, Kind::Sled] {
+            let dir = tempfile::tempdir().unwrap();
+            let inner = storage::open(kind, dir.path(), &Options::default()).unwrap();
+            for space in [1, 2, 4, 6, 9] {
+                put(&inner, space, "a");
+                put(&inner, space, "b");
+            }
+            // Spaces 1, 4 and 9 are unused. Spaces 4 and 6 are unreadable.
+            let damaged = Damaged::new(inner.clone(), whole(SpaceId(4)).0, whole(SpaceId(6)).1);
+            let used = BTreeSet::from([SpaceId(2), SpaceId(6)]);
+            for _ in 0..2 {
+                assert_eq!(sweep(&damaged, &used).unwrap(), 7);
+                assert_eq!(spaces(inner.as_ref()), [2, 4, 6]);
+            }
+            // Simulate the destruction of the replica that uses space 6.
+            delete(&damaged, SpaceId(6)).unwrap();
+            let used = BTreeSet::from([SpaceId(2)]);
+            assert_eq!(sweep(&damaged, &used).unwrap(), 7);
+            assert_eq!(noted(inner.as_ref()).unwrap(), [(SpaceId(6), UNREADABLE)].into());
+            delete(&damaged, SpaceId(2)).unwrap();
+            assert_eq!(sweep(&damaged, &BTreeSet::new()).unwrap(), 7);
+            // If the last space is unreadable, more spaces may follow. So the next numbers are skipped.
+            let end = Damaged::new(inner.clone(), whole(SpaceId(9)).0, whole(SpaceId(9)).1);
+            put(&inner, 9, "a");
+            assert_eq!(sweep(&end, &BTreeSet::new()).unwrap(), 7 + GAP);
+            assert_eq!(spaces(inner.as_ref()), [6, 9]);
+            inner.close().unwrap();
+        }
+    }
+
+    #[test]
+    fn readable_spaces_with_a_note_are_deleted() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = storage::open(Kind::Sled, dir.path(), &Options::default()).unwrap();
+        for (attempts, goes) in [(0, true), (1, true), (2, false), (UNREADABLE, false)] {
+            put(&engine, 3, "a");
+            let mut batch = Batch::default();
+            note(&mut batch, SpaceId(3));
+            batch.put(note_key(SpaceId(3)), vec![attempts]);
+            engine.apply(batch).unwrap();
+            let next = if goes { 0 } else { 4 };
+            assert_eq!(sweep(engine.as_ref(), &BTreeSet::new()).unwrap(), next, "{attempts}");
+            assert_eq!(noted(engine.as_ref()).unwrap().is_empty(), goes, "{attempts}");
+            assert_eq!(spaces(engine.as_ref()).is_empty(), goes, "{attempts}");
+        }
+        // A running node tries to delete the space once more.
+        delete(engine.as_ref(), SpaceId(3)).unwrap();
+        assert!(noted(engine.as_ref()).unwrap().is_empty() && spaces(engine.as_ref()).is_empty());
+        engine.close().unwrap();
+    }
+}

@@ -1,0 +1,287 @@
+//! The interface for replicated state machines. Commands, replies and records are raw bytes.
+
+use std::cell::Cell;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use indexmap::IndexMap;
+use parking_lot::{Mutex, MutexGuard};
+use rushkv_base::codec::Malformed;
+use rushkv_base::hint::START_NEWER;
+use rushkv_storage::{self as storage, Batch};
+
+use super::keyspace::Space;
+use super::state_machine::blocking;
+use crate::clock::Clock;
+use crate::gate::Gate;
+
+/// Why applying a command failed. If the state machine rejects a command, that is not an error: the reply contains the
+/// rejection.
+#[derive(Debug, thiserror::Error)]
+pub enum ApplyError {
+    #[error(transparent)]
+    Storage(#[from] storage::Error),
+    /// A record is malformed, which means that this replica's state is corrupted.
+    #[error(transparent)]
+    Malformed(#[from] Malformed),
+    /// A command or a record has an unknown version or kind, because a newer version wrote it. The replica is intact,
+    /// so the process exits without quarantining it.
+    #[error("{0}; {hint}", hint = START_NEWER)]
+    Unsupported(Malformed),
+}
+
+impl ApplyError {
+    /// Returns whether the error means that this replica's state is corrupted. After any other error, the process must
+    /// exit.
+    pub fn is_damage(&self) -> bool {
+        matches!(self, ApplyError::Malformed(_) | ApplyError::Storage(storage::Error::Corrupt { .. }))
+    }
+}
+
+/// A deterministic state machine. All replicas of a group apply the same commands at the same indexes. The reply and
+/// every write must depend only on the command, its index, its [time](ApplyBatch::time), and the records of the command's
+/// keys. So a state machine must not use a clock, random numbers, or the iteration order of an unordered map.
+///
+/// **Redo.** Some engines do not recover a prefix of their writes after an unclean stop (see
+/// [`storage::Engine::recovers_prefix`]). The log is then applied again from the last checkpoint, to a state that may
+/// already contain the effects of later entries. So a state machine must be able to tell from its records whether an
+/// entry has already taken effect. If it has, the state machine must skip the entry.
+pub trait Machine: Send + Sync + 'static {
+    /// Loads the state from `space`. This is called before the first command, and after each installation of a
+    /// snapshot. If `replay` is set, the log will be applied again to a state that may already contain the effects of
+    /// later entries. In that case, returns the index of the newest entry whose effects were found, or 0 if there are
+    /// none.
+    fn load(&mut self, space: &Space, replay: bool) -> Result<u64, ApplyError>;
+
+    /// Verifies all records in `space`. They were received in a snapshot and will replace this replica's current
+    /// records. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// Returns [`ApplyError::Malformed`] if the records could not have been written by the group's commands, and
+    /// [`ApplyError::Unsupported`] if a newer version wrote them.
+    fn verify(_space: &Space) -> Result<(), ApplyError>
+    where
+        Self: Sized,
+    {
+        Ok(())
+    }
+
+    /// Returns the clock that this state machine updates, if some of its commands depend on [`ApplyBatch::time`].
+    fn clock(&self) -> Option<Arc<Clock>> {
+        None
+    }
+
+    /// Returns the gate through which the leader's proposals have to pass, if this state machine has locks.
+    fn gate(&self) -> Option<Arc<dyn Gate>> {
+        None
+    }
+
+    /// Returns whether a command needs [`ApplyBatch::time`] even if the clock is not running. Other commands get a time only
+    /// while the clock is running.
+    fn needs_time(_command: &[u8]) -> bool
+    where
+        Self: Sized,
+    {
+        false
+    }
+
+    /// Returns whether the reply to a command means that it had no effect, and that the client can send it again.
+    fn is_refusal(_reply: &[u8]) -> bool
+    where
+        Self: Sized,
+    {
+        false
+    }
+
+    /// Returns the checksum by which a repeated request is compared with this command. The result of a
+    /// [`Program`](crate::Program) must have the checksum of the request that it stands for.
+    fn checksum(&self, command: &[u8]) -> u32 {
+        crate::requests::checksum(command)
+    }
+
+    /// Called after the replay at the start, and after each snapshot. Each entry after `applied` will be applied once, in
+    /// order and in full.
+    fn resumed(&mut self, _applied: u64) {}
+
+    /// Returns keys of the space that [`Machine::apply`] will probably read for this command, and whose values are small. If the
+    /// disk is slow, they are read ahead, and together.
+    fn keys_to_read(&self, _command: &[u8]) -> Vec<Bytes> {
+        Vec::new()
+    }
+
+    /// Applies the committed command at `index` and returns the reply.
+    fn apply(&mut self, index: u64, command: Bytes, batch: &mut ApplyBatch<'_>) -> Result<Bytes, ApplyError>;
+
+    /// Called after the last command of a batch, before the batch is written.
+    fn finish(&mut self, batch: &mut ApplyBatch<'_>) -> Result<(), ApplyError>;
+
+    /// Called when the effects of all commands up to `index` have become visible to reads.
+    fn published(&mut self, index: u64);
+
+    /// Called when a checkpoint contains the effects of all commands up to `index`. The state machine no longer has to
+    /// keep data for a replay of these commands, and can delete that data as part of the next batch.
+    fn checkpointed(&mut self, index: u64);
+
+    /// Deletes some of the data that a checkpoint has made obsolete, without waiting for the next batch of commands,
+    /// which may never come. Writes nothing if no such data is left.
+    fn drop_checkpointed(&mut self, _batch: &mut ApplyBatch<'_>) -> Result<(), ApplyError> {
+        Ok(())
+    }
+}
+
+/// A type-erased [`Machine`]. It gives all groups the same type, so openraft's code is compiled only once.
+pub(crate) struct AnyMachine {
+    pub machine: Box<dyn Machine>,
+    pub verify: fn(&Space) -> Result<(), ApplyError>,
+    pub needs_time: fn(&[u8]) -> bool,
+    pub is_refusal: fn(&[u8]) -> bool,
+}
+
+impl AnyMachine {
+    pub fn new<M: Machine>(machine: M) -> AnyMachine {
+        AnyMachine {
+            machine: Box::new(machine),
+            verify: M::verify,
+            needs_time: M::needs_time,
+            is_refusal: M::is_refusal,
+        }
+    }
+}
+
+/// Maximum number of writes that the store adds to each batch.
+const STORE_WRITES_MAX: usize = 2;
+
+/// The writes of one batch of commands. They are collected here, and written to the engine at the end. Reads see the
+/// engine's state together with these writes.
+#[derive(Debug)]
+pub struct ApplyBatch<'a> {
+    space: &'a Space,
+    /// The writes, in the order in which each key was first written, so that batches are identical on every replica.
+    writes: IndexMap<Bytes, Option<Bytes>>,
+    /// Total size of the values that were written.
+    written_bytes: usize,
+    /// Number of reads that the cache could not answer.
+    misses: Cell<usize>,
+    time: Option<u64>,
+    /// A lock that the batch takes once it has written this many bytes.
+    limit: Option<(&'a Mutex<()>, usize)>,
+    turn: Option<MutexGuard<'a, ()>>,
+}
+
+/// Maximum number of uncached reads per batch that may block the current thread. Any further read first moves the
+/// thread's other tasks to another thread, which costs more than a read from memory.
+const MISSES_MAX: usize = 16;
+
+/// A key in the engine's format, including the prefix of its space. It is encoded once and can then be used for several
+/// operations.
+#[derive(Debug)]
+pub struct Key(Bytes);
+
+impl<'a> ApplyBatch<'a> {
+    pub(crate) fn new(space: &'a Space) -> ApplyBatch<'a> {
+        ApplyBatch {
+            space,
+            writes: IndexMap::new(),
+            written_bytes: 0,
+            misses: Cell::new(0),
+            time: None,
+            limit: None,
+            turn: None,
+        }
+    }
+
+    /// Makes the batch wait for `turns` before it writes more than `bytes`. Keep the batch until its writes are stored.
+    pub(super) fn taking_turns_above(self, bytes: usize, turns: &'a Mutex<()>) -> ApplyBatch<'a> {
+        ApplyBatch { limit: Some((turns, bytes)), ..self }
+    }
+
+    /// Returns the partition time of the entry that is being applied, in milliseconds. Returns `None` if the leader has
+    /// not stamped the entry.
+    pub fn time(&self) -> Option<u64> {
+        self.time
+    }
+
+    pub fn set_time(&mut self, time: Option<u64>) {
+        self.time = time;
+    }
+
+    /// Returns the space without the writes of this batch.
+    pub fn space(&self) -> &'a Space {
+        self.space
+    }
+
+    /// Returns the key for the concatenation of `parts`.
+    pub fn key<const N: usize>(&self, parts: [&[u8]; N]) -> Key {
+        Key(self.space.key_of(parts))
+    }
+
+    /// Returns the current value of a key, including earlier writes in this batch.
+    pub fn get(&self, key: &Key) -> storage::Result<Option<Bytes>> {
+        match self.writes.get(&key.0) {
+            Some(written) => Ok(written.clone()),
+            None => self.read(&key.0),
+        }
+    }
+
+    fn read(&self, key: &[u8]) -> storage::Result<Option<Bytes>> {
+        let engine = self.space.engine();
+        if let Some(found) = engine.cached(key) {
+            return Ok(found);
+        }
+        self.misses.set(self.misses.get() + 1);
+        let is_quick = self.misses.get() <= MISSES_MAX && engine.reads_are_fast();
+        if is_quick { engine.get(key) } else { blocking(|| engine.get(key)) }
+    }
+
+    pub(super) fn written_bytes(&self) -> usize {
+        self.written_bytes
+    }
+
+    pub fn put(&mut self, key: Key, value: Bytes) {
+        self.written_bytes += value.len();
+        if let Some((turns, _)) = self.limit.take_if(|(_, bytes)| self.written_bytes > *bytes) {
+            self.turn = Some(turns.try_lock().unwrap_or_else(|| blocking(|| turns.lock())));
+        }
+        self.writes.insert(key.0, Some(value));
+    }
+
+    pub fn delete(&mut self, key: Key) {
+        self.writes.insert(key.0, None);
+    }
+
+    /// Removes the writes, and returns them.
+    pub(crate) fn take_batch(&mut self) -> Batch {
+        let mut batch = Batch::default();
+        batch.writes.reserve(self.writes.len() + STORE_WRITES_MAX);
+        for (key, value) in self.writes.drain(..) {
+            match value {
+                Some(value) => batch.put(key, value),
+                None => batch.delete(key),
+            }
+        }
+        batch
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rushkv_storage::{Kind, Options};
+
+    use super::*;
+    use crate::state::keyspace::SpaceId;
+
+    #[test]
+    fn a_batch_holds_the_turn_from_its_limit_until_it_is_dropped() {
+        let engine = storage::open(Kind::Memory, "".as_ref(), &Options::default()).unwrap();
+        let (space, turns) = (Space::new(engine, SpaceId(1)), Mutex::new(()));
+        let mut batch = ApplyBatch::new(&space).taking_turns_above(4, &turns);
+        for is_locked in [false, true, true] {
+            batch.put(batch.key([b"k"]), "abc".into());
+            assert_eq!(turns.is_locked(), is_locked);
+        }
+        drop(batch.take_batch());
+        assert!(turns.is_locked());
+        drop(batch);
+        assert!(!turns.is_locked());
+    }
+}
