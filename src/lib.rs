@@ -6,27 +6,22 @@
 // The lower layers are crates of their own.
 pub use rushkv_base::{codec, crash_point, disk, hint, limits, runtime, types, version};
 pub use rushkv_raft as raft;
+pub use rushkv_state::{access, kv, meta, placement};
 pub use rushkv_storage::{self as storage, wal};
 
 // Helpers for all layers.
 mod dev_build;
 pub mod proto;
 
-pub mod access;
 pub mod supervisor;
 
 // Independent building blocks.
 pub mod metrics;
-pub mod placement;
 pub mod tls;
 
-// Replication and the connections between nodes.
+// The history of data directories, and the connections between nodes.
 pub mod lineage;
 pub mod transport;
-
-// The state machines of the partitions and of the metadata group.
-pub mod kv;
-pub mod meta;
 
 // The parts of a node, and what builds them.
 pub mod request;

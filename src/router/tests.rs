@@ -159,7 +159,8 @@ async fn writes_to_a_halted_partition_do_not_enter_the_log() {
     let node = start(dir.path(), &Registry::new()).await;
     let group = node.view.locate(b"k").unwrap().1.group();
     let propose = async |command| node.replicas.propose_local(group, command, None, soon()).await.unwrap();
-    let next_index = async || kv::tests::mark_of(propose(kv::encode_command(&kv::Command::Mark)).await).index;
+    let next_index =
+        async || kv::testing::mark_of(propose(kv::encode_command(&kv::Command::Mark)).await).index;
     propose(kv::encode_command(&kv::Command::Verdict(kv::Verdict::NoMajority { mark: 0 }))).await;
     let before = next_index().await;
     assert_eq!(node.router.write(put("k"), soon()).await.unwrap_err().reason, Reason::PartitionHalted);

@@ -8,7 +8,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The sources of the server.
-const SERVER: &[&str] = &["crates/base/src", "crates/storage/src", "crates/raft/src", "src"];
+const SERVER: &[&str] =
+    &["crates/base/src", "crates/storage/src", "crates/raft/src", "crates/state/src", "src"];
 
 /// The sources of the packages that the server works with.
 const OTHERS: &[&str] = &["crates/client/src", "crates/fake/src", "crates/protocol/src", "crates/tools/src"];
@@ -104,14 +105,14 @@ const HOMES: &[(&str, &[&str])] = &[
         &[
             "crates/protocol/src/partitioning.rs",
             "crates/tools/src/cli/",
-            "src/placement/",
+            "crates/state/src/placement/",
             "src/api/",
             "crates/storage/src/",
             "crates/raft/src/network/client.rs",
             "crates/raft/src/state/engine_rebuild/",
-            "src/kv/totals.rs",
-            "src/kv/machine.rs",
-            "src/meta/state.rs",
+            "crates/state/src/kv/totals.rs",
+            "crates/state/src/kv/machine.rs",
+            "crates/state/src/meta/state.rs",
             "crates/protocol/src/write/effect.rs",
             "crates/tools/src/backup/",
             "src/router/watcher/position.rs",
@@ -136,8 +137,8 @@ const HOMES: &[(&str, &[&str])] = &[
         &[
             "crates/storage/src/",
             "crates/raft/src/",
-            "src/kv/",
-            "src/meta/",
+            "crates/state/src/kv/",
+            "crates/state/src/meta/",
             "src/lineage/",
             "src/cluster/membership/bootstrap/intent.rs",
             "src/cluster/changes/plan.rs",

@@ -1,4 +1,4 @@
-//! Runs a transaction on the leader of its home: the partition of its highest hash. `src/kv/txn/mod.rs` explains the protocol.
+//! Runs a transaction on the leader of its home: the partition of its highest hash. `crates/state/src/kv/txn/mod.rs` explains the protocol.
 //!
 //! This file routes transactions and their steps. With several tags, the [`coordinator`] takes over. The [`resolver`] ends what
 //! it has begun.

@@ -85,7 +85,7 @@ pub async fn step_by_step() {
 /// A replay would otherwise end before the step, and a mark in between would hash its intent too early.
 async fn each_step_has_a_stamp() {
     let replica = sim().process(participant()).unwrap().replicas.replica(PARTICIPANT).unwrap();
-    let stamped = || crate::kv::tests::last_stamped_index(&replica.group.stale().unwrap());
+    let stamped = || crate::kv::testing::last_stamped_index(&replica.group.stale().unwrap());
     let before = stamped();
     let finish = prepare(Txn::default().when(Condition::Absent(KEY.into()))).await;
     let prepared = stamped();

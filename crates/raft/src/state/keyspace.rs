@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::{StreamExt as _, stream};
+use rushkv_storage::space::{FOUR_BYTE_MARKER, TWO_BYTE_MARKER};
+use rushkv_storage::{self as storage, Batch, Engine, Entry, KeyRange, Order, Pair, View};
 
 use super::readers::Readers;
 use super::state_machine::blocking;
 pub(super) use rushkv_storage::space::DATA;
-use rushkv_storage::space::{FOUR_BYTE_MARKER, TWO_BYTE_MARKER};
-use rushkv_storage::{self as storage, Batch, Engine, Entry, KeyRange, Order, Pair, View};
 
 /// All replicas of a node share one queue, so each keeps only a few groups of keys there.
 const READ_AHEAD_IN_FLIGHT: usize = 8;

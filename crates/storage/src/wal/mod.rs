@@ -45,12 +45,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use rushkv_base::hint::START_OVER;
+use rushkv_base::types::{LogId, LogKey};
 
 pub use group_log::Log;
 pub use metrics::Metrics;
 pub use options::Options;
-use rushkv_base::hint::START_OVER;
-use rushkv_base::types::{LogId, LogKey};
 pub use segments::exists;
 pub use shared::LastBatch;
 use shared::Shared;

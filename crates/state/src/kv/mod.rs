@@ -1,0 +1,201 @@
+//! State machine of the data partitions: commands, their outcomes, and reads.
+//!
+//! The outcome of an operation depends only on the record of its own key. A log can therefore be replayed over a state
+//! that already contains the effects of some later entries, and a partition can be split.
+
+mod assignment;
+mod checksums;
+mod codec;
+mod expiry;
+pub mod feed;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzzing;
+mod import;
+mod machine;
+mod published;
+mod read;
+mod removal_turns;
+pub mod salvage;
+mod seals;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+#[cfg(test)]
+mod tests;
+mod totals;
+pub mod txn;
+
+use borsh::{BorshDeserialize, BorshSerialize};
+use bytes::Bytes;
+use rushkv_base::dev_build;
+use rushkv_base::version::FIRST_VERSION;
+
+pub use assignment::Assignment;
+pub use codec::{decode_command, decode_response, encode_command};
+pub use expiry::{Expired, expire};
+pub use import::{Import, Imported};
+pub use machine::{Machine, OUTVOTED};
+pub use published::Totals;
+pub use read::{
+    ReadError, get_current, get_in, hash_at, is_cached, is_splitting, page, scan, state, stored_in, time_in,
+    value_bytes, verify,
+};
+#[cfg(test)]
+pub use read::{assignment, get};
+pub use removal_turns::RemovalTurns;
+pub use totals::{LARGE_VALUE_BYTES, Summary};
+
+pub use rushkv_protocol::write::effect::{Cause, Record, Rejection};
+pub use rushkv_protocol::{Action, Etag, Keys, Outcome, Precondition, Txn, Write};
+
+/// A command in a partition's log. The order of the variants is part of the format, so add new ones at the end.
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub enum Command {
+    /// Writes that share one log index and are applied in order.
+    Writes(Vec<Write>),
+    /// Seals the partition while its single-node cluster is being dissolved. Later writes are rejected.
+    Seal,
+    /// Unseals the partition, because its cluster will not be dissolved after all.
+    Unseal,
+    /// Makes every replica record the hash of its records at this log index.
+    Mark,
+    /// The result of comparing the replicas at a mark.
+    Verdict(Verdict),
+    /// Assigns a range of the hash space to the partition. Before the first assignment, the partition rejects every
+    /// write.
+    Assign(Assignment),
+    /// Removes expired records and advances the partition time. The list is empty if there is nothing to remove.
+    RemoveExpired(Vec<Expired>),
+    /// The result of a transaction.
+    Decided(Decided),
+    /// Stores records in a closed partition, or removes those outside of the range.
+    Import(Import),
+    /// Skips the revisions that lost replicas may have used, and all below this one. `rushkv recover` writes it to the log.
+    RaiseRevisions(u64),
+    /// Stores the intent of a transaction across partitions, which locks its tags.
+    Prepared(Box<txn::Prepared>),
+    /// Deletes intents, and stores the records of those that have committed.
+    Finished(txn::Finished),
+    /// Deletes the decisions of transactions that all their partitions have finished.
+    Forget(Vec<txn::AttemptId>),
+}
+
+/// What the leader has decided on the basis of any records. Replicas store it without a check.
+#[derive(Debug, Clone, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub struct Decided {
+    /// The [checksum](rushkv_raft::checksum) of the request. It is the first field, so that it can be read quickly.
+    pub checksum: u32,
+    /// The log index for which the leader has decided. At any other, the command has no effect.
+    pub index: u64,
+    /// The new stored record of each changed key.
+    pub records: rushkv_protocol::txn::effect::Changed,
+    /// The response to a repeated request.
+    pub reply: Bytes,
+    /// Set if other partitions have writes of the transaction, too.
+    pub decision: Option<txn::Decision>,
+}
+
+impl Command {
+    /// Returns the lowest cluster version that allows this command. A node has to stop if its log contains a command
+    /// that it does not know.
+    pub fn needed_version(&self) -> u32 {
+        match self {
+            Command::Writes(ops) => ops.iter().map(needed_version).max().unwrap_or(FIRST_VERSION),
+            Command::Seal
+            | Command::Unseal
+            | Command::Mark
+            | Command::Verdict(_)
+            | Command::Assign(_)
+            | Command::RemoveExpired(_)
+            | Command::Import(_)
+            | Command::RaiseRevisions(_)
+            | Command::Prepared(_)
+            | Command::Finished(_)
+            | Command::Forget(_)
+            | Command::Decided(_) => FIRST_VERSION,
+        }
+    }
+
+    /// Returns whether a sealed or halted partition refuses the command.
+    fn changes_data(&self) -> bool {
+        match self {
+            Command::Writes(_)
+            | Command::RemoveExpired(_)
+            | Command::Decided(_)
+            | Command::Import(_)
+            | Command::Prepared(_)
+            | Command::Finished(_)
+            | Command::Forget(_) => true,
+            Command::Seal
+            | Command::Unseal
+            | Command::Mark
+            | Command::Verdict(_)
+            | Command::Assign(_)
+            | Command::RaiseRevisions(_) => false,
+        }
+    }
+
+    /// Returns whether the command needs a stamp with the partition time.
+    fn needs_time(&self) -> bool {
+        match self {
+            Command::Writes(ops) => ops.iter().any(|write| write.action.properties().ttl_ms.is_some()),
+            Command::RemoveExpired(_) | Command::Forget(_) => true,
+            // The result of a program gets the stamp of its request.
+            Command::Decided(_) | Command::Prepared(_) | Command::Finished(_) => false,
+            Command::Seal
+            | Command::Unseal
+            | Command::Mark
+            | Command::Verdict(_)
+            | Command::Assign(_)
+            | Command::Import(_)
+            | Command::RaiseRevisions(_) => false,
+        }
+    }
+}
+
+/// Returns the lowest cluster version that allows a write.
+pub fn needed_version(write: &Write) -> u32 {
+    let is_next_feature = dev_build::needs_next_release(&write.key);
+    write.action.properties().cluster_version + u32::from(is_next_feature)
+}
+
+/// The hash of a replica's records at a log index.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub struct Mark {
+    /// Log index of the mark.
+    pub index: u64,
+    /// [`Summary::hash`] at that index, combined with the partition's assignment, intents and decisions.
+    pub hash: u128,
+}
+
+/// Result of a consistency check. `mark` is the log index at which the replicas were compared.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub enum Verdict {
+    /// A strict majority of the replicas has this hash, so replicas with a different hash are corrupted. If the
+    /// partition was halted, it resumes.
+    Majority { mark: u64, hash: u128 },
+    /// The replicas differ, and no hash has a majority. The partition is halted: it rejects linearizable calls.
+    NoMajority { mark: u64 },
+}
+
+/// Response to a [`Command`].
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub enum Response {
+    /// One outcome for each operation, in order.
+    Outcomes(Vec<Result<Outcome, Rejection>>),
+    /// The partition is sealed, so no write took effect.
+    Sealed,
+    /// The partition is halted, so no write took effect.
+    Halted,
+    /// The partition does not hold all of the keys, so no write took effect.
+    Moved,
+    /// Response to [`Command::Seal`]: whether any write had taken effect before it.
+    WasWritten(bool),
+    /// Response to [`Command::Mark`].
+    Mark(Mark),
+    /// Response to all other commands.
+    Done,
+    /// [`Decided::reply`].
+    Decided(Bytes),
+    /// The result of a program is not at its index, so it had no effect.
+    Misplaced,
+}

@@ -1,0 +1,269 @@
+//! Reads and verifies the records that the state machine has written.
+
+use std::ops::Bound;
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+use rushkv_base::codec::Malformed;
+use rushkv_base::hint::START_NEWER;
+use rushkv_protocol::proto::v1::PartitionState;
+use rushkv_raft::{ApplyError, Space, SpaceView};
+use rushkv_storage::{self as storage, KeyRange, Order, Pair};
+
+use super::Command;
+#[cfg(test)]
+use super::assignment::Assignment;
+use super::assignment::Assignments;
+use super::checksums::Marks;
+use super::codec::{HEADER_BYTES, decode_command, decode_stored, decode_value};
+use super::expiry::Time;
+use super::machine::{ASSIGNMENTS, HALTS, MARKS, RECORD, SEALS, TIME, TOTALS};
+use super::seals::Seals;
+use super::totals::{Summary, count};
+use super::txn::{Frozen, Locks, entries};
+use super::{Imported, Keys, Record};
+
+pub(super) fn record_key(key: &[u8]) -> Bytes {
+    let mut out = BytesMut::with_capacity(1 + key.len());
+    out.put_u8(RECORD);
+    out.put_slice(key);
+    out.freeze()
+}
+
+/// An error that occurred while reading a record.
+#[derive(Debug, thiserror::Error)]
+pub enum ReadError {
+    #[error(transparent)]
+    Storage(#[from] storage::Error),
+    /// The record is corrupted.
+    #[error(transparent)]
+    Malformed(#[from] Malformed),
+    /// A newer version wrote the record.
+    #[error("{0}; {hint}", hint = START_NEWER)]
+    Unsupported(Malformed),
+}
+
+impl From<ReadError> for ApplyError {
+    fn from(error: ReadError) -> ApplyError {
+        match error {
+            ReadError::Storage(error) => error.into(),
+            ReadError::Malformed(error) => error.into(),
+            ReadError::Unsupported(error) => ApplyError::Unsupported(error),
+        }
+    }
+}
+
+/// Decodes a stored record, which may have expired. Returns `None` for a tombstone.
+pub(super) fn live(key: &[u8], bytes: Option<Bytes>) -> Result<Option<Record>, ReadError> {
+    Ok(bytes.map(|bytes| decode_stored(key, &bytes)).transpose()?.and_then(|stored| stored.record))
+}
+
+/// Describes the partition in `view`, whose last entry is at `index`. Returns `None` before its first assignment.
+pub fn state(view: &SpaceView, partition: u32, index: u64) -> Result<Option<PartitionState>, ReadError> {
+    let assignments = decode_value(view.get(ASSIGNMENTS)?, Assignments::decode)?.unwrap_or_default();
+    let Some(assignment) = assignments.newest() else { return Ok(None) };
+    let (summary, _) = decode_value(view.get(TOTALS)?, Summary::decode)?.unwrap_or_default();
+    let Imported { position, moved, .. } = Imported::read(view)?.during(assignment.generation);
+    Ok(Some(PartitionState {
+        partition,
+        generation: assignment.generation,
+        first_hash: assignment.first,
+        last_hash: assignment.last,
+        revision: assignments.revision(index),
+        time_ms: time_in(view)?,
+        key_count: summary.keys.saturating_sub(moved.keys),
+        data_bytes: summary.bytes.saturating_sub(moved.bytes),
+        set_hash: (summary.hash as u64).wrapping_sub(moved.hash),
+        import_position: position,
+    }))
+}
+
+/// Returns whether the totals in `view` still include the records that a split has just moved.
+pub fn is_splitting(view: &SpaceView) -> Result<bool, ReadError> {
+    let assignments = decode_value(view.get(ASSIGNMENTS)?, Assignments::decode)?.unwrap_or_default();
+    let Some(assignment) = assignments.newest().filter(|it| it.child.is_some()) else { return Ok(false) };
+    Ok(Imported::read(view)?.during(assignment.generation).position.is_empty())
+}
+
+/// Returns the partition time in `view`.
+pub fn time_in(view: &SpaceView) -> Result<u64, ReadError> {
+    decode_now(view.get(TIME)?)
+}
+
+/// Reads the stored record of a key, which may have expired.
+pub fn stored_in(view: &SpaceView, key: &[u8]) -> Result<Option<Record>, ReadError> {
+    live(key, view.get(&record_key(key))?)
+}
+
+/// Returns the newest assignment in `space`.
+#[cfg(test)]
+pub fn assignment(space: &Space) -> Result<Option<Assignment>, ReadError> {
+    let assignments = decode_value(space.get(ASSIGNMENTS)?, Assignments::decode)?;
+    Ok(assignments.and_then(|assignments| assignments.newest().copied()))
+}
+
+/// Returns the hash that this replica recorded at log index `mark`, or `None` if it recorded none or has dropped it
+/// since.
+pub fn hash_at(space: &Space, mark: u64) -> Result<Option<u128>, ReadError> {
+    let marks = decode_value(space.get(MARKS)?, Marks::decode)?;
+    Ok(marks.and_then(|marks| marks.at(mark)))
+}
+
+/// Reads every record in `view` from the engine and compares the totals with the stored ones.
+///
+/// `pace` is called with the size of each record in bytes, and may block to limit the read rate. If it returns false,
+/// the verification stops and returns `None`.
+///
+/// # Errors
+/// [`ReadError::Malformed`] if a record is corrupted or the totals differ, [`ReadError::Unsupported`] if a newer
+/// version wrote a record.
+pub fn verify(view: &SpaceView, pace: impl FnMut(usize) -> bool) -> Result<Option<Summary>, ReadError> {
+    // A long view can only be read in key order.
+    let expiring = decode_value(view.get(TIME)?, Time::decode)?.unwrap_or_default().expiring;
+    decode_value(view.get(HALTS)?, Seals::decode)?;
+    decode_value(view.get(MARKS)?, Marks::decode)?;
+    let assignments = decode_value(view.get(ASSIGNMENTS)?, Assignments::decode)?.unwrap_or_default();
+    let Some(counted) = count(view, pace)? else { return Ok(None) };
+    decode_value(view.get(SEALS)?, Seals::decode)?;
+    let stored = decode_value(view.get(TOTALS)?, Summary::decode)?;
+    check_assigned(&assignments, stored.is_none())?;
+    let (stored, bookkeeping) = stored.unwrap_or_default();
+    bookkeeping.check_txn_hash(entries::read_all(view, drop)?)?;
+    let stored = Summary { expiring, ..stored };
+    if counted.summary != stored {
+        return Err(stored.mismatch(&counted.summary).into());
+    }
+    Ok(Some(stored))
+}
+
+/// Reads the record of a key from `space`.
+///
+/// A record that is not cached is read from the engine on the caller's thread. In the meantime, the thread's other
+/// tasks can continue on other threads.
+pub fn get_current(space: &Space, key: &[u8], locks: &Locks) -> Result<Option<Record>, ReadError> {
+    get_through(|key| space.get_in_task(key), key, locks)
+}
+
+/// Like [`get_current`]. Entries can be applied between any two calls of `read`.
+pub(super) fn get_through(
+    mut read: impl FnMut(&[u8]) -> rushkv_storage::Result<Option<Bytes>>,
+    key: &[u8],
+    locks: &Locks,
+) -> Result<Option<Record>, ReadError> {
+    let record_key = record_key(key);
+    let record = live(key, read(&record_key)?)?;
+    if record.as_ref().is_none_or(|record| record.expiry == 0) {
+        return Ok(record);
+    }
+    // Read the time first. Otherwise, a record that was locked or renewed between the reads would appear to have expired.
+    let now = locks.time_of(key, decode_now(read(TIME)?)?);
+    Ok(live(key, read(&record_key)?)?.and_then(|record| record.at(now)))
+}
+
+/// Reads the record of a key as if nothing were locked.
+#[cfg(test)]
+pub fn get(space: &Space, key: &[u8]) -> Result<Option<Record>, ReadError> {
+    get_current(space, key, &Locks::default())
+}
+
+/// Returns the keys in the space of the records that a command of clients replaces.
+pub(super) fn replaced_records(command: &[u8]) -> Vec<Bytes> {
+    match decode_command(command) {
+        Ok(Command::Writes(ops)) => ops.iter().map(|op| record_key(&op.key)).collect(),
+        // The leader has just read the records of a transaction, and an error is left to the apply.
+        _ => Vec::new(),
+    }
+}
+
+/// Returns whether the record of a key is in the record cache.
+pub fn is_cached(space: &Space, key: &[u8]) -> bool {
+    space.is_cached(&record_key(key))
+}
+
+/// Returns about how large the stored value of a key is. If the key can't be read, this returns 0, and leaves it to the real
+/// read to report that.
+pub fn value_bytes(space: &Space, key: &[u8]) -> usize {
+    space.value_bytes(&record_key(key)).unwrap_or(0).saturating_sub(HEADER_BYTES)
+}
+
+/// Reads the record of a key from `view`, in which the tags of `frozen` are locked.
+pub fn get_in(view: &SpaceView, key: &[u8], frozen: &Frozen) -> Result<Option<Record>, ReadError> {
+    match stored_in(view, key)? {
+        Some(record) if record.expiry != 0 => Ok(record.at(frozen.time_of(key, time_in(view)?))),
+        record => Ok(record),
+    }
+}
+
+/// Decodes the stored partition time.
+pub(super) fn decode_now(time: Option<Bytes>) -> Result<u64, ReadError> {
+    Ok(decode_value(time, Time::decode)?.unwrap_or_default().now)
+}
+
+/// Iterates over the records in `range`. The tags of `frozen` are locked in the view.
+pub fn scan(
+    view: &SpaceView,
+    range: KeyRange,
+    order: Order,
+    frozen: Frozen,
+) -> impl Iterator<Item = Result<(Bytes, Record), ReadError>> + '_ {
+    let all = storage::prefix_range(&[RECORD]);
+    let bound = |bound: Bound<Bytes>, open: Bound<Bytes>| match bound {
+        Bound::Included(key) => Bound::Included(record_key(&key)),
+        Bound::Excluded(key) => Bound::Excluded(record_key(&key)),
+        Bound::Unbounded => open,
+    };
+    let range = (bound(range.0, all.0), bound(range.1, all.1));
+    // The partition time. It is read only if a record has an expiry.
+    let mut time = None;
+    let mut read = move |pair: storage::Result<Pair>| -> Result<Option<(Bytes, Record)>, ReadError> {
+        let (key, value) = pair?;
+        let key = key.slice(1..);
+        let mut record = live(&key, Some(value))?;
+        if record.as_ref().is_some_and(|record| record.expiry != 0) {
+            let now = match time {
+                Some(now) => now,
+                None => *time.insert(decode_now(view.get(TIME)?)?),
+            };
+            record = record.and_then(|record| record.at(frozen.time_of(&key, now)));
+        }
+        Ok(record.map(|record| (key, record)))
+    };
+    view.scan(range, order).filter_map(move |pair| read(pair).transpose())
+}
+
+/// Returns where the records of `keys` are in a space.
+pub(super) fn record_range(keys: &Keys) -> KeyRange {
+    let end = keys.upper().map_or(Bytes::from_static(&[RECORD + 1]), record_key);
+    (Bound::Included(record_key(&keys.start)), Bound::Excluded(end))
+}
+
+/// Passes the first stored records of `keys` to `visit`. Stops after `bytes_max`, including tombstones, and then returns the
+/// key to continue with.
+pub fn page(
+    view: &SpaceView,
+    keys: &Keys,
+    bytes_max: usize,
+    mut visit: impl FnMut(Bytes, Record),
+) -> Result<Option<Bytes>, ReadError> {
+    let mut bytes = 0;
+    for pair in view.scan(record_range(keys), Order::Ascending) {
+        let (key, value) = pair?;
+        let key = Bytes::copy_from_slice(&key[1..]);
+        if bytes >= bytes_max {
+            return Ok(Some(key));
+        }
+        bytes += key.len() + value.len() + size_of::<Record>();
+        if let Some(record) = live(&key, Some(value))? {
+            visit(key, record);
+        }
+    }
+    Ok(None)
+}
+
+/// Checks that a partition with writes has an assignment. A partition accepts no writes before its first assignment, so
+/// if there is none, it was lost.
+pub(super) fn check_assigned(assignments: &Assignments, may_be_missing: bool) -> Result<(), Malformed> {
+    match assignments.newest().is_some() || may_be_missing {
+        true => Ok(()),
+        false => Err(Malformed::new("partition", "its range of the hash space is missing")),
+    }
+}

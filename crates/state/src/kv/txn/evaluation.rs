@@ -1,0 +1,294 @@
+//! Evaluates a transaction or a slice on the records of the leader, within an allowance.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::Message as _;
+use rushkv_base::codec::{decode, encode};
+use rushkv_base::limits::{TXN_REMEMBERED_BYTES_MAX, VALUE_BYTES_MAX};
+use rushkv_base::runtime::injected;
+use rushkv_protocol::error::{Error, Reason, Result};
+use rushkv_protocol::proto::v1::TxnResponse;
+use rushkv_protocol::txn::effect::{Branches, Changed, Records, Visitor};
+use rushkv_raft::Draft;
+use rushkv_storage::Order;
+use tokio::time::Instant;
+
+use super::Frozen;
+use crate::kv::assignment::{Assignment, moment};
+use crate::kv::codec::encode_stored;
+use crate::kv::machine::TIME;
+use crate::kv::read::{decode_now, live, record_key, record_range};
+use crate::kv::{Keys, ReadError, Record, Txn};
+use crate::placement;
+
+/// Stepping over a key takes about as long as reading this many bytes.
+const STEP_BYTES: usize = 256;
+
+/// How long the scans of an evaluation with [`Allowance::Small`] may take. The engine also steps over old values of keys
+/// that were overwritten, which nobody can count.
+const SMALL_SCAN_TIME: Duration = Duration::from_millis(10);
+
+/// The key in an error's metadata that marks an exceeded [`Allowance`].
+const ALLOWANCE: &str = "allowance";
+
+/// How much an evaluation may read. Unlike the limits of a transaction, this includes keys that have expired or were
+/// deleted, so the same transaction may fit later.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Allowance {
+    /// The largest value, or about 4,000 keys. That takes a millisecond or two.
+    Small,
+    /// All that a transaction may read, and about 200,000 deleted keys.
+    Large,
+    /// Millions of deleted keys. Only for evaluations that hold up no write.
+    Reader,
+}
+
+impl Allowance {
+    fn bytes(self) -> usize {
+        match self {
+            Allowance::Small => VALUE_BYTES_MAX + 64 * 1024,
+            Allowance::Large => 64 * 1024 * 1024,
+            Allowance::Reader => 1024 * 1024 * 1024,
+        }
+    }
+}
+
+/// Returns whether a transaction has failed only because of its [`Allowance`]. It has then had no effect.
+pub fn exceeds_allowance(error: &Error) -> bool {
+    error.reason == Reason::Overloaded && error.metadata.contains_key(ALLOWANCE)
+}
+
+/// The result of a transaction, unless the records could not be read.
+pub type Evaluated<T> = Result<Result<T>, ReadError>;
+
+/// Encodes a transaction as a request. As in a command, the first byte says whether it needs a stamp.
+///
+/// Each entry of a transaction with several tags has one. Stamps show a replay up to where it has to go, and an intent or a
+/// decision has no other way to do so.
+pub fn encode_request(txn: &Txn, has_several_tags: bool) -> Bytes {
+    encode(&(has_several_tags || txn.writes().any(|write| write.action.properties().ttl_ms.is_some()), txn))
+}
+
+/// Returns the memory that the results of a transaction need, in bytes.
+pub fn response_bytes(response: &TxnResponse) -> usize {
+    use rushkv_protocol::proto::v1::{TxnResult, txn_result};
+    let items = response.results.iter().map(|result| match &result.result {
+        Some(txn_result::Result::Scan(scan)) => 1 + scan.records.len(),
+        _ => 1,
+    });
+    response.encoded_len() + items.sum::<usize>() * size_of::<TxnResult>()
+}
+
+/// Returns the response without its results, unless they are small.
+pub fn shortened(response: &TxnResponse) -> TxnResponse {
+    match response.encoded_len() <= TXN_REMEMBERED_BYTES_MAX {
+        true => response.clone(),
+        false => TxnResponse { results: Vec::new(), results_lost: true, ..*response },
+    }
+}
+
+/// Runs a transaction with one tag and without writes on a view. `frozen` has the locks in that view, and `reserve` charges
+/// the memory for the results.
+pub fn read(
+    txn: &Txn,
+    frozen: &Frozen,
+    draft: &mut Draft,
+    assignment: Option<Assignment>,
+    reserve: impl Fn(usize) -> Result<()>,
+) -> Evaluated<TxnResponse> {
+    let lock = txn.accesses().next().and_then(|access| frozen.get(placement::hash(access.key())));
+    draft.time = match lock {
+        Some(lock) => lock.stamp,
+        None => decode_now(draft.get(TIME)?)?,
+    };
+    let evaluated = evaluate(txn, draft, assignment, Allowance::Reader, reserve)?;
+    Ok(evaluated.map(|(response, _)| {
+        // The records of the intent will have its revision, and must count as newer than this read.
+        let revision = lock.map_or(response.revision, |lock| lock.revision.saturating_sub(1));
+        TxnResponse { revision, ..response }
+    }))
+}
+
+/// An encoded response, or the reason, the message and the metadata of an error.
+pub(super) type Reply = Result<Vec<u8>, (String, String, BTreeMap<String, String>)>;
+
+pub(super) fn to_reply(result: Result<Vec<u8>, &Error>) -> Reply {
+    result.map_err(|error| (error.reason.row().name.into(), error.message.clone(), error.metadata.clone()))
+}
+
+pub(super) fn from_reply(reply: Reply) -> Result<TxnResponse> {
+    match reply {
+        Ok(response) => TxnResponse::decode(Bytes::from(response)).map_err(|_| malformed_reply()),
+        Err((name, message, metadata)) => {
+            let mut error = Error::new(Reason::from_name(&name).ok_or_else(malformed_reply)?, message);
+            error.metadata = metadata;
+            Err(error)
+        }
+    }
+}
+
+/// Decodes [`Decided::reply`](crate::kv::Decided::reply).
+pub fn decode_reply(reply: &[u8]) -> Result<TxnResponse> {
+    from_reply(decode("reply", reply).map_err(|_| malformed_reply())?)
+}
+
+fn malformed_reply() -> Error {
+    Error::new(Reason::Internal, "the result of the transaction is malformed")
+}
+
+/// Runs a transaction, and leaves its writes in the draft.
+pub(super) fn evaluate(
+    txn: &Txn,
+    draft: &mut Draft,
+    assignment: Option<Assignment>,
+    allowance: Allowance,
+    reserve: impl Fn(usize) -> Result<()>,
+) -> Evaluated<(TxnResponse, Changed)> {
+    let at = moment(assignment.as_ref(), draft.index, draft.time);
+    let mut records = DraftRecords::new(draft, allowance);
+    let result = txn.evaluate(&mut records, at, |response| reserve(response_bytes(response)));
+    if result.is_err() && injected!(FailedWritesKept) {
+        let _ = Txn::default().then(txn.then[0].clone()).evaluate(&mut records, at, |_| Ok(()));
+    }
+    records.failure.map_or(Ok(result), Err)
+}
+
+/// Runs both branches of a slice, and leaves neither in the draft. Also returns the last partition time at which all records
+/// that it has seen are alive.
+pub(super) fn evaluate_both(
+    slice: &Txn,
+    draft: &mut Draft,
+    assignment: Option<Assignment>,
+    allowance: Allowance,
+) -> Evaluated<(Branches, u64)> {
+    let at = moment(assignment.as_ref(), draft.index, draft.time);
+    let mut records = DraftRecords::new(draft, allowance);
+    let branches = slice.evaluate_both(&mut records, at);
+    if let Some(failure) = records.failure {
+        return Err(failure);
+    }
+    // Unlike other errors, this one is not the result of the branch, but a reason to run it again.
+    let exceeded = [&branches.then, &branches.otherwise]
+        .into_iter()
+        .find_map(|branch| branch.as_ref().err().filter(|error| exceeds_allowance(error)).cloned());
+    Ok(exceeded.map_or(Ok((branches, records.alive_until)), Err))
+}
+
+/// Writes records to the draft.
+pub(super) fn store(records: &Changed, draft: &mut Draft) {
+    for (key, record) in records {
+        set(draft, key, record.as_ref());
+    }
+}
+
+fn set(draft: &mut Draft, key: &[u8], record: Option<&Record>) {
+    draft.set(record_key(key), record.map(|record| encode_stored(key, 0, Some(record))));
+}
+
+struct DraftRecords<'a> {
+    draft: &'a mut Draft,
+    meter: Meter,
+    failure: Option<ReadError>,
+    alive_until: u64,
+}
+
+impl<'a> DraftRecords<'a> {
+    fn new(draft: &'a mut Draft, allowance: Allowance) -> DraftRecords<'a> {
+        DraftRecords { draft, meter: Meter::new(allowance), failure: None, alive_until: u64::MAX }
+    }
+}
+
+/// Returns the last partition time at which a record looks as it does at `now`.
+fn same_until(record: Option<&Record>, now: u64) -> u64 {
+    record
+        .filter(|record| record.expiry != 0 && !record.has_expired(now))
+        .map_or(u64::MAX, |record| record.expiry)
+}
+
+/// Counts what an evaluation has read.
+struct Meter {
+    allowance: Allowance,
+    bytes: usize,
+    first_scanned: Option<Instant>,
+}
+
+impl Meter {
+    fn new(allowance: Allowance) -> Meter {
+        Meter { allowance, bytes: 0, first_scanned: None }
+    }
+
+    fn count(&mut self, key: &[u8], stored: Option<&Bytes>) -> Result<()> {
+        self.bytes += STEP_BYTES + key.len() + stored.map_or(0, Bytes::len);
+        if self.bytes <= self.allowance.bytes() { Ok(()) } else { Err(self.exceeded()) }
+    }
+
+    fn count_scanned(&mut self, key: &[u8], stored: Option<&Bytes>) -> Result<()> {
+        if self.allowance == Allowance::Small
+            && self.first_scanned.get_or_insert_with(Instant::now).elapsed() > SMALL_SCAN_TIME
+        {
+            return Err(self.exceeded());
+        }
+        self.count(key, stored)
+    }
+
+    fn exceeded(&self) -> Error {
+        let message = "the transaction has to step over too many deleted or expired keys; try again when they are removed";
+        Error::new(Reason::Overloaded, message).with(ALLOWANCE, self.allowance.bytes())
+    }
+}
+
+/// Keeps the cause of a failed read, and returns an error that ends the evaluation.
+fn abort(failure: &mut Option<ReadError>, cause: impl Into<ReadError>) -> Error {
+    Error::new(Reason::Internal, failure.insert(cause.into()).to_string())
+}
+
+impl Records for DraftRecords<'_> {
+    fn get(&mut self, key: &Bytes) -> Result<Option<Record>> {
+        let stored = self.draft.get(&record_key(key)).map_err(|error| abort(&mut self.failure, error))?;
+        self.meter.count(key, stored.as_ref())?;
+        let record = live(key, stored).map_err(|error| abort(&mut self.failure, error))?;
+        self.alive_until = self.alive_until.min(same_until(record.as_ref(), self.draft.time));
+        Ok(record)
+    }
+
+    fn set(&mut self, key: &Bytes, record: Option<Record>) {
+        set(self.draft, key, record.as_ref());
+    }
+
+    fn scan(&mut self, keys: &Keys, reverse: bool, visit: Visitor<'_>) -> Result<()> {
+        let order = if reverse { Order::Descending } else { Order::Ascending };
+        let now = self.draft.time;
+        let mut continues = Ok(true);
+        let scanned = self.draft.scan(record_range(keys), order, |(key, stored)| {
+            continues = self.meter.count_scanned(&key, stored.as_ref()).and_then(|()| {
+                match live(&key[1..], stored) {
+                    Ok(record) => {
+                        self.alive_until = self.alive_until.min(same_until(record.as_ref(), now));
+                        record.map_or(Ok(true), |record| visit(key.slice(1..), record))
+                    }
+                    Err(error) => Err(abort(&mut self.failure, error)),
+                }
+            });
+            continues == Ok(true)
+        });
+        scanned.map_err(|error| abort(&mut self.failure, error)).and(continues.map(drop))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_first_attempt_ends_when_its_scans_are_slow() {
+        for allowance in [Allowance::Small, Allowance::Large] {
+            let mut meter = Meter::new(allowance);
+            meter.count_scanned(b"a", None).unwrap();
+            tokio::time::advance(2 * SMALL_SCAN_TIME).await;
+            let has_ended = meter.count_scanned(b"b", None).is_err_and(|error| exceeds_allowance(&error));
+            assert_eq!(has_ended, allowance == Allowance::Small);
+        }
+    }
+}

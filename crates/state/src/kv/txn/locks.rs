@@ -1,0 +1,330 @@
+//! The tags that the intents of a replica have locked, and how reads wait for them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
+use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use rushkv_base::types::PartitionId;
+use rushkv_protocol::error::{Error, Reason, Result};
+use rushkv_raft::{Needs, Space, SpaceView};
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout_at};
+
+use super::entries::locks_after;
+use super::turns::{Shares, give_up_at};
+use super::{AttemptId, Lock};
+use crate::kv::{Keys, ReadError};
+use crate::placement;
+
+/// The size of a partition's intents, of which one user gets half. That is 1,024 small ones.
+const INTENT_BYTES_MAX: usize = 32 * 1024 * 1024;
+const INTENT_BYTES_MIN: usize = 16 * 1024;
+
+/// The key in an error's metadata that marks a call that has given up on a lock.
+const LOCKED: &str = "locked";
+
+/// Returns the error for a call that has given up on a lock. It has had no effect.
+pub fn locked_error(message: String) -> Error {
+    Error::new(Reason::Unavailable, message).with(LOCKED, true)
+}
+
+pub fn is_locked_error(error: &Error) -> bool {
+    error.metadata.contains_key(LOCKED)
+}
+
+/// The lock that a call waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Blocker {
+    pub since: Instant,
+    pub home: PartitionId,
+}
+
+impl Blocker {
+    pub(super) fn describe(&self) -> String {
+        format!(
+            "a key is locked by a transaction that waits for partition {}; nothing was changed",
+            self.home
+        )
+    }
+}
+
+/// What a read is about.
+#[derive(Debug, Clone, Copy)]
+pub enum Wanted<'a> {
+    /// Keys whose tags have these hashes.
+    Tags(&'a [u64]),
+    Ranges(&'a [Keys]),
+}
+
+/// The locks of one replica.
+#[derive(Debug, Default)]
+pub struct Locks {
+    /// The number of intents. While there are none, calls read nothing else.
+    count: AtomicUsize,
+    /// The log index of the newest intent so far.
+    newest: AtomicU64,
+    /// The space that contains the intents.
+    space: AtomicU32,
+    table: Mutex<Table>,
+    /// Wakes the task that asks about old intents.
+    added: Notify,
+    released: Notify,
+    /// The number of reads that wait for a lock.
+    readers: AtomicUsize,
+    /// Wakes the proposer.
+    pub(super) gate_changed: Notify,
+}
+
+/// Counts a read while it waits for a lock.
+struct WaitingReader<'a>(&'a Locks);
+
+impl<'a> WaitingReader<'a> {
+    fn new(locks: &'a Locks) -> WaitingReader<'a> {
+        locks.readers.fetch_add(1, Ordering::SeqCst);
+        // The Finish may be lingering.
+        locks.gate_changed.notify_one();
+        WaitingReader(locks)
+    }
+}
+
+impl Drop for WaitingReader<'_> {
+    fn drop(&mut self) {
+        self.0.readers.fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
+#[derive(Debug, Default)]
+struct Table {
+    by_index: BTreeMap<u64, Held>,
+    /// Pairs of a tag and a log index. A tag has several only during a replay.
+    by_tag: BTreeSet<(u64, u64)>,
+    shares: Shares,
+}
+
+#[derive(Debug)]
+struct Held {
+    lock: Lock,
+    since: Instant,
+    bytes: usize,
+}
+
+impl Held {
+    fn blocker(&self) -> Blocker {
+        Blocker { since: self.since, home: self.lock.home }
+    }
+}
+
+impl Table {
+    fn insert(&mut self, index: u64, lock: Lock, bytes: usize) {
+        self.remove(index);
+        let bytes = bytes.max(INTENT_BYTES_MIN);
+        self.by_tag.extend(lock.tags.keys().map(|tag| (*tag, index)));
+        self.shares.add(lock.user, bytes);
+        self.by_index.insert(index, Held { lock, since: Instant::now(), bytes });
+    }
+
+    fn remove(&mut self, index: u64) {
+        let Some(Held { lock, bytes, .. }) = self.by_index.remove(&index) else { return };
+        self.shares.remove(lock.user, bytes);
+        for tag in lock.tags.into_keys() {
+            self.by_tag.remove(&(tag, index));
+        }
+    }
+
+    /// Returns the log index of the intent that locks a tag.
+    fn holder(&self, tag: u64) -> Option<u64> {
+        self.by_tag.range((tag, 0)..=(tag, u64::MAX)).next().map(|(_, index)| *index)
+    }
+
+    fn holders(&self, wanted: Wanted<'_>) -> Vec<u64> {
+        match wanted {
+            Wanted::Tags(tags) => tags.iter().filter_map(|tag| self.holder(*tag)).collect(),
+            Wanted::Ranges(ranges) => {
+                let overlaps = |span: &Keys| {
+                    ranges.iter().any(|keys| keys.ends_after(&span.start) && span.ends_after(&keys.start))
+                };
+                let held = self.by_index.iter().filter(|(_, held)| held.lock.tags.values().any(overlaps));
+                held.map(|(index, _)| *index).collect()
+            }
+        }
+    }
+
+    fn oldest(&self, indexes: impl Iterator<Item = u64>) -> Option<Blocker> {
+        indexes.filter_map(|index| self.by_index.get(&index)).map(Held::blocker).min()
+    }
+}
+
+/// What the state machine calls.
+impl Locks {
+    pub(super) fn add(&self, index: u64, lock: Lock, bytes: usize) {
+        let mut table = self.table.lock();
+        table.insert(index, lock, bytes);
+        // A reader loads these in the opposite order, so it can't miss the intent in both.
+        self.count.store(table.by_index.len(), Ordering::SeqCst);
+        self.newest.fetch_max(index, Ordering::SeqCst);
+        self.added.notify_one();
+    }
+
+    pub(super) fn remove(&self, index: u64) {
+        let mut table = self.table.lock();
+        table.remove(index);
+        self.count.store(table.by_index.len(), Ordering::SeqCst);
+    }
+
+    pub(super) fn wake_readers(&self) {
+        self.released.notify_waiters();
+    }
+
+    /// Replaces all locks with those in `space`. Each has the log index and the size of its intent.
+    pub(super) fn replace(&self, space: &Space, locks: Vec<(u64, Lock, usize)>) {
+        self.space.store(space.id().0, Ordering::SeqCst);
+        *self.table.lock() = Table::default();
+        self.count.store(0, Ordering::SeqCst);
+        for (index, lock, bytes) in locks {
+            self.add(index, lock, bytes);
+        }
+        self.wake_readers();
+    }
+}
+
+impl Locks {
+    pub fn is_empty(&self) -> bool {
+        self.count() == 0
+    }
+
+    /// Returns the number of intents.
+    pub fn count(&self) -> usize {
+        self.count.load(Ordering::SeqCst)
+    }
+
+    /// Returns whether the locks are those of `space`. Ask this after looking at them: a snapshot can replace them with those
+    /// of a newer state.
+    pub fn belong_to(&self, space: &Space) -> bool {
+        self.space.load(Ordering::SeqCst) == space.id().0
+    }
+
+    /// Returns the oldest lock among the needed tags.
+    pub fn blocker(&self, needs: &Needs) -> Option<Blocker> {
+        let table = self.table.lock();
+        match needs {
+            Needs::Nothing | Needs::Release => None,
+            Needs::Write(tags) | Needs::Decide(tags) | Needs::Lock(tags) => {
+                table.oldest(tags.iter().filter_map(|tag| table.holder(*tag)))
+            }
+            Needs::Everything | Needs::Unknown => table.oldest(table.by_index.keys().copied()),
+        }
+    }
+
+    pub(super) fn has_readers(&self) -> bool {
+        self.readers.load(Ordering::SeqCst) > 0
+    }
+
+    /// Returns whether the user may add an intent.
+    pub(super) fn has_room(&self, user: u64) -> bool {
+        self.table.lock().shares.has_room(user, INTENT_BYTES_MAX)
+    }
+
+    /// Returns the intents that are at least this old, by their homes: the log index and the attempt of each.
+    pub fn older_than(&self, age: Duration) -> BTreeMap<PartitionId, Vec<(u64, AttemptId)>> {
+        let mut by_home: BTreeMap<PartitionId, Vec<_>> = BTreeMap::new();
+        for (index, held) in &self.table.lock().by_index {
+            if held.since.elapsed() >= age {
+                by_home.entry(held.lock.home).or_default().push((*index, held.lock.attempt));
+            }
+        }
+        by_home
+    }
+
+    /// Waits until there is an intent. Only one task may call this.
+    pub async fn wait_for_intents(&self) {
+        while self.is_empty() {
+            self.added.notified().await;
+        }
+    }
+
+    /// Returns the partition time for a key, given the one that was read just before.
+    pub fn time_of(&self, key: &[u8], now: u64) -> u64 {
+        if self.is_empty() {
+            return now;
+        }
+        let table = self.table.lock();
+        table.holder(placement::hash(key)).map_or(now, |index| table.by_index[&index].lock.stamp.min(now))
+    }
+
+    /// Returns the times of all tags that are locked now.
+    pub fn frozen(&self) -> Frozen {
+        Frozen::of(self.table.lock().by_index.values().map(|held| &held.lock))
+    }
+
+    /// Waits for the intents that lock something wanted now. Later ones have not committed before the read began, so it can
+    /// ignore their records, and never starves. Call this after the leadership was confirmed.
+    ///
+    /// # Errors
+    /// Returns a [`locked_error`] if a lock is old, or if the deadline is near.
+    pub async fn wait(&self, wanted: Wanted<'_>, deadline: Instant) -> Result<Waited> {
+        let waited = Waited(self.newest.load(Ordering::SeqCst));
+        if self.is_empty() {
+            return Ok(waited);
+        }
+        let holders = self.table.lock().holders(wanted);
+        let _reader = (!holders.is_empty()).then(|| WaitingReader::new(self));
+        loop {
+            let released = pin!(self.released.notified());
+            let Some(blocker) = self.table.lock().oldest(holders.iter().copied()) else { return Ok(waited) };
+            if timeout_at(give_up_at(Some(blocker), deadline), released).await.is_err() {
+                return Err(locked_error(blocker.describe()));
+            }
+        }
+    }
+
+    /// Returns the tags that are locked in `view`, which was opened after a wait.
+    pub fn frozen_in(&self, view: &SpaceView, Waited(index): Waited) -> Result<Frozen, ReadError> {
+        // The table may already lack some intents of the view.
+        match self.newest.load(Ordering::SeqCst) == index {
+            true => Ok(Frozen::default()),
+            false => Ok(Frozen::of(locks_after(view, index)?.iter())),
+        }
+    }
+}
+
+/// Proves that a read has waited for the intents up to a log index.
+#[derive(Debug, Clone, Copy)]
+pub struct Waited(u64);
+
+/// Locked tags. Their time stands still, and their next revision is already taken.
+#[derive(Debug, Clone, Default)]
+pub struct Frozen(BTreeMap<u64, Standstill>);
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Standstill {
+    pub revision: u64,
+    pub stamp: u64,
+}
+
+impl Frozen {
+    fn of<'a>(locks: impl Iterator<Item = &'a Lock>) -> Frozen {
+        let tags = locks.flat_map(|lock| {
+            lock.tags.keys().map(|tag| (*tag, Standstill { revision: lock.revision, stamp: lock.stamp }))
+        });
+        Frozen(tags.collect())
+    }
+
+    pub(super) fn get(&self, tag: u64) -> Option<Standstill> {
+        self.0.get(&tag).copied()
+    }
+
+    /// Returns the partition time for a key, given that of the partition.
+    pub fn time_of(&self, key: &[u8], now: u64) -> u64 {
+        if self.0.is_empty() {
+            return now;
+        }
+        self.get(placement::hash(key)).map_or(now, |frozen| frozen.stamp.min(now))
+    }
+
+    /// Returns the earliest time of any key. An intent can still add records that expire after it.
+    pub fn earliest(&self, now: u64) -> u64 {
+        self.0.values().map(|frozen| frozen.stamp).fold(now, u64::min)
+    }
+}

@@ -1,0 +1,100 @@
+//! Transactions: what a partition decides, stores and locks for them. `src/router/txn/` sends the steps between partitions.
+//!
+//! **In one partition**, the leader evaluates a transaction just before it appends the result, as a
+//! [program](rushkv_raft::Program). The entry is valid only at the index for which it was computed.
+//!
+//! **Across partitions**, this is two-phase commit. No value flows from one key to another, so each partition evaluates its
+//! *slice* alone. The *home* is the partition with the highest hash, and its leader coordinates an *attempt*:
+//!
+//! ```text
+//!  home                                      each other partition, by rising hash
+//!  notes the attempt as running
+//!  ── Prepare ─────────────────────────────▶ evaluates both branches, logs them as an intent, and so locks its tags
+//!  Decide: logs its own writes, the reply
+//!  and a decision. This is the commit.
+//!  ── Finish ──────────────────────────────▶ logs the records of the chosen branch, and deletes the intent
+//!  Forget: deletes the decision
+//!  ◀─ Ask ────────────────────────────────── if an intent has lasted for a while
+//! ```
+//!
+//! Four rules make this strictly serializable. None of them uses a clock: timeouts only decide when to give up.
+//!
+//! 1. **Nothing uses a locked tag.** The leader keeps writes out of its log, and reads wait. Applying an entry never checks a
+//!    lock, so a replay needs none. All tags are locked at the commit, so the transaction takes effect at that instant.
+//! 2. **No decision means abort, unless the attempt is running.** An attempt runs only in the term in which it began, and
+//!    Decide ends it. Ask is a program in the same log, so either it sees the decision, or there will never be one. An abort
+//!    is never stored, and a home that loses its leader loses nothing else.
+//! 3. **A decision stays until each of its intents is finished.** Finish and Ask always log an entry, because a deposed
+//!    leader might not have the intent or the decision.
+//! 4. **The time of a locked tag stands still.** A key that Prepare has seen alive neither expires for readers, nor is removed.
+//!
+//! Attempts lock partitions in the same order, and all tags of a partition together, so they can't deadlock. A transaction
+//! that only reads first tries without locks: it reads each slice, and then checks that none has changed.
+//!
+//! | file | contents |
+//! |---|---|
+//! | [`entries`] | intents, decisions, and how they are logged and stored |
+//! | [`slices`] | divides a transaction, and merges the results of its slices |
+//! | [`steps`] | the messages between partitions, and the programs that decide them |
+//! | [`evaluation`] | runs a transaction or a slice on the leader's records |
+//! | [`turns`] | which waiting proposal goes next |
+//! | [`locks`], [`home`] | what a replica keeps in memory as a participant, and as a home |
+//! | [`apply`] | the part of the state machine that stores intents and decisions |
+//!
+//! `docs/decisions/0056-transactions-across-partitions.md` has the alternatives, and how splits, cuts and recoveries fit in.
+
+pub(super) mod apply;
+pub(super) mod entries;
+mod evaluation;
+mod home;
+mod locks;
+mod slices;
+pub mod steps;
+#[cfg(test)]
+mod tests;
+mod turns;
+
+use rushkv_raft::{Gate, Queued, Turn};
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+pub use entries::{AttemptId, Decision, Finished, Intent, IntentId, Lock, Prepared, Released};
+pub use evaluation::{
+    Allowance, Evaluated, decode_reply, encode_request, exceeds_allowance, read, response_bytes, shortened,
+};
+pub use home::{Due, Home};
+pub use locks::{Blocker, Frozen, Locks, Waited, Wanted, is_locked_error, locked_error};
+pub use slices::{Merger, Positions, Report, Slice, divide};
+
+/// The transactions across partitions that are in progress in a replica.
+#[derive(Debug, Default)]
+pub struct Pending {
+    pub locks: Locks,
+    pub home: Home,
+}
+
+impl Pending {
+    /// Keeps new decisions out of the log until `until`, or lets them in again.
+    pub fn pause_decisions(&self, until: Option<Instant>) {
+        self.home.pause(until);
+        self.locks.gate_changed.notify_one();
+    }
+}
+
+impl Gate for Pending {
+    fn is_open(&self) -> bool {
+        self.locks.is_empty()
+    }
+
+    fn admit(&self, queue: &mut [Queued<'_>]) -> Vec<Turn> {
+        let (is_paused, now) = (self.home.is_paused(), Instant::now());
+        if !is_paused && !self.locks.has_readers() && turns::may_linger(queue, now) {
+            return vec![Turn::Wait; queue.len()];
+        }
+        turns::decide(queue, |needs| self.locks.blocker(needs), is_paused, now)
+    }
+
+    fn changed(&self) -> &Notify {
+        &self.locks.gate_changed
+    }
+}

@@ -1,0 +1,369 @@
+//! The steps of a transaction, and what the leader of a partition decides for each. The functions change nothing but the
+//! draft, except that Decide ends its attempt.
+//!
+//! A program that refuses a step leaves the draft as it was, and logs a void entry. It makes every check that could refuse it,
+//! because the next programs of its batch build on what it has written.
+
+use std::cell::Cell;
+use std::sync::Arc;
+
+use borsh::{BorshDeserialize, BorshSerialize};
+use prost::Message as _;
+use rushkv_base::codec::encode;
+use rushkv_base::limits::MESSAGE_BYTES_MAX;
+use rushkv_base::runtime::injected;
+use rushkv_base::types::PartitionId;
+use rushkv_protocol::error::{Error, Reason, Result};
+use rushkv_protocol::proto::v1::TxnResponse;
+use rushkv_protocol::txn::effect::Changed;
+use rushkv_raft::Draft;
+
+use super::entries::{decision_key, decode_value, encode_value, intent_key};
+use super::evaluation::{evaluate, evaluate_both, store, to_reply};
+use super::slices::spans;
+use super::{
+    Allowance, AttemptId, Decision, Evaluated, Finished, Frozen, Intent, IntentId, Lock, Merger, Pending,
+    Positions, Prepared, Released, Report, shortened,
+};
+use crate::kv::assignment::moment;
+use crate::kv::machine::TIME;
+use crate::kv::read::decode_now;
+use crate::kv::{Assignment, Command, Decided, Txn};
+
+/// Maximum number of intents in a Finish or an Ask.
+pub const INTENTS_PER_STEP_MAX: usize = 1024;
+
+/// A message to the leader of a partition.
+#[derive(Debug, Clone, PartialEq, BorshSerialize, BorshDeserialize)]
+pub enum Step {
+    Prepare(Prepare),
+    Finish(Vec<Finish>),
+    /// Asks the home what is to become of these intents.
+    Ask(Vec<(AttemptId, IntentId)>),
+    /// Evaluates a slice that only reads, without a lock.
+    Read(Arc<Txn>),
+    /// Asks whether the result of a Read is still valid.
+    Validate(Validity),
+}
+
+/// The response to a [`Step`].
+#[derive(Debug, Clone, PartialEq, BorshSerialize, BorshDeserialize)]
+pub enum Answer {
+    /// The log index of the intent, and what its branches would return.
+    Prepared(u64, Report),
+    /// This many intents, from the first on, are finished.
+    Finished(usize),
+    /// The fate of each intent, or `None` while its attempt is running.
+    Fates(Vec<Option<Fate>>),
+    Read(Validity, Report),
+    /// The response to Validate if nothing has changed.
+    Valid,
+    /// A read needs locks, because other transactions use its keys.
+    Conflict,
+}
+
+/// Evaluates a slice, and locks its tags.
+#[derive(Debug, Clone, PartialEq, BorshSerialize, BorshDeserialize)]
+pub struct Prepare {
+    pub attempt: AttemptId,
+    pub home: PartitionId,
+    pub slice: Arc<Txn>,
+    /// How long it may wait for other locks, in milliseconds.
+    pub patience_ms: u32,
+    /// How long earlier attempts at the transaction have taken, in milliseconds. Older transactions go first.
+    pub age_ms: u32,
+}
+
+/// Ends an intent, if it still exists.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub struct Finish {
+    pub attempt: AttemptId,
+    /// The log index of the intent.
+    pub index: u64,
+    pub fate: Fate,
+}
+
+/// What has become of an attempt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub enum Fate {
+    Commit { succeeded: bool },
+    Abort,
+}
+
+/// What the result of a Read depends on.
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub struct Validity {
+    /// The hashes of the tags, in ascending order. They must not change after the revision.
+    pub tags: Vec<u64>,
+    pub revision: u64,
+    /// The last partition time at which all records that were read are alive.
+    pub alive_until: u64,
+}
+
+/// What a program knows besides its draft.
+#[derive(Debug, Clone, Copy)]
+pub struct Context<'a> {
+    pub assignment: Option<Assignment>,
+    pub pending: &'a Pending,
+}
+
+/// The entry of a program, and the result that counts if the entry takes effect. After an error, there is nothing to log.
+pub type Planned<T> = Evaluated<(Command, T)>;
+
+/// A transaction that the leader is about to decide.
+#[derive(Debug)]
+pub struct Decide {
+    /// The whole transaction, or else the slice of the home.
+    pub txn: Arc<Txn>,
+    pub tags: Vec<u64>,
+    /// The [checksum](rushkv_raft::checksum) of the request.
+    pub checksum: u32,
+    pub others: Option<Others>,
+}
+
+/// The slices that other partitions have prepared.
+#[derive(Debug)]
+pub struct Others {
+    pub attempt: AttemptId,
+    pub intents: Vec<IntentId>,
+    pub results: Merger,
+    /// The positions of the home's slice.
+    pub positions: Positions,
+}
+
+/// The result of a transaction, and whether a decision has taken over its intents. If not, nothing in them has to be written.
+#[derive(Debug)]
+pub struct Conclusion {
+    pub result: Result<TxnResponse>,
+    pub has_decision: bool,
+}
+
+impl Context<'_> {
+    fn check_range(&self, tags: &[u64]) -> Result<()> {
+        match self.assignment.is_some_and(|assignment| tags.iter().all(|tag| assignment.serves(*tag))) {
+            true => Ok(()),
+            false => Err(Error::new(Reason::Moved, "the partition does not hold the keys")),
+        }
+    }
+}
+
+fn overloaded(what: &str) -> Error {
+    Error::new(
+        Reason::Overloaded,
+        format!("too many transactions across partitions {what}; nothing was changed"),
+    )
+}
+
+/// Returns the intent of a slice, and its report. Neither branch stays in the draft.
+pub fn prepare(
+    prepare: &Prepare,
+    user: u64,
+    allowance: Allowance,
+    context: Context<'_>,
+    draft: &mut Draft,
+) -> Planned<Answer> {
+    let Prepare { attempt, home, ref slice, .. } = *prepare;
+    let tags = spans(slice);
+    if let Err(moved) = context.check_range(&Vec::from_iter(tags.keys().copied())) {
+        return Ok(Err(moved));
+    }
+    if !context.pending.locks.has_room(user) {
+        return Ok(Err(overloaded("are holding locks")));
+    }
+    let evaluated = evaluate_both(slice, draft, context.assignment, allowance)?;
+    Ok(evaluated.map(|(branches, _)| {
+        let (report, [then, otherwise]) = Report::of(branches);
+        let at = moment(context.assignment.as_ref(), draft.index, draft.time);
+        let lock = Lock { attempt, home, user, revision: at.revision, stamp: at.now, tags };
+        let prepared = Prepared { index: draft.index, intent: Intent { lock, then, otherwise } };
+        (Command::Prepared(Box::new(prepared)), Answer::Prepared(draft.index, report))
+    }))
+}
+
+/// Runs a transaction, or completes one whose other slices are prepared. `reserve` charges the memory for the results.
+///
+/// There is an entry even if a condition or an operation fails. Otherwise, a delayed attempt at the same request could
+/// succeed after the client has learned of the failure. Only after a problem of this node there is none, so that a retry
+/// runs again.
+pub fn decide(
+    decide: &Decide,
+    allowance: Allowance,
+    reserve: impl Fn(usize) -> Result<()>,
+    context: Context<'_>,
+    draft: &mut Draft,
+) -> Planned<Conclusion> {
+    if let Err(moved) = context.check_range(&decide.tags) {
+        return Ok(Err(moved));
+    }
+    if injected!(EvaluatedAtAppliedTime) {
+        draft.time = decode_now(draft.get(TIME)?)?;
+    }
+    let effect = match &decide.others {
+        None => decide_alone(decide, allowance, reserve, context, draft)?,
+        Some(others) => decide_last(&decide.txn, others, allowance, reserve, context, draft)?,
+    };
+    Ok(effect.map(|Effect { result, records, decision }| {
+        let reply = encode(&to_reply(result.as_ref().map(|response| shortened(response).encode_to_vec())));
+        let is_left_out = records.is_empty() && injected!(EmptyEntryLeftOut);
+        let conclusion = Conclusion { result, has_decision: decision.is_some() };
+        let decided = Decided { checksum: decide.checksum, index: draft.index, records, reply, decision };
+        (Command::Decided(if is_left_out { Decided::default() } else { decided }), conclusion)
+    }))
+}
+
+/// What a Decide logs.
+struct Effect {
+    result: Result<TxnResponse>,
+    records: Changed,
+    decision: Option<Decision>,
+}
+
+impl Effect {
+    fn failure(error: Error) -> Effect {
+        Effect { result: Err(error), records: Changed::new(), decision: None }
+    }
+}
+
+fn decide_alone(
+    decide: &Decide,
+    allowance: Allowance,
+    reserve: impl Fn(usize) -> Result<()>,
+    context: Context<'_>,
+    draft: &mut Draft,
+) -> Evaluated<Effect> {
+    // A lack of room for the results is not the outcome of the transaction, so a retry must not get it from the log.
+    let has_no_room = Cell::new(false);
+    let reserve = |bytes| reserve(bytes).inspect_err(|_| has_no_room.set(true));
+    Ok(match evaluate(&decide.txn, draft, context.assignment, allowance, reserve)? {
+        Ok((mut response, records)) => {
+            // Whether several tags share a partition must not show, because a split can change it.
+            if decide.tags.len() > 1 {
+                response.revision = 0;
+            }
+            Ok(Effect { result: Ok(response), records, decision: None })
+        }
+        Err(error) if has_no_room.get() || error.reason == Reason::Overloaded => Err(error),
+        Err(error) => Ok(Effect::failure(error)),
+    })
+}
+
+fn decide_last(
+    slice: &Txn,
+    others: &Others,
+    allowance: Allowance,
+    reserve: impl Fn(usize) -> Result<()>,
+    context: Context<'_>,
+    draft: &mut Draft,
+) -> Evaluated<Effect> {
+    let home = &context.pending.home;
+    if !home.has_room() {
+        return Ok(Err(overloaded("have not finished yet")));
+    }
+    let (report, [then, otherwise]) = match evaluate_both(slice, draft, context.assignment, allowance)? {
+        Ok((branches, _)) => Report::of(branches),
+        Err(error) => return Ok(Err(error)),
+    };
+    if let Err(error) = reserve(report.bytes()) {
+        return Ok(Err(error));
+    }
+    // In any other term, another leader may have told the other partitions to abort.
+    if !home.end(others.attempt).is_some_and(|term| term == draft.term || injected!(RunningSurvivesTerm)) {
+        let message = "the leader has changed during the transaction; nothing was changed";
+        return Ok(Err(Error::new(Reason::Unavailable, message)));
+    }
+    let mut results = others.results.clone();
+    results.add(&others.positions, report);
+    let response = match results.into_response() {
+        Ok(response) => response,
+        Err(error) => return Ok(Ok(Effect::failure(error))),
+    };
+    let succeeded = response.succeeded;
+    let records = if succeeded { then } else { otherwise };
+    store(&records, draft);
+    // If the other partitions write nothing, committing them is the same as aborting them.
+    let decision = others.results.has_writes(succeeded).then(|| {
+        let decision = Decision { attempt: others.attempt, succeeded, intents: others.intents.clone() };
+        let key = decision_key(others.attempt);
+        draft.set(key.clone(), Some(encode_value(&key, &decision)));
+        decision
+    });
+    Ok(Ok(Effect { result: Ok(response), records, decision }))
+}
+
+impl Finished {
+    fn empty(draft: &Draft) -> Finished {
+        Finished { index: draft.index, intents: Vec::new() }
+    }
+}
+
+/// Ends as many intents as fit into an entry. Their tags stay locked until it is applied, so the draft needs no records.
+pub fn finish(finishes: &[Finish], draft: &mut Draft) -> Planned<Answer> {
+    let mut entry = Finished::empty(draft);
+    let (mut count, mut bytes) = (0, 0);
+    for Finish { attempt, index, fate } in finishes.iter().copied() {
+        let key = intent_key(index);
+        if let Some(stored) = draft.get(&key)? {
+            bytes += stored.len();
+            if count > 0 && bytes > MESSAGE_BYTES_MAX {
+                break;
+            }
+            let Intent { lock, then, otherwise } = decode_value(&key, &stored)?;
+            let records = match fate {
+                Fate::Commit { succeeded: true } => then,
+                Fate::Commit { succeeded: false } => otherwise,
+                Fate::Abort => Changed::new(),
+            };
+            // After a recovery, another intent can have the same index. A message can also name an intent twice.
+            if lock.attempt == attempt && entry.intents.iter().all(|earlier| earlier.intent != index) {
+                entry.intents.push(Released {
+                    intent: index,
+                    revision: lock.revision,
+                    stamp: lock.stamp,
+                    records,
+                });
+            }
+        }
+        count += 1;
+    }
+    // Only now can nothing fail any more.
+    for released in &entry.intents {
+        draft.set(intent_key(released.intent), None);
+    }
+    Ok(Ok((Command::Finished(entry), Answer::Finished(count))))
+}
+
+/// Returns the fates of intents. The entry is empty, but takes effect only if the draft had every decision.
+pub fn ask(intents: &[(AttemptId, IntentId)], context: Context<'_>, draft: &mut Draft) -> Planned<Answer> {
+    let mut fates = Vec::with_capacity(intents.len());
+    for (attempt, intent) in intents {
+        let key = decision_key(*attempt);
+        let decision: Option<Decision> =
+            draft.get(&key)?.map(|stored| decode_value(&key, &stored)).transpose()?;
+        fates.push(match decision {
+            // A copy of the Prepare has arrived late, and must not commit the slice again.
+            Some(decision) if !decision.intents.contains(intent) => Some(Fate::Abort),
+            Some(decision) => Some(Fate::Commit { succeeded: decision.succeeded }),
+            None if context.pending.home.is_running(*attempt) => None,
+            None => Some(Fate::Abort),
+        });
+    }
+    Ok(Ok((Command::Finished(Finished::empty(draft)), Answer::Fates(fates))))
+}
+
+/// Evaluates a slice that only reads, on a draft with a view. `frozen` has the locks in that view.
+pub fn read_slice(
+    slice: &Txn,
+    frozen: &Frozen,
+    assignment: Option<Assignment>,
+    draft: &mut Draft,
+) -> Evaluated<Answer> {
+    let tags = slice.tags();
+    if tags.iter().any(|tag| frozen.get(*tag).is_some()) {
+        return Ok(Ok(Answer::Conflict));
+    }
+    draft.time = decode_now(draft.get(TIME)?)?;
+    let revision = moment(assignment.as_ref(), draft.index, 0).revision;
+    Ok(evaluate_both(slice, draft, assignment, Allowance::Reader)?.map(|(branches, alive_until)| {
+        Answer::Read(Validity { tags, revision, alive_until }, Report::of(branches).0)
+    }))
+}

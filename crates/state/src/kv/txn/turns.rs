@@ -1,0 +1,296 @@
+//! Decides which proposals enter the log while tags are locked. [`decide`] has no side effects beyond its arguments.
+//!
+//! A proposal needs all its tags at once, and no later one locks any of them while it waits. So everybody gets a turn. Once
+//! their tags are free, these go before older proposals, which delays nobody for long, because they lock nothing:
+//!
+//! - A write to a single tag. However many transactions queue for a tag, the renewal of a key in it waits for only one.
+//! - A Decide, because its attempt holds locks in other partitions.
+//! - An `Assign`, because the keys that it gives up are unavailable until then.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use rushkv_raft::{Demand, Needs, ProposeError, Queued, Turn};
+use tokio::time::Instant;
+
+use super::Blocker;
+use crate::kv::{Command, decode_command};
+use crate::placement;
+
+/// Nobody waits for a lock that is older than this. Its home is probably down, and waiting calls would use up the memory
+/// and the connections that calls for other keys need.
+const LOCK_AGE_MAX: Duration = Duration::from_secs(2);
+
+/// A call stops waiting this long before its deadline, so that its caller learns that it had no effect.
+const MARGIN: Duration = Duration::from_millis(50);
+
+/// The size of the proposals that wait in a partition, of which one user gets half. That is 1,024 small ones. It leaves most
+/// of the group's queue to the proposals that release locks.
+const WAITING_BYTES_MAX: usize = 8 * 1024 * 1024;
+const WAITING_BYTES_MIN: usize = 4 * 1024;
+
+/// How long a Finish that nobody needs yet waits for another proposal. On its own, it would be a third of the work of its transaction.
+const LINGER: Duration = Duration::from_millis(10);
+
+/// Returns whether the queue has only releases, which can all wait a little longer.
+pub(super) fn may_linger(queue: &mut [Queued<'_>], now: Instant) -> bool {
+    queue.iter_mut().all(|Queued { demand, .. }| {
+        demand.needs == Needs::Release && now < *demand.since.get_or_insert(now) + LINGER
+    })
+}
+
+/// Returns when a call stops waiting.
+pub(super) fn give_up_at(blocker: Option<Blocker>, deadline: Instant) -> Instant {
+    let latest = deadline.checked_sub(MARGIN).unwrap_or(deadline);
+    blocker.map_or(latest, |blocker| latest.min(blocker.since + LOCK_AGE_MAX))
+}
+
+/// Returns a turn for each proposal in `queue`, which is in the order of arrival. `blocker` returns the oldest lock in the way.
+pub(super) fn decide(
+    queue: &mut [Queued<'_>],
+    blocker: impl Fn(&Needs) -> Option<Blocker>,
+    are_decisions_paused: bool,
+    now: Instant,
+) -> Vec<Turn> {
+    for Queued { command, demand, .. } in queue.iter_mut() {
+        if demand.needs == Needs::Unknown {
+            demand.needs = needs_of(command);
+        }
+    }
+    let mut order: Vec<usize> = (0..queue.len()).collect();
+    order.sort_by_key(|at| (!goes_first(queue[*at].demand), queue[*at].demand.since.unwrap_or(now)));
+    let mut turns = vec![Turn::Go; queue.len()];
+    // The tags that earlier proposals are about to lock, and those that they wait for.
+    let (mut locking, mut wanted) = (Tags::default(), Tags::default());
+    // The tags of earlier writes that go. A lock on them could enter the log before these writes.
+    let mut written = Tags::default();
+    let mut waiting = Shares::default();
+    for at in order {
+        let Queued { command, demand, deadline } = &mut queue[at];
+        let needs = &demand.needs;
+        let blocker = blocker(needs);
+        let is_held_back = match needs {
+            Needs::Lock(_) => wanted.overlaps(needs) || written.overlaps(needs),
+            Needs::Decide(_) => are_decisions_paused,
+            // Waiting keeps only locks away from a proposal, so writes need not take turns with it.
+            _ => false,
+        };
+        if blocker.is_none() && !is_held_back && !locking.overlaps(needs) {
+            match needs {
+                Needs::Lock(_) => locking.add(needs),
+                _ => written.add(needs),
+            }
+            continue;
+        }
+        let is_late = now >= give_up_at(blocker, *deadline) || demand.until.is_some_and(|until| now >= until);
+        turns[at] = if is_late {
+            let queued = || "a key is in use by other transactions; nothing was changed".to_string();
+            Turn::Refuse(ProposeError::Locked(blocker.map_or_else(queued, |blocker| blocker.describe())))
+        } else if waiting.has_room(demand.user, WAITING_BYTES_MAX) {
+            waiting.add(demand.user, command.len().max(WAITING_BYTES_MIN));
+            wanted.add(needs);
+            demand.since.get_or_insert(now);
+            Turn::Wait
+        } else {
+            Turn::Refuse(ProposeError::Overloaded)
+        };
+    }
+    turns
+}
+
+fn goes_first(demand: &Demand) -> bool {
+    match &demand.needs {
+        Needs::Everything => true,
+        // If those that have not waited went first, too, a stream of them would keep each lock out of the log.
+        Needs::Decide(_) => demand.since.is_some(),
+        Needs::Write(tags) => tags.len() == 1 && demand.since.is_some(),
+        Needs::Lock(_) | Needs::Nothing | Needs::Release | Needs::Unknown => false,
+    }
+}
+
+/// Returns what a command needs that is not a program.
+fn needs_of(command: &[u8]) -> Needs {
+    match decode_command(command) {
+        Ok(Command::Writes(writes)) => {
+            let tags: BTreeSet<u64> = writes.iter().map(|write| placement::hash(&write.key)).collect();
+            Needs::Write(tags.into_iter().collect())
+        }
+        // A split or a restore must find no intent, because only records move.
+        Ok(Command::Assign(_)) => Needs::Everything,
+        // The leader leaves locked tags out of its removals.
+        _ => Needs::Nothing,
+    }
+}
+
+#[derive(Debug, Default)]
+struct Tags {
+    some: BTreeSet<u64>,
+    is_everything: bool,
+}
+
+impl Tags {
+    fn add(&mut self, needs: &Needs) {
+        match needs {
+            Needs::Write(tags) | Needs::Decide(tags) | Needs::Lock(tags) => self.some.extend(tags),
+            Needs::Everything | Needs::Unknown => self.is_everything = true,
+            Needs::Nothing | Needs::Release => {}
+        }
+    }
+
+    fn overlaps(&self, needs: &Needs) -> bool {
+        match needs {
+            Needs::Write(tags) | Needs::Decide(tags) | Needs::Lock(tags) => {
+                self.is_everything || tags.iter().any(|tag| self.some.contains(tag))
+            }
+            Needs::Everything | Needs::Unknown => self.is_everything || !self.some.is_empty(),
+            Needs::Nothing | Needs::Release => false,
+        }
+    }
+}
+
+/// How many bytes of something each user has.
+#[derive(Debug, Default)]
+pub(super) struct Shares {
+    total: usize,
+    by_user: BTreeMap<u64, usize>,
+}
+
+impl Shares {
+    /// A user gets more only while it has less than what is left for the others.
+    pub fn has_room(&self, user: u64, capacity: usize) -> bool {
+        self.by_user.get(&user).copied().unwrap_or(0) < capacity.saturating_sub(self.total)
+    }
+
+    pub fn add(&mut self, user: u64, bytes: usize) {
+        self.total += bytes;
+        *self.by_user.entry(user).or_default() += bytes;
+    }
+
+    pub fn remove(&mut self, user: u64, bytes: usize) {
+        self.total -= bytes;
+        let own = self.by_user.entry(user).or_default();
+        *own -= bytes;
+        if *own == 0 {
+            self.by_user.remove(&user);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use rushkv_base::types::PartitionId;
+
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn demands(needs: impl IntoIterator<Item = Needs>) -> Vec<Demand> {
+        needs.into_iter().map(|needs| Demand { needs, ..Demand::default() }).collect()
+    }
+
+    /// Runs a round in which the tag 1 has been locked for a while, or not at all. Removes all proposals that don't wait.
+    fn round(demands: &mut Vec<Demand>, lock_age: Option<Duration>) -> Vec<Turn> {
+        let (command, now) = (Bytes::new(), Instant::now() + 10 * SECOND);
+        let lock = lock_age.map(|age| Blocker { since: now - age, home: PartitionId(7) });
+        let locked = Tags { some: [1].into(), is_everything: false };
+        let mut queue: Vec<Queued<'_>> = demands
+            .iter_mut()
+            .map(|demand| Queued { command: &command, demand, deadline: now + SECOND })
+            .collect();
+        let turns = decide(&mut queue, |needs| lock.filter(|_| locked.overlaps(needs)), false, now);
+        let mut each = turns.iter();
+        demands.retain(|_| each.next() == Some(&Turn::Wait));
+        turns
+    }
+
+    #[test]
+    fn nobody_locks_a_tag_that_an_older_proposal_waits_for() {
+        use Needs::{Lock, Nothing, Write};
+        use Turn::{Go, Wait};
+        let mut queue = demands([Lock(vec![1, 2]), Lock(vec![2, 3]), Lock(vec![3]), Lock(vec![4]), Nothing]);
+        assert_eq!(round(&mut queue, Some(SECOND)), [Wait, Wait, Wait, Go, Go]);
+        assert_eq!(round(&mut queue, None), [Go, Wait, Wait], "the first one locks its tags");
+        let mut queue = demands([Write(vec![1, 2]), Lock(vec![2])]);
+        assert_eq!(round(&mut queue, Some(SECOND)), [Wait, Wait]);
+        assert_eq!(round(&mut queue, None), [Go, Wait]);
+    }
+
+    #[test]
+    fn a_repeated_attempt_keeps_its_place() {
+        let mut queue = demands([Needs::Lock(vec![1])]);
+        round(&mut queue, Some(SECOND));
+        queue.push(Demand { needs: Needs::Lock(vec![1]), since: Some(Instant::now()), ..Demand::default() });
+        assert_eq!(round(&mut queue, None), [Turn::Wait, Turn::Go]);
+    }
+
+    #[test]
+    fn a_waiting_transaction_keeps_no_write_from_a_free_tag() {
+        let mut queue = demands([Needs::Lock(vec![1, 2]), Needs::Everything, Needs::Write(vec![2])]);
+        assert_eq!(round(&mut queue, Some(SECOND)), [Turn::Wait, Turn::Wait, Turn::Go]);
+    }
+
+    #[test]
+    fn a_split_and_a_commit_wait_only_for_the_present_locks() {
+        use Needs::{Decide, Everything, Lock};
+        use Turn::{Go, Wait};
+        let mut queue = demands([Lock(vec![1]), Lock(vec![5]), Everything]);
+        assert_eq!(round(&mut queue, Some(SECOND)), [Wait, Wait, Wait]);
+        assert_eq!(round(&mut queue, None), [Wait, Wait, Go]);
+        queue.extend(demands([Decide(vec![1])]));
+        assert_eq!(round(&mut queue, Some(SECOND)), [Wait, Go, Wait]);
+        assert_eq!(round(&mut queue, None), [Wait, Go]);
+    }
+
+    #[test]
+    fn writes_and_locks_of_one_tag_take_turns() {
+        use Needs::{Lock, Write};
+        use Turn::{Go, Wait};
+        let mut queue = demands([Lock(vec![1]), Lock(vec![1]), Write(vec![1])]);
+        assert_eq!(round(&mut queue, Some(SECOND)), [Wait, Wait, Wait]);
+        queue.extend(demands([Write(vec![1])]));
+        assert_eq!(round(&mut queue, None), [Wait, Wait, Go, Go]);
+        queue.extend(demands([Write(vec![1])]));
+        assert_eq!(round(&mut queue, None), [Go, Wait, Wait], "new writes don't keep the lock out");
+        assert_eq!(round(&mut queue, Some(SECOND)), [Wait, Wait]);
+        assert_eq!(round(&mut queue, None), [Wait, Go]);
+    }
+
+    proptest::proptest! {
+        /// The gate does not choose the order within a batch, so a lock must share its tags with nothing else in it.
+        #[test]
+        fn a_lock_enters_the_log_alone(kinds in proptest::collection::vec((0..4u8, 0..3u64, 0..3u64, 0..3u32), 1..8)) {
+            let demand = |&(kind, first, second, age): &(u8, u64, u64, u32)| {
+                let tags = Vec::from_iter(BTreeSet::from([first, second]));
+                let needs = [Needs::Lock, Needs::Write, Needs::Decide, |_| Needs::Everything][usize::from(kind)](tags);
+                Demand { needs, since: (age > 0).then(|| Instant::now() + age * SECOND), ..Demand::default() }
+            };
+            let mut queue: Vec<Demand> = kinds.iter().map(demand).collect();
+            let all: Vec<Needs> = queue.iter().map(|demand| demand.needs.clone()).collect();
+            let turns = round(&mut queue, None);
+            let going: Vec<&Needs> = all.iter().zip(turns).filter(|(_, turn)| *turn == Turn::Go).map(|it| it.0).collect();
+            proptest::prop_assert!(!going.is_empty());
+            for lock in going.iter().filter(|needs| matches!(needs, Needs::Lock(_))) {
+                let mut locked = Tags::default();
+                locked.add(lock);
+                proptest::prop_assert_eq!(going.iter().filter(|needs| locked.overlaps(needs)).count(), 1);
+            }
+        }
+    }
+
+    #[test]
+    fn nobody_waits_for_an_old_lock() {
+        let turns =
+            round(&mut demands([Needs::Write(vec![1, 2]), Needs::Write(vec![2])]), Some(LOCK_AGE_MAX));
+        let [Turn::Refuse(error), Turn::Go] = &turns[..] else { panic!("{turns:?}") };
+        assert!(error.to_string().contains("waits for partition p7"), "{error}");
+    }
+
+    #[test]
+    fn one_user_leaves_room_for_others_to_wait() {
+        let mut queue = demands(vec![Needs::Lock(vec![1]); 3000]);
+        queue.push(Demand { needs: Needs::Write(vec![1]), user: 9, ..Demand::default() });
+        assert_eq!(round(&mut queue, Some(SECOND)).last(), Some(&Turn::Wait));
+        assert_eq!(queue.len(), 1024 + 1);
+    }
+}

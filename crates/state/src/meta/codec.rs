@@ -1,0 +1,93 @@
+//! The stored form of the metadata group's state and commands: a version, the [derived encoding](rushkv_base::codec::encode),
+//! and for the state a checksum. `docs/internals/formats/engine.md` describes it.
+
+use bytes::Bytes;
+use rushkv_base::codec::{Malformed, decode, encode};
+use rushkv_raft::ApplyError;
+
+use super::command::{Command, CreateCluster, Response};
+use super::state::State;
+use super::supported_version;
+
+/// Version of the encoding, stored in the first byte of each encoded value.
+const VERSION: u8 = 2;
+
+/// Names of the formats in error messages.
+const STATE: &str = "metadata state";
+const COMMAND: &str = "metadata command";
+
+fn decode_versioned<T: borsh::BorshDeserialize>(what: &'static str, bytes: &[u8]) -> Result<T, Malformed> {
+    match bytes.split_first() {
+        Some((&VERSION, value)) => decode(what, value),
+        Some((other, _)) => Err(Malformed::new(what, format!("unsupported version {other}"))),
+        None => Err(Malformed::new(what, "it is empty")),
+    }
+}
+
+fn check_cluster_version(what: &'static str, version: u32) -> Result<(), Malformed> {
+    match supported_version() {
+        supported if version <= supported => Ok(()),
+        supported => Err(Malformed::new(
+            what,
+            format!("cluster version {version} is newer than this program, which supports up to {supported}"),
+        )),
+    }
+}
+
+pub fn encode_command(command: &Command) -> Bytes {
+    encode(&(VERSION, command))
+}
+
+/// Decodes a command.
+///
+/// # Errors
+/// Returns an error if the bytes are not a command that this version knows.
+pub fn decode_command(bytes: &[u8]) -> Result<Command, Malformed> {
+    let command = decode_versioned(COMMAND, bytes)?;
+    let mut inner = &command;
+    while let Command::Audited { command, .. } | Command::Planned { command, .. } = inner {
+        inner = command;
+    }
+    if let Command::CreateCluster(CreateCluster { version, .. }) | Command::SetVersion { version, .. } = inner
+    {
+        check_cluster_version(COMMAND, *version)?;
+    }
+    Ok(command)
+}
+
+/// Decodes the response to a command, or the reason why it was rejected.
+pub fn decode_response(bytes: &[u8]) -> Result<Response, String> {
+    decode("response of the metadata group", bytes).unwrap_or_else(|malformed| Err(malformed.to_string()))
+}
+
+/// Encodes the state and the log index of the command that produced it.
+pub(super) fn encode_state(state: &State, revision: u64) -> Bytes {
+    let mut out = Vec::from(encode(&(VERSION, revision, state)));
+    out.extend(crc32c::crc32c(&out).to_le_bytes());
+    out.into()
+}
+
+/// Decodes the state and the log index of the command that produced it.
+///
+/// # Errors
+/// [`ApplyError::Malformed`] if the checksum does not match. [`ApplyError::Unsupported`] if it matches but the state
+/// can't be decoded: the state is then intact, and a newer version wrote it.
+pub(super) fn decode_state(bytes: Bytes) -> Result<(State, u64), ApplyError> {
+    let Some((body, sum)) = bytes.split_last_chunk::<4>() else {
+        return Err(Malformed::new(STATE, "too short").into());
+    };
+    if crc32c::crc32c(body) != u32::from_le_bytes(*sum) {
+        return Err(Malformed::new(STATE, "checksum mismatch").into());
+    }
+    decode_intact(body).map_err(ApplyError::Unsupported)
+}
+
+fn decode_intact(body: &[u8]) -> Result<(State, u64), Malformed> {
+    let (revision, state): (u64, State) = decode_versioned(STATE, body)?;
+    check_cluster_version(STATE, state.version)?;
+    if state.has_cluster() {
+        // Check the routing table here, because the placement code panics if it is invalid.
+        state.routing().map_err(|problem| Malformed::new(STATE, problem))?;
+    }
+    Ok((state, revision))
+}
