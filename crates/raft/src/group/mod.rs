@@ -21,6 +21,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::error::RaftError;
@@ -185,7 +186,19 @@ impl Group {
         metrics: &Metrics,
         carrier: Arc<dyn Carrier>,
     ) -> Result<Group, OpenError> {
-        Group::start(key, store, log, AnyMachine::new(machine), metrics, carrier).await
+        Group::start_boxed(key, store, log, AnyMachine::new(machine), metrics, carrier).await
+    }
+
+    /// An async function is compiled in each crate that awaits it. With the box, openraft's core is compiled only here.
+    fn start_boxed(
+        key: LogKey,
+        store: Arc<Store>,
+        log: wal::Log,
+        machine: AnyMachine,
+        metrics: &Metrics,
+        carrier: Arc<dyn Carrier>,
+    ) -> BoxFuture<'_, Result<Group, OpenError>> {
+        Box::pin(Group::start(key, store, log, machine, metrics, carrier))
     }
 
     async fn start(
