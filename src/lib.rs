@@ -47,7 +47,10 @@ pub mod daemon;
 #[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]
 pub mod fuzzing;
+
+// Tests that need private items of the server. They are compiled with its unit tests.
 #[cfg(test)]
+#[path = "../tests/internal/reference/mod.rs"]
 mod reference;
 
 pub use rushkv_protocol::error;

@@ -7,9 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The sources of the server.
-const SERVER: &[&str] =
-    &["crates/base/src", "crates/storage/src", "crates/raft/src", "crates/state/src", "src"];
+/// The sources of the server, and of the tests that are modules of it.
+const SERVER: &[&str] = &[
+    "crates/base/src",
+    "crates/storage/src",
+    "crates/raft/src",
+    "crates/state/src",
+    "src",
+    "tests/internal",
+];
 
 /// The sources of the packages that the server works with.
 const OTHERS: &[&str] = &["crates/client/src", "crates/fake/src", "crates/protocol/src", "crates/tools/src"];
@@ -73,7 +79,7 @@ const HOMES: &[(&str, &[&str])] = &[
     ("rustc_hash", &["src/metrics/grpc.rs"]),
     ("figment", &["src/config/"]),
     ("toml", &["src/config/", "crates/tools/src/ctl/declared_users.rs"]),
-    ("clap", &["src/daemon/", "src/reference/", "crates/tools/src/"]),
+    ("clap", &["src/daemon/", "tests/internal/reference/", "crates/tools/src/"]),
     ("clap_complete", &["src/daemon/", "crates/tools/src/terminal/"]),
     ("clap_mangen", &["src/daemon/", "crates/tools/src/terminal/"]),
     ("rustyline", &["crates/tools/src/cli/"]),
@@ -83,7 +89,7 @@ const HOMES: &[(&str, &[&str])] = &[
     ("chrono", &["crates/tools/src/terminal/"]),
     ("indicatif", &["crates/tools/src/backup/", "crates/tools/src/terminal/", "crates/tools/src/cli/"]),
     ("axum", &["src/api/http/", "src/api/server/monitoring.rs"]),
-    ("prost_reflect", &["src/api/http/", "src/reference/"]),
+    ("prost_reflect", &["src/api/http/", "tests/internal/reference/"]),
     (
         "base64",
         &[
@@ -289,7 +295,7 @@ fn sources() -> Vec<Source> {
         let mut files = Vec::new();
         collect(&root.join(package), &mut files);
         files.retain(|file| file.extension().is_some_and(|extension| extension == "rs"));
-        assert!(files.len() > 5, "the sources of {package} were not found");
+        assert!(files.len() > 3, "the sources of {package} were not found");
         sources.extend(files.iter().map(|file| source(root, package, file)));
     }
     sources.retain(|source| !source.text.starts_with("// This file is @generated"));
@@ -457,7 +463,7 @@ fn dependencies_are_used_in_one_place() {
 /// Returns the code without its tests, which are recognized by the names of files and modules.
 fn without_tests(source: &Source) -> &str {
     let is_test = |part: &str| part == "tests" || part == "testing" || part.ends_with("_tests");
-    if source.path.trim_end_matches(".rs").split('/').any(is_test) {
+    if source.path[source.package.len()..].trim_end_matches(".rs").split('/').any(is_test) {
         return "";
     }
     source.code.split("#[cfg(test)]\nmod tests {").next().unwrap()
