@@ -36,8 +36,6 @@ pub mod compaction;
 pub mod integrity;
 
 pub mod node;
-#[cfg(test)]
-mod simulation;
 
 // The configuration, the servers and the daemon process.
 pub mod api;
@@ -52,6 +50,9 @@ pub mod fuzzing;
 #[cfg(test)]
 #[path = "../tests/internal/reference/mod.rs"]
 mod reference;
+#[cfg(test)]
+#[path = "../tests/internal/simulation/mod.rs"]
+mod simulation;
 
 pub use rushkv_protocol::error;
 #[cfg(test)]

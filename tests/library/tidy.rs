@@ -194,7 +194,7 @@ const OWNED: &[&str] = &[
     "RandomState",
 ];
 
-/// Modules that `src/simulation/` runs unchanged, with their exempt files and the reason for each exemption.
+/// Modules that `tests/internal/simulation/` runs unchanged, with their exempt files and the reason for each exemption.
 const SIMULATED: &[(&str, &[(&str, &str)])] = &[
     (
         "wal",
@@ -295,7 +295,7 @@ fn sources() -> Vec<Source> {
         let mut files = Vec::new();
         collect(&root.join(package), &mut files);
         files.retain(|file| file.extension().is_some_and(|extension| extension == "rs"));
-        assert!(files.len() > 3, "the sources of {package} were not found");
+        assert!(files.len() > 5, "the sources of {package} were not found");
         sources.extend(files.iter().map(|file| source(root, package, file)));
     }
     sources.retain(|source| !source.text.starts_with("// This file is @generated"));
