@@ -282,4 +282,11 @@ mod tests {
         );
         assert_eq!(directives("error"), "error");
     }
+
+    #[test]
+    fn a_level_applies_to_all_crates_of_the_server() {
+        for target in ["rushkv::node", "rushkv_raft::group", "rushkv_state::kv", "rushkv_storage::wal"] {
+            assert!(filter("info").unwrap().would_enable(target, &Level::INFO), "{target}");
+        }
+    }
 }
