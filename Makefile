@@ -115,12 +115,15 @@ test-clients: ## build and test the client libraries (needs Python and Go); QUIC
 test-release: ## run all slow tests and all system tests, and continue where the last run stopped (needs root)
 	@CACHE=$(CACHE) CARGO=$(CARGO) tests/release
 
+# Without tests and features, clippy sees the code as it is released, without test hooks.
 # The documentation includes private items, so that the comment of a module can link to its parts.
 lint: export RUSTDOCFLAGS = -D warnings -A rustdoc::private_intra_doc_links
 lint: ## check the formatting, run clippy and build the API documentation, without tolerating warnings
 	$(CARGO) fmt --all --check
+	CARGO=$(CARGO) packaging/release/check-hooks
 	$(CARGO) clippy --workspace --locked --all-targets --all-features -- -D warnings
 	$(CARGO) clippy --workspace --locked --test system --all-features -- -D warnings
+	$(CARGO) clippy --workspace --locked -- -D warnings
 	$(CARGO) clippy --package rushkv-client --locked -- -D warnings
 	$(CARGO) doc --workspace --locked --lib --all-features --no-deps --document-private-items
 
