@@ -150,12 +150,14 @@ test-deps: ## install the Debian packages for packaging and system tests (as roo
 
 LEDGER := $(CURDIR)/target/ledger.jsonl
 
+SERVER_CRATES := rushkv rushkv-base rushkv-storage rushkv-raft rushkv-state
+
 # The time limits are meant for an optimised server, but only a development build has crash points and slow fsyncs.
 # Each cluster keeps two cores busy, so with fewer than four, the engines take turns.
 torture: THREADS := $(shell echo $$(($(THREADS) < 4 ? 1 : 2)))
 torture: ## inject random faults under a checked load for MINUTES (10) per engine (as root, after make test-deps)
 	RUSHKV_COMMIT=$$(git rev-parse --short HEAD) RUSHKV_TORTURE_MINUTES=$(or $(MINUTES),10) RUSHKV_LEDGER=$(LEDGER) \
-		RUSHKV_LOOP_SPEEDUP=1 $(CARGO) test --config profile.dev.package.rushkv.opt-level=1 --workspace --locked \
+		RUSHKV_LOOP_SPEEDUP=1 $(CARGO) test $(SERVER_CRATES:%=--config profile.dev.package.%.opt-level=1) --workspace --locked \
 		--test system --test programs -- --nocapture --test-threads=$(THREADS) torture::responses_are_correct_under_faults; \
 		code=$$?; tests/ledger_summary.py; exit $$code
 
