@@ -12,7 +12,6 @@ pub use rushkv_storage::{self as storage, wal};
 // Helpers for all layers.
 mod dev_build;
 pub mod proto;
-
 pub mod supervisor;
 
 // Independent building blocks.

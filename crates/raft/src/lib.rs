@@ -1,8 +1,9 @@
-//! Replicates commands with Raft. This is the only module that uses openraft.
+//! Replicates commands with Raft. This is the only crate that uses openraft. It is a part of the RushKV server, and its
+//! interface may change in any release.
 //!
 //! A [`Group`] replicates the commands of a [`Machine`]. The group's log is part of the node's write-ahead log, and its
 //! state is stored in a [`Space`] of the node's storage engine. [`Store`] holds the state that all groups on a node
-//! share. This module does not interpret commands or records.
+//! share. This crate does not interpret commands or records.
 //!
 //! The replicas of a group send messages through a [`Carrier`], which the node provides, and receive them through
 //! [`Group::receive`]. `network/message.rs` encodes the messages.
@@ -12,6 +13,17 @@
 //! entries -> network: pipelined per replica -> Carrier ... receive -> core -> LogStore -> wal -> response
 //! read    -> [batch] -> voters confirm the leader -> Space
 //! ```
+//!
+//! | to | use |
+//! |---|---|
+//! | create and start a replica | [`create_log`], [`Group::open`] |
+//! | write | [`Group::propose`]; [`Group::propose_request`] if a client may repeat the write |
+//! | read linearizably | [`Group::read`] |
+//! | move a replica | [`Group::add_learner`], [`Group::change_voters`], [`Group::remove`] |
+//! | stop or delete a replica | [`Group::shutdown`], [`Group::destroy`] |
+//! | recover without a majority | [`survivors`], [`become_only_voter`] |
+//!
+//! The tests run whole groups within one process: `tests/cluster.rs` connects their replicas without sockets.
 
 mod clock;
 mod codec;

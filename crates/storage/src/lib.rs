@@ -1,12 +1,22 @@
-//! The storage engines that hold applied records: the [`Engine`] trait and its implementations for fjall, sled and
-//! memory.
+//! What a RushKV node keeps on disk: the [write-ahead log](wal), and the storage engines that hold applied records. This
+//! crate is a part of the server, and its interface may change in any release.
+//!
+//! | to | use |
+//! |---|---|
+//! | lock and open a node's directory | [`DataDir`] |
+//! | append entries durably | [`wal::Wal`], and a [`wal::Log`] for each group |
+//! | read and write records | the [`Engine`] trait; [`open`] returns its implementation for fjall, sled or memory |
+//! | read a consistent state | a [`View`] |
+//! | find corruption, or save records despite it | [`check`], [`salvage()`] |
+//!
+//! The log and the engines don't import each other, and neither interprets what it stores.
 //!
 //! Writes are made durable by the write-ahead log, not by the engine. An engine only has to apply batches atomically
 //! and to make them durable at each [`Engine::checkpoint`]. Keys are opaque bytes here, except for the
 //! prefixes of [spaces](space).
 //!
 //! `docs/decisions/0002-storage-engines.md` explains why there are two engines and what each of them guarantees.
-//! [`DataDir`] manages the directory that contains their files.
+//! [`DataDir`] manages the directory that contains their files. Every engine has to pass `tests/conformance.rs`.
 
 mod corruption_marker;
 mod data_dir;
