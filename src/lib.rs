@@ -25,6 +25,8 @@ pub mod transport;
 // The parts of a node, and what builds them.
 pub mod request;
 
+pub mod budget;
+
 pub mod replicas;
 
 pub mod router;

@@ -11,11 +11,11 @@ use bytes::Bytes;
 use rushkv_protocol::WatchOptions;
 use tokio::sync::Semaphore;
 
+use crate::budget::work::WorkBudget;
 use crate::error::Result;
 use crate::kv::{self, Write};
 use crate::node::Node;
 use crate::proto::v1;
-use crate::replicas::work::WorkBudget;
 use crate::request::{Attempt, Consistency, Deadline, Routed, RoutedBatch, ScanPage, ScanQuery, WriteBatch};
 use crate::router::watcher::Watcher;
 

@@ -1,38 +1,19 @@
-//! Deadlines for calls.
-//!
-//! The node's deadline is slightly earlier than the client's, so that the node's own result can reach the client in
-//! time. This result says whether a write may have taken place. If the node overruns its deadline, the service responds
-//! at the client's deadline instead: a read has failed, and the outcome of a write is unknown.
+//! Reads the timeout of a call, and gives the call its [`Deadlines`].
 
-use std::future::{Future, ready};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use futures_util::future::Either;
 use tokio::time::Instant;
 use tonic::codegen::http::HeaderMap;
 
-use crate::error::{Error, Reason, Result};
+use crate::budget::deadline::Deadlines;
 use crate::limits::{CALL_DEADLINE_DEFAULT, CALL_DEADLINE_MAX};
-use crate::request::Deadline;
-
-/// Maximum difference between the client's and the node's deadline. Normally, the difference is a tenth of the timeout.
-const MARGIN_MAX: Duration = Duration::from_millis(100);
 
 /// The time at which a call arrived, and the client's timeout. The clock is stored in the request's extensions.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::api) struct Clock {
     arrived: Instant,
     timeout: Option<Duration>,
-}
-
-/// The two deadlines of a call.
-#[derive(Debug, Clone, Copy)]
-pub(in crate::api) struct Limit {
-    /// The time by which the node must return a result.
-    pub node: Deadline,
-    /// The time by which the client must receive a response.
-    pub client: Instant,
 }
 
 impl Clock {
@@ -56,51 +37,19 @@ impl Clock {
     }
 
     /// Returns the deadlines for a call with a single response.
-    pub fn unary(self) -> Limit {
+    pub fn unary(self) -> Deadlines {
         self.limit(CALL_DEADLINE_DEFAULT, CALL_DEADLINE_MAX)
     }
 
     /// Returns the deadlines for a call. The timeout is `default` if the client did not set one, and never more than
     /// `max`.
-    pub fn limit(self, default: Duration, max: Duration) -> Limit {
-        let allowed = self.timeout.unwrap_or(default).min(max);
-        let margin = (allowed / 10).min(MARGIN_MAX);
-        Limit { node: self.arrived + (allowed - margin), client: self.arrived + allowed }
+    pub fn limit(self, default: Duration, max: Duration) -> Deadlines {
+        Deadlines::new(self.arrived, self.timeout.unwrap_or(default).min(max))
     }
 
     /// Returns the deadline for a long-lived stream, or `None` if the client did not set a timeout.
     pub fn stream_deadline(self) -> Option<Instant> {
         self.timeout.and_then(|timeout| self.arrived.checked_add(timeout))
-    }
-}
-
-impl Limit {
-    // Calls are large futures, and an `async fn` would store each one twice: as an argument and across the await.
-
-    /// Runs a read-only call. If the client's deadline passes, the call fails.
-    pub fn read<T>(self, call: impl Future<Output = Result<T>>) -> impl Future<Output = Result<T>> {
-        tokio::time::timeout_at(self.client, call).map(|done| {
-            done.unwrap_or_else(|_| {
-                Err(Error::new(Reason::DeadlineExceeded, "the deadline passed before the read finished"))
-            })
-        })
-    }
-
-    /// Runs a call that writes. If the client's deadline passes, the outcome of the call is unknown.
-    pub fn write<T>(self, call: impl Future<Output = Result<T>>) -> impl Future<Output = Result<T>> {
-        if Instant::now() >= self.node {
-            let late = Error::new(Reason::DeadlineExceeded, "the deadline passed before the write started");
-            return Either::Left(ready(Err(late)));
-        }
-        Either::Right(tokio::time::timeout_at(self.client, call).map(|done| {
-            done.unwrap_or_else(|_| {
-                Err(Error::new(
-                    Reason::OutcomeUnknown,
-                    "the deadline passed while the write was in flight; it may have taken place, or may still take \
-                     place",
-                ))
-            })
-        }))
     }
 }
 
@@ -125,6 +74,7 @@ fn parse_timeout(value: &[u8]) -> Option<Duration> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::{Reason, Result};
 
     #[test]
     fn grpc_timeouts_are_parsed() {
@@ -158,7 +108,7 @@ mod tests {
         for (timeout, expected) in cases {
             let limit = Clock { arrived, timeout }.unary();
             assert_eq!(limit.client - arrived, expected);
-            assert_eq!(limit.client - limit.node, MARGIN_MAX);
+            assert_eq!(limit.client - limit.node, Duration::from_millis(100));
         }
         let short = Clock { arrived, timeout: Some(Duration::from_millis(10)) }.unary();
         assert_eq!(short.client - short.node, Duration::from_millis(1));

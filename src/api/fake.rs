@@ -14,6 +14,7 @@ use tokio::sync::{Semaphore, watch};
 
 use super::{Backend, ControlPlane};
 use crate::access::{Rule, Rules};
+use crate::budget::work::WorkBudget;
 use crate::cluster::status::ClusterInfo;
 use crate::error::{Error, Reason, Result};
 use crate::kv::{Keys, Outcome, Record, Txn, Write};
@@ -22,7 +23,6 @@ use crate::meta::{self, TokenIndex, User, Users};
 use crate::proto::v1;
 use crate::replicas::memory::Memory;
 use crate::replicas::problem::{Problem, ProblemSource};
-use crate::replicas::work::WorkBudget;
 use crate::request::{Attempt, Consistency, Deadline, Routed, RoutedBatch, ScanPage, ScanQuery, WriteBatch};
 use crate::router::watcher::Watcher;
 use crate::tls::Tls;

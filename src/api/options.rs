@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::budget::fair_share::Sizes;
 use crate::limits;
 
 /// Limits and timeouts of the gRPC server.
@@ -28,6 +29,18 @@ pub struct Options {
     /// The names at which HTTP clients without a token may address this node.
     pub host_names: Vec<String>,
     pub has_console: bool,
+}
+
+impl Options {
+    pub(super) fn pool_sizes(&self) -> Sizes {
+        Sizes {
+            connections: self.connections_max,
+            calls: self.calls_max,
+            stream_bytes: self.stream_bytes_max,
+            request_bytes: self.request_bytes_max,
+            response_bytes: self.response_bytes_max,
+        }
+    }
 }
 
 impl Default for Options {

@@ -1,4 +1,4 @@
-//! What calls cost of the [work budget](super::work), in bytes. The cost of a write follows from the stored value that each
+//! What calls cost of the [work budget](crate::budget::work), in bytes. The cost of a write follows from the stored value that each
 //! replica has to read, and not from the size of the request.
 
 use std::collections::BTreeMap;
@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
-use super::work::{Kind, Permit};
 use super::{LocalReplica, Replicas};
+use crate::budget::work::{Kind, Permit};
 use crate::error::{Error, Reason, Result};
 use crate::kv::{self, LARGE_VALUE_BYTES, Txn, Write};
 use crate::limits::{STORED_BYTES_PER_BATCH_MAX, VALUE_BYTES_MAX};

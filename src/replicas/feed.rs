@@ -9,8 +9,8 @@ use tokio::time::Instant;
 
 use super::requests::suspect_error;
 use super::txn::Cleared;
-use super::work::Kind;
 use super::{LocalReplica, Replica, Replicas, costs, refused};
+use crate::budget::work::Kind;
 use crate::error::{Error, Reason, Result};
 use crate::kv::feed::{Batch, Change, Child, Copied, Detail, Page, Query, Read, Stop, Value};
 use crate::kv::txn::{Frozen, Wanted};

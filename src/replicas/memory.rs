@@ -69,7 +69,7 @@ pub struct Memory {
     pub response_bytes_max: usize,
     /// Maximum number of scans that collect a page. Each holds one from every node, which no other share covers.
     pub scans_max: usize,
-    /// The [budget](super::work) for reads and writes that cost more than their requests.
+    /// The [budget](crate::budget::work) for reads and writes that cost more than their requests.
     pub work_bytes: usize,
 }
 

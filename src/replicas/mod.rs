@@ -7,7 +7,6 @@ pub mod clock;
 mod cluster_view;
 mod copy_rate;
 mod costs;
-pub mod current_user;
 mod cut;
 pub mod disk_space;
 pub mod feed;
@@ -18,7 +17,6 @@ mod import;
 pub mod local_member;
 pub mod memory;
 pub mod problem;
-pub mod read_budget;
 pub mod reconnection;
 pub mod requests;
 mod saved_feed;
@@ -26,7 +24,6 @@ mod scan;
 pub mod scrub_requests;
 mod txn;
 pub mod witness;
-pub mod work;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,6 +34,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 
+use crate::budget::work::WorkBudget;
 use crate::error::{Error, Reason, Result};
 use crate::hint::START_OVER;
 use crate::lineage::Lineage;
@@ -52,7 +50,6 @@ use disk_space::Disk;
 use memory::Memory;
 use scrub_requests::ScrubRequests;
 pub(crate) use txn::Commit;
-use work::WorkBudget;
 
 /// An fsync that takes longer than this counts as a hang. The limit is high because disks that stall for half a minute
 /// usually recover.

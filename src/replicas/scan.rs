@@ -8,8 +8,8 @@ use futures_util::future::try_join_all;
 
 use super::requests::PARTITION;
 use super::txn::Cleared;
-use super::work::Kind;
 use super::{Replicas, costs};
+use crate::budget::work::Kind;
 use crate::error::{Error, Reason, Result};
 use crate::kv::txn::{Frozen, Wanted};
 use crate::limits::{SCAN_MESSAGE_BYTES, SCAN_MESSAGE_RECORDS};

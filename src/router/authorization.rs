@@ -5,9 +5,9 @@
 //! until it has caught up. Calls that need no token have the revision 0, which every node accepts.
 
 use super::Router;
+use crate::budget::current_user::with_login;
 use crate::error::{Error, Reason, Result};
 use crate::meta::Login;
-use crate::replicas::current_user::with_login;
 use crate::runtime::unix_ms;
 
 impl Router {

@@ -2,14 +2,12 @@
 //! forwarded at most once, and is retried until its deadline as long as it certainly had no effect. A write with an unknown
 //! outcome is never repeated here; the client can do that safely, with its request id.
 
-pub mod allowance;
 mod authorization;
 pub mod cluster_version;
 mod copy;
 mod cut;
 mod deposed_leader;
 pub mod feed;
-mod forward_limit;
 mod forwarded;
 pub mod grpc_peers;
 mod leader;
@@ -34,21 +32,21 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::Instant;
 
+use crate::budget::allowance::Allowances;
+use crate::budget::forward_limit::ForwardLimit;
+use crate::budget::work::WorkBudget;
 use crate::error::{Error, Reason, Result};
 use crate::kv::{self, Outcome, Write};
 use crate::limits::MESSAGE_BYTES_MAX;
 use crate::meta::TokenIndex;
 use crate::placement;
-use crate::replicas::work::WorkBudget;
 use crate::replicas::{ClusterView, Local, Replicas};
 use crate::request::{Attempt, Consistency, Deadline, Routed, RoutedBatch, WriteBatch};
 use crate::runtime::injected;
 use crate::supervisor::Supervisor;
 use crate::transport::{Kind, Leader};
 use crate::types::{GroupId, NodeId, PartitionId};
-use allowance::Allowances;
 use cluster_version::Refusal;
-use forward_limit::ForwardLimit;
 use metrics::Metrics;
 use peers::Peers;
 

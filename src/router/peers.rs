@@ -3,7 +3,8 @@
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
-use super::allowance::Allowance;
+use crate::budget::allowance::Allowance;
+use crate::budget::current_user::UserHash;
 use crate::error::Result;
 use crate::kv::feed::Read;
 use crate::kv::txn::steps::{Answer, Step};
@@ -11,7 +12,6 @@ use crate::kv::{Outcome, Record, Txn, Write};
 use crate::meta::Generations;
 use crate::proto::v1;
 use crate::replicas::Confirmed;
-use crate::replicas::current_user::UserHash;
 use crate::request::{
     Attempt, BackfillRequest, Consistency, CutRequest, Deadline, FeedRequest, FeedResponse, ScanPage,
     ScanQuery,

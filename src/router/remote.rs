@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 
-use super::allowance::Allowance;
-use super::forward_limit::CallKind;
 use super::peers::Hop;
 use super::{Router, is_worth_repeating};
+use crate::budget::allowance::Allowance;
+use crate::budget::forward_limit::CallKind;
+use crate::budget::work::Kind;
+use crate::budget::{current_user, read_budget};
 use crate::error::{Error, Result};
 use crate::kv::{self, Outcome, Write};
-use crate::replicas::work::Kind;
-use crate::replicas::{current_user, read_budget};
 use crate::request::{Attempt, Consistency, Deadline};
 use crate::types::{GroupId, NodeId, PartitionId};
 

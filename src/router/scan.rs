@@ -17,13 +17,13 @@ use rushkv_protocol::Keys;
 use tokio::time::Instant;
 
 use super::{Router, Target, is_worth_repeating, with_cause};
+use crate::budget::work::Kind;
 use crate::error::{Error, Reason, Result};
 use crate::kv;
 use crate::limits::{SCAN_MESSAGE_BYTES, SCAN_MESSAGE_RECORDS};
 use crate::meta::Generations;
 use crate::replicas::Cluster;
 use crate::replicas::requests::PARTITION;
-use crate::replicas::work::Kind;
 use crate::request::{Consistency, Deadline, ScanPage, ScanQuery};
 use crate::transport;
 use crate::types::PartitionId;

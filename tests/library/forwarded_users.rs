@@ -4,12 +4,12 @@
 use std::time::Duration;
 
 use rushkv::access::{Rule, Rules};
+use rushkv::budget::current_user::on_behalf_of;
+use rushkv::budget::work;
 use rushkv::error::{Reason, Result};
 use rushkv::kv::{Txn, Write};
 use rushkv::meta::{Actor, Login, Token, UserChange};
 use rushkv::node::Node;
-use rushkv::replicas::current_user::on_behalf_of;
-use rushkv::replicas::work;
 use rushkv::request::{Consistency, ScanQuery};
 use rushkv::runtime::unix_ms;
 use rushkv::storage::Kind;

@@ -33,6 +33,7 @@ const LAYERS: &[&[&str]] = &[
     &["transport"],
     &["kv", "meta"],
     &["request"],
+    &["budget"],
     &["replicas"],
     &["router"],
     &["cluster"],
@@ -214,6 +215,7 @@ const SIMULATED: &[(&str, &[(&str, &str)])] = &[
     ("supervisor", &[]),
     ("version", &[]),
     ("request", &[]),
+    ("budget", &[]),
     ("router", &[]),
     (
         "replicas",

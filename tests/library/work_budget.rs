@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use rushkv::budget::work::{Kind, Permit};
 use rushkv::error::{Reason, Result};
 use rushkv::kv::{Keys, Precondition, Txn, Write};
 use rushkv::limits::VALUE_BYTES_MAX;
 use rushkv::node::Node;
-use rushkv::replicas::work::{Kind, Permit};
 use rushkv::request::Consistency;
 use rushkv_protocol::txn::Op;
 use tokio::time::Instant;

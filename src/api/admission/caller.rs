@@ -21,11 +21,11 @@ use tokio::time::{sleep, timeout};
 use tonic::codegen::http::{HeaderMap, HeaderValue, header};
 
 use super::connection_state::{Connection, Remote};
-use super::fair_share::Share;
 use super::origin::Origin;
-use super::refusal_log;
 use crate::access::{Action, Method, Right, Rule, Rules, range_prefix};
 use crate::api::ControlPlane;
+use crate::budget::fair_share::Share;
+use crate::budget::refusal_log;
 use crate::error::{EXCERPT_BYTES_MAX, Error, Reason, Result};
 use crate::meta::{ANONYMOUS, Login, TokenError, TokenIndex};
 use crate::metrics;
@@ -592,7 +592,7 @@ impl Caller {
         let user = crate::meta::User { name: "app".into(), rules, tokens: Vec::new() };
         Caller::User(Arc::new(Session {
             client: None,
-            share: super::fair_share::tests::pools(1).share(Some("app"), None),
+            share: crate::budget::fair_share::tests::pools(1).share(Some("app"), None),
             outdated: None,
             login: Login { user: Arc::new(user), token: None, expires_at: None },
             tokens: authenticator.tokens.clone(),

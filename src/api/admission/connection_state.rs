@@ -14,9 +14,9 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::Instant;
 
 use super::caller::LastSession;
-use super::fair_share::{Grant, Pools, Resource, Share};
 use super::response::Lingering;
 use crate::api::listen::Replaceable;
+use crate::budget::fair_share::{Grant, Pools, Resource, Share};
 use crate::error::Result;
 use crate::limits::{
     CALL_BYTES, HEADER_BYTES_MAX, PIPELINES_PER_CONNECTION_MAX, PROBES_PER_CONNECTION_MAX,

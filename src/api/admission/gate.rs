@@ -12,9 +12,9 @@ use super::request_body::CallGrants;
 use super::response;
 use crate::access::{Effect, Lifetime, Method};
 use crate::api::{Backend, ControlPlane};
+use crate::budget::allowance::Allowance;
 use crate::error::{Error, Reason, Result, excerpt};
 use crate::metrics;
-use crate::router::allowance::Allowance;
 use crate::transport::{CLUSTER, REQUESTED_CLUSTER};
 
 /// The checks that all calls on a port have to pass.

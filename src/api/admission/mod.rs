@@ -2,9 +2,7 @@
 
 pub(super) mod caller;
 pub(super) mod connection_state;
-pub(super) mod fair_share;
 pub(super) mod gate;
 pub(super) mod origin;
-pub(super) mod refusal_log;
 pub(super) mod request_body;
 pub(super) mod response;

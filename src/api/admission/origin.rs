@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use super::caller::Caller;
 use super::connection_state::Connection;
-use super::fair_share::{Grant, Resource, Share};
 use super::request_body::CallGrants;
+use crate::budget::allowance::Allowance;
+use crate::budget::fair_share::{Grant, Resource, Share};
+use crate::budget::read_budget::{ReadBudget, within_budget};
 use crate::error::Result;
 use crate::meta::{ANONYMOUS, Actor};
-use crate::replicas::read_budget::{ReadBudget, within_budget};
-use crate::router::allowance::Allowance;
 
 /// The origin of a call. The dispatcher adds this to every request's extensions.
 #[derive(Debug, Clone)]

@@ -15,8 +15,8 @@ use tonic::Status;
 use tonic::codegen::http::HeaderMap;
 
 use super::caller::Credential;
-use super::fair_share::{Grant, Resource, Share};
 use crate::access::{Method, Pool};
+use crate::budget::fair_share::{Grant, Resource, Share};
 use crate::error::{Error, Reason, to_status};
 use crate::limits::{CALL_BYTES, CALL_DEADLINE_DEFAULT, DECODE_BYTES_MAX, STREAM_BYTES};
 
@@ -302,7 +302,7 @@ mod tests {
 
     use super::*;
     use crate::access::method;
-    use crate::api::admission::fair_share::tests::pools;
+    use crate::budget::fair_share::tests::pools;
 
     /// Yields one chunk, then stays pending forever.
     struct OneChunk(Option<Bytes>);

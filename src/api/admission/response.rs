@@ -37,10 +37,10 @@ use tonic::codegen::http::{HeaderMap, HeaderValue, Method as Verb, Response, hea
 use tonic::{Code, Status};
 
 use super::connection_state::Connection;
-use super::fair_share::{Grant, Resource, Share};
 use super::request_body::CallGrants;
 use crate::access::{Effect, Lifetime, Method, Right, Size};
 use crate::api::listen::stopped;
+use crate::budget::fair_share::{Grant, Resource, Share};
 use crate::error::{EXCERPT_BYTES_MAX, Error, Happened, Reason, Result, from_status, to_status};
 use crate::limits::MESSAGE_BYTES_MAX;
 use crate::metrics;

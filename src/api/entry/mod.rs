@@ -21,12 +21,12 @@ use rushkv_protocol::token::bind_request_id;
 use super::Backend;
 use super::admission::caller::Caller;
 use super::admission::origin::Origin;
-use super::deadline::Limit;
 use crate::access::{Action, Effect};
+use crate::budget::current_user::on_behalf_of;
+use crate::budget::deadline::Deadlines;
 use crate::error::{Error, Reason, Result};
 use crate::kv::{Outcome, Record, Write};
 use crate::limits::{BATCH_OPERATIONS_MAX, OPERATION_BYTES, check_key, check_size};
-use crate::replicas::current_user::on_behalf_of;
 use crate::request::{Attempt, Consistency, Deadline, Routed, RoutedBatch, WriteBatch};
 
 /// Executes the requests of all protocols.
@@ -48,7 +48,7 @@ impl<N: Backend> Api<N> {
         &self,
         origin: &Origin,
         request: R,
-        limit: Limit,
+        limit: Deadlines,
     ) -> Routed<R::Response> {
         let request = match request.check(&origin.caller) {
             Ok(request) => request,

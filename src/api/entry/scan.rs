@@ -17,15 +17,15 @@ use super::page_token::Range;
 use crate::access::{Action, Effect};
 use crate::api::Backend;
 use crate::api::admission::caller::Caller;
-use crate::api::admission::fair_share::{Grant, Resource, Share};
 use crate::api::admission::origin::Origin;
 use crate::api::wire::{consistency, invalid};
+use crate::budget::current_user::on_behalf_of;
+use crate::budget::fair_share::{Grant, Resource, Share};
 use crate::error::{Error, Reason, Result};
 use crate::limits::{
     CALL_DEADLINE_DEFAULT, KEY_BYTES_MAX, MESSAGE_BYTES_MAX, PARTITIONS_MAX, SCAN_MESSAGE_RECORDS, check_size,
 };
 use crate::proto::v1;
-use crate::replicas::current_user::on_behalf_of;
 use crate::request::{Consistency, Deadline, Routed, ScanQuery};
 use crate::types::PartitionId;
 

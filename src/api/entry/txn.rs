@@ -8,15 +8,15 @@ use super::{Request, bind, check_rights};
 use crate::access::{Action, Effect};
 use crate::api::Backend;
 use crate::api::admission::caller::Caller;
-use crate::api::admission::fair_share::Resource;
 use crate::api::admission::origin::Origin;
+use crate::budget::allowance::Allowance;
+use crate::budget::fair_share::Resource;
 use crate::error::Result;
 use crate::kv::Txn;
 use crate::kv::txn::{response_bytes, shortened};
 use crate::limits::{OPERATION_BYTES, TXN_BYTES};
 use crate::proto::v1::TxnResponse;
 use crate::request::{Attempt, Deadline, Routed};
-use crate::router::allowance::Allowance;
 
 impl Request for (Txn, Option<Attempt>) {
     type Response = TxnResponse;

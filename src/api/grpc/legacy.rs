@@ -9,8 +9,9 @@ use tonic::{Request, Response, Status};
 
 use crate::api::ControlPlane;
 use crate::api::admission::origin::Origin;
-use crate::api::deadline::{Clock, Limit};
+use crate::api::deadline::Clock;
 use crate::api::entry::{self, Api, Get};
+use crate::budget::deadline::Deadlines;
 use crate::cluster::status::ClusterInfo;
 use crate::error::{Error, Reason, Result, excerpt};
 use crate::kv::Write;
@@ -47,7 +48,7 @@ impl<N: ControlPlane> Service<N> {
 
 type RpcResult<T> = std::result::Result<Response<T>, Status>;
 
-fn limit<T>(request: &Request<T>) -> Limit {
+fn limit<T>(request: &Request<T>) -> Deadlines {
     Clock::of(request).limit(ORIGINAL_CALL_DEADLINE, ORIGINAL_CALL_DEADLINE)
 }
 

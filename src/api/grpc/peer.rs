@@ -12,15 +12,15 @@ use crate::api::admission::origin::Origin;
 use crate::api::deadline::Clock;
 use crate::api::entry;
 use crate::api::wire as validate;
+use crate::budget::allowance::Allowance;
+use crate::budget::current_user::forwarded_for;
 use crate::codec::{decode, encode};
 use crate::error::{Error, Reason, Result, to_status};
 use crate::metrics;
 use crate::node::Node;
 use crate::proto::v1;
 use crate::proto::v1::peer_server::Peer;
-use crate::replicas::current_user::forwarded_for;
 use crate::request::{Attempt, Consistency};
-use crate::router::allowance::Allowance;
 use crate::types::{GroupId, PartitionId};
 
 #[derive(Debug)]

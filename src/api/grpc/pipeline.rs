@@ -26,14 +26,17 @@ use tonic::{Code, Request, Status};
 
 use super::kv;
 use crate::api::Backend;
-use crate::api::admission::fair_share::{Grant, Resource, Share};
 use crate::api::admission::gate::check_cluster;
 use crate::api::admission::origin::Origin;
 use crate::api::admission::request_body::PartialMessage;
-use crate::api::deadline::{Clock, Limit};
+use crate::api::deadline::Clock;
 use crate::api::entry::{Api, Get, check_write};
 use crate::api::listen::stopped;
 use crate::api::wire;
+use crate::budget::allowance::Allowance;
+use crate::budget::current_user::forwarded_for;
+use crate::budget::deadline::Deadlines;
+use crate::budget::fair_share::{Grant, Resource, Share};
 use crate::error::{Error, Happened, Reason, Result, to_status};
 use crate::kv::txn::response_bytes;
 use crate::kv::{Txn, Write};
@@ -46,9 +49,7 @@ use crate::proto::v1;
 use crate::proto::v1::pipeline_request::Call;
 use crate::proto::v1::pipeline_response::Outcome;
 use crate::proto::v1::write_operation::Operation;
-use crate::replicas::current_user::forwarded_for;
 use crate::request::{Attempt, Routed};
-use crate::router::allowance::Allowance;
 use crate::transport::{CLUSTER, Leader};
 
 /// Signals to a long-lived stream that the server is stopping. The dispatcher adds the signal to the request's
@@ -457,7 +458,7 @@ impl Op {
         self,
         api: Api<impl Backend>,
         origin: Origin,
-        limit: Limit,
+        limit: Deadlines,
         (id, counted): (u64, metrics::Call),
     ) -> BufferedResponse {
         let share = &origin.share;

@@ -17,8 +17,9 @@ use super::{backup, cluster, health, kv, legacy, maintenance, peer, users};
 use crate::access::{Method, Pool, Right};
 use crate::api::ControlPlane;
 use crate::api::admission::origin::Origin;
-use crate::api::admission::refusal_log;
 use crate::api::admission::request_body::DrainedBody;
+use crate::budget::current_user::on_behalf_of;
+use crate::budget::refusal_log;
 use crate::error::{Error, Happened, Reason, excerpt, from_status, to_status};
 use crate::node::Node;
 use crate::proto::original::rush_kv_server::RushKvServer;
@@ -28,7 +29,6 @@ use crate::proto::v1::kv_server::KvServer;
 use crate::proto::v1::maintenance_server::MaintenanceServer;
 use crate::proto::v1::peer_server::PeerServer;
 use crate::proto::v1::users_server::UsersServer;
-use crate::replicas::current_user::on_behalf_of;
 use crate::{limits, metrics};
 
 /// The descriptors of all services.

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use http_body_util::BodyExt as _;
 
 use crate::access::{Method, Right};
-use crate::api::admission::fair_share::Grant;
 use crate::api::wire::invalid;
+use crate::budget::fair_share::Grant;
 use crate::error::{Error, Result};
 use crate::limits::{ADMIN_JSON_BYTES_MAX, DECODE_BYTES_MAX, VALUE_BYTES_MAX, check_size};
 
@@ -76,13 +76,14 @@ mod tests {
     use prometheus::IntGauge;
 
     use super::*;
-    use crate::api::admission::fair_share::{Pools, Resource};
     use crate::api::options::Options;
+    use crate::budget::fair_share::{Pools, Resource};
     use crate::error::Reason;
 
     #[test]
     fn the_buffer_doubles_up_to_the_limit_and_is_counted() {
-        let pools = Pools::new(&Options::default(), IntGauge::new("unused", "Not registered.").unwrap());
+        let pools =
+            Pools::new(Options::default().pool_sizes(), IntGauge::new("unused", "Not registered.").unwrap());
         let memory = pools.share(None, None).empty_grant(Resource::Requests);
         let limit = Limit { subject: "the body is at least", bytes_max: 100 };
         let mut buffer = Vec::new();

@@ -15,9 +15,9 @@ use super::reply::{self, Reply};
 use super::request::Call;
 use super::{json, problem};
 use crate::access::{Effect, Method};
-use crate::api::admission::fair_share::Resource;
 use crate::api::admission::origin::Origin;
 use crate::api::admission::response::{CallState, Content};
+use crate::budget::fair_share::Resource;
 use crate::error::{Reason, Result};
 use crate::metrics;
 

@@ -14,9 +14,9 @@ use crate::api::admission::gate::Gate;
 use crate::api::admission::origin::Origin;
 use crate::api::admission::response::CallState;
 use crate::api::grpc::services::Services;
+use crate::budget::work::WorkBudget;
 use crate::error::{Error, Result};
 use crate::metrics;
-use crate::replicas::work::WorkBudget;
 
 /// What HTTP shares with gRPC on its port.
 pub(in crate::api) struct Shared {

@@ -15,11 +15,11 @@ use crate::access::Method;
 use crate::api::admission::origin::Origin;
 use crate::api::deadline::Clock;
 use crate::api::wire::invalid;
+use crate::budget::current_user;
+use crate::budget::work::{Kind, Permit};
 use crate::error::{Error, Reason, Result, excerpt};
 use crate::limits::check_size;
 use crate::proto::v1::GetRequest;
-use crate::replicas::current_user;
-use crate::replicas::work::{Kind, Permit};
 use crate::request::Deadline;
 
 /// The methods whose routes name one key in their URL.

@@ -22,10 +22,8 @@ use tonic::codegen::http::{Request, Response, Version, header};
 use super::{connection, local_socket};
 use crate::access::{self, Lifetime, Method, Pool};
 use crate::api::admission::connection_state::{Connection, Remote};
-use crate::api::admission::fair_share::Pools;
 use crate::api::admission::gate::Gate;
 use crate::api::admission::origin::Origin;
-use crate::api::admission::refusal_log;
 use crate::api::admission::request_body::{PartialMessage, RequestBody};
 use crate::api::admission::response::{CallState, ResponseBody};
 use crate::api::deadline::Clock;
@@ -35,6 +33,8 @@ use crate::api::grpc::services::{Services, unknown_method};
 use crate::api::grpc::watch::use_own_body;
 pub use crate::api::options::Options;
 use crate::api::{ControlPlane, http, listen};
+use crate::budget::fair_share::Pools;
+use crate::budget::refusal_log;
 use crate::error::to_status;
 use crate::metrics;
 use crate::node::Node;
@@ -169,7 +169,7 @@ impl Dispatch {
         metrics: Arc<metrics::Grpc>,
         options: Options,
     ) -> io::Result<Dispatch> {
-        let pools = Pools::new(&options, metrics.answer_bytes.clone());
+        let pools = Pools::new(options.pool_sizes(), metrics.answer_bytes.clone());
         node.report_problems_of_port(pools.clone());
         let tls = node.tls();
         let gate = Arc::new(Gate::new(node.clone(), metrics.clone()));

@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, ReadBuf};
 use tokio::time::{Sleep, sleep_until};
 
 use crate::api::admission::connection_state::Connection;
-use crate::api::admission::refusal_log;
+use crate::budget::refusal_log;
 
 /// Maximum number of frames in a portion.
 const FRAMES_MAX: usize = 512;

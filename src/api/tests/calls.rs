@@ -14,11 +14,11 @@ use tonic_types::StatusExt as _;
 use super::{Fake, Options, Server, assert_status, put};
 use crate::api::admission::caller::Caller;
 use crate::api::admission::connection_state::{Connection, Remote};
-use crate::api::admission::fair_share::Pools;
 use crate::api::admission::origin::Origin;
 use crate::api::admission::request_body::CallGrants;
 use crate::api::deadline::Clock;
 use crate::api::grpc::{kv, legacy};
+use crate::budget::fair_share::Pools;
 use crate::error::{Error, Happened, from_status};
 use crate::proto::original::rush_kv_client::RushKvClient;
 use crate::proto::original::rush_kv_server::RushKv as _;
@@ -266,8 +266,12 @@ fn with_short_timeout<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.extensions_mut().insert(Clock::start(&headers));
     let responses = prometheus::IntGauge::new("held", "held").unwrap();
-    let connection =
-        Connection::new(&Pools::new(&Options::default(), responses), (Remote::Unknown, None), false, None);
+    let connection = Connection::new(
+        &Pools::new(Options::default().pool_sizes(), responses),
+        (Remote::Unknown, None),
+        false,
+        None,
+    );
     let (method, share) = (crate::access::method("/rushkv.v1.Kv/Put").unwrap(), connection.share.clone());
     let grants = Arc::new(CallGrants::new(method, &share, &headers).unwrap());
     request.extensions_mut().insert(Origin {

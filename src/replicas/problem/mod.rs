@@ -5,6 +5,7 @@ pub mod kinds;
 
 use std::fmt;
 
+use crate::budget::fair_share::{Pools, Shortage};
 use crate::proto::v1;
 use crate::types::PartitionId;
 use kinds::Kind;
@@ -24,6 +25,16 @@ pub struct Problem {
 /// Finds the problems of the gRPC port, which only the server knows.
 pub trait ProblemSource: fmt::Debug + Send + Sync {
     fn problems(&self) -> Vec<Problem>;
+}
+
+impl ProblemSource for Pools {
+    fn problems(&self) -> Vec<Problem> {
+        let problem = |Shortage { message, fix }| match fix {
+            Some(fix) => Problem::new(kinds::POOL_EXHAUSTED, message).with_fix(fix),
+            None => Problem::new(kinds::POOL_EXHAUSTED, message),
+        };
+        self.shortages().into_iter().map(problem).collect()
+    }
 }
 
 impl Problem {

@@ -2,7 +2,7 @@
 //!
 //! All other writes to the partition wait while the leader evaluates a transaction, and nobody knows before how much it will
 //! read. So it first runs with a small allowance. If that is not enough, it has no effect, and runs again once the
-//! [work budget](super::work) has room for the worst case.
+//! [work budget](crate::budget::work) has room for the worst case.
 
 mod reads;
 
@@ -16,8 +16,9 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::work::Kind;
-use super::{Replica, Replicas, current_user, read_budget};
+use super::{Replica, Replicas};
+use crate::budget::work::Kind;
+use crate::budget::{current_user, read_budget};
 use crate::error::{Error, Reason, Result};
 use crate::kv::txn::steps::{self, Answer, Conclusion, Context, Decide, Others, Planned, Prepare, Step};
 use crate::kv::txn::{Allowance, AttemptId, Frozen};

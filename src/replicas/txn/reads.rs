@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use crate::budget::read_budget;
+use crate::budget::work::Kind;
 use crate::error::{Result, invalid};
 use crate::kv::feed::{Detail, Read, Stop};
 use crate::kv::txn::steps::{self, Answer, Validity};
@@ -10,8 +12,7 @@ use crate::kv::{self, Assignment, Keys, Txn};
 use crate::placement;
 use crate::proto::v1::TxnResponse;
 use crate::raft::{Draft, Needs, Space, SpaceView};
-use crate::replicas::work::Kind;
-use crate::replicas::{Replica, Replicas, costs, read_budget};
+use crate::replicas::{Replica, Replicas, costs};
 use crate::request::{Consistency, Deadline};
 use crate::types::PartitionId;
 

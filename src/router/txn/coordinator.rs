@@ -12,13 +12,14 @@ use tokio::time::Instant;
 
 use super::mismatched;
 use super::patience::Patience;
+use crate::budget::read_budget;
 use crate::error::{Error, Happened, Reason, Result};
 use crate::kv::Txn;
 use crate::kv::txn::steps::{Answer, Others, Prepare, Step};
 use crate::kv::txn::{self, AttemptId, IntentId, Merger, Slice, is_locked_error};
 use crate::proto::v1::TxnResponse;
 use crate::replicas::requests::LEADER;
-use crate::replicas::{Commit, Replica, read_budget, refused};
+use crate::replicas::{Commit, Replica, refused};
 use crate::request::{Attempt, Deadline};
 use crate::router::Router;
 use crate::runtime::injected;

@@ -14,18 +14,19 @@ use tokio::time::{Instant, sleep};
 
 pub(crate) use resolver::Resolver;
 
-use super::allowance::Allowance;
-use super::forward_limit::CallKind;
 use super::peers::{Hop, kind_of, kind_of_step};
 use super::{PAUSE, Router, Target, is_worth_repeating};
+use crate::budget::allowance::Allowance;
+use crate::budget::current_user;
+use crate::budget::forward_limit::CallKind;
+use crate::budget::work::Kind;
 use crate::error::{Error, Reason, Result};
 use crate::kv::txn::steps::{Answer, Step};
 use crate::kv::txn::{AttemptId, is_locked_error};
 use crate::kv::{self, Txn};
 use crate::placement;
 use crate::proto::v1::TxnResponse;
-use crate::replicas::work::Kind;
-use crate::replicas::{Commit, current_user};
+use crate::replicas::Commit;
 use crate::request::{Attempt, Deadline, Routed};
 use crate::types::{NodeId, PartitionId};
 use crate::version::FIRST_VERSION;

@@ -11,10 +11,10 @@ use tokio::time::{Instant, sleep};
 
 use super::watch::{self, Follower};
 use super::{backup, healing, settings};
+use crate::budget::work::Kind;
 use crate::kv::{Keys, Txn, Write};
 use crate::meta::Setting;
 use crate::replicas::Replica;
-use crate::replicas::work::Kind;
 use crate::request::Consistency;
 use crate::simulation::invariants::ACCOUNTS;
 use crate::simulation::store_history::{self, Entry};

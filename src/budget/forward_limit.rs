@@ -19,7 +19,7 @@ const CALLS_MIN: usize = 128;
 
 /// The calls that share a limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum CallKind {
+pub enum CallKind {
     /// Calls for single keys, which share a pipeline.
     SingleKey,
     /// Calls for several keys. Each has an HTTP/2 stream of its own.
@@ -40,7 +40,7 @@ impl CallKind {
 
 /// Counts the forwarded calls in flight.
 #[derive(Debug, Default)]
-pub(super) struct ForwardLimit(Mutex<HashMap<(NodeId, CallKind), InFlight>>);
+pub struct ForwardLimit(Mutex<HashMap<(NodeId, CallKind), InFlight>>);
 
 #[derive(Debug, Default)]
 struct InFlight {
@@ -50,7 +50,7 @@ struct InFlight {
 
 /// A forwarded call. It counts as in flight until this value is dropped.
 #[derive(Debug)]
-pub(super) struct Forward<'a> {
+pub struct Forward<'a> {
     limit: &'a ForwardLimit,
     to: (NodeId, CallKind),
     partition: PartitionId,
@@ -61,12 +61,7 @@ impl ForwardLimit {
     ///
     /// # Errors
     /// Returns [`Reason::Overloaded`] if too many calls to the partition are in flight.
-    pub(super) fn reserve(
-        &self,
-        node: NodeId,
-        kind: CallKind,
-        partition: PartitionId,
-    ) -> Result<Forward<'_>> {
+    pub fn reserve(&self, node: NodeId, kind: CallKind, partition: PartitionId) -> Result<Forward<'_>> {
         let to = (node, kind);
         let mut all = self.lock();
         let calls = all.entry(to).or_default();

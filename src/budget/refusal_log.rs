@@ -1,7 +1,7 @@
 //! Logs refusals at a limited rate, so that clients can't flood the log.
 
+use core::net::SocketAddr;
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -13,12 +13,12 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const DENIALS_MAX: u32 = 100;
 
 /// Logs a call that was rejected because of its token or the rules of its user.
-pub(in crate::api) fn access_denied(client: Option<SocketAddr>, problem: &str) {
+pub fn access_denied(client: Option<SocketAddr>, problem: &str) {
     warn("access", DENIALS_MAX, client, format_args!("call rejected: {problem}"));
 }
 
 /// Logs that a client has reached a limit. There is at most one line per [`INTERVAL`] for each `limit`.
-pub(in crate::api) fn limit_reached(limit: &'static str, client: Option<SocketAddr>, problem: &str) {
+pub fn limit_reached(limit: &'static str, client: Option<SocketAddr>, problem: &str) {
     warn(limit, 1, client, format_args!("limit reached: {problem}"));
 }
 

@@ -7,9 +7,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use crate::budget::read_budget;
+use crate::budget::work::{Kind, WorkBudget};
 use crate::error::{Error, Reason, Result};
-use crate::replicas::read_budget;
-use crate::replicas::work::{Kind, WorkBudget};
 use crate::request::Deadline;
 
 /// The n-th call in flight is allowed an n-th of this. So a few clients get any value at the first attempt, and the
@@ -52,7 +52,7 @@ impl Allowance {
 
 /// Gives out the allowances of one node.
 #[derive(Debug)]
-pub(super) struct Allowances {
+pub struct Allowances {
     first_attempts: AtomicUsize,
     /// Limits the repeated calls. The budget of the replicas can't cover them: two nodes would each hold all of it while
     /// they wait for the other's.
@@ -114,7 +114,7 @@ mod tests {
     use tokio::time::{Instant, sleep};
 
     use super::*;
-    use crate::replicas::read_budget::{ReadBudget, within_budget};
+    use crate::budget::read_budget::{ReadBudget, within_budget};
 
     const MIB: usize = 1024 * 1024;
 

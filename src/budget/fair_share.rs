@@ -10,8 +10,8 @@
 //! that start together get 1/(N+4) each. Resources are never revoked. If greedy connections start one after another,
 //! each of them takes a part of the remainder, so large requests are rejected long before small ones.
 
+use core::net::SocketAddr;
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
@@ -23,10 +23,9 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::refusal_log;
-use crate::api::options::Options;
 use crate::error::{Error, Reason, Result};
+use crate::limits::STREAM_BYTES_MAX;
 use crate::meta::ANONYMOUS;
-use crate::replicas::problem::{Problem, ProblemSource, kinds};
 
 /// The pause for each rejected call of a user, and the longest pause. Parsing and rejecting a call with many headers takes
 /// a tenth of the former.
@@ -38,7 +37,7 @@ const WATCH_TURNS: usize = 4;
 
 /// Something that all connections of a port share. Each resource has a pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::api) enum Resource {
+pub enum Resource {
     Connections,
     /// Calls in flight, apart from endless streams.
     Calls,
@@ -78,9 +77,38 @@ impl Resource {
 /// The amount of each resource that a holder has reserved.
 type Held = [AtomicUsize; RESOURCES.len()];
 
+/// The size of each pool.
+#[derive(Debug, Clone, Copy)]
+pub struct Sizes {
+    pub connections: usize,
+    pub calls: usize,
+    pub stream_bytes: usize,
+    pub request_bytes: usize,
+    pub response_bytes: usize,
+}
+
+impl Sizes {
+    pub fn all(size: usize) -> Sizes {
+        Sizes {
+            connections: size,
+            calls: size,
+            stream_bytes: size,
+            request_bytes: size,
+            response_bytes: size,
+        }
+    }
+}
+
+/// A pool, or a user's share of it, that is almost used up.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Shortage {
+    pub message: String,
+    pub fix: Option<String>,
+}
+
 /// The pools of a port.
 #[derive(Debug)]
-pub(in crate::api) struct Pools {
+pub struct Pools {
     max: [usize; RESOURCES.len()],
     total: Held,
     users: Mutex<BTreeMap<String, Arc<User>>>,
@@ -102,13 +130,13 @@ struct User {
 
 impl Pools {
     /// Creates the pools for a port. `response_bytes` is the gauge for the memory that responses use.
-    pub fn new(options: &Options, response_bytes: IntGauge) -> Arc<Pools> {
+    pub fn new(sizes: Sizes, response_bytes: IntGauge) -> Arc<Pools> {
         let max = RESOURCES.map(|resource| match resource {
-            Resource::Connections => options.connections_max,
-            Resource::Calls => options.calls_max,
-            Resource::Streams => options.stream_bytes_max,
-            Resource::Requests => options.request_bytes_max,
-            Resource::Responses => options.response_bytes_max,
+            Resource::Connections => sizes.connections,
+            Resource::Calls => sizes.calls,
+            Resource::Streams => sizes.stream_bytes,
+            Resource::Requests => sizes.request_bytes,
+            Resource::Responses => sizes.response_bytes,
         });
         Arc::new(Pools { max, total: Held::default(), users: Mutex::default(), response_bytes })
     }
@@ -138,10 +166,12 @@ impl Pools {
     /// responses each.
     pub fn private_share(&self, calls: usize, bytes: usize, client: Option<SocketAddr>) -> Arc<Share> {
         // The only holder of a pool gets `1 / (parts + 1)` of it.
-        let [calls_max, bytes_max] = [calls, bytes].map(|max| max * (Resource::Calls.parts() + 1));
-        let (request_bytes_max, response_bytes_max) = (bytes_max, bytes_max);
-        let options = Options { calls_max, request_bytes_max, response_bytes_max, ..Options::default() };
-        Pools::new(&options, self.response_bytes.clone()).share(None, client)
+        let [calls, bytes] = [calls, bytes].map(|max| max * (Resource::Calls.parts() + 1));
+        Pools::new(
+            Sizes { calls, stream_bytes: STREAM_BYTES_MAX, ..Sizes::all(bytes) },
+            self.response_bytes.clone(),
+        )
+        .share(None, client)
     }
 
     /// Returns the size of a pool for `user`, and how much of it the user may hold if the others have reserved `others`.
@@ -154,14 +184,12 @@ impl Pools {
         let quarters = if user.name == ANONYMOUS { 1 } else { 3 };
         (max, (max.saturating_sub(others) * quarters).div_ceil(4))
     }
-}
 
-impl ProblemSource for Pools {
-    /// Returns a problem for each user that has almost used up a share. If a whole pool is almost used up, names the
+    /// Returns a shortage for each user that has almost used up a share. If a whole pool is almost used up, names the
     /// user that holds most of it.
-    fn problems(&self) -> Vec<Problem> {
+    pub fn shortages(&self) -> Vec<Shortage> {
         let users = self.users.lock();
-        let mut problems = Vec::new();
+        let mut shortages = Vec::new();
         for resource in RESOURCES {
             let (name, total) = (resource.name(), self.total[resource as usize].load(Relaxed));
             let held_by = |user: &User| user.held[resource as usize].load(Relaxed);
@@ -176,7 +204,7 @@ impl ProblemSource for Pools {
                 true => largest.is_some_and(|largest| largest.name == user.name),
                 false => is_exhausted(user),
             });
-            problems.extend(culprits.map(|user| {
+            shortages.extend(culprits.map(|user| {
                 let user = &user.name;
                 let message = format!(
                     "the user {user} has used up its share of the {max} {name}, so its calls may be rejected"
@@ -184,20 +212,20 @@ impl ProblemSource for Pools {
                 let fix = format!(
                     "reduce the load of its clients; if they are not yours, run: rushkvctl user remove {user}"
                 );
-                Problem::new(kinds::POOL_EXHAUSTED, message).with_fix(fix)
+                Shortage { message, fix: Some(fix) }
             }));
             if is_full && largest.is_none() {
                 let message = format!("clients have used up the {max} {name}");
-                problems.push(Problem::new(kinds::POOL_EXHAUSTED, message));
+                shortages.push(Shortage { message, fix: None });
             }
         }
-        problems
+        shortages
     }
 }
 
 /// What one connection holds for one user.
 #[derive(Debug)]
-pub(in crate::api) struct Share {
+pub struct Share {
     pools: Arc<Pools>,
     user: Option<Arc<User>>,
     /// The address of the client, for the log.
@@ -301,7 +329,7 @@ impl Share {
 
 /// An amount that is reserved from a share. It is released when the grant is dropped.
 #[derive(Debug)]
-pub(in crate::api) struct Grant {
+pub struct Grant {
     share: Arc<Share>,
     resource: Resource,
     amount: AtomicUsize,
@@ -377,20 +405,13 @@ impl Drop for Grant {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub mod tests {
     use super::Resource::{Calls, Requests, Responses, Streams};
     use super::*;
 
     /// Returns pools that all have this size.
     pub fn pools(max: usize) -> Arc<Pools> {
-        let options = Options {
-            calls_max: max,
-            stream_bytes_max: max,
-            request_bytes_max: max,
-            response_bytes_max: max,
-            ..Options::default()
-        };
-        Pools::new(&options, IntGauge::new("response_bytes", "Not registered.").unwrap())
+        Pools::new(Sizes::all(max), IntGauge::new("response_bytes", "Not registered.").unwrap())
     }
 
     /// Lets `count` connections reserve `unit` in turn, until all of them are rejected.
@@ -434,11 +455,11 @@ pub(super) mod tests {
                 pools.share(Some("app"), None).reserve(resource, 4000).unwrap();
                 // A new connection of the same user gets a share, too.
                 pools.share(Some(name), None).reserve(resource, 10).unwrap();
-                let problems = pools.problems();
-                let [Problem { message, .. }] = &problems[..] else { panic!("{problems:?}") };
+                let shortages = pools.shortages();
+                let [Shortage { message, .. }] = &shortages[..] else { panic!("{shortages:?}") };
                 assert!(message.contains(name) && message.contains(resource.name()), "{message}");
                 drop(held);
-                assert_eq!(pools.problems(), []);
+                assert_eq!(pools.shortages(), []);
             }
         }
     }
@@ -461,11 +482,11 @@ pub(super) mod tests {
         for user in [None, Some("app"), Some(ANONYMOUS)] {
             let pools = pools(100_000);
             let _held = fill(&pools, user, 1, Calls, 10);
-            assert_eq!(pools.problems(), [], "{user:?}");
+            assert_eq!(pools.shortages(), [], "{user:?}");
         }
         let open = pools(100_000);
         let _held = fill(&open, None, 100, Calls, 10);
-        assert_eq!(open.problems().len(), 1);
+        assert_eq!(open.shortages().len(), 1);
     }
 
     #[test]
