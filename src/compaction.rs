@@ -11,11 +11,11 @@ use tokio::time::{Instant, timeout};
 use crate::cluster::audit::Audit;
 use crate::error::Result;
 use crate::meta::Actor;
+use crate::peer::{NodeRequest, PeerRequest};
 use crate::replicas::disk_space::Space;
 use crate::replicas::{ClusterView, Local, Replicas};
 use crate::request::Deadline;
 use crate::router::Router;
-use crate::router::grpc_peers::GrpcPeers;
 use crate::storage::{self, Effort, Sizes};
 use crate::supervisor::Supervisor;
 
@@ -133,24 +133,17 @@ pub struct Compaction {
     supervisor: Arc<Supervisor>,
     replicas: Arc<Replicas>,
     router: Arc<Router>,
-    grpc_peers: Arc<GrpcPeers>,
     audit: Arc<Audit>,
     compaction_requested: Notify,
 }
 
 impl Compaction {
-    pub(crate) fn new(
-        local: &Local,
-        router: Arc<Router>,
-        grpc_peers: Arc<GrpcPeers>,
-        audit: Arc<Audit>,
-    ) -> Arc<Compaction> {
+    pub(crate) fn new(local: &Local, router: Arc<Router>, audit: Arc<Audit>) -> Arc<Compaction> {
         Arc::new(Compaction {
             view: local.view.clone(),
             supervisor: local.supervisor.clone(),
             replicas: local.replicas.clone(),
             router,
-            grpc_peers,
             audit,
             compaction_requested: Notify::new(),
         })
@@ -209,17 +202,17 @@ impl Compaction {
         // Don't wait for the entry: a full disk may keep group 0 from accepting it until the compaction has freed space.
         self.audit.record(by, format!("node compact {name}"));
         match self.view.local_member().is_some_and(|local_member| local_member.number() == number) {
-            true => self.compaction_requested.notify_one(),
-            false => self.grpc_peers.compact_remote(number, deadline).await?,
+            true => self.request(),
+            false => {
+                self.router.peers.ask::<()>(number, PeerRequest::Node(NodeRequest::Compact), deadline).await?
+            }
         }
         Ok(())
     }
 
-    pub fn peer_compact(&self, cluster_id: &str) -> Result<()> {
-        let _call = self.router.enter()?;
-        self.view.check_cluster_id(cluster_id)?;
+    /// Starts a compaction on this node.
+    pub fn request(&self) {
         self.compaction_requested.notify_one();
-        Ok(())
     }
 
     /// Measures the engine's files, and updates the disk statistics with the result.

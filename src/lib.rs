@@ -29,6 +29,8 @@ pub mod budget;
 
 pub mod replicas;
 
+pub mod peer;
+
 pub mod router;
 
 pub mod cluster;

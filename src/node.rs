@@ -9,6 +9,8 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -33,14 +35,17 @@ use crate::error::{Error, Reason, Result};
 use crate::hint::START_OVER;
 use crate::integrity::{Integrity, consistency_check, rebuild_engine, replace_replica, scrub};
 use crate::lineage::Lineage;
-use crate::proto::v1::{Bootstrap, Fence, JoinIntent};
+use crate::peer::grpc::GrpcNetwork;
+use crate::peer::reply::Response as _;
+use crate::peer::{NodeRequest, Peers};
+use crate::proto::v1::{Bootstrap, DescribeResponse, Fence, JoinIntent};
 use crate::replicas::disk_space::Disk;
 use crate::replicas::identity::Identity;
 use crate::replicas::{
     ClusterView, Foundation, Local, Replicas, checkpoints, reconnection, refused, witness,
 };
 use crate::request::Deadline;
-use crate::router::grpc_peers::GrpcPeers;
+use crate::router::serve::{NodeHandler, PeerService};
 use crate::router::{Router, cluster_version, feed};
 use crate::storage::DataDir;
 use crate::supervisor::Supervisor;
@@ -69,7 +74,7 @@ pub struct Node {
     pub supervisor: Arc<Supervisor>,
     pub replicas: Arc<Replicas>,
     pub router: Arc<Router>,
-    pub grpc_peers: Arc<GrpcPeers>,
+    pub peer_service: PeerService,
     pub reconciler: Arc<Reconciler>,
     pub membership: Arc<Membership>,
     pub status: Arc<ClusterStatus>,
@@ -127,9 +132,9 @@ impl Node {
             Foundation { wal, store, lineage, metrics: raft_metrics, carrier: transport.clone() };
         let local = Local::new(options.name.clone(), options.memory, disk, foundation);
         local.view.exclusion.send_replace(standing::fence_problem(&fence));
-        let (grpc_peers, tokens) = (GrpcPeers::new(&local, transport.clone()), watch::Sender::default());
-        let router =
-            Router::new(&local, grpc_peers.clone(), tokens.subscribe(), metrics).map_err(register)?;
+        let tokens = watch::Sender::default();
+        let peers = Peers::new(&local, GrpcNetwork::new(&local, transport.clone()), tokens.subscribe());
+        let router = Router::new(&local, peers, metrics).map_err(register)?;
         let settings =
             ClusterSettings::new(&local, router.clone(), options.bootstrap.clone(), options.weight);
         let (tls, is_newly_secured) = (options.security.tls().cloned(), options.is_newly_secured);
@@ -145,15 +150,9 @@ impl Node {
         let audit = Audit::new(&local, router.clone(), audit_events);
         let healer = Healer::new(&local, router.clone(), settings.clone(), status.clone());
         let throttle = Throttle::new(&local, settings.clone(), transport.clone());
-        let compaction = Compaction::new(&local, router.clone(), grpc_peers.clone(), audit.clone());
-        let integrity = Integrity::new(
-            &local,
-            router.clone(),
-            grpc_peers.clone(),
-            settings.clone(),
-            data_dir.clone(),
-            check_metrics,
-        );
+        let compaction = Compaction::new(&local, router.clone(), audit.clone());
+        let integrity =
+            Integrity::new(&local, router.clone(), settings.clone(), data_dir.clone(), check_metrics);
         let join_intent = join_intent.filter(|_| identity.is_none());
         let membership = Membership::new(
             &local,
@@ -192,11 +191,11 @@ impl Node {
         let reconciler = Reconciler::new(&local, router.clone(), hooks);
         let node = Arc::new(Node {
             backups: Backups::new(&local, router.clone()),
+            peer_service: PeerService::new(router.clone()),
             view: local.view,
             supervisor: local.supervisor,
             replicas: local.replicas,
             router,
-            grpc_peers,
             reconciler,
             membership,
             status,
@@ -328,6 +327,34 @@ impl Node {
             Ok(Err(error)) => Err(Error::new(Reason::Internal, error.to_string())),
             Err(_) => Err(refused("closing took longer than the deadline; the next start will recover")),
         }
+    }
+}
+
+impl NodeHandler for Node {
+    fn handle(&self, request: NodeRequest, deadline: Deadline) -> BoxFuture<'_, Result<Bytes>> {
+        Box::pin(async move {
+            Ok(match request {
+                NodeRequest::Describe => {
+                    let moves = self.changes.led_moves();
+                    let stuck_partitions = self.changes.stuck_partitions();
+                    DescribeResponse { moves, stuck_partitions, ..self.status.peer_describe()? }.into_wire()
+                }
+                NodeRequest::HashAt { partition, replica, index } => {
+                    self.integrity.hash_local(partition, replica, index, deadline).await?.into_wire()
+                }
+                NodeRequest::Compare(partition) => {
+                    self.integrity.compare_local(partition, deadline).await?.into_wire()
+                }
+                NodeRequest::Scrub => {
+                    self.replicas.scrub_requests.all();
+                    Bytes::new()
+                }
+                NodeRequest::Compact => {
+                    self.compaction.request();
+                    Bytes::new()
+                }
+            })
+        })
     }
 }
 

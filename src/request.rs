@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
+use borsh::{BorshDeserialize, BorshSerialize};
 use bytes::Bytes;
 use tokio::time::Instant;
 
@@ -15,7 +16,7 @@ use crate::types::PartitionId;
 pub use rushkv_protocol::write::Attempt;
 
 /// The consistency level of a read.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum Consistency {
     Linearizable,
     /// Reads any replica, preferably a local one, without checking that it is up to date.
@@ -71,7 +72,7 @@ pub struct RoutedBatch<T> {
 }
 
 /// A scan request. `start` is inclusive, `end` is exclusive, and `None` means unbounded.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct ScanQuery {
     pub start: Option<Bytes>,
     pub end: Option<Bytes>,
@@ -85,7 +86,7 @@ pub struct ScanQuery {
 }
 
 /// One page of a scan, in key order across all partitions.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct ScanPage {
     pub records: Vec<(Bytes, kv::Record)>,
     /// Whether the range has more records. The next page starts after the last key (before it, in reverse order).
@@ -93,7 +94,7 @@ pub struct ScanPage {
 }
 
 /// A read of the [feed](kv::feed) of a partition's leader.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct FeedRequest {
     pub partition: PartitionId,
     pub span: Span,
@@ -105,7 +106,7 @@ pub struct FeedRequest {
 }
 
 /// The part of a partition's history that a reader follows. Its changes stop where that part ends.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum Span {
     /// The generation that the partition has when the read starts.
     Current,
@@ -126,7 +127,7 @@ impl Span {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct FeedResponse {
     pub read: Read,
     /// The generation of the partition after the read.
@@ -136,7 +137,7 @@ pub struct FeedResponse {
 }
 
 /// A request for the changes after one revision and up to another, from a replica whose ring lacks them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct BackfillRequest {
     pub partition: PartitionId,
     pub after: u64,
@@ -144,7 +145,7 @@ pub struct BackfillRequest {
 }
 
 /// One round of a cut in one partition.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct CutRequest {
     pub partition: PartitionId,
     pub generation: u64,
@@ -152,7 +153,7 @@ pub struct CutRequest {
 }
 
 /// What a leader does before it returns the state of its partition.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum CutRound {
     /// Confirms the leadership.
     Probe,

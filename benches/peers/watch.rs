@@ -33,7 +33,7 @@ pub enum Trial {
 #[derive(Clone, PartialEq, prost::Message)]
 struct EtcdWatch {
     #[prost(message, optional, tag = "1")]
-    create: Option<v1::KeyRange>,
+    create: Option<KeyRange>,
 }
 
 /// etcd's `WatchResponse`.
@@ -180,4 +180,18 @@ async fn hand_over(address: &str, duration: Duration) -> Result<Vec<Duration>> {
     }
     lock.release().await?;
     Ok(latencies)
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct KeyRange {
+    #[prost(bytes = "bytes", tag = "1")]
+    start: bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    end: bytes::Bytes,
+}
+
+impl From<Keys> for KeyRange {
+    fn from(Keys { start, end }: Keys) -> KeyRange {
+        KeyRange { start, end }
+    }
 }

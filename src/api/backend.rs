@@ -11,12 +11,13 @@ use bytes::Bytes;
 use rushkv_protocol::WatchOptions;
 use tokio::sync::Semaphore;
 
+use crate::budget::Call;
 use crate::budget::work::WorkBudget;
 use crate::error::Result;
 use crate::kv::{self, Write};
 use crate::node::Node;
 use crate::proto::v1;
-use crate::request::{Attempt, Consistency, Deadline, Routed, RoutedBatch, ScanPage, ScanQuery, WriteBatch};
+use crate::request::{Attempt, Consistency, Routed, RoutedBatch, ScanPage, ScanQuery, WriteBatch};
 use crate::router::watcher::Watcher;
 
 /// The data calls of the [router](crate::router::Router), and the checks that precede each of them. The callers have
@@ -27,65 +28,52 @@ pub trait Backend: Send + Sync + 'static {
         &self,
         write: Write,
         attempt: Option<Attempt>,
-        deadline: Deadline,
+        call: &Call,
     ) -> impl Future<Output = Routed<kv::Outcome>> + Send;
-
-    /// Executes or rejects a write that another node has forwarded.
-    fn write_forwarded(
-        &self,
-        write: Write,
-        attempt: Option<Attempt>,
-        deadline: Deadline,
-    ) -> impl Future<Output = Result<kv::Outcome>> + Send;
 
     /// Returns one result for each write.
     fn write_batch(
         &self,
         batch: WriteBatch,
-        deadline: Deadline,
+        call: &Call,
     ) -> impl Future<Output = RoutedBatch<kv::Outcome>> + Send;
 
     fn get(
         &self,
         key: Bytes,
         consistency: Consistency,
-        deadline: Deadline,
+        call: &Call,
     ) -> impl Future<Output = Routed<Option<kv::Record>>> + Send;
-
-    /// Executes or rejects a read that another node has forwarded.
-    fn get_forwarded(
-        &self,
-        key: Bytes,
-        consistency: Consistency,
-        deadline: Deadline,
-    ) -> impl Future<Output = Result<Option<kv::Record>>> + Send;
 
     /// May return fewer results than keys, because reading stops when the records fill a response message.
     fn get_batch(
         &self,
         keys: Vec<Bytes>,
         consistency: Consistency,
-        deadline: Deadline,
+        call: &Call,
     ) -> impl Future<Output = RoutedBatch<Option<kv::Record>>> + Send;
 
     /// Reads the first page of a range.
-    fn scan(&self, query: ScanQuery, deadline: Deadline) -> impl Future<Output = Result<ScanPage>> + Send;
+    fn scan(&self, query: ScanQuery, call: &Call) -> impl Future<Output = Result<ScanPage>> + Send;
 
     fn txn(
         &self,
         txn: kv::Txn,
         attempt: Option<Attempt>,
-        is_forwarded: bool,
-        deadline: Deadline,
+
+        call: &Call,
     ) -> impl Future<Output = Routed<v1::TxnResponse>> + Send;
 
-    fn watch(&self, keys: &kv::Keys, options: WatchOptions, turns: Arc<Semaphore>) -> Result<Watcher>;
+    fn watch(
+        &self,
+        keys: &kv::Keys,
+        options: WatchOptions,
+        turns: Arc<Semaphore>,
+        call: Call,
+    ) -> Result<Watcher>;
 
     /// Returns whether this node belongs to the cluster with this ID.
     fn belongs_to_cluster(&self, id: &str) -> bool;
-
-    /// Checks the revision of the users that another node has authorized a forwarded call with.
-    fn check_users_revision(&self, revision: u64) -> Result<()>;
 
     /// Returns the node's budget for expensive work.
     fn work_budget(&self) -> Arc<WorkBudget>;
@@ -96,74 +84,53 @@ impl Backend for Node {
         &self,
         write: Write,
         attempt: Option<Attempt>,
-        deadline: Deadline,
+        call: &Call,
     ) -> impl Future<Output = Routed<kv::Outcome>> + Send {
-        self.router.write_routed(write, attempt, deadline)
-    }
-
-    fn write_forwarded(
-        &self,
-        write: Write,
-        attempt: Option<Attempt>,
-        deadline: Deadline,
-    ) -> impl Future<Output = Result<kv::Outcome>> + Send {
-        self.router.write_forwarded(write, attempt, deadline)
+        self.router.write_routed(write, attempt, call)
     }
 
     fn write_batch(
         &self,
         batch: WriteBatch,
-        deadline: Deadline,
+        call: &Call,
     ) -> impl Future<Output = RoutedBatch<kv::Outcome>> + Send {
-        self.router.write_batch_routed(batch, deadline)
+        self.router.write_batch_routed(batch, call)
     }
 
     fn get(
         &self,
         key: Bytes,
         consistency: Consistency,
-        deadline: Deadline,
+        call: &Call,
     ) -> impl Future<Output = Routed<Option<kv::Record>>> + Send {
-        self.router.get_routed(key, consistency, deadline)
-    }
-
-    fn get_forwarded(
-        &self,
-        key: Bytes,
-        consistency: Consistency,
-        deadline: Deadline,
-    ) -> impl Future<Output = Result<Option<kv::Record>>> + Send {
-        self.router.get_forwarded(key, consistency, deadline)
+        self.router.get_routed(key, consistency, call)
     }
 
     fn get_batch(
         &self,
         keys: Vec<Bytes>,
         consistency: Consistency,
-        deadline: Deadline,
+        call: &Call,
     ) -> impl Future<Output = RoutedBatch<Option<kv::Record>>> + Send {
-        self.router.get_batch_routed(keys, consistency, deadline)
+        self.router.get_batch_routed(keys, consistency, call)
     }
 
-    fn scan(&self, query: ScanQuery, deadline: Deadline) -> impl Future<Output = Result<ScanPage>> + Send {
-        self.router.scan(query, deadline)
+    fn scan(&self, query: ScanQuery, call: &Call) -> impl Future<Output = Result<ScanPage>> + Send {
+        self.router.scan(query, call)
     }
 
-    async fn txn(
+    async fn txn(&self, txn: kv::Txn, attempt: Option<Attempt>, call: &Call) -> Routed<v1::TxnResponse> {
+        self.router.txn(txn, attempt, call).await
+    }
+
+    fn watch(
         &self,
-        txn: kv::Txn,
-        attempt: Option<Attempt>,
-        is_forwarded: bool,
-        deadline: Deadline,
-    ) -> Routed<v1::TxnResponse> {
-        match is_forwarded {
-            true => self.router.txn_forwarded(txn, attempt, deadline).await.into(),
-            false => self.router.txn(txn, attempt, deadline).await,
-        }
-    }
-
-    fn watch(&self, keys: &kv::Keys, options: WatchOptions, turns: Arc<Semaphore>) -> Result<Watcher> {
-        self.router.watch(keys, options, turns)
+        keys: &kv::Keys,
+        options: WatchOptions,
+        turns: Arc<Semaphore>,
+        call: Call,
+    ) -> Result<Watcher> {
+        self.router.watch(keys, options, turns, call)
     }
 
     fn belongs_to_cluster(&self, id: &str) -> bool {
@@ -172,9 +139,5 @@ impl Backend for Node {
 
     fn work_budget(&self) -> Arc<WorkBudget> {
         self.replicas.work.clone()
-    }
-
-    fn check_users_revision(&self, revision: u64) -> Result<()> {
-        self.grpc_peers.check_users_revision(revision)
     }
 }

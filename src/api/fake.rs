@@ -14,6 +14,7 @@ use tokio::sync::{Semaphore, watch};
 
 use super::{Backend, ControlPlane};
 use crate::access::{Rule, Rules};
+use crate::budget::Call;
 use crate::budget::work::WorkBudget;
 use crate::cluster::status::ClusterInfo;
 use crate::error::{Error, Reason, Result};
@@ -110,7 +111,7 @@ impl Fake {
 }
 
 impl Backend for Fake {
-    async fn write(&self, write: Write, attempt: Option<Attempt>, _deadline: Deadline) -> Routed<Outcome> {
+    async fn write(&self, write: Write, attempt: Option<Attempt>, _: &Call) -> Routed<Outcome> {
         // A leader rejects this before it would wait for its disk.
         if self.stalled.load(Ordering::Relaxed) && attempt.is_some_and(|attempt| attempt.known_revision == 0)
         {
@@ -122,46 +123,23 @@ impl Backend for Fake {
         Routed { result: self.apply(&write), leader: self.leader.lock().clone() }
     }
 
-    async fn write_forwarded(
-        &self,
-        write: Write,
-        attempt: Option<Attempt>,
-        deadline: Deadline,
-    ) -> Result<Outcome> {
-        self.write(write, attempt, deadline).await.result
-    }
-
-    async fn write_batch(&self, batch: WriteBatch, _deadline: Deadline) -> RoutedBatch<Outcome> {
+    async fn write_batch(&self, batch: WriteBatch, _: &Call) -> RoutedBatch<Outcome> {
         self.ready().await;
         let results = batch.ops.iter().map(|op| self.apply(op)).collect();
         RoutedBatch { results, leader: self.leader.lock().clone() }
     }
 
-    async fn get(
-        &self,
-        key: Bytes,
-        _consistency: Consistency,
-        _deadline: Deadline,
-    ) -> Routed<Option<Record>> {
+    async fn get(&self, key: Bytes, _consistency: Consistency, _: &Call) -> Routed<Option<Record>> {
         self.ready().await;
         let result = Ok(self.records.lock().get(&key).cloned());
         Routed { result, leader: self.leader.lock().clone() }
-    }
-
-    async fn get_forwarded(
-        &self,
-        key: Bytes,
-        consistency: Consistency,
-        deadline: Deadline,
-    ) -> Result<Option<Record>> {
-        self.get(key, consistency, deadline).await.result
     }
 
     async fn get_batch(
         &self,
         keys: Vec<Bytes>,
         _consistency: Consistency,
-        _deadline: Deadline,
+        _: &Call,
     ) -> RoutedBatch<Option<Record>> {
         self.ready().await;
         let records = self.records.lock();
@@ -169,10 +147,10 @@ impl Backend for Fake {
         RoutedBatch { results, leader: self.leader.lock().clone() }
     }
 
-    async fn scan(&self, query: ScanQuery, deadline: Deadline) -> Result<ScanPage> {
+    async fn scan(&self, query: ScanQuery, call: &Call) -> Result<ScanPage> {
         self.ready().await;
         self.scans.fetch_add(1, Ordering::Relaxed);
-        *self.scan_deadline.lock() = Some(deadline);
+        *self.scan_deadline.lock() = Some(call.deadline);
         let records = self.records.lock();
         let start = query.start.map_or(Bound::Unbounded, Bound::Included);
         let end = query.end.map_or(Bound::Unbounded, Bound::Excluded);
@@ -192,7 +170,7 @@ impl Backend for Fake {
         Ok(page)
     }
 
-    async fn txn(&self, txn: Txn, _: Option<Attempt>, _: bool, _: Deadline) -> Routed<v1::TxnResponse> {
+    async fn txn(&self, txn: Txn, _: Option<Attempt>, _: &Call) -> Routed<v1::TxnResponse> {
         self.ready().await;
         let at = Moment {
             revision: self.revision.fetch_add(1, Ordering::Relaxed) as u64 + 1,
@@ -202,7 +180,7 @@ impl Backend for Fake {
     }
 
     /// Watches are tested with real nodes.
-    fn watch(&self, _: &Keys, _: WatchOptions, _: Arc<Semaphore>) -> Result<Watcher> {
+    fn watch(&self, _: &Keys, _: WatchOptions, _: Arc<Semaphore>, _: Call) -> Result<Watcher> {
         Err(Error::new(Reason::Unavailable, "this node has no feed"))
     }
 
@@ -212,10 +190,6 @@ impl Backend for Fake {
 
     fn work_budget(&self) -> Arc<WorkBudget> {
         WorkBudget::new(Memory::default().work_bytes)
-    }
-
-    fn check_users_revision(&self, _revision: u64) -> Result<()> {
-        Ok(())
     }
 }
 

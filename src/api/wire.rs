@@ -1,6 +1,5 @@
 //! Converts protobuf messages to requests, for gRPC and HTTP. The entry point then checks limits and rights.
 
-use std::collections::BTreeSet;
 use std::mem::take;
 
 use bytes::Bytes;
@@ -8,11 +7,9 @@ use rushkv_protocol::WatchOptions;
 
 use crate::error::{Error, Reason, Result};
 use crate::kv::{Keys, Write};
-use crate::limits::{KEY_BYTES_MAX, PARTITIONS_MAX, check_batch, check_key, check_size};
-use crate::meta::Generations;
+use crate::limits::{check_batch, check_key};
 use crate::proto::v1;
-use crate::request::{Attempt, Consistency, ScanQuery, WriteBatch};
-use crate::types::PartitionId;
+use crate::request::{Attempt, Consistency, WriteBatch};
 
 pub(in crate::api) fn invalid(message: impl Into<String>) -> Error {
     Error::new(Reason::InvalidArgument, message)
@@ -71,27 +68,4 @@ pub(in crate::api) fn watch(request: v1::WatchRequest) -> Result<(Keys, WatchOpt
         _ => return Err(invalid("a watch takes either a key, or a prefix, or start and end")),
     };
     Ok((keys, WatchOptions { position, changes_only, keys_only, touches }))
-}
-
-/// Validates and converts another node's request for a part of a scan. The result contains each partition once, in
-/// order. A bound may be the successor of a key, and thus one byte longer than the longest key.
-pub(in crate::api) fn partial_scan(
-    request: v1::ReadRangeRequest,
-    consistency: Consistency,
-) -> Result<(Generations, ScanQuery)> {
-    check_size("the scan has", request.partitions.len(), PARTITIONS_MAX as usize, "partitions")?;
-    for (subject, bound) in [("start is", &request.start), ("end is", &request.end)] {
-        check_size(subject, bound.as_ref().map_or(0, Bytes::len), KEY_BYTES_MAX + 1, "bytes")?;
-    }
-    let partitions = request.partitions.into_iter().map(|(id, generation)| (PartitionId(id), generation));
-    let query = ScanQuery {
-        start: request.start,
-        end: request.end,
-        reverse: request.reverse,
-        limit: request.limit as usize,
-        keys_only: request.keys_only,
-        consistency,
-        skip: BTreeSet::new(),
-    };
-    Ok((partitions.collect(), query))
 }

@@ -1,29 +1,26 @@
 //! Limits the memory for the responses to forwarded calls, whose size only the other node knows.
 //!
-//! A get, or a transaction that returns records, is forwarded with an allowance. If its response would be larger, the other
+//! A get, or a transaction or step that returns records, is forwarded with an allowance. If its response would be larger, the other
 //! node changes nothing, and sends only the size. The call then waits for its turn, and is repeated if its client has room for
 //! the response.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::budget::read_budget;
+use super::Call;
 use crate::budget::work::{Kind, WorkBudget};
-use crate::error::{Error, Reason, Result};
-use crate::request::Deadline;
+use crate::error::{Error, Reason, Refusal, Result};
+use borsh::{BorshDeserialize, BorshSerialize};
 
 /// The n-th call in flight is allowed an n-th of this. So a few clients get any value at the first attempt, and the
 /// allowances of thousands add up to less than 20 MiB, apart from [`BYTES_MIN`].
 const BYTES_MAX: usize = 2 * 1024 * 1024;
 
-/// The smallest allowance. This much is part of the memory that each call is charged for.
-const BYTES_MIN: usize = 4 * 1024;
-
-/// The error metadata key that holds the size of a response that exceeds its allowance.
-const RESPONSE_BYTES: &str = "response_bytes";
+/// The smallest allowance, for a record with a value of 4 KiB. This much is part of the memory that each call is charged for.
+const BYTES_MIN: usize = 4 * 1024 + 64;
 
 /// How many bytes the response to a forwarded call may have. The default, 0, allows any size.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Allowance(pub u32);
 
 impl Allowance {
@@ -40,12 +37,12 @@ impl Allowance {
             return Ok(());
         }
         let message = format!("the response has {bytes} bytes, but only {} are allowed", self.0);
-        Err(Error::new(Reason::TooLarge, message).with(RESPONSE_BYTES, bytes))
+        Err(Error::new(Reason::TooLarge, message).because(Refusal::NeedsRoom { bytes }))
     }
 
     /// Returns the size of the response, if `error` says that it has exceeded this allowance.
     fn exceeded_by(self, error: &Error) -> Option<usize> {
-        let bytes = error.metadata.get(RESPONSE_BYTES)?.parse().ok()?;
+        let Some(Refusal::NeedsRoom { bytes }) = error.refusal else { return None };
         self.check(bytes).is_err().then_some(bytes)
     }
 }
@@ -80,7 +77,7 @@ impl Allowances {
     pub async fn call<T, F: Future<Output = Result<T>>>(
         &self,
         kind: Kind,
-        deadline: Deadline,
+        call: &Call,
         attempt: impl Fn(Allowance) -> F,
     ) -> Result<T> {
         let position = self.first_attempts.fetch_add(1, Ordering::Relaxed) + 1;
@@ -99,8 +96,8 @@ impl Allowances {
             allowance = Allowance::of(bytes.saturating_add(bytes / 8).max(2 * allowance.0 as usize));
             // The response is in memory twice while it is decoded. The future is boxed, because few calls need it.
             let cost = bytes.saturating_mul(2);
-            permit = Some(Box::pin(self.budget.start(kind, cost, deadline)).await?);
-            read_budget::check_room(bytes)?;
+            permit = Some(Box::pin(self.budget.wait_for_turn(kind, cost, call)).await?);
+            call.check_room(bytes)?;
         }
     }
 }
@@ -114,7 +111,8 @@ mod tests {
     use tokio::time::{Instant, sleep};
 
     use super::*;
-    use crate::budget::read_budget::{ReadBudget, within_budget};
+    use crate::budget::User;
+    use crate::budget::fair_share::tests::pools;
 
     const MIB: usize = 1024 * 1024;
 
@@ -142,10 +140,11 @@ mod tests {
         }
 
         /// Forwards `count` reads at once.
-        async fn serve(&self, count: usize, bytes: usize) -> Vec<Result<usize>> {
+        async fn serve(&self, count: usize, bytes: usize, pool_bytes: usize) -> Vec<Result<usize>> {
             let allowances = Allowances::new(32 * MIB);
             let deadline = Instant::now() + Duration::from_secs(5);
-            let read = |_| allowances.call(Kind::Get, deadline, |allowance| self.respond(allowance, bytes));
+            let call = Call::new(User::Client(None), pools(pool_bytes).share(None, None), deadline);
+            let read = |_| allowances.call(Kind::Get, &call, |allowance| self.respond(allowance, bytes));
             let results = join_all((0..count).map(read)).await;
             assert_eq!(allowances.first_attempts.load(Ordering::Relaxed), 0);
             results
@@ -156,7 +155,7 @@ mod tests {
     async fn small_values_and_single_clients_need_one_attempt() {
         for (count, bytes) in [(1, MIB), (100, 16 * 1024), (2000, BYTES_MIN)] {
             let leader = Leader::default();
-            assert!(leader.serve(count, bytes).await.iter().all(Result::is_ok));
+            assert!(leader.serve(count, bytes, 100 * MIB).await.iter().all(Result::is_ok));
             assert_eq!(leader.attempts.load(Ordering::Relaxed), count);
         }
     }
@@ -165,7 +164,7 @@ mod tests {
     async fn a_flood_of_large_values_arrives_a_few_at_a_time() {
         for bytes in [20_000, 200_000, MIB] {
             let leader = Leader::default();
-            assert!(leader.serve(2000, bytes).await.iter().all(Result::is_ok));
+            assert!(leader.serve(2000, bytes, 100 * MIB).await.iter().all(Result::is_ok));
             let (_, most) = *leader.sending.lock();
             assert!(most <= 10 * MIB, "{most} bytes were in flight, in values of {bytes}");
         }
@@ -173,14 +172,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_client_without_room_is_not_sent_large_values() {
-        struct Full;
-        impl ReadBudget for Full {
-            fn check_room(&self, _: usize) -> Result<()> {
-                Err(Error::new(Reason::Overloaded, "no room"))
-            }
-        }
         let leader = Leader::default();
-        let results = within_budget(Arc::new(Full), leader.serve(100, MIB)).await;
+        let results = leader.serve(100, MIB, 0).await;
         let refused = results.iter().filter_map(|result| result.as_ref().err());
         assert!(refused.clone().all(|error| error.reason == Reason::Overloaded));
         assert_eq!((refused.count(), leader.attempts.load(Ordering::Relaxed)), (98, 100));

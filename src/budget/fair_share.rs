@@ -22,9 +22,9 @@ use prometheus::IntGauge;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use super::refusal_log;
+use super::{UserHash, refusal_log};
 use crate::error::{Error, Reason, Result};
-use crate::limits::STREAM_BYTES_MAX;
+use crate::limits::{STREAM_BYTES_MAX, USERS_MAX};
 use crate::meta::ANONYMOUS;
 
 /// The pause for each rejected call of a user, and the longest pause. Parsing and rejecting a call with many headers takes
@@ -159,7 +159,14 @@ impl Pools {
             users.entry(name.into()).or_insert_with(new).clone()
         });
         let watch_turns = user.as_ref().map_or_else(new_turns, |user| user.watch_turns.clone());
-        Arc::new(Share { pools: self.clone(), user, client, own: Held::default(), watch_turns })
+        Arc::new(Share {
+            pools: self.clone(),
+            user,
+            client,
+            own: Held::default(),
+            watch_turns,
+            forwarded: Mutex::default(),
+        })
     }
 
     /// Creates a share that competes with no other: it has room for `calls` calls, and for `bytes` of requests and of
@@ -234,9 +241,31 @@ pub struct Share {
     /// Limits how many watches of the user, or else of the connection, catch up concurrently. Thousands can start or be
     /// reset together, so they wait instead of being rejected.
     pub watch_turns: Arc<Semaphore>,
+    /// For the connection of another node: see [`Share::forwarded`].
+    forwarded: Mutex<BTreeMap<Option<UserHash>, Arc<Share>>>,
 }
 
 impl Share {
+    /// Returns the share for the calls that the node on this connection makes for a client, or else for itself. `name` finds
+    /// the name of the user, whose calls then count together with those that it sends to this node directly.
+    pub fn forwarded(
+        &self,
+        client: Option<UserHash>,
+        name: impl FnOnce(UserHash) -> Option<String>,
+    ) -> Arc<Share> {
+        let mut shares = self.forwarded.lock();
+        if let Some(share) = shares.get(&client) {
+            return share.clone();
+        }
+        if shares.len() > 2 * USERS_MAX {
+            shares.retain(|_, share| Arc::strong_count(share) > 1);
+        }
+        let name = client.and_then(name);
+        // A user that this node does not know yet counts as a caller without a token.
+        let key = client.map(|hash| if name.is_some() { hash } else { 0 });
+        shares.entry(key).or_insert_with(|| self.pools.share(name.as_deref(), self.client)).clone()
+    }
+
     /// Returns how much of a resource the connection may hold at the moment.
     pub fn part(&self, resource: Resource) -> usize {
         self.part_at(resource, self.pools.total[resource as usize].load(Relaxed))
@@ -337,7 +366,7 @@ pub struct Grant {
 }
 
 impl Grant {
-    pub fn share(&self) -> &Share {
+    pub fn share(&self) -> &Arc<Share> {
         &self.share
     }
 

@@ -3,44 +3,45 @@
 //! If a partition can't commit writes, the calls for it wait until their deadlines. Without a limit, they would soon
 //! take up the whole connection to the node that leads it, and the calls for its healthy partitions would have to wait.
 //! A partition's in-flight calls are therefore limited to the number of slots that remain free for other partitions.
-//! Further calls are rejected immediately.
+//! Further calls are rejected immediately. Each user has its own count, so that none can get the calls of others rejected.
 
 use std::collections::HashMap;
 
 use parking_lot::{Mutex, MutexGuard};
 
+use super::UserHash;
 use crate::error::{Error, Reason, Result};
-use crate::limits::{FORWARDED_CALLS_MAX, STREAMS_PER_CONNECTION_MAX};
+use crate::limits::{FORWARDED_CALLS_MAX, FORWARDED_STREAMS_MAX, USERS_MAX};
 use crate::types::{NodeId, PartitionId};
 
 /// Number of calls that a partition may always have in flight. A batch counts once for each of its partitions, so a few
-/// batches can reach the total limit although no partition is stuck. HTTP/2 then makes the excess calls wait.
+/// batches can reach the total limit although no partition is stuck. The excess calls then wait for a stream.
 const CALLS_MIN: usize = 128;
 
 /// The calls that share a limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum CallKind {
+pub enum Lane {
     /// Calls for single keys, which share a pipeline.
     SingleKey,
     /// Calls for several keys. Each has an HTTP/2 stream of its own.
     Batch,
-    /// Steps of transactions that can wait for a lock. They leave streams to those that release it.
+    /// Steps of transactions. They have a connection of their own, because their transactions can occupy the other one.
     Step,
 }
 
-impl CallKind {
+impl Lane {
     fn calls_max(self) -> usize {
         match self {
-            CallKind::SingleKey => FORWARDED_CALLS_MAX,
-            CallKind::Batch => STREAMS_PER_CONNECTION_MAX as usize,
-            CallKind::Step => STREAMS_PER_CONNECTION_MAX as usize / 2,
+            Lane::SingleKey => FORWARDED_CALLS_MAX,
+            // A user's queue gets half of the streams.
+            Lane::Batch | Lane::Step => FORWARDED_STREAMS_MAX / 2,
         }
     }
 }
 
 /// Counts the forwarded calls in flight.
 #[derive(Debug, Default)]
-pub struct ForwardLimit(Mutex<HashMap<(NodeId, CallKind), InFlight>>);
+pub struct ForwardLimit(Mutex<HashMap<(NodeId, Lane, UserHash), InFlight>>);
 
 #[derive(Debug, Default)]
 struct InFlight {
@@ -52,7 +53,7 @@ struct InFlight {
 #[derive(Debug)]
 pub struct Forward<'a> {
     limit: &'a ForwardLimit,
-    to: (NodeId, CallKind),
+    to: (NodeId, Lane, UserHash),
     partition: PartitionId,
 }
 
@@ -61,12 +62,22 @@ impl ForwardLimit {
     ///
     /// # Errors
     /// Returns [`Reason::Overloaded`] if too many calls to the partition are in flight.
-    pub fn reserve(&self, node: NodeId, kind: CallKind, partition: PartitionId) -> Result<Forward<'_>> {
-        let to = (node, kind);
+    pub fn reserve(
+        &self,
+        node: NodeId,
+        lane: Lane,
+        partition: PartitionId,
+        user: UserHash,
+    ) -> Result<Forward<'_>> {
+        let to = (node, lane, user);
         let mut all = self.lock();
+        // Idle counts stay until there are many, so that a call needs no allocation.
+        if all.len() > USERS_MAX && !all.contains_key(&to) {
+            all.retain(|_, calls| calls.total > 0);
+        }
         let calls = all.entry(to).or_default();
         let own = calls.by_partition.get(&partition).copied().unwrap_or_default();
-        let limit = kind.calls_max().saturating_sub(calls.total).max(CALLS_MIN);
+        let limit = lane.calls_max().saturating_sub(calls.total).max(CALLS_MIN);
         if own >= limit {
             let message = format!(
                 "{own} calls to partition {partition} are waiting for its leader; the limit is currently {limit}"
@@ -78,7 +89,7 @@ impl ForwardLimit {
         Ok(Forward { limit: self, to, partition })
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<(NodeId, CallKind), InFlight>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<(NodeId, Lane, UserHash), InFlight>> {
         self.0.lock()
     }
 }
@@ -105,24 +116,21 @@ mod tests {
     #[test]
     fn a_stuck_partition_leaves_half_of_the_calls_to_others() {
         let limit = ForwardLimit::default();
-        let fill = |node, kind, partition| -> Vec<Forward> {
-            let reserve = || limit.reserve(NodeId(node), kind, PartitionId(partition)).ok();
+        let fill = |node, lane, partition| -> Vec<Forward> {
+            let reserve = || limit.reserve(NodeId(node), lane, PartitionId(partition), 0).ok();
             std::iter::from_fn(reserve).collect()
         };
-        let stuck = fill(2, CallKind::SingleKey, 1);
+        let stuck = fill(2, Lane::SingleKey, 1);
         assert_eq!(stuck.len(), FORWARDED_CALLS_MAX / 2);
-        let error = limit.reserve(NodeId(2), CallKind::SingleKey, PartitionId(1)).unwrap_err();
+        let error = limit.reserve(NodeId(2), Lane::SingleKey, PartitionId(1), 0).unwrap_err();
         assert_eq!((error.reason, error.happened()), (Reason::Overloaded, Happened::No));
-        let other = fill(2, CallKind::SingleKey, 3);
+        let other = fill(2, Lane::SingleKey, 3);
         assert_eq!(other.len(), FORWARDED_CALLS_MAX / 4);
-        assert_eq!(
-            fill(3, CallKind::SingleKey, 1).len(),
-            FORWARDED_CALLS_MAX / 2,
-            "each node has its own limit"
-        );
-        assert_eq!(fill(2, CallKind::Batch, 1).len(), STREAMS_PER_CONNECTION_MAX as usize / 2);
+        assert_eq!(fill(3, Lane::SingleKey, 1).len(), FORWARDED_CALLS_MAX / 2, "each node has its own limit");
+        assert_eq!(fill(2, Lane::Batch, 1).len(), FORWARDED_STREAMS_MAX / 4);
+        limit.reserve(NodeId(2), Lane::SingleKey, PartitionId(1), 7).expect("another user has room");
         drop((stuck, other));
-        assert_eq!(fill(2, CallKind::SingleKey, 3).len(), FORWARDED_CALLS_MAX / 2);
+        assert_eq!(fill(2, Lane::SingleKey, 3).len(), FORWARDED_CALLS_MAX / 2);
         assert!(limit.lock().values().all(|calls| calls.total == 0 && calls.by_partition.is_empty()));
     }
 }

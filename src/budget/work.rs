@@ -12,9 +12,8 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-use super::current_user::{self, UserHash};
+use super::{Call, UserHash};
 use crate::error::{Error, Reason, Result};
-use crate::request::Deadline;
 use crate::runtime;
 
 /// Maximum number of jobs in a queue, including those whose callers no longer wait.
@@ -34,6 +33,8 @@ pub enum Kind {
     Write,
     /// Large JSON bodies.
     Parse,
+    /// Calls that need a stream to another node.
+    Forward,
 }
 
 /// The node's own work shares the queues of the callers without a token.
@@ -83,23 +84,13 @@ impl WorkBudget {
         Arc::new(WorkBudget { capacity, state: Mutex::default() })
     }
 
-    /// Waits for the turn of a job of the [current user](super::current_user). A job that costs more than a queue may hold
+    /// Waits for the turn of a job in a queue of the call's user. A job that costs more than a queue may hold
     /// runs alone in its queue.
     ///
     /// # Errors
     /// Returns [`Reason::Overloaded`] if the queue is full, or if the deadline passes first.
-    pub async fn start(self: &Arc<Self>, kind: Kind, cost: usize, deadline: Deadline) -> Result<Permit> {
-        self.start_for(current_user::hash(), kind, cost, deadline).await
-    }
-
-    /// Like [`WorkBudget::start`], for this user.
-    pub async fn start_for(
-        self: &Arc<Self>,
-        user: UserHash,
-        kind: Kind,
-        cost: usize,
-        deadline: Deadline,
-    ) -> Result<Permit> {
+    pub async fn wait_for_turn(self: &Arc<Self>, kind: Kind, cost: usize, call: &Call) -> Result<Permit> {
+        let user = call.user.queue();
         let (start, started) = oneshot::channel();
         let job = Job { cost: cost.clamp(1, self.capacity / 2), start };
         self.update(|state| {
@@ -111,7 +102,7 @@ impl WorkBudget {
                 queue.waiting.push_back(job);
             }
         });
-        timeout_at(deadline, started).await.ok().and_then(Result::ok).ok_or_else(|| overloaded(kind))
+        timeout_at(call.deadline, started).await.ok().and_then(Result::ok).ok_or_else(|| overloaded(kind))
     }
 
     /// Changes the state, and starts the jobs that then have room.
@@ -184,6 +175,7 @@ fn overloaded(kind: Kind) -> Error {
         Kind::Scan => "scans",
         Kind::Write => "transactions and writes to large values",
         Kind::Parse => "large JSON bodies",
+        Kind::Forward => "calls to another node",
     };
     Error::new(Reason::Overloaded, format!("too many {jobs} are waiting; send fewer of them at a time"))
 }
@@ -201,7 +193,9 @@ mod tests {
     fn ask(budget: &Arc<WorkBudget>, user: &str, cost: usize) -> Result<Permit, Waiting> {
         let (budget, user) = (budget.clone(), crate::placement::hash(user.as_bytes()));
         let deadline = Instant::now() + Duration::from_secs(1);
-        let mut waiting = async move { budget.start_for(user, Kind::Write, cost, deadline).await }.boxed();
+        let mut call = Call::internal(deadline);
+        call.user = crate::budget::User::Forwarded(user);
+        let mut waiting = async move { budget.wait_for_turn(Kind::Write, cost, &call).await }.boxed();
         (&mut waiting).now_or_never().map(Result::unwrap).ok_or(waiting)
     }
 

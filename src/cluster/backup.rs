@@ -9,6 +9,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::budget::Call;
 use crate::error::{Error, Reason, Result, excerpt};
 use crate::kv::Import;
 use crate::meta::{Actor, BackupCommand, Command, Response, Restore, SplitPhase, State};
@@ -149,9 +150,9 @@ impl Backups {
         partition: PartitionId,
         generation: u64,
         start: Bytes,
-        deadline: Deadline,
+        call: &Call,
     ) -> Result<Option<Bytes>> {
-        let states = self.router.states(&[(partition, generation)].into(), deadline).await?;
+        let states = self.router.states(&[(partition, generation)].into(), call.deadline).await?;
         let is_clearing =
             |state: &&PartitionState| state.import_position.first().is_none_or(|byte| *byte == 0);
         let Some(state) = states.first().filter(is_clearing) else {
@@ -160,7 +161,7 @@ impl Backups {
                 "the partition has imports; is another restore running?",
             ));
         };
-        let (keys, next_key) = self.router.stored_keys(partition, generation, start, deadline).await?;
+        let (keys, next_key) = self.router.stored_keys(partition, generation, start, call).await?;
         let import = Import {
             generation,
             after: state.import_position.clone(),
@@ -169,7 +170,7 @@ impl Backups {
             records: keys.into_iter().map(|key| (key, None)).collect(),
             ..Import::default()
         };
-        self.router.import(partition, import, deadline).await?;
+        self.router.import(partition, import, call).await?;
         Ok(next_key)
     }
 

@@ -14,8 +14,10 @@ use tokio::time::{Instant, sleep};
 
 use super::Integrity;
 use super::quorum::{self, Agreement, others_agree};
+use crate::budget::Call;
 use crate::error::{Error, Reason, Result};
 use crate::kv::{self, Verdict};
+use crate::peer::{NodeRequest, PeerRequest};
 use crate::proto::v1;
 use crate::raft::Role;
 use crate::replicas::Replica;
@@ -140,12 +142,8 @@ fn applied(replica: &Replica) -> u64 {
 impl Integrity {
     /// Compares the replicas of the given partitions, or of all partitions if none are given. Each partition's leader
     /// runs the comparison.
-    pub async fn compare(
-        &self,
-        partitions: Vec<PartitionId>,
-        deadline: Deadline,
-    ) -> Result<Vec<v1::Comparison>> {
-        let _call = self.router.enter()?;
+    pub async fn compare(&self, partitions: Vec<PartitionId>, call: &Call) -> Result<Vec<v1::Comparison>> {
+        let _running = self.router.enter()?;
         let state = self.view.require_cluster()?;
         let known = &state.state.partitions;
         if let Some(unknown) = partitions.iter().find(|partition| !known.contains_key(partition)) {
@@ -157,7 +155,7 @@ impl Integrity {
             false => partitions.into_iter().collect(),
         };
         let compared = asked.into_iter().map(|partition| async move {
-            self.compare_routed(partition, deadline).await.unwrap_or_else(|error| v1::Comparison {
+            self.compare_routed(partition, call).await.unwrap_or_else(|error| v1::Comparison {
                 partition: partition.0,
                 problem: error.to_string(),
                 ..v1::Comparison::default()
@@ -169,7 +167,9 @@ impl Integrity {
     /// Compares the replicas of a partition. Returns whether all voters other than `replica` have responded, hold the
     /// same data, and are a majority on their own.
     pub(super) async fn others_agree(&self, partition: PartitionId, replica: ReplicaId) -> bool {
-        let Ok(compared) = self.compare_routed(partition, Instant::now() + CHECK_TIMEOUT).await else {
+        let Ok(compared) =
+            self.compare_routed(partition, &Call::internal(Instant::now() + CHECK_TIMEOUT)).await
+        else {
             return false;
         };
         let of = |one: &v1::ReplicaHash| ReplicaId(one.replica);
@@ -179,19 +179,24 @@ impl Integrity {
         others_agree(replica, &voters, &hashes.collect())
     }
 
-    async fn compare_routed(&self, partition: PartitionId, deadline: Deadline) -> Result<v1::Comparison> {
+    async fn compare_routed(&self, partition: PartitionId, call: &Call) -> Result<v1::Comparison> {
         let attempt = |target| async move {
             match target {
-                Target::Local => self.compare_local(partition, deadline).await,
-                Target::Remote(node) => self.grpc_peers.compare_remote(node, partition, deadline).await,
+                Target::Local => self.compare_local(partition, call.deadline).await,
+                Target::Remote(node) => {
+                    self.router
+                        .peers
+                        .call(node, &PeerRequest::Node(NodeRequest::Compare(partition)), call)
+                        .await
+                }
             }
         };
         // This call can be retried like a read, because an additional mark does no harm.
-        self.router.call_leader(partition.group(), Kind::Read, deadline, attempt, &mut None).await
+        self.router.call_leader(partition.group(), Kind::Read, call, attempt, &mut None).await
     }
 
     /// Compares the replicas of a partition that this node leads, and writes the verdict to the log.
-    pub(super) async fn compare_local(
+    pub(crate) async fn compare_local(
         &self,
         partition: PartitionId,
         deadline: Deadline,
@@ -207,7 +212,12 @@ impl Integrity {
         }
         let marked = self
             .replicas
-            .propose_local(partition.group(), kv::encode_command(&kv::Command::Mark), None, deadline)
+            .propose_local(
+                partition.group(),
+                kv::encode_command(&kv::Command::Mark),
+                None,
+                &Call::internal(deadline),
+            )
             .await?;
         let Ok(kv::Response::Mark(kv::Mark { index: mark, hash: own })) = kv::decode_response(&marked) else {
             return Err(Error::new(Reason::Internal, "the response to a mark is malformed"));
@@ -221,7 +231,10 @@ impl Integrity {
             let response = match *member == here {
                 true if replica.group.is_suspect() => Err(suspect_error(partition)),
                 true => Ok(own),
-                false => self.grpc_peers.hash_remote(partition, *member, mark, mark_deadline).await,
+                false => {
+                    let request = NodeRequest::HashAt { partition, replica: *member, index: mark };
+                    self.router.peers.ask(member.node(), PeerRequest::Node(request), mark_deadline).await
+                }
             };
             (*member, response)
         });
@@ -259,7 +272,7 @@ impl Integrity {
                     partition.group(),
                     kv::encode_command(&kv::Command::Verdict(verdict)),
                     None,
-                    deadline,
+                    &Call::internal(deadline),
                 )
                 .await;
             // This is expected if the leader itself was outvoted, because it stops when it applies the verdict. The
@@ -311,7 +324,7 @@ impl Integrity {
     }
 
     /// Waits until this node's replica has applied the mark, and returns the replica's hash at the mark.
-    pub(super) async fn hash_local(
+    pub(crate) async fn hash_local(
         &self,
         partition: PartitionId,
         replica: ReplicaId,
@@ -349,29 +362,5 @@ impl Integrity {
             }
             sleep(MARK_POLL_INTERVAL).await;
         }
-    }
-
-    /// Returns a replica's hash to the leader that requested it.
-    pub async fn peer_hash_at(
-        &self,
-        asked: v1::HashAtRequest,
-        deadline: Deadline,
-    ) -> Result<v1::HashAtResponse> {
-        let _call = self.router.enter()?;
-        self.view.check_cluster_id(&asked.cluster_id)?;
-        let (partition, replica) = (PartitionId(asked.partition), ReplicaId(asked.replica));
-        let hash = self.hash_local(partition, replica, asked.log_index, deadline).await?;
-        Ok(v1::HashAtResponse { hash: format!("{hash:032x}") })
-    }
-
-    pub async fn peer_compare(
-        &self,
-        cluster_id: &str,
-        partition: PartitionId,
-        deadline: Deadline,
-    ) -> Result<v1::Comparison> {
-        let _call = self.router.enter()?;
-        self.view.check_cluster_id(cluster_id)?;
-        self.compare_local(partition, deadline).await
     }
 }

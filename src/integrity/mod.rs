@@ -12,7 +12,6 @@ use std::sync::Arc;
 use crate::cluster::settings::ClusterSettings;
 use crate::replicas::{ClusterView, Local, Replicas};
 use crate::router::Router;
-use crate::router::grpc_peers::GrpcPeers;
 use crate::storage::DataDir;
 use crate::supervisor::Supervisor;
 
@@ -23,7 +22,6 @@ pub struct Integrity {
     supervisor: Arc<Supervisor>,
     replicas: Arc<Replicas>,
     router: Arc<Router>,
-    grpc_peers: Arc<GrpcPeers>,
     settings: Arc<ClusterSettings>,
     data_dir: Arc<DataDir>,
     check_metrics: consistency_check::Metrics,
@@ -33,7 +31,6 @@ impl Integrity {
     pub(crate) fn new(
         local: &Local,
         router: Arc<Router>,
-        grpc_peers: Arc<GrpcPeers>,
         settings: Arc<ClusterSettings>,
         data_dir: Arc<DataDir>,
         check_metrics: consistency_check::Metrics,
@@ -43,7 +40,6 @@ impl Integrity {
             supervisor: local.supervisor.clone(),
             replicas: local.replicas.clone(),
             router,
-            grpc_peers,
             settings,
             data_dir,
             check_metrics,

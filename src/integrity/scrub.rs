@@ -16,6 +16,7 @@ use crate::error::Result;
 use crate::hint::SAVE_LAST_COPY;
 use crate::kv::{self, ReadError};
 use crate::meta::Setting;
+use crate::peer::{NodeRequest, PeerRequest};
 use crate::proto::v1;
 use crate::raft::Space;
 use crate::replicas::Replica;
@@ -244,20 +245,18 @@ impl Integrity {
                 self.replicas.scrub_requests.all();
                 return None;
             }
-            let failed = self.grpc_peers.scrub_remote(*number, deadline).await.err();
+            let failed = self
+                .router
+                .peers
+                .ask::<()>(*number, PeerRequest::Node(NodeRequest::Scrub), deadline)
+                .await
+                .err();
             failed.map(|error| format!("{}: {}", member.name, error.message))
         });
         let unreachable: Vec<String> =
             futures_util::future::join_all(asked).await.into_iter().flatten().collect();
         let nodes = u32::try_from(state.state.members.len()).unwrap_or(u32::MAX);
         Ok(v1::ScrubResponse { node_count: nodes, unreachable_nodes: unreachable })
-    }
-
-    pub fn peer_scrub(&self, cluster_id: &str) -> Result<()> {
-        let _call = self.router.enter()?;
-        self.view.check_cluster_id(cluster_id)?;
-        self.replicas.scrub_requests.all();
-        Ok(())
     }
 
     /// Handles a replica that failed verification. Quarantines the replica if the other replicas have all of its data.

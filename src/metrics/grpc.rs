@@ -54,6 +54,7 @@ pub struct Call {
     method: usize,
     started: Instant,
     code: Code,
+    is_final: bool,
 }
 
 impl Grpc {
@@ -150,6 +151,7 @@ impl Grpc {
             method: self.by_path.get(path).copied().unwrap_or(METHODS.len()),
             started: Instant::now(),
             code: Code::Cancelled,
+            is_final: false,
         }
     }
 
@@ -194,7 +196,15 @@ impl Grpc {
 impl Call {
     /// Sets the status code that the client receives.
     pub fn answered(&mut self, code: Code) {
+        if !self.is_final {
+            self.code = code;
+        }
+    }
+
+    /// Sets the code of an error within a message. The status of its stream no longer counts.
+    pub fn failed(&mut self, code: Code) {
         self.code = code;
+        self.is_final = true;
     }
 }
 

@@ -11,11 +11,11 @@ use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 use super::{LocalReplica, Replicas};
+use crate::budget::Call;
 use crate::budget::work::{Kind, Permit};
 use crate::error::{Error, Reason, Result};
 use crate::kv::{self, LARGE_VALUE_BYTES, Txn, Write};
 use crate::limits::{STORED_BYTES_PER_BATCH_MAX, VALUE_BYTES_MAX};
-use crate::request::Deadline;
 use crate::runtime;
 use rushkv_protocol::txn::Access;
 
@@ -155,14 +155,14 @@ impl Replicas {
         &self,
         replica: &LocalReplica,
         writes: &[Write],
-        deadline: Deadline,
+        call: &Call,
     ) -> Result<Charge> {
         // The proposal is about to be rejected, and the leader will charge it.
         if !replica.group.leads() {
             return Ok(Charge::default());
         }
         let announcement = replica.incoming.announce(writes.iter());
-        let stored = self.stored_bytes(replica, writes, deadline).await?;
+        let stored = self.stored_bytes(replica, writes, call).await?;
         let unpaid = |(write, stored): (&Write, usize)| {
             let largest = stored.max(replica.incoming.largest(&write.key));
             // What the request carries already counts towards the caller's share.
@@ -181,7 +181,7 @@ impl Replicas {
         let for_keys = if writes.len() > FREE_WRITES_MAX { BATCHED_WRITE * writes.len() } else { 0 };
         let permit = match for_values + for_keys {
             0 => None,
-            cost => Some(self.work.start(Kind::Write, cost, deadline).await?),
+            cost => Some(self.work.wait_for_turn(Kind::Write, cost, call).await?),
         };
         Ok(Charge::new(permit, announcement))
     }
@@ -191,7 +191,7 @@ impl Replicas {
         &self,
         replica: &LocalReplica,
         writes: &[Write],
-        deadline: Deadline,
+        call: &Call,
     ) -> Result<Vec<usize>> {
         let Some(space) = replica.group.stale().ok().filter(|_| replica.totals.large_values() > 0) else {
             return Ok(vec![0; writes.len()]);
@@ -202,21 +202,16 @@ impl Replicas {
         if is_quick {
             return Ok(look_up());
         }
-        let permit = self.work.start(Kind::Get, THREAD, deadline).await?;
+        let permit = self.work.wait_for_turn(Kind::Get, THREAD, call).await?;
         permit.run(look_up).await
     }
 
     /// Waits for the turn of the first attempt at a transaction. Other writes wait while the leader evaluates it.
-    pub(super) async fn charge_txn(
-        &self,
-        replica: &LocalReplica,
-        txn: &Txn,
-        deadline: Deadline,
-    ) -> Result<Charge> {
+    pub(super) async fn charge_txn(&self, replica: &LocalReplica, txn: &Txn, call: &Call) -> Result<Charge> {
         let announcement = replica.incoming.announce(txn.writes());
         let has_scans = txn.accesses().any(|access| matches!(access, Access::Scan(_)));
         let permit = match has_scans || replica.has_large_values() {
-            true => Some(self.work.start(Kind::Write, TXN, deadline).await?),
+            true => Some(self.work.wait_for_turn(Kind::Write, TXN, call).await?),
             false => None,
         };
         Ok(Charge::new(permit, announcement))
@@ -227,9 +222,9 @@ impl Replicas {
         &self,
         replica: &LocalReplica,
         txn: &Txn,
-        deadline: Deadline,
+        call: &Call,
     ) -> Result<Charge> {
-        let permit = self.work.start(Kind::Write, usize::MAX, deadline).await?;
+        let permit = self.work.wait_for_turn(Kind::Write, usize::MAX, call).await?;
         Ok(Charge::new(Some(permit), replica.incoming.announce(txn.writes())))
     }
 }

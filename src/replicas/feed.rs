@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use super::requests::suspect_error;
 use super::txn::Cleared;
 use super::{LocalReplica, Replica, Replicas, costs, refused};
+use crate::budget::Call;
 use crate::budget::work::Kind;
 use crate::error::{Error, Reason, Result};
 use crate::kv::feed::{Batch, Change, Child, Copied, Detail, Page, Query, Read, Stop, Value};
@@ -17,7 +18,7 @@ use crate::kv::txn::{Frozen, Wanted};
 use crate::kv::{self, Assignment, Keys};
 use crate::placement;
 use crate::raft::{Space, SpaceView};
-use crate::request::{BackfillRequest, Consistency, Deadline, FeedRequest, FeedResponse, Span};
+use crate::request::{BackfillRequest, Consistency, FeedRequest, FeedResponse, Span};
 use crate::runtime::{self, injected};
 use crate::types::PartitionId;
 
@@ -26,12 +27,12 @@ pub const WAIT_MAX: Duration = Duration::from_secs(1);
 
 impl Replicas {
     /// Reads the feed of a partition that this node leads.
-    pub(crate) async fn feed_local(&self, request: FeedRequest, deadline: Deadline) -> Result<FeedResponse> {
+    pub(crate) async fn feed_local(&self, request: FeedRequest, call: &Call) -> Result<FeedResponse> {
         let FeedRequest { partition, span, detail, query, awaits_locks } = request;
         let replica = self.replica(partition).ok_or_else(|| self.no_replica(partition))?;
         // Read this first, because a backfill can end during the read.
         let is_backfilling = replica.feed.lacks_until().is_some();
-        let reader = Reader { replicas: self, partition, replica: &replica, detail, awaits_locks, deadline };
+        let reader = Reader { replicas: self, partition, replica: &replica, detail, awaits_locks, call };
         let current = reader.require_generation(span.generation()).await?;
         let bounds = match span {
             Span::Current => Bounds::Generation(current),
@@ -139,7 +140,7 @@ struct Reader<'a> {
     replica: &'a Replica,
     detail: Detail,
     awaits_locks: bool,
-    deadline: Deadline,
+    call: &'a Call,
 }
 
 impl Reader<'_> {
@@ -187,7 +188,8 @@ impl Reader<'_> {
 
     /// Confirms the leadership, and then waits for the locks in `ranges` if the reader wants that.
     async fn confirm(&self, ranges: &[Keys]) -> Result<Cleared> {
-        let Reader { replicas, partition, deadline, .. } = *self;
+        let Reader { replicas, partition, .. } = *self;
+        let deadline = self.call.deadline;
         let (replica, space) =
             replicas.readable_replica(partition, Consistency::Linearizable, deadline).await?;
         match self.awaits_locks {
@@ -225,21 +227,21 @@ impl Reader<'_> {
     /// Brings the keys that the caller has up to the revision of a new view, and adds the next ones from that view.
     async fn page(&self, bounds: &Bounds, copied: Option<Copied>, rest: Keys) -> Result<Read> {
         rest.check()?;
-        let cleared = if self.detail == Detail::Stored
-            && copied.is_none()
-            && matches!(bounds, Bounds::Generation(_))
-        {
-            // A restore finds the records that it replaces in this way, so the partition may be closed. A backup gets no
-            // further than this page then.
-            self.replicas.intact_replica(self.partition, Consistency::Linearizable, self.deadline).await?;
-            Cleared::default()
-        } else {
-            let copied = copied.iter().map(|copied| copied.keys.clone());
-            self.confirm(&Vec::from_iter(copied.chain([rest.clone()]))).await?
-        };
-        let permit = self.replicas.work.start(Kind::Scan, costs::PAGE, self.deadline).await?;
+        let cleared =
+            if self.detail == Detail::Stored && copied.is_none() && matches!(bounds, Bounds::Generation(_)) {
+                // A restore finds the records that it replaces in this way, so the partition may be closed. A backup gets no
+                // further than this page then.
+                self.replicas
+                    .intact_replica(self.partition, Consistency::Linearizable, self.call.deadline)
+                    .await?;
+                Cleared::default()
+            } else {
+                let copied = copied.iter().map(|copied| copied.keys.clone());
+                self.confirm(&Vec::from_iter(copied.chain([rest.clone()]))).await?
+            };
+        let permit = self.replicas.work.wait_for_turn(Kind::Scan, costs::PAGE, self.call).await?;
         let (view, mut index) =
-            self.replicas.leader_view(self.partition, self.replica, self.deadline).await?;
+            self.replicas.leader_view(self.partition, self.replica, self.call.deadline).await?;
         if injected!(LateViewRevision) {
             self.confirm(&[]).await?;
             index = self.replica.feed.newest();
@@ -276,8 +278,8 @@ impl Reader<'_> {
             Read::Batch(batch) if batch.changes.iter().any(|change| lacks_value(change, detail)) => batch,
             read => return Ok(read),
         };
-        let permit = self.replicas.work.start(Kind::Scan, costs::PAGE, self.deadline).await?;
-        let (view, _) = self.replicas.leader_view(self.partition, self.replica, self.deadline).await?;
+        let permit = self.replicas.work.wait_for_turn(Kind::Scan, costs::PAGE, self.call).await?;
+        let (view, _) = self.replicas.leader_view(self.partition, self.replica, self.call.deadline).await?;
         let lacking = batch.changes.iter().filter(|change| lacks_value(change, detail));
         let split_off = self.split_off(lacking.map(|change| &change.key[..]));
         let read = move |view: &SpaceView| {

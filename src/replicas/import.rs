@@ -5,10 +5,10 @@ use tokio::sync::oneshot;
 
 use super::txn::demand;
 use super::{Replica, Replicas};
+use crate::budget::Call;
 use crate::error::{Error, Reason, Result};
 use crate::kv::{self, Import};
 use crate::raft::{Draft, Needs};
-use crate::request::Deadline;
 use crate::types::PartitionId;
 
 impl Replicas {
@@ -19,7 +19,7 @@ impl Replicas {
         replica: &Replica,
         import: Import,
         encoded: Bytes,
-        deadline: Deadline,
+        call: &Call,
     ) -> Result<Bytes> {
         self.check_intact(partition, replica)?;
         let assignment = replica.totals.assignment().filter(|it| it.generation >= import.generation);
@@ -50,7 +50,14 @@ impl Replicas {
             kv::encode_command(&kv::Command::Import(import))
         };
         let answer = self
-            .replicate(replica, encoded, Some(Box::new(program)), None, demand(Needs::Nothing), deadline)
+            .replicate(
+                replica,
+                encoded,
+                Some(Box::new(program)),
+                None,
+                demand(call, Needs::Nothing),
+                call.deadline,
+            )
             .await?;
         match decided.try_recv() {
             Ok(Err(error)) => Err(self.read_error(partition, &error)),

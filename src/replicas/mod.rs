@@ -30,6 +30,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use borsh::{BorshDeserialize, BorshSerialize};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
@@ -97,7 +98,7 @@ impl LocalReplica {
 }
 
 /// The members of a group, as reported by its leader after a quorum has confirmed the leadership.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Confirmed {
     /// Voters and learners.
     pub members: Vec<ReplicaId>,
@@ -266,13 +267,7 @@ impl Replicas {
     }
 
     /// Returns the members of a group that this node leads, after a majority has confirmed its leadership.
-    pub async fn peer_membership(
-        &self,
-        cluster_id: &str,
-        group: GroupId,
-        deadline: Deadline,
-    ) -> Result<Confirmed> {
-        self.view.check_cluster_id(cluster_id)?;
+    pub async fn confirmed_members(&self, group: GroupId, deadline: Deadline) -> Result<Confirmed> {
         let partition = group.0.checked_sub(1).map(PartitionId).ok_or_else(|| self.view.no_leader(group))?;
         let replica = self.replica(partition).ok_or_else(|| self.view.no_leader(group))?;
         let before = replica.group.status();

@@ -7,10 +7,10 @@ use super::clock::set_time;
 use super::costs::{self, Charge};
 use super::txn::{Cleared, demand};
 use super::{Replica, Replicas};
-use crate::budget::read_budget;
+use crate::budget::Call;
 use crate::budget::work::Kind;
 use crate::codec::Malformed;
-use crate::error::{Error, Reason, Result};
+use crate::error::{Error, Reason, Refusal, Result};
 use crate::kv::txn::{Wanted, locked_error};
 use crate::kv::{self, Write};
 use crate::limits::MESSAGE_BYTES_MAX;
@@ -40,14 +40,14 @@ impl Replicas {
         group: GroupId,
         command: Bytes,
         attempt: Option<Attempt>,
-        deadline: Deadline,
+        call: &Call,
     ) -> Result<Bytes> {
         // Decode the command before it enters the log, even if another node forwarded it. A replica that applies an
         // undecodable command stops permanently, and this would affect every replica of the group.
         let malformed = |error: Malformed| Error::new(Reason::InvalidArgument, error.to_string());
         if let Some(partition) = group.0.checked_sub(1).map(PartitionId) {
             let decoded = kv::decode_command(&command).map_err(malformed)?;
-            return self.propose_to_partition(partition, decoded, command, attempt, deadline).await;
+            return self.propose_to_partition(partition, decoded, command, attempt, call).await;
         }
         let local_member = self.view.local_member().ok_or_else(|| self.view.no_leader(group))?;
         let mut decoded = meta::decode_command(&command).map_err(malformed)?;
@@ -57,7 +57,7 @@ impl Replicas {
         let allowed = local_member.state.borrow().allows(decoded.needed_version());
         allowed.map_err(|why| Error::new(Reason::Unavailable, why))?;
         set_time(&mut decoded, unix_ms());
-        let answer = local_member.meta.propose(meta::encode_command(&decoded), deadline).await;
+        let answer = local_member.meta.propose(meta::encode_command(&decoded), call.deadline).await;
         answer.map_err(|error| self.proposal_error(group, error))
     }
 
@@ -68,7 +68,7 @@ impl Replicas {
         command: kv::Command,
         encoded: Bytes,
         attempt: Option<Attempt>,
-        deadline: Deadline,
+        call: &Call,
     ) -> Result<Bytes> {
         let replica = self.replica(partition).ok_or_else(|| self.no_replica(partition))?;
         if self.view.require_cluster()?.check_version(command.needed_version()).is_err() {
@@ -77,7 +77,7 @@ impl Replicas {
         }
         if let kv::Command::Import(import) = command {
             // The future is boxed, because each write would otherwise need memory for it.
-            return Box::pin(self.import_local(partition, &replica, import, encoded, deadline)).await;
+            return Box::pin(self.import_local(partition, &replica, import, encoded, call)).await;
         }
         if let kv::Command::Assign(_) | kv::Command::RaiseRevisions(_) = command {
             let message = "only the leader of a partition proposes its range";
@@ -103,12 +103,14 @@ impl Replicas {
             Write::check_batch(ops)?;
             self.check_writable(partition, &replica, ops.iter())?;
             if replica.must_charge(ops) {
-                charge = Box::pin(self.charge_writes(&replica, ops, deadline)).await?;
+                charge = Box::pin(self.charge_writes(&replica, ops, call)).await?;
             }
         }
         // Don't hold a second copy of the values while the write waits.
         drop(command);
-        let answer = self.replicate(&replica, encoded, None, attempt, demand(Needs::Unknown), deadline).await;
+        let answer = self
+            .replicate(&replica, encoded, None, attempt, demand(call, Needs::Unknown), call.deadline)
+            .await;
         charge.settle(&answer);
         answer
     }
@@ -292,18 +294,18 @@ impl Replicas {
         partition: PartitionId,
         keys: &[Bytes],
         consistency: Consistency,
-        deadline: Deadline,
+        call: &Call,
     ) -> Result<Vec<Result<Option<kv::Record>>>> {
-        let (replica, space) = self.readable_replica(partition, consistency, deadline).await?;
+        let (replica, space) = self.readable_replica(partition, consistency, call.deadline).await?;
         replica.calls.add(keys.len());
-        let reserve = read_budget::current();
+
         let locks = &replica.totals.pending.locks;
         let is_linearizable = consistency == Consistency::Linearizable;
         // The future is boxed, because each get would otherwise need memory for it.
         let await_locks = || {
             Box::pin(async {
                 let tags: Vec<u64> = keys.iter().map(|key| placement::hash(key)).collect();
-                self.await_locks(partition, (&replica, &space), Wanted::Tags(&tags), deadline).await
+                self.await_locks(partition, (&replica, &space), Wanted::Tags(&tags), call.deadline).await
             })
         };
         if let [key] = keys {
@@ -315,12 +317,12 @@ impl Replicas {
             }
             let record = match self.is_disk_fast() || kv::is_cached(&space, key) {
                 true => read_small(&replica, &space, key),
-                false => Box::pin(self.read_small_on_thread(&replica, &space, key, deadline)).await?,
+                false => Box::pin(self.read_small_on_thread(&replica, &space, key, call)).await?,
             };
             if let Some(record) = record {
                 let record = self.found(partition, &replica, record);
                 self.check_key_range(partition, &replica, keys)?;
-                reserve(record.iter().flatten().map(|record| record.value.len()).sum())?;
+                call.reserve(record.iter().flatten().map(|record| record.value.len()).sum())?;
                 return Ok(vec![record]);
             }
         }
@@ -329,8 +331,9 @@ impl Replicas {
         let has_large_values = replica.has_large_values();
         let cost = if has_large_values { costs::LARGE_READ } else { costs::THREAD };
         let asked = keys.to_vec();
+        let reserve = call.reserver();
         let read = Box::pin(async {
-            let permit = self.work.start(Kind::Get, cost, deadline).await?;
+            let permit = self.work.wait_for_turn(Kind::Get, cost, call).await?;
             permit.run(move || read_keys(&space, &asked, &cleared, has_large_values, reserve)).await
         });
         let read = read.await?;
@@ -345,9 +348,9 @@ impl Replicas {
         replica: &Replica,
         space: &Space,
         key: &Bytes,
-        deadline: Deadline,
+        call: &Call,
     ) -> Result<Option<Found>> {
-        let permit = self.work.start(Kind::Get, costs::THREAD, deadline).await?;
+        let permit = self.work.wait_for_turn(Kind::Get, costs::THREAD, call).await?;
         let replica = replica.clone();
         let space = space.clone();
         let key = key.clone();
@@ -495,7 +498,9 @@ impl Replicas {
             error = error.with(PARTITION, partition);
         }
         match leader {
-            Some(leader) => error.with(LEADER, leader.node().0),
+            Some(leader) => {
+                error.with(LEADER, leader.node().0).because(Refusal::NotLeader { leader: leader.node().0 })
+            }
             None => error,
         }
     }
@@ -506,6 +511,12 @@ impl super::LocalReplica {
     fn has_lost_range(&self) -> bool {
         self.group.damage().is_some() && self.totals.assignment().is_none()
     }
+}
+
+/// Names the partition that a read of several ones has failed in.
+pub(crate) fn with_partition(mut error: Error, partition: PartitionId) -> Error {
+    error.partition = Some(partition);
+    error.with(PARTITION, partition.0)
 }
 
 /// Returns the error for reads and writes in a halted partition.

@@ -6,16 +6,17 @@ use std::ops::Bound;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 
-use super::requests::PARTITION;
+use super::requests::with_partition;
 use super::txn::Cleared;
 use super::{Replicas, costs};
+use crate::budget::Call;
 use crate::budget::work::Kind;
 use crate::error::{Error, Reason, Result};
 use crate::kv::txn::{Frozen, Wanted};
 use crate::limits::{SCAN_MESSAGE_BYTES, SCAN_MESSAGE_RECORDS};
 use crate::meta::Generations;
 use crate::raft::{Space, SpaceView};
-use crate::request::{Consistency, Deadline, ScanPage, ScanQuery};
+use crate::request::{Consistency, ScanPage, ScanQuery};
 use crate::storage::{self, Order};
 use crate::types::PartitionId;
 use crate::{kv, placement, runtime};
@@ -36,7 +37,7 @@ impl Replicas {
         &self,
         partitions: &Generations,
         query: &ScanQuery,
-        deadline: Deadline,
+        call: &Call,
     ) -> Result<ScanPage> {
         let keys = &[kv::Keys {
             start: query.start.clone().unwrap_or_default(),
@@ -44,7 +45,7 @@ impl Replicas {
         }];
         for _ in 0..VIEW_ATTEMPTS {
             let reads = partitions.iter().map(|(partition, generation)| async move {
-                let replica = self.readable_replica(*partition, query.consistency, deadline).await;
+                let replica = self.readable_replica(*partition, query.consistency, call.deadline).await;
                 let (replica, space) = replica.map_err(|error| with_partition(error, *partition))?;
                 self.check_complete(*partition, &replica)
                     .map_err(|error| with_partition(error, *partition))?;
@@ -54,8 +55,12 @@ impl Replicas {
                 })?;
                 let cleared = match query.consistency {
                     Consistency::Linearizable => {
-                        let waited =
-                            self.await_locks(*partition, (&replica, &space), Wanted::Ranges(keys), deadline);
+                        let waited = self.await_locks(
+                            *partition,
+                            (&replica, &space),
+                            Wanted::Ranges(keys),
+                            call.deadline,
+                        );
                         waited.await.map_err(|error| with_partition(error, *partition))?
                     }
                     Consistency::Stale => Cleared::default(),
@@ -67,7 +72,7 @@ impl Replicas {
             // The merge holds the next record of each partition.
             let large = replicas.iter().filter(|replica| replica.has_large_values()).count();
             let permit =
-                self.work.start(Kind::Scan, costs::PAGE + large * costs::LARGE_READ, deadline).await?;
+                self.work.wait_for_turn(Kind::Scan, costs::PAGE + large * costs::LARGE_READ, call).await?;
             let page = permit.run(move || scan_page(&spaces, &asked)).await?;
             match page {
                 Err((_, kv::ReadError::Storage(storage::Error::ViewExpired { .. }))) => {}
@@ -95,10 +100,6 @@ impl Replicas {
             "the view of the scan expired repeatedly because of heavy writes; request smaller pages",
         ))
     }
-}
-
-fn with_partition(error: Error, partition: PartitionId) -> Error {
-    error.with(PARTITION, partition.0)
 }
 
 /// A partition that a page is read from.

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
-use super::feed::wire::{cursor_of, with_cursor};
 use super::{PAUSE, Router, Target, is_worth_repeating};
+use crate::budget::Call;
 use crate::error::{Reason, Result};
 use crate::kv::feed::{Batch, Change, Child, Cursor, Detail, Query, Read, Stop};
 use crate::kv::{self, Keys};
@@ -19,7 +19,7 @@ impl Router {
     pub(crate) async fn read_changes(
         &self,
         request: ReadChangesRequest,
-        deadline: Deadline,
+        call: &Call,
     ) -> Result<ReadChangesResponse> {
         let position = request.position.unwrap_or_default();
         if self.view.served_cluster()? != position.cluster_id {
@@ -35,8 +35,8 @@ impl Router {
             query: page.unwrap_or_else(|| cursor.changes(&keys, request.wait)),
             awaits_locks: false,
         };
-        let response = until_led(deadline, || self.read_feed(request.clone())).await?;
-        self.authorize_again()?;
+        let response = until_led(call.deadline, || self.read_feed(request.clone(), call)).await?;
+        self.peers.authorize_again(call)?;
         let Read::Batch(batch) = response.read else { return Ok(ReadChangesResponse::default()) };
         cursor.advance(&batch);
         let position = with_cursor(position, cursor);
@@ -62,7 +62,7 @@ impl Router {
         partition: PartitionId,
         generation: u64,
         start: Bytes,
-        deadline: Deadline,
+        call: &Call,
     ) -> Result<(Vec<Bytes>, Option<Bytes>)> {
         let query = Query::Page { copied: None, rest: Keys { start, ..Keys::default() } };
         let request = FeedRequest {
@@ -72,7 +72,7 @@ impl Router {
             query,
             awaits_locks: false,
         };
-        let response = until_led(deadline, || self.read_feed(request.clone())).await?;
+        let response = until_led(call.deadline, || self.read_feed(request.clone(), call)).await?;
         let Read::Batch(Batch { page: Some(page), .. }) = response.read else {
             return Err(self.view.moved_error(partition, [].iter()));
         };
@@ -82,15 +82,10 @@ impl Router {
     }
 
     /// Stores records in a closed partition.
-    pub(crate) async fn import(
-        &self,
-        partition: PartitionId,
-        import: kv::Import,
-        deadline: Deadline,
-    ) -> Result<()> {
-        let _call = self.enter()?;
+    pub(crate) async fn import(&self, partition: PartitionId, import: kv::Import, call: &Call) -> Result<()> {
+        let _running = self.enter()?;
         let command = kv::encode_command(&kv::Command::Import(import));
-        match kv::decode_response(&self.propose_to(partition.group(), command, deadline).await?) {
+        match kv::decode_response(&self.propose_to(partition.group(), command, call).await?) {
             Ok(kv::Response::Done) => Ok(()),
             other => Err(self.replicas.refusal(partition, other, [].iter())),
         }
@@ -121,4 +116,23 @@ pub(super) async fn until_led<T, F: Future<Output = Result<T>>>(
             result => return result,
         }
     }
+}
+
+/// Returns the cursor in the position of a backup.
+fn cursor_of(position: &v1::CopyPosition) -> Cursor {
+    match position.revision {
+        None => Cursor::Start,
+        Some(revision) if position.is_complete() => Cursor::Following { revision },
+        Some(revision) => Cursor::Copying { revision, next_key: position.cursor.clone() },
+    }
+}
+
+/// Replaces the cursor in the position of a backup.
+fn with_cursor(position: v1::CopyPosition, cursor: Cursor) -> v1::CopyPosition {
+    let (revision, cursor) = match cursor {
+        Cursor::Start => (None, Bytes::new()),
+        Cursor::Copying { revision, next_key } => (Some(revision), next_key),
+        Cursor::Following { revision } => (Some(revision), Bytes::new()),
+    };
+    v1::CopyPosition { revision, cursor, ..position }
 }

@@ -6,8 +6,10 @@ use tokio::time::Instant;
 use super::copy::until_led;
 use super::feed::CALL_TIMEOUT;
 use super::{Router, Target};
+use crate::budget::Call;
 use crate::error::Result;
 use crate::meta::Generations;
+use crate::peer::PeerRequest;
 use crate::proto::v1::PartitionState;
 use crate::replicas::refused;
 use crate::request::{CutRequest, CutRound, Deadline};
@@ -55,24 +57,13 @@ impl Router {
     async fn cut_round(&self, request: CutRequest) -> Result<PartitionState> {
         // A shutdown does not wait for this call.
         drop(self.enter()?);
+        let call = Call::internal(Instant::now() + CALL_TIMEOUT);
         match self.leader_target(request.partition.group())? {
-            Target::Local => self.replicas.cut_local(request, Instant::now() + CALL_TIMEOUT).await,
+            Target::Local => self.replicas.cut_local(request, call.deadline).await,
             Target::Remote(node) => {
-                self.read_from_leader(request.partition, node, |hop| self.peers.cut(hop, request)).await
+                self.read_from_leader(request.partition, node, PeerRequest::Cut(request), &call).await
             }
         }
-    }
-
-    /// Runs a round in a local replica for another node.
-    pub async fn peer_cut(
-        &self,
-        cluster_id: &str,
-        request: CutRequest,
-        deadline: Deadline,
-    ) -> Result<PartitionState> {
-        drop(self.enter()?);
-        self.view.check_cluster_id(cluster_id)?;
-        self.replicas.cut_local(request, deadline).await
     }
 }
 

@@ -1,9 +1,8 @@
 //! Finds the leader of a group: from this node's own replica, or from the answers of other nodes.
 
 use super::{Router, Target};
-use crate::error::{Error, Result};
+use crate::error::{Error, Refusal, Result};
 use crate::raft;
-use crate::replicas::requests::LEADER;
 use crate::types::{GroupId, NodeId, PartitionId};
 
 /// Returns the leader known to this node's replica of the group. If no leader is known, the flag says whether the
@@ -53,7 +52,10 @@ impl Router {
     /// Updates the leader hint for a group after a node has refused a request.
     pub(super) fn update_leader_hint(&self, group: GroupId, asked: Option<Target>, error: &Error) {
         let Some(Target::Remote(asked)) = asked else { return };
-        let hinted = error.metadata.get(LEADER).and_then(|number| number.parse().ok()).map(NodeId);
+        let hinted = match error.refusal {
+            Some(Refusal::NotLeader { leader }) => Some(NodeId(leader)),
+            _ => None,
+        };
         let next =
             hinted.filter(|node| *node != asked).or_else(|| self.next_replica_node(group, Some(asked)));
         let mut hints = self.hints.lock();

@@ -3,6 +3,7 @@
 use tokio::time::Instant;
 
 use super::{Router, is_worth_repeating};
+use crate::budget::Call;
 use crate::error::{Error, Reason, Result};
 use crate::meta;
 use crate::runtime::unix_ms;
@@ -44,7 +45,8 @@ impl Router {
         let bytes = meta::encode_command(command);
         let mut unknown = None;
         loop {
-            let answer = self.propose_to(GroupId::META, bytes.clone(), deadline).await;
+            // Group 0 checks the actor of a command when it applies it.
+            let answer = self.propose_to(GroupId::META, bytes.clone(), &Call::internal(deadline)).await;
             match answer {
                 Ok(answer) => {
                     return match meta::decode_response(&answer) {

@@ -2,20 +2,16 @@
 //! forwarded at most once, and is retried until its deadline as long as it certainly had no effect. A write with an unknown
 //! outcome is never repeated here; the client can do that safely, with its request id.
 
-mod authorization;
 pub mod cluster_version;
 mod copy;
 mod cut;
 mod deposed_leader;
 pub mod feed;
-mod forwarded;
-pub mod grpc_peers;
 mod leader;
 mod metadata;
 pub mod metrics;
-pub mod peers;
-mod remote;
 mod scan;
+pub mod serve;
 mod stale_read;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -29,16 +25,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-use crate::budget::allowance::Allowances;
-use crate::budget::forward_limit::ForwardLimit;
+use crate::budget::Call;
 use crate::budget::work::WorkBudget;
 use crate::error::{Error, Reason, Result};
 use crate::kv::{self, Outcome, Write};
 use crate::limits::MESSAGE_BYTES_MAX;
-use crate::meta::TokenIndex;
+use crate::peer::{PeerRequest, Peers};
 use crate::placement;
 use crate::replicas::{ClusterView, Local, Replicas};
 use crate::request::{Attempt, Consistency, Deadline, Routed, RoutedBatch, WriteBatch};
@@ -48,7 +43,6 @@ use crate::transport::{Kind, Leader};
 use crate::types::{GroupId, NodeId, PartitionId};
 use cluster_version::Refusal;
 use metrics::Metrics;
-use peers::Peers;
 
 /// Pause between attempts while no leader is known. An election takes about a second.
 const PAUSE: Duration = Duration::from_millis(25);
@@ -83,12 +77,8 @@ pub struct Router {
     view: Arc<ClusterView>,
     supervisor: Arc<Supervisor>,
     replicas: Arc<Replicas>,
-    pub(crate) peers: Arc<dyn Peers>,
-    /// The tokens of all users, to check the rights of a call again while it waits.
-    tokens: watch::Receiver<Arc<TokenIndex>>,
+    pub(crate) peers: Arc<Peers>,
     routing_metrics: Metrics,
-    forward_limit: ForwardLimit,
-    allowances: Allowances,
     /// Has one unit for each scan that collects a page. The budget of the replicas can't cover these: two nodes would each
     /// hold all of it while they wait for the other's.
     scan_turns: Arc<WorkBudget>,
@@ -107,8 +97,7 @@ impl Router {
     /// Returns an error if `registry` already has the metrics of a router.
     pub fn new(
         local: &Local,
-        peers: Arc<dyn Peers>,
-        tokens: watch::Receiver<Arc<TokenIndex>>,
+        peers: Arc<Peers>,
         registry: &prometheus::Registry,
     ) -> prometheus::Result<Arc<Router>> {
         Ok(Arc::new(Router {
@@ -116,10 +105,7 @@ impl Router {
             supervisor: local.supervisor.clone(),
             replicas: local.replicas.clone(),
             peers,
-            tokens,
             routing_metrics: Metrics::register(registry)?,
-            forward_limit: ForwardLimit::default(),
-            allowances: Allowances::new(local.replicas.memory.work_bytes),
             scan_turns: WorkBudget::new(local.replicas.memory.scans_max),
             tails: watcher::Tails::default(),
             hints: Mutex::default(),
@@ -142,39 +128,35 @@ impl Router {
     }
 
     /// Writes one key. Returns once the write is durable and applied.
-    pub async fn write(&self, write: Write, deadline: Deadline) -> Result<Outcome> {
-        self.write_routed(write, None, deadline).await.result
+    pub async fn write(&self, write: Write, call: &Call) -> Result<Outcome> {
+        self.write_routed(write, None, call).await.result
     }
 
     /// Like [`Router::write`], but also returns the leader if the request was forwarded to it.
-    pub async fn write_routed(
-        &self,
-        op: Write,
-        attempt: Option<Attempt>,
-        deadline: Deadline,
-    ) -> Routed<Outcome> {
+    pub async fn write_routed(&self, op: Write, attempt: Option<Attempt>, call: &Call) -> Routed<Outcome> {
         let mut last_target = None;
         let result = async {
-            let _call = self.enter()?;
+            let _running = self.enter()?;
             loop {
-                let partition = self.locate_write(&op, deadline).await?;
+                let partition = self.locate_write(&op, call.deadline).await?;
                 let op = &op;
                 let send = |target| async move {
                     match target {
-                        Target::Local => self.write_here(partition, op, attempt, deadline).await,
+                        Target::Local => self.write_here(partition, op.clone(), attempt, call).await,
                         Target::Remote(node) => {
-                            self.write_remote(node, partition, op, attempt, deadline).await
+                            let request = PeerRequest::Write { partition, write: op.clone(), attempt };
+                            self.peers.call(node, &request, call).await.map(Ok)
                         }
                     }
                 };
                 let group = partition.group();
-                let written = self.call_leader(group, Kind::Write, deadline, send, &mut last_target).await;
+                let written = self.call_leader(group, Kind::Write, call, send, &mut last_target).await;
                 match written.flatten() {
-                    Err(error) if self.wait_to_reroute(&error, deadline).await => {}
+                    Err(error) if self.wait_to_reroute(&error, call.deadline).await => {}
                     Err(Error { reason: Reason::OutcomeUnknown, .. })
                         if injected!(UnknownOutcomeRepeated)
                             && attempt.is_none()
-                            && Instant::now() < deadline => {}
+                            && Instant::now() < call.deadline => {}
                     result => return result,
                 }
             }
@@ -187,54 +169,45 @@ impl Router {
     async fn write_here(
         &self,
         partition: PartitionId,
-        op: &Write,
+        op: Write,
         attempt: Option<Attempt>,
-        deadline: Deadline,
+        call: &Call,
     ) -> Result<Result<Outcome>> {
-        let command = kv::Command::Writes(vec![op.clone()]);
+        let key = op.key.clone();
+        let command = kv::Command::Writes(vec![op]);
         let encoded = kv::encode_command(&command);
-        let answer =
-            self.replicas.propose_to_partition(partition, command, encoded, attempt, deadline).await?;
-        Ok(self.write_outcome(partition, op, answer))
-    }
-
-    /// Decodes a partition's response to a proposal with a single write.
-    pub(crate) fn write_outcome(&self, partition: PartitionId, op: &Write, answer: Bytes) -> Result<Outcome> {
-        let mut outcomes = self.write_outcomes(partition, std::slice::from_ref(op), answer)?;
-        outcomes.pop().ok_or_else(|| missing_results(partition))?
+        let answer = self.replicas.propose_to_partition(partition, command, encoded, attempt, call).await?;
+        let outcomes = self.write_outcomes(partition, [key].iter(), answer);
+        Ok(outcomes.and_then(|mut outcomes| outcomes.pop().ok_or_else(|| missing_results(partition))?))
     }
 
     /// Writes many keys and returns one outcome per operation, in order. The writes to each partition are atomic.
-    pub async fn write_batch(
-        &self,
-        batch: impl Into<WriteBatch>,
-        deadline: Deadline,
-    ) -> Vec<Result<Outcome>> {
-        self.write_batch_routed(batch.into(), deadline).await.results
+    pub async fn write_batch(&self, batch: impl Into<WriteBatch>, call: &Call) -> Vec<Result<Outcome>> {
+        self.write_batch_routed(batch.into(), call).await.results
     }
 
     /// Like [`Router::write_batch`], but also returns the leader of the first key's partition if the request was
     /// forwarded to it.
-    pub async fn write_batch_routed(&self, writes: WriteBatch, deadline: Deadline) -> RoutedBatch<Outcome> {
+    pub async fn write_batch_routed(&self, writes: WriteBatch, call: &Call) -> RoutedBatch<Outcome> {
         let WriteBatch { ops, attempts } = writes;
         let count = ops.len();
         let refused = |error: Error| RoutedBatch { results: vec![Err(error); count], leader: None };
-        let _call = match self.enter() {
-            Ok(call) => call,
+        let _running = match self.enter() {
+            Ok(running) => running,
             Err(error) => return refused(error),
         };
         let first = ops.first().map(|op| op.key.clone()).unwrap_or_default();
         let mut batch = BatchResults::new(count);
         let ops = ops.into_iter().enumerate();
-        let mut moved = match self.write_parts(ops, &attempts, deadline, &mut batch).await {
+        let mut moved = match self.write_parts(ops, &attempts, call, &mut batch).await {
             Ok(moved) => moved,
             Err(error) => return refused(error),
         };
         while let Some((at, _)) = moved.first()
             && let Some(Err(error)) = &batch.results[*at]
-            && self.wait_to_reroute(error, deadline).await
+            && self.wait_to_reroute(error, call.deadline).await
         {
-            match self.write_parts(moved.into_iter(), &attempts, deadline, &mut batch).await {
+            match self.write_parts(moved.into_iter(), &attempts, call, &mut batch).await {
                 Ok(again) => moved = again,
                 // Keep the previous results, which report that the keys have moved.
                 Err(_) => break,
@@ -254,12 +227,12 @@ impl Router {
         &self,
         ops: impl Iterator<Item = (usize, Write)>,
         attempts: &[Attempt],
-        deadline: Deadline,
+        call: &Call,
         batch: &mut BatchResults<Outcome>,
     ) -> Result<Vec<(usize, Write)>> {
         let mut parts: BTreeMap<PartitionId, (Vec<usize>, Vec<Write>)> = BTreeMap::new();
         for (position, op) in ops {
-            let partition = self.locate_write(&op, deadline).await?;
+            let partition = self.locate_write(&op, call.deadline).await?;
             let part = parts.entry(partition).or_default();
             part.0.push(position);
             part.1.push(op);
@@ -271,7 +244,7 @@ impl Router {
             let attempts = positions.iter().filter_map(|position| attempts.get(*position));
             let attempt =
                 attempts.max_by_key(|attempt| (attempt.known_revision == 0, attempt.known_revision)).copied();
-            let written = self.write_partition(partition, &ops, attempt, deadline, &mut last_target);
+            let written = self.write_partition(partition, &ops, attempt, call, &mut last_target);
             let results = match written.await {
                 Ok(outcomes) if outcomes.len() == ops.len() => Ok(outcomes),
                 Ok(_) => Err(missing_results(partition)),
@@ -289,13 +262,8 @@ impl Router {
         Ok(moved)
     }
 
-    pub async fn get(
-        &self,
-        key: Bytes,
-        consistency: Consistency,
-        deadline: Deadline,
-    ) -> Result<Option<kv::Record>> {
-        self.get_routed(key, consistency, deadline).await.result
+    pub async fn get(&self, key: Bytes, consistency: Consistency, call: &Call) -> Result<Option<kv::Record>> {
+        self.get_routed(key, consistency, call).await.result
     }
 
     /// Like [`Router::get`], but also returns the leader if the request was forwarded to it.
@@ -303,16 +271,16 @@ impl Router {
         &self,
         key: Bytes,
         consistency: Consistency,
-        deadline: Deadline,
+        call: &Call,
     ) -> Routed<Option<kv::Record>> {
         let mut last_target = None;
         let result = async {
-            let _call = self.enter()?;
+            let _running = self.enter()?;
             loop {
                 let (_, partition) = self.view.locate(&key)?;
                 let keys = std::slice::from_ref(&key);
-                match self.read_partition(partition, keys, consistency, deadline, &mut last_target).await {
-                    Err(error) if self.wait_to_reroute(&error, deadline).await => {}
+                match self.read_partition(partition, keys, consistency, call, &mut last_target).await {
+                    Err(error) if self.wait_to_reroute(&error, call.deadline).await => {}
                     Err(error) => return Err(error),
                     Ok(mut found) => return found.pop().unwrap_or_else(|| Err(missing_results(partition))),
                 }
@@ -355,9 +323,9 @@ impl Router {
         &self,
         keys: Vec<Bytes>,
         consistency: Consistency,
-        deadline: Deadline,
+        call: &Call,
     ) -> Vec<Result<Option<kv::Record>>> {
-        self.get_batch_routed(keys, consistency, deadline).await.results
+        self.get_batch_routed(keys, consistency, call).await.results
     }
 
     /// Like [`Router::get_batch`], but also returns the leader of the first key's partition if the request was forwarded
@@ -366,27 +334,28 @@ impl Router {
         &self,
         keys: Vec<Bytes>,
         consistency: Consistency,
-        deadline: Deadline,
+        call: &Call,
     ) -> RoutedBatch<Option<kv::Record>> {
         let refused = |error: Error| {
             let results = keys.iter().map(|_| Err(error.clone())).collect();
             RoutedBatch { results, leader: None }
         };
-        let _call = match self.enter() {
-            Ok(call) => call,
+        let _running = match self.enter() {
+            Ok(running) => running,
             Err(error) => return refused(error),
         };
+        let call = &call.collecting();
         let mut batch = BatchResults::new(keys.len());
         let all = 0..keys.len();
-        let mut moved = match self.read_parts(&keys, all, consistency, deadline, &mut batch).await {
+        let mut moved = match self.read_parts(&keys, all, consistency, call, &mut batch).await {
             Ok(moved) => moved,
             Err(error) => return refused(error),
         };
         while let Some(at) = moved.first()
             && let Some(Err(error)) = &batch.results[*at]
-            && self.wait_to_reroute(error, deadline).await
+            && self.wait_to_reroute(error, call.deadline).await
         {
-            match self.read_parts(&keys, moved.into_iter(), consistency, deadline, &mut batch).await {
+            match self.read_parts(&keys, moved.into_iter(), consistency, call, &mut batch).await {
                 Ok(again) => moved = again,
                 // Keep the previous results, which report that the keys have moved.
                 Err(_) => break,
@@ -405,7 +374,7 @@ impl Router {
         keys: &[Bytes],
         positions: impl Iterator<Item = usize>,
         consistency: Consistency,
-        deadline: Deadline,
+        call: &Call,
         batch: &mut BatchResults<Option<kv::Record>>,
     ) -> Result<Vec<usize>> {
         let mut parts: BTreeMap<PartitionId, (Vec<usize>, Vec<Bytes>)> = BTreeMap::new();
@@ -417,8 +386,7 @@ impl Router {
         }
         let reads = parts.into_iter().map(|(partition, (positions, keys))| async move {
             let mut last_target = None;
-            let results =
-                self.read_partition(partition, &keys, consistency, deadline, &mut last_target).await;
+            let results = self.read_partition(partition, &keys, consistency, call, &mut last_target).await;
             PartitionResults { positions, last_target, results }
         });
         let mut moved = Vec::new();
@@ -446,35 +414,30 @@ impl Router {
         partition: PartitionId,
         ops: &[Write],
         attempt: Option<Attempt>,
-        deadline: Deadline,
+        call: &Call,
         last_target: &mut Option<Target>,
     ) -> Result<Vec<Result<Outcome>>> {
         let (group, command) = (partition.group(), kv::encode_command(&kv::Command::Writes(ops.to_vec())));
-        let answer = self.propose_routed(group, command, attempt, deadline, last_target).await?;
-        self.write_outcomes(partition, ops, answer)
+        let answer = self.propose_routed(group, command, attempt, call, last_target).await?;
+        self.write_outcomes(partition, ops.iter().map(|op| &op.key), answer)
     }
 
     /// Decodes a partition's response to a write proposal.
-    fn write_outcomes(
+    fn write_outcomes<'a>(
         &self,
         partition: PartitionId,
-        ops: &[Write],
+        keys: impl Iterator<Item = &'a Bytes>,
         answer: Bytes,
     ) -> Result<Vec<Result<Outcome>>> {
         match kv::decode_response(&answer) {
             Ok(kv::Response::Outcomes(outcomes)) => Ok(outcomes.into_iter().map(|it| Ok(it?)).collect()),
-            other => Err(self.replicas.refusal(partition, other, ops.iter().map(|op| &op.key))),
+            other => Err(self.replicas.refusal(partition, other, keys)),
         }
     }
 
     /// Proposes a command to a group's leader, on this node or another one.
-    pub(crate) async fn propose_to(
-        &self,
-        group: GroupId,
-        command: Bytes,
-        deadline: Deadline,
-    ) -> Result<Bytes> {
-        self.propose_routed(group, command, None, deadline, &mut None).await
+    pub(crate) async fn propose_to(&self, group: GroupId, command: Bytes, call: &Call) -> Result<Bytes> {
+        self.propose_routed(group, command, None, call, &mut None).await
     }
 
     async fn propose_routed(
@@ -482,21 +445,21 @@ impl Router {
         group: GroupId,
         command: Bytes,
         attempt: Option<Attempt>,
-        deadline: Deadline,
+        call: &Call,
         last_target: &mut Option<Target>,
     ) -> Result<Bytes> {
         let send = |target| {
             let command = command.clone();
             async move {
                 match target {
-                    Target::Local => self.replicas.propose_local(group, command, attempt, deadline).await,
+                    Target::Local => self.replicas.propose_local(group, command, attempt, call).await,
                     Target::Remote(node) => {
-                        self.propose_remote(node, group, command, attempt, deadline).await
+                        self.peers.call(node, &PeerRequest::Propose { group, command, attempt }, call).await
                     }
                 }
             }
         };
-        self.call_leader(group, Kind::Write, deadline, send, last_target).await
+        self.call_leader(group, Kind::Write, call, send, last_target).await
     }
 
     async fn read_partition(
@@ -504,21 +467,25 @@ impl Router {
         partition: PartitionId,
         keys: &[Bytes],
         consistency: Consistency,
-        deadline: Deadline,
+        call: &Call,
         last_target: &mut Option<Target>,
     ) -> Result<Vec<Result<Option<kv::Record>>>> {
-        let attempt = |target, deadline| async move {
+        let attempt = |target| async move {
             match target {
-                Target::Local => self.replicas.read_local(partition, keys, consistency, deadline).await,
-                Target::Remote(node) => self.read_remote(node, partition, keys, consistency, deadline).await,
+                Target::Local => self.replicas.read_local(partition, keys, consistency, call).await,
+                Target::Remote(node) => {
+                    let request = PeerRequest::Get { partition, keys: keys.to_vec(), consistency };
+                    let records: Vec<Option<kv::Record>> = self.peers.call(node, &request, call).await?;
+                    call.reserve(records.iter().flatten().map(|record| record.value.len()).sum())?;
+                    Ok(records.into_iter().map(Ok).collect())
+                }
             }
         };
         match consistency {
             Consistency::Linearizable => {
-                let attempt = |target| attempt(target, deadline);
-                self.call_leader(partition.group(), Kind::Read, deadline, attempt, last_target).await
+                self.call_leader(partition.group(), Kind::Read, call, attempt, last_target).await
             }
-            Consistency::Stale => self.call_replicas(partition, deadline, attempt).await,
+            Consistency::Stale => self.call_replicas(partition, call.deadline, attempt).await,
         }
     }
 
@@ -528,7 +495,7 @@ impl Router {
         &self,
         group: GroupId,
         kind: Kind,
-        deadline: Deadline,
+        call: &Call,
         attempt: impl Fn(Target) -> F,
         last_target: &mut Option<Target>,
     ) -> Result<T>
@@ -537,9 +504,7 @@ impl Router {
     {
         let mut previous = None;
         loop {
-            if group != GroupId::META {
-                self.authorize_again()?;
-            }
+            self.peers.authorize_again(call)?;
             let target = self.leader_target(group);
             *last_target = target.as_ref().ok().copied();
             if let Some(target) = last_target.filter(|_| group != GroupId::META) {
@@ -559,7 +524,7 @@ impl Router {
                 done => return done.map_err(|error| with_cause(error, previous)),
             };
             self.update_leader_hint(group, target.ok(), &error);
-            if Instant::now() + PAUSE >= deadline || self.calls.is_closed() {
+            if Instant::now() + PAUSE >= call.deadline || self.calls.is_closed() {
                 return Err(error);
             }
             previous = Some(error);

@@ -17,14 +17,15 @@ use rushkv_protocol::Keys;
 use tokio::time::Instant;
 
 use super::{Router, Target, is_worth_repeating, with_cause};
+use crate::budget::Call;
 use crate::budget::work::Kind;
 use crate::error::{Error, Reason, Result};
 use crate::kv;
 use crate::limits::{SCAN_MESSAGE_BYTES, SCAN_MESSAGE_RECORDS};
 use crate::meta::Generations;
+use crate::peer::PeerRequest;
 use crate::replicas::Cluster;
-use crate::replicas::requests::PARTITION;
-use crate::request::{Consistency, Deadline, ScanPage, ScanQuery};
+use crate::request::{Consistency, ScanPage, ScanQuery};
 use crate::transport;
 use crate::types::PartitionId;
 
@@ -46,21 +47,21 @@ struct Part {
 impl Router {
     /// Returns one page of a scan: up to `query.limit` records, `limits::SCAN_MESSAGE_RECORDS` records or about
     /// `limits::SCAN_MESSAGE_BYTES`, whichever comes first.
-    pub async fn scan(&self, query: ScanQuery, deadline: Deadline) -> Result<ScanPage> {
-        let _call = self.enter()?;
+    pub async fn scan(&self, query: ScanQuery, call: &Call) -> Result<ScanPage> {
+        let _running = self.enter()?;
         let retry_until = match query.consistency {
-            Consistency::Linearizable => deadline,
-            Consistency::Stale => deadline.min(Instant::now() + STALE_RETRY_TIME),
+            Consistency::Linearizable => call.deadline,
+            Consistency::Stale => call.deadline.min(Instant::now() + STALE_RETRY_TIME),
         };
         let mut previous: Option<Error> = None;
         loop {
             // Other scans get the turn while this one waits for a leader.
-            let turn = self.scan_turns.start(Kind::Scan, 1, deadline).await;
+            let turn = self.scan_turns.wait_for_turn(Kind::Scan, 1, call).await;
             let turn = turn.map_err(|error| previous.clone().unwrap_or(error))?;
             let cluster = self.view.require_cluster()?;
             let mut generations = cluster.state.generations();
             generations.retain(|partition, _| !query.skip.contains(partition));
-            match self.scan_all(&cluster, generations, &query, deadline).await {
+            match self.scan_all(&cluster, generations, &query, call).await {
                 Err(error)
                     if (is_worth_repeating(&error) || error.reason == Reason::Moved)
                         && Instant::now() + PAUSE < retry_until
@@ -81,11 +82,11 @@ impl Router {
         cluster: &Cluster,
         partitions: Generations,
         query: &ScanQuery,
-        deadline: Deadline,
+        call: &Call,
     ) -> Result<ScanPage> {
         let pages = match query.consistency {
-            Consistency::Linearizable => self.scan_leaders(partitions, query, deadline).await?,
-            Consistency::Stale => self.scan_replicas(cluster, partitions, query, deadline).await?,
+            Consistency::Linearizable => self.scan_leaders(partitions, query, call).await?,
+            Consistency::Stale => self.scan_replicas(cluster, partitions, query, call).await?,
         };
         Ok(merge(pages, query.reverse, query.limit))
     }
@@ -95,17 +96,16 @@ impl Router {
         &self,
         partitions: Generations,
         query: &ScanQuery,
-        deadline: Deadline,
+        call: &Call,
     ) -> Result<Vec<ScanPage>> {
         let parts = self.group_by_leader(partitions, query)?;
-        let reads = parts.iter().map(|part| self.scan_leader(part, part.share, query, deadline));
+        let reads = parts.iter().map(|part| self.scan_leader(part, part.share, query, call));
         let mut pages = join_all(reads).await.into_iter().collect::<Result<Vec<ScanPage>>>()?;
 
         let too_short: Vec<usize> = (0..parts.len())
             .filter(|&index| is_too_short(&pages[index], parts[index].share, &pages, query))
             .collect();
-        let reads =
-            too_short.iter().map(|&index| self.scan_leader(&parts[index], query.limit, query, deadline));
+        let reads = too_short.iter().map(|&index| self.scan_leader(&parts[index], query.limit, query, call));
         for (&index, page) in too_short.iter().zip(join_all(reads).await) {
             pages[index] = page?;
         }
@@ -132,10 +132,10 @@ impl Router {
         part: &Part,
         limit: usize,
         query: &ScanQuery,
-        deadline: Deadline,
+        call: &Call,
     ) -> Result<ScanPage> {
         let query = ScanQuery { limit, ..query.clone() };
-        let read = self.scan_at(part.leader, &part.partitions, &query, deadline);
+        let read = self.scan_at(part.leader, &part.partitions, &query, call);
         let page = match part.leader {
             Target::Local => read.await,
             Target::Remote(node) => {
@@ -163,11 +163,16 @@ impl Router {
         target: Target,
         partitions: &Generations,
         query: &ScanQuery,
-        deadline: Deadline,
+        call: &Call,
     ) -> Result<ScanPage> {
         match target {
-            Target::Local => self.replicas.scan_local(partitions, query, deadline).await,
-            Target::Remote(node) => self.peers.scan(self.hop(node, deadline)?, partitions, query).await,
+            Target::Local => self.replicas.scan_local(partitions, query, call).await,
+            Target::Remote(node) => {
+                let query = Box::new(ScanQuery { skip: [].into(), ..query.clone() });
+                self.peers
+                    .call(node, &PeerRequest::Scan { partitions: partitions.clone(), query }, call)
+                    .await
+            }
         }
     }
 }
@@ -175,8 +180,7 @@ impl Router {
 /// Returns the partitions that an error is about: the one that it names, or all if it names none, for example because
 /// the node could not be reached.
 pub(super) fn failed_partitions(partitions: &Generations, error: &Error) -> Vec<PartitionId> {
-    let named = error.metadata.get(PARTITION).and_then(|number| number.parse().ok()).map(PartitionId);
-    match partitions.keys().find(|partition| Some(**partition) == named) {
+    match partitions.keys().find(|partition| Some(**partition) == error.partition) {
         Some(partition) => vec![*partition],
         None => partitions.keys().copied().collect(),
     }
@@ -245,6 +249,7 @@ fn merge(pages: Vec<ScanPage>, reverse: bool, limit: usize) -> ScanPage {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::replicas::requests::with_partition;
 
     fn page(keys: &[&str], more: bool) -> ScanPage {
         let record = |key: &&str| {
@@ -270,8 +275,8 @@ mod tests {
         let partitions = Generations::from([1, 2, 3].map(|id| (PartitionId(id), 1)));
         let error = Error::new(Reason::ReplicaCorrupted, "corrupted");
         let failed = |error: Error| failed_partitions(&partitions, &error);
-        assert_eq!(failed(error.clone().with(PARTITION, 2)), [PartitionId(2)]);
-        assert_eq!(failed(error.clone().with(PARTITION, 7)).len(), 3);
+        assert_eq!(failed(with_partition(error.clone(), PartitionId(2))), [PartitionId(2)]);
+        assert_eq!(failed(with_partition(error.clone(), PartitionId(7))).len(), 3);
         assert_eq!(failed(error).len(), 3);
     }
 

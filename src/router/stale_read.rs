@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::scan::failed_partitions;
 use super::{Router, Target, is_worth_repeating};
+use crate::budget::Call;
 use crate::error::{Error, Reason, Result};
 use crate::kv;
 use crate::meta::Generations;
@@ -35,14 +36,14 @@ impl Router {
         &self,
         partition: PartitionId,
         deadline: Deadline,
-        attempt: impl Fn(Target, Deadline) -> F,
+        attempt: impl Fn(Target) -> F,
     ) -> Result<Records>
     where
         F: Future<Output = Result<Records>>,
     {
-        let attempt = move |target: Target, deadline: Deadline| {
+        let attempt = move |target: Target, _| {
             self.routing_metrics.count_attempt(target);
-            attempt(target, deadline)
+            attempt(target)
         };
         let read = read_in_turn(&self.replica_targets(partition), deadline, attempt).await;
         read.unwrap_or_else(|| Err(self.view.no_leader(partition.group())))
@@ -58,16 +59,16 @@ impl Router {
         cluster: &Cluster,
         partitions: Generations,
         query: &ScanQuery,
-        deadline: Deadline,
+        call: &Call,
     ) -> Result<Vec<ScanPage>> {
         let targets =
             partitions.keys().map(|partition| (*partition, self.replica_targets(*partition).into()));
         let targets = targets.collect();
         let attempt = |target: Target, partitions: Generations| async move {
-            let page = self.scan_at(target, &partitions, query, deadline).await;
+            let page = self.scan_at(target, &partitions, query, call).await;
             (target, partitions, page)
         };
-        scan_in_turn(partitions, targets, &cluster.routing, deadline, attempt).await
+        scan_in_turn(partitions, targets, &cluster.routing, call.deadline, attempt).await
     }
 
     /// Returns the replicas that can serve a stale read of a partition, in the order in which to try them.

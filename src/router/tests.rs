@@ -8,6 +8,7 @@ use bytes::Bytes;
 use prometheus::Registry;
 use tokio::time::{Instant, sleep};
 
+use crate::budget::Call;
 use crate::cluster::options::{BootstrapOptions, Options, Security};
 use crate::error::{Reason, Result};
 use crate::kv::{self, Assignment, Outcome, Write};
@@ -106,11 +107,12 @@ async fn commands_that_need_a_newer_cluster_version_are_rejected() {
         Some(Arc::new(Cluster { state: Arc::new(state), routing: cluster.routing.clone() }))
     };
     node.view.cluster.send_replace(at_version(1));
-    let written = node.router.write(put("k"), soon()).await.unwrap_err();
-    let in_batch = node.router.write_batch(vec![put("k")], soon()).await.remove(0).unwrap_err();
+    let written = node.router.write(put("k"), &Call::internal(soon())).await.unwrap_err();
+    let in_batch =
+        node.router.write_batch(vec![put("k")], &Call::internal(soon())).await.remove(0).unwrap_err();
     let proposed = node
         .replicas
-        .propose_local(group, kv::encode_command(&kv::Command::Mark), None, soon())
+        .propose_local(group, kv::encode_command(&kv::Command::Mark), None, &Call::internal(soon()))
         .await
         .unwrap_err();
     for error in [written, in_batch, proposed] {
@@ -119,7 +121,7 @@ async fn commands_that_need_a_newer_cluster_version_are_rejected() {
     }
     node.view.cluster.send_replace(Some(cluster));
     drop(lock);
-    assert_eq!(version(node.router.write(put("k"), soon()).await), 1);
+    assert_eq!(version(node.router.write(put("k"), &Call::internal(soon())).await), 1);
     node.shutdown(soon()).await.unwrap();
 }
 
@@ -128,25 +130,26 @@ async fn calls_for_moved_keys_are_retried() {
     let dir = tempfile::tempdir().unwrap();
     let metrics = Registry::new();
     let node = start(dir.path(), &metrics).await;
+    let call = &Call::internal(soon());
     let partition_of = |key: &str| node.view.locate(key.as_bytes()).unwrap().1;
     let replica = node.replicas.replica(partition_of("k")).unwrap();
     let mut keys = (0..100).map(|number| number.to_string());
     let elsewhere = keys.find(|key| partition_of(key) != partition_of("k")).unwrap();
     for key in ["k", elsewhere.as_str()] {
-        assert_eq!(version(node.router.write(put(key), soon()).await), 1);
+        assert_eq!(version(node.router.write(put(key), call).await), 1);
     }
 
-    let written = run_while_moved(&replica, &metrics, node.router.write(put("k"), soon())).await;
+    let written = run_while_moved(&replica, &metrics, node.router.write(put("k"), call)).await;
     assert_eq!(version(written), 2);
-    let batch = node.router.write_batch(vec![put(&elsewhere), put("k")], soon());
+    let batch = node.router.write_batch(vec![put(&elsewhere), put("k")], call);
     let written = run_while_moved(&replica, &metrics, batch).await;
     let versions: Vec<u64> = written.into_iter().map(version).collect();
     assert_eq!(versions, [2, 3], "each key is written once");
 
-    let get = node.router.get("k".into(), Consistency::Linearizable, soon());
+    let get = node.router.get("k".into(), Consistency::Linearizable, call);
     let found = run_while_moved(&replica, &metrics, get).await;
     assert_eq!(found.unwrap().unwrap().version, 3);
-    let batch = node.router.get_batch(vec![elsewhere.into(), "k".into()], Consistency::Linearizable, soon());
+    let batch = node.router.get_batch(vec![elsewhere.into(), "k".into()], Consistency::Linearizable, call);
     let found = run_while_moved(&replica, &metrics, batch).await;
     let versions: Vec<u64> = found.into_iter().map(|found| found.unwrap().unwrap().version).collect();
     assert_eq!(versions, [2, 3]);
@@ -158,12 +161,17 @@ async fn writes_to_a_halted_partition_do_not_enter_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path(), &Registry::new()).await;
     let group = node.view.locate(b"k").unwrap().1.group();
-    let propose = async |command| node.replicas.propose_local(group, command, None, soon()).await.unwrap();
+    let propose = async |command| {
+        node.replicas.propose_local(group, command, None, &Call::internal(soon())).await.unwrap()
+    };
     let next_index =
         async || kv::testing::mark_of(propose(kv::encode_command(&kv::Command::Mark)).await).index;
     propose(kv::encode_command(&kv::Command::Verdict(kv::Verdict::NoMajority { mark: 0 }))).await;
     let before = next_index().await;
-    assert_eq!(node.router.write(put("k"), soon()).await.unwrap_err().reason, Reason::PartitionHalted);
+    assert_eq!(
+        node.router.write(put("k"), &Call::internal(soon())).await.unwrap_err().reason,
+        Reason::PartitionHalted
+    );
     assert_eq!(next_index().await, before + 1);
     node.shutdown(soon()).await.unwrap();
 }

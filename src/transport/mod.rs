@@ -26,6 +26,7 @@
 //! | `rate_limit` | limits how fast snapshots are sent and received |
 //! | `users_revision` | the revision of the users, which every frame carries |
 
+mod calls;
 mod dial;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
@@ -48,7 +49,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
-use rushkv_protocol::pipeline::{ForwardTerms, PendingCall, Pipeline, Service};
+use rushkv_protocol::pipeline::{PendingCall, Pipeline};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tonic::metadata::MetadataMap;
@@ -57,11 +58,11 @@ use tonic::transport::Channel;
 use crate::error::Result;
 use crate::limits::{FORWARDED_CALLS_MAX, PEER_FRAME_BYTES_MAX};
 use crate::lineage::Lineage;
-use crate::proto::v1::pipeline_request::Call;
 use crate::proto::v1::transport_server::TransportServer;
 use crate::raft::{Carrier, CarrierError, Class, Inbox, Route};
 use crate::tls::Tls;
 use crate::types::NodeId;
+pub use calls::{Forward, Traffic};
 use handshake::{CLASSES, Local, index};
 use link::Link;
 use rate_limit::RateLimit;
@@ -110,10 +111,10 @@ struct Peer {
     links: [Arc<Link>; 3],
     tasks: [JoinHandle<()>; 3],
     dialer: Arc<Dialer>,
-    /// For calls that don't carry Raft messages. Created on first use; `None` if the address is invalid.
-    channel: OnceLock<Option<Channel>>,
-    /// For forwarded calls, on the same connection as `channel`.
-    pipeline: Pipeline,
+    /// For calls that don't carry Raft messages, by their [`Traffic`]. Created on first use; `None` if the address is invalid.
+    channels: [OnceLock<Option<Channel>>; 3],
+    /// For forwarded calls, on the connection for [`Traffic::Calls`].
+    pipeline: Pipeline<Forward>,
 }
 
 impl Transport {
@@ -269,8 +270,8 @@ impl Transport {
             links,
             tasks,
             dialer: self.dialer.clone(),
-            channel: OnceLock::new(),
-            pipeline: Pipeline::new(Service::Peer, FORWARDED_CALLS_MAX),
+            channels: Default::default(),
+            pipeline: Pipeline::new(FORWARDED_CALLS_MAX),
         }
     }
 
@@ -303,35 +304,21 @@ impl Transport {
         self.dialer.channel(address)
     }
 
-    /// Returns a channel to a peer's current address, for calls that don't carry Raft messages. Each peer has one
-    /// channel, which is created on first use. Returns `None` if there is no such peer or its address is invalid. Must
+    /// Returns a channel to a peer's current address, for calls that don't carry Raft messages. It is created on
+    /// first use. Returns `None` if there is no such peer or its address is invalid. Must
     /// be called within a Tokio runtime.
-    pub fn channel(&self, node: NodeId) -> Option<Channel> {
-        self.peers().get(&node)?.channel().cloned()
+    pub fn channel(&self, node: NodeId, traffic: Traffic) -> Option<Channel> {
+        self.peers().get(&node)?.channel(traffic).cloned()
     }
 
-    /// Forwards a call for a single key to a peer, which executes or rejects it. `bytes` is its approximate size.
-    /// Returns `None` if the call needs its own stream. Must be called within a Tokio runtime.
-    pub fn forward(
-        &self,
-        node: NodeId,
-        call: impl FnOnce() -> Call,
-        terms: ForwardTerms,
-        bytes: usize,
-        timeout: Duration,
-    ) -> Option<PendingCall> {
-        let local = self.local().filter(|_| self.may_forward())?;
+    /// Sends an encoded request through the pipeline to a peer. Returns `None` if it needs its own stream. Must be called
+    /// within a Tokio runtime.
+    pub fn forward(&self, node: NodeId, request: &Bytes, timeout: Duration) -> Option<PendingCall<Forward>> {
         let peers = self.peers();
         let peer = peers.get(&node)?;
-        let channel = peer.channel()?;
-        let open = || {
-            let mut metadata = MetadataMap::new();
-            if let Ok(cluster_id) = local.cluster_id.parse() {
-                metadata.insert(CLUSTER, cluster_id);
-            }
-            (GatedChannel(channel.clone()), metadata)
-        };
-        peer.pipeline.start(call, terms, bytes, timeout, open)
+        let channel = peer.channel(Traffic::Calls)?;
+        let open = || (GatedChannel(channel.clone()), MetadataMap::new());
+        peer.pipeline.start(|| request.clone(), request.len(), timeout, open)
     }
 
     /// Returns the `host:port` of a peer.
@@ -407,8 +394,8 @@ impl Carrier for Transport {
 }
 
 impl Peer {
-    fn channel(&self) -> Option<&Channel> {
-        self.channel.get_or_init(|| self.dialer.channel(&self.address).ok()).as_ref()
+    fn channel(&self, traffic: Traffic) -> Option<&Channel> {
+        self.channels[traffic as usize].get_or_init(|| self.dialer.channel(&self.address).ok()).as_ref()
     }
 
     fn close(&self, why: &str) {

@@ -119,7 +119,7 @@ async fn errors_repeat_little_of_any_input() {
         [3, 4].map(|number| (reflection.into(), Request::new(nest(&[number], long(200).as_bytes())))),
     );
     for header in ["grpc-encoding", rushkv::transport::CLUSTER, rushkv::transport::NODE] {
-        for method in ["/rushkv.v1.Kv/Get", "/rushkv.v1.Peer/Describe", "/grpc.health.v1.Health/Check"] {
+        for method in ["/rushkv.v1.Kv/Get", "/rushkv.v1.Peer/Call", "/grpc.health.v1.Health/Check"] {
             let mut request = Request::new(Vec::new());
             request.metadata_mut().insert(header, long(200).parse().unwrap());
             requests.push((method.into(), request));

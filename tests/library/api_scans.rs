@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use rushkv::budget::Call;
 use rushkv::kv::Write;
 use rushkv::limits::SCANS_MAX;
 use rushkv::node::Node;
@@ -22,7 +23,7 @@ fn deadline() -> Instant {
 async fn fill(node: &Node, keys: impl Iterator<Item = String>) -> Vec<Bytes> {
     let mut keys: Vec<Bytes> = keys.map(Bytes::from).collect();
     let writes: Vec<Write> = keys.iter().map(|key| Write::put(key.clone(), "v")).collect();
-    for result in node.router.write_batch(writes, deadline()).await {
+    for result in node.router.write_batch(writes, &Call::internal(deadline())).await {
         result.unwrap();
     }
     keys.sort();
@@ -46,7 +47,7 @@ async fn a_page_is_full_however_its_keys_are_spread() {
             let (start, end) = if reverse { (None, bound) } else { (bound, None) };
             let (consistency, skip) = (Consistency::Linearizable, [].into());
             let query = ScanQuery { start, end, reverse, limit, keys_only: true, consistency, skip };
-            let page = node.router.scan(query, deadline()).await.unwrap();
+            let page = node.router.scan(query, &Call::internal(deadline())).await.unwrap();
 
             let expected: Vec<&Bytes> = match reverse {
                 true => keys[..at].iter().rev().take(limit).collect(),

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use rushkv::budget::Call;
 use rushkv::storage::Kind;
 use rushkv_client::error::{Reason, Result};
 use rushkv_client::{Client, Condition, Keys, Op, OpResult, PutOptions, Transaction, Txn, Write};
@@ -115,7 +116,7 @@ async fn a_repeated_transaction_runs_once() {
     let known_revision = client.put(keys[3].clone(), "0").await.unwrap().revision;
     let send = async |keys: &[String]| {
         let (txn, attempt) = (each(keys, |key| Write::add(key, 1)), Attempt { id: [1; 16], known_revision });
-        node.node.router.txn(txn, Some(attempt), Instant::now() + WAIT_MAX).await.result
+        node.node.router.txn(txn, Some(attempt), &Call::internal(Instant::now() + WAIT_MAX)).await.result
     };
     // The first copies overlap, and the last one comes after all is done.
     let overlapping = join_all((0..4).map(|_| send(&keys))).await;

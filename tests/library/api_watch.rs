@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use rushkv::budget::Call;
 use rushkv::proto::v1::WatchRequest;
 use rushkv::proto::v1::kv_client::KvClient;
 use rushkv::storage::Kind;
@@ -154,8 +155,16 @@ async fn a_slow_first_copy_survives_heavy_writes_to_other_keys() {
         (0..10).map(|number| Write::put(format!("{{t}}config/{number}"), vec![1; 4000])).collect();
     client.batch_write(&puts).await.unwrap();
     let turns = Arc::new(Semaphore::new(1));
-    let mut watcher =
-        node.node.router.watch(&Keys::prefix("{t}config/"), WatchOptions::default(), turns).unwrap();
+    let mut watcher = node
+        .node
+        .router
+        .watch(
+            &Keys::prefix("{t}config/"),
+            WatchOptions::default(),
+            turns,
+            Call::internal(tokio::time::Instant::now() + Duration::from_hours(1)),
+        )
+        .unwrap();
     let mut events = watcher.next().await.unwrap().events;
     assert!(events.len() < 9);
     for key in ["{t}config/0", "{t}config/9"] {

@@ -4,8 +4,7 @@
 use std::time::Duration;
 
 use rushkv::access::{Rule, Rules};
-use rushkv::budget::current_user::on_behalf_of;
-use rushkv::budget::work;
+use rushkv::budget::{Call, User, work};
 use rushkv::error::{Reason, Result};
 use rushkv::kv::{Txn, Write};
 use rushkv::meta::{Actor, Login, Token, UserChange};
@@ -20,6 +19,12 @@ use tokio::time::Instant;
 
 fn after(millis: u64) -> Instant {
     Instant::now() + Duration::from_millis(millis)
+}
+
+fn call_of(login: Option<Login>, millis: u64) -> Call {
+    let mut call = Call::internal(after(millis));
+    call.user = User::Client(login);
+    call
 }
 
 fn put() -> Write {
@@ -60,14 +65,14 @@ async fn follower_with_alice(nodes: &[TestNode]) -> (&Node, Option<Login>) {
 }
 
 /// Makes a call of each kind that is forwarded in its own way.
-async fn calls(node: &Node, millis: u64) -> [Result<()>; 5] {
-    let (consistency, deadline) = (Consistency::Linearizable, after(millis));
+async fn calls(node: &Node, call: &Call) -> [Result<()>; 5] {
+    let consistency = Consistency::Linearizable;
     let (write, mut batch, get, mut gets, scan) = tokio::join!(
-        node.router.write(put(), deadline),
-        node.router.write_batch(vec![put()], deadline),
-        node.router.get("k".into(), consistency, deadline),
-        node.router.get_batch(vec!["k".into(), "l".into()], consistency, deadline),
-        node.router.scan(first_record(), deadline),
+        node.router.write(put(), call),
+        node.router.write_batch(vec![put()], call),
+        node.router.get("k".into(), consistency, call),
+        node.router.get_batch(vec!["k".into(), "l".into()], consistency, call),
+        node.router.scan(first_record(), call),
     );
     [write.map(drop), batch.remove(0).map(drop), get.map(drop), gets.remove(0).map(drop), scan.map(drop)]
 }
@@ -80,20 +85,25 @@ async fn newer_users_on_the_leader_and_in_group_0_decide() {
     let (hash, root) = (alices_token(), Actor::local(0));
     // After these calls, those for single keys use the pipeline.
     for _ in 0..10 {
-        assert_eq!(on_behalf_of(login.clone(), calls(sender, 30_000)).await, [const { Ok(()) }; 5]);
+        assert_eq!(calls(sender, &call_of(login.clone(), 30_000)).await, [const { Ok(()) }; 5]);
     }
 
     // Both other nodes act as if they had applied another change.
     let others = nodes.iter().filter(|one| one.node.view.name() != sender.view.name());
     others.for_each(|other| other.node.transport.users_revision().set_own(2));
-    for result in on_behalf_of(login.clone(), calls(sender, 300)).await {
+    for result in calls(sender, &call_of(login.clone(), 300)).await {
         result.unwrap_err();
     }
     assert_eq!(*sender.transport.users_revision().newest().borrow(), 2);
-    assert_eq!(calls(sender, 30_000).await, [const { Ok(()) }; 5], "these calls need no token");
+    assert_eq!(
+        calls(sender, &call_of(None, 30_000)).await,
+        [const { Ok(()) }; 5],
+        "these calls need no token"
+    );
 
     let remove = sender.users.change_user("alice", UserChange::Remove, &root, after(30_000));
-    let (waiting, removed) = tokio::join!(on_behalf_of(login, calls(sender, 30_000)), remove);
+    let call = call_of(login, 30_000);
+    let (waiting, removed) = tokio::join!(calls(sender, &call), remove);
     removed.unwrap();
     assert_eq!(waiting.map(|result| result.unwrap_err().reason), [Reason::Unauthenticated; 5]);
 
@@ -107,26 +117,26 @@ async fn newer_users_on_the_leader_and_in_group_0_decide() {
 }
 
 /// Makes calls that cost this kind of work, if the key has a large value.
-async fn expensive_calls(node: &Node, kind: work::Kind, millis: u64) -> Vec<Result<()>> {
-    let (consistency, deadline) = (Consistency::Linearizable, after(millis));
+async fn expensive_calls(node: &Node, kind: work::Kind, call: &Call) -> Vec<Result<()>> {
+    let consistency = Consistency::Linearizable;
     let touch = || Write::touch("k", Duration::from_hours(1));
     match kind {
         work::Kind::Write => {
             let (write, mut batch, txn) = tokio::join!(
-                node.router.write(touch(), deadline),
-                node.router.write_batch(vec![touch()], deadline),
-                node.router.txn(Txn::default().then(Op::Write(touch())), None, deadline),
+                node.router.write(touch(), call),
+                node.router.write_batch(vec![touch()], call),
+                node.router.txn(Txn::default().then(Op::Write(touch())), None, call),
             );
             vec![write.map(drop), batch.remove(0).map(drop), txn.result.map(drop)]
         }
         work::Kind::Get => {
             let (get, mut gets) = tokio::join!(
-                node.router.get("k".into(), consistency, deadline),
-                node.router.get_batch(vec!["k".into(), "l".into()], consistency, deadline),
+                node.router.get("k".into(), consistency, call),
+                node.router.get_batch(vec!["k".into(), "l".into()], consistency, call),
             );
             vec![get.map(drop), gets.remove(0).map(drop)]
         }
-        _ => vec![node.router.scan(first_record(), deadline).await.map(drop)],
+        _ => vec![node.router.scan(first_record(), call).await.map(drop)],
     }
 }
 
@@ -135,17 +145,27 @@ async fn a_forwarded_call_waits_in_the_queue_of_its_user() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = TestNode::start_cluster(dir.path(), Kind::Fjall).await;
     let (sender, login) = follower_with_alice(&nodes).await;
-    sender.router.write(Write::put("k", vec![7; 200_000]), after(30_000)).await.unwrap();
+    sender.router.write(Write::put("k", vec![7; 200_000]), &Call::internal(after(30_000))).await.unwrap();
     for kind in [work::Kind::Write, work::Kind::Get, work::Kind::Scan] {
         // Callers without a token have used up their share on all nodes.
         let mut permits = Vec::new();
         for one in &nodes {
-            permits.push(one.node.replicas.work.start(kind, usize::MAX, after(30_000)).await.unwrap());
+            permits.push(
+                one.node
+                    .replicas
+                    .work
+                    .wait_for_turn(kind, usize::MAX, &Call::internal(after(30_000)))
+                    .await
+                    .unwrap(),
+            );
         }
-        assert!(expensive_calls(sender, kind, 100).await.iter().all(Result::is_err), "{kind:?}");
+        assert!(
+            expensive_calls(sender, kind, &call_of(None, 100)).await.iter().all(Result::is_err),
+            "{kind:?}"
+        );
         // The later calls for single keys use the pipeline.
         for _ in 0..5 {
-            let results = on_behalf_of(login.clone(), expensive_calls(sender, kind, 30_000)).await;
+            let results = expensive_calls(sender, kind, &call_of(login.clone(), 30_000)).await;
             assert!(results.iter().all(Result::is_ok), "{kind:?}: {results:?}");
         }
     }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rushkv::access::Rules;
+use rushkv::budget::Call;
 use rushkv::cluster::options::{BootstrapOptions, Options, Security};
 use rushkv::error::Reason;
 use rushkv::kv::Write;
@@ -69,7 +70,11 @@ fn put(key: &str, value: impl Into<Bytes>) -> Write {
 
 async fn get(node: &Node, key: &str) -> Option<Bytes> {
     let key = Bytes::copy_from_slice(key.as_bytes());
-    node.router.get(key, Consistency::Linearizable, soon()).await.unwrap().map(|record| record.value)
+    node.router
+        .get(key, Consistency::Linearizable, &Call::internal(soon()))
+        .await
+        .unwrap()
+        .map(|record| record.value)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -88,11 +93,14 @@ async fn data_survives_planned_stops() {
                 assert_eq!(get(&node, &format!("k{at}")).await.unwrap(), format!("v{at}"));
             }
             for at in round * 50..(round + 1) * 50 {
-                node.router.write(put(&format!("k{at}"), format!("v{at}")), soon()).await.unwrap();
+                node.router
+                    .write(put(&format!("k{at}"), format!("v{at}")), &Call::internal(soon()))
+                    .await
+                    .unwrap();
             }
             node.replicas.checkpoint().await.unwrap();
             node.shutdown(soon()).await.unwrap();
-            let refused = node.router.write(put("late", "x"), soon()).await.unwrap_err();
+            let refused = node.router.write(put("late", "x"), &Call::internal(soon())).await.unwrap_err();
             assert_eq!(refused.reason, Reason::ShuttingDown);
         }
     }
@@ -137,7 +145,7 @@ async fn pages_are_in_key_order_in_both_directions() {
     let node = open(dir.path(), Kind::Fjall).await;
     ready(&node).await;
     let ops: Vec<_> = (0..300).map(|at| put(&format!("k{at:03}"), "v")).collect();
-    assert!(node.router.write_batch(ops, soon()).await.iter().all(Result::is_ok));
+    assert!(node.router.write_batch(ops, &Call::internal(soon())).await.iter().all(Result::is_ok));
     for reverse in [false, true] {
         let mut seen: Vec<Bytes> = Vec::new();
         loop {
@@ -149,7 +157,7 @@ async fn pages_are_in_key_order_in_both_directions() {
             };
             let (consistency, skip) = (Consistency::Linearizable, BTreeSet::new());
             let query = ScanQuery { start, end, reverse, limit: 17, keys_only: true, consistency, skip };
-            let page = node.router.scan(query, soon()).await.unwrap();
+            let page = node.router.scan(query, &Call::internal(soon())).await.unwrap();
             assert!(page.records.len() <= 17);
             seen.extend(page.records.into_iter().map(|(key, _)| key));
             if !page.more {
@@ -171,10 +179,10 @@ async fn batch_of_reads_fits_into_a_message() {
     ready(&node).await;
     let value = Bytes::from(vec![1; 1 << 20]);
     for at in 0..6 {
-        node.router.write(put(&format!("k{at}"), value.clone()), soon()).await.unwrap();
+        node.router.write(put(&format!("k{at}"), value.clone()), &Call::internal(soon())).await.unwrap();
     }
     let keys = (0..6).map(|at| Bytes::from(format!("k{at}"))).collect();
-    let read = node.router.get_batch(keys, Consistency::Linearizable, soon()).await;
+    let read = node.router.get_batch(keys, Consistency::Linearizable, &Call::internal(soon())).await;
     assert_eq!(read.len(), MESSAGE_BYTES_MAX.div_ceil(value.len()), "the batch stops when a message is full");
     assert!(read.iter().all(|record| record.as_ref().unwrap().as_ref().unwrap().value == value));
 }
@@ -241,7 +249,7 @@ async fn unreadable_record_stops_only_its_partition() {
         let node = open(dir.path(), engine).await;
         ready(&node).await;
         for key in ["good", "spoilt", "{spoilt}neighbour"] {
-            node.router.write(put(key, "value"), soon()).await.unwrap();
+            node.router.write(put(key, "value"), &Call::internal(soon())).await.unwrap();
         }
         let (good, spoilt) = (node.view.locate(b"good").unwrap().1, node.view.locate(b"spoilt").unwrap().1);
         assert_ne!(good, spoilt);
@@ -252,20 +260,24 @@ async fn unreadable_record_stops_only_its_partition() {
         // With sled, the records are counted when the node starts, which reveals the corruption.
         let node = open(dir.path(), engine).await;
         wait_until_others_serve(&node).await;
-        let read = node.router.get("spoilt".into(), Consistency::Linearizable, soon()).await.unwrap_err();
+        let read = node
+            .router
+            .get("spoilt".into(), Consistency::Linearizable, &Call::internal(soon()))
+            .await
+            .unwrap_err();
         assert_eq!(read.reason, Reason::ReplicaCorrupted, "{read}");
         let problems = node.status.cluster_info().await.unwrap().summary.problems;
         let reported =
             problems.iter().find(|problem| problem.partitions == [spoilt.0]).expect("health shows it");
         assert!(reported.fix.contains("rushkv salvage"), "{reported:?}");
         // To apply a write, the replica reads the old record. This reveals the corruption, so the replica stops.
-        let written = node.router.write(put("spoilt", "new"), soon()).await.unwrap_err();
+        let written = node.router.write(put("spoilt", "new"), &Call::internal(soon())).await.unwrap_err();
         assert!(matches!(written.reason, Reason::OutcomeUnknown | Reason::ReplicaCorrupted), "{written:?}");
-        let refused = node.router.write(put("spoilt", "new"), soon()).await.unwrap_err();
+        let refused = node.router.write(put("spoilt", "new"), &Call::internal(soon())).await.unwrap_err();
         assert_eq!(refused.reason, Reason::ReplicaCorrupted, "{refused:?}");
         assert!(node.status.problems().iter().any(|problem| problem.kind.reason == "REPLICA_QUARANTINED"));
         assert_eq!(get(&node, "good").await.unwrap(), "value");
-        node.router.write(put("good", "better"), soon()).await.unwrap();
+        node.router.write(put("good", "better"), &Call::internal(soon())).await.unwrap();
         node.replicas.probe().await.unwrap();
         node.replicas.checkpoint().await.unwrap();
         node.shutdown(soon()).await.unwrap();
@@ -276,7 +288,9 @@ async fn unreadable_record_stops_only_its_partition() {
         wait_until_others_serve(&node).await;
         assert_eq!(get(&node, "good").await.unwrap(), "better");
         // As the last copy, it serves its intact records to stale reads.
-        let stale = |key: &'static str| node.router.get(key.into(), Consistency::Stale, soon());
+        let stale = async |key: &'static str| {
+            node.router.get(key.into(), Consistency::Stale, &Call::internal(soon())).await
+        };
         assert_eq!(stale("{spoilt}neighbour").await.unwrap().unwrap().value, "value");
         assert_eq!(stale("spoilt").await.unwrap_err().reason, Reason::ReplicaCorrupted);
         assert_eq!(
@@ -284,7 +298,7 @@ async fn unreadable_record_stops_only_its_partition() {
             engine == Kind::Fjall,
             "sled may have lost the key"
         );
-        let refused = node.router.write(put("spoilt", "new"), soon()).await.unwrap_err();
+        let refused = node.router.write(put("spoilt", "new"), &Call::internal(soon())).await.unwrap_err();
         assert_eq!(refused.reason, Reason::ReplicaCorrupted, "{refused:?}");
         node.shutdown(soon()).await.unwrap();
     }
@@ -295,7 +309,7 @@ async fn a_last_copy_that_has_lost_its_range_serves_stale_gets() {
     let dir = tempfile::tempdir().unwrap();
     let node = open(dir.path(), Kind::Fjall).await;
     ready(&node).await;
-    node.router.write(put("intact", "value"), soon()).await.unwrap();
+    node.router.write(put("intact", "value"), &Call::internal(soon())).await.unwrap();
     node.shutdown(soon()).await.unwrap();
     drop(node);
     // A record's key is the replica's prefix, one byte and the key. The range is stored under "p".
@@ -304,7 +318,9 @@ async fn a_last_copy_that_has_lost_its_range_serves_stale_gets() {
 
     let node = open(dir.path(), Kind::Fjall).await;
     wait_until_others_serve(&node).await;
-    let stale = |key: &'static str| node.router.get(key.into(), Consistency::Stale, soon());
+    let stale = async |key: &'static str| {
+        node.router.get(key.into(), Consistency::Stale, &Call::internal(soon())).await
+    };
     assert_eq!(stale("intact").await.unwrap().unwrap().value, "value");
     assert_eq!(stale("{intact}missing").await.unwrap_err().reason, Reason::ReplicaCorrupted);
     node.shutdown(soon()).await.unwrap();
@@ -317,7 +333,9 @@ async fn concurrent_writes_of_one_key_are_counted_once() {
     ready(&node).await;
     let writers = (0..64).map(|at| {
         let node = node.clone();
-        tokio::spawn(async move { node.router.write(put("one", format!("{at}")), soon()).await.unwrap() })
+        tokio::spawn(async move {
+            node.router.write(put("one", format!("{at}")), &Call::internal(soon())).await.unwrap()
+        })
     });
     let mut versions = Vec::new();
     for writer in writers.collect::<Vec<_>>() {

@@ -35,6 +35,7 @@ const LAYERS: &[&[&str]] = &[
     &["request"],
     &["budget"],
     &["replicas"],
+    &["peer"],
     &["router"],
     &["cluster"],
     &["compaction", "integrity"],
@@ -216,6 +217,7 @@ const SIMULATED: &[(&str, &[(&str, &str)])] = &[
     ("version", &[]),
     ("request", &[]),
     ("budget", &[]),
+    ("peer", &[]),
     ("router", &[]),
     (
         "replicas",

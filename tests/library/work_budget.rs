@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use rushkv::budget::Call;
 use rushkv::budget::work::{Kind, Permit};
 use rushkv::error::{Reason, Result};
 use rushkv::kv::{Keys, Precondition, Txn, Write};
@@ -18,7 +19,7 @@ use crate::node::{ENGINES, open, ready, soon};
 const HOUR: Duration = Duration::from_secs(3600);
 
 async fn take_budget(node: &Node, kind: Kind) -> Permit {
-    node.replicas.work.start(kind, usize::MAX, soon()).await.unwrap()
+    node.replicas.work.wait_for_turn(kind, usize::MAX, &Call::internal(soon())).await.unwrap()
 }
 
 fn shortly() -> Instant {
@@ -36,7 +37,7 @@ async fn fill(node: &Node) {
     for write in
         [Write::put("{a}large", large.clone()), Write::put("{a}other", large), Write::put("{a}small", "1")]
     {
-        node.router.write(write, soon()).await.unwrap();
+        node.router.write(write, &Call::internal(soon())).await.unwrap();
     }
 }
 
@@ -59,28 +60,37 @@ async fn only_writes_and_gets_of_large_values_wait_for_the_budget() {
         };
         let permit = take_budget(&node, Kind::Write).await;
         for (large, small) in writes("{a}large").into_iter().zip(writes("{a}small")) {
-            assert_waits(node.router.write(large, shortly()).await);
-            let result = node.router.write(small, soon()).await;
+            assert_waits(node.router.write(large, &Call::internal(shortly())).await);
+            let result = node.router.write(small, &Call::internal(soon())).await;
             assert!(
                 result.as_ref().err().is_none_or(|error| error.reason == Reason::PreconditionFailed),
                 "{result:?}"
             );
         }
         // This request is as large as its effect.
-        node.router.write(Write::put("{a}large", vec![8; VALUE_BYTES_MAX]), soon()).await.unwrap();
+        node.router
+            .write(Write::put("{a}large", vec![8; VALUE_BYTES_MAX]), &Call::internal(soon()))
+            .await
+            .unwrap();
         drop(permit);
-        node.router.write(Write::touch("{a}large", HOUR), soon()).await.unwrap();
+        node.router.write(Write::touch("{a}large", HOUR), &Call::internal(soon())).await.unwrap();
 
         let permit = take_budget(&node, Kind::Get).await;
-        assert_waits(node.router.get("{a}large".into(), Consistency::Linearizable, shortly()).await);
+        assert_waits(
+            node.router.get("{a}large".into(), Consistency::Linearizable, &Call::internal(shortly())).await,
+        );
         drop(permit);
-        let record = node.router.get("{a}large".into(), Consistency::Linearizable, soon()).await.unwrap();
+        let record = node
+            .router
+            .get("{a}large".into(), Consistency::Linearizable, &Call::internal(soon()))
+            .await
+            .unwrap();
         assert_eq!(record.unwrap().value[0], 8);
 
         // The value that makes these additions expensive is in the same batch.
         let mut batch = vec![Write::add("{a}new", 1); 1000];
         batch[0] = Write::put("{a}new", vec![9; VALUE_BYTES_MAX]);
-        let refused = node.router.write_batch(batch, soon()).await.remove(0).unwrap_err();
+        let refused = node.router.write_batch(batch, &Call::internal(soon())).await.remove(0).unwrap_err();
         assert_eq!(refused.reason, Reason::TooLarge, "{refused}");
         node.shutdown(soon()).await.unwrap();
     }
@@ -97,7 +107,9 @@ async fn a_transaction_that_reads_much_runs_again_where_it_holds_up_no_write() {
             let keys = || (0..2500).map(move |number| format!("{{a}}jobs/{part}/{number}"));
             let puts: Vec<Write> = keys().map(|key| Write::put(key, "")).collect();
             for batch in [puts, keys().map(Write::delete).collect()] {
-                assert!(node.router.write_batch(batch, soon()).await.iter().all(Result::is_ok));
+                assert!(
+                    node.router.write_batch(batch, &Call::internal(soon())).await.iter().all(Result::is_ok)
+                );
             }
         }
         let head = Op::Scan { keys: Keys::prefix("{a}jobs/"), limit: 1, keys_only: false, reverse: false };
@@ -105,7 +117,8 @@ async fn a_transaction_that_reads_much_runs_again_where_it_holds_up_no_write() {
         let queue = Txn::default().then(head).then(count());
         let large =
             Txn::default().then(Op::Get("{a}large".into())).then(Op::Get("{a}other".into())).then(count());
-        let run = |txn: &Txn, deadline| node.router.txn(txn.clone(), None, deadline);
+        let run =
+            async |txn: &Txn, deadline| node.router.txn(txn.clone(), None, &Call::internal(deadline)).await;
         let permit = take_budget(&node, Kind::Scan).await;
         for txn in [&queue, &large] {
             assert_waits(run(txn, Instant::now() + Duration::from_secs(1)).await.result);
@@ -114,7 +127,11 @@ async fn a_transaction_that_reads_much_runs_again_where_it_holds_up_no_write() {
         for txn in [&queue, &large] {
             assert!(run(txn, soon()).await.result.unwrap().succeeded);
         }
-        let counter = node.router.get("{a}small".into(), Consistency::Linearizable, soon()).await.unwrap();
+        let counter = node
+            .router
+            .get("{a}small".into(), Consistency::Linearizable, &Call::internal(soon()))
+            .await
+            .unwrap();
         assert_eq!(counter.unwrap().value, "3", "each transaction has taken effect once");
         node.shutdown(soon()).await.unwrap();
     }

@@ -6,17 +6,15 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use prost::Message as _;
-use rushkv::error::{Happened, Reason, from_status};
+use rushkv::error::{Reason, Refusal};
 use rushkv::proto::v1::cluster_client::ClusterClient;
 use rushkv::proto::v1::kv_client::KvClient;
-use rushkv::proto::v1::peer_client::PeerClient;
 use rushkv::proto::v1::txn_operation::Operation;
-use rushkv::proto::v1::{
-    AddRequest, GetRequest, InfoResponse, LeaveRequest, ReadKeysRequest, TxnOperation, TxnRequest,
-};
+use rushkv::proto::v1::{AddRequest, GetRequest, InfoResponse, LeaveRequest, TxnOperation, TxnRequest};
 use rushkv_testkit::cluster::{Cluster, WAIT_MAX, get, info, put_until_known};
 use rushkv_testkit::failover::{PauseLimits, kill_all_nodes, kill_one_at_a_time, rolling_restart};
 use rushkv_testkit::load::Load;
+use rushkv_testkit::peer::Peer;
 use rushkv_testkit::process::Daemon;
 use tonic::transport::Channel;
 use tonic_health::pb::health_check_response::ServingStatus;
@@ -64,9 +62,6 @@ async fn serve_large_values(channels: &[Channel]) {
     let value = "v".repeat(500_000);
     put_until_known(&channels[0], "large", &value).await.unwrap();
     let cluster_id = info(channels[0].clone()).await.unwrap().cluster_id;
-    let keys = vec!["large".into()];
-    let read =
-        ReadKeysRequest { cluster_id, keys, stale: true, response_bytes_max: 4096, ..Default::default() };
     let get_in_txn = Operation::Get(GetRequest { key: "large".into(), consistency: 0 });
     let txn = TxnRequest { then: vec![TxnOperation { operation: Some(get_in_txn) }], ..Default::default() };
 
@@ -82,15 +77,16 @@ async fn serve_large_values(channels: &[Channel]) {
         }
     }
     // A follower may not have the value yet, but the leader does.
-    let reads = channels
-        .iter()
-        .map(|channel| async { PeerClient::new(channel.clone()).read_keys(read.clone()).await });
+    let reads = channels.iter().map(async |channel| {
+        let mut peer = Peer::new(channel.clone(), &cluster_id);
+        peer.terms.allowance.0 = 4096;
+        peer.get_stale("large").await
+    });
     let refusals: Vec<_> = join_all(reads).await.into_iter().filter_map(Result::err).collect();
     assert!(!refusals.is_empty());
-    for status in refusals {
-        let error = from_status(&status, Happened::No);
+    for error in refusals {
         assert_eq!(error.reason, Reason::TooLarge, "{error}");
-        assert!(error.metadata["response_bytes"].parse::<usize>().unwrap() >= value.len());
+        assert!(matches!(error.refusal, Some(Refusal::NeedsRoom { bytes }) if bytes >= value.len()));
     }
 }
 

@@ -129,7 +129,8 @@ async fn the_local_administrator_creates_users_whose_url_is_sufficient() {
 }
 
 mod slow {
-    use rushkv::proto::v1::peer_client::PeerClient;
+    use rushkv::peer::{NodeRequest, PeerRequest};
+    use rushkv_testkit::peer::Peer;
     use tokio::time::{Duration, Instant, sleep};
 
     use super::*;
@@ -186,9 +187,10 @@ mod slow {
         let (cluster, root) = start(&dir, 1).await;
         let (_, app) = add(&root, "app", &cluster.nodes[0]).await;
         let cluster_id = root.cluster_info().await.unwrap().cluster_id;
-        let forwarded = v1::ReadKeysRequest { cluster_id, users_revision: 2, ..Default::default() };
+        let mut peer = Peer::new(cluster.nodes[0].channel(), &cluster_id);
+        peer.terms.users_revision = 2;
         let reported = Instant::now();
-        PeerClient::new(cluster.nodes[0].channel()).read_keys(forwarded).await.unwrap();
+        peer.call::<v1::DescribeResponse>(PeerRequest::Node(NodeRequest::Describe)).await.unwrap();
         while !root.cluster_info().await.unwrap().problems.iter().any(|it| it.reason == "USERS_OUTDATED") {
             assert!(reported.elapsed() < WAIT_MAX);
             sleep(Duration::from_millis(100)).await;

@@ -156,6 +156,10 @@ pub const PEER_FRAME_BYTES_MAX: usize =
 /// part of [`CALLS_MAX`] that a single connection can use.
 pub const FORWARDED_CALLS_MAX: usize = 4 * 1024;
 
+/// Maximum number of calls on a connection to another node that have a stream of their own. Further calls wait for their
+/// turn. The other streams are for pipelines.
+pub const FORWARDED_STREAMS_MAX: usize = STREAMS_PER_CONNECTION_MAX as usize - PIPELINES_PER_CONNECTION_MAX;
+
 /// Maximum number of pipelines per connection. The client library uses one.
 pub const PIPELINES_PER_CONNECTION_MAX: usize = 4;
 

@@ -16,7 +16,7 @@ use rushkv_protocol::address::{HostPort, PORT_DEFAULT};
 use rushkv_protocol::backoff::jittered;
 use rushkv_protocol::error::{Error, Reason, Result};
 use rushkv_protocol::limits;
-use rushkv_protocol::pipeline::{ForwardTerms, PendingCall, Pipeline};
+use rushkv_protocol::pipeline::{PendingCall, Pipeline};
 use rushkv_protocol::proto::v1;
 use rushkv_protocol::proto::v1::pipeline_request::Call;
 use rushkv_protocol::rpc::{self, CLUSTER, GatedChannel, Kind, Limit, dns};
@@ -247,7 +247,7 @@ impl Endpoint {
             self.add_metadata(&mut metadata);
             (self.channel_at(index), metadata)
         };
-        self.pipelines[index].start(call, ForwardTerms::default(), bytes, timeout, channel)
+        self.pipelines[index].start(call, bytes, timeout, channel)
     }
 
     #[cfg(test)]

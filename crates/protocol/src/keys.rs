@@ -8,7 +8,6 @@ use crate::error::{Result, excerpt, invalid};
 use crate::limits::{KEY_BYTES_MAX, check_size};
 use crate::partitioning::hash_tag;
 use crate::prefix_end;
-use crate::proto::v1;
 
 /// One key, the keys with a prefix, or any other range. The default is all keys.
 ///
@@ -98,18 +97,6 @@ impl fmt::Display for Keys {
             true => write!(f, "the prefix {}", quoted(&self.start)),
             false => write!(f, "the range from {} to {}", quoted(&self.start), quoted(&self.end)),
         }
-    }
-}
-
-impl From<v1::KeyRange> for Keys {
-    fn from(v1::KeyRange { start, end }: v1::KeyRange) -> Keys {
-        Keys { start, end }
-    }
-}
-
-impl From<Keys> for v1::KeyRange {
-    fn from(Keys { start, end }: Keys) -> v1::KeyRange {
-        v1::KeyRange { start, end }
     }
 }
 

@@ -154,3 +154,14 @@ pub fn check_size(subject: &str, size: usize, max: usize, unit: &str) -> Result<
     let message = format!("{subject} {size} {unit}; the limit is {max}");
     Err(Error::new(Reason::TooLarge, message).with("size", size).with("limit", max))
 }
+
+/// Decodes a list from another node. Its length is checked first, because an item can need much more memory than bytes.
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub fn bounded_list<const MAX: usize, T: borsh::BorshDeserialize>(
+    reader: &mut impl std::io::Read,
+) -> std::io::Result<Vec<T>> {
+    let length: u32 = borsh::BorshDeserialize::deserialize_reader(reader)?;
+    check_size("the list has", length as usize, MAX, "items").map_err(std::io::Error::other)?;
+    (0..length).map(|_| T::deserialize_reader(reader)).collect()
+}

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use futures_util::{Stream, StreamExt as _};
+use futures_util::Stream;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
@@ -23,9 +23,8 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Extensions, Request, Response, Status, Streaming};
 
 use crate::error::{Error, Happened, Reason, Result};
-use crate::limits::{DECODE_BYTES_MAX, PIPELINE_CALLS_MAX};
+use crate::limits::PIPELINE_CALLS_MAX;
 use crate::proto::v1;
-use crate::proto::v1::peer_client::PeerClient;
 use crate::proto::v1::pipeline_request::Call;
 use crate::proto::v1::pipeline_response::Outcome;
 use crate::rpc::{self, Failed, GatedChannel, Kind, kv_client};
@@ -63,53 +62,84 @@ pub struct CallError {
     pub cause: String,
 }
 
-type CallResult = Result<v1::PipelineResponse, CallError>;
+type CallResult<S> = Result<<S as Service>::Response, CallError>;
 
 /// The pipeline of one connection. After the pipeline is dropped, its stream ends as soon as no calls are in flight.
 #[derive(Debug)]
-pub struct Pipeline {
-    shared: Arc<Shared>,
+pub struct Pipeline<S: Service = Kv> {
+    shared: Arc<Shared<S>>,
     calls_max: usize,
-    service: Service,
 }
 
-/// Where a pipeline sends its calls.
-#[derive(Debug, Clone, Copy)]
-pub enum Service {
-    Kv,
-    /// Each call has [`ForwardTerms`].
-    Peer,
+/// The method that a pipeline calls, and its messages.
+pub trait Service: std::fmt::Debug + Default + 'static {
+    type Call;
+    type Request: std::fmt::Debug + Default + Send;
+    type Response: std::fmt::Debug + Send;
+
+    fn request(id: u64, timeout_ms: u32, call: Self::Call) -> Self::Request;
+
+    fn id(response: &Self::Response) -> u64;
+
+    /// Returns whether this is the server's last message.
+    fn is_last(response: &Self::Response) -> bool;
+
+    fn open(
+        channel: GatedChannel,
+        requests: Request<Requests<Self>>,
+    ) -> impl Future<Output = Result<Response<Streaming<Self::Response>>, Status>> + Send;
 }
 
-/// The terms on which a node forwards a call. The fields are those of `ForwardRequest`.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct ForwardTerms {
-    pub users_revision: u64,
-    pub user_hash: u64,
-    pub response_bytes_max: u32,
+/// `Kv.Pipeline`.
+#[derive(Debug, Default)]
+pub struct Kv;
+
+impl Service for Kv {
+    type Call = Call;
+    type Request = v1::PipelineRequest;
+    type Response = v1::PipelineResponse;
+
+    fn request(id: u64, timeout_ms: u32, call: Call) -> Self::Request {
+        v1::PipelineRequest { id, timeout_ms, call: Some(call) }
+    }
+
+    fn id(response: &Self::Response) -> u64 {
+        response.id
+    }
+
+    fn is_last(response: &Self::Response) -> bool {
+        matches!(response.outcome, Some(Outcome::Closed(_)))
+    }
+
+    async fn open(
+        channel: GatedChannel,
+        requests: Request<Requests<Kv>>,
+    ) -> Result<Response<Streaming<Self::Response>>, Status> {
+        kv_client(channel).pipeline(requests).await
+    }
 }
 
 impl Default for Pipeline {
     fn default() -> Pipeline {
-        Pipeline::new(Service::Kv, PIPELINE_CALLS_MAX)
+        Pipeline::new(PIPELINE_CALLS_MAX)
     }
 }
 
 #[derive(Debug, Default)]
-struct Shared(Mutex<State>);
+struct Shared<S: Service>(Mutex<State<S>>);
 
 #[derive(Debug, Default)]
-struct State {
+struct State<S: Service> {
     phase: Phase,
     /// The number of the current stream. Earlier streams take no more requests from the queue.
     session: u64,
     /// The number of calls before the first stream was opened.
     calls: u32,
     last_id: u64,
-    /// The requests that have not been passed to the HTTP/2 connection yet.
-    queue: VecDeque<(v1::PipelineRequest, ForwardTerms)>,
+    /// The requests that have not been passed to the HTTP/2 connection yet, with their ids.
+    queue: VecDeque<(u64, S::Request)>,
     /// The calls without a response, by request id.
-    in_flight: HashMap<u64, CallInFlight>,
+    in_flight: HashMap<u64, CallInFlight<S>>,
     /// The total size of the calls in flight.
     bytes: usize,
     /// Wakes the stream when there are new requests.
@@ -129,20 +159,20 @@ enum Phase {
 }
 
 #[derive(Debug)]
-struct CallInFlight {
-    result: oneshot::Sender<CallResult>,
+struct CallInFlight<S: Service> {
+    result: oneshot::Sender<CallResult<S>>,
     bytes: usize,
     /// Whether the request has been passed to the HTTP/2 connection, and may therefore have been sent.
     sent: Happened,
 }
 
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
+impl<S: Service> Shared<S> {
+    fn lock(&self) -> MutexGuard<'_, State<S>> {
         self.0.lock()
     }
 
     /// Removes a call. If the pipeline is closed and this was the last call, the stream ends.
-    fn remove(&self, id: u64) -> Option<CallInFlight> {
+    fn remove(&self, id: u64) -> Option<CallInFlight<S>> {
         let mut state = self.lock();
         let call = state.in_flight.remove(&id)?;
         state.bytes -= call.bytes;
@@ -155,11 +185,11 @@ impl Shared {
     }
 }
 
-impl Pipeline {
+impl<S: Service> Pipeline<S> {
     /// Creates a pipeline with room for `calls_max` calls in flight. The server must accept at least that many
     /// concurrent calls. Otherwise, some calls could remain unread, and their outcome would be unknown.
-    pub fn new(service: Service, calls_max: usize) -> Pipeline {
-        Pipeline { shared: Arc::default(), calls_max, service }
+    pub fn new(calls_max: usize) -> Pipeline<S> {
+        Pipeline { shared: Arc::default(), calls_max }
     }
 
     /// Sends a call of approximately `bytes` bytes. Returns `None` if no pipeline is open, if the pipeline is full, or
@@ -169,12 +199,11 @@ impl Pipeline {
     /// within a Tokio runtime.
     pub fn start(
         &self,
-        call: impl FnOnce() -> Call,
-        terms: ForwardTerms,
+        call: impl FnOnce() -> S::Call,
         bytes: usize,
         timeout: Duration,
         channel: impl FnOnce() -> (GatedChannel, MetadataMap),
-    ) -> Option<PendingCall> {
+    ) -> Option<PendingCall<S>> {
         let mut state = self.shared.lock();
         match state.phase {
             Phase::Open => {}
@@ -190,7 +219,7 @@ impl Pipeline {
                     Session { shared: self.shared.clone(), number: state.session, has_ended: false };
                 drop(state);
                 let (channel, metadata) = channel();
-                tokio::spawn(run(session, self.service, channel, metadata));
+                tokio::spawn(run(session, channel, metadata));
                 return None;
             }
             Phase::Opening => return None,
@@ -204,7 +233,7 @@ impl Pipeline {
         state.last_id += 1;
         let id = state.last_id;
         let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1);
-        state.queue.push_back((v1::PipelineRequest { id, timeout_ms, call: Some(call()) }, terms));
+        state.queue.push_back((id, S::request(id, timeout_ms, call())));
         let (sender, result) = oneshot::channel();
         state.in_flight.insert(id, CallInFlight { result: sender, bytes, sent: Happened::No });
         state.bytes += bytes;
@@ -218,7 +247,7 @@ impl Pipeline {
 }
 
 #[cfg(any(test, feature = "testing"))]
-impl Pipeline {
+impl<S: Service> Pipeline<S> {
     pub fn is_open(&self) -> bool {
         matches!(self.shared.lock().phase, Phase::Open)
     }
@@ -228,7 +257,7 @@ impl Pipeline {
     }
 }
 
-impl Drop for Pipeline {
+impl<S: Service> Drop for Pipeline<S> {
     fn drop(&mut self) {
         let mut state = self.shared.lock();
         state.closed = true;
@@ -240,14 +269,14 @@ impl Drop for Pipeline {
 
 /// A call in flight. This is a future that resolves to the call's result. Dropping it cancels the call.
 #[derive(Debug)]
-pub struct PendingCall {
-    shared: Arc<Shared>,
+pub struct PendingCall<S: Service = Kv> {
+    shared: Arc<Shared<S>>,
     id: u64,
-    result: oneshot::Receiver<CallResult>,
+    result: oneshot::Receiver<CallResult<S>>,
     is_complete: bool,
 }
 
-impl PendingCall {
+impl<S: Service> PendingCall<S> {
     /// Waits for the response until the deadline. If the call could not be sent within `send_timeout`, it is withdrawn
     /// and fails earlier. Returns `None` if the server ended the pipeline before it read the call. In that case, the
     /// call needs a stream of its own.
@@ -256,7 +285,7 @@ impl PendingCall {
         kind: Kind,
         send_timeout: Duration,
         deadline: Instant,
-    ) -> Option<Result<v1::PipelineResponse, Failed>> {
+    ) -> Option<Result<S::Response, Failed>> {
         let send_by = Instant::now() + send_timeout;
         let mut result = timeout_at(send_by.min(deadline), &mut self).await;
         if result.is_err() && send_by < deadline {
@@ -296,7 +325,7 @@ impl PendingCall {
             return false;
         }
         // The queue is sorted by id.
-        if let Ok(at) = state.queue.binary_search_by_key(&self.id, |(request, _)| request.id) {
+        if let Ok(at) = state.queue.binary_search_by_key(&self.id, |(id, _)| *id) {
             state.queue.remove(at);
         }
         drop(state);
@@ -304,10 +333,10 @@ impl PendingCall {
     }
 }
 
-impl Future for PendingCall {
-    type Output = CallResult;
+impl<S: Service> Future for PendingCall<S> {
+    type Output = CallResult<S>;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<CallResult> {
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<CallResult<S>> {
         Pin::new(&mut self.result).poll(cx).map(|result| {
             self.is_complete = true;
             result.unwrap_or_else(|_| {
@@ -318,7 +347,7 @@ impl Future for PendingCall {
     }
 }
 
-impl Drop for PendingCall {
+impl<S: Service> Drop for PendingCall<S> {
     fn drop(&mut self) {
         if !self.is_complete {
             self.cancel();
@@ -330,21 +359,22 @@ impl Drop for PendingCall {
 ///
 /// Requests are queued only after the server has opened its side of the stream. A server that does not support
 /// pipelines never opens it, so it never receives writes whose outcome would then be unknown.
-struct Requests(Arc<Shared>, u64);
+#[derive(Debug)]
+pub struct Requests<S: Service>(Arc<Shared<S>>, u64);
 
-impl Stream for Requests {
-    type Item = (v1::PipelineRequest, ForwardTerms);
+impl<S: Service> Stream for Requests<S> {
+    type Item = S::Request;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let mut state = self.0.lock();
         if state.session != self.1 {
             return Poll::Ready(None);
         }
-        if let Some((request, terms)) = state.queue.pop_front() {
-            if let Some(call) = state.in_flight.get_mut(&request.id) {
+        if let Some((id, request)) = state.queue.pop_front() {
+            if let Some(call) = state.in_flight.get_mut(&id) {
                 call.sent = Happened::Unknown;
             }
-            return Poll::Ready(Some((request, terms)));
+            return Poll::Ready(Some(request));
         }
         if state.closed && state.in_flight.is_empty() {
             return Poll::Ready(None);
@@ -354,30 +384,11 @@ impl Stream for Requests {
     }
 }
 
-async fn open(
-    service: Service,
-    channel: GatedChannel,
-    request: Request<Requests>,
-) -> Result<Response<Streaming<v1::PipelineResponse>>, Status> {
-    match service {
-        Service::Kv => {
-            kv_client(channel).pipeline(request.map(|calls| calls.map(|(request, _)| request))).await
-        }
-        Service::Peer => {
-            let wrap = |(request, ForwardTerms { users_revision, user_hash, response_bytes_max })| {
-                v1::ForwardRequest { request: Some(request), users_revision, user_hash, response_bytes_max }
-            };
-            let mut peer = PeerClient::new(channel).max_decoding_message_size(DECODE_BYTES_MAX);
-            peer.forward(request.map(|calls| calls.map(wrap))).await
-        }
-    }
-}
-
 /// Opens a pipeline, and passes the responses to their callers until the pipeline ends.
-async fn run(session: Session, service: Service, channel: GatedChannel, metadata: MetadataMap) {
+async fn run<S: Service>(session: Session<S>, channel: GatedChannel, metadata: MetadataMap) {
     let shared = session.shared.clone();
     let request = Request::from_parts(metadata, Extensions::new(), Requests(shared.clone(), session.number));
-    let opened = tokio::time::timeout(OPEN_TIMEOUT, open(service, channel, request)).await;
+    let opened = tokio::time::timeout(OPEN_TIMEOUT, S::open(channel, request)).await;
     let mut responses = match opened {
         Ok(Ok(response)) => response.into_inner(),
         Ok(Err(status)) => {
@@ -390,14 +401,14 @@ async fn run(session: Session, service: Service, channel: GatedChannel, metadata
     shared.lock().phase = Phase::Open;
     let cause = loop {
         match responses.message().await {
-            Ok(Some(v1::PipelineResponse { id, outcome: Some(Outcome::Closed(_)), .. })) => {
+            Ok(Some(response)) if S::is_last(&response) => {
                 // This is the last message. An error status can follow.
                 let last = tokio::time::timeout(STATUS_TIMEOUT, responses.message()).await;
                 let error = last.ok().and_then(Result::err);
-                return session.close(id, error.as_ref().map(Status::message));
+                return session.close(S::id(&response), error.as_ref().map(Status::message));
             }
             Ok(Some(response)) => {
-                if let Some(call) = shared.remove(response.id) {
+                if let Some(call) = shared.remove(S::id(&response)) {
                     // Ignore a failed send: the caller has cancelled the call.
                     let _ = call.result.send(Ok(response));
                 }
@@ -424,13 +435,13 @@ fn connection_error(kind: Kind, sent: Happened, cause: &str) -> Error {
 
 /// One of the pipeline's streams. The stream also ends if the session is dropped, for example because the runtime
 /// stops.
-struct Session {
-    shared: Arc<Shared>,
+struct Session<S: Service> {
+    shared: Arc<Shared<S>>,
     number: u64,
     has_ended: bool,
 }
 
-impl Session {
+impl<S: Service> Session<S> {
     /// Ends the session after an error.
     fn fail(mut self, pause: Duration, cause: &str) {
         self.end(pause, None, cause);
@@ -472,7 +483,7 @@ impl Session {
     }
 }
 
-impl Drop for Session {
+impl<S: Service> Drop for Session<S> {
     fn drop(&mut self) {
         if !self.has_ended {
             self.end(Duration::ZERO, None, "the task of the pipeline ended");

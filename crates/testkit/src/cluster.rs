@@ -5,10 +5,7 @@ use std::time::{Duration, Instant};
 
 use rushkv::proto::v1::cluster_client::ClusterClient;
 use rushkv::proto::v1::kv_client::KvClient;
-use rushkv::proto::v1::peer_client::PeerClient;
-use rushkv::proto::v1::{
-    Agreement, GetRequest, InfoRequest, LocateKeyRequest, OverviewRequest, PutRequest, ReadKeysRequest,
-};
+use rushkv::proto::v1::{Agreement, GetRequest, InfoRequest, LocateKeyRequest, OverviewRequest, PutRequest};
 use rushkv_client::Client;
 use tonic::transport::Channel;
 
@@ -172,17 +169,11 @@ impl Cluster {
     pub async fn wait_until_applied(&self, at: usize, key: &str) {
         let channel = self.nodes[at].channel();
         let cluster_id = info(channel.clone()).await.unwrap().cluster_id;
-        let request = ReadKeysRequest {
-            cluster_id,
-            keys: vec![key.to_string().into()],
-            stale: true,
-            ..Default::default()
-        };
+        let peer = crate::peer::Peer::new(channel, &cluster_id);
         let started = Instant::now();
         loop {
-            let answer = PeerClient::new(channel.clone()).read_keys(request.clone()).await;
-            let answer = answer.map(tonic::Response::into_inner);
-            if answer.as_ref().is_ok_and(|answer| answer.records.iter().any(|found| found.record.is_some())) {
+            let answer = peer.get_stale(key).await;
+            if matches!(answer, Ok(Some(_))) {
                 return;
             }
             assert!(started.elapsed() < WAIT_MAX, "{key} is missing: {answer:?}\n{}", self.logs());

@@ -10,6 +10,7 @@ pub mod cluster;
 pub mod http;
 pub mod in_process;
 pub mod metrics;
+pub mod peer;
 mod ports;
 pub mod process;
 pub mod time_limits;

@@ -12,7 +12,6 @@ use super::request_body::CallGrants;
 use super::response;
 use crate::access::{Effect, Lifetime, Method};
 use crate::api::{Backend, ControlPlane};
-use crate::budget::allowance::Allowance;
 use crate::error::{Error, Reason, Result, excerpt};
 use crate::metrics;
 use crate::transport::{CLUSTER, REQUESTED_CLUSTER};
@@ -59,7 +58,7 @@ impl Gate {
         response::check_room(method, &share)?;
         let grants = Arc::new(CallGrants::new(method, &share, headers)?);
         let connection = connection.clone();
-        Ok(Origin { connection, caller, share, grants, is_forwarded: false, allowance: Allowance::UNLIMITED })
+        Ok(Origin { connection, caller, share, grants })
     }
 }
 

@@ -2,8 +2,8 @@
 
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -31,6 +31,8 @@ const PREFIX_BYTES: usize = 5;
 pub(in crate::api) struct CallGrants {
     _place: Grant,
     pub bytes: Grant,
+    /// For a forwarded call: the memory of its response, in the share of its user.
+    pub response: OnceLock<Grant>,
 }
 
 impl CallGrants {
@@ -44,10 +46,14 @@ impl CallGrants {
             Pool::Streams => share.reserve(Resource::Streams, STREAM_BYTES)?,
             Pool::Transport => {
                 let [_place, bytes] = [Resource::Calls, Resource::Requests].map(|it| share.empty_grant(it));
-                return Ok(CallGrants { _place, bytes });
+                return Ok(CallGrants { _place, response: OnceLock::new(), bytes });
             }
         };
-        Ok(CallGrants { _place, bytes: share.reserve(Resource::Requests, CALL_BYTES + memory_of(headers))? })
+        Ok(CallGrants {
+            _place,
+            response: OnceLock::new(),
+            bytes: share.reserve(Resource::Requests, CALL_BYTES + memory_of(headers))?,
+        })
     }
 }
 

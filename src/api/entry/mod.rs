@@ -22,12 +22,12 @@ use super::Backend;
 use super::admission::caller::Caller;
 use super::admission::origin::Origin;
 use crate::access::{Action, Effect};
-use crate::budget::current_user::on_behalf_of;
+use crate::budget::Call;
 use crate::budget::deadline::Deadlines;
 use crate::error::{Error, Reason, Result};
 use crate::kv::{Outcome, Record, Write};
 use crate::limits::{BATCH_OPERATIONS_MAX, OPERATION_BYTES, check_key, check_size};
-use crate::request::{Attempt, Consistency, Deadline, Routed, RoutedBatch, WriteBatch};
+use crate::request::{Attempt, Consistency, Routed, RoutedBatch, WriteBatch};
 
 /// Executes the requests of all protocols.
 #[derive(Debug)]
@@ -55,11 +55,11 @@ impl<N: Backend> Api<N> {
             Err(error) => return Err(error).into(),
         };
         let effect = request.effect();
-        let call =
-            on_behalf_of(origin.caller.login().cloned(), request.run(&self.node, origin, limit.node)).map(Ok);
+        let call = origin.call(limit.node);
+        let running = request.run(&self.node, origin, &call).map(Ok);
         let done = match effect {
-            Effect::Read => Either::Left(limit.read(call)),
-            Effect::Write => Either::Right(limit.write(call)),
+            Effect::Read => Either::Left(limit.read(running)),
+            Effect::Write => Either::Right(limit.write(running)),
         };
         done.await.unwrap_or_else(|late| Err(late).into())
     }
@@ -79,7 +79,7 @@ pub(super) trait Request: Send + Sized {
         self,
         node: &Arc<impl Backend>,
         origin: &Origin,
-        deadline: Deadline,
+        call: &Call,
     ) -> impl Future<Output = Routed<Self::Response>> + Send;
 }
 
@@ -96,12 +96,9 @@ impl Request for (Write, Option<Attempt>) {
         Ok((write, attempt.map(|attempt| bind(attempt, caller))))
     }
 
-    async fn run(self, node: &Arc<impl Backend>, origin: &Origin, deadline: Deadline) -> Routed<Outcome> {
+    async fn run(self, node: &Arc<impl Backend>, _: &Origin, call: &Call) -> Routed<Outcome> {
         let (write, attempt) = self;
-        match origin.is_forwarded {
-            true => node.write_forwarded(write, attempt, deadline).await.into(),
-            false => node.write(write, attempt, deadline).await,
-        }
+        node.write(write, attempt, call).await
     }
 }
 
@@ -125,17 +122,12 @@ impl Request for WriteBatch {
         Ok(WriteBatch { attempts, ..self })
     }
 
-    async fn run(
-        self,
-        node: &Arc<impl Backend>,
-        origin: &Origin,
-        deadline: Deadline,
-    ) -> Routed<Self::Response> {
+    async fn run(self, node: &Arc<impl Backend>, origin: &Origin, call: &Call) -> Routed<Self::Response> {
         let count = self.ops.len();
         if let Some(early) = admit_batch(count, origin) {
             return early.into();
         }
-        let RoutedBatch { results, leader } = node.write_batch(self, deadline).await;
+        let RoutedBatch { results, leader } = node.write_batch(self, call).await;
         if results.len() != count {
             let message = format!("the node returned {} outcomes for {count} operations", results.len());
             return Err(Error::new(Reason::Internal, message)).into();
@@ -159,23 +151,16 @@ impl Request for Get {
         check_read(&self.0, caller).map(|()| self)
     }
 
-    async fn run(
-        self,
-        node: &Arc<impl Backend>,
-        origin: &Origin,
-        deadline: Deadline,
-    ) -> Routed<Option<Record>> {
+    async fn run(self, node: &Arc<impl Backend>, _: &Origin, call: &Call) -> Routed<Option<Record>> {
         let Get(key, consistency) = self;
-        let has_room = |bytes| origin.check_response(bytes);
-        let read = match has_room(0) {
-            Err(error) => return Err(error).into(),
-            Ok(()) if origin.is_forwarded => {
-                origin.check_record(node.get_forwarded(key, consistency, deadline)).await.into()
-            }
-            Ok(()) => origin.check_record(node.get(key, consistency, deadline)).await,
-        };
+        if let Err(error) = call.check_room(0) {
+            return Err(error).into();
+        }
+        let read = node.get(key, consistency, call).await;
         // Don't copy a value that would be refused.
-        read.and_then(|found| has_room(found.as_ref().map_or(0, |found| found.value.len())).map(|()| found))
+        read.and_then(|found| {
+            call.check_room(found.as_ref().map_or(0, |found| found.value.len())).map(|()| found)
+        })
     }
 }
 
@@ -195,18 +180,12 @@ impl Request for GetBatch {
         check_keys(&self.0, caller).map(|()| self)
     }
 
-    async fn run(
-        self,
-        node: &Arc<impl Backend>,
-        origin: &Origin,
-        deadline: Deadline,
-    ) -> Routed<Self::Response> {
+    async fn run(self, node: &Arc<impl Backend>, origin: &Origin, call: &Call) -> Routed<Self::Response> {
         let GetBatch(keys, consistency) = self;
         if let Some(early) = admit_batch(keys.len(), origin) {
             return early.into();
         }
-        let RoutedBatch { results, leader } =
-            origin.count_records(node.get_batch(keys, consistency, deadline)).await;
+        let RoutedBatch { results, leader } = node.get_batch(keys, consistency, call).await;
         Routed { result: Ok(results), leader }
     }
 }

@@ -19,14 +19,14 @@ use crate::api::Backend;
 use crate::api::admission::caller::Caller;
 use crate::api::admission::origin::Origin;
 use crate::api::wire::{consistency, invalid};
-use crate::budget::current_user::on_behalf_of;
+use crate::budget::Call;
 use crate::budget::fair_share::{Grant, Resource, Share};
 use crate::error::{Error, Reason, Result};
 use crate::limits::{
     CALL_DEADLINE_DEFAULT, KEY_BYTES_MAX, MESSAGE_BYTES_MAX, PARTITIONS_MAX, SCAN_MESSAGE_RECORDS, check_size,
 };
 use crate::proto::v1;
-use crate::request::{Consistency, Deadline, Routed, ScanQuery};
+use crate::request::{Consistency, Routed, ScanQuery};
 use crate::types::PartitionId;
 
 /// Number of pages that a scan reads ahead, so that the next page is read while the current one is sent to the client.
@@ -49,7 +49,7 @@ impl Request for v1::ScanRequest {
         range(&self, caller).map(|_| self)
     }
 
-    async fn run(self, node: &Arc<impl Backend>, origin: &Origin, deadline: Deadline) -> Routed<ScanStream> {
+    async fn run(self, node: &Arc<impl Backend>, origin: &Origin, call: &Call) -> Routed<ScanStream> {
         let start = || {
             let range = range(&self, &origin.caller)?;
             let bytes = SCAN_BYTES + self.skip_partitions.len() * SKIPPED_BYTES;
@@ -60,7 +60,7 @@ impl Request for v1::ScanRequest {
                 remaining: if self.limit == 0 { u64::MAX } else { self.limit },
                 rest: range.resume(&self.page_token)?,
                 range,
-                deadline,
+                call: call.clone(),
                 page_timeout: match self.message_timeout_ms {
                     0 => CALL_DEADLINE_DEFAULT,
                     timeout => Duration::from_millis(timeout.into()),
@@ -70,7 +70,7 @@ impl Request for v1::ScanRequest {
             };
             let (pages, stream) = mpsc::channel(SCAN_PAGES_AHEAD);
             // The task ends at the end of the range, at the deadline, or when the stream is dropped.
-            tokio::spawn(on_behalf_of(origin.caller.login().cloned(), scan.run(node.clone(), pages)));
+            tokio::spawn(scan.run(node.clone(), pages));
             Ok(ScanStream { pages: stream, ended: false })
         };
         start().into()
@@ -114,7 +114,7 @@ struct Scan {
     keys_only: bool,
     skip: BTreeSet<PartitionId>,
     consistency: Consistency,
-    deadline: Instant,
+    call: Call,
     /// How long the node may take to read a page.
     page_timeout: Duration,
     share: Arc<Share>,
@@ -142,7 +142,7 @@ impl Scan {
             let last = !matches!(page, Ok(BufferedPage { last: false, .. }));
             // If the client has not read its pages by the deadline, the channel closes early. The stream then reports
             // an error.
-            match tokio::time::timeout_at(self.deadline, pages.send(page)).await {
+            match tokio::time::timeout_at(self.call.deadline, pages.send(page)).await {
                 Ok(Ok(())) if !last => {}
                 _ => return,
             }
@@ -164,9 +164,9 @@ impl Scan {
             consistency: self.consistency,
             skip: self.skip.clone(),
         };
-        let deadline = self.deadline.min(Instant::now() + self.page_timeout);
+        let call = self.call.until(Instant::now() + self.page_timeout);
         // The node should return by its deadline. The timeout is a safeguard and expires one second later.
-        let page = tokio::time::timeout_at(deadline + Duration::from_secs(1), node.scan(query, deadline))
+        let page = tokio::time::timeout_at(call.deadline + Duration::from_secs(1), node.scan(query, &call))
             .await
             .unwrap_or_else(|_| Err(scan_deadline_exceeded()))?;
 

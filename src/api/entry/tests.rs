@@ -7,7 +7,7 @@ use v1::precondition::Condition;
 use super::page_token::Range;
 use super::scan::{range, skipped_partitions};
 use super::*;
-use crate::api::wire::{self, consistency, partial_scan};
+use crate::api::wire::{self, consistency};
 use crate::kv::Precondition;
 use crate::limits::{KEY_BYTES_MAX, PARTITIONS_MAX, VALUE_BYTES_MAX};
 use crate::proto::v1;
@@ -255,28 +255,6 @@ fn the_number_of_skipped_partitions_is_limited() {
     assert_eq!(skipped_partitions(&skip(vec![7, 2, 7])), Ok(expected));
     let many = skip(vec![0; PARTITIONS_MAX as usize + 1]);
     assert_eq!(reason(skipped_partitions(&many)), Some(Reason::TooLarge));
-}
-
-#[test]
-fn a_partial_scan_has_the_limits_of_a_scan() {
-    let request = |partitions: u32, bound: usize| v1::ReadRangeRequest {
-        partitions: (0..partitions).map(|id| (id, 1)).collect(),
-        start: Some(vec![b'k'; bound].into()),
-        end: Some(vec![b'l'; bound].into()),
-        ..Default::default()
-    };
-    let part = |request| partial_scan(request, Consistency::Stale);
-    let (partitions, query) = part(request(2, KEY_BYTES_MAX + 1)).unwrap();
-    assert_eq!(partitions, [(PartitionId(0), 1), (PartitionId(1), 1)].into());
-    assert_eq!(query.start.map(|start| start.len()), Some(KEY_BYTES_MAX + 1));
-    for (request, limit) in [
-        (request(1, KEY_BYTES_MAX + 2), KEY_BYTES_MAX + 1),
-        (v1::ReadRangeRequest { start: None, ..request(1, KEY_BYTES_MAX + 2) }, KEY_BYTES_MAX + 1),
-        (request(PARTITIONS_MAX + 1, 1), PARTITIONS_MAX as usize),
-    ] {
-        let error = part(request).unwrap_err();
-        assert_eq!((error.reason, &error.metadata["limit"]), (Reason::TooLarge, &limit.to_string()));
-    }
 }
 
 #[test]

@@ -9,14 +9,14 @@ use crate::access::{Action, Effect};
 use crate::api::Backend;
 use crate::api::admission::caller::Caller;
 use crate::api::admission::origin::Origin;
-use crate::budget::allowance::Allowance;
+use crate::budget::Call;
 use crate::budget::fair_share::Resource;
 use crate::error::Result;
 use crate::kv::Txn;
 use crate::kv::txn::{response_bytes, shortened};
 use crate::limits::{OPERATION_BYTES, TXN_BYTES};
 use crate::proto::v1::TxnResponse;
-use crate::request::{Attempt, Deadline, Routed};
+use crate::request::{Attempt, Routed};
 
 impl Request for (Txn, Option<Attempt>) {
     type Response = TxnResponse;
@@ -37,7 +37,7 @@ impl Request for (Txn, Option<Attempt>) {
         Ok((txn, attempt.map(|attempt| bind(attempt, caller))))
     }
 
-    async fn run(self, node: &Arc<impl Backend>, origin: &Origin, deadline: Deadline) -> Routed<TxnResponse> {
+    async fn run(self, node: &Arc<impl Backend>, origin: &Origin, call: &Call) -> Routed<TxnResponse> {
         let (effect, (txn, attempt)) = (self.effect(), self);
         let has_room = |bytes| origin.share.check_room(Resource::Responses, bytes);
         let bytes = TXN_BYTES + txn.accesses().count() * OPERATION_BYTES;
@@ -45,16 +45,12 @@ impl Request for (Txn, Option<Attempt>) {
             Ok(grant) => grant,
             Err(error) => return Err(error).into(),
         };
-        // A write has to be refused before its commit. A read is refused at its end, when its whole size is known.
-        let allowance = if effect == Effect::Write { origin.allowance } else { Allowance::UNLIMITED };
-        let done = origin
-            .count_records_within(allowance, node.txn(txn, attempt, origin.is_forwarded, deadline))
-            .await;
+        let done = node.txn(txn, attempt, call).await;
         // Results from another node have not been counted yet.
         done.and_then(|response| {
             let bytes = response_bytes(&response);
             match effect {
-                Effect::Read => origin.check_response(bytes).map(|()| response),
+                Effect::Read => has_room(bytes).map(|()| response),
                 // It is too late for an error.
                 Effect::Write if has_room(bytes).is_err() => Ok(shortened(&response)),
                 Effect::Write => Ok(response),

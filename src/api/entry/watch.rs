@@ -10,6 +10,7 @@ use crate::access::{Action, Effect};
 use crate::api::Backend;
 use crate::api::admission::caller::Caller;
 use crate::api::admission::origin::Origin;
+use crate::budget::Call;
 use crate::budget::fair_share::{Grant, Resource, Share};
 use crate::error::{Error, Reason, Result};
 use crate::kv::Keys;
@@ -34,14 +35,15 @@ impl Request for (Keys, WatchOptions) {
         caller.check_range(Action::Read, Some(&self.0.start), self.0.upper()).map(|()| self)
     }
 
-    async fn run(self, node: &Arc<impl Backend>, origin: &Origin, deadline: Deadline) -> Routed<Responses> {
+    async fn run(self, node: &Arc<impl Backend>, origin: &Origin, call: &Call) -> Routed<Responses> {
         let share = origin.share.clone();
-        let started = node.watch(&self.0, self.1, share.watch_turns.clone()).and_then(|watcher| {
-            let grant = share.reserve(Resource::Streams, watcher.bytes())?;
-            let (sender, responses) = mpsc::channel(1);
-            tokio::spawn(forward(Box::new(watcher), sender, share, deadline, grant));
-            Ok(responses)
-        });
+        let started =
+            node.watch(&self.0, self.1, share.watch_turns.clone(), call.clone()).and_then(|watcher| {
+                let grant = share.reserve(Resource::Streams, watcher.bytes())?;
+                let (sender, responses) = mpsc::channel(1);
+                tokio::spawn(forward(Box::new(watcher), sender, share, call.deadline, grant));
+                Ok(responses)
+            });
         started.into()
     }
 }

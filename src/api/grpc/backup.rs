@@ -47,6 +47,7 @@ impl Backup for Service {
         request: Request<v1::ReadChangesRequest>,
     ) -> RpcResult<v1::ReadChangesResponse> {
         let (limit, by) = (Clock::of(&request).unary(), Origin::of(&request).actor());
+        let call = Origin::of(&request).call(limit.node);
         let (request, router) = (request.into_inner(), &self.node.router);
         let (partition, bytes) =
             request.position.as_ref().map_or((0, 0), |it| (it.partition, it.cursor.len()));
@@ -54,7 +55,7 @@ impl Backup for Service {
         let starts_copy = request.position.as_ref().is_none_or(|it| it.revision.is_none());
         let read = limit.read(async {
             self.node.backups.record_reader(&by, starts_copy, limit.node).await?;
-            router.read_changes(request, limit.node).await
+            router.read_changes(request, &call).await
         });
         respond_routed(router.with_leader(PartitionId(partition), read.await))
     }
@@ -126,11 +127,12 @@ impl Backup for Service {
         request: Request<v1::ClearPartitionRequest>,
     ) -> RpcResult<v1::ClearPartitionResponse> {
         let (limit, _) = (Clock::of(&request).unary(), restorer(&request)?);
+        let call = Origin::of(&request).call(limit.node);
         let v1::ClearPartitionRequest { partition, generation, start_key } = request.into_inner();
         let cleared = limit.write(async {
             check_size("the start key is", start_key.len(), KEY_BYTES_MAX, "bytes")?;
             self.check_restoring(PartitionId(partition))?;
-            self.node.backups.clear(PartitionId(partition), generation, start_key, limit.node).await
+            self.node.backups.clear(PartitionId(partition), generation, start_key, &call).await
         });
         respond(cleared.await.map(|next_key| v1::ClearPartitionResponse { next_key }))
     }
@@ -140,10 +142,11 @@ impl Backup for Service {
         request: Request<v1::ImportRecordsRequest>,
     ) -> RpcResult<v1::ImportRecordsResponse> {
         let (limit, _, router) = (Clock::of(&request).unary(), restorer(&request)?, &self.node.router);
+        let call = Origin::of(&request).call(limit.node);
         let partition = PartitionId(request.get_ref().partition);
         let imported = limit.write(async {
             self.check_restoring(partition)?;
-            router.import(partition, request.into_inner().into(), limit.node).await
+            router.import(partition, request.into_inner().into(), &call).await
         });
         respond_routed(router.with_leader(partition, imported.await.map(|()| v1::ImportRecordsResponse {})))
     }

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::TryStreamExt as _;
 use futures_util::stream::{self, MapErr};
-use futures_util::{StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
-use rushkv_protocol::pipeline::{self, ForwardTerms};
 use tonic::{Request, Response, Status, Streaming};
 
+use super::kv_pipeline::KvCalls;
 use super::pipeline::Pipeline;
 use super::watch::WatchBody;
 use crate::api::Backend;
@@ -23,6 +23,7 @@ use crate::proto::v1;
 use crate::proto::v1::kv_server::Kv;
 use crate::proto::v1::write_operation::Operation;
 use crate::request::Routed;
+use crate::transport::CLUSTER;
 use crate::{kv, metrics};
 
 #[derive(Debug)]
@@ -121,11 +122,16 @@ impl<N: Backend> Kv for Service<N> {
         Ok(response)
     }
 
-    type PipelineStream = Pipeline;
+    type PipelineStream = Pipeline<v1::PipelineResponse>;
 
-    async fn pipeline(&self, request: Request<Streaming<v1::PipelineRequest>>) -> RpcResult<Pipeline> {
-        let request = request.map(|calls| calls.map_ok(|call| (call, ForwardTerms::default())).boxed());
-        respond(Pipeline::new(self.api.clone(), self.metrics.clone(), pipeline::Service::Kv, request).into())
+    async fn pipeline(
+        &self,
+        request: Request<Streaming<v1::PipelineRequest>>,
+    ) -> RpcResult<Self::PipelineStream> {
+        let cluster_id =
+            request.metadata().get(CLUSTER).map(|id| String::from_utf8_lossy(id.as_bytes()).into_owned());
+        let calls = KvCalls { api: self.api.clone(), metrics: self.metrics.clone(), cluster_id };
+        respond(Pipeline::new(calls, request).into())
     }
 
     async fn batch_write(

@@ -36,8 +36,9 @@ impl Maintenance for Service {
         request: Request<v1::CheckConsistencyRequest>,
     ) -> RpcResult<v1::CheckConsistencyResponse> {
         let limit = Clock::of(&request).unary();
+        let call = Origin::of(&request).call(limit.node);
         let partitions = request.into_inner().partitions.into_iter().map(PartitionId).collect();
-        let compared = limit.read(self.node.integrity.compare(partitions, limit.node)).await;
+        let compared = limit.read(self.node.integrity.compare(partitions, &call)).await;
         respond(compared.map(|comparisons| v1::CheckConsistencyResponse { comparisons }))
     }
 

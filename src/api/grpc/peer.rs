@@ -1,29 +1,21 @@
-//! The `rushkv.v1.Peer` service: calls between nodes. A thin adapter for the `peer_` methods of [`Node`].
+//! The `rushkv.v1.Peer` service: calls between nodes. A thin adapter for [`Node`].
 
 use std::sync::Arc;
 
-use futures_util::{StreamExt as _, TryStreamExt as _};
-use rushkv_protocol::pipeline::{self, ForwardTerms};
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::pipeline::Pipeline;
-use crate::api::admission::caller::Caller;
+use super::pipeline::{BufferedResponse, Calls, Pipeline, Started};
 use crate::api::admission::origin::Origin;
 use crate::api::deadline::Clock;
-use crate::api::entry;
-use crate::api::wire as validate;
-use crate::budget::allowance::Allowance;
-use crate::budget::current_user::forwarded_for;
-use crate::codec::{decode, encode};
 use crate::error::{Error, Reason, Result, to_status};
+use crate::limits::CALL_BYTES;
 use crate::metrics;
 use crate::node::Node;
+use crate::peer::reply::to_reply;
 use crate::proto::v1;
 use crate::proto::v1::peer_server::Peer;
-use crate::request::{Attempt, Consistency};
-use crate::types::{GroupId, PartitionId};
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(in crate::api) struct Service {
     node: Arc<Node>,
     metrics: Arc<metrics::Grpc>,
@@ -39,13 +31,6 @@ type RpcResult<T> = std::result::Result<Response<T>, Status>;
 
 fn respond<T>(result: Result<T>) -> RpcResult<T> {
     result.map(Response::new).map_err(|error| to_status(&error))
-}
-
-fn freshness(stale: bool) -> Consistency {
-    match stale {
-        true => Consistency::Stale,
-        false => Consistency::Linearizable,
-    }
 }
 
 fn missing(what: &str) -> Error {
@@ -83,167 +68,30 @@ impl Peer for Service {
         respond(limit.write(dissolved).await.map(|()| v1::DissolveResponse {}))
     }
 
-    type ForwardStream = Pipeline;
+    type ForwardStream = Pipeline<v1::PeerReply>;
 
-    async fn forward(&self, request: Request<Streaming<v1::ForwardRequest>>) -> RpcResult<Pipeline> {
-        let unwrap = |v1::ForwardRequest { request, users_revision, user_hash, response_bytes_max }| {
-            (request.unwrap_or_default(), ForwardTerms { users_revision, user_hash, response_bytes_max })
-        };
-        let request = request.map(|calls| calls.map_ok(unwrap).boxed());
-        let api = entry::Api { node: self.node.clone() };
-        respond(Pipeline::new(api, self.metrics.clone(), pipeline::Service::Peer, request))
+    async fn forward(&self, request: Request<Streaming<v1::PeerCall>>) -> RpcResult<Self::ForwardStream> {
+        respond(Pipeline::new(self.clone(), request))
     }
 
-    async fn propose(&self, request: Request<v1::ProposeRequest>) -> RpcResult<v1::ProposeResponse> {
-        let limit = Clock::of(&request).unary();
-        let v1::ProposeRequest {
-            cluster_id,
-            group,
-            command,
-            request_id,
-            known_revision,
-            users_revision,
-            user_hash,
-        } = request.into_inner();
-        let proposed = async {
-            self.node.grpc_peers.check_users_revision(users_revision)?;
-            let attempt = Attempt::from_wire(&request_id, known_revision)?;
-            self.node.router.peer_propose(&cluster_id, GroupId(group), command, attempt, limit.node).await
-        };
-        let proposed = forwarded_for(user_hash, proposed);
-        respond(limit.write(proposed).await.map(|answer| v1::ProposeResponse { answer }))
-    }
-
-    async fn read_keys(&self, request: Request<v1::ReadKeysRequest>) -> RpcResult<v1::ReadKeysResponse> {
-        let (limit, origin) = (Clock::of(&request).unary(), Origin::of(&request).clone());
-        let v1::ReadKeysRequest { cluster_id, keys, stale, users_revision, user_hash, response_bytes_max } =
-            request.into_inner();
-        let origin = Origin { allowance: Allowance(response_bytes_max), ..origin };
-        let read = async {
-            self.node.grpc_peers.check_users_revision(users_revision)?;
-            let consistency = freshness(stale);
-            // The node that received the call from the client has already checked the client's rights.
-            entry::check_keys(&keys, &Caller::Node)?;
-            let found =
-                self.node.router.peer_read_keys(&cluster_id, keys.clone(), consistency, limit.node).await?;
-            let records = keys
-                .into_iter()
-                .zip(found)
-                .map(|(key, found)| v1::FoundRecord { record: found.map(|record| record.to_wire(key)) });
-            Ok(v1::ReadKeysResponse { records: records.collect() })
-        };
-        let read = forwarded_for(user_hash, read);
-        respond(match origin.allowance {
-            Allowance::UNLIMITED => limit.read(origin.count_records(read)).await,
-            _ => limit.read(origin.check_record(read)).await,
-        })
-    }
-
-    async fn read_range(&self, request: Request<v1::ReadRangeRequest>) -> RpcResult<v1::ReadRangeResponse> {
-        let limit = Clock::of(&request).unary();
-        let request = request.into_inner();
-        let user_hash = request.user_hash;
-        let read = async {
-            self.node.grpc_peers.check_users_revision(request.users_revision)?;
-            let consistency = freshness(request.stale);
-            let cluster_id = request.cluster_id.clone();
-            let (partitions, query) = validate::partial_scan(request, consistency)?;
-            self.node.router.peer_read_range(&cluster_id, &partitions, &query, limit.node).await
-        };
-        respond(limit.read(forwarded_for(user_hash, read)).await.map(|page| v1::ReadRangeResponse {
-            records: page.records.into_iter().map(|(key, record)| record.to_wire(key)).collect(),
-            more: page.more,
-        }))
-    }
-
-    async fn run_txn(&self, request: Request<v1::RunTxnRequest>) -> RpcResult<v1::TxnResponse> {
-        let limit = Clock::of(&request).unary();
-        let origin = Origin::of(&request).clone();
-        let v1::RunTxnRequest { cluster_id, txn, users_revision, user_hash, response_bytes_max } =
-            request.into_inner();
-        let origin = Origin { is_forwarded: true, allowance: Allowance(response_bytes_max), ..origin };
-        let ran = async {
-            self.node.view.check_cluster_id(&cluster_id)?;
-            self.node.grpc_peers.check_users_revision(users_revision)?;
-            let txn = crate::kv::Txn::from_wire(txn.unwrap_or_default())?;
-            entry::Api { node: self.node.clone() }.execute(&origin, txn, limit).await.result
-        };
-        respond(forwarded_for(user_hash, ran).await)
-    }
-
-    async fn run_step(&self, request: Request<v1::RunStepRequest>) -> RpcResult<v1::RunStepResponse> {
-        let limit = Clock::of(&request).unary();
-        let v1::RunStepRequest { cluster_id, partition, step, user_hash } = request.into_inner();
-        let ran = async {
-            let step = decode("step", &step)
-                .map_err(|error| Error::new(Reason::InvalidArgument, error.to_string()))?;
-            self.node.router.peer_step(&cluster_id, PartitionId(partition), step, limit.node).await
-        };
-        let answer = limit.write(forwarded_for(user_hash, ran)).await;
-        respond(answer.map(|answer| v1::RunStepResponse { answer: encode(&answer) }))
-    }
-
-    async fn read_feed(&self, request: Request<v1::ReadFeedRequest>) -> RpcResult<v1::ReadFeedResponse> {
-        let limit = Clock::of(&request).unary();
-        let mut request = request.into_inner();
-        let read = async {
-            let cluster_id = std::mem::take(&mut request.cluster_id);
-            let users_revision = request.users_revision;
-            let response = self.node.router.peer_feed(&cluster_id, request.try_into()?, limit.node).await?;
-            // Check this last, because a token may have been revoked while the call was waiting.
-            self.node.grpc_peers.check_users_revision(users_revision)?;
-            Ok(response.into())
-        };
-        respond(limit.read(read).await)
-    }
-
-    async fn read_backfill(&self, request: Request<v1::ReadBackfillRequest>) -> RpcResult<v1::FeedRead> {
-        let request = request.get_ref();
-        respond(self.node.router.peer_backfill(&request.cluster_id, request.into()).map(v1::FeedRead::from))
-    }
-
-    async fn cut_partition(
-        &self,
-        request: Request<v1::CutPartitionRequest>,
-    ) -> RpcResult<v1::PartitionState> {
-        let limit = Clock::of(&request).unary();
-        let request = request.get_ref();
-        let round = async {
-            let state =
-                self.node.router.peer_cut(&request.cluster_id, request.try_into()?, limit.node).await?;
-            self.node.grpc_peers.check_users_revision(request.users_revision)?;
-            Ok(state)
-        };
-        respond(limit.read(round).await)
-    }
-
-    async fn membership(&self, request: Request<v1::MembershipRequest>) -> RpcResult<v1::MembershipResponse> {
-        let limit = Clock::of(&request).unary();
-        let v1::MembershipRequest { cluster_id, group } = request.into_inner();
-        let membership = self.node.replicas.peer_membership(&cluster_id, GroupId(group), limit.node);
-        respond(limit.read(membership).await.map(|confirmed| v1::MembershipResponse {
-            members: confirmed.members.into_iter().map(|replica| replica.0).collect(),
-            term: confirmed.term,
-            index: confirmed.index,
-        }))
-    }
-
-    async fn hash_at(&self, request: Request<v1::HashAtRequest>) -> RpcResult<v1::HashAtResponse> {
-        let limit = Clock::of(&request).unary();
-        respond(limit.read(self.node.integrity.peer_hash_at(request.into_inner(), limit.node)).await)
-    }
-
-    async fn compare_partition(
-        &self,
-        request: Request<v1::ComparePartitionRequest>,
-    ) -> RpcResult<v1::Comparison> {
-        let limit = Clock::of(&request).unary();
-        let v1::ComparePartitionRequest { cluster_id, partition } = request.into_inner();
-        respond(
-            limit
-                .read(self.node.integrity.peer_compare(&cluster_id, PartitionId(partition), limit.node))
-                .await,
-        )
+    async fn call(&self, request: Request<v1::PeerCall>) -> RpcResult<v1::PeerReply> {
+        let deadlines = Clock::of(&request).unary();
+        let Origin { share, grants, .. } = Origin::of(&request).clone();
+        // From now on, the request counts towards the share of its user.
+        grants.bytes.shrink_to(CALL_BYTES);
+        let node = &*self.node;
+        match node.peer_service.serve(request.into_inner().request, &share, deadlines, node).await {
+            Ok((response, memory)) => {
+                grants.response.get_or_init(|| memory);
+                Ok(Response::new(to_reply(0, Ok(response))))
+            }
+            Err(error) => {
+                let code = error.reason.row().grpc;
+                let mut response = Response::new(to_reply(0, Err(error)));
+                response.extensions_mut().insert(FailedWith(code));
+                Ok(response)
+            }
+        }
     }
 
     async fn accept_loss_here(
@@ -252,27 +100,49 @@ impl Peer for Service {
     ) -> RpcResult<v1::AcceptLossResponse> {
         respond(self.node.membership.accept_loss_here(&request.get_ref().cluster_id).await)
     }
+}
 
-    async fn scrub_here(&self, request: Request<v1::ScrubHereRequest>) -> RpcResult<v1::ScrubHereResponse> {
-        let started = self.node.integrity.peer_scrub(&request.get_ref().cluster_id);
-        respond(started.map(|()| v1::ScrubHereResponse {}))
+/// Marks a response whose message contains an error, for the metrics.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::api) struct FailedWith(pub Code);
+
+impl Calls for Service {
+    type Request = v1::PeerCall;
+    type Response = v1::PeerReply;
+    const IS_FORWARDED: bool = true;
+
+    fn id(request: &v1::PeerCall) -> u64 {
+        request.id
     }
 
-    async fn compact_here(
+    fn closed(id: u64) -> v1::PeerReply {
+        v1::PeerReply { id, outcome: Some(v1::peer_reply::Outcome::Closed(true)) }
+    }
+
+    fn start(
         &self,
-        request: Request<v1::CompactHereRequest>,
-    ) -> RpcResult<v1::CompactHereResponse> {
-        let started = self.node.compaction.peer_compact(&request.get_ref().cluster_id);
-        respond(started.map(|()| v1::CompactHereResponse {}))
-    }
-
-    async fn describe(&self, request: Request<v1::DescribeRequest>) -> RpcResult<v1::DescribeResponse> {
-        let Node { status, changes, .. } = &*self.node;
-        let described = status.peer_describe(&request.get_ref().cluster_id);
-        respond(described.map(|it| v1::DescribeResponse {
-            moves: changes.led_moves(),
-            stuck_partitions: changes.stuck_partitions(),
-            ..it
-        }))
+        request: v1::PeerCall,
+        received: usize,
+        origin: &Origin,
+        is_open: Result<()>,
+    ) -> Started<v1::PeerReply> {
+        let v1::PeerCall { id, timeout_ms, request } = request;
+        let bytes = request.len().max(received);
+        let mut counted = self.metrics.call("/rushkv.v1.Peer/Call");
+        let deadlines = Clock::with_timeout_ms(timeout_ms).unary();
+        let node = self.node.clone();
+        let share = origin.share.clone();
+        let call = async move {
+            let served = match is_open {
+                Ok(()) => node.peer_service.serve(request, &share, deadlines, &*node).await,
+                Err(error) => Err(error),
+            };
+            counted.answered(served.as_ref().map_or_else(|error| error.reason.row().grpc, |_| Code::Ok));
+            match served {
+                Ok((response, _grant)) => BufferedResponse { response: to_reply(id, Ok(response)), _grant },
+                Err(error) => BufferedResponse::unchecked(to_reply(id, Err(error)), &share),
+            }
+        };
+        Started { bytes, call: Ok(Box::pin(call)) }
     }
 }

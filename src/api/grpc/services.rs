@@ -14,11 +14,10 @@ use tonic::codegen::{BoxFuture, Service as _};
 use tonic::{Code, Status};
 
 use super::{backup, cluster, health, kv, legacy, maintenance, peer, users};
-use crate::access::{Method, Pool, Right};
+use crate::access::{Method, Pool};
 use crate::api::ControlPlane;
 use crate::api::admission::origin::Origin;
 use crate::api::admission::request_body::DrainedBody;
-use crate::budget::current_user::on_behalf_of;
 use crate::budget::refusal_log;
 use crate::error::{Error, Happened, Reason, excerpt, from_status, to_status};
 use crate::node::Node;
@@ -154,12 +153,9 @@ impl Services {
             Some(handler) => handler(request),
             None => Box::pin(ready(Ok(to_status(&unknown_method(method.path)).into_http()))),
         };
-        // For calls on keys, the entry point does this.
-        let login = origin.caller.login().filter(|_| method.right != Right::Keys).cloned();
         let (has_details, client) =
             (method.pool != Pool::Transport && !service.starts_with("grpc."), origin.connection.address);
-        on_behalf_of(login, response)
-            .map(move |Ok(it)| if has_details { with_detail(it, client) } else { it })
+        response.map(move |Ok(it)| if has_details { with_detail(it, client) } else { it })
     }
 }
 

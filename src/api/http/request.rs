@@ -15,7 +15,6 @@ use crate::access::Method;
 use crate::api::admission::origin::Origin;
 use crate::api::deadline::Clock;
 use crate::api::wire::invalid;
-use crate::budget::current_user;
 use crate::budget::work::{Kind, Permit};
 use crate::error::{Error, Reason, Result, excerpt};
 use crate::limits::check_size;
@@ -144,8 +143,8 @@ impl Call {
 }
 
 async fn wait_to_parse(body: &[u8], origin: &Origin, port: &Port, deadline: Deadline) -> Result<Permit> {
-    let user = origin.caller.login().map_or(0, current_user::hash_of);
-    let permit = port.shared.work.start_for(user, Kind::Parse, json::cost(body), deadline).await?;
+    let permit =
+        port.shared.work.wait_for_turn(Kind::Parse, json::cost(body), &origin.call(deadline)).await?;
     // Parsing never waits. Without this pause, no two bodies would hold permits at the same time, so all of them would be
     // parsed one after another, before any other call.
     tokio::task::yield_now().await;

@@ -28,6 +28,7 @@ use crate::api::admission::request_body::{PartialMessage, RequestBody};
 use crate::api::admission::response::{CallState, ResponseBody};
 use crate::api::deadline::Clock;
 use crate::api::grpc::health;
+use crate::api::grpc::peer::FailedWith;
 use crate::api::grpc::pipeline::ShutdownSignal;
 use crate::api::grpc::services::{Services, unknown_method};
 use crate::api::grpc::watch::use_own_body;
@@ -241,11 +242,14 @@ impl Dispatch {
         request: Request<Incoming>,
         method: &'static Method,
         origin: Origin,
-        call: metrics::Call,
+        mut call: metrics::Call,
         stopping: watch::Receiver<bool>,
     ) -> Result<Response<EitherBody<ResponseBody, http::Body>>, Infallible> {
         let mut response =
             self.services.call(method, prepare(request, method, origin.clone(), &stopping), &origin).await;
+        if let Some(FailedWith(code)) = response.extensions().get() {
+            call.failed(*code);
+        }
         let Origin { connection, caller, share, grants, .. } = origin;
         if method.pool == Pool::Streams {
             // The first request is gone. From now on, the pool of streams covers the memory.

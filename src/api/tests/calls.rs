@@ -274,14 +274,7 @@ fn with_short_timeout<T>(message: T) -> Request<T> {
     );
     let (method, share) = (crate::access::method("/rushkv.v1.Kv/Put").unwrap(), connection.share.clone());
     let grants = Arc::new(CallGrants::new(method, &share, &headers).unwrap());
-    request.extensions_mut().insert(Origin {
-        connection,
-        caller: Caller::Anyone,
-        share,
-        grants,
-        is_forwarded: false,
-        allowance: Default::default(),
-    });
+    request.extensions_mut().insert(Origin { connection, caller: Caller::Anyone, share, grants });
     request
 }
 

@@ -14,6 +14,7 @@ use super::leader_transfer::Transfers;
 use super::plan::{Observed, Present, Step, decide, desired_while_halted, replicas_to_close};
 use crate::dev_build;
 use crate::meta::{self, MemberState};
+use crate::peer::PeerRequest;
 use crate::raft::{Group, MembershipError, Removed, Role, Status};
 use crate::replicas::local_member::{LocalMember, leads};
 use crate::replicas::{Confirmed, Replica};
@@ -305,7 +306,9 @@ impl Reconciler {
         let nodes: BTreeSet<NodeId> = holders.map(|replica| replica.node()).collect();
         let deadline = Instant::now() + QUERY_TIMEOUT;
         let others = nodes.into_iter().filter(|node| *node != key.replica.node());
-        let asked = others.map(|node| self.router.peers.membership(node, key.group, deadline));
+        let asked = others.map(|node| {
+            self.router.peers.ask::<Confirmed>(node, PeerRequest::Membership(key.group), deadline)
+        });
         // A stale leader may respond, too. The current leader has the highest term.
         join_all(asked).await.into_iter().flatten().max_by_key(|word| word.term)
     }

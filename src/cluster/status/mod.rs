@@ -217,8 +217,7 @@ impl ClusterStatus {
     }
 
     /// Describes this node to another one. The moves are missing.
-    pub fn peer_describe(&self, cluster_id: &str) -> Result<v1::DescribeResponse> {
-        self.view.check_cluster_id(cluster_id)?;
+    pub fn peer_describe(&self) -> Result<v1::DescribeResponse> {
         let (node, partitions) = self.describe()?;
         let ms = |silence: Duration| u64::try_from(silence.as_millis()).unwrap_or(u64::MAX);
         let users_revision = self.tokens.borrow().users().revision;

@@ -17,8 +17,9 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::{Replica, Replicas};
+use crate::budget::Call;
 use crate::budget::work::Kind;
-use crate::budget::{current_user, read_budget};
+
 use crate::error::{Error, Reason, Result};
 use crate::kv::txn::steps::{self, Answer, Conclusion, Context, Decide, Others, Planned, Prepare, Step};
 use crate::kv::txn::{Allowance, AttemptId, Frozen};
@@ -72,7 +73,7 @@ impl Replicas {
         &self,
         partition: PartitionId,
         commit: Commit,
-        deadline: Deadline,
+        call: &Call,
     ) -> Result<Conclusion> {
         let Commit { request, attempt, txn, tags, others, until } = commit;
         let replica = &self.replica(partition).ok_or_else(|| self.no_replica(partition))?;
@@ -80,8 +81,9 @@ impl Replicas {
         let decide = &Arc::new(Decide { txn, tags, checksum: raft::checksum(&request), others });
         let run = |allowance| {
             let needs = if decide.others.is_some() { Needs::Decide } else { Needs::Write };
-            let demand = Demand { until, ..demand(needs(decide.tags.clone())) };
-            let (decide, reserve) = (decide.clone(), read_budget::current());
+            let demand = Demand { until, ..demand(call, needs(decide.tags.clone())) };
+            let decide = decide.clone();
+            let reserve = call.reserver();
             let program = move |context: Context<'_>, draft: &mut Draft| {
                 steps::decide(&decide, allowance, reserve, context, draft)
             };
@@ -89,13 +91,25 @@ impl Replicas {
                 partition,
                 replica,
                 Proposal { request: request.clone(), attempt, demand, program },
-                deadline,
+                call.deadline,
             )
         };
-        Ok(match self.within_allowance(replica, &decide.txn, budget_deadline(until, deadline), run).await? {
-            Ran::Now(conclusion) => conclusion,
-            Ran::Before(reply) => Conclusion { result: kv::txn::decode_reply(&reply), has_decision: false },
-        })
+        Ok(
+            match self
+                .within_allowance(
+                    replica,
+                    &decide.txn,
+                    &call.until(budget_deadline(until, call.deadline)),
+                    run,
+                )
+                .await?
+            {
+                Ran::Now(conclusion) => conclusion,
+                Ran::Before(reply) => {
+                    Conclusion { result: kv::txn::decode_reply(&reply), has_decision: false }
+                }
+            },
+        )
     }
 
     /// Returns the result of an earlier attempt at a request, or the error that keeps it from running. This only saves the work
@@ -106,7 +120,7 @@ impl Replicas {
         replica: &Replica,
         request: &Bytes,
         attempt: Attempt,
-        deadline: Deadline,
+        call: &Call,
     ) -> Result<Option<TxnResponse>> {
         let known = attempt.known_revision.saturating_sub(replica.totals.revision_base());
         if replica.group.recall(Request { id: attempt.id, known }, request, 0) == Recalled::NeverApplied {
@@ -114,9 +128,9 @@ impl Replicas {
         }
         // Only the proposer knows the rest. If it runs this program, there is nothing to recall.
         let program = |_: &mut Draft| void_command();
-        let (program, demand) = (Some(Box::new(program) as raft::Program), demand(Needs::Nothing));
+        let (program, demand) = (Some(Box::new(program) as raft::Program), demand(call, Needs::Nothing));
         let answer =
-            self.replicate(replica, request.clone(), program, Some(attempt), demand, deadline).await?;
+            self.replicate(replica, request.clone(), program, Some(attempt), demand, call.deadline).await?;
         match kv::decode_response(&answer) {
             Ok(kv::Response::Decided(reply)) => kv::txn::decode_reply(&reply).map(Some),
             Ok(kv::Response::Misplaced) => Ok(None),
@@ -125,19 +139,14 @@ impl Replicas {
     }
 
     /// Runs a step for the home or for a participant of a transaction. It may come from another node.
-    pub(crate) async fn step_local(
-        &self,
-        partition: PartitionId,
-        step: Step,
-        deadline: Deadline,
-    ) -> Result<Answer> {
+    pub(crate) async fn step_local(&self, partition: PartitionId, step: Step, call: &Call) -> Result<Answer> {
         let replica = &self.replica(partition).ok_or_else(|| self.no_replica(partition))?;
         let check_count = |count| check_size("the step has", count, steps::INTENTS_PER_STEP_MAX, "intents");
         match step {
-            Step::Prepare(prepare) => self.prepare(partition, replica, Arc::new(prepare), deadline).await,
+            Step::Prepare(prepare) => self.prepare(partition, replica, Arc::new(prepare), call).await,
             Step::Finish(finishes) => {
                 check_count(finishes.len())?;
-                self.settle(partition, replica, Needs::Release, deadline, move |_, draft| {
+                self.settle(partition, replica, Needs::Release, call, move |_, draft| {
                     steps::finish(&finishes, draft)
                 })
                 .await
@@ -149,10 +158,10 @@ impl Replicas {
                     return Ok(Answer::Fates(vec![None; intents.len()]));
                 }
                 let ask = move |context: Context<'_>, draft: &mut Draft| steps::ask(&intents, context, draft);
-                self.settle(partition, replica, Needs::Nothing, deadline, ask).await
+                self.settle(partition, replica, Needs::Nothing, call, ask).await
             }
-            Step::Read(slice) => self.read_slice(partition, slice, deadline).await,
-            Step::Validate(validity) => self.validate(partition, validity, deadline).await,
+            Step::Read(slice) => self.read_slice(partition, slice, call).await,
+            Step::Validate(validity) => self.validate(partition, validity, call.deadline).await,
         }
     }
 
@@ -162,11 +171,12 @@ impl Replicas {
         partition: PartitionId,
         replica: &Replica,
         attempts: Vec<AttemptId>,
-        deadline: Deadline,
+        call: &Call,
     ) -> Result<()> {
         self.check_intact(partition, replica)?;
         let command = kv::encode_command(&kv::Command::Forget(attempts));
-        let answer = self.replicate(replica, command, None, None, demand(Needs::Nothing), deadline).await?;
+        let answer =
+            self.replicate(replica, command, None, None, demand(call, Needs::Nothing), call.deadline).await?;
         match kv::decode_response(&answer) {
             Ok(kv::Response::Done) => Ok(()),
             other => Err(self.refusal(partition, other, [].iter())),
@@ -178,7 +188,7 @@ impl Replicas {
         partition: PartitionId,
         replica: &Replica,
         prepare: Arc<Prepare>,
-        deadline: Deadline,
+        call: &Call,
     ) -> Result<Answer> {
         let slice = &prepare.slice;
         slice.check()?;
@@ -187,20 +197,26 @@ impl Replicas {
         let until = Some(Instant::now() + Duration::from_millis(prepare.patience_ms.into()));
         let since = Instant::now().checked_sub(Duration::from_millis(prepare.age_ms.into()));
         let run = |allowance| {
-            let demand = Demand { until, since, ..demand(Needs::Lock(slice.tags())) };
-            let (prepare, user) = (prepare.clone(), demand.user);
+            let demand = Demand { until, since, ..demand(call, Needs::Lock(slice.tags())) };
+            let prepare = prepare.clone();
+            let user = demand.user;
+            let reserve = call.reserver();
             let program = move |context: Context<'_>, draft: &mut Draft| {
-                steps::prepare(&prepare, user, allowance, context, draft)
+                let planned = steps::prepare(&prepare, user, allowance, context, draft)?;
+                // Without room for the answer, there must be no intent.
+                Ok(planned.and_then(|(command, answer)| reserve(answer.bytes()).map(|()| (command, answer))))
             };
             let request = kv::txn::encode_request(slice, true);
             self.run_program(
                 partition,
                 replica,
                 Proposal { request, attempt: None, demand, program },
-                deadline,
+                call.deadline,
             )
         };
-        self.within_allowance(replica, slice, budget_deadline(until, deadline), run).await?.now()
+        self.within_allowance(replica, slice, &call.until(budget_deadline(until, call.deadline)), run)
+            .await?
+            .now()
     }
 
     /// Runs a Finish or an Ask. They release locks, so they wait for none, and neither a low disk nor a closed partition
@@ -210,12 +226,12 @@ impl Replicas {
         partition: PartitionId,
         replica: &Replica,
         needs: Needs,
-        deadline: Deadline,
+        call: &Call,
         program: impl FnOnce(Context<'_>, &mut Draft) -> Planned<Answer> + Send + 'static,
     ) -> Result<Answer> {
         self.check_intact(partition, replica)?;
-        let proposal = Proposal { request: STAMPED, attempt: None, demand: demand(needs), program };
-        self.run_program(partition, replica, proposal, deadline).await?.now()
+        let proposal = Proposal { request: STAMPED, attempt: None, demand: demand(call, needs), program };
+        self.run_program(partition, replica, proposal, call.deadline).await?.now()
     }
 
     /// Returns the result of a program once its entry has taken effect.
@@ -260,23 +276,23 @@ impl Replicas {
         }
     }
 
-    /// Calls `run` with the small allowance, and with the large one if `txn` needs it. `deadline` is for the work budget.
+    /// Calls `run` with the small allowance, and with the large one if `txn` needs it. `call` is for the work budget.
     async fn within_allowance<T, F: Future<Output = Result<T>>>(
         &self,
         replica: &Replica,
         txn: &Arc<Txn>,
-        deadline: Deadline,
+        call: &Call,
         run: impl Fn(Allowance) -> F,
     ) -> Result<T> {
-        let charge = self.charge_txn(replica, txn, deadline).await?;
+        let charge = self.charge_txn(replica, txn, call).await?;
         let result = run(Allowance::Small).await;
         charge.settle(&result);
         if !result.as_ref().is_err_and(kv::txn::exceeds_allowance) {
             return result;
         }
 
-        Box::pin(self.rehearse(replica, txn.clone(), deadline)).await?;
-        let charge = self.charge_large_txn(replica, txn, deadline).await?;
+        Box::pin(self.rehearse(replica, txn.clone(), call)).await?;
+        let charge = self.charge_large_txn(replica, txn, call).await?;
         let result = run(Allowance::Large).await;
         charge.settle(&result);
         result
@@ -284,13 +300,13 @@ impl Replicas {
 
     /// Evaluates a transaction without an effect, where it holds up no write. fjall then knows which deleted keys the next
     /// scans can jump over. With sled, they are tombstones until the next checkpoint. Overwritten values also go away here.
-    async fn rehearse(&self, replica: &Replica, txn: Arc<Txn>, deadline: Deadline) -> Result<()> {
+    async fn rehearse(&self, replica: &Replica, txn: Arc<Txn>, call: &Call) -> Result<()> {
         if !self.store.engine().recovers_prefix() {
             self.wants_checkpoint.store(true, Ordering::Relaxed);
         }
         // The real attempt reports any problem.
         let Ok(space) = replica.group.stale() else { return Ok(()) };
-        let permit = self.work.start(Kind::Scan, usize::MAX, deadline).await?;
+        let permit = self.work.wait_for_turn(Kind::Scan, usize::MAX, call).await?;
         let rehearse = move || {
             drop(space.drop_old_values());
             drop(kv::txn::read(&txn, &Frozen::default(), &mut Draft::new(space, None, 0), None, |_| Ok(())));
@@ -316,9 +332,9 @@ fn budget_deadline(until: Option<Instant>, deadline: Deadline) -> Deadline {
     until.map_or(deadline, |until| deadline.min(until + BUDGET_PATIENCE))
 }
 
-/// Returns the demand of the current user.
-pub(super) fn demand(needs: Needs) -> Demand {
-    Demand { needs, user: current_user::hash(), ..Demand::default() }
+/// Returns the demand of a call's user.
+pub(super) fn demand(call: &Call, needs: Needs) -> Demand {
+    Demand { needs, user: call.user.queue(), ..Demand::default() }
 }
 
 /// Returns a command that has no effect at any index.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::budget::read_budget;
+use crate::budget::Call;
 use crate::budget::work::Kind;
 use crate::error::{Result, invalid};
 use crate::kv::feed::{Detail, Read, Stop};
@@ -53,30 +53,33 @@ impl Replicas {
         &self,
         partition: PartitionId,
         txn: Arc<Txn>,
-        deadline: Deadline,
+        call: &Call,
     ) -> Result<TxnResponse> {
-        let (tags, reserve) = (txn.tags(), read_budget::current());
+        let tags = txn.tags();
+        let reserve = call.reserver();
         let read = move |frozen: &Frozen, assignment, draft: &mut Draft| {
             kv::txn::read(&txn, frozen, draft, assignment, reserve)
         };
-        self.read_tags(partition, &tags, deadline, read).await
+        self.read_tags(partition, &tags, call, read).await
     }
 
     pub(super) async fn read_slice(
         &self,
         partition: PartitionId,
         slice: Arc<Txn>,
-        deadline: Deadline,
+        call: &Call,
     ) -> Result<Answer> {
         slice.check()?;
         if !slice.is_read_only() {
             return invalid("a slice with a write has to be prepared");
         }
         let tags = slice.tags();
+        let reserve = call.reserver();
         let read = move |frozen: &Frozen, assignment, draft: &mut Draft| {
-            steps::read_slice(&slice, frozen, assignment, draft)
+            let answer = steps::read_slice(&slice, frozen, assignment, draft)?;
+            Ok(answer.and_then(|answer| reserve(answer.bytes()).map(|()| answer)))
         };
-        self.read_tags(partition, &tags, deadline, read).await
+        self.read_tags(partition, &tags, call, read).await
     }
 
     /// Evaluates something on a view, once the earlier locks of its tags are gone.
@@ -84,14 +87,16 @@ impl Replicas {
         &self,
         partition: PartitionId,
         tags: &[u64],
-        deadline: Deadline,
+        call: &Call,
         read: impl FnOnce(&Frozen, Option<Assignment>, &mut Draft) -> Evaluated<T> + Send + 'static,
     ) -> Result<T> {
-        let (replica, space) = self.readable_replica(partition, Consistency::Linearizable, deadline).await?;
-        let cleared = self.await_locks(partition, (&replica, &space), Wanted::Tags(tags), deadline).await?;
+        let (replica, space) =
+            self.readable_replica(partition, Consistency::Linearizable, call.deadline).await?;
+        let cleared =
+            self.await_locks(partition, (&replica, &space), Wanted::Tags(tags), call.deadline).await?;
         // Like a page of a scan, the results can be large before they are counted.
-        let permit = self.work.start(Kind::Scan, costs::PAGE, deadline).await?;
-        let (view, index) = self.leader_view(partition, &replica, deadline).await?;
+        let permit = self.work.wait_for_turn(Kind::Scan, costs::PAGE, call).await?;
+        let (view, index) = self.leader_view(partition, &replica, call.deadline).await?;
         let assignment = replica.totals.assignment();
         let read = move || {
             let frozen = cleared.frozen_in(&view)?;

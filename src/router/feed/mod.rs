@@ -1,66 +1,58 @@
 //! Reads the feed of a partition on any node, and refills the rings of local replicas from other ones.
 
-pub(super) mod wire;
-
 use std::sync::Weak;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::peers::Hop;
 use super::{Router, Target, is_worth_repeating};
+use crate::budget::Call;
 use crate::error::{Reason, Result};
-use crate::kv::feed::{Backfill, Change, Detail, Query, Read, Ring};
+use crate::kv::feed::{Backfill, Query, Read, Ring};
+use crate::peer::PeerRequest;
+use crate::peer::reply::Response;
 use crate::replicas::feed::WAIT_MAX;
-use crate::request::{BackfillRequest, Deadline, FeedRequest, FeedResponse};
+use crate::request::{BackfillRequest, FeedRequest, FeedResponse};
 use crate::runtime::injected;
 use crate::transport::Kind;
 use crate::types::{NodeId, PartitionId};
 
 /// Timeout of one call, including its wait for changes.
-pub(super) const CALL_TIMEOUT: Duration = WAIT_MAX.saturating_mul(3);
+pub(crate) const CALL_TIMEOUT: Duration = WAIT_MAX.saturating_mul(3);
 
 /// How often to look for rings that have just started.
 const BACKFILL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Router {
     /// Makes one attempt to read the feed of a partition's leader.
-    pub(crate) async fn read_feed(&self, request: FeedRequest) -> Result<FeedResponse> {
+    pub(crate) async fn read_feed(&self, request: FeedRequest, call: &Call) -> Result<FeedResponse> {
         // A shutdown does not wait for this call.
         drop(self.enter()?);
-        let FeedRequest { partition, detail, .. } = request;
+        let partition = request.partition;
+        let call = &call.until(Instant::now() + CALL_TIMEOUT);
         let is_local = injected!(FollowerFeeds)
             && matches!(request.query, Query::Changes { wait: true, .. })
             && self.replicas.replica(partition).is_some();
         let target = if is_local { Target::Local } else { self.leader_target(partition.group())? };
-        let Target::Remote(node) = target else {
-            return self.replicas.feed_local(request, Instant::now() + CALL_TIMEOUT).await;
-        };
-        let mut response =
-            self.read_from_leader(partition, node, |hop| self.peers.feed(hop, request)).await?;
-        if let Read::Batch(batch) = &mut response.read
-            && detail != Detail::Stored
-        {
-            // A slow watcher that holds one short key would otherwise keep the whole message allocated.
-            let page = batch.page.iter_mut().flat_map(|page| &mut page.records);
-            batch.changes.iter_mut().chain(page).for_each(Change::detach);
+        match target {
+            Target::Local => self.replicas.feed_local(request, call).await,
+            Target::Remote(node) => {
+                self.read_from_leader(partition, node, PeerRequest::Feed(Box::new(request)), call).await
+            }
         }
-        Ok(response)
     }
 
     /// Makes one call to the node that leads a partition. It ends early if another node becomes the leader.
-    pub(super) async fn read_from_leader<T, F: Future<Output = Result<T>>>(
+    pub(super) async fn read_from_leader<T: Response>(
         &self,
         partition: PartitionId,
         node: NodeId,
-        call: impl FnOnce(Hop) -> F,
+        request: PeerRequest,
+        call: &Call,
     ) -> Result<T> {
-        // The changes go to many users, whose streams end when this node learns that it lacks a revocation.
-        let users_revision = self.tokens.borrow().users().revision;
-        let hop = Hop { users_revision, ..Hop::new(node, Instant::now() + CALL_TIMEOUT) };
         let result = tokio::select! {
             biased;
-            result = call(hop) => result,
+            result = self.peers.call(node, &request, call) => result,
             error = self.wait_until_deposed(partition.group(), node, Kind::Read) => Err(error),
         };
         if let Err(error) = &result
@@ -69,25 +61,6 @@ impl Router {
             self.update_leader_hint(partition.group(), Some(Target::Remote(node)), error);
         }
         result
-    }
-
-    /// Reads the feed of a local leader for another node.
-    pub async fn peer_feed(
-        &self,
-        cluster_id: &str,
-        request: FeedRequest,
-        deadline: Deadline,
-    ) -> Result<FeedResponse> {
-        drop(self.enter()?);
-        self.view.check_cluster_id(cluster_id)?;
-        self.replicas.feed_local(request, deadline).await
-    }
-
-    /// Reads the ring of a local replica for another node.
-    pub fn peer_backfill(&self, cluster_id: &str, request: BackfillRequest) -> Result<Read> {
-        drop(self.enter()?);
-        self.view.check_cluster_id(cluster_id)?;
-        self.replicas.backfill_local(request)
     }
 
     async fn backfill(&self, partition: PartitionId, ring: &Ring) {
@@ -117,7 +90,7 @@ impl Router {
                 return Ok(());
             }
             let request = BackfillRequest { partition, after, until: floor };
-            match self.peers.backfill(node, request, Instant::now() + CALL_TIMEOUT).await? {
+            match self.peers.ask(node, PeerRequest::Backfill(request), Instant::now() + CALL_TIMEOUT).await? {
                 Read::Batch(batch) => {
                     older.push(&batch.changes, &self.replicas.feed_memory);
                     after = batch.revision;

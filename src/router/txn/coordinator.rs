@@ -12,15 +12,15 @@ use tokio::time::Instant;
 
 use super::mismatched;
 use super::patience::Patience;
-use crate::budget::read_budget;
-use crate::error::{Error, Happened, Reason, Result};
+use crate::budget::Call;
+use crate::error::{Error, Happened, Reason, Refusal, Result};
 use crate::kv::Txn;
 use crate::kv::txn::steps::{Answer, Others, Prepare, Step};
 use crate::kv::txn::{self, AttemptId, IntentId, Merger, Slice, is_locked_error};
 use crate::proto::v1::TxnResponse;
 use crate::replicas::requests::LEADER;
 use crate::replicas::{Commit, Replica, refused};
-use crate::request::{Attempt, Deadline};
+use crate::request::Attempt;
 use crate::router::Router;
 use crate::runtime::injected;
 use crate::types::PartitionId;
@@ -62,20 +62,20 @@ impl Router {
         home: PartitionId,
         txn: &Txn,
         attempt: Option<Attempt>,
-        deadline: Deadline,
+        call: &Call,
     ) -> Result<TxnResponse> {
         let replica = self.replicas.led_replica(home)?;
         let cluster = self.view.require_cluster()?;
         let mut slices = txn::divide(txn, |hash| cluster.routing.partition_of(hash));
         if txn.is_read_only()
-            && let Some(result) = self.read_without_locks(&slices, deadline).await?
+            && let Some(result) = self.read_without_locks(&slices, call).await?
         {
             return result;
         }
         let own = slices.pop().filter(|own| own.partition == home);
         let own = own.ok_or_else(|| self.view.moved_error(home, [txn.key()].iter()))?;
         let request = txn::encode_request(txn, true);
-        let mut patience = Patience::new(deadline, Instant::now());
+        let mut patience = Patience::new(call.deadline, Instant::now());
         let result = loop {
             let commit = Commit {
                 request: request.clone(),
@@ -87,10 +87,10 @@ impl Router {
                 until: None,
             };
             if slices.is_empty() {
-                let conclusion = self.replicas.commit(home, commit, deadline).await;
+                let conclusion = self.replicas.commit(home, commit, call).await;
                 break conclusion.and_then(|conclusion| conclusion.result);
             }
-            match self.commit_all(&replica, (&slices, &own), commit, &mut patience, deadline).await {
+            match self.commit_all(&replica, (&slices, &own), commit, &mut patience, call).await {
                 Err(error) if is_locked_error(&error) && patience.restart(Instant::now()) => {}
                 result => break result,
             }
@@ -106,23 +106,19 @@ impl Router {
     /// Returns the result of a transaction without writes, or `None` if other transactions were in its way.
     ///
     /// Each slice is as it was read until it is validated, so all of them are at the instant between the two rounds.
-    async fn read_without_locks(
-        &self,
-        slices: &[Slice],
-        deadline: Deadline,
-    ) -> Result<Option<Result<TxnResponse>>> {
+    async fn read_without_locks(&self, slices: &[Slice], call: &Call) -> Result<Option<Result<TxnResponse>>> {
         let read = |at: usize| async move {
             let slice = &slices[at];
-            (slice, self.step(slice.partition, Step::Read(slice.txn.clone()), deadline).await)
+            (slice, self.step(slice.partition, Step::Read(slice.txn.clone()), call).await)
         };
         let mut reads = stream::iter(0..slices.len()).map(read).buffer_unordered(READS_MAX);
-        let reserve = read_budget::current();
+        let call = &call.collecting();
         let mut results = Merger::default();
         let mut validities = Vec::new();
         while let Some((slice, answer)) = reads.next().await {
             match answer.map_err(|error| without_effect(slice.partition, error))? {
                 Answer::Read(validity, report) => {
-                    reserve(report.bytes())?;
+                    call.reserve(report.bytes())?;
                     results.add(&slice.positions, report);
                     validities.push((slice.partition, validity));
                 }
@@ -132,7 +128,7 @@ impl Router {
         }
         if slices.len() > 1 {
             let validations = validities.into_iter().map(|(partition, validity)| async move {
-                let answer = self.step(partition, Step::Validate(validity), deadline).await;
+                let answer = self.step(partition, Step::Validate(validity), call).await;
                 answer.map_err(|error| without_effect(partition, error))
             });
             if try_join_all(validations).await?.iter().any(|answer| *answer != Answer::Valid) {
@@ -149,17 +145,17 @@ impl Router {
         (slices, own): (&[Slice], &Slice),
         commit: Commit,
         patience: &mut Patience,
-        deadline: Deadline,
+        call: &Call,
     ) -> Result<TxnResponse> {
         let home = own.partition;
         if let Some(attempt) = commit.attempt
             && let Some(earlier) =
-                self.replicas.recall_txn(home, replica, &commit.request, attempt, deadline).await?
+                self.replicas.recall_txn(home, replica, &commit.request, attempt, call).await?
         {
             return Ok(earlier);
         }
         let mut running = self.begin(home, replica)?;
-        let reserve = read_budget::current();
+        let call = &call.collecting();
         let mut results = Merger::default();
         for &Slice { partition, ref txn, ref positions } in slices {
             let now = Instant::now();
@@ -171,19 +167,19 @@ impl Router {
                 patience_ms: millis(limits.lock.saturating_duration_since(now)),
                 age_ms: millis(patience.age(now)),
             });
-            let answer = self.step(partition, prepare, limits.response).await;
+            let answer = self.step(partition, prepare, &call.until(limits.response)).await;
             let Answer::Prepared(index, report) = answer.map_err(|error| without_effect(partition, error))?
             else {
                 return Err(mismatched(partition));
             };
             running.intents.push(IntentId { partition, index });
             patience.note_lock(Instant::now());
-            reserve(report.bytes())?;
+            call.reserve(report.bytes())?;
             results.add(positions, report);
         }
 
         // The user may have lost its rights while the attempt was waiting.
-        self.authorize_again()?;
+        self.peers.authorize_again(call)?;
         let others = Others {
             attempt: running.id,
             intents: running.intents.clone(),
@@ -192,7 +188,7 @@ impl Router {
         };
         let until = Some(patience.of_next_step(Instant::now()).lock);
         running.may_have_decision = true;
-        match self.replicas.commit(home, Commit { others: Some(others), until, ..commit }, deadline).await {
+        match self.replicas.commit(home, Commit { others: Some(others), until, ..commit }, call).await {
             Ok(conclusion) => {
                 running.may_have_decision = conclusion.has_decision;
                 conclusion.result
@@ -222,6 +218,7 @@ impl Router {
 /// Converts the error of a step before the commit. Whatever has become of the step, the transaction has had no effect.
 fn without_effect(partition: PartitionId, mut error: Error) -> Error {
     // This names the leader of the other partition, and the caller would take it for that of the home.
+    error.refusal.take_if(|refusal| matches!(refusal, Refusal::NotLeader { .. }));
     error.metadata.remove(LEADER);
     match error.reason {
         Reason::OutcomeUnknown | Reason::DeadlineExceeded | Reason::ShuttingDown => {

@@ -12,6 +12,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::budget::Call;
 use crate::error::Result;
 use crate::kv::txn::steps::{Answer, Fate, Finish, INTENTS_PER_STEP_MAX, Step};
 use crate::kv::txn::{AttemptId, Due, IntentId, Pending};
@@ -133,7 +134,7 @@ impl Resolver {
         } else {
             let named = |&(index, attempt)| (attempt, IntentId { partition: self.partition, index });
             let ask = Step::Ask(intents.iter().map(named).collect());
-            match router.step(home, ask, Instant::now() + STEP_TIMEOUT).await? {
+            match router.step(home, ask, &Call::internal(Instant::now() + STEP_TIMEOUT)).await? {
                 Answer::Fates(fates) => fates,
                 _ => return Err(super::mismatched(home)),
             }
@@ -145,7 +146,11 @@ impl Resolver {
         if !finishes.is_empty() {
             router
                 .replicas
-                .step_local(self.partition, Step::Finish(finishes), Instant::now() + STEP_TIMEOUT)
+                .step_local(
+                    self.partition,
+                    Step::Finish(finishes),
+                    &Call::internal(Instant::now() + STEP_TIMEOUT),
+                )
                 .await?;
         }
         Ok(())
@@ -162,7 +167,15 @@ async fn deliver(
     finishes.truncate(INTENTS_PER_STEP_MAX);
     let answer = match router.is_lost(partition, finishes.iter().map(|finish| &finish.attempt)) {
         true => Ok(Answer::Finished(finishes.len())),
-        false => router.step(partition, Step::Finish(finishes.clone()), Instant::now() + STEP_TIMEOUT).await,
+        false => {
+            router
+                .step(
+                    partition,
+                    Step::Finish(finishes.clone()),
+                    &Call::internal(Instant::now() + STEP_TIMEOUT),
+                )
+                .await
+        }
     };
     match answer {
         Ok(Answer::Finished(count)) => {
@@ -185,7 +198,10 @@ async fn forget(
     home: PartitionId,
     delivered: Vec<AttemptId>,
 ) -> PartitionId {
-    if let Err(error) = router.replicas.forget(home, &replica, delivered, Instant::now() + STEP_TIMEOUT).await
+    if let Err(error) = router
+        .replicas
+        .forget(home, &replica, delivered, &Call::internal(Instant::now() + STEP_TIMEOUT))
+        .await
     {
         tracing::debug!(partition = %home, %error, "failed to delete decisions, retrying");
         drop((router, replica));

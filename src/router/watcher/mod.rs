@@ -40,6 +40,7 @@ pub(super) use tail::Tails;
 use tail::{Subscription, TAILS_MAX};
 
 use super::{PAUSE, Router};
+use crate::budget::Call;
 use crate::error::{Error, Reason, Result};
 use crate::kv::Keys;
 use crate::kv::feed::{Change, Detail, Effect, Read};
@@ -90,6 +91,7 @@ pub struct Watcher {
     wake: Arc<Notify>,
     /// Limits the concurrent reads from leaders for all watchers of a user.
     turns: Arc<Semaphore>,
+    call: Call,
     contact_checked_at: Instant,
 }
 
@@ -120,6 +122,7 @@ impl Router {
         keys: &Keys,
         mut options: WatchOptions,
         turns: Arc<Semaphore>,
+        call: Call,
     ) -> Result<Watcher> {
         drop(self.enter()?);
         // Slices of the request would keep its buffer allocated.
@@ -149,6 +152,7 @@ impl Router {
             last: 0,
             wake: Arc::default(),
             turns,
+            call,
             contact_checked_at: Instant::now(),
         };
         watcher.subscribe()?;
@@ -333,7 +337,7 @@ impl Watcher {
                     break;
                 };
                 let request = self.position.request(index, &self.scope, detail);
-                match timeout_at(deadline, self.router.read_feed(request)).await {
+                match timeout_at(deadline, self.router.read_feed(request, &self.call)).await {
                     Ok(Ok(response)) => return Ok(response.read),
                     Ok(Err(error)) => cause = Some(error),
                     Err(_) => break,

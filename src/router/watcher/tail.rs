@@ -15,15 +15,17 @@ use tokio::time::{Instant, sleep};
 use super::fanout::{Fanout, Head};
 use super::position::Part;
 use super::{CONTACT_TIMEOUT, no_contact};
+use crate::budget::Call;
 use crate::error::{Error, Reason, Result};
 use crate::kv::Keys;
 use crate::kv::feed::{Change, Cursor, Detail, Query, Read, Stop};
 use crate::limits::STREAMS_PER_CONNECTION_MAX;
 use crate::request::{FeedRequest, FeedResponse, Span};
+use crate::router::feed::CALL_TIMEOUT;
 use crate::router::{PAUSE, Router};
 use crate::types::PartitionId;
 
-/// Maximum number of tails. Each occupies a stream to a leader, and forwarded calls need streams, too.
+/// Maximum number of tails. Each occupies a stream to a leader, and the node's other requests need streams, too.
 pub(super) const TAILS_MAX: usize = STREAMS_PER_CONNECTION_MAX as usize / 2;
 
 /// How often a tail forgets the keys of former watchers, and ends if none is left.
@@ -84,7 +86,7 @@ enum Lag {
 
 /// How a tail makes its next call.
 #[derive(Debug)]
-enum Call<'a> {
+enum NextCall<'a> {
     /// The leader waits for a change. A new watcher cancels the call, because the request lacks its keys.
     Waiting,
     /// The leader responds immediately, which soon shows whether there is contact.
@@ -176,7 +178,7 @@ impl Tail {
     async fn run(self: Arc<Self>, router: Arc<Router>) {
         let mut tidied_at = Instant::now();
         let mut lag = Lag::Unknown;
-        let mut call = Call::Immediate;
+        let mut call = NextCall::Immediate;
         loop {
             if tidied_at.elapsed() >= TIDY_INTERVAL {
                 tidied_at = Instant::now();
@@ -185,20 +187,21 @@ impl Tail {
                 }
                 self.fanout.lock().tighten_cover();
             }
-            let is_waiting = matches!(call, Call::Waiting);
+            let is_waiting = matches!(call, NextCall::Waiting);
             let request = self.next_request(lag, is_waiting);
             let span = request.span.clone();
+            let own = Call::internal(Instant::now() + CALL_TIMEOUT);
             let result = tokio::select! {
                 biased;
-                result = router.read_feed(request) => result,
+                result = router.read_feed(request, &own) => result,
                 permit = self.wait_to_cancel(&router.tails), if is_waiting => {
-                    call = Call::Replacement { _permit: permit };
+                    call = NextCall::Replacement { _permit: permit };
                     continue;
                 }
             };
             match result {
                 Ok(response) => {
-                    call = Call::Waiting;
+                    call = NextCall::Waiting;
                     lag = lag.after(&span, &response, Instant::now());
                     if lag != Lag::Unknown {
                         self.receive(&span, response, router.replicas.feed_memory.response_bytes());
@@ -209,7 +212,7 @@ impl Tail {
                     }
                 }
                 Err(error) => {
-                    call = Call::Immediate;
+                    call = NextCall::Immediate;
                     self.contact.lock().failure = Some(error);
                     sleep(PAUSE).await;
                 }

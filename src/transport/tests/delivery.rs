@@ -247,7 +247,10 @@ async fn a_node_without_a_cluster_sends_nothing() {
     }
     let own = unreachable_reason(transport.send(route(1, 1, 1), Class::Control, number(1, 8)).await);
     assert!(own.contains("n1 is not a peer"), "a node is not its own peer: {own}");
-    assert!(transport.channel(NodeId(2)).is_some() && transport.channel(NodeId(1)).is_none());
+    assert!(
+        transport.channel(NodeId(2), crate::transport::Traffic::Own).is_some()
+            && transport.channel(NodeId(1), crate::transport::Traffic::Own).is_none()
+    );
     transport.shutdown();
     assert!(unreachable_reason(send().await).contains("stopping"));
 }

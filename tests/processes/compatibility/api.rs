@@ -1,4 +1,4 @@
-//! Compares the gRPC API with that of each release. This includes the calls between nodes.
+//! Compares the gRPC API with that of each release. The calls between nodes count only for consecutive minor versions.
 
 use std::fs;
 
@@ -39,12 +39,50 @@ fn promises(descriptors: &[u8]) -> Promises {
     promises
 }
 
+/// Leaves out what only nodes send to each other.
+fn lasting_promises(descriptors: &[u8]) -> Promises {
+    // Data directories contain these.
+    const STORED: [&str; 5] = ["Bootstrap", "ClusterSettings", "Fence", "JoinIntent", "Member"];
+    let mut set = FileDescriptorSet::decode(descriptors).unwrap();
+    for file in &mut set.file {
+        if ["rushkv/v1/peer.proto", "rushkv/v1/transport.proto"].contains(&file.name()) {
+            file.service.clear();
+            file.enum_type.clear();
+            file.message_type.retain(|message| STORED.contains(&message.name()));
+        }
+    }
+    promises(&set.encode_to_vec())
+}
+
+fn can_share_cluster(released: &str, present: &str) -> bool {
+    let parse = |version: &str| -> Vec<u32> {
+        version.split('.').take(2).map(|part| part.parse().unwrap()).collect()
+    };
+    let [released, present] = [released, present].map(parse);
+    // The first release of a major version follows any release of the previous one.
+    (released[0] == present[0] && released[1] + 1 >= present[1]) || present == [released[0] + 1, 0]
+}
+
+#[test]
+fn the_calls_between_nodes_can_change_after_two_minor_versions() {
+    assert!(can_share_cluster("0.1.0", "0.2.3") && !can_share_cluster("0.1.9", "0.3.0"));
+    let lasting = lasting_promises(rushkv::proto::DESCRIPTORS);
+    let has = |name| lasting.iter().any(|promise| promise.starts_with(name));
+    assert!(has("rushkv.v1.Kv.Put") && has("rushkv.v1.Fence.") && !has("rushkv.v1.Peer.Call"));
+}
+
 #[test]
 fn each_released_call_and_field_is_unchanged() {
     let present = promises(rushkv::proto::DESCRIPTORS);
     for release in releases() {
         let file = release.join("api.pb");
-        assert_kept(&file, &promises(&fs::read(&file).unwrap()), &present);
+        let descriptors = fs::read(&file).unwrap();
+        let version = release.file_name().unwrap().to_str().unwrap();
+        let promised = match can_share_cluster(version, env!("CARGO_PKG_VERSION")) {
+            true => promises(&descriptors),
+            false => lasting_promises(&descriptors),
+        };
+        assert_kept(&file, &promised, &present);
     }
 }
 

@@ -6,15 +6,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use rushkv::error::{Happened, Reason, from_status};
+use rushkv::error::{Happened, Reason};
 use rushkv::kv::encode_command;
 use rushkv::proto::v1::cluster_client::ClusterClient;
-use rushkv::proto::v1::peer_client::PeerClient;
-use rushkv::proto::v1::{LocateKeyRequest, OverviewRequest, Partition, ProposeRequest, ReadKeysRequest};
+use rushkv::proto::v1::{LocateKeyRequest, OverviewRequest, Partition};
 use rushkv_client::Client;
 use rushkv_client::{CONNECTIONS_DEFAULT, Write};
 use rushkv_testkit::cluster::{Cluster, WAIT_MAX, get, info};
 use rushkv_testkit::metrics;
+use rushkv_testkit::peer::Peer;
 use rushkv_testkit::process;
 use tonic::transport::Channel;
 
@@ -248,20 +248,10 @@ async fn calls_are_forwarded_only_once() {
             continue;
         }
         let before = (observed.sample(at, FORWARDED).await, observed.sample(at, REFUSED).await);
-        let mut peer = PeerClient::new(channel.clone());
-        let command = command.clone();
-        let proposed = peer
-            .propose(ProposeRequest { cluster_id: cluster_id.clone(), group, command, ..Default::default() })
-            .await;
-        let read = ReadKeysRequest {
-            cluster_id: cluster_id.clone(),
-            keys: vec!["k".into()],
-            stale: false,
-            ..Default::default()
-        };
-        let read = peer.read_keys(read).await;
-        for status in [proposed.map(drop).unwrap_err(), read.map(drop).unwrap_err()] {
-            let error = from_status(&status, Happened::Unknown);
+        let peer = Peer::new(channel.clone(), &cluster_id);
+        let proposed = peer.propose(group, command.clone()).await;
+        let read = peer.get(partition.id, "k", rushkv::request::Consistency::Linearizable).await;
+        for error in [proposed.map(drop).unwrap_err(), read.map(drop).unwrap_err()] {
             assert_eq!((error.reason, error.happened()), (Reason::Unavailable, Happened::No), "{error:?}");
             // The error names the leader, so that the calling node can retry there.
             refusals.push(["partition", "leader_number"].map(|key| error.metadata.get(key).cloned()));

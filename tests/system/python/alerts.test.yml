@@ -158,7 +158,7 @@ tests:
       - {series: 'rushkv_grpc_requests_total{job="rushkv", instance="kv1", service="rushkv.v1.Kv", method="Put", code="UNKNOWN"}', values: '0+10x60'}
       - {series: 'rushkv_grpc_requests_total{job="rushkv", instance="kv2", service="rushkv.v1.Kv", method="Put", code="OK"}', values: '0+90x60'}
       - {series: 'rushkv_grpc_requests_total{job="rushkv", instance="kv2", service="rushkv.v1.Kv", method="Put", code="FAILED_PRECONDITION"}', values: '0+90x60'}
-      - {series: 'rushkv_grpc_requests_total{job="rushkv", instance="kv2", service="rushkv.v1.Peer", method="Propose", code="UNAVAILABLE"}', values: '0+90x60'}
+      - {series: 'rushkv_grpc_requests_total{job="rushkv", instance="kv2", service="rushkv.v1.Peer", method="Call", code="UNAVAILABLE"}', values: '0+90x60'}
     promql_expr_test:
       - expr: ALERTS{alertstate="firing"}
         eval_time: 5m

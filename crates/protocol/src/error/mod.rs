@@ -373,6 +373,29 @@ pub struct Error {
     pub message: String,
     /// Machine-readable details, such as `endpoint` and `current_version`. Sent as `google.rpc.ErrorInfo.metadata`.
     pub metadata: BTreeMap<String, String>,
+    /// What a node needs to know to retry. Clients never receive it.
+    #[doc(hidden)]
+    pub refusal: Option<Refusal>,
+    /// For a node that has read several partitions: the one that has failed.
+    #[doc(hidden)]
+    pub partition: Option<crate::types::PartitionId>,
+}
+
+/// Why a node has refused a call, which has had no effect.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[cfg_attr(feature = "server", derive(borsh::BorshSerialize, borsh::BorshDeserialize))]
+pub enum Refusal {
+    /// The node with this number leads the group.
+    NotLeader { leader: u32 },
+    /// The call has stopped waiting for the lock of a transaction.
+    Locked,
+    /// A transaction has read more than its evaluation may.
+    ReadLimit,
+    /// The response exceeds its allowance, and has at least this size.
+    NeedsRoom { bytes: usize },
+    /// The call was authorized with users that are older than this revision.
+    UsersOutdated { revision: u64 },
 }
 
 /// A result whose error type is [`Error`] by default.
@@ -381,7 +404,7 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 impl Error {
     /// Returns an error without metadata.
     pub fn new(reason: Reason, message: impl Into<String>) -> Error {
-        Error { reason, message: message.into(), metadata: BTreeMap::new() }
+        Error { reason, message: message.into(), metadata: BTreeMap::new(), refusal: None, partition: None }
     }
 
     /// Adds metadata.
@@ -389,6 +412,12 @@ impl Error {
     pub fn with(mut self, key: &str, value: impl fmt::Display) -> Error {
         self.metadata.insert(key.to_string(), value.to_string());
         self
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn because(self, refusal: Refusal) -> Error {
+        Error { refusal: Some(refusal), ..self }
     }
 
     /// Adds the position of an operation or a key in its batch.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::Stream as _;
 
-use super::{Call, ForwardTerms, Phase, Pipeline, Requests};
+use super::{Call, Phase, Pipeline, Requests};
 use crate::proto::v1;
 
 struct WakeFlag(AtomicBool);
@@ -25,19 +25,13 @@ fn a_dropped_pipeline_ends_after_the_last_response() {
     let shared = pipeline.shared.clone();
     (shared.lock().phase, shared.lock().session) = (Phase::Open, 1);
     let call = pipeline
-        .start(
-            || Call::Get(v1::GetRequest::default()),
-            ForwardTerms::default(),
-            1,
-            Duration::from_secs(1),
-            || unreachable!(),
-        )
+        .start(|| Call::Get(v1::GetRequest::default()), 1, Duration::from_secs(1), || unreachable!())
         .unwrap();
     let woken = Arc::new(WakeFlag(AtomicBool::new(false)));
     let waker = Waker::from(woken.clone());
     let mut requests = Requests(shared.clone(), 1);
     let mut next = || Pin::new(&mut requests).poll_next(&mut Context::from_waker(&waker));
-    assert!(matches!(next(), Poll::Ready(Some((request, _))) if request.id == 1));
+    assert!(matches!(next(), Poll::Ready(Some(request)) if request.id == 1));
     drop(call);
     drop(pipeline);
     assert!(next().is_pending(), "the server has not responded");

@@ -10,8 +10,8 @@ use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_f
 use super::v1;
 use crate::error::Result;
 use crate::limits::{
-    ANCESTORS_MAX, BATCH_OPERATIONS_MAX, FEED_RANGES_MAX, MEMBERS_MAX, PARTITIONS_MAX,
-    PEER_FRAME_MESSAGES_MAX, RULES_PER_USER_MAX, TOKENS_PER_USER_MAX, TXN_ITEMS_MAX, USERS_MAX, check_size,
+    ANCESTORS_MAX, BATCH_OPERATIONS_MAX, MEMBERS_MAX, PARTITIONS_MAX, PEER_FRAME_MESSAGES_MAX,
+    RULES_PER_USER_MAX, TOKENS_PER_USER_MAX, TXN_ITEMS_MAX, USERS_MAX, check_size,
 };
 
 /// What a list contains.
@@ -38,17 +38,12 @@ pub(super) fn check<M: 'static>(message: &[u8]) -> Result<()> {
     list(batch, &[1], Records, "the batch has", BATCH_OPERATIONS_MAX, "operations")?;
     list(batch, &[3], Numbers, "the batch has", BATCH_OPERATIONS_MAX, "known revisions")?;
     list(TypeId::of::<v1::BatchGetRequest>(), &[1], Records, "the batch has", BATCH_OPERATIONS_MAX, "keys")?;
-    list(TypeId::of::<v1::ReadKeysRequest>(), &[2], Records, "the batch has", BATCH_OPERATIONS_MAX, "keys")?;
     list(TypeId::of::<v1::ScanRequest>(), &[9], Numbers, "the scan skips", partitions_max, "partitions")?;
-    list(TypeId::of::<v1::ReadRangeRequest>(), &[2], Records, "the scan has", partitions_max, "partitions")?;
     for (field, unit) in [(1, "conditions"), (2, "operations"), (3, "operations")] {
         let txn = |of, path: &[u32]| list(of, path, Records, "the transaction has", TXN_ITEMS_MAX, unit);
         txn(TypeId::of::<v1::TxnRequest>(), &[field])?;
         txn(TypeId::of::<v1::PipelineRequest>(), &[9, field])?;
-        txn(TypeId::of::<v1::ForwardRequest>(), &[1, 9, field])?;
-        txn(TypeId::of::<v1::RunTxnRequest>(), &[2, field])?;
     }
-    list(TypeId::of::<v1::ReadFeedRequest>(), &[7, 1], Records, "the feed has", FEED_RANGES_MAX, "ranges")?;
     let check = TypeId::of::<v1::CheckConsistencyRequest>();
     list(check, &[1], Numbers, "the check has", partitions_max, "partitions")?;
     list(TypeId::of::<v1::AddUserRequest>(), &[2], Records, "the user has", RULES_PER_USER_MAX, "rules")?;

@@ -7131,339 +7131,39 @@ pub struct JoinIntent {
     #[prost(bool, tag = "4")]
     pub keeps_data: bool,
 }
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ForwardRequest {
-    #[prost(message, optional, tag = "1")]
-    pub request: ::core::option::Option<PipelineRequest>,
-    /// As in ProposeRequest.
-    #[prost(uint64, tag = "2")]
-    pub users_revision: u64,
-    /// As in ProposeRequest.
-    #[prost(fixed64, tag = "3")]
-    pub user_hash: u64,
-    /// For a get or a transaction: if the response would be larger, the call has no effect and fails with TOO_LARGE. The
-    /// metadata "response_bytes" then has the size, or a lower bound. 0 allows any size.
-    #[prost(uint32, tag = "4")]
-    pub response_bytes_max: u32,
-}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ProposeRequest {
-    #[prost(string, tag = "1")]
-    pub cluster_id: ::prost::alloc::string::String,
-    #[prost(uint32, tag = "2")]
-    pub group: u32,
-    #[prost(bytes = "bytes", tag = "3")]
-    pub command: ::prost::bytes::Bytes,
-    /// As in PutRequest.
-    #[prost(bytes = "bytes", tag = "4")]
-    pub request_id: ::prost::bytes::Bytes,
-    #[prost(uint64, tag = "5")]
-    pub known_revision: u64,
-    /// The revision of the users with which the sender has authorized the call, or 0 if the caller needs no token. The node
-    /// rejects the call if it has a newer one.
-    #[prost(uint64, tag = "6")]
-    pub users_revision: u64,
-    /// A hash of the caller's name, or 0 if it needs no token. Expensive calls of different users don't wait behind each other.
-    #[prost(fixed64, tag = "7")]
-    pub user_hash: u64,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ProposeResponse {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub answer: ::prost::bytes::Bytes,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReadKeysRequest {
-    #[prost(string, tag = "1")]
-    pub cluster_id: ::prost::alloc::string::String,
-    #[prost(bytes = "bytes", repeated, tag = "2")]
-    pub keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    #[prost(bool, tag = "3")]
-    pub stale: bool,
-    /// As in ProposeRequest.
-    #[prost(uint64, tag = "4")]
-    pub users_revision: u64,
-    /// As in ProposeRequest.
-    #[prost(fixed64, tag = "5")]
-    pub user_hash: u64,
-    /// As in ForwardRequest. Only for a single key.
-    #[prost(uint32, tag = "6")]
-    pub response_bytes_max: u32,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ReadKeysResponse {
-    /// The results, in the order of the keys. If the message is full, there are fewer records than keys.
-    #[prost(message, repeated, tag = "1")]
-    pub records: ::prost::alloc::vec::Vec<FoundRecord>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct FoundRecord {
-    /// Not set if the key does not exist.
-    #[prost(message, optional, tag = "1")]
-    pub record: ::core::option::Option<Record>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ReadRangeRequest {
-    #[prost(string, tag = "1")]
-    pub cluster_id: ::prost::alloc::string::String,
-    /// The partitions to read, each with the generation of its assignment.
-    #[prost(map = "uint32, uint64", tag = "2")]
-    pub partitions: ::std::collections::HashMap<u32, u64>,
-    /// The lower bound (inclusive). If it is not set, the range has no lower bound.
-    #[prost(bytes = "bytes", optional, tag = "3")]
-    pub start: ::core::option::Option<::prost::bytes::Bytes>,
-    /// The upper bound (exclusive). If it is not set, the range has no upper bound.
-    #[prost(bytes = "bytes", optional, tag = "4")]
-    pub end: ::core::option::Option<::prost::bytes::Bytes>,
-    #[prost(bool, tag = "5")]
-    pub reverse: bool,
-    #[prost(uint32, tag = "6")]
-    pub limit: u32,
-    #[prost(bool, tag = "7")]
-    pub keys_only: bool,
-    #[prost(bool, tag = "8")]
-    pub stale: bool,
-    /// As in ProposeRequest.
-    #[prost(uint64, tag = "9")]
-    pub users_revision: u64,
-    /// As in ProposeRequest.
-    #[prost(fixed64, tag = "10")]
-    pub user_hash: u64,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ReadRangeResponse {
-    #[prost(message, repeated, tag = "1")]
-    pub records: ::prost::alloc::vec::Vec<Record>,
-    #[prost(bool, tag = "2")]
-    pub more: bool,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct RunTxnRequest {
-    #[prost(string, tag = "1")]
-    pub cluster_id: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "2")]
-    pub txn: ::core::option::Option<TxnRequest>,
-    /// As in ProposeRequest.
-    #[prost(uint64, tag = "3")]
-    pub users_revision: u64,
-    /// As in ProposeRequest.
-    #[prost(fixed64, tag = "4")]
-    pub user_hash: u64,
-    /// As in ForwardRequest.
-    #[prost(uint32, tag = "5")]
-    pub response_bytes_max: u32,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RunStepRequest {
-    #[prost(string, tag = "1")]
-    pub cluster_id: ::prost::alloc::string::String,
-    #[prost(uint32, tag = "2")]
-    pub partition: u32,
-    /// Encoded like a command.
-    #[prost(bytes = "bytes", tag = "3")]
-    pub step: ::prost::bytes::Bytes,
-    /// As in ProposeRequest.
-    #[prost(fixed64, tag = "4")]
-    pub user_hash: u64,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RunStepResponse {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub answer: ::prost::bytes::Bytes,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct KeyRange {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub start: ::prost::bytes::Bytes,
-    /// Exclusive. If empty, the range has no end.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub end: ::prost::bytes::Bytes,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ReadFeedRequest {
-    #[prost(string, tag = "1")]
-    pub cluster_id: ::prost::alloc::string::String,
-    #[prost(uint32, tag = "2")]
-    pub partition: u32,
-    /// As in ProposeRequest.
-    #[prost(uint64, tag = "3")]
-    pub users_revision: u64,
-    #[prost(enumeration = "FeedDetail", tag = "4")]
-    pub detail: i32,
-    /// Wait for the transactions that have locked some of the keys, because they may have committed.
-    #[prost(bool, tag = "9")]
-    pub awaits_locks: bool,
-    /// Where the changes stop. If this is not set, it is the end of the current generation.
-    #[prost(oneof = "read_feed_request::Span", tags = "5, 6")]
-    pub span: ::core::option::Option<read_feed_request::Span>,
-    /// If this is not set, the leader returns only its revision.
-    #[prost(oneof = "read_feed_request::Query", tags = "7, 8")]
-    pub query: ::core::option::Option<read_feed_request::Query>,
-}
-/// Nested message and enum types in `ReadFeedRequest`.
-pub mod read_feed_request {
-    /// Where the changes stop. If this is not set, it is the end of the current generation.
-    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum Span {
-        /// At the end of this generation of the partition's assignment.
-        #[prost(uint64, tag = "5")]
-        Generation(u64),
-        #[prost(message, tag = "6")]
-        Hashes(super::HashSpan),
-    }
-    /// If this is not set, the leader returns only its revision.
-    #[derive(Clone, PartialEq, ::prost::Oneof)]
-    pub enum Query {
-        #[prost(message, tag = "7")]
-        Changes(super::ChangesQuery),
-        #[prost(message, tag = "8")]
-        Page(super::PageQuery),
-    }
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ReadFeedResponse {
-    #[prost(message, optional, tag = "1")]
-    pub read: ::core::option::Option<FeedRead>,
-    /// The current generation and time of the partition.
-    #[prost(uint64, tag = "2")]
-    pub generation: u64,
-    #[prost(uint64, tag = "3")]
-    pub time: u64,
-}
-/// Only keys with these hashes, even if the partition has handed them over. The changes stop there.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct HashSpan {
-    /// The partition must have reached this generation.
+pub struct PeerCall {
+    /// As in PipelineRequest. Only for Forward.
     #[prost(uint64, tag = "1")]
-    pub generation: u64,
-    /// Both ends are inclusive.
-    #[prost(uint64, tag = "2")]
-    pub first: u64,
-    #[prost(uint64, tag = "3")]
-    pub last: u64,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ChangesQuery {
-    /// Sorted and disjoint. Up to 64.
-    #[prost(message, repeated, tag = "1")]
-    pub ranges: ::prost::alloc::vec::Vec<KeyRange>,
-    /// Return the changes after this revision.
-    #[prost(uint64, tag = "2")]
-    pub after: u64,
-    /// If there are none, wait for up to a second.
-    #[prost(bool, tag = "3")]
-    pub wait: bool,
-}
-/// The changes of the copied keys, and then the first records of the rest.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PageQuery {
-    /// Not set for the first page.
-    #[prost(message, optional, tag = "1")]
-    pub copied: ::core::option::Option<CopiedKeys>,
-    #[prost(message, optional, tag = "2")]
-    pub rest: ::core::option::Option<KeyRange>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CopiedKeys {
-    #[prost(message, optional, tag = "1")]
-    pub keys: ::core::option::Option<KeyRange>,
-    #[prost(uint64, tag = "2")]
-    pub revision: u64,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct FeedRead {
-    #[prost(enumeration = "FeedStatus", tag = "1")]
-    pub status: i32,
-    /// The changes are complete up to this revision.
-    #[prost(uint64, tag = "2")]
-    pub revision: u64,
-    #[prost(message, repeated, tag = "3")]
-    pub changes: ::prost::alloc::vec::Vec<FeedChange>,
-    /// Not set if the changes stop before the revision of the page.
-    #[prost(message, optional, tag = "4")]
-    pub page: ::core::option::Option<FeedPage>,
-    /// Set with FEED_STATUS_SPLIT.
-    #[prost(message, optional, tag = "5")]
-    pub child: ::core::option::Option<Child>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct FeedChange {
-    #[prost(message, optional, tag = "1")]
-    pub change: ::core::option::Option<Change>,
-    /// The time to live when the change was made, which watchers see.
-    #[prost(uint64, tag = "2")]
-    pub ttl_ms: u64,
-    /// The size of a value that is omitted.
-    #[prost(uint32, tag = "3")]
-    pub omitted_bytes: u32,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct FeedPage {
-    #[prost(message, repeated, tag = "1")]
-    pub records: ::prost::alloc::vec::Vec<FeedChange>,
-    /// The start of the next page. Not set after the last one.
-    #[prost(bytes = "bytes", optional, tag = "2")]
-    pub next_key: ::core::option::Option<::prost::bytes::Bytes>,
-}
-/// The partition that has taken over the hashes from `first_hash` on.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Child {
-    #[prost(uint32, tag = "1")]
-    pub partition: u32,
-    #[prost(uint64, tag = "2")]
-    pub first_hash: u64,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReadBackfillRequest {
-    #[prost(string, tag = "1")]
-    pub cluster_id: ::prost::alloc::string::String,
+    pub id: u64,
     #[prost(uint32, tag = "2")]
-    pub partition: u32,
-    /// Return the changes after the first revision, and up to the second.
-    #[prost(uint64, tag = "3")]
-    pub after: u64,
-    #[prost(uint64, tag = "4")]
-    pub until: u64,
+    pub timeout_ms: u32,
+    /// The terms and the request, encoded like a command. src/peer/request.rs defines them.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub request: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CutPartitionRequest {
-    #[prost(string, tag = "1")]
-    pub cluster_id: ::prost::alloc::string::String,
-    #[prost(uint32, tag = "2")]
-    pub partition: u32,
-    /// As in ProposeRequest.
-    #[prost(uint64, tag = "3")]
-    pub users_revision: u64,
-    /// The call fails if the partition has another generation.
-    #[prost(uint64, tag = "4")]
-    pub generation: u64,
-    #[prost(enumeration = "CutRound", tag = "5")]
-    pub round: i32,
+pub struct PeerReply {
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    #[prost(oneof = "peer_reply::Outcome", tags = "2, 3, 4")]
+    pub outcome: ::core::option::Option<peer_reply::Outcome>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct MembershipRequest {
-    #[prost(string, tag = "1")]
-    pub cluster_id: ::prost::alloc::string::String,
-    #[prost(uint32, tag = "2")]
-    pub group: u32,
+/// Nested message and enum types in `PeerReply`.
+pub mod peer_reply {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Outcome {
+        /// Its type depends on the request.
+        #[prost(bytes, tag = "2")]
+        Response(::prost::bytes::Bytes),
+        #[prost(bytes, tag = "3")]
+        Error(::prost::bytes::Bytes),
+        /// As in PipelineResponse.
+        #[prost(bool, tag = "4")]
+        Closed(bool),
+    }
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct MembershipResponse {
-    /// Replica ids of the voters and learners. The membership is committed and has a single set of voters.
-    #[prost(uint64, repeated, tag = "1")]
-    pub members: ::prost::alloc::vec::Vec<u64>,
-    /// The term in which the responding node is the leader.
-    #[prost(uint64, tag = "2")]
-    pub term: u64,
-    /// The log index of the entry that set this membership.
-    #[prost(uint64, tag = "3")]
-    pub index: u64,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DescribeRequest {
-    #[prost(string, tag = "1")]
-    pub cluster_id: ::prost::alloc::string::String,
-}
+/// The status of a node, and of the partitions that it leads.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DescribeResponse {
     /// The highest cluster version that the node's program supports.
@@ -7504,169 +7204,9 @@ pub struct DescribeResponse {
     pub epoch: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct HashAtRequest {
-    #[prost(string, tag = "1")]
-    pub cluster_id: ::prost::alloc::string::String,
-    #[prost(uint32, tag = "2")]
-    pub partition: u32,
-    #[prost(uint64, tag = "3")]
-    pub replica: u64,
-    /// The log index at which to compute the hash.
-    #[prost(uint64, tag = "4")]
-    pub log_index: u64,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct HashAtResponse {
-    /// The hash in hexadecimal.
-    #[prost(string, tag = "1")]
-    pub hash: ::prost::alloc::string::String,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ComparePartitionRequest {
-    #[prost(string, tag = "1")]
-    pub cluster_id: ::prost::alloc::string::String,
-    #[prost(uint32, tag = "2")]
-    pub partition: u32,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ScrubHereRequest {
-    #[prost(string, tag = "1")]
-    pub cluster_id: ::prost::alloc::string::String,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ScrubHereResponse {}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CompactHereRequest {
-    #[prost(string, tag = "1")]
-    pub cluster_id: ::prost::alloc::string::String,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CompactHereResponse {}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AcceptLossHereRequest {
     #[prost(string, tag = "1")]
     pub cluster_id: ::prost::alloc::string::String,
-}
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum FeedDetail {
-    Unspecified = 0,
-    /// What a watcher sees, but values may be omitted.
-    Keys = 1,
-    /// What a watcher sees.
-    Events = 2,
-    /// The stored records, including those that have expired.
-    Stored = 3,
-}
-impl FeedDetail {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "FEED_DETAIL_UNSPECIFIED",
-            Self::Keys => "FEED_DETAIL_KEYS",
-            Self::Events => "FEED_DETAIL_EVENTS",
-            Self::Stored => "FEED_DETAIL_STORED",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "FEED_DETAIL_UNSPECIFIED" => Some(Self::Unspecified),
-            "FEED_DETAIL_KEYS" => Some(Self::Keys),
-            "FEED_DETAIL_EVENTS" => Some(Self::Events),
-            "FEED_DETAIL_STORED" => Some(Self::Stored),
-            _ => None,
-        }
-    }
-}
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum FeedStatus {
-    Unspecified = 0,
-    /// There are no newer changes yet.
-    Current = 1,
-    /// The response has reached its size limit.
-    Full = 2,
-    /// The generation has ended with a split. Both partitions continue from the revision.
-    Split = 3,
-    /// The partition has handed the hashes over.
-    HandedOver = 4,
-    /// There are no changes, because some up to the revision are lost.
-    Gap = 5,
-}
-impl FeedStatus {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "FEED_STATUS_UNSPECIFIED",
-            Self::Current => "FEED_STATUS_CURRENT",
-            Self::Full => "FEED_STATUS_FULL",
-            Self::Split => "FEED_STATUS_SPLIT",
-            Self::HandedOver => "FEED_STATUS_HANDED_OVER",
-            Self::Gap => "FEED_STATUS_GAP",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "FEED_STATUS_UNSPECIFIED" => Some(Self::Unspecified),
-            "FEED_STATUS_CURRENT" => Some(Self::Current),
-            "FEED_STATUS_FULL" => Some(Self::Full),
-            "FEED_STATUS_SPLIT" => Some(Self::Split),
-            "FEED_STATUS_HANDED_OVER" => Some(Self::HandedOver),
-            "FEED_STATUS_GAP" => Some(Self::Gap),
-            _ => None,
-        }
-    }
-}
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum CutRound {
-    Unspecified = 0,
-    /// Confirm the leadership.
-    Probe = 1,
-    /// Confirm the leadership, and that a hold is allowed now.
-    Prepare = 2,
-    /// Hold back new writes, and wait for those in flight.
-    Hold = 3,
-    /// Confirm the leadership, and then let the writes continue.
-    Release = 4,
-    /// Before the hold: pause the commits of transactions across partitions, and wait until the committed ones are finished.
-    Drain = 5,
-}
-impl CutRound {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "CUT_ROUND_UNSPECIFIED",
-            Self::Probe => "CUT_ROUND_PROBE",
-            Self::Prepare => "CUT_ROUND_PREPARE",
-            Self::Hold => "CUT_ROUND_HOLD",
-            Self::Release => "CUT_ROUND_RELEASE",
-            Self::Drain => "CUT_ROUND_DRAIN",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "CUT_ROUND_UNSPECIFIED" => Some(Self::Unspecified),
-            "CUT_ROUND_PROBE" => Some(Self::Probe),
-            "CUT_ROUND_PREPARE" => Some(Self::Prepare),
-            "CUT_ROUND_HOLD" => Some(Self::Hold),
-            "CUT_ROUND_RELEASE" => Some(Self::Release),
-            "CUT_ROUND_DRAIN" => Some(Self::Drain),
-            _ => None,
-        }
-    }
 }
 /// Generated client implementations.
 pub mod peer_client {
@@ -7842,12 +7382,31 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Peer", "Dissolve"));
             self.inner.unary(req, path, codec).await
         }
-        /// Like Kv.Pipeline, for the calls that a node forwards to the leader of their key.
+        /// Executes or refuses a request of another member.
+        pub async fn call(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PeerCall>,
+        ) -> std::result::Result<tonic::Response<super::PeerReply>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::codec::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/rushkv.v1.Peer/Call");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Peer", "Call"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Like Kv.Pipeline: many small calls on one stream.
         pub async fn forward(
             &mut self,
-            request: impl tonic::IntoStreamingRequest<Message = super::ForwardRequest>,
+            request: impl tonic::IntoStreamingRequest<Message = super::PeerCall>,
         ) -> std::result::Result<
-            tonic::Response<tonic::codec::Streaming<super::PipelineResponse>>,
+            tonic::Response<tonic::codec::Streaming<super::PeerReply>>,
             tonic::Status,
         > {
             self.inner
@@ -7864,314 +7423,7 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Peer", "Forward"));
             self.inner.streaming(req, path, codec).await
         }
-        /// Proposes a command to a group whose leader is the called node.
-        pub async fn propose(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ProposeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ProposeResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::proto::codec::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/rushkv.v1.Peer/Propose");
-            let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Peer", "Propose"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Reads keys from partitions that the called node leads, or from its own replicas for stale reads.
-        pub async fn read_keys(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ReadKeysRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ReadKeysResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::proto::codec::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/rushkv.v1.Peer/ReadKeys");
-            let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Peer", "ReadKeys"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Reads a page of a scan, from partitions that the called node leads or from its own replicas for stale reads.
-        pub async fn read_range(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ReadRangeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ReadRangeResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::proto::codec::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/rushkv.v1.Peer/ReadRange");
-            let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Peer", "ReadRange"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Runs a transaction whose highest hash is in a partition that the called node leads.
-        pub async fn run_txn(
-            &mut self,
-            request: impl tonic::IntoRequest<super::RunTxnRequest>,
-        ) -> std::result::Result<tonic::Response<super::TxnResponse>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::proto::codec::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/rushkv.v1.Peer/RunTxn");
-            let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Peer", "RunTxn"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Runs one step of a transaction across partitions, in a partition that the called node leads.
-        pub async fn run_step(
-            &mut self,
-            request: impl tonic::IntoRequest<super::RunStepRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RunStepResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::proto::codec::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/rushkv.v1.Peer/RunStep");
-            let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Peer", "RunStep"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Reads the recent changes, and pages of the records, of a partition that the called node leads.
-        pub async fn read_feed(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ReadFeedRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ReadFeedResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::proto::codec::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/rushkv.v1.Peer/ReadFeed");
-            let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Peer", "ReadFeed"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Reads the recent changes of any replica on the called node, for a replica that lacks them.
-        pub async fn read_backfill(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ReadBackfillRequest>,
-        ) -> std::result::Result<tonic::Response<super::FeedRead>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::proto::codec::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/rushkv.v1.Peer/ReadBackfill",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("rushkv.v1.Peer", "ReadBackfill"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Runs one round of a cut in a partition that the called node leads. It can hold back writes for a moment.
-        pub async fn cut_partition(
-            &mut self,
-            request: impl tonic::IntoRequest<super::CutPartitionRequest>,
-        ) -> std::result::Result<tonic::Response<super::PartitionState>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::proto::codec::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/rushkv.v1.Peer/CutPartition",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("rushkv.v1.Peer", "CutPartition"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Returns the members of a group that the called node leads, after a majority has confirmed its leadership.
-        pub async fn membership(
-            &mut self,
-            request: impl tonic::IntoRequest<super::MembershipRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::MembershipResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::proto::codec::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/rushkv.v1.Peer/Membership",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Peer", "Membership"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Returns the status of the called node and of the partitions that it leads.
-        pub async fn describe(
-            &mut self,
-            request: impl tonic::IntoRequest<super::DescribeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::DescribeResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::proto::codec::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/rushkv.v1.Peer/Describe");
-            let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Peer", "Describe"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Returns the hash of one of the called node's replicas at a log index.
-        pub async fn hash_at(
-            &mut self,
-            request: impl tonic::IntoRequest<super::HashAtRequest>,
-        ) -> std::result::Result<tonic::Response<super::HashAtResponse>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::proto::codec::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/rushkv.v1.Peer/HashAt");
-            let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Peer", "HashAt"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Compares the replicas of a partition that the called node leads.
-        pub async fn compare_partition(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ComparePartitionRequest>,
-        ) -> std::result::Result<tonic::Response<super::Comparison>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::proto::codec::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/rushkv.v1.Peer/ComparePartition",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("rushkv.v1.Peer", "ComparePartition"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Starts a scrub of all data on the called node.
-        pub async fn scrub_here(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ScrubHereRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ScrubHereResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::proto::codec::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/rushkv.v1.Peer/ScrubHere");
-            let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("rushkv.v1.Peer", "ScrubHere"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Starts a compaction on the called node.
-        pub async fn compact_here(
-            &mut self,
-            request: impl tonic::IntoRequest<super::CompactHereRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::CompactHereResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::proto::codec::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/rushkv.v1.Peer/CompactHere",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("rushkv.v1.Peer", "CompactHere"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Like Maintenance.AcceptLoss, but only on the called node.
+        /// Like Maintenance.AcceptLoss, but only on the called node, which may not count as a member yet.
         pub async fn accept_loss_here(
             &mut self,
             request: impl tonic::IntoRequest<super::AcceptLossHereRequest>,
@@ -8236,109 +7488,23 @@ pub mod peer_server {
             tonic::Response<super::DissolveResponse>,
             tonic::Status,
         >;
+        /// Executes or refuses a request of another member.
+        async fn call(
+            &self,
+            request: tonic::Request<super::PeerCall>,
+        ) -> std::result::Result<tonic::Response<super::PeerReply>, tonic::Status>;
         /// Server streaming response type for the Forward method.
         type ForwardStream: tonic::codegen::tokio_stream::Stream<
-                Item = std::result::Result<super::PipelineResponse, tonic::Status>,
+                Item = std::result::Result<super::PeerReply, tonic::Status>,
             >
             + std::marker::Send
             + 'static;
-        /// Like Kv.Pipeline, for the calls that a node forwards to the leader of their key.
+        /// Like Kv.Pipeline: many small calls on one stream.
         async fn forward(
             &self,
-            request: tonic::Request<tonic::Streaming<super::ForwardRequest>>,
+            request: tonic::Request<tonic::Streaming<super::PeerCall>>,
         ) -> std::result::Result<tonic::Response<Self::ForwardStream>, tonic::Status>;
-        /// Proposes a command to a group whose leader is the called node.
-        async fn propose(
-            &self,
-            request: tonic::Request<super::ProposeRequest>,
-        ) -> std::result::Result<tonic::Response<super::ProposeResponse>, tonic::Status>;
-        /// Reads keys from partitions that the called node leads, or from its own replicas for stale reads.
-        async fn read_keys(
-            &self,
-            request: tonic::Request<super::ReadKeysRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ReadKeysResponse>,
-            tonic::Status,
-        >;
-        /// Reads a page of a scan, from partitions that the called node leads or from its own replicas for stale reads.
-        async fn read_range(
-            &self,
-            request: tonic::Request<super::ReadRangeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ReadRangeResponse>,
-            tonic::Status,
-        >;
-        /// Runs a transaction whose highest hash is in a partition that the called node leads.
-        async fn run_txn(
-            &self,
-            request: tonic::Request<super::RunTxnRequest>,
-        ) -> std::result::Result<tonic::Response<super::TxnResponse>, tonic::Status>;
-        /// Runs one step of a transaction across partitions, in a partition that the called node leads.
-        async fn run_step(
-            &self,
-            request: tonic::Request<super::RunStepRequest>,
-        ) -> std::result::Result<tonic::Response<super::RunStepResponse>, tonic::Status>;
-        /// Reads the recent changes, and pages of the records, of a partition that the called node leads.
-        async fn read_feed(
-            &self,
-            request: tonic::Request<super::ReadFeedRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ReadFeedResponse>,
-            tonic::Status,
-        >;
-        /// Reads the recent changes of any replica on the called node, for a replica that lacks them.
-        async fn read_backfill(
-            &self,
-            request: tonic::Request<super::ReadBackfillRequest>,
-        ) -> std::result::Result<tonic::Response<super::FeedRead>, tonic::Status>;
-        /// Runs one round of a cut in a partition that the called node leads. It can hold back writes for a moment.
-        async fn cut_partition(
-            &self,
-            request: tonic::Request<super::CutPartitionRequest>,
-        ) -> std::result::Result<tonic::Response<super::PartitionState>, tonic::Status>;
-        /// Returns the members of a group that the called node leads, after a majority has confirmed its leadership.
-        async fn membership(
-            &self,
-            request: tonic::Request<super::MembershipRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::MembershipResponse>,
-            tonic::Status,
-        >;
-        /// Returns the status of the called node and of the partitions that it leads.
-        async fn describe(
-            &self,
-            request: tonic::Request<super::DescribeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::DescribeResponse>,
-            tonic::Status,
-        >;
-        /// Returns the hash of one of the called node's replicas at a log index.
-        async fn hash_at(
-            &self,
-            request: tonic::Request<super::HashAtRequest>,
-        ) -> std::result::Result<tonic::Response<super::HashAtResponse>, tonic::Status>;
-        /// Compares the replicas of a partition that the called node leads.
-        async fn compare_partition(
-            &self,
-            request: tonic::Request<super::ComparePartitionRequest>,
-        ) -> std::result::Result<tonic::Response<super::Comparison>, tonic::Status>;
-        /// Starts a scrub of all data on the called node.
-        async fn scrub_here(
-            &self,
-            request: tonic::Request<super::ScrubHereRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ScrubHereResponse>,
-            tonic::Status,
-        >;
-        /// Starts a compaction on the called node.
-        async fn compact_here(
-            &self,
-            request: tonic::Request<super::CompactHereRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::CompactHereResponse>,
-            tonic::Status,
-        >;
-        /// Like Maintenance.AcceptLoss, but only on the called node.
+        /// Like Maintenance.AcceptLoss, but only on the called node, which may not count as a member yet.
         async fn accept_loss_here(
             &self,
             request: tonic::Request<super::AcceptLossHereRequest>,
@@ -8595,12 +7761,55 @@ pub mod peer_server {
                     };
                     Box::pin(fut)
                 }
+                "/rushkv.v1.Peer/Call" => {
+                    #[allow(non_camel_case_types)]
+                    struct CallSvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::UnaryService<super::PeerCall>
+                    for CallSvc<T> {
+                        type Response = super::PeerReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::PeerCall>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::call(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CallSvc(inner);
+                        let codec = crate::proto::codec::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/rushkv.v1.Peer/Forward" => {
                     #[allow(non_camel_case_types)]
                     struct ForwardSvc<T: Peer>(pub Arc<T>);
-                    impl<T: Peer> tonic::server::StreamingService<super::ForwardRequest>
+                    impl<T: Peer> tonic::server::StreamingService<super::PeerCall>
                     for ForwardSvc<T> {
-                        type Response = super::PipelineResponse;
+                        type Response = super::PeerReply;
                         type ResponseStream = T::ForwardStream;
                         type Future = BoxFuture<
                             tonic::Response<Self::ResponseStream>,
@@ -8608,9 +7817,7 @@ pub mod peer_server {
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<
-                                tonic::Streaming<super::ForwardRequest>,
-                            >,
+                            request: tonic::Request<tonic::Streaming<super::PeerCall>>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
@@ -8637,610 +7844,6 @@ pub mod peer_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.streaming(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/rushkv.v1.Peer/Propose" => {
-                    #[allow(non_camel_case_types)]
-                    struct ProposeSvc<T: Peer>(pub Arc<T>);
-                    impl<T: Peer> tonic::server::UnaryService<super::ProposeRequest>
-                    for ProposeSvc<T> {
-                        type Response = super::ProposeResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ProposeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Peer>::propose(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ProposeSvc(inner);
-                        let codec = crate::proto::codec::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/rushkv.v1.Peer/ReadKeys" => {
-                    #[allow(non_camel_case_types)]
-                    struct ReadKeysSvc<T: Peer>(pub Arc<T>);
-                    impl<T: Peer> tonic::server::UnaryService<super::ReadKeysRequest>
-                    for ReadKeysSvc<T> {
-                        type Response = super::ReadKeysResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ReadKeysRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Peer>::read_keys(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ReadKeysSvc(inner);
-                        let codec = crate::proto::codec::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/rushkv.v1.Peer/ReadRange" => {
-                    #[allow(non_camel_case_types)]
-                    struct ReadRangeSvc<T: Peer>(pub Arc<T>);
-                    impl<T: Peer> tonic::server::UnaryService<super::ReadRangeRequest>
-                    for ReadRangeSvc<T> {
-                        type Response = super::ReadRangeResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ReadRangeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Peer>::read_range(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ReadRangeSvc(inner);
-                        let codec = crate::proto::codec::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/rushkv.v1.Peer/RunTxn" => {
-                    #[allow(non_camel_case_types)]
-                    struct RunTxnSvc<T: Peer>(pub Arc<T>);
-                    impl<T: Peer> tonic::server::UnaryService<super::RunTxnRequest>
-                    for RunTxnSvc<T> {
-                        type Response = super::TxnResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RunTxnRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Peer>::run_txn(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RunTxnSvc(inner);
-                        let codec = crate::proto::codec::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/rushkv.v1.Peer/RunStep" => {
-                    #[allow(non_camel_case_types)]
-                    struct RunStepSvc<T: Peer>(pub Arc<T>);
-                    impl<T: Peer> tonic::server::UnaryService<super::RunStepRequest>
-                    for RunStepSvc<T> {
-                        type Response = super::RunStepResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RunStepRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Peer>::run_step(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RunStepSvc(inner);
-                        let codec = crate::proto::codec::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/rushkv.v1.Peer/ReadFeed" => {
-                    #[allow(non_camel_case_types)]
-                    struct ReadFeedSvc<T: Peer>(pub Arc<T>);
-                    impl<T: Peer> tonic::server::UnaryService<super::ReadFeedRequest>
-                    for ReadFeedSvc<T> {
-                        type Response = super::ReadFeedResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ReadFeedRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Peer>::read_feed(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ReadFeedSvc(inner);
-                        let codec = crate::proto::codec::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/rushkv.v1.Peer/ReadBackfill" => {
-                    #[allow(non_camel_case_types)]
-                    struct ReadBackfillSvc<T: Peer>(pub Arc<T>);
-                    impl<T: Peer> tonic::server::UnaryService<super::ReadBackfillRequest>
-                    for ReadBackfillSvc<T> {
-                        type Response = super::FeedRead;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ReadBackfillRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Peer>::read_backfill(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ReadBackfillSvc(inner);
-                        let codec = crate::proto::codec::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/rushkv.v1.Peer/CutPartition" => {
-                    #[allow(non_camel_case_types)]
-                    struct CutPartitionSvc<T: Peer>(pub Arc<T>);
-                    impl<T: Peer> tonic::server::UnaryService<super::CutPartitionRequest>
-                    for CutPartitionSvc<T> {
-                        type Response = super::PartitionState;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::CutPartitionRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Peer>::cut_partition(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = CutPartitionSvc(inner);
-                        let codec = crate::proto::codec::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/rushkv.v1.Peer/Membership" => {
-                    #[allow(non_camel_case_types)]
-                    struct MembershipSvc<T: Peer>(pub Arc<T>);
-                    impl<T: Peer> tonic::server::UnaryService<super::MembershipRequest>
-                    for MembershipSvc<T> {
-                        type Response = super::MembershipResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::MembershipRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Peer>::membership(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = MembershipSvc(inner);
-                        let codec = crate::proto::codec::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/rushkv.v1.Peer/Describe" => {
-                    #[allow(non_camel_case_types)]
-                    struct DescribeSvc<T: Peer>(pub Arc<T>);
-                    impl<T: Peer> tonic::server::UnaryService<super::DescribeRequest>
-                    for DescribeSvc<T> {
-                        type Response = super::DescribeResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::DescribeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Peer>::describe(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = DescribeSvc(inner);
-                        let codec = crate::proto::codec::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/rushkv.v1.Peer/HashAt" => {
-                    #[allow(non_camel_case_types)]
-                    struct HashAtSvc<T: Peer>(pub Arc<T>);
-                    impl<T: Peer> tonic::server::UnaryService<super::HashAtRequest>
-                    for HashAtSvc<T> {
-                        type Response = super::HashAtResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::HashAtRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Peer>::hash_at(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = HashAtSvc(inner);
-                        let codec = crate::proto::codec::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/rushkv.v1.Peer/ComparePartition" => {
-                    #[allow(non_camel_case_types)]
-                    struct ComparePartitionSvc<T: Peer>(pub Arc<T>);
-                    impl<
-                        T: Peer,
-                    > tonic::server::UnaryService<super::ComparePartitionRequest>
-                    for ComparePartitionSvc<T> {
-                        type Response = super::Comparison;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ComparePartitionRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Peer>::compare_partition(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ComparePartitionSvc(inner);
-                        let codec = crate::proto::codec::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/rushkv.v1.Peer/ScrubHere" => {
-                    #[allow(non_camel_case_types)]
-                    struct ScrubHereSvc<T: Peer>(pub Arc<T>);
-                    impl<T: Peer> tonic::server::UnaryService<super::ScrubHereRequest>
-                    for ScrubHereSvc<T> {
-                        type Response = super::ScrubHereResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ScrubHereRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Peer>::scrub_here(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ScrubHereSvc(inner);
-                        let codec = crate::proto::codec::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/rushkv.v1.Peer/CompactHere" => {
-                    #[allow(non_camel_case_types)]
-                    struct CompactHereSvc<T: Peer>(pub Arc<T>);
-                    impl<T: Peer> tonic::server::UnaryService<super::CompactHereRequest>
-                    for CompactHereSvc<T> {
-                        type Response = super::CompactHereResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::CompactHereRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Peer>::compact_here(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = CompactHereSvc(inner);
-                        let codec = crate::proto::codec::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

@@ -30,10 +30,22 @@ use crate::{Etag, Keys, Outcome, Record, Write};
 #[cfg_attr(feature = "server", derive(borsh::BorshSerialize, borsh::BorshDeserialize))]
 pub struct Txn {
     /// Up to 1024 conditions.
+    #[cfg_attr(
+        feature = "server",
+        borsh(deserialize_with = "crate::limits::bounded_list::<TXN_ITEMS_MAX, _>")
+    )]
     pub conditions: Vec<Condition>,
     /// Up to 1024 operations, which run if all conditions hold. Each sees the writes before it.
+    #[cfg_attr(
+        feature = "server",
+        borsh(deserialize_with = "crate::limits::bounded_list::<TXN_ITEMS_MAX, _>")
+    )]
     pub then: Vec<Op>,
     /// The operations that run if a condition does not hold.
+    #[cfg_attr(
+        feature = "server",
+        borsh(deserialize_with = "crate::limits::bounded_list::<TXN_ITEMS_MAX, _>")
+    )]
     pub otherwise: Vec<Op>,
 }
 

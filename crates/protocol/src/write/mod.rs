@@ -227,6 +227,7 @@ pub struct Outcome {
 
 /// Identifies a write that the client may send again, so that it takes effect only once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[cfg_attr(feature = "server", derive(borsh::BorshSerialize, borsh::BorshDeserialize))]
 pub struct Attempt {
     pub id: [u8; 16],
     /// A revision of the partition from before the first attempt, or 0 if the client knows none.

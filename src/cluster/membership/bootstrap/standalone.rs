@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::intent::JOINING;
 use super::join::HELLO_INTERVAL;
+use crate::budget::Call;
 use crate::cluster::membership::Membership;
 use crate::error::{Error, Reason, Result, excerpt};
 use crate::meta::{self, Command, JoinTarget};
@@ -142,7 +143,11 @@ impl Membership {
         for id in state.partitions.keys() {
             let answer = self
                 .router
-                .propose_to(id.group(), kv::encode_command(&kv::Command::Seal), Instant::now() + STEP_TIMEOUT)
+                .propose_to(
+                    id.group(),
+                    kv::encode_command(&kv::Command::Seal),
+                    &Call::internal(Instant::now() + STEP_TIMEOUT),
+                )
                 .await?;
             // Any other response counts as written, which keeps the cluster.
             is_written |= kv::decode_response(&answer).map_err(|error| internal(*id, &error))?
@@ -222,7 +227,7 @@ impl Membership {
                 .propose_to(
                     id.group(),
                     kv::encode_command(&kv::Command::Unseal),
-                    Instant::now() + STEP_TIMEOUT,
+                    &Call::internal(Instant::now() + STEP_TIMEOUT),
                 )
                 .await?;
         }

@@ -10,6 +10,7 @@ use rushkv_protocol::txn::effect::Changed;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::plan::{self, Child, ChildStep, LastRead, Need, Obstacles, ParentStep, Progress, Stage};
+use crate::budget::Call;
 use crate::cluster::moves::Reconciler;
 use crate::codec::{decode, encode};
 use crate::crash_point;
@@ -22,6 +23,7 @@ use crate::raft::SpaceView;
 use crate::replicas::{ClusterView, Replica, Replicas, refused};
 use crate::request::{FeedRequest, Span};
 use crate::router::Router;
+use crate::router::feed::CALL_TIMEOUT;
 use crate::runtime::injected;
 use crate::types::PartitionId;
 
@@ -199,7 +201,7 @@ impl Job {
         let request =
             FeedRequest { partition: self.parent, span, detail: Detail::Stored, query, awaits_locks: false };
         child.last_read = LastRead::Behind;
-        let response = self.router.read_feed(request).await?;
+        let response = self.router.read_feed(request, &Call::internal(Instant::now() + CALL_TIMEOUT)).await?;
         let Read::Batch(batch) = response.read else {
             tracing::warn!(partition = %self.parent, "the split has missed changes, and compares all keys again");
             child.cursor = Cursor::Start;
@@ -466,7 +468,7 @@ impl Job {
         let Imported { generation, moved, .. } = self.last;
         let after = self.last.position.clone();
         let import = Import { index: 0, generation, after, position: position.clone(), time, records, moved };
-        self.router.import(self.id, import, Instant::now() + STEP_TIMEOUT).await?;
+        self.router.import(self.id, import, &Call::internal(Instant::now() + STEP_TIMEOUT)).await?;
         self.last.position = position;
         Ok(())
     }

@@ -15,7 +15,7 @@ use crate::proto::v1::{Change, CopyPosition, PartitionState, ReadChangesRequest}
 use crate::request::{Consistency, Deadline};
 use crate::simulation::world::client::Client;
 use crate::simulation::world::faults;
-use crate::simulation::world::host::Process;
+use crate::simulation::world::host::{Process, client_call};
 use crate::simulation::world::rng::Rng;
 use crate::simulation::{CLUSTER_ID, sim};
 use crate::types::PartitionId;
@@ -63,8 +63,10 @@ async fn copy(rng: &Rng, state: &PartitionState, end: Instant) -> Vec<(u64, u64,
                 span.get_or_insert((revision, 0)).1 = revision;
             }
             let request = ReadChangesRequest { position: Some(position), page: true, wait: true };
-            let response =
-                call(rng, async move |it, deadline| it.router.read_changes(request, deadline).await).await;
+            let response = call(rng, async move |it, deadline| {
+                it.router.read_changes(request, &client_call(deadline)).await
+            })
+            .await;
             changes.extend(response.changes.into_iter().chain(response.page));
             next = response.next.first().cloned();
         }
@@ -83,8 +85,9 @@ pub async fn cuts(seed: u64) {
     let (mut writes, mut cuts) = (Vec::new(), Vec::new());
     let write = async {
         for (partition, key) in KEYS.into_iter().enumerate().cycle().take_while(|_| Instant::now() < end) {
-            let put =
-                async move |it: Process, deadline| it.router.write(Write::put(key, "v"), deadline).await;
+            let put = async move |it: Process, deadline| {
+                it.router.write(Write::put(key, "v"), &client_call(deadline)).await
+            };
             writes.push((partition, call(rng, put).await.revision));
         }
     };
@@ -144,7 +147,7 @@ pub async fn restore(seed: u64) {
     };
     let states = call(rng, begin).await.partitions;
     let get = |key: &'static str, level| {
-        async move |it: Process, deadline| it.router.get(key.into(), level, deadline).await
+        async move |it: Process, deadline| it.router.get(key.into(), level, &client_call(deadline)).await
     };
     let imports =
         states.iter().zip(KEYS).map(async |(&PartitionState { partition, generation, .. }, key)| {
@@ -169,7 +172,7 @@ pub async fn restore(seed: u64) {
                         moved: Default::default(),
                         records: [(key.into(), Some(record))].into(),
                     };
-                    it.router.import(PartitionId(partition), import, deadline).await
+                    it.router.import(PartitionId(partition), import, &client_call(deadline)).await
                 }
             };
             for version in 1..=LAST {
@@ -198,7 +201,7 @@ pub async fn restore(seed: u64) {
         let record = call(rng, get(key, Consistency::Linearizable)).await.expect("a key has expired early");
         assert_eq!((record.version, record.mod_revision), (LAST, 1 << 30), "an old import has taken effect");
         let put = async move |it: Process, deadline| {
-            it.router.write(Write::put_keeping_ttl(key, "w"), deadline).await
+            it.router.write(Write::put_keeping_ttl(key, "w"), &client_call(deadline)).await
         };
         assert!(call(rng, put).await.revision > record.mod_revision, "revisions have gone back");
     }

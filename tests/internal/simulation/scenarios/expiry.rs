@@ -12,7 +12,7 @@ use crate::kv::{Action, Outcome, Precondition, Write};
 use crate::placement::{self, RoutingTable};
 use crate::raft::Role;
 use crate::simulation::world::client::{Client, Reply, Request, expiring_keys};
-use crate::simulation::world::host::Host;
+use crate::simulation::world::host::{Host, client_call};
 use crate::simulation::world::operator;
 use crate::simulation::world::rng::Rng;
 use crate::simulation::{INITIAL_NODES, PARTITIONS, sim};
@@ -70,8 +70,9 @@ pub async fn remove_many() {
         |number| Write::new(format!("{{tag}}{number}"), Action::Put { value: "v".into(), ttl_ms: Some(100) });
     let puts: Vec<Write> = (0..1000).map(put).collect();
     let deadline = Instant::now() + Duration::from_secs(5);
-    let written =
-        sim().run_on(NodeId(1), async move |process| process.router.write_batch(puts, deadline).await);
+    let written = sim().run_on(NodeId(1), async move |process| {
+        process.router.write_batch(puts, &client_call(deadline)).await
+    });
     assert!(written.await.unwrap().iter().all(Result::is_ok));
     sleep(Duration::from_secs(4)).await;
     sim().check_removals();

@@ -9,7 +9,7 @@ use super::{healing, watch};
 use crate::kv::Write;
 use crate::simulation::world::client::Client;
 use crate::simulation::world::faults;
-use crate::simulation::world::host::StoppedNode;
+use crate::simulation::world::host::{StoppedNode, client_call};
 use crate::simulation::world::rng::Rng;
 use crate::simulation::{CLIENTS, CONVERGES_WITHIN, Summary, sim};
 use crate::types::NodeId;
@@ -85,7 +85,9 @@ pub async fn kill_during_writes(seed: u64) {
         nodes.iter().for_each(|node| faults::set_disk_slowness(*node, 300));
         // The value spans several sectors, so a kill can tear it.
         let write = Write::put("large", vec![7; 3000]);
-        drop(sim().run_on(nodes[0], async |node| node.router.write(write, Instant::now() + LOAD_FOR).await));
+        drop(sim().run_on(nodes[0], async |node| {
+            node.router.write(write, &client_call(Instant::now() + LOAD_FOR)).await
+        }));
         sleep(rng.ms(20, 200)).await;
         for node in &nodes {
             sim().crash(*node, false);
@@ -134,8 +136,11 @@ pub async fn roll_back_majority(seed: u64) {
 /// Repeats a put until it succeeds.
 async fn put(node: NodeId, key: &'static str) {
     let deadline = Instant::now() + CONVERGES_WITHIN;
-    let attempt =
-        || sim().run_on(node, async move |node| node.router.write(Write::put(key, "1"), deadline).await);
+    let attempt = || {
+        sim().run_on(node, async move |node| {
+            node.router.write(Write::put(key, "1"), &client_call(deadline)).await
+        })
+    };
     while let Err(error) = attempt().await.expect("the node is running") {
         assert!(Instant::now() < deadline, "the majority does not serve: {error}");
         sleep(Duration::from_millis(100)).await;

@@ -12,9 +12,9 @@ use crate::kv::{self, Import, Imported, Keys, Record, Write};
 use crate::meta::{Command, MoveControl, Setting, SplitPhase};
 use crate::raft::SpaceView;
 use crate::request::{Attempt, Consistency, ScanQuery};
-use crate::simulation::world::host::Process;
+use crate::simulation::world::host::{Process, client_call};
 use crate::simulation::world::rng::Rng;
-use crate::simulation::{CLUSTER_ID, Summary, run_scenario, sim};
+use crate::simulation::{Summary, run_scenario, sim};
 use crate::types::PartitionId;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -53,7 +53,11 @@ pub async fn with_lost_changes(seed: u64) {
     healing::start_nodes(3, seed.is_multiple_of(2), Duration::ZERO).await;
     let write = async |writes: Vec<Write>| {
         call(rng, async move |it, deadline| {
-            it.router.write_batch(writes, deadline).await.into_iter().try_for_each(|it| it.map(drop))
+            it.router
+                .write_batch(writes, &client_call(deadline))
+                .await
+                .into_iter()
+                .try_for_each(|it| it.map(drop))
         })
         .await;
     };
@@ -115,7 +119,9 @@ pub async fn with_lost_changes(seed: u64) {
             sleep(SECOND / 20).await;
             let query = query.clone();
             let found =
-                call(rng, async move |it, deadline| it.router.scan(query, deadline).await).await.records;
+                call(rng, async move |it, deadline| it.router.scan(query, &client_call(deadline)).await)
+                    .await
+                    .records;
             let found = found.into_iter().map(|(key, record)| (key, record.version > 1));
             assert!(
                 found.eq((0..KEYS).step_by(2).map(|number| (key(number).into(), true))),
@@ -127,7 +133,7 @@ pub async fn with_lost_changes(seed: u64) {
     expired.await;
     for key in expiring() {
         let get = async move |it: Process, deadline| {
-            it.router.get(key.into(), Consistency::Linearizable, deadline).await
+            it.router.get(key.into(), Consistency::Linearizable, &client_call(deadline)).await
         };
         assert_eq!(call(rng, get).await, None, "a time to live has started again");
     }
@@ -178,12 +184,13 @@ pub async fn with_wrong_copy(seed: u64) {
         .await
     };
     let problems = async || {
-        let described = call(rng, async |process, _| process.status.peer_describe(CLUSTER_ID)).await;
+        let described = call(rng, async |process, _| process.status.peer_describe()).await;
         Vec::from_iter(described.problems.into_iter().filter(|problem| problem.reason == "SPLIT_MISMATCH"))
     };
     for number in 0..KEYS {
         let write = Write::put(number.to_string(), vec![0; 300]);
-        call(rng, async move |process, deadline| process.router.write(write, deadline).await).await;
+        call(rng, async move |process, deadline| process.router.write(write, &client_call(deadline)).await)
+            .await;
     }
     sleep(SECOND).await;
     let before = [0, 1].map(|id| stored_keys(PartitionId(id)));
@@ -197,7 +204,10 @@ pub async fn with_wrong_copy(seed: u64) {
     let before = &before[parent.0 as usize];
     sim().expects_mismatch.set(true);
     let import = falsification(child, removes);
-    call(rng, async move |process, deadline| process.router.import(child, import, deadline).await).await;
+    call(rng, async move |process, deadline| {
+        process.router.import(child, import, &client_call(deadline)).await
+    })
+    .await;
     assert!(!control(MoveControl::FinishSplit(child)).await, "the comparison can be skipped");
     assert!(control(MoveControl::Resume).await);
 
@@ -252,8 +262,11 @@ pub async fn with_retries(seed: u64) {
     let add = async |number: u8| {
         let attempt = Some(Attempt { id: [number; 16], known_revision: 1 });
         call(rng, async move |it, deadline| {
-            let written =
-                it.router.write_routed(Write::add(number.to_string(), 1), attempt, deadline).await.result;
+            let written = it
+                .router
+                .write_routed(Write::add(number.to_string(), 1), attempt, &client_call(deadline))
+                .await
+                .result;
             written.inspect_err(|error| assert_ne!(error.reason, Reason::RequestForgotten))
         })
         .await

@@ -14,8 +14,9 @@ use crate::kv::txn::AttemptId;
 use crate::kv::txn::steps::{Answer, Fate, Finish, Prepare, Step, Validity};
 use crate::kv::{Txn, Write};
 use crate::request::{Consistency, ScanQuery};
+use crate::simulation::sim;
 use crate::simulation::world::faults;
-use crate::simulation::{CLUSTER_ID, sim};
+use crate::simulation::world::host::client_call;
 use crate::types::{NodeId, PartitionId};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -29,7 +30,7 @@ fn participant() -> NodeId {
 
 async fn send_to(node: NodeId, step: Step) -> Result<Answer> {
     let sent = sim().run_on(node, async |it| {
-        it.router.peer_step(CLUSTER_ID, PARTICIPANT, step, Instant::now() + SECOND).await
+        it.replicas.step_local(PARTICIPANT, step, &client_call(Instant::now() + SECOND)).await
     });
     sent.await.unwrap()
 }
@@ -39,8 +40,9 @@ async fn send(step: Step) -> Answer {
 }
 
 async fn write(write: Write) {
-    let written =
-        sim().run_on(participant(), async |it| it.router.write(write, Instant::now() + SECOND).await);
+    let written = sim().run_on(participant(), async |it| {
+        it.router.write(write, &client_call(Instant::now() + SECOND)).await
+    });
     written.await.unwrap().unwrap();
 }
 
@@ -49,7 +51,8 @@ async fn scan() -> bool {
     let (consistency, skip) = (Consistency::Linearizable, Default::default());
     let query =
         ScanQuery { start: None, end: None, reverse: false, limit: 9, keys_only: true, consistency, skip };
-    let page = sim().run_on(participant(), async |it| it.router.scan(query, Instant::now() + SECOND).await);
+    let page = sim()
+        .run_on(participant(), async |it| it.router.scan(query, &client_call(Instant::now() + SECOND)).await);
     !page.await.unwrap().unwrap().records.is_empty()
 }
 

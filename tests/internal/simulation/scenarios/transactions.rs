@@ -19,6 +19,7 @@ use crate::request::Consistency;
 use crate::simulation::invariants::ACCOUNTS;
 use crate::simulation::store_history::{self, Entry};
 use crate::simulation::world::client::{REMOVED_WITHIN, Reply, Request};
+use crate::simulation::world::host::client_call;
 use crate::simulation::world::rng::Rng;
 use crate::simulation::world::store_client::StoreClient;
 use crate::simulation::world::{faults, operator};
@@ -202,7 +203,9 @@ pub(super) fn leader_of(partition: u32) -> Option<NodeId> {
 /// Starts a transfer on the leader of its home, and returns that node once the other partition is locked.
 async fn lock_first_key(txn: Txn, timeout: Duration) -> NodeId {
     let (coordinator, participant) = (leader_of(1).unwrap(), leader_of(0).unwrap());
-    drop(sim().run_on(coordinator, async move |it| it.router.txn(txn, None, Instant::now() + timeout).await));
+    drop(sim().run_on(coordinator, async move |it| {
+        it.router.txn(txn, None, &client_call(Instant::now() + timeout)).await
+    }));
     let replica = sim().process(participant).unwrap().replicas.replica(PartitionId(0)).unwrap();
     while replica.totals.pending.locks.is_empty() {
         sleep(SECOND / 10_000).await;
@@ -217,7 +220,10 @@ pub(super) async fn read_pair(
 ) -> crate::error::Result<[Option<bytes::Bytes>; 2]> {
     let read = sim().run_on(node, async move |it| {
         let get = async |key: &'static str| {
-            let found = it.router.get(key.into(), Consistency::Linearizable, Instant::now() + within).await?;
+            let found = it
+                .router
+                .get(key.into(), Consistency::Linearizable, &client_call(Instant::now() + within))
+                .await?;
             Ok::<_, crate::error::Error>(found.map(|record| record.value))
         };
         Ok([get(PAIR[0]).await?, get(PAIR[1]).await?])
@@ -246,7 +252,8 @@ pub async fn regain_leadership(_seed: u64) {
     // A scan makes the commit wait for a turn in the work budget.
     let coordinator = first.group.key().replica.node();
     let work = sim().process(coordinator).unwrap().replicas.work.clone();
-    let busy = work.start(Kind::Write, usize::MAX, Instant::now() + SECOND).await.unwrap();
+    let busy =
+        work.wait_for_turn(Kind::Write, usize::MAX, &client_call(Instant::now() + SECOND)).await.unwrap();
     let scan = Op::Scan { keys: Keys::prefix("{a}"), limit: 0, keys_only: false, reverse: false };
     lock_first_key(transfer(PAIR[0], PAIR[1]).then(scan), 30 * SECOND).await;
 
@@ -303,16 +310,10 @@ pub async fn lose_home() {
         assert_eq!(read_pair(participant, Duration::from_millis(ms)).await.unwrap_err(), error, "{ms} ms");
     }
     let write = sim().run_on(participant, async |it| {
-        it.router.write(Write::delete(PAIR[0]), Instant::now() + SECOND).await
+        it.router.write(Write::delete(PAIR[0]), &client_call(Instant::now() + SECOND)).await
     });
     assert_eq!(write.await.unwrap().unwrap_err(), error, "a refused write has no unknown outcome");
-    let problems = sim()
-        .process(participant)
-        .unwrap()
-        .status
-        .peer_describe(crate::simulation::CLUSTER_ID)
-        .unwrap()
-        .problems;
+    let problems = sim().process(participant).unwrap().status.peer_describe().unwrap().problems;
     let blocked = problems.iter().find(|problem| problem.reason == "TRANSACTION_BLOCKED").unwrap();
     assert!(blocked.message.ends_with("wait for partition p1"), "{blocked:?}");
 
@@ -336,8 +337,9 @@ pub async fn contend(seed: u64) {
         while Instant::now() < end {
             let (txn, started) = (random_transfer(&rng), Instant::now());
             let node = *rng.pick(&sim().members());
-            let done = sim()
-                .run_on(node, async move |it| it.router.txn(txn, None, started + 10 * SECOND).await.result);
+            let done = sim().run_on(node, async move |it| {
+                it.router.txn(txn, None, &client_call(started + 10 * SECOND)).await.result
+            });
             done.await.unwrap().expect("contention causes no error");
             slowest.set(slowest.get().max(started.elapsed()));
         }
@@ -345,7 +347,8 @@ pub async fn contend(seed: u64) {
     let holder = async {
         let send = async |write: Write| {
             let node = sim().members()[0];
-            let sent = sim().run_on(node, async |it| it.router.write(write, Instant::now() + SECOND).await);
+            let sent = sim()
+                .run_on(node, async |it| it.router.write(write, &client_call(Instant::now() + SECOND)).await);
             sent.await.unwrap().expect("the holder of a lock gets its turn")
         };
         let key = format!("{{{}}}lock", ACCOUNTS[0]);

@@ -21,6 +21,7 @@ use crate::kv::{Keys, Txn, Write};
 use crate::proto::v1::WatchResponse;
 use crate::runtime::injected;
 use crate::simulation::world::client::{Client, REMOVED_WITHIN, Reply, Request};
+use crate::simulation::world::host::client_call;
 use crate::simulation::world::rng::Rng;
 use crate::simulation::world::{faults, operator};
 use crate::simulation::{INITIAL_NODES, Summary, sim};
@@ -100,7 +101,12 @@ impl Follower {
                 touches: true,
                 ..WatchOptions::default()
             };
-            let mut watcher = process.router.watch(&this.keys, options, Arc::new(Semaphore::new(1)))?;
+            let mut watcher = process.router.watch(
+                &this.keys,
+                options,
+                Arc::new(Semaphore::new(1)),
+                client_call(Instant::now() + Duration::from_hours(1)),
+            )?;
             let mut late_events = Vec::new();
             let mut was_synced = false;
             while let Ok(response) =

@@ -15,6 +15,7 @@ use crate::kv::{self, Action, Outcome, Precondition, Txn, Write};
 use crate::placement::{self, RoutingTable};
 use crate::request::{Attempt, Consistency, Deadline, Routed, RoutedBatch, ScanQuery, WriteBatch};
 use crate::router::Router;
+use crate::simulation::world::host::client_call;
 use crate::simulation::{PARTITIONS, sim};
 use crate::transport::KnownRevision;
 use crate::types::{GroupId, NodeId};
@@ -148,7 +149,9 @@ impl Client {
                 skip: Default::default(),
             };
             let invoked_ns = sim().history_ns();
-            let page = send_to(self.any_node(), async |router, deadline| router.scan(query, deadline).await);
+            let page = send_to(self.any_node(), async |router, deadline| {
+                router.scan(query, &client_call(deadline)).await
+            });
             let Some(Ok(page)) = page.await else { return };
             assert!(page.records.len() <= limit, "the page is too long: {page:?}");
             sim().pages.set(sim().pages.get() + 1);
@@ -166,7 +169,13 @@ impl Client {
     async fn get_batch(&self, first: u64) {
         let invoked_ns = sim().history_ns();
         let results = send_to(self.any_node(), async move |router, deadline| {
-            router.get_batch((first..KEYS).map(name).collect(), Consistency::Linearizable, deadline).await
+            router
+                .get_batch(
+                    (first..KEYS).map(name).collect(),
+                    Consistency::Linearizable,
+                    &client_call(deadline),
+                )
+                .await
         });
         for (key, result) in (first..KEYS).zip(results.await.unwrap_or_default()) {
             if let Ok(found) = result {
@@ -360,17 +369,21 @@ async fn execute(
 ) -> Routed<Reply> {
     match request {
         Request::Get(key) => {
-            router.get_routed(key, Consistency::Linearizable, deadline).await.map(Reply::Record)
+            router.get_routed(key, Consistency::Linearizable, &client_call(deadline)).await.map(Reply::Record)
         }
-        Request::Txn(txn) => {
-            router.txn(txn.clone(), attempt, deadline).await.map(|it| Reply::Txn(txn.outcome(it).unwrap()))
-        }
+        Request::Txn(txn) => router
+            .txn(txn.clone(), attempt, &client_call(deadline))
+            .await
+            .map(|it| Reply::Txn(txn.outcome(it).unwrap())),
         Request::Write(write) if as_batch => {
             let batch = WriteBatch { ops: vec![write], attempts: Vec::from_iter(attempt) };
-            let RoutedBatch { mut results, leader } = router.write_batch_routed(batch, deadline).await;
+            let RoutedBatch { mut results, leader } =
+                router.write_batch_routed(batch, &client_call(deadline)).await;
             Routed { result: results.remove(0).map(Reply::Outcome), leader }
         }
-        Request::Write(write) => router.write_routed(write, attempt, deadline).await.map(Reply::Outcome),
+        Request::Write(write) => {
+            router.write_routed(write, attempt, &client_call(deadline)).await.map(Reply::Outcome)
+        }
     }
 }
 

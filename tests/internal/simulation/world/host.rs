@@ -15,6 +15,8 @@ use super::network::SimulatedCarrier;
 use super::observed_machine::ObservedMachine;
 use super::peers::SimulatedPeers;
 use super::trace::Event;
+use crate::budget::fair_share::{Pools, Share, Sizes};
+use crate::budget::{Call, User};
 use crate::cluster::backup::Backups;
 use crate::cluster::healing::{self, Healer};
 use crate::cluster::moves::{Hooks, Reconciler};
@@ -24,6 +26,7 @@ use crate::cluster::status::ClusterStatus;
 use crate::error::Result;
 use crate::lineage::Lineage;
 use crate::meta::{self, Setting};
+use crate::peer::Peers;
 use crate::raft::{self, Group, Machine, Store};
 use crate::replicas::checkpoints::CHECK_INTERVAL;
 use crate::replicas::disk_space::{self, Volume};
@@ -32,6 +35,7 @@ use crate::replicas::local_member::LocalMember;
 use crate::replicas::memory::Memory;
 use crate::replicas::{ClusterView, Foundation, Local, Replicas, witness};
 use crate::router::Router;
+use crate::router::serve::PeerService;
 use crate::runtime::{self, InjectedBug};
 use crate::simulation::{CLUSTER_ID, PARTITIONS, REPLICAS, sim};
 use crate::supervisor::Supervisor;
@@ -83,6 +87,9 @@ pub struct Process {
     pub replicas: Arc<Replicas>,
     pub router: Arc<Router>,
     pub status: Arc<ClusterStatus>,
+    pub peer_service: PeerService,
+    /// Stands for the connections from other nodes.
+    pub share: Arc<Share>,
 }
 
 impl Process {
@@ -186,8 +193,12 @@ impl Host {
         let memory = Memory { feed_bytes: 24 * 1024, ..Memory::default() };
         let local = Local::new(format!("node{}", self.id.0), memory, space, foundation);
         let tokens = watch::Sender::default().subscribe();
-        let router =
-            Router::new(&local, Arc::new(SimulatedPeers(self.id)), tokens.clone(), &registry).unwrap();
+        let router = Router::new(
+            &local,
+            Peers::new(&local, SimulatedPeers(self.id, Default::default()), tokens.clone()),
+            &registry,
+        )
+        .unwrap();
         let configured = BootstrapOptions {
             cluster_name: CLUSTER_ID.into(),
             replicas: REPLICAS,
@@ -200,7 +211,15 @@ impl Host {
             ClusterStatus::new(&local, router.clone(), settings.clone(), Security::default(), false, tokens);
         let healer = Healer::new(&local, router.clone(), settings, status.clone());
         let Local { view, supervisor, replicas } = local;
-        let process = Process { view, supervisor, replicas, router, status };
+        let process = Process {
+            peer_service: PeerService::new(router.clone()),
+            share: new_share(),
+            view,
+            supervisor,
+            replicas,
+            router,
+            status,
+        };
         sim().executor.spawn(run(self.id, process.clone(), healer).boxed_local());
         self.running = Some(RunningNode { process, disk, engine });
     }
@@ -286,7 +305,7 @@ fn fsync(id: NodeId, disk: &Disk) -> wal::Synced {
 /// Starts a node as a member of its cluster, and panics if it fails.
 async fn run(number: NodeId, process: Process, healer: Arc<Healer>) {
     let local = process.local();
-    let Process { view, supervisor, replicas, router, status } = process;
+    let Process { view, supervisor, replicas, router, status, .. } = process;
     raft::complete_deletions(&replicas.store, &replicas.wal).await.unwrap();
     let (machine, state) = meta::Machine::new();
     let key = LogKey { group: GroupId::META, replica: meta::group0_replica(number) };
@@ -385,4 +404,14 @@ fn accept_loss_of_failed_nodes(replicas: &Replicas) {
 fn check_splits(state: &crate::meta::State) {
     let mismatch = state.splits.iter().find_map(|(parent, split)| split.mismatch(*parent));
     assert!(mismatch.is_none() || sim().expects_mismatch.get(), "the moved records differ: {mismatch:?}");
+}
+
+fn new_share() -> Arc<Share> {
+    let gauge = prometheus::IntGauge::new("response_bytes", "Not registered.").unwrap();
+    Pools::new(Sizes::all(Memory::default().response_bytes_max), gauge).share(None, None)
+}
+
+/// Returns the call of a client without a token.
+pub fn client_call(deadline: Instant) -> Call {
+    Call::new(User::Client(None), new_share(), deadline)
 }

@@ -17,6 +17,7 @@ use crate::request::{Consistency, ScanQuery};
 use crate::simulation::scenarios::watch::Follower;
 use crate::simulation::sim;
 use crate::simulation::store_history::{Answer, Call, Entry, KEYS, Step};
+use crate::simulation::world::host::client_call;
 
 /// The keys, in ascending order. They are spread over four partitions.
 const NAMES: [&str; KEYS] = ["a", "b", "c", "d", "{t}1", "{t}2", "{u}1", "{u}2"];
@@ -206,7 +207,7 @@ impl StoreClient {
         };
         let invoked_ns = sim().history_ns();
         let page = send_to(*self.rng.pick(&sim().members()), async |router, deadline| {
-            router.scan(query, deadline).await
+            router.scan(query, &client_call(deadline)).await
         });
         let Some(Ok(page)) = page.await else { return };
         sim().pages.set(sim().pages.get() + 1);
@@ -218,7 +219,9 @@ impl StoreClient {
     async fn get_batch(&mut self) {
         let invoked_ns = sim().history_ns();
         let results = send_to(*self.rng.pick(&sim().members()), async |router, deadline| {
-            router.get_batch(NAMES.map(Bytes::from).into(), Consistency::Linearizable, deadline).await
+            router
+                .get_batch(NAMES.map(Bytes::from).into(), Consistency::Linearizable, &client_call(deadline))
+                .await
         });
         let found = results.await.and_then(|results| results.into_iter().collect::<Result<Vec<_>, _>>().ok());
         let Some(found) = found.filter(|found| found.len() == KEYS) else { return };

@@ -126,7 +126,7 @@ async fn malformed_messages() {
         "/rushkv.v1.Cluster/Join",
         "/rushkv.v1.Peer/Hello",
         "/rushkv.v1.Peer/Prepare",
-        "/rushkv.v1.Peer/Propose",
+        "/rushkv.v1.Peer/Call",
         "/rushkv.v1.Transport/Exchange",
         "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
         "/grpc.health.v1.Health/Watch",

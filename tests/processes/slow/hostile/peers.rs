@@ -8,15 +8,18 @@ use prost::Message as _;
 use rushkv::error::{Happened, Reason, from_status};
 use rushkv::kv::{self, Write};
 use rushkv::limits::{BATCH_OPERATIONS_MAX, KEY_BYTES_MAX, PARTITIONS_MAX, VALUE_BYTES_MAX};
+use rushkv::peer::PeerRequest;
 use rushkv::proto::v1;
 use rushkv::proto::v1::cluster_client::ClusterClient;
 use rushkv::proto::v1::kv_client::KvClient;
 use rushkv::proto::v1::peer_client::PeerClient;
-use rushkv::types::{NodeId, ReplicaId};
+use rushkv::request::{Consistency, ScanPage, ScanQuery};
+use rushkv::types::{NodeId, PartitionId, ReplicaId};
 
 use super::{ATTACK, for_a_while};
 use rushkv_testkit::attack_target::{AttackTarget, Rng};
 use rushkv_testkit::http2::*;
+use rushkv_testkit::peer::Peer;
 use rushkv_testkit::process::Daemon;
 
 const EXCHANGE: &str = "/rushkv.v1.Transport/Exchange";
@@ -143,14 +146,8 @@ async fn undecodable_commands_are_not_logged() {
     let channel = target.daemon.channel();
     for group in 0..=4 {
         for command in [&b""[..], b"\0", b"\xFF\xFF\xFF\xFF", b"\x01", b"\x01\x01\xFF\xFF\xFF\xFF"] {
-            let request = v1::ProposeRequest {
-                cluster_id: cluster_id.clone(),
-                group,
-                command: command.into(),
-                ..Default::default()
-            };
-            let status = PeerClient::new(channel.clone()).propose(request).await.unwrap_err();
-            let error = from_status(&status, Happened::Unknown);
+            let error =
+                Peer::new(channel.clone(), &cluster_id).propose(group, command.into()).await.unwrap_err();
             let what = format!("group {group}, {command:?}: {error}");
             assert_eq!((error.reason, error.happened()), (Reason::InvalidArgument, Happened::No), "{what}");
         }
@@ -184,31 +181,21 @@ async fn requests_for_moved_keys_are_rejected() {
     let target = AttackTarget::start().await;
     let cluster_id = target.cluster_id().await;
     let partition = write_and_locate(&target.daemon, "k").await;
-    let mut peer = PeerClient::new(target.daemon.channel());
+    let peer = Peer::new(target.daemon.channel(), &cluster_id);
     let op = Write::put("k", "2");
     let command = kv::encode_command(&kv::Command::Writes(vec![op]));
     for other in (0..4).filter(|other| *other != partition) {
-        let (cluster_id, command) = (cluster_id.clone(), command.clone());
-        let proposed = peer
-            .propose(v1::ProposeRequest { cluster_id, group: other + 1, command, ..Default::default() })
-            .await;
-        let error = from_status(&proposed.unwrap_err(), Happened::Unknown);
+        let error = peer.propose(other + 1, command.clone()).await.unwrap_err();
         assert_eq!((error.reason, error.happened()), (Reason::Moved, Happened::No), "{error}");
         assert_eq!(error.metadata["partition"], partition.to_string(), "{error}");
     }
     for (generation, expected) in [(1, Ok(1)), (2, Err(Reason::Moved))] {
-        for stale in [false, true] {
-            let request = v1::ReadRangeRequest {
-                cluster_id: cluster_id.clone(),
-                partitions: [(partition, generation)].into(),
-                limit: 10,
-                stale,
-                ..Default::default()
-            };
-            let read = peer.read_range(request).await;
-            let found = read.map(|page| page.into_inner().records.len());
-            let found = found.map_err(|status| from_status(&status, Happened::No).reason);
-            assert_eq!(found, expected, "generation {generation}, stale: {stale}");
+        for consistency in [Consistency::Linearizable, Consistency::Stale] {
+            let partitions = [(PartitionId(partition), generation)].into();
+            let read =
+                peer.call::<ScanPage>(PeerRequest::Scan { partitions, query: all_keys(consistency) }).await;
+            let found = read.map(|page| page.records.len()).map_err(|error| error.reason);
+            assert_eq!(found, expected, "generation {generation}, {consistency:?}");
         }
     }
     target.stop();
@@ -220,15 +207,9 @@ async fn requests_for_moved_keys_are_rejected() {
 async fn oversized_requests_are_rejected() {
     let mut target = AttackTarget::start().await;
     let cluster_id = target.cluster_id().await;
-    let mut peer = PeerClient::new(target.daemon.channel());
+    let peer = Peer::new(target.daemon.channel(), &cluster_id);
     let put = |key: usize, value: usize| Write::put(vec![b'k'; key], vec![b'v'; value]);
     let delete = |key: usize| Write::delete(vec![b'k'; key]);
-    let propose = |group, ops: &[Write]| v1::ProposeRequest {
-        cluster_id: cluster_id.clone(),
-        group,
-        command: kv::encode_command(&kv::Command::Writes(ops.to_vec())),
-        ..Default::default()
-    };
     // Write a valid key first, because an empty engine does not look at keys at all.
     write_and_locate(&target.daemon, &"k".repeat(KEY_BYTES_MAX)).await;
     for group in 1..=4 {
@@ -240,8 +221,7 @@ async fn oversized_requests_are_rejected() {
             (vec![put(1, VALUE_BYTES_MAX + 1)], Reason::TooLarge),
             (vec![put(1, 1); BATCH_OPERATIONS_MAX + 1], Reason::TooLarge),
         ] {
-            let status = peer.propose(propose(group, &ops)).await.unwrap_err();
-            let error = from_status(&status, Happened::Unknown);
+            let error = peer.propose(group, kv::encode_command(&kv::Command::Writes(ops))).await.unwrap_err();
             assert_eq!((error.reason, error.happened()), (reason, Happened::No), "{error}");
         }
     }
@@ -259,44 +239,40 @@ async fn oversized_requests_are_rejected() {
         disk_id: "d15c".into(),
     };
     let admit = v1::AdmitRequest { node: Some(node), ..Default::default() };
-    let error = from_status(&peer.admit(admit).await.unwrap_err(), Happened::Unknown);
+    let status = PeerClient::new(target.daemon.channel()).admit(admit).await.unwrap_err();
+    let error = from_status(&status, Happened::Unknown);
     assert_eq!((error.reason, error.happened()), (Reason::InvalidArgument, Happened::No), "{error:.200}");
-    for stale in [false, true] {
-        let keys = |keys: Vec<Vec<u8>>| v1::ReadKeysRequest {
-            cluster_id: cluster_id.clone(),
-            keys: keys.into_iter().map(Into::into).collect(),
-            stale,
-            ..Default::default()
-        };
+    for consistency in [Consistency::Linearizable, Consistency::Stale] {
         for (asked, reason) in [
             (vec![vec![b'k'; 70_000]], Reason::TooLarge),
             (vec![vec![b'k'; 1], vec![b'k'; KEY_BYTES_MAX + 1]], Reason::TooLarge),
             (vec![Vec::new()], Reason::InvalidArgument),
-            (vec![vec![b'k']; BATCH_OPERATIONS_MAX + 1], Reason::TooLarge),
+            (vec![vec![b'k']; BATCH_OPERATIONS_MAX + 1], Reason::InvalidArgument),
         ] {
-            let status = peer.read_keys(keys(asked)).await.unwrap_err();
-            assert_eq!(from_status(&status, Happened::No).reason, reason, "{status:?}");
+            let keys = asked.into_iter().map(Bytes::from).collect();
+            let error = peer
+                .call::<()>(PeerRequest::Get { partition: PartitionId(0), keys, consistency })
+                .await
+                .unwrap_err();
+            assert_eq!(error.reason, reason, "{error}");
         }
-        let range = |partitions: u32, bound: usize| v1::ReadRangeRequest {
-            cluster_id: cluster_id.clone(),
-            partitions: (0..partitions).map(|id| (id, 1)).collect(),
-            start: Some(vec![b'a'; bound].into()),
-            end: Some(vec![b'z'; bound].into()),
-            limit: 10,
-            stale,
-            ..Default::default()
+        let scan = |partitions: u32, start: usize, end: usize| {
+            let mut query = all_keys(consistency);
+            query.start = Some(vec![b'a'; start].into());
+            query.end = Some(vec![b'z'; end].into());
+            let partitions = (0..partitions).map(|id| (PartitionId(id), 1)).collect();
+            peer.call::<ScanPage>(PeerRequest::Scan { partitions, query })
         };
-        let read = peer.read_range(range(4, KEY_BYTES_MAX + 1)).await.unwrap();
-        assert_eq!(read.into_inner().records.len(), 1, "only one partition contains the key");
+        let page = scan(4, KEY_BYTES_MAX + 1, KEY_BYTES_MAX + 1).await.unwrap();
+        assert_eq!(page.records.len(), 1, "only one partition contains the key");
         for asked in [
-            range(1, 70_000),
-            v1::ReadRangeRequest { start: None, ..range(1, 70_000) },
-            v1::ReadRangeRequest { end: None, ..range(1, KEY_BYTES_MAX + 2) },
-            range(1_000_000, 1),
-            range(PARTITIONS_MAX + 1, 1),
+            scan(1, 70_000, 70_000),
+            scan(1, 1, KEY_BYTES_MAX + 2),
+            scan(1, KEY_BYTES_MAX + 2, 1),
+            scan(1_000_000, 1, 1),
+            scan(PARTITIONS_MAX + 1, 1, 1),
         ] {
-            let status = peer.read_range(asked).await.unwrap_err();
-            assert_eq!(from_status(&status, Happened::No).reason, Reason::TooLarge, "{status:?}");
+            assert_eq!(asked.await.unwrap_err().reason, Reason::TooLarge);
         }
     }
     target.run_attack("requests over the limits", 96, || ()).await;
@@ -304,4 +280,16 @@ async fn oversized_requests_are_rejected() {
     target.daemon.start();
     target.daemon.wait_until_serving().await;
     target.stop();
+}
+
+fn all_keys(consistency: Consistency) -> Box<ScanQuery> {
+    Box::new(ScanQuery {
+        start: None,
+        end: None,
+        reverse: false,
+        limit: 10,
+        keys_only: false,
+        consistency,
+        skip: [].into(),
+    })
 }

@@ -108,14 +108,6 @@ impl Change {
     pub fn bytes(&self) -> usize {
         size_of::<Change>() + self.data_bytes()
     }
-
-    /// Copies the key and the value, which may be slices of a much larger buffer.
-    pub fn detach(&mut self) {
-        self.key = Bytes::copy_from_slice(&self.key);
-        if let Some(Written { value: Value::Present(value), .. }) = self.effect.written_mut() {
-            *value = Bytes::copy_from_slice(value);
-        }
-    }
 }
 
 impl<B> Effect<B> {

@@ -1,32 +1,39 @@
 //! What a reader can request from the feed, and what it gets.
 
+use borsh::{BorshDeserialize, BorshSerialize};
 use bytes::Bytes;
+use rushkv_base::limits::{FEED_RANGES_MAX, bounded_list};
 use rushkv_base::types::PartitionId;
 
 use super::{Change, Effect};
 use crate::kv::Keys;
 
 /// What to read. A [`Cursor`](super::Cursor) chooses the queries of a copy.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum Query {
     /// Only the newest revision.
     Revision,
     /// The changes in `ranges`, which are sorted and disjoint, after a revision. With `wait`, the leader waits for a
     /// moment if there are none.
-    Changes { ranges: Vec<Keys>, after: u64, wait: bool },
+    Changes {
+        #[borsh(deserialize_with = "bounded_list::<FEED_RANGES_MAX, _>")]
+        ranges: Vec<Keys>,
+        after: u64,
+        wait: bool,
+    },
     /// The changes of the keys that the reader has, and then the first records of `rest`, at the same revision.
     Page { copied: Option<Copied>, rest: Keys },
 }
 
 /// The keys that a reader has, and the revision at which it has them.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Copied {
     pub keys: Keys,
     pub revision: u64,
 }
 
 /// What a reader needs of each change. The less it needs, the less an evicted value matters.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum Detail {
     /// What a watcher sees, but values may be omitted.
     Keys,
@@ -49,7 +56,7 @@ impl Detail {
 }
 
 /// The result of a read.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum Read {
     Batch(Batch),
     /// Some changes up to this revision are lost, so a copy has to start again.
@@ -59,7 +66,7 @@ pub enum Read {
 }
 
 /// All requested changes up to a revision.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Batch {
     pub changes: Vec<Change>,
     pub revision: u64,
@@ -69,7 +76,7 @@ pub struct Batch {
 }
 
 /// Why a batch ends at its revision.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum Stop {
     /// There are no newer changes yet.
     Current,
@@ -82,14 +89,14 @@ pub enum Stop {
 }
 
 /// The partition that has taken over the hashes from `first_hash` on.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Child {
     pub partition: PartitionId,
     pub first_hash: u64,
 }
 
 /// Consecutive records at the revision of a batch, as puts.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Page {
     pub records: Vec<Change>,
     /// Where the next page starts, or `None` if this is the last one.

@@ -8,7 +8,7 @@ use prost::Message as _;
 use rushkv_base::codec::{decode, encode};
 use rushkv_base::limits::{TXN_REMEMBERED_BYTES_MAX, VALUE_BYTES_MAX};
 use rushkv_base::runtime::injected;
-use rushkv_protocol::error::{Error, Reason, Result};
+use rushkv_protocol::error::{Error, Reason, Refusal, Result};
 use rushkv_protocol::proto::v1::TxnResponse;
 use rushkv_protocol::txn::effect::{Branches, Changed, Records, Visitor};
 use rushkv_raft::Draft;
@@ -29,9 +29,6 @@ const STEP_BYTES: usize = 256;
 /// How long the scans of an evaluation with [`Allowance::Small`] may take. The engine also steps over old values of keys
 /// that were overwritten, which nobody can count.
 const SMALL_SCAN_TIME: Duration = Duration::from_millis(10);
-
-/// The key in an error's metadata that marks an exceeded [`Allowance`].
-const ALLOWANCE: &str = "allowance";
 
 /// How much an evaluation may read. Unlike the limits of a transaction, this includes keys that have expired or were
 /// deleted, so the same transaction may fit later.
@@ -57,7 +54,7 @@ impl Allowance {
 
 /// Returns whether a transaction has failed only because of its [`Allowance`]. It has then had no effect.
 pub fn exceeds_allowance(error: &Error) -> bool {
-    error.reason == Reason::Overloaded && error.metadata.contains_key(ALLOWANCE)
+    error.refusal == Some(Refusal::ReadLimit)
 }
 
 /// The result of a transaction, unless the records could not be read.
@@ -235,7 +232,7 @@ impl Meter {
 
     fn exceeded(&self) -> Error {
         let message = "the transaction has to step over too many deleted or expired keys; try again when they are removed";
-        Error::new(Reason::Overloaded, message).with(ALLOWANCE, self.allowance.bytes())
+        Error::new(Reason::Overloaded, message).because(Refusal::ReadLimit)
     }
 }
 

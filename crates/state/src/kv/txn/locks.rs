@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use rushkv_base::types::PartitionId;
-use rushkv_protocol::error::{Error, Reason, Result};
+use rushkv_protocol::error::{Error, Reason, Refusal, Result};
 use rushkv_raft::{Needs, Space, SpaceView};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
@@ -27,11 +27,11 @@ const LOCKED: &str = "locked";
 
 /// Returns the error for a call that has given up on a lock. It has had no effect.
 pub fn locked_error(message: String) -> Error {
-    Error::new(Reason::Unavailable, message).with(LOCKED, true)
+    Error::new(Reason::Unavailable, message).with(LOCKED, true).because(Refusal::Locked)
 }
 
 pub fn is_locked_error(error: &Error) -> bool {
-    error.metadata.contains_key(LOCKED)
+    error.refusal == Some(Refusal::Locked)
 }
 
 /// The lock that a call waits for.

@@ -62,6 +62,16 @@ pub enum Answer {
     Conflict,
 }
 
+impl Answer {
+    /// Returns the memory that the results in it need, in bytes.
+    pub fn bytes(&self) -> usize {
+        match self {
+            Answer::Prepared(_, report) | Answer::Read(_, report) => report.bytes(),
+            Answer::Finished(_) | Answer::Fates(_) | Answer::Valid | Answer::Conflict => 0,
+        }
+    }
+}
+
 /// Evaluates a slice, and locks its tags.
 #[derive(Debug, Clone, PartialEq, BorshSerialize, BorshDeserialize)]
 pub struct Prepare {

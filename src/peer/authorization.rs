@@ -1,0 +1,61 @@
+//! Keeps the authorization of a user's call current while the call waits, and when another node executes it.
+//!
+//! The node that receives a call authorizes it with its own copy of the users. Before each attempt, it checks that copy
+//! again, and sends its revision with the call. A node with a newer revision rejects the call, so the sender retries it
+//! until it has caught up. Calls that need no token have the revision 0, which every node accepts.
+
+use std::sync::Arc;
+
+use super::{PeerRequest, Peers};
+use crate::budget::{Call, User, UserHash, hash_of};
+use crate::error::{Error, Reason, Refusal, Result};
+use crate::meta::Login;
+use crate::runtime::unix_ms;
+
+impl Peers {
+    /// Checks that the user of a call still has the rights that the call was authorized with. Returns the revision of the
+    /// users that confirms this, or 0 if the caller needs no token.
+    pub fn authorize_again(&self, call: &Call) -> Result<u64> {
+        let User::Client(Some(Login { user, token, .. })) = &call.user else { return Ok(0) };
+        let index = self.tokens.borrow();
+        let Ok(current) = index.log_in(token.as_ref(), unix_ms()) else {
+            let message = format!("the access of the user {} was revoked, or has expired", user.name);
+            return Err(Error::new(Reason::Unauthenticated, message));
+        };
+        let (old, new) = (&user.rules.0, &current.user.rules.0);
+        match Arc::ptr_eq(user, &current.user) || old.iter().all(|rule| new.contains(rule)) {
+            true => Ok(index.users().revision),
+            // The new rules may still allow the call. They are checked when the client retries it.
+            false => Err(Error::new(Reason::Unavailable, "the rules of the user have changed; try again")),
+        }
+    }
+
+    /// Checks the rights of the caller again, and returns the revision to send with a request.
+    pub(super) fn users_revision_for(&self, request: &PeerRequest, call: &Call) -> Result<u64> {
+        match (self.authorize_again(call)?, request) {
+            // The changes go to many users, whose streams end when this node learns that it lacks a revocation.
+            (0, PeerRequest::Feed(_) | PeerRequest::Cut(_)) => Ok(self.tokens.borrow().users().revision),
+            (revision, _) => Ok(revision),
+        }
+    }
+
+    /// Checks the revision of the users that another node has authorized a forwarded call with.
+    ///
+    /// # Errors
+    /// Returns [`Reason::Unavailable`] if this node has a newer one.
+    pub fn check_users_revision(&self, theirs: u64) -> Result<()> {
+        let revisions = self.network.users_revision();
+        revisions.report(theirs);
+        let own = revisions.own();
+        if theirs == 0 || theirs >= own {
+            return Ok(());
+        }
+        let message = "the node that received the call lacks changes to the users; try another node";
+        Err(Error::new(Reason::Unavailable, message).because(Refusal::UsersOutdated { revision: own }))
+    }
+
+    /// Returns the name of the user that another node has forwarded a call for.
+    pub fn user_name(&self, hash: UserHash) -> Option<String> {
+        self.tokens.borrow().users().by_name.keys().find(|name| hash_of(name) == hash).cloned()
+    }
+}

@@ -1,0 +1,147 @@
+//! The one way to call another member: [`Peers::call`] sends a [`PeerRequest`], and `router/serve.rs` receives it.
+//!
+//! This module makes single attempts. The router chooses the node, and decides whether to try again.
+
+mod authorization;
+pub mod grpc;
+pub mod reply;
+mod request;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use tokio::sync::watch;
+
+use crate::budget::Call;
+use crate::budget::allowance::{Allowance, Allowances};
+use crate::budget::forward_limit::{ForwardLimit, Lane};
+use crate::codec::encode;
+use crate::error::{Error, Reason, Refusal, Result};
+use crate::meta::TokenIndex;
+use crate::proto::v1;
+use crate::replicas::{ClusterView, Local};
+use crate::request::Deadline;
+use crate::transport::UsersRevision;
+use crate::types::NodeId;
+use reply::{Response, from_reply};
+pub use request::{NodeRequest, PeerRequest, Properties, Records, Shutdown, Terms};
+
+/// Carries encoded requests. A node has gRPC behind it, and the simulation has its own network.
+pub trait Network: std::fmt::Debug + Send + Sync {
+    fn is_connected(&self, node: NodeId) -> bool;
+
+    /// Returns the `host:port` of a node, for clients.
+    fn address(&self, node: NodeId) -> Option<String>;
+
+    fn users_revision(&self) -> &UsersRevision;
+
+    /// # Errors
+    /// The error of a write must tell whether it can have taken effect. It is [`Reason::Unavailable`] only if the call was
+    /// not sent, because the router then repeats it. Once it may have arrived, a lost reply is [`Reason::OutcomeUnknown`].
+    fn send<'a>(
+        &'a self,
+        node: NodeId,
+        request: Bytes,
+        properties: Properties,
+        call: &'a Call,
+    ) -> BoxFuture<'a, Result<v1::PeerReply>>;
+}
+
+/// The other members of the cluster.
+#[derive(Debug)]
+pub struct Peers {
+    view: Arc<ClusterView>,
+    network: Box<dyn Network>,
+    /// The tokens of all users, to check the rights of a call again while it waits.
+    tokens: watch::Receiver<Arc<TokenIndex>>,
+    forward_limit: ForwardLimit,
+    allowances: Allowances,
+    /// Separate, because a forwarded transaction holds its allowance while its steps wait for theirs.
+    step_allowances: Allowances,
+}
+
+impl Peers {
+    pub fn new(
+        local: &Local,
+        network: impl Network + 'static,
+        tokens: watch::Receiver<Arc<TokenIndex>>,
+    ) -> Arc<Peers> {
+        let bytes = local.replicas.memory.work_bytes;
+        Arc::new(Peers {
+            view: local.view.clone(),
+            network: Box::new(network),
+            tokens,
+            forward_limit: ForwardLimit::default(),
+            allowances: Allowances::new(bytes),
+            step_allowances: Allowances::new(bytes),
+        })
+    }
+
+    pub fn is_connected(&self, node: NodeId) -> bool {
+        self.network.is_connected(node)
+    }
+
+    /// Returns the `host:port` of a node, for clients.
+    pub fn address(&self, node: NodeId) -> Option<String> {
+        self.network.address(node)
+    }
+
+    /// Sends a request within the rights and the limits of `call`. `T` is the type that the request's variant names.
+    pub async fn call<T: Response>(&self, node: NodeId, request: &PeerRequest, call: &Call) -> Result<T> {
+        let properties = request.properties();
+        let send = |allowance| self.send(node, request, properties, allowance, call);
+        let allowances = if properties.lane == Lane::Step { &self.step_allowances } else { &self.allowances };
+        match properties.records {
+            Records::Allowance(queue) => allowances.call(queue, call, send).await,
+            // The other node counts a page until it has been sent, and HTTP/2 limits what waits here.
+            Records::None | Records::Page => send(Allowance::UNLIMITED).await,
+        }
+    }
+
+    /// Sends a request of this node itself.
+    pub async fn ask<T: Response>(
+        &self,
+        node: NodeId,
+        request: PeerRequest,
+        deadline: Deadline,
+    ) -> Result<T> {
+        self.call(node, &request, &Call::internal(deadline)).await
+    }
+
+    /// Requests a node's description of itself and of the partitions that it leads.
+    pub async fn describe(&self, node: NodeId, deadline: Deadline) -> Result<v1::DescribeResponse> {
+        self.ask(node, PeerRequest::Node(NodeRequest::Describe), deadline).await
+    }
+
+    async fn send<T: Response>(
+        &self,
+        node: NodeId,
+        request: &PeerRequest,
+        properties: Properties,
+        allowance: Allowance,
+        call: &Call,
+    ) -> Result<T> {
+        let client = call.user.client();
+        // The node's own requests are few, and must get through however many others are waiting.
+        let reserve = |user| self.forward_limit.reserve(node, properties.lane, properties.partition, user);
+        let _forward = client.map(reserve).transpose()?;
+        let users_revision = self.users_revision_for(request, call)?;
+        let terms = Terms { cluster_id: self.view.cluster_id()?, users_revision, client, allowance };
+        let reply = self.network.send(node, encode(&(terms, request)), properties, call).await;
+        reply.and_then(from_reply).map_err(|error| {
+            if let Some(Refusal::UsersOutdated { revision }) = error.refusal {
+                self.network.users_revision().report(revision);
+            }
+            with_node(&self.view.member_name(node), error)
+        })
+    }
+}
+
+/// Names the node in the error message, unless the error would be the same on any other node.
+fn with_node(node: &str, mut error: Error) -> Error {
+    if !matches!(error.reason, Reason::PreconditionFailed | Reason::Moved | Reason::PartitionHalted) {
+        error.message = format!("{node}: {}", error.message);
+    }
+    error
+}

@@ -1,0 +1,90 @@
+//! Encodes the responses and the errors of requests between nodes.
+
+use std::collections::BTreeMap;
+
+use borsh::{BorshDeserialize, BorshSerialize};
+use bytes::Bytes;
+use prost::Message;
+
+use crate::codec::{decode, encode};
+use crate::error::{Error, Reason, Refusal, Result};
+use crate::kv::txn::steps::Answer;
+use crate::kv::{self, Record};
+use crate::proto::v1;
+use crate::proto::v1::peer_reply::Outcome;
+use crate::replicas::Confirmed;
+use crate::request::{FeedResponse, ScanPage};
+use crate::types::PartitionId;
+
+/// What a handler returns. The variants of [`PeerRequest`](super::PeerRequest) name their types.
+pub trait Response: Sized {
+    fn into_wire(self) -> Bytes;
+
+    fn from_wire(bytes: Bytes) -> Option<Self>;
+}
+
+macro_rules! responses {
+    ($encode:expr, $decode:expr; $($type:ty),*) => {$(
+        impl Response for $type {
+            fn into_wire(self) -> Bytes {
+                $encode(&self).into()
+            }
+
+            fn from_wire(bytes: Bytes) -> Option<Self> {
+                $decode(bytes).ok()
+            }
+        }
+    )*};
+}
+
+responses! {
+    encode, |bytes: Bytes| decode("response", &bytes);
+    (), u128, Bytes, kv::Outcome, Vec<Option<Record>>, ScanPage, Answer, FeedResponse, kv::feed::Read, Confirmed
+}
+
+// These consist of messages of the public API, and keep their encoding.
+responses! {
+    Message::encode_to_vec, Message::decode;
+    v1::TxnResponse, v1::PartitionState, v1::DescribeResponse, v1::Comparison
+}
+
+#[derive(BorshSerialize, BorshDeserialize)]
+struct WireError {
+    reason: String,
+    message: String,
+    metadata: BTreeMap<String, String>,
+    refusal: Option<Refusal>,
+    partition: Option<PartitionId>,
+}
+
+/// Returns the reply with an encoded response, or with an error.
+pub fn to_reply(id: u64, result: Result<Bytes>) -> v1::PeerReply {
+    let outcome = match result {
+        Ok(response) => Outcome::Response(response),
+        Err(Error { reason, message, metadata, refusal, partition, .. }) => {
+            let reason = reason.row().name.into();
+            Outcome::Error(encode(&WireError { reason, message, metadata, refusal, partition }))
+        }
+    };
+    v1::PeerReply { id, outcome: Some(outcome) }
+}
+
+/// # Errors
+/// Returns the error in the reply. If the reply is malformed, a write may have taken effect.
+pub fn from_reply<T: Response>(reply: v1::PeerReply) -> Result<T> {
+    let result = match reply.outcome {
+        Some(Outcome::Response(response)) => T::from_wire(response).map(Ok),
+        Some(Outcome::Error(error)) => decode_error(&error).map(Err),
+        Some(Outcome::Closed(_)) | None => None,
+    };
+    result.unwrap_or_else(|| Err(Error::new(Reason::Internal, "the response does not match the request")))
+}
+
+fn decode_error(bytes: &[u8]) -> Option<Error> {
+    let wire: WireError = decode("error", bytes).ok()?;
+    let mut error = Error::new(Reason::from_name(&wire.reason).unwrap_or(Reason::Internal), wire.message);
+    error.metadata = wire.metadata;
+    error.refusal = wire.refusal;
+    error.partition = wire.partition;
+    Some(error)
+}

@@ -1,0 +1,155 @@
+//! Sends every kind of request to a real node. A new variant fails these tests until it has an example.
+
+use std::time::Duration;
+
+use rushkv_protocol::txn::Op;
+use tokio::time::Instant;
+
+use super::*;
+use crate::access::{Rule, Rules};
+use crate::budget::fair_share::tests::pools;
+use crate::budget::hash_of;
+use crate::codec::{assert_each_variant, encode, hex_lines};
+use crate::error::{Reason, Refusal};
+use crate::kv::feed::{Detail, Query};
+use crate::kv::txn::AttemptId;
+use crate::kv::txn::steps::{Prepare, Step, Validity};
+use crate::kv::{Keys, Write};
+use crate::meta::{Actor, UserChange};
+use crate::node::Node;
+use crate::request::{BackfillRequest, CutRequest, CutRound, FeedRequest, ScanQuery, Span};
+use crate::types::ReplicaId;
+
+const TIMEOUT: Duration = Duration::from_secs(20);
+const POOL_BYTES: usize = 100 << 20;
+/// Only a response with the value of the key is larger.
+const ALLOWANCE: u32 = 4096;
+
+/// Returns requests that return the key "k" if they can. It was written to `partition` at `revision`.
+fn examples(partition: PartitionId, revision: u64) -> Vec<PeerRequest> {
+    let consistency = Consistency::Linearizable;
+    let write = Write::put("{k}other", "v");
+    let read = Arc::new(Txn::default().then(Op::Get("k".into())));
+    let update = Arc::new(Txn::clone(&read).then(write.clone()));
+    let command = kv::encode_command(&kv::Command::Writes(vec![write.clone()]));
+    let query = ScanQuery {
+        start: None,
+        end: None,
+        reverse: false,
+        limit: 9,
+        keys_only: false,
+        consistency,
+        skip: [].into(),
+    };
+    let page = Query::Page { copied: None, rest: Keys::default() };
+    let feed = FeedRequest {
+        partition,
+        span: Span::Current,
+        detail: Detail::Events,
+        query: page,
+        awaits_locks: false,
+    };
+    let mut requests = vec![
+        PeerRequest::Write {
+            partition,
+            write,
+            attempt: Some(Attempt { id: [1; 16], known_revision: revision }),
+        },
+        PeerRequest::Propose { group: partition.group(), command, attempt: None },
+        PeerRequest::Get { partition, keys: vec!["k".into()], consistency },
+        PeerRequest::Get { partition, keys: vec!["k".into(); 2], consistency },
+        PeerRequest::Scan { partitions: [(partition, 1)].into(), query: Box::new(query) },
+        PeerRequest::Txn { home: partition, txn: read.clone(), attempt: None },
+        PeerRequest::Txn { home: partition, txn: update.clone(), attempt: None },
+        PeerRequest::Feed(Box::new(feed)),
+        PeerRequest::Backfill(BackfillRequest { partition, after: revision - 1, until: revision }),
+        PeerRequest::Cut(CutRequest { partition, generation: 1, round: CutRound::Probe }),
+        PeerRequest::Membership(partition.group()),
+    ];
+    let for_node = [
+        NodeRequest::Describe,
+        NodeRequest::HashAt { partition, replica: ReplicaId(1), index: 2 },
+        NodeRequest::Compare(partition),
+        NodeRequest::Scrub,
+        NodeRequest::Compact,
+    ];
+    let attempt = AttemptId { cluster: 1, number: 2 };
+    let steps = [
+        Step::Finish(Vec::new()),
+        Step::Ask(Vec::new()),
+        Step::Read(read),
+        Step::Validate(Validity { tags: Vec::new(), revision, alive_until: 3 }),
+        // It waits for no lock, so it fails if a refused attempt has left one.
+        Step::Prepare(Prepare { attempt, home: PartitionId(9), slice: update, patience_ms: 0, age_ms: 0 }),
+    ];
+    assert_each_variant(&for_node);
+    assert_each_variant(&steps);
+    requests.extend(for_node.map(PeerRequest::Node));
+    requests.extend(steps.map(|step| PeerRequest::Step { partition, step }));
+    assert_each_variant(&requests);
+    requests
+}
+
+#[test]
+fn the_format_of_requests_never_changes() {
+    let terms = Terms { cluster_id: "c".into(), users_revision: 1, client: Some(2), allowance: Allowance(3) };
+    let requests = examples(PartitionId(4), 5);
+    let encoded: Vec<Vec<u8>> = requests.iter().map(|request| encode(&(&terms, request)).into()).collect();
+    insta::assert_snapshot!(hex_lines(&encoded));
+}
+
+/// Sends a request while the user "greedy" has used up a resource with direct calls. Returns the size of the response.
+async fn send(node: &Node, terms: Terms, request: &PeerRequest, used_up: Resource) -> Result<usize> {
+    let pools = pools(POOL_BYTES);
+    let _held = pools.share(Some("greedy"), None).reserve_unchecked(used_up, POOL_BYTES);
+    let connection = pools.share(None, None);
+    let deadlines = Deadlines::new(Instant::now(), TIMEOUT);
+    let (response, memory) =
+        node.peer_service.serve(encode(&(terms, request)), &connection, deadlines, node).await?;
+    assert_eq!(memory.amount(), response.len());
+    Ok(response.len())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_request_escapes_its_terms_or_its_budget() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = crate::router::tests::start(dir.path(), &prometheus::Registry::new()).await;
+    let soon = || Instant::now() + TIMEOUT;
+    for name in ["greedy", "modest"] {
+        let add = UserChange::Add { rules: Rules(vec![Rule::parse(b"admin").unwrap()]), token: None };
+        node.users.change_user(name, add, &Actor::local(0), soon()).await.unwrap();
+    }
+    node.users.tokens().wait_for(|tokens| tokens.users().revision == 2).await.unwrap();
+    let written = node.router.write(Write::put("k", vec![7; 10_000]), &Call::internal(soon())).await.unwrap();
+    let of = |user| Terms {
+        cluster_id: node.view.cluster_id().unwrap(),
+        client: Some(hash_of(user)),
+        ..Terms::default()
+    };
+
+    for request in examples(node.view.locate(b"k").unwrap().1, written.revision) {
+        println!("{request:?}");
+        let send = |terms, used_up| send(&node, terms, &request, used_up);
+        let foreign = send(Terms { cluster_id: "other".into(), ..of("modest") }, Resource::Calls).await;
+        assert!(foreign.unwrap_err().message.contains("is for cluster other"));
+        for resource in [Resource::Calls, Resource::Requests] {
+            assert_eq!(send(of("greedy"), resource).await.unwrap_err().reason, Reason::Overloaded);
+        }
+        let outdated = send(Terms { users_revision: 1, ..of("modest") }, Resource::Calls).await;
+        assert_eq!(outdated.unwrap_err().refusal, Some(Refusal::UsersOutdated { revision: 2 }));
+
+        let without_room = send(of("greedy"), Resource::Responses).await;
+        let limited = send(Terms { allowance: Allowance(ALLOWANCE), ..of("modest") }, Resource::Calls).await;
+        let bytes = match send(of("modest"), Resource::Responses).await {
+            Err(error) if error.message.contains("has no replica") => 0,
+            served => served.unwrap(),
+        };
+        // The sender relies on this property to limit what arrives.
+        assert_eq!(bytes > ALLOWANCE as usize, request.properties().records != Records::None);
+        if bytes > ALLOWANCE as usize {
+            assert_eq!(without_room.unwrap_err().reason, Reason::Overloaded);
+            assert!(matches!(limited.unwrap_err().refusal, Some(Refusal::NeedsRoom { .. })));
+        }
+    }
+    node.shutdown(soon()).await.unwrap();
+}
