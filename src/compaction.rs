@@ -197,7 +197,7 @@ impl Compaction {
     /// # Errors
     /// Returns [`crate::error::Reason::NotFound`] if there is no such member.
     pub async fn compact(&self, name: &str, by: Actor, deadline: Deadline) -> Result<()> {
-        let _call = self.router.enter()?;
+        let _call = self.router.leaders.enter()?;
         let number = self.view.member_number(name)?;
         // Don't wait for the entry: a full disk may keep group 0 from accepting it until the compaction has freed space.
         self.audit.record(by, format!("node compact {name}"));

@@ -235,8 +235,8 @@ impl Node {
         tasks.spawn(scrub::run(Arc::downgrade(&node.integrity), scrub_metrics));
         tasks.spawn(replace_replica::run(Arc::downgrade(&node.integrity)));
         tasks.spawn(healing::run(Arc::downgrade(&node.healer)));
-        tasks.spawn(cluster_version::run(Arc::downgrade(&node.router)));
-        tasks.spawn(feed::run_backfills(Arc::downgrade(&node.router)));
+        tasks.spawn(cluster_version::run(Arc::downgrade(&node.router.metadata)));
+        tasks.spawn(feed::run_backfills(Arc::downgrade(&node.router.feeds)));
         if let Some(tls) = node.tls.clone() {
             tasks.spawn(node.transport.clone().replace_connections_after(tls.removals()));
             tasks.spawn(audit::watch_secrets(Arc::downgrade(&node.audit), tls.clone()));
@@ -275,7 +275,7 @@ impl Node {
         // Wait only for half of the remaining time, so that a call that hangs does not use up the time needed to close the
         // data directory.
         let now = Instant::now();
-        if !self.router.close(now + deadline.saturating_duration_since(now) / 2).await {
+        if !self.router.leaders.close(now + deadline.saturating_duration_since(now) / 2).await {
             tracing::warn!(
                 "calls were still in flight at the deadline; their callers will not receive a response"
             );

@@ -116,11 +116,11 @@ impl Backend for Node {
     }
 
     fn scan(&self, query: ScanQuery, call: &Call) -> impl Future<Output = Result<ScanPage>> + Send {
-        self.router.scan(query, call)
+        self.router.scans.scan(query, call)
     }
 
     async fn txn(&self, txn: kv::Txn, attempt: Option<Attempt>, call: &Call) -> Routed<v1::TxnResponse> {
-        self.router.txn(txn, attempt, call).await
+        self.router.transactions.txn(txn, attempt, call).await
     }
 
     fn watch(
@@ -130,7 +130,7 @@ impl Backend for Node {
         turns: Arc<Semaphore>,
         call: Call,
     ) -> Result<Watcher> {
-        self.router.watch(keys, options, turns, call)
+        self.router.watches.watch(keys, options, turns, call)
     }
 
     fn belongs_to_cluster(&self, id: &str) -> bool {

@@ -43,6 +43,7 @@ pub(crate) async fn run(audit: Weak<Audit>, mut events: mpsc::Receiver<Event>) {
             let Some(audit) = audit.upgrade() else { return };
             match audit
                 .router
+                .metadata
                 .change_audited(&actor, &action, Command::Record, Instant::now() + COMMIT_TIMEOUT)
                 .await
             {

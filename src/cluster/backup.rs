@@ -66,7 +66,7 @@ impl Backups {
             return Ok(());
         }
         let action = if starts_copy { "backup: copy all data" } else { "backup: read the users, or changes" };
-        self.router.change_audited(by, action, Command::RecordOnce, deadline).await?;
+        self.router.metadata.change_audited(by, action, Command::RecordOnce, deadline).await?;
         if starts_copy {
             // Unlike the audit log, this has the copies that follow each other closely, too.
             tracing::info!(user = by.name, client = by.address, "copy of all data started");
@@ -94,13 +94,13 @@ impl Backups {
         }
         // The task releases the writes even if the caller disconnects.
         let (router, generations) = (self.router.clone(), metadata.generations());
-        let cut = runtime::spawn(async move { router.cut(&generations).await });
+        let cut = runtime::spawn(async move { router.copies.cut(&generations).await });
         let (partitions, at_unix_ms) = cut.await.map_err(refused)??;
         Ok(Cut { metadata, partitions, at_unix_ms })
     }
 
     async fn describe(&self, metadata: Arc<State>, deadline: Deadline) -> Result<Cut> {
-        let partitions = self.router.states(&metadata.generations(), deadline).await?;
+        let partitions = self.router.copies.states(&metadata.generations(), deadline).await?;
         Ok(Cut { metadata, partitions, at_unix_ms: unix_ms() })
     }
 
@@ -152,7 +152,7 @@ impl Backups {
         start: Bytes,
         call: &Call,
     ) -> Result<Option<Bytes>> {
-        let states = self.router.states(&[(partition, generation)].into(), call.deadline).await?;
+        let states = self.router.copies.states(&[(partition, generation)].into(), call.deadline).await?;
         let is_clearing =
             |state: &&PartitionState| state.import_position.first().is_none_or(|byte| *byte == 0);
         let Some(state) = states.first().filter(is_clearing) else {
@@ -161,7 +161,7 @@ impl Backups {
                 "the partition has imports; is another restore running?",
             ));
         };
-        let (keys, next_key) = self.router.stored_keys(partition, generation, start, call).await?;
+        let (keys, next_key) = self.router.copies.stored_keys(partition, generation, start, call).await?;
         let import = Import {
             generation,
             after: state.import_position.clone(),
@@ -170,7 +170,7 @@ impl Backups {
             records: keys.into_iter().map(|key| (key, None)).collect(),
             ..Import::default()
         };
-        self.router.import(partition, import, call).await?;
+        self.router.copies.import(partition, import, call).await?;
         Ok(next_key)
     }
 
@@ -182,7 +182,8 @@ impl Backups {
         by: &Actor,
         deadline: Deadline,
     ) -> Result<Cut> {
-        let response = self.router.change_audited(by, action, Command::Backup(command), deadline).await?;
+        let response =
+            self.router.metadata.change_audited(by, action, Command::Backup(command), deadline).await?;
         let Response::Epoch(epoch) = response else {
             return Err(Error::new(Reason::Internal, format!("group 0 has responded with {response:?}")));
         };

@@ -63,7 +63,7 @@ impl ClusterSettings {
     pub(crate) async fn seed_settings(&self, state: &State) {
         for setting in Setting::ALL.into_iter().filter(|setting| state.setting(*setting).is_none()) {
             let seed = Command::ChangeSetting { setting, from: None, to: self.configured(setting) };
-            if let Err(error) = self.router.change(&seed, Instant::now() + COMMIT_TIMEOUT).await {
+            if let Err(error) = self.router.metadata.change(&seed, Instant::now() + COMMIT_TIMEOUT).await {
                 tracing::debug!(%error, setting = setting.name(), "failed to seed a setting, retrying");
             }
         }

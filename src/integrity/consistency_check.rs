@@ -143,7 +143,7 @@ impl Integrity {
     /// Compares the replicas of the given partitions, or of all partitions if none are given. Each partition's leader
     /// runs the comparison.
     pub async fn compare(&self, partitions: Vec<PartitionId>, call: &Call) -> Result<Vec<v1::Comparison>> {
-        let _running = self.router.enter()?;
+        let _running = self.router.leaders.enter()?;
         let state = self.view.require_cluster()?;
         let known = &state.state.partitions;
         if let Some(unknown) = partitions.iter().find(|partition| !known.contains_key(partition)) {
@@ -192,7 +192,7 @@ impl Integrity {
             }
         };
         // This call can be retried like a read, because an additional mark does no harm.
-        self.router.call_leader(partition.group(), Kind::Read, call, attempt, &mut None).await
+        self.router.leaders.call_leader(partition.group(), Kind::Read, call, attempt, &mut None).await
     }
 
     /// Compares the replicas of a partition that this node leads, and writes the verdict to the log.

@@ -98,7 +98,7 @@ impl Integrity {
         // Group 0 uses the time only to limit how often replicas are rebuilt.
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let command = meta::Command::ReplaceCorrupted { partition, replica: key.replica, at: now };
-        match self.router.change(&command, Instant::now() + REQUEST_TIMEOUT).await {
+        match self.router.metadata.change(&command, Instant::now() + REQUEST_TIMEOUT).await {
             Ok(_) => tracing::warn!(%partition, %key, "replacing corrupted replica"),
             Err(error) => tracing::warn!(%partition, %key, %error, "failed to replace corrupted replica"),
         }

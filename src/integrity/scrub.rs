@@ -236,7 +236,7 @@ async fn read(integrity: &Integrity, replica: &Replica, metrics: &Metrics) -> Re
 impl Integrity {
     /// Starts a scrub on every node.
     pub async fn scrub(&self) -> Result<v1::ScrubResponse> {
-        let _call = self.router.enter()?;
+        let _call = self.router.leaders.enter()?;
         let state = self.view.require_cluster()?;
         let me = self.view.local_member().map(|local_member| local_member.number());
         let deadline: Deadline = Instant::now() + REQUEST_TIMEOUT;

@@ -12,11 +12,11 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, join_all};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::Router;
 use crate::error::{Error, Reason, Result};
 use crate::meta;
 use crate::replicas::local_member::leads;
 use crate::replicas::{APPLY_TIMEOUT, Cluster};
+use crate::router::metadata::MetadataGroup;
 use crate::runtime::unix_ms;
 use crate::types::NodeId;
 
@@ -39,24 +39,26 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The last attempt to raise the version that failed because of a member.
 #[derive(Debug)]
-pub(crate) struct Refusal {
+pub(crate) struct FailedRaise {
     version: u32,
     at: Instant,
     error: Error,
 }
 
 /// Raises the cluster version a day after an upgrade.
-pub(crate) async fn run(router: Weak<Router>) {
+pub(crate) async fn run(metadata: Weak<MetadataGroup>) {
     loop {
         sleep(CHECK_INTERVAL).await;
-        let Some(router) = router.upgrade() else { return };
-        let cluster =
-            router.view.cluster().filter(|cluster| cluster.check_version(meta::supported_version()).is_err());
-        let is_leader = router.view.local_member().is_some_and(|local_member| leads(&local_member.meta));
+        let Some(metadata) = metadata.upgrade() else { return };
+        let cluster = metadata
+            .view
+            .cluster()
+            .filter(|cluster| cluster.check_version(meta::supported_version()).is_err());
+        let is_leader = metadata.view.local_member().is_some_and(|local_member| leads(&local_member.meta));
         let Some(cluster) = cluster.filter(|_| is_leader) else { continue };
-        let known = router.supported_versions(&cluster.state, UPTIME_MIN).await;
+        let known = metadata.supported_versions(&cluster.state, UPTIME_MIN).await;
         let Some(newest) = cluster.state.common_version(&known) else { continue };
-        if let Err(error) = router.cluster_at_version(newest, Instant::now() + COMMIT_TIMEOUT).await {
+        if let Err(error) = metadata.cluster_at_version(newest, Instant::now() + COMMIT_TIMEOUT).await {
             tracing::debug!(%error, "failed to raise the cluster version, retrying");
         }
     }
@@ -68,7 +70,7 @@ fn has_run_for(minimum: Duration, started_at: u64, now: u64) -> bool {
     Duration::from_millis(now.saturating_sub(started_at)) >= minimum
 }
 
-impl Router {
+impl MetadataGroup {
     /// Returns the cluster once it has at least the version `needed`. Raises the version if necessary.
     ///
     /// # Errors
@@ -114,7 +116,7 @@ impl Router {
             let known = self.supported_versions(state, Duration::ZERO).await;
             if let Err(why) = state.check_support(needed, &known) {
                 let error = Error::new(Reason::ClusterRefused, why);
-                *refusal = Some(Refusal { version: needed, at: Instant::now(), error: error.clone() });
+                *refusal = Some(FailedRaise { version: needed, at: Instant::now(), error: error.clone() });
                 return Err(error);
             }
             let raise = meta::Command::SetVersion { version: needed, epoch: state.epoch };

@@ -1,20 +1,36 @@
 //! Copies stored records out of partitions and into them. `docs/decisions/0047-backups.md` explains the design.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
-use super::{PAUSE, Router, Target, is_worth_repeating};
+use super::feed::Feeds;
+use super::leaders::Leaders;
+use super::{PAUSE, is_worth_repeating};
 use crate::budget::Call;
 use crate::error::{Reason, Result};
 use crate::kv::feed::{Batch, Change, Child, Cursor, Detail, Query, Read, Stop};
 use crate::kv::{self, Keys};
 use crate::limits::BATCH_OPERATIONS_MAX;
 use crate::meta::CHILD_GENERATION;
+use crate::peer::Peers;
 use crate::proto::v1::{self, CopyPosition, ReadChangesRequest, ReadChangesResponse};
-use crate::request::{Deadline, FeedRequest, Routed, Span};
+use crate::replicas::{ClusterView, Replicas};
+use crate::request::{Deadline, FeedRequest, Span};
 use crate::types::PartitionId;
 
-impl Router {
+/// What backups, restores and splits need from all partitions.
+#[derive(Debug)]
+pub struct Copies {
+    pub(super) view: Arc<ClusterView>,
+    pub(super) replicas: Arc<Replicas>,
+    pub(super) peers: Arc<Peers>,
+    pub(super) leaders: Arc<Leaders>,
+    pub(super) feeds: Arc<Feeds>,
+}
+
+impl Copies {
     /// Answers `Backup.ReadChanges`. A response without a next position makes the backup start again.
     pub(crate) async fn read_changes(
         &self,
@@ -35,7 +51,7 @@ impl Router {
             query: page.unwrap_or_else(|| cursor.changes(&keys, request.wait)),
             awaits_locks: false,
         };
-        let response = until_led(call.deadline, || self.read_feed(request.clone(), call)).await?;
+        let response = until_led(call.deadline, || self.feeds.read_feed(request.clone(), call)).await?;
         self.peers.authorize_again(call)?;
         let Read::Batch(batch) = response.read else { return Ok(ReadChangesResponse::default()) };
         cursor.advance(&batch);
@@ -72,7 +88,7 @@ impl Router {
             query,
             awaits_locks: false,
         };
-        let response = until_led(call.deadline, || self.read_feed(request.clone(), call)).await?;
+        let response = until_led(call.deadline, || self.feeds.read_feed(request.clone(), call)).await?;
         let Read::Batch(Batch { page: Some(page), .. }) = response.read else {
             return Err(self.view.moved_error(partition, [].iter()));
         };
@@ -83,21 +99,11 @@ impl Router {
 
     /// Stores records in a closed partition.
     pub(crate) async fn import(&self, partition: PartitionId, import: kv::Import, call: &Call) -> Result<()> {
-        let _running = self.enter()?;
+        let _running = self.leaders.enter()?;
         let command = kv::encode_command(&kv::Command::Import(import));
-        match kv::decode_response(&self.propose_to(partition.group(), command, call).await?) {
+        match kv::decode_response(&self.leaders.propose_to(partition.group(), command, call).await?) {
             Ok(kv::Response::Done) => Ok(()),
             other => Err(self.replicas.refusal(partition, other, [].iter())),
-        }
-    }
-
-    /// Adds a leader hint to the result of a call for a partition.
-    pub(crate) fn with_leader<T>(&self, partition: PartitionId, result: Result<T>) -> Routed<T> {
-        let first = self.view.cluster().and_then(|it| Some(it.state.partitions.get(&partition)?.first));
-        let target = || self.leader_target(partition.group()).unwrap_or(Target::Local);
-        Routed {
-            leader: first.filter(|_| result.is_ok()).and_then(|hash| self.leader_at(hash, target())),
-            result,
         }
     }
 }

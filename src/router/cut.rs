@@ -3,9 +3,9 @@
 use futures_util::future::{join_all, try_join_all};
 use tokio::time::Instant;
 
+use super::Target;
 use super::copy::until_led;
 use super::feed::CALL_TIMEOUT;
-use super::{Router, Target};
 use crate::budget::Call;
 use crate::error::Result;
 use crate::meta::Generations;
@@ -13,10 +13,11 @@ use crate::peer::PeerRequest;
 use crate::proto::v1::PartitionState;
 use crate::replicas::refused;
 use crate::request::{CutRequest, CutRound, Deadline};
+use crate::router::copy::Copies;
 use crate::runtime::{injected, unix_ms};
 use crate::types::PartitionId;
 
-impl Router {
+impl Copies {
     /// Returns the states of partitions, each from another moment, once they have reached their generations.
     pub(crate) async fn states(&self, of: &Generations, deadline: Deadline) -> Result<Vec<PartitionState>> {
         let probes = requests(of, CutRound::Probe);
@@ -56,12 +57,12 @@ impl Router {
     /// Makes one attempt at a round in one partition.
     async fn cut_round(&self, request: CutRequest) -> Result<PartitionState> {
         // A shutdown does not wait for this call.
-        drop(self.enter()?);
+        drop(self.leaders.enter()?);
         let call = Call::internal(Instant::now() + CALL_TIMEOUT);
-        match self.leader_target(request.partition.group())? {
+        match self.leaders.leader_target(request.partition.group())? {
             Target::Local => self.replicas.cut_local(request, call.deadline).await,
             Target::Remote(node) => {
-                self.read_from_leader(request.partition, node, PeerRequest::Cut(request), &call).await
+                self.feeds.read_from_leader(request.partition, node, PeerRequest::Cut(request), &call).await
             }
         }
     }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::Router;
 use crate::error::{Error, Reason};
+use crate::router::leaders::Leaders;
 use crate::transport::Kind;
 use crate::types::{GroupId, NodeId, PartitionId};
 
@@ -17,14 +17,14 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// leadership transfer, these requests are already committed, so the former leader responds immediately.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-impl Router {
+impl Leaders {
     /// Resolves when `asked` has not been the leader for a while, according to this node's own replica of the group.
     /// Returns the error for the call. Never resolves if this node has no replica of the group.
     pub(super) async fn wait_until_deposed(&self, group: GroupId, asked: NodeId, kind: Kind) -> Error {
         self.wait_until_deposed_in_any(std::iter::once(group), asked, kind).await
     }
 
-    /// Like [`Router::wait_until_deposed`], for a call that needs `asked` to lead all of `groups`.
+    /// Like [`Leaders::wait_until_deposed`], for a call that needs `asked` to lead all of `groups`.
     pub(super) async fn wait_until_deposed_in_any(
         &self,
         groups: impl Iterator<Item = GroupId> + Clone,

@@ -1,19 +1,36 @@
 //! Proposes commands to group 0. Unlike writes, they are idempotent, so they are repeated even if their outcome is unknown.
 
+use std::sync::Arc;
+
 use tokio::time::Instant;
 
-use super::{Router, is_worth_repeating};
+use super::cluster_version::FailedRaise;
+use super::is_worth_repeating;
+use super::leaders::Leaders;
 use crate::budget::Call;
 use crate::error::{Error, Reason, Result};
 use crate::meta;
+use crate::peer::Peers;
+use crate::replicas::ClusterView;
 use crate::runtime::unix_ms;
 use crate::types::GroupId;
 
 /// Pause between attempts to commit a command.
 const PAUSE: std::time::Duration = std::time::Duration::from_millis(50);
 
-impl Router {
-    /// Proposes an administrative command like [`Router::change`], and records it in the audit log. `action` describes the
+/// Group 0, wherever it is led.
+#[derive(Debug)]
+pub struct MetadataGroup {
+    pub(super) view: Arc<ClusterView>,
+    pub(super) peers: Arc<Peers>,
+    pub(super) leaders: Arc<Leaders>,
+    /// The last failed attempt to raise the cluster version. Locked during each attempt.
+    pub(super) version_refusal: tokio::sync::Mutex<Option<FailedRaise>>,
+    pub(crate) started_at_unix_ms: u64,
+}
+
+impl MetadataGroup {
+    /// Proposes an administrative command like [`MetadataGroup::change`], and records it in the audit log. `action` describes the
     /// change.
     ///
     /// # Errors
@@ -46,7 +63,8 @@ impl Router {
         let mut unknown = None;
         loop {
             // Group 0 checks the actor of a command when it applies it.
-            let answer = self.propose_to(GroupId::META, bytes.clone(), &Call::internal(deadline)).await;
+            let answer =
+                self.leaders.propose_to(GroupId::META, bytes.clone(), &Call::internal(deadline)).await;
             match answer {
                 Ok(answer) => {
                     return match meta::decode_response(&answer) {

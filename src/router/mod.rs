@@ -7,7 +7,7 @@ mod copy;
 mod cut;
 mod deposed_leader;
 pub mod feed;
-mod leader;
+mod leaders;
 mod metadata;
 pub mod metrics;
 mod scan;
@@ -18,14 +18,14 @@ pub(crate) mod tests;
 pub(crate) mod txn;
 pub mod watcher;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::budget::Call;
@@ -38,11 +38,16 @@ use crate::placement;
 use crate::replicas::{ClusterView, Local, Replicas};
 use crate::request::{Attempt, Consistency, Deadline, Routed, RoutedBatch, WriteBatch};
 use crate::runtime::injected;
-use crate::supervisor::Supervisor;
-use crate::transport::{Kind, Leader};
-use crate::types::{GroupId, NodeId, PartitionId};
-use cluster_version::Refusal;
+use crate::transport::Kind;
+use crate::types::{NodeId, PartitionId};
+use copy::Copies;
+use feed::Feeds;
+use leaders::{CALLS_MAX, Leaders};
+use metadata::MetadataGroup;
 use metrics::Metrics;
+use scan::Scans;
+use txn::Transactions;
+use watcher::Watches;
 
 /// Pause between attempts while no leader is known. An election takes about a second.
 const PAUSE: Duration = Duration::from_millis(25);
@@ -67,29 +72,19 @@ fn with_cause(error: Error, previous: Option<Error>) -> Error {
         .unwrap_or(error)
 }
 
-/// Maximum number of concurrent calls. Each call holds a permit, so that a shutdown can wait until all calls have
-/// finished.
-const CALLS_MAX: u32 = 1 << 20;
-
-/// Runs each request where its partition is led.
+/// Runs gets and writes, and has a part for each other kind of request. No part knows the router.
 #[derive(Debug)]
 pub struct Router {
     view: Arc<ClusterView>,
-    supervisor: Arc<Supervisor>,
     replicas: Arc<Replicas>,
     pub(crate) peers: Arc<Peers>,
-    routing_metrics: Metrics,
-    /// Has one unit for each scan that collects a page. The budget of the replicas can't cover these: two nodes would each
-    /// hold all of it while they wait for the other's.
-    scan_turns: Arc<WorkBudget>,
-    tails: watcher::Tails,
-    /// Last known leaders of partitions without a replica on this node.
-    hints: Mutex<HashMap<GroupId, NodeId>>,
-    /// Has one permit per concurrent call. Closed during a shutdown.
-    calls: Arc<Semaphore>,
-    /// The last failed attempt to raise the cluster version. Locked during each attempt.
-    version_refusal: tokio::sync::Mutex<Option<Refusal>>,
-    pub(crate) started_at_unix_ms: u64,
+    pub(crate) leaders: Arc<Leaders>,
+    pub(crate) metadata: Arc<MetadataGroup>,
+    pub scans: Scans,
+    pub transactions: Arc<Transactions>,
+    pub watches: Arc<Watches>,
+    pub(crate) feeds: Arc<Feeds>,
+    pub(crate) copies: Copies,
 }
 
 impl Router {
@@ -100,31 +95,68 @@ impl Router {
         peers: Arc<Peers>,
         registry: &prometheus::Registry,
     ) -> prometheus::Result<Arc<Router>> {
-        Ok(Arc::new(Router {
-            view: local.view.clone(),
-            supervisor: local.supervisor.clone(),
-            replicas: local.replicas.clone(),
-            peers,
-            routing_metrics: Metrics::register(registry)?,
-            scan_turns: WorkBudget::new(local.replicas.memory.scans_max),
-            tails: watcher::Tails::default(),
+        let Local { view, supervisor, replicas } = local.clone();
+        let metrics = Arc::new(Metrics::register(registry)?);
+        let leaders = Arc::new(Leaders {
+            view: view.clone(),
+            replicas: replicas.clone(),
+            peers: peers.clone(),
+            metrics: metrics.clone(),
             hints: Mutex::default(),
             calls: Arc::new(Semaphore::new(CALLS_MAX as usize)),
+        });
+        let metadata = Arc::new(MetadataGroup {
+            view: view.clone(),
+            peers: peers.clone(),
+            leaders: leaders.clone(),
             version_refusal: tokio::sync::Mutex::default(),
             started_at_unix_ms: crate::runtime::unix_ms(),
+        });
+        let feeds =
+            Arc::new(Feeds { replicas: replicas.clone(), peers: peers.clone(), leaders: leaders.clone() });
+        let scans = Scans {
+            view: view.clone(),
+            replicas: replicas.clone(),
+            peers: peers.clone(),
+            leaders: leaders.clone(),
+            scan_turns: WorkBudget::new(replicas.memory.scans_max),
+        };
+        let transactions = Arc::new(Transactions {
+            view: view.clone(),
+            replicas: replicas.clone(),
+            peers: peers.clone(),
+            leaders: leaders.clone(),
+            metadata: metadata.clone(),
+            metrics: metrics.clone(),
+        });
+        let watches = Arc::new(Watches {
+            view: view.clone(),
+            leaders: leaders.clone(),
+            feeds: feeds.clone(),
+            supervisor,
+            metrics,
+            tails: watcher::Tails::default(),
+            kept_bytes: replicas.feed_memory.response_bytes(),
+        });
+        let copies = Copies {
+            view: view.clone(),
+            replicas: replicas.clone(),
+            peers: peers.clone(),
+            leaders: leaders.clone(),
+            feeds: feeds.clone(),
+        };
+        Ok(Arc::new(Router {
+            view,
+            replicas,
+            peers,
+            leaders,
+            metadata,
+            scans,
+            transactions,
+            watches,
+            feeds,
+            copies,
         }))
-    }
-
-    /// Rejects new calls, and waits for those in flight. Returns false if some are left at the deadline.
-    pub(crate) async fn close(&self, deadline: Deadline) -> bool {
-        // New calls are rejected because no permit is free, and later because the semaphore is closed.
-        let drained = tokio::time::timeout_at(deadline, self.calls.acquire_many(CALLS_MAX)).await;
-        self.calls.close();
-        drained.is_ok()
-    }
-
-    pub(crate) fn is_closed(&self) -> bool {
-        self.calls.is_closed()
     }
 
     /// Writes one key. Returns once the write is durable and applied.
@@ -136,7 +168,7 @@ impl Router {
     pub async fn write_routed(&self, op: Write, attempt: Option<Attempt>, call: &Call) -> Routed<Outcome> {
         let mut last_target = None;
         let result = async {
-            let _running = self.enter()?;
+            let _running = self.leaders.enter()?;
             loop {
                 let partition = self.locate_write(&op, call.deadline).await?;
                 let op = &op;
@@ -150,9 +182,10 @@ impl Router {
                     }
                 };
                 let group = partition.group();
-                let written = self.call_leader(group, Kind::Write, call, send, &mut last_target).await;
+                let written =
+                    self.leaders.call_leader(group, Kind::Write, call, send, &mut last_target).await;
                 match written.flatten() {
-                    Err(error) if self.wait_to_reroute(&error, call.deadline).await => {}
+                    Err(error) if self.leaders.wait_to_reroute(&error, call.deadline).await => {}
                     Err(Error { reason: Reason::OutcomeUnknown, .. })
                         if injected!(UnknownOutcomeRepeated)
                             && attempt.is_none()
@@ -162,7 +195,7 @@ impl Router {
             }
         };
         let result = result.await;
-        self.routed(&op.key, result, last_target)
+        self.leaders.routed(&op.key, result, last_target)
     }
 
     /// Proposes a write to this node's replica. The outer result is an error if the write did not enter the log.
@@ -192,7 +225,7 @@ impl Router {
         let WriteBatch { ops, attempts } = writes;
         let count = ops.len();
         let refused = |error: Error| RoutedBatch { results: vec![Err(error); count], leader: None };
-        let _running = match self.enter() {
+        let _running = match self.leaders.enter() {
             Ok(running) => running,
             Err(error) => return refused(error),
         };
@@ -205,7 +238,7 @@ impl Router {
         };
         while let Some((at, _)) = moved.first()
             && let Some(Err(error)) = &batch.results[*at]
-            && self.wait_to_reroute(error, call.deadline).await
+            && self.leaders.wait_to_reroute(error, call.deadline).await
         {
             match self.write_parts(moved.into_iter(), &attempts, call, &mut batch).await {
                 Ok(again) => moved = again,
@@ -216,7 +249,8 @@ impl Router {
         let missing = || Err(Error::new(Reason::Internal, "an operation of the batch has no result"));
         let results: Vec<Result<Outcome>> =
             batch.results.into_iter().map(|result| result.unwrap_or_else(missing)).collect();
-        let leader = results.first().and_then(|result| self.leader_hint(&first, result, batch.last_target));
+        let leader =
+            results.first().and_then(|result| self.leaders.leader_hint(&first, result, batch.last_target));
         RoutedBatch { results, leader }
     }
 
@@ -275,12 +309,12 @@ impl Router {
     ) -> Routed<Option<kv::Record>> {
         let mut last_target = None;
         let result = async {
-            let _running = self.enter()?;
+            let _running = self.leaders.enter()?;
             loop {
                 let (_, partition) = self.view.locate(&key)?;
                 let keys = std::slice::from_ref(&key);
                 match self.read_partition(partition, keys, consistency, call, &mut last_target).await {
-                    Err(error) if self.wait_to_reroute(&error, call.deadline).await => {}
+                    Err(error) if self.leaders.wait_to_reroute(&error, call.deadline).await => {}
                     Err(error) => return Err(error),
                     Ok(mut found) => return found.pop().unwrap_or_else(|| Err(missing_results(partition))),
                 }
@@ -288,33 +322,7 @@ impl Router {
         };
         let result = result.await;
         let last_target = last_target.filter(|_| consistency == Consistency::Linearizable);
-        self.routed(&key, result, last_target)
-    }
-
-    fn routed<T>(&self, key: &[u8], result: Result<T>, last_target: Option<Target>) -> Routed<T> {
-        let leader = self.leader_hint(key, &result, last_target);
-        Routed { result, leader }
-    }
-
-    /// Returns the leader hint for a key. The node that handled the request must be the leader if the request
-    /// succeeded, or if it failed for a reason that only the leader can determine.
-    fn leader_hint<T>(&self, key: &[u8], result: &Result<T>, last_target: Option<Target>) -> Option<Leader> {
-        let done = match result {
-            Ok(_) => true,
-            Err(error) => matches!(error.reason, Reason::PreconditionFailed | Reason::RequestForgotten),
-        };
-        last_target.filter(|_| done).and_then(|target| self.leader_at(placement::hash(key), target))
-    }
-
-    fn leader_at(&self, hash: u64, target: Target) -> Option<Leader> {
-        let Target::Remote(node) = target else { return None };
-        let cluster = self.view.cluster()?;
-        Some(Leader {
-            cluster_id: cluster.state.cluster_id.clone(),
-            epoch: cluster.state.epoch,
-            partition: cluster.routing.partition_of(hash),
-            address: self.peers.address(node)?,
-        })
+        self.leaders.routed(&key, result, last_target)
     }
 
     /// Reads many keys and returns one result per key, in order. Each partition is read from one consistent view. Stops
@@ -340,7 +348,7 @@ impl Router {
             let results = keys.iter().map(|_| Err(error.clone())).collect();
             RoutedBatch { results, leader: None }
         };
-        let _running = match self.enter() {
+        let _running = match self.leaders.enter() {
             Ok(running) => running,
             Err(error) => return refused(error),
         };
@@ -353,7 +361,7 @@ impl Router {
         };
         while let Some(at) = moved.first()
             && let Some(Err(error)) = &batch.results[*at]
-            && self.wait_to_reroute(error, call.deadline).await
+            && self.leaders.wait_to_reroute(error, call.deadline).await
         {
             match self.read_parts(&keys, moved.into_iter(), consistency, call, &mut batch).await {
                 Ok(again) => moved = again,
@@ -364,7 +372,7 @@ impl Router {
         let results = results_that_fit(&keys, batch.results);
         let last_target = batch.last_target.filter(|_| consistency == Consistency::Linearizable);
         let leader = keys.first().zip(results.first());
-        let leader = leader.and_then(|(key, result)| self.leader_hint(key, result, last_target));
+        let leader = leader.and_then(|(key, result)| self.leaders.leader_hint(key, result, last_target));
         RoutedBatch { results, leader }
     }
 
@@ -405,7 +413,7 @@ impl Router {
     /// Returns [`Reason::ClusterRefused`] if not all members support the operation. The partition's leader can't always
     /// detect this, because an older version ignores unknown fields in forwarded calls.
     async fn locate_write(&self, op: &Write, deadline: Deadline) -> Result<PartitionId> {
-        let cluster = self.cluster_at_version(kv::needed_version(op), deadline).await?;
+        let cluster = self.metadata.cluster_at_version(kv::needed_version(op), deadline).await?;
         Ok(cluster.routing.partition_of(placement::hash(&op.key)))
     }
 
@@ -418,7 +426,7 @@ impl Router {
         last_target: &mut Option<Target>,
     ) -> Result<Vec<Result<Outcome>>> {
         let (group, command) = (partition.group(), kv::encode_command(&kv::Command::Writes(ops.to_vec())));
-        let answer = self.propose_routed(group, command, attempt, call, last_target).await?;
+        let answer = self.leaders.propose_routed(group, command, attempt, call, last_target).await?;
         self.write_outcomes(partition, ops.iter().map(|op| &op.key), answer)
     }
 
@@ -433,33 +441,6 @@ impl Router {
             Ok(kv::Response::Outcomes(outcomes)) => Ok(outcomes.into_iter().map(|it| Ok(it?)).collect()),
             other => Err(self.replicas.refusal(partition, other, keys)),
         }
-    }
-
-    /// Proposes a command to a group's leader, on this node or another one.
-    pub(crate) async fn propose_to(&self, group: GroupId, command: Bytes, call: &Call) -> Result<Bytes> {
-        self.propose_routed(group, command, None, call, &mut None).await
-    }
-
-    async fn propose_routed(
-        &self,
-        group: GroupId,
-        command: Bytes,
-        attempt: Option<Attempt>,
-        call: &Call,
-        last_target: &mut Option<Target>,
-    ) -> Result<Bytes> {
-        let send = |target| {
-            let command = command.clone();
-            async move {
-                match target {
-                    Target::Local => self.replicas.propose_local(group, command, attempt, call).await,
-                    Target::Remote(node) => {
-                        self.peers.call(node, &PeerRequest::Propose { group, command, attempt }, call).await
-                    }
-                }
-            }
-        };
-        self.call_leader(group, Kind::Write, call, send, last_target).await
     }
 
     async fn read_partition(
@@ -483,73 +464,10 @@ impl Router {
         };
         match consistency {
             Consistency::Linearizable => {
-                self.call_leader(partition.group(), Kind::Read, call, attempt, last_target).await
+                self.leaders.call_leader(partition.group(), Kind::Read, call, attempt, last_target).await
             }
-            Consistency::Stale => self.call_replicas(partition, call.deadline, attempt).await,
+            Consistency::Stale => self.leaders.call_replicas(partition, call.deadline, attempt).await,
         }
-    }
-
-    /// Sends a request to the leader of a group. Retries until the request succeeds, an error is not retryable, or the
-    /// deadline is near. `last_target` receives the target of the last attempt.
-    pub(crate) async fn call_leader<T, F>(
-        &self,
-        group: GroupId,
-        kind: Kind,
-        call: &Call,
-        attempt: impl Fn(Target) -> F,
-        last_target: &mut Option<Target>,
-    ) -> Result<T>
-    where
-        F: Future<Output = Result<T>>,
-    {
-        let mut previous = None;
-        loop {
-            self.peers.authorize_again(call)?;
-            let target = self.leader_target(group);
-            *last_target = target.as_ref().ok().copied();
-            if let Some(target) = last_target.filter(|_| group != GroupId::META) {
-                self.routing_metrics.count_attempt(target);
-            }
-            let result = match &target {
-                Ok(Target::Local) => attempt(Target::Local).await,
-                Ok(remote @ Target::Remote(node)) => tokio::select! {
-                    biased;
-                    result = attempt(*remote) => result,
-                    error = self.wait_until_deposed(group, *node, kind) => Err(error),
-                },
-                Err(error) => Err(error.clone()),
-            };
-            let error = match result {
-                Err(error) if is_worth_repeating(&error) => error,
-                done => return done.map_err(|error| with_cause(error, previous)),
-            };
-            self.update_leader_hint(group, target.ok(), &error);
-            if Instant::now() + PAUSE >= call.deadline || self.calls.is_closed() {
-                return Err(error);
-            }
-            previous = Some(error);
-            tokio::time::sleep(PAUSE).await;
-        }
-    }
-
-    /// Returns whether to route a call again because its key has moved to another partition. If so, first waits
-    /// briefly, so that the routing table can change.
-    async fn wait_to_reroute(&self, error: &Error, deadline: Deadline) -> bool {
-        let can_reroute =
-            error.reason == Reason::Moved && Instant::now() + PAUSE < deadline && !self.calls.is_closed();
-        if can_reroute {
-            tokio::time::sleep(PAUSE).await;
-        }
-        can_reroute
-    }
-
-    /// Registers a call, so that a shutdown waits for it. Returns an error if the node is already stopping, or
-    /// was removed. A removed node must not forward calls, because it no longer learns which tokens are revoked.
-    pub(crate) fn enter(&self) -> Result<OwnedSemaphorePermit> {
-        self.view.require_member()?;
-        self.calls.clone().try_acquire_owned().map_err(|_| {
-            Error::new(Reason::ShuttingDown, format!("node \"{}\" is stopping", self.view.name()))
-        })
     }
 }
 

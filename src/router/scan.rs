@@ -9,6 +9,7 @@
 //! partition come from one view.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,15 +17,16 @@ use futures_util::future::join_all;
 use rushkv_protocol::Keys;
 use tokio::time::Instant;
 
-use super::{Router, Target, is_worth_repeating, with_cause};
+use super::leaders::Leaders;
+use super::{Target, is_worth_repeating, with_cause};
 use crate::budget::Call;
-use crate::budget::work::Kind;
+use crate::budget::work::{Kind, WorkBudget};
 use crate::error::{Error, Reason, Result};
 use crate::kv;
 use crate::limits::{SCAN_MESSAGE_BYTES, SCAN_MESSAGE_RECORDS};
 use crate::meta::Generations;
-use crate::peer::PeerRequest;
-use crate::replicas::Cluster;
+use crate::peer::{PeerRequest, Peers};
+use crate::replicas::{Cluster, ClusterView, Replicas};
 use crate::request::{Consistency, ScanPage, ScanQuery};
 use crate::transport;
 use crate::types::PartitionId;
@@ -44,11 +46,23 @@ struct Part {
     share: usize,
 }
 
-impl Router {
+/// The scans that this node has received.
+#[derive(Debug)]
+pub struct Scans {
+    pub(super) view: Arc<ClusterView>,
+    pub(super) replicas: Arc<Replicas>,
+    pub(super) peers: Arc<Peers>,
+    pub(super) leaders: Arc<Leaders>,
+    /// Has one unit for each scan that collects a page. The budget of the replicas can't cover these: two nodes would each
+    /// hold all of it while they wait for the other's.
+    pub(super) scan_turns: Arc<WorkBudget>,
+}
+
+impl Scans {
     /// Returns one page of a scan: up to `query.limit` records, `limits::SCAN_MESSAGE_RECORDS` records or about
     /// `limits::SCAN_MESSAGE_BYTES`, whichever comes first.
     pub async fn scan(&self, query: ScanQuery, call: &Call) -> Result<ScanPage> {
-        let _running = self.enter()?;
+        let _running = self.leaders.enter()?;
         let retry_until = match query.consistency {
             Consistency::Linearizable => call.deadline,
             Consistency::Stale => call.deadline.min(Instant::now() + STALE_RETRY_TIME),
@@ -116,7 +130,7 @@ impl Router {
         let total = partitions.len();
         let mut by_leader: BTreeMap<Target, Generations> = BTreeMap::new();
         for (partition, generation) in partitions {
-            let leader = self.leader_target(partition.group())?;
+            let leader = self.leaders.leader_target(partition.group())?;
             by_leader.entry(leader).or_default().insert(partition, generation);
         }
         let parts = by_leader.into_iter().map(|(leader, partitions)| {
@@ -143,7 +157,7 @@ impl Router {
                 tokio::select! {
                     biased;
                     page = read => page,
-                    error = self.wait_until_deposed_in_any(groups, node, transport::Kind::Read) => Err(error),
+                    error = self.leaders.wait_until_deposed_in_any(groups, node, transport::Kind::Read) => Err(error),
                 }
             }
         };
@@ -151,7 +165,7 @@ impl Router {
             && is_worth_repeating(error)
         {
             for partition in failed_partitions(&part.partitions, error) {
-                self.update_leader_hint(partition.group(), Some(part.leader), error);
+                self.leaders.update_leader_hint(partition.group(), Some(part.leader), error);
             }
         }
         page

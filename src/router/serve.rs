@@ -58,8 +58,8 @@ impl PeerService {
         view.check_cluster_id(&terms.cluster_id)?;
         request.check()?;
         let _running = match shutdown {
-            Shutdown::Waits => Some(self.router.enter()?),
-            Shutdown::Refuses => self.router.enter().map(|_| None)?,
+            Shutdown::Waits => Some(self.router.leaders.enter()?),
+            Shutdown::Refuses => self.router.leaders.enter().map(|_| None)?,
             Shutdown::Serves => None,
         };
 
@@ -104,10 +104,11 @@ impl PeerService {
         call: &'a Call,
         node: &'a dyn NodeHandler,
     ) -> BoxFuture<'a, Result<Bytes>> {
-        let Router { view, replicas, routing_metrics, .. } = &*self.router;
+        let Router { view, replicas, leaders, .. } = &*self.router;
         match request {
             PeerRequest::Write { partition, write, attempt } => boxed(async move {
-                routing_metrics
+                leaders
+                    .metrics
                     .count_refusal(self.router.write_here(partition, write, attempt, call).await)?
             }),
             PeerRequest::Propose { group, command, attempt } => {
@@ -143,7 +144,7 @@ impl PeerService {
         call: &Call,
     ) -> Result<Bytes> {
         let answer = self.router.replicas.propose_local(group, command.clone(), attempt, call).await;
-        let answer = self.router.routing_metrics.count_refusal(answer)?;
+        let answer = self.router.leaders.metrics.count_refusal(answer)?;
         // If the keys have moved, the caller's routing table is outdated. Only this node can name their new partition.
         if let Some(partition) = group.0.checked_sub(1).map(PartitionId)
             && let Ok(kv::Response::Moved) = kv::decode_response(&answer)
@@ -163,7 +164,7 @@ impl PeerService {
     ) -> Result<Vec<Option<Record>>> {
         let call = if keys.len() == 1 { call } else { &call.collecting() };
         let read = self.router.replicas.read_local(partition, &keys, consistency, call).await;
-        self.router.routing_metrics.count_refusal(read)?.into_iter().collect()
+        self.router.leaders.metrics.count_refusal(read)?.into_iter().collect()
     }
 
     async fn txn(
@@ -179,9 +180,9 @@ impl PeerService {
         if txn.is_read_only() {
             std::mem::swap(&mut collecting.allowance, &mut at_end);
         }
-        self.router.locate_txn(&txn, &txn.key(), call.deadline).await?;
-        let result = self.router.txn_here(home, txn, attempt, &collecting).await;
-        let response = self.router.routing_metrics.count_refusal(result)?;
+        self.router.transactions.locate_txn(&txn, &txn.key(), call.deadline).await?;
+        let result = self.router.transactions.txn_here(home, txn, attempt, &collecting).await;
+        let response = self.router.leaders.metrics.count_refusal(result)?;
         at_end.check(response_bytes(&response))?;
         Ok(response)
     }

@@ -10,8 +10,8 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use rushkv_protocol::error::missing_partitions;
 use tokio::time::{Instant, sleep_until};
 
-use super::scan::failed_partitions;
-use super::{Router, Target, is_worth_repeating};
+use super::scan::{Scans, failed_partitions};
+use super::{Target, is_worth_repeating};
 use crate::budget::Call;
 use crate::error::{Error, Reason, Result};
 use crate::kv;
@@ -19,6 +19,7 @@ use crate::meta::Generations;
 use crate::placement::{self, RoutingTable};
 use crate::replicas::Cluster;
 use crate::request::{Deadline, ScanPage, ScanQuery};
+use crate::router::leaders::Leaders;
 use crate::types::{NodeId, PartitionId};
 
 /// How long to wait for a replica before asking the next one, too. Healthy replicas respond within milliseconds.
@@ -30,7 +31,7 @@ const MISSING_MAX: usize = 256;
 /// The result for each key of a read.
 type Records = Vec<Result<Option<kv::Record>>>;
 
-impl Router {
+impl Leaders {
     /// Sends a read to the replicas of a partition until one of them can read all keys.
     pub(super) async fn call_replicas<F>(
         &self,
@@ -42,13 +43,23 @@ impl Router {
         F: Future<Output = Result<Records>>,
     {
         let attempt = move |target: Target, _| {
-            self.routing_metrics.count_attempt(target);
+            self.metrics.count_attempt(target);
             attempt(target)
         };
         let read = read_in_turn(&self.replica_targets(partition), deadline, attempt).await;
         read.unwrap_or_else(|| Err(self.view.no_leader(partition.group())))
     }
 
+    /// Returns the replicas that can serve a stale read of a partition, in the order in which to try them.
+    fn replica_targets(&self, partition: PartitionId) -> Vec<Target> {
+        let others = self.other_holders(partition.group()).unwrap_or_default();
+        order_targets(self.replicas.replica(partition).is_some(), others, |node| {
+            self.peers.is_connected(node)
+        })
+    }
+}
+
+impl Scans {
     /// Reads the pages of a stale scan. Together, they contain every partition once. `cluster` must be the one that
     /// `partitions` comes from.
     ///
@@ -62,21 +73,13 @@ impl Router {
         call: &Call,
     ) -> Result<Vec<ScanPage>> {
         let targets =
-            partitions.keys().map(|partition| (*partition, self.replica_targets(*partition).into()));
+            partitions.keys().map(|partition| (*partition, self.leaders.replica_targets(*partition).into()));
         let targets = targets.collect();
         let attempt = |target: Target, partitions: Generations| async move {
             let page = self.scan_at(target, &partitions, query, call).await;
             (target, partitions, page)
         };
         scan_in_turn(partitions, targets, &cluster.routing, call.deadline, attempt).await
-    }
-
-    /// Returns the replicas that can serve a stale read of a partition, in the order in which to try them.
-    fn replica_targets(&self, partition: PartitionId) -> Vec<Target> {
-        let others = self.other_holders(partition.group()).unwrap_or_default();
-        order_targets(self.replicas.replica(partition).is_some(), others, |node| {
-            self.peers.is_connected(node)
-        })
     }
 }
 

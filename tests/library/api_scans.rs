@@ -47,7 +47,7 @@ async fn a_page_is_full_however_its_keys_are_spread() {
             let (start, end) = if reverse { (None, bound) } else { (bound, None) };
             let (consistency, skip) = (Consistency::Linearizable, [].into());
             let query = ScanQuery { start, end, reverse, limit, keys_only: true, consistency, skip };
-            let page = node.router.scan(query, &Call::internal(deadline())).await.unwrap();
+            let page = node.router.scans.scan(query, &Call::internal(deadline())).await.unwrap();
 
             let expected: Vec<&Bytes> = match reverse {
                 true => keys[..at].iter().rev().take(limit).collect(),

@@ -69,7 +69,12 @@ async fn a_repeated_transaction_gets_its_first_result() {
     let send = async |id, op: Op| {
         let (txn, attempt) =
             (Txn::default().then(Write::add("{t}n", 1)).then(op), Attempt { id: [id; 16], known_revision });
-        node.node.router.txn(txn, Some(attempt), &Call::internal(Instant::now() + WAIT_MAX)).await.result
+        node.node
+            .router
+            .transactions
+            .txn(txn, Some(attempt), &Call::internal(Instant::now() + WAIT_MAX))
+            .await
+            .result
     };
     let (small, large, failing) =
         (|| Op::Get("{t}n".into()), || Op::Get("{t}text".into()), || Write::add("{t}text", 1).into());

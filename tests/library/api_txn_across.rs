@@ -116,7 +116,12 @@ async fn a_repeated_transaction_runs_once() {
     let known_revision = client.put(keys[3].clone(), "0").await.unwrap().revision;
     let send = async |keys: &[String]| {
         let (txn, attempt) = (each(keys, |key| Write::add(key, 1)), Attempt { id: [1; 16], known_revision });
-        node.node.router.txn(txn, Some(attempt), &Call::internal(Instant::now() + WAIT_MAX)).await.result
+        node.node
+            .router
+            .transactions
+            .txn(txn, Some(attempt), &Call::internal(Instant::now() + WAIT_MAX))
+            .await
+            .result
     };
     // The first copies overlap, and the last one comes after all is done.
     let overlapping = join_all((0..4).map(|_| send(&keys))).await;

@@ -158,6 +158,7 @@ async fn a_slow_first_copy_survives_heavy_writes_to_other_keys() {
     let mut watcher = node
         .node
         .router
+        .watches
         .watch(
             &Keys::prefix("{t}config/"),
             WatchOptions::default(),

@@ -72,7 +72,7 @@ async fn calls(node: &Node, call: &Call) -> [Result<()>; 5] {
         node.router.write_batch(vec![put()], call),
         node.router.get("k".into(), consistency, call),
         node.router.get_batch(vec!["k".into(), "l".into()], consistency, call),
-        node.router.scan(first_record(), call),
+        node.router.scans.scan(first_record(), call),
     );
     [write.map(drop), batch.remove(0).map(drop), get.map(drop), gets.remove(0).map(drop), scan.map(drop)]
 }
@@ -125,7 +125,7 @@ async fn expensive_calls(node: &Node, kind: work::Kind, call: &Call) -> Vec<Resu
             let (write, mut batch, txn) = tokio::join!(
                 node.router.write(touch(), call),
                 node.router.write_batch(vec![touch()], call),
-                node.router.txn(Txn::default().then(Op::Write(touch())), None, call),
+                node.router.transactions.txn(Txn::default().then(Op::Write(touch())), None, call),
             );
             vec![write.map(drop), batch.remove(0).map(drop), txn.result.map(drop)]
         }
@@ -136,7 +136,7 @@ async fn expensive_calls(node: &Node, kind: work::Kind, call: &Call) -> Vec<Resu
             );
             vec![get.map(drop), gets.remove(0).map(drop)]
         }
-        _ => vec![node.router.scan(first_record(), call).await.map(drop)],
+        _ => vec![node.router.scans.scan(first_record(), call).await.map(drop)],
     }
 }
 

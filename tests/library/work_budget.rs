@@ -117,8 +117,9 @@ async fn a_transaction_that_reads_much_runs_again_where_it_holds_up_no_write() {
         let queue = Txn::default().then(head).then(count());
         let large =
             Txn::default().then(Op::Get("{a}large".into())).then(Op::Get("{a}other".into())).then(count());
-        let run =
-            async |txn: &Txn, deadline| node.router.txn(txn.clone(), None, &Call::internal(deadline)).await;
+        let run = async |txn: &Txn, deadline| {
+            node.router.transactions.txn(txn.clone(), None, &Call::internal(deadline)).await
+        };
         let permit = take_budget(&node, Kind::Scan).await;
         for txn in [&queue, &large] {
             assert_waits(run(txn, Instant::now() + Duration::from_secs(1)).await.result);

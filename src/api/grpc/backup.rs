@@ -55,9 +55,9 @@ impl Backup for Service {
         let starts_copy = request.position.as_ref().is_none_or(|it| it.revision.is_none());
         let read = limit.read(async {
             self.node.backups.record_reader(&by, starts_copy, limit.node).await?;
-            router.read_changes(request, &call).await
+            router.copies.read_changes(request, &call).await
         });
-        respond_routed(router.with_leader(PartitionId(partition), read.await))
+        respond_routed(router.leaders.with_leader(PartitionId(partition), read.await))
     }
 
     async fn lease_target(
@@ -69,7 +69,7 @@ impl Backup for Service {
         let lease = Command::Backup(BackupCommand::Lease { target, url_hash, runner, release, now: 0 });
         respond(
             limit
-                .write(self.node.router.change(&lease, limit.node))
+                .write(self.node.router.metadata.change(&lease, limit.node))
                 .await
                 .map(|_| v1::LeaseTargetResponse {}),
         )
@@ -92,7 +92,7 @@ impl Backup for Service {
         let report = Command::Backup(BackupCommand::Report { target, url_hash, finding, now: 0 });
         respond(
             limit
-                .write(self.node.router.change(&report, limit.node))
+                .write(self.node.router.metadata.change(&report, limit.node))
                 .await
                 .map(|_| v1::ReportBackupResponse {}),
         )
@@ -146,9 +146,11 @@ impl Backup for Service {
         let partition = PartitionId(request.get_ref().partition);
         let imported = limit.write(async {
             self.check_restoring(partition)?;
-            router.import(partition, request.into_inner().into(), &call).await
+            router.copies.import(partition, request.into_inner().into(), &call).await
         });
-        respond_routed(router.with_leader(partition, imported.await.map(|()| v1::ImportRecordsResponse {})))
+        respond_routed(
+            router.leaders.with_leader(partition, imported.await.map(|()| v1::ImportRecordsResponse {})),
+        )
     }
 
     async fn finish_restore(

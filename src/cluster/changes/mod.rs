@@ -247,7 +247,7 @@ impl Changes {
         by: &Actor,
         deadline: Instant,
     ) -> Result<()> {
-        let _call = self.router.enter()?;
+        let _call = self.router.leaders.enter()?;
         let node = match joining {
             Joining::None => None,
             Joining::Invited(node) | Joining::Asking(node) => Some(node),
@@ -287,7 +287,7 @@ impl Changes {
                         (Command::Planned { basis: state.basis(), command: Box::new(command) }, action)
                     }
                 };
-                match self.router.change_audited(by, &action, command, deadline).await {
+                match self.router.metadata.change_audited(by, &action, command, deadline).await {
                     Err(error)
                         if error.reason == Reason::ClusterRefused && Instant::now() + PAUSE < deadline =>
                     {
@@ -412,8 +412,8 @@ impl Changes {
             }
             (v1::MoveControl::Unspecified, _) => return missing("control"),
         };
-        let (_call, command) = (self.router.enter()?, Command::ControlMoves(control));
-        self.router.change_audited(by, &format!("moves {action}"), command, deadline).await.map(drop)
+        let (_call, command) = (self.router.leaders.enter()?, Command::ControlMoves(control));
+        self.router.metadata.change_audited(by, &format!("moves {action}"), command, deadline).await.map(drop)
     }
 
     /// Returns all moves, based on what the nodes report within [`DESCRIBE_TIMEOUT`].
@@ -512,14 +512,18 @@ impl Changes {
     /// # Errors
     /// Returns [`Reason::NotFound`] if there is no such member, and [`Reason::ClusterRefused`] if it is away.
     pub async fn drain(&self, name: &str, cancel: bool, by: &Actor, deadline: Instant) -> Result<()> {
-        let _call = self.router.enter()?;
+        let _call = self.router.leaders.enter()?;
         let number = self.view.member_number(name)?;
         let (action, from, to) = match cancel {
             true => ("undrain", Some(Presence::Drained), Presence::Present),
             false => ("drain", None, Presence::Drained),
         };
         let command = Command::SetPresence { number, from, to };
-        self.router.change_audited(by, &format!("node {action} {name}"), command, deadline).await.map(drop)
+        self.router
+            .metadata
+            .change_audited(by, &format!("node {action} {name}"), command, deadline)
+            .await
+            .map(drop)
     }
 }
 

@@ -130,7 +130,11 @@ impl Healer {
                 (meta::Actor::node(self.view.name()), Command::Split(meta::SplitCommand::Grow(partitions)));
             let action = format!("split into {partitions} partitions");
             // If this fails, the next check tries again.
-            let _ = self.router.change_audited(&by, &action, grow, Instant::now() + COMMAND_TIMEOUT).await;
+            let _ = self
+                .router
+                .metadata
+                .change_audited(&by, &action, grow, Instant::now() + COMMAND_TIMEOUT)
+                .await;
         }
     }
 
@@ -178,7 +182,7 @@ impl Healer {
             // If the copy rejects the command, so does group 0.
             let _ = expected.apply(command.clone());
             // If this fails, the next decision takes the current state into account.
-            match self.router.change(&planned, Instant::now() + COMMAND_TIMEOUT).await {
+            match self.router.metadata.change(&planned, Instant::now() + COMMAND_TIMEOUT).await {
                 Ok(_) => self.log_change(command),
                 Err(error) => {
                     tracing::debug!(%error, ?command, "failed to heal the cluster, retrying");

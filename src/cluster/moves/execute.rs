@@ -89,7 +89,9 @@ pub(crate) async fn run(reconciler: Weak<Reconciler>) {
         if leads(&local_member.meta) {
             for number in state.removable() {
                 let removed = meta::Command::RemoveMember(number);
-                if let Err(error) = reconciler.router.change(&removed, Instant::now() + STEP_TIMEOUT).await {
+                if let Err(error) =
+                    reconciler.router.metadata.change(&removed, Instant::now() + STEP_TIMEOUT).await
+                {
                     tracing::debug!(%error, %number, "failed to remove a member, retrying");
                 }
             }
@@ -209,7 +211,7 @@ impl Reconciler {
             Step::TransferLeader(to) => group.transfer_leader(to, deadline).await.map(drop),
             Step::Report { holders, index } => {
                 let moved = meta::Command::ReportHolders { group: id, holders, index };
-                if let Err(error) = self.router.change(&moved, deadline).await {
+                if let Err(error) = self.router.metadata.change(&moved, deadline).await {
                     tracing::debug!(%error, group = %id, "failed to report a membership, retrying");
                 }
                 return;

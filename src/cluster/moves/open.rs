@@ -148,7 +148,7 @@ impl Reconciler {
         }
         self.supervisor.spawn(kv::expire(group.clone(), totals.clone(), self.removal_turns.clone()));
         let replica = Arc::new(LocalReplica::new(group, totals, feed));
-        self.supervisor.spawn(Resolver::new(&self.router, id, &replica).run());
+        self.supervisor.spawn(Resolver::new(&self.router.transactions, id, &replica).run());
         self.replicas.insert(id, replica);
         Ok(())
     }
@@ -188,7 +188,7 @@ impl Reconciler {
                 continue;
             }
             let command = meta::Command::PartitionCreated(*id);
-            if let Err(error) = self.router.change(&command, Instant::now() + REPORT_TIMEOUT).await {
+            if let Err(error) = self.router.metadata.change(&command, Instant::now() + REPORT_TIMEOUT).await {
                 tracing::debug!(%error, partition = %id, "failed to report a new group, retrying");
                 more = true;
             }
@@ -222,7 +222,7 @@ impl Reconciler {
             plan::replicas_to_replace(&cluster.state, local_member.number(), &tombstones)
         {
             let command = meta::Command::ReplaceDestroyed { partition, replica };
-            match self.router.change(&command, Instant::now() + REPORT_TIMEOUT).await {
+            match self.router.metadata.change(&command, Instant::now() + REPORT_TIMEOUT).await {
                 Ok(_) => tracing::info!(%partition, %replica, "replacing a destroyed replica with a new one"),
                 Err(error) => {
                     tracing::debug!(%error, %partition, %replica, "failed to report a destroyed replica");

@@ -268,7 +268,7 @@ impl ClusterStatus {
         info.program_version = env!("CARGO_PKG_VERSION").to_string();
         info.is_unoptimised = dev_build::IS_UNOPTIMISED;
         info.engine = self.replicas.store.engine().kind().to_string();
-        info.started_at_unix_ms = self.router.started_at_unix_ms;
+        info.started_at_unix_ms = self.router.metadata.started_at_unix_ms;
         info.disk_free_bytes = self.replicas.disk.free_bytes();
         info.disk_total_bytes = self.replicas.disk.total_bytes();
         info.disk_reserve_bytes = self.replicas.disk.reserve_bytes();

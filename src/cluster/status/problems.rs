@@ -279,7 +279,7 @@ impl ClusterStatus {
         if let Some(failure) = self.supervisor.failure() {
             problems.push(Problem::new(kinds::NODE_FAILED, failure));
         }
-        if self.router.is_closed() {
+        if self.router.leaders.is_closed() {
             problems.push(Problem::new(kinds::SHUTTING_DOWN, "the node is stopping"));
         }
         if let Some(exclusion) = self.view.exclusion() {

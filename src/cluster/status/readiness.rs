@@ -22,7 +22,7 @@ impl ClusterStatus {
             return problems;
         };
         if !problems.iter().any(Problem::blocks_startup)
-            || unix_ms() > self.router.started_at_unix_ms + START_MS
+            || unix_ms() > self.router.metadata.started_at_unix_ms + START_MS
         {
             self.has_started.store(true, Ordering::Relaxed);
         }
@@ -35,7 +35,7 @@ impl ClusterStatus {
             kinds::GROUP0_WITHOUT_LEADER => is_starting || is_cut_off,
             _ => is_starting && problem.blocks_startup(),
         });
-        if self.is_stopping.load(Ordering::Relaxed) || self.router.is_closed() {
+        if self.is_stopping.load(Ordering::Relaxed) || self.router.leaders.is_closed() {
             problems.push(Problem::new(kinds::SHUTTING_DOWN, "the node is stopping"));
         }
         if cluster.state.presence(me.number()) == Presence::Drained {

@@ -186,7 +186,7 @@ impl UserDirectory {
         by: &Actor,
         deadline: Instant,
     ) -> Result<Vec<String>> {
-        let _call = self.router.enter()?;
+        let _call = self.router.leaders.enter()?;
         let action = change.describe(name);
         let is_new = matches!(change, UserChange::Add { .. });
         let command = meta::Command::ChangeUser { name: name.into(), change };
@@ -212,7 +212,7 @@ impl UserDirectory {
         by: &Actor,
         deadline: Instant,
     ) -> Result<v1::ApplyUsersResponse> {
-        let _call = self.router.enter()?;
+        let _call = self.router.leaders.enter()?;
         loop {
             let mut users = self.current_users(by, deadline).await?;
             let (revision, plan) = (users.revision, declared::plan(&users, declared, prune));
@@ -266,7 +266,7 @@ impl UserDirectory {
         command: meta::Command,
         deadline: Instant,
     ) -> Result<u64> {
-        match self.router.change_audited(by, action, command, deadline).await? {
+        match self.router.metadata.change_audited(by, action, command, deadline).await? {
             meta::Response::Users(revision) => Ok(revision),
             _ => Err(Error::new(Reason::Internal, "group 0 did not return the revision of the users")),
         }

@@ -21,7 +21,7 @@ use crate::proto::v1::TxnResponse;
 use crate::replicas::requests::LEADER;
 use crate::replicas::{Commit, Replica, refused};
 use crate::request::Attempt;
-use crate::router::Router;
+use crate::router::txn::Transactions;
 use crate::runtime::injected;
 use crate::types::PartitionId;
 
@@ -56,7 +56,7 @@ fn millis(duration: Duration) -> u32 {
     u32::try_from(duration.as_millis()).unwrap_or(u32::MAX)
 }
 
-impl Router {
+impl Transactions {
     pub(super) async fn coordinate(
         &self,
         home: PartitionId,
@@ -209,8 +209,8 @@ impl Router {
             attempts.next_number().ok_or_else(|| refused("the operating system has no random numbers"))?;
         let id = AttemptId { cluster: self.cluster_hash()?, number };
         attempts.begin(id, term);
-        self.routing_metrics.txn_attempts.inc();
-        let aborted = &self.routing_metrics.txn_aborts;
+        self.metrics.txn_attempts.inc();
+        let aborted = &self.metrics.txn_aborts;
         Ok(Running { replica, id, intents: Vec::new(), may_have_decision: false, aborted })
     }
 }

@@ -13,26 +13,40 @@ use tokio::time::{Instant, sleep};
 
 pub(crate) use resolver::Resolver;
 
-use super::{PAUSE, Router, Target, is_worth_repeating};
+use super::leaders::Leaders;
+use super::metadata::MetadataGroup;
+use super::metrics::Metrics;
+use super::{PAUSE, Target, is_worth_repeating};
 use crate::budget::Call;
 use crate::error::{Error, Reason, Result};
 use crate::kv::txn::steps::{Answer, Step};
 use crate::kv::txn::{AttemptId, is_locked_error};
 use crate::kv::{self, Txn};
-use crate::peer::PeerRequest;
+use crate::peer::{PeerRequest, Peers};
 use crate::placement;
 use crate::proto::v1::TxnResponse;
-use crate::replicas::Commit;
+use crate::replicas::{ClusterView, Commit, Replicas};
 use crate::request::{Attempt, Deadline, Routed};
 use crate::types::{NodeId, PartitionId};
 use crate::version::FIRST_VERSION;
 
-impl Router {
+/// Routes transactions, and coordinates those whose home this node leads.
+#[derive(Debug)]
+pub struct Transactions {
+    pub(super) view: Arc<ClusterView>,
+    pub(super) replicas: Arc<Replicas>,
+    pub(super) peers: Arc<Peers>,
+    pub(super) leaders: Arc<Leaders>,
+    pub(super) metadata: Arc<MetadataGroup>,
+    pub(super) metrics: Arc<Metrics>,
+}
+
+impl Transactions {
     /// Runs a transaction that has been [checked](Txn::check). Returns once its writes are durable and applied.
     pub async fn txn(&self, txn: Txn, attempt: Option<Attempt>, call: &Call) -> Routed<TxnResponse> {
         let (key, txn, mut last_target) = (&txn.key(), &Arc::new(txn), None);
         let result = async {
-            let _running = self.enter()?;
+            let _running = self.leaders.enter()?;
             loop {
                 let partition = self.locate_txn(txn, key, call.deadline).await?;
                 let request = &PeerRequest::Txn { home: partition, txn: txn.clone(), attempt };
@@ -45,22 +59,28 @@ impl Router {
                     }
                 };
                 match self
+                    .leaders
                     .call_leader(partition.group(), request.properties().kind, call, send, &mut last_target)
                     .await
                 {
-                    Err(error) if self.wait_to_reroute(&error, call.deadline).await => {}
+                    Err(error) if self.leaders.wait_to_reroute(&error, call.deadline).await => {}
                     result => return result,
                 }
             }
         };
         let result = result.await;
-        self.routing_metrics.count_txn(&result);
-        self.routed(key, result, last_target)
+        self.metrics.count_txn(&result);
+        self.leaders.routed(key, result, last_target)
     }
 
     pub(super) async fn locate_txn(&self, txn: &Txn, key: &[u8], deadline: Deadline) -> Result<PartitionId> {
         let version = txn.writes().map(kv::needed_version).max().unwrap_or(FIRST_VERSION);
-        Ok(self.cluster_at_version(version, deadline).await?.routing.partition_of(placement::hash(key)))
+        Ok(self
+            .metadata
+            .cluster_at_version(version, deadline)
+            .await?
+            .routing
+            .partition_of(placement::hash(key)))
     }
 
     pub(super) async fn txn_here(
@@ -88,7 +108,7 @@ impl Router {
     async fn step(&self, partition: PartitionId, step: Step, call: &Call) -> Result<Answer> {
         let group = partition.group();
         loop {
-            let target = self.leader_target(group);
+            let target = self.leaders.leader_target(group);
             let result = match &target {
                 Ok(Target::Local) => {
                     // This reserves the answer only until it is returned, as on another node.
@@ -99,8 +119,8 @@ impl Router {
             };
             match result {
                 Err(error) if is_worth_repeating(&error) && !is_locked_error(&error) => {
-                    self.update_leader_hint(group, target.ok(), &error);
-                    if Instant::now() + PAUSE >= call.deadline || self.is_closed() {
+                    self.leaders.update_leader_hint(group, target.ok(), &error);
+                    if Instant::now() + PAUSE >= call.deadline || self.leaders.is_closed() {
                         return Err(error);
                     }
                 }
@@ -122,7 +142,7 @@ impl Router {
         tokio::select! {
             biased;
             result = self.peers.call(node, &request, call) => result,
-            error = self.wait_until_deposed(partition.group(), node, kind) => Err(error),
+            error = self.leaders.wait_until_deposed(partition.group(), node, kind) => Err(error),
         }
     }
 

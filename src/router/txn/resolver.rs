@@ -17,7 +17,7 @@ use crate::error::Result;
 use crate::kv::txn::steps::{Answer, Fate, Finish, INTENTS_PER_STEP_MAX, Step};
 use crate::kv::txn::{AttemptId, Due, IntentId, Pending};
 use crate::replicas::{LocalReplica, Replica};
-use crate::router::Router;
+use crate::router::txn::Transactions;
 use crate::types::PartitionId;
 
 /// The age from which an intent's partition asks its home. Usually, a Finish arrives within milliseconds.
@@ -40,16 +40,21 @@ const FORGET_INTERVAL: Duration = Duration::from_millis(200);
 /// The task of one replica. It keeps neither the replica nor the router alive while it waits.
 #[derive(Debug)]
 pub(crate) struct Resolver {
-    router: Weak<Router>,
+    transactions: Weak<Transactions>,
     partition: PartitionId,
     replica: Weak<LocalReplica>,
     pending: Arc<Pending>,
 }
 
 impl Resolver {
-    pub fn new(router: &Arc<Router>, partition: PartitionId, replica: &Replica) -> Resolver {
+    pub fn new(transactions: &Arc<Transactions>, partition: PartitionId, replica: &Replica) -> Resolver {
         let pending = replica.totals.pending.clone();
-        Resolver { router: Arc::downgrade(router), partition, replica: Arc::downgrade(replica), pending }
+        Resolver {
+            transactions: Arc::downgrade(transactions),
+            partition,
+            replica: Arc::downgrade(replica),
+            pending,
+        }
     }
 
     /// Returns when the replica is gone.
@@ -57,8 +62,8 @@ impl Resolver {
         join(self.deliver_decisions(), self.ask_homes()).await;
     }
 
-    fn upgrade(&self) -> Option<(Arc<Router>, Replica)> {
-        self.router.upgrade().zip(self.replica.upgrade())
+    fn upgrade(&self) -> Option<(Arc<Transactions>, Replica)> {
+        self.transactions.upgrade().zip(self.replica.upgrade())
     }
 
     /// Keeps one message in flight to each partition, so that the next one carries all that has come up meanwhile.
@@ -75,11 +80,11 @@ impl Resolver {
                 () = home.changed() => {}
                 () = sleep(if home.decision_count() == 0 { IDLE_INTERVAL } else { CHECK_INTERVAL }) => {}
             }
-            let Some((router, replica)) = self.upgrade() else { return };
+            let Some((transactions, replica)) = self.upgrade() else { return };
             if !replica.group.leads() && jobs.is_empty() {
                 // The other partitions learn of aborts by asking.
                 home.take_due(|_| false);
-                drop((router, replica));
+                drop((transactions, replica));
                 sleep(CHECK_INTERVAL).await;
                 continue;
             }
@@ -89,7 +94,7 @@ impl Resolver {
             }
             for (partition, finishes) in finishes {
                 busy.insert(partition);
-                jobs.push(deliver(router.clone(), self.pending.clone(), partition, finishes).boxed());
+                jobs.push(deliver(transactions.clone(), self.pending.clone(), partition, finishes).boxed());
             }
             if delivered.is_empty() || busy.contains(&self.partition) {
                 continue;
@@ -99,7 +104,7 @@ impl Resolver {
             if is_late || delivered.len() >= FORGET_COUNT || home.is_paused() {
                 forget_at = None;
                 busy.insert(self.partition);
-                jobs.push(forget(router, replica, self.partition, delivered).boxed());
+                jobs.push(forget(transactions, replica, self.partition, delivered).boxed());
             }
         }
     }
@@ -110,10 +115,10 @@ impl Resolver {
             if timeout(IDLE_INTERVAL, locks.wait_for_intents()).await.is_ok() {
                 sleep(CHECK_INTERVAL).await;
             }
-            let Some((router, replica)) = self.upgrade() else { return };
+            let Some((transactions, replica)) = self.upgrade() else { return };
             if replica.group.leads() {
                 let homes = locks.older_than(ASK_AFTER).into_iter();
-                let asked = homes.map(|(home, intents)| self.resolve(&router, home, intents));
+                let asked = homes.map(|(home, intents)| self.resolve(&transactions, home, intents));
                 for error in join_all(asked).await.into_iter().filter_map(Result::err) {
                     tracing::debug!(partition = %self.partition, %error, "failed to resolve intents, retrying");
                 }
@@ -124,17 +129,17 @@ impl Resolver {
     /// Asks a home about intents, each with its log index, and finishes those whose attempts have ended.
     async fn resolve(
         &self,
-        router: &Router,
+        transactions: &Transactions,
         home: PartitionId,
         mut intents: Vec<(u64, AttemptId)>,
     ) -> Result<()> {
         intents.truncate(INTENTS_PER_STEP_MAX);
-        let fates = if router.is_lost(home, intents.iter().map(|(_, attempt)| attempt)) {
+        let fates = if transactions.is_lost(home, intents.iter().map(|(_, attempt)| attempt)) {
             vec![Some(Fate::Abort); intents.len()]
         } else {
             let named = |&(index, attempt)| (attempt, IntentId { partition: self.partition, index });
             let ask = Step::Ask(intents.iter().map(named).collect());
-            match router.step(home, ask, &Call::internal(Instant::now() + STEP_TIMEOUT)).await? {
+            match transactions.step(home, ask, &Call::internal(Instant::now() + STEP_TIMEOUT)).await? {
                 Answer::Fates(fates) => fates,
                 _ => return Err(super::mismatched(home)),
             }
@@ -144,7 +149,7 @@ impl Resolver {
             .filter_map(|((index, attempt), fate)| Some(Finish { attempt, index, fate: fate? }))
             .collect();
         if !finishes.is_empty() {
-            router
+            transactions
                 .replicas
                 .step_local(
                     self.partition,
@@ -159,16 +164,16 @@ impl Resolver {
 
 /// Sends a Finish, and returns its partition when the next one may follow.
 async fn deliver(
-    router: Arc<Router>,
+    transactions: Arc<Transactions>,
     pending: Arc<Pending>,
     partition: PartitionId,
     mut finishes: Vec<Finish>,
 ) -> PartitionId {
     finishes.truncate(INTENTS_PER_STEP_MAX);
-    let answer = match router.is_lost(partition, finishes.iter().map(|finish| &finish.attempt)) {
+    let answer = match transactions.is_lost(partition, finishes.iter().map(|finish| &finish.attempt)) {
         true => Ok(Answer::Finished(finishes.len())),
         false => {
-            router
+            transactions
                 .step(
                     partition,
                     Step::Finish(finishes.clone()),
@@ -184,7 +189,7 @@ async fn deliver(
         }
         other => {
             tracing::debug!(%partition, answer = ?other, "failed to finish intents, retrying");
-            drop(router);
+            drop(transactions);
             sleep(CHECK_INTERVAL).await;
         }
     }
@@ -193,18 +198,18 @@ async fn deliver(
 
 /// Deletes decisions, and returns the home when the next deletion may follow.
 async fn forget(
-    router: Arc<Router>,
+    transactions: Arc<Transactions>,
     replica: Replica,
     home: PartitionId,
     delivered: Vec<AttemptId>,
 ) -> PartitionId {
-    if let Err(error) = router
+    if let Err(error) = transactions
         .replicas
         .forget(home, &replica, delivered, &Call::internal(Instant::now() + STEP_TIMEOUT))
         .await
     {
         tracing::debug!(partition = %home, %error, "failed to delete decisions, retrying");
-        drop((router, replica));
+        drop((transactions, replica));
         sleep(CHECK_INTERVAL).await;
     }
     home

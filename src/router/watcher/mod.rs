@@ -39,14 +39,19 @@ use position::{Position, Scope};
 pub(super) use tail::Tails;
 use tail::{Subscription, TAILS_MAX};
 
-use super::{PAUSE, Router};
+use super::PAUSE;
+use super::feed::Feeds;
+use super::leaders::Leaders;
+use super::metrics::Metrics;
 use crate::budget::Call;
 use crate::error::{Error, Reason, Result};
 use crate::kv::Keys;
 use crate::kv::feed::{Change, Detail, Effect, Read};
 use crate::limits::check_size;
 use crate::proto::v1::{Event, WatchResponse};
+use crate::replicas::ClusterView;
 use crate::runtime::injected;
+use crate::supervisor::Supervisor;
 use crate::types::PartitionId;
 
 /// How often an idle watcher gets its position. Without it, the position would become too old to resume from.
@@ -76,7 +81,7 @@ pub fn event_bytes(event: &Event) -> usize {
 /// One watch.
 #[derive(Debug)]
 pub struct Watcher {
-    router: Arc<Router>,
+    watches: Arc<Watches>,
     scope: Scope,
     options: WatchOptions,
     phase: Phase,
@@ -115,7 +120,20 @@ struct Source {
     is_confirmed: bool,
 }
 
-impl Router {
+/// What the watchers on this node share.
+#[derive(Debug)]
+pub struct Watches {
+    pub(super) view: Arc<ClusterView>,
+    pub(super) supervisor: Arc<Supervisor>,
+    pub(super) leaders: Arc<Leaders>,
+    pub(super) feeds: Arc<Feeds>,
+    pub(super) metrics: Arc<Metrics>,
+    pub(super) tails: Tails,
+    /// How many bytes of changes a tail keeps.
+    pub(super) kept_bytes: usize,
+}
+
+impl Watches {
     /// Starts a watch of keys that have been [checked](Keys::check). Each read from a leader takes a permit of `turns`.
     pub fn watch(
         self: &Arc<Self>,
@@ -124,7 +142,7 @@ impl Router {
         turns: Arc<Semaphore>,
         call: Call,
     ) -> Result<Watcher> {
-        drop(self.enter()?);
+        drop(self.leaders.enter()?);
         // Slices of the request would keep its buffer allocated.
         let keys =
             Keys { start: Bytes::copy_from_slice(&keys.start), end: Bytes::copy_from_slice(&keys.end) };
@@ -140,9 +158,9 @@ impl Router {
         {
             return Err(no_contact(unknown.partition, None));
         }
-        self.routing_metrics.watchers.inc();
+        self.metrics.watchers.inc();
         let mut watcher = Watcher {
-            router: self.clone(),
+            watches: self.clone(),
             scope,
             options,
             phase,
@@ -215,21 +233,21 @@ impl Watcher {
     }
 
     fn next_progress_time(&self) -> Instant {
-        let origin = self.router.tails.created_at;
+        let origin = self.watches.tails.created_at;
         let steps = origin.elapsed().div_duration_f64(PROGRESS_STEP) as u32;
         origin + PROGRESS_STEP * steps + PROGRESS_INTERVAL
     }
 
     /// Starts again with the current partitions, and returns the response that says so.
     fn reset(&mut self) -> Result<WatchResponse> {
-        let cluster = self.router.view.require_cluster()?;
+        let cluster = self.watches.view.require_cluster()?;
         self.position = Position::start(&cluster, &self.scope);
         self.phase = Phase::CatchingUp;
         self.subscribe()?;
         for source in &mut self.sources {
             source.is_confirmed = false;
         }
-        self.router.routing_metrics.resets.inc();
+        self.watches.metrics.resets.inc();
         Ok(WatchResponse { reset: true, ..self.respond(Vec::new())? })
     }
 
@@ -247,7 +265,7 @@ impl Watcher {
         self.sources.truncate(kept);
         for part in &self.position.parts[kept..] {
             let keys = self.scope.keys.clone();
-            let subscription = Subscription::new(&self.router, part.partition, keys, self.wake.clone())?;
+            let subscription = Subscription::new(&self.watches, part.partition, keys, self.wake.clone())?;
             self.sources.push(Source { subscription, is_confirmed: false });
         }
         Ok(())
@@ -337,7 +355,7 @@ impl Watcher {
                     break;
                 };
                 let request = self.position.request(index, &self.scope, detail);
-                match timeout_at(deadline, self.router.read_feed(request, &self.call)).await {
+                match timeout_at(deadline, self.watches.feeds.read_feed(request, &self.call)).await {
                     Ok(Ok(response)) => return Ok(response.read),
                     Ok(Err(error)) => cause = Some(error),
                     Err(_) => break,
@@ -355,7 +373,7 @@ impl Watcher {
             return Ok(());
         }
         self.contact_checked_at = Instant::now();
-        drop(self.router.enter()?);
+        drop(self.watches.leaders.enter()?);
         let mut confirmed = self.sources.iter().filter(|source| source.is_confirmed);
         confirmed.try_for_each(|source| source.subscription.check_contact())
     }
@@ -369,7 +387,7 @@ impl Watcher {
                 record.value = Bytes::new();
             }
         }
-        self.router.routing_metrics.events.inc_by(events.len() as u64);
+        self.watches.metrics.events.inc_by(events.len() as u64);
         let synced = self.has_caught_up();
         if synced {
             self.phase = Phase::Synced;
@@ -381,6 +399,6 @@ impl Watcher {
 
 impl Drop for Watcher {
     fn drop(&mut self) {
-        self.router.routing_metrics.watchers.dec();
+        self.watches.metrics.watchers.dec();
     }
 }

@@ -21,8 +21,9 @@ use crate::kv::Keys;
 use crate::kv::feed::{Change, Cursor, Detail, Query, Read, Stop};
 use crate::limits::STREAMS_PER_CONNECTION_MAX;
 use crate::request::{FeedRequest, FeedResponse, Span};
+use crate::router::PAUSE;
 use crate::router::feed::CALL_TIMEOUT;
-use crate::router::{PAUSE, Router};
+use crate::router::watcher::Watches;
 use crate::types::PartitionId;
 
 /// Maximum number of tails. Each occupies a stream to a leader, and the node's other requests need streams, too.
@@ -106,12 +107,12 @@ pub(super) struct Subscription {
 impl Subscription {
     /// Subscribes to some keys. `wake` is notified when there is something to read.
     pub fn new(
-        router: &Arc<Router>,
+        watches: &Arc<Watches>,
         partition: PartitionId,
         keys: Keys,
         wake: Arc<Notify>,
     ) -> Result<Subscription> {
-        let mut tails = router.tails.by_partition.lock();
+        let mut tails = watches.tails.by_partition.lock();
         if tails.len() >= TAILS_MAX && !tails.contains_key(&partition) {
             let message = format!(
                 "the watches of a node can span {TAILS_MAX} partitions in total; watch only a few keys or tags, \
@@ -123,7 +124,7 @@ impl Subscription {
             let contact = Mutex::new(Contact { responded_at: Instant::now(), failure: None });
             let tail =
                 Arc::new(Tail { partition, fanout: Mutex::default(), contact, subscribed: Notify::new() });
-            router.supervisor.spawn(tail.clone().run(router.clone()));
+            watches.supervisor.spawn(tail.clone().run(watches.clone()));
             tail
         });
         let id = tail.fanout.lock().subscribe(keys, wake);
@@ -175,14 +176,14 @@ impl Drop for Subscription {
 }
 
 impl Tail {
-    async fn run(self: Arc<Self>, router: Arc<Router>) {
+    async fn run(self: Arc<Self>, watches: Arc<Watches>) {
         let mut tidied_at = Instant::now();
         let mut lag = Lag::Unknown;
         let mut call = NextCall::Immediate;
         loop {
             if tidied_at.elapsed() >= TIDY_INTERVAL {
                 tidied_at = Instant::now();
-                if self.end_if_unused(&router.tails) {
+                if self.end_if_unused(&watches.tails) {
                     return;
                 }
                 self.fanout.lock().tighten_cover();
@@ -193,8 +194,8 @@ impl Tail {
             let own = Call::internal(Instant::now() + CALL_TIMEOUT);
             let result = tokio::select! {
                 biased;
-                result = router.read_feed(request, &own) => result,
-                permit = self.wait_to_cancel(&router.tails), if is_waiting => {
+                result = watches.feeds.read_feed(request, &own) => result,
+                permit = self.wait_to_cancel(&watches.tails), if is_waiting => {
                     call = NextCall::Replacement { _permit: permit };
                     continue;
                 }
@@ -204,7 +205,7 @@ impl Tail {
                     call = NextCall::Waiting;
                     lag = lag.after(&span, &response, Instant::now());
                     if lag != Lag::Unknown {
-                        self.receive(&span, response, router.replicas.feed_memory.response_bytes());
+                        self.receive(&span, response, watches.kept_bytes);
                     }
                     // Let the watchers read these changes before the next ones displace them.
                     if matches!(lag, Lag::Behind(_)) {

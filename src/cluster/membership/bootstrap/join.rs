@@ -230,7 +230,10 @@ impl Membership {
         if leads(&local_member.meta) {
             let form = self.create_cluster_command(local_member);
             self.set_waiting_for("group 0 to commit the bootstrap".into());
-            self.router.change(&meta::Command::CreateCluster(form), Instant::now() + COMMAND_TIMEOUT).await?;
+            self.router
+                .metadata
+                .change(&meta::Command::CreateCluster(form), Instant::now() + COMMAND_TIMEOUT)
+                .await?;
             crash_point::reached("bootstrap.create-committed");
             return Ok(false);
         }
@@ -324,7 +327,7 @@ impl Membership {
             weight: mine.weight,
             impairment: mine.impairment,
         };
-        self.router.change(&command, Instant::now() + COMMAND_TIMEOUT).await?;
+        self.router.metadata.change(&command, Instant::now() + COMMAND_TIMEOUT).await?;
         Ok(true)
     }
 

@@ -93,7 +93,7 @@ impl Membership {
         });
         let mut outcome = self.dissolution.subscribe();
         let target = JoinTarget { cluster_id: request.cluster_id, addresses: request.addresses };
-        self.router.change(&Command::Seal(target), deadline).await?;
+        self.router.metadata.change(&Command::Seal(target), deadline).await?;
         let decided = outcome.wait_for(|state| *state != Dissolution::Undecided);
         match timeout_at(deadline, decided).await {
             Ok(Ok(state)) => match &*state {
@@ -143,6 +143,7 @@ impl Membership {
         for id in state.partitions.keys() {
             let answer = self
                 .router
+                .leaders
                 .propose_to(
                     id.group(),
                     kv::encode_command(&kv::Command::Seal),
@@ -224,6 +225,7 @@ impl Membership {
     async fn cancel_dissolution(&self, state: &meta::State, why: String) -> Result<()> {
         for id in state.partitions.keys() {
             self.router
+                .leaders
                 .propose_to(
                     id.group(),
                     kv::encode_command(&kv::Command::Unseal),
@@ -232,7 +234,7 @@ impl Membership {
                 .await?;
         }
         crash_point::reached("dissolve.partitions-unsealed");
-        self.router.change(&Command::Unseal, Instant::now() + STEP_TIMEOUT).await?;
+        self.router.metadata.change(&Command::Unseal, Instant::now() + STEP_TIMEOUT).await?;
         tracing::warn!(why, "the dissolution of this cluster was cancelled");
         self.dissolution.send_replace(Dissolution::Cancelled(why));
         Ok(())

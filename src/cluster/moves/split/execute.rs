@@ -201,7 +201,8 @@ impl Job {
         let request =
             FeedRequest { partition: self.parent, span, detail: Detail::Stored, query, awaits_locks: false };
         child.last_read = LastRead::Behind;
-        let response = self.router.read_feed(request, &Call::internal(Instant::now() + CALL_TIMEOUT)).await?;
+        let response =
+            self.router.feeds.read_feed(request, &Call::internal(Instant::now() + CALL_TIMEOUT)).await?;
         let Read::Batch(batch) = response.read else {
             tracing::warn!(partition = %self.parent, "the split has missed changes, and compares all keys again");
             child.cursor = Cursor::Start;
@@ -468,7 +469,7 @@ impl Job {
         let Imported { generation, moved, .. } = self.last;
         let after = self.last.position.clone();
         let import = Import { index: 0, generation, after, position: position.clone(), time, records, moved };
-        self.router.import(self.id, import, &Call::internal(Instant::now() + STEP_TIMEOUT)).await?;
+        self.router.copies.import(self.id, import, &Call::internal(Instant::now() + STEP_TIMEOUT)).await?;
         self.last.position = position;
         Ok(())
     }
@@ -482,7 +483,7 @@ impl Job {
     }
 
     async fn report(&self, command: SplitCommand) -> Result<()> {
-        self.router.change(&Command::Split(command), Instant::now() + STEP_TIMEOUT).await?;
+        self.router.metadata.change(&Command::Split(command), Instant::now() + STEP_TIMEOUT).await?;
         let step = match command {
             SplitCommand::Switch(_) => "keys copied",
             SplitCommand::Opened(..) => "new partition opened",

@@ -64,7 +64,7 @@ async fn copy(rng: &Rng, state: &PartitionState, end: Instant) -> Vec<(u64, u64,
             }
             let request = ReadChangesRequest { position: Some(position), page: true, wait: true };
             let response = call(rng, async move |it, deadline| {
-                it.router.read_changes(request, &client_call(deadline)).await
+                it.router.copies.read_changes(request, &client_call(deadline)).await
             })
             .await;
             changes.extend(response.changes.into_iter().chain(response.page));
@@ -172,7 +172,7 @@ pub async fn restore(seed: u64) {
                         moved: Default::default(),
                         records: [(key.into(), Some(record))].into(),
                     };
-                    it.router.import(PartitionId(partition), import, &client_call(deadline)).await
+                    it.router.copies.import(PartitionId(partition), import, &client_call(deadline)).await
                 }
             };
             for version in 1..=LAST {

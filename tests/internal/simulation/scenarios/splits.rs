@@ -62,8 +62,10 @@ pub async fn with_lost_changes(seed: u64) {
         .await;
     };
     let control = async |control| {
-        call(rng, async move |it, deadline| it.router.change(&Command::ControlMoves(control), deadline).await)
-            .await
+        call(rng, async move |it, deadline| {
+            it.router.metadata.change(&Command::ControlMoves(control), deadline).await
+        })
+        .await
     };
     let lose_power = || {
         sim().members().into_iter().for_each(|node| sim().crash(node, true));
@@ -118,10 +120,11 @@ pub async fn with_lost_changes(seed: u64) {
         while !is_done.get() {
             sleep(SECOND / 20).await;
             let query = query.clone();
-            let found =
-                call(rng, async move |it, deadline| it.router.scan(query, &client_call(deadline)).await)
-                    .await
-                    .records;
+            let found = call(rng, async move |it, deadline| {
+                it.router.scans.scan(query, &client_call(deadline)).await
+            })
+            .await
+            .records;
             let found = found.into_iter().map(|(key, record)| (key, record.version > 1));
             assert!(
                 found.eq((0..KEYS).step_by(2).map(|number| (key(number).into(), true))),
@@ -176,7 +179,7 @@ pub async fn with_wrong_copy(seed: u64) {
     healing::start_nodes(3, seed.is_multiple_of(2), Duration::ZERO).await;
     let control = async |control| {
         call(rng, async move |process, deadline| {
-            match process.router.change(&Command::ControlMoves(control), deadline).await {
+            match process.router.metadata.change(&Command::ControlMoves(control), deadline).await {
                 Err(error) if error.reason == Reason::ClusterRefused => Ok(false),
                 result => result.map(|_| true),
             }
@@ -205,7 +208,7 @@ pub async fn with_wrong_copy(seed: u64) {
     sim().expects_mismatch.set(true);
     let import = falsification(child, removes);
     call(rng, async move |process, deadline| {
-        process.router.import(child, import, &client_call(deadline)).await
+        process.router.copies.import(child, import, &client_call(deadline)).await
     })
     .await;
     assert!(!control(MoveControl::FinishSplit(child)).await, "the comparison can be skipped");

@@ -51,8 +51,9 @@ async fn scan() -> bool {
     let (consistency, skip) = (Consistency::Linearizable, Default::default());
     let query =
         ScanQuery { start: None, end: None, reverse: false, limit: 9, keys_only: true, consistency, skip };
-    let page = sim()
-        .run_on(participant(), async |it| it.router.scan(query, &client_call(Instant::now() + SECOND)).await);
+    let page = sim().run_on(participant(), async |it| {
+        it.router.scans.scan(query, &client_call(Instant::now() + SECOND)).await
+    });
     !page.await.unwrap().unwrap().records.is_empty()
 }
 

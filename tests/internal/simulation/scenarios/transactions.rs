@@ -204,7 +204,7 @@ pub(super) fn leader_of(partition: u32) -> Option<NodeId> {
 async fn lock_first_key(txn: Txn, timeout: Duration) -> NodeId {
     let (coordinator, participant) = (leader_of(1).unwrap(), leader_of(0).unwrap());
     drop(sim().run_on(coordinator, async move |it| {
-        it.router.txn(txn, None, &client_call(Instant::now() + timeout)).await
+        it.router.transactions.txn(txn, None, &client_call(Instant::now() + timeout)).await
     }));
     let replica = sim().process(participant).unwrap().replicas.replica(PartitionId(0)).unwrap();
     while replica.totals.pending.locks.is_empty() {
@@ -338,7 +338,7 @@ pub async fn contend(seed: u64) {
             let (txn, started) = (random_transfer(&rng), Instant::now());
             let node = *rng.pick(&sim().members());
             let done = sim().run_on(node, async move |it| {
-                it.router.txn(txn, None, &client_call(started + 10 * SECOND)).await.result
+                it.router.transactions.txn(txn, None, &client_call(started + 10 * SECOND)).await.result
             });
             done.await.unwrap().expect("contention causes no error");
             slowest.set(slowest.get().max(started.elapsed()));

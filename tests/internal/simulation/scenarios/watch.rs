@@ -101,7 +101,7 @@ impl Follower {
                 touches: true,
                 ..WatchOptions::default()
             };
-            let mut watcher = process.router.watch(
+            let mut watcher = process.router.watches.watch(
                 &this.keys,
                 options,
                 Arc::new(Semaphore::new(1)),

@@ -150,7 +150,7 @@ impl Client {
             };
             let invoked_ns = sim().history_ns();
             let page = send_to(self.any_node(), async |router, deadline| {
-                router.scan(query, &client_call(deadline)).await
+                router.scans.scan(query, &client_call(deadline)).await
             });
             let Some(Ok(page)) = page.await else { return };
             assert!(page.records.len() <= limit, "the page is too long: {page:?}");
@@ -372,6 +372,7 @@ async fn execute(
             router.get_routed(key, Consistency::Linearizable, &client_call(deadline)).await.map(Reply::Record)
         }
         Request::Txn(txn) => router
+            .transactions
             .txn(txn.clone(), attempt, &client_call(deadline))
             .await
             .map(|it| Reply::Txn(txn.outcome(it).unwrap())),

@@ -329,7 +329,7 @@ async fn run(number: NodeId, process: Process, healer: Arc<Healer>) {
         on_state: Box::new(check_splits),
         open: |replicas, key, machine| Box::pin(open_observed(replicas, key, machine)),
     };
-    runtime::spawn(crate::router::feed::run_backfills(Arc::downgrade(&router)));
+    runtime::spawn(crate::router::feed::run_backfills(Arc::downgrade(&router.feeds)));
     let reconciler = Reconciler::new(&local, router, hooks);
     reconciler.start();
     runtime::spawn(write_checkpoints(replicas.clone()));

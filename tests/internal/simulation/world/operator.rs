@@ -99,7 +99,9 @@ pub async fn propose(rng: &Rng, command: Command) -> Response {
 pub async fn change(node: NodeId, command: &Command, within: Duration) -> Option<Response> {
     let command = command.clone();
     sim()
-        .run_on(node, async move |process| process.router.change(&command, Instant::now() + within).await)
+        .run_on(node, async move |process| {
+            process.router.metadata.change(&command, Instant::now() + within).await
+        })
         .await?
         .ok()
 }

@@ -207,7 +207,7 @@ impl StoreClient {
         };
         let invoked_ns = sim().history_ns();
         let page = send_to(*self.rng.pick(&sim().members()), async |router, deadline| {
-            router.scan(query, &client_call(deadline)).await
+            router.scans.scan(query, &client_call(deadline)).await
         });
         let Some(Ok(page)) = page.await else { return };
         sim().pages.set(sim().pages.get() + 1);

@@ -1,16 +1,18 @@
 //! Reads the feed of a partition on any node, and refills the rings of local replicas from other ones.
 
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::{Router, Target, is_worth_repeating};
+use super::leaders::Leaders;
+use super::{Target, is_worth_repeating};
 use crate::budget::Call;
 use crate::error::{Reason, Result};
 use crate::kv::feed::{Backfill, Query, Read, Ring};
-use crate::peer::PeerRequest;
 use crate::peer::reply::Response;
+use crate::peer::{PeerRequest, Peers};
+use crate::replicas::Replicas;
 use crate::replicas::feed::WAIT_MAX;
 use crate::request::{BackfillRequest, FeedRequest, FeedResponse};
 use crate::runtime::injected;
@@ -23,17 +25,25 @@ pub(crate) const CALL_TIMEOUT: Duration = WAIT_MAX.saturating_mul(3);
 /// How often to look for rings that have just started.
 const BACKFILL_INTERVAL: Duration = Duration::from_millis(250);
 
-impl Router {
+/// The feeds of all partitions.
+#[derive(Debug)]
+pub struct Feeds {
+    pub(super) replicas: Arc<Replicas>,
+    pub(super) peers: Arc<Peers>,
+    pub(super) leaders: Arc<Leaders>,
+}
+
+impl Feeds {
     /// Makes one attempt to read the feed of a partition's leader.
     pub(crate) async fn read_feed(&self, request: FeedRequest, call: &Call) -> Result<FeedResponse> {
         // A shutdown does not wait for this call.
-        drop(self.enter()?);
+        drop(self.leaders.enter()?);
         let partition = request.partition;
         let call = &call.until(Instant::now() + CALL_TIMEOUT);
         let is_local = injected!(FollowerFeeds)
             && matches!(request.query, Query::Changes { wait: true, .. })
             && self.replicas.replica(partition).is_some();
-        let target = if is_local { Target::Local } else { self.leader_target(partition.group())? };
+        let target = if is_local { Target::Local } else { self.leaders.leader_target(partition.group())? };
         match target {
             Target::Local => self.replicas.feed_local(request, call).await,
             Target::Remote(node) => {
@@ -53,19 +63,19 @@ impl Router {
         let result = tokio::select! {
             biased;
             result = self.peers.call(node, &request, call) => result,
-            error = self.wait_until_deposed(partition.group(), node, Kind::Read) => Err(error),
+            error = self.leaders.wait_until_deposed(partition.group(), node, Kind::Read) => Err(error),
         };
         if let Err(error) = &result
             && (is_worth_repeating(error) || error.reason == Reason::DeadlineExceeded)
         {
-            self.update_leader_hint(partition.group(), Some(Target::Remote(node)), error);
+            self.leaders.update_leader_hint(partition.group(), Some(Target::Remote(node)), error);
         }
         result
     }
 
     async fn backfill(&self, partition: PartitionId, ring: &Ring) {
         let Some(floor) = ring.lacks_until() else { return };
-        let Some(others) = self.other_holders(partition.group()) else { return };
+        let Some(others) = self.leaders.other_holders(partition.group()) else { return };
         let mut has_asked_all = true;
         for node in others {
             if !self.peers.is_connected(node) {
@@ -108,12 +118,12 @@ impl Router {
 
 /// Refills the rings that are empty after a restart or a snapshot. Otherwise, a rolling restart or a move would reset each
 /// watcher that is briefly disconnected.
-pub(crate) async fn run_backfills(router: Weak<Router>) {
-    while let Some(router) = router.upgrade() {
-        for (partition, replica) in router.replicas.all() {
-            router.backfill(partition, &replica.feed).await;
+pub(crate) async fn run_backfills(feeds: Weak<Feeds>) {
+    while let Some(feeds) = feeds.upgrade() {
+        for (partition, replica) in feeds.replicas.all() {
+            feeds.backfill(partition, &replica.feed).await;
         }
-        drop(router);
+        drop(feeds);
         sleep(BACKFILL_INTERVAL).await;
     }
 }
