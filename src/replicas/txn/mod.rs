@@ -22,7 +22,7 @@ use crate::budget::work::Kind;
 
 use crate::error::{Error, Reason, Result};
 use crate::kv::txn::steps::{self, Answer, Conclusion, Context, Decide, Others, Planned, Prepare, Step};
-use crate::kv::txn::{Allowance, AttemptId, Frozen};
+use crate::kv::txn::{Allowance, AttemptId, Failure, Frozen};
 use crate::kv::{self, Txn};
 use crate::limits::check_size;
 use crate::proto::v1::TxnResponse;
@@ -202,9 +202,10 @@ impl Replicas {
             let user = demand.user;
             let reserve = call.reserver();
             let program = move |context: Context<'_>, draft: &mut Draft| {
-                let planned = steps::prepare(&prepare, user, allowance, context, draft)?;
+                let (command, answer) = steps::prepare(&prepare, user, allowance, context, draft)?;
                 // Without room for the answer, there must be no intent.
-                Ok(planned.and_then(|(command, answer)| reserve(answer.bytes()).map(|()| (command, answer))))
+                reserve(answer.bytes())?;
+                Ok((command, answer))
             };
             let request = kv::txn::encode_request(slice, true);
             self.run_program(
@@ -250,29 +251,37 @@ impl Replicas {
         let (sender, mut planned) = oneshot::channel();
         let program = move |draft: &mut Draft| {
             let context = Context { assignment: totals.assignment(), pending: &totals.pending };
-            let mut command = None;
-            let result = program(context, draft).map(|planned| {
-                planned.map(|(entry, result)| {
-                    command = Some(kv::encode_command(&entry));
-                    result
-                })
-            });
+            let (command, result) = match program(context, draft) {
+                Ok((command, result)) => (kv::encode_command(&command), Ok(result)),
+                Err(failure) => (void_command(), Err(failure)),
+            };
             // Ignore a failed send: the caller has stopped waiting.
             let _ = sender.send(result);
-            command.unwrap_or_else(void_command)
+            command
         };
         let answer =
             self.replicate(replica, request, Some(Box::new(program)), attempt, demand, deadline).await?;
-        match (kv::decode_response(&answer), planned.try_recv()) {
-            (_, Ok(Err(error))) => Err(self.read_error(partition, &error)),
-            (_, Ok(Ok(Err(error)))) if error.reason == Reason::Moved => {
-                Err(self.view.moved_error(partition, [].iter()))
-            }
-            (_, Ok(Ok(Err(error)))) => Err(error),
-            (Ok(kv::Response::Decided(_) | kv::Response::Done), Ok(Ok(Ok(result)))) => Ok(Ran::Now(result)),
-            (_, Ok(Ok(Ok(result)))) if injected!(EmptyEntryLeftOut) => Ok(Ran::Now(result)),
-            (Ok(kv::Response::Decided(reply)), Err(_)) => Ok(Ran::Before(reply)),
+        // There is no result if the program has not run.
+        let result = planned
+            .try_recv()
+            .ok()
+            .transpose()
+            .map_err(|failure| self.evaluation_error(partition, failure))?;
+        match (kv::decode_response(&answer), result) {
+            (Ok(kv::Response::Decided(_) | kv::Response::Done), Some(result)) => Ok(Ran::Now(result)),
+            (_, Some(result)) if injected!(EmptyEntryLeftOut) => Ok(Ran::Now(result)),
+            (Ok(kv::Response::Decided(reply)), None) => Ok(Ran::Before(reply)),
             (other, _) => Err(self.refusal(partition, other, [].iter())),
+        }
+    }
+
+    fn evaluation_error(&self, partition: PartitionId, failure: Failure) -> Error {
+        match failure {
+            Failure::Unreadable(error) => self.read_error(partition, &error),
+            Failure::Rejected(error) if error.reason == Reason::Moved => {
+                self.view.moved_error(partition, [].iter())
+            }
+            Failure::Rejected(error) => error,
         }
     }
 

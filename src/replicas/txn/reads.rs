@@ -77,7 +77,8 @@ impl Replicas {
         let reserve = call.reserver();
         let read = move |frozen: &Frozen, assignment, draft: &mut Draft| {
             let answer = steps::read_slice(&slice, frozen, assignment, draft)?;
-            Ok(answer.and_then(|answer| reserve(answer.bytes()).map(|()| answer)))
+            reserve(answer.bytes())?;
+            Ok(answer)
         };
         self.read_tags(partition, &tags, call, read).await
     }
@@ -104,7 +105,7 @@ impl Replicas {
         };
         let result = permit.run(read).await?;
         self.check_tags(partition, &replica, tags)?;
-        result.map_err(|error| self.read_error(partition, &error))?
+        result.map_err(|failure| self.evaluation_error(partition, failure))
     }
 
     /// Checks that the result of a Read has been true ever since, and that no transaction is about to change it.

@@ -68,9 +68,9 @@ impl Transactions {
         let cluster = self.view.require_cluster()?;
         let mut slices = txn::divide(txn, |hash| cluster.routing.partition_of(hash));
         if txn.is_read_only()
-            && let Some(result) = self.read_without_locks(&slices, call).await?
+            && let Some(response) = self.read_without_locks(&slices, call).await?
         {
-            return result;
+            return Ok(response);
         }
         let own = slices.pop().filter(|own| own.partition == home);
         let own = own.ok_or_else(|| self.view.moved_error(home, [txn.key()].iter()))?;
@@ -106,7 +106,7 @@ impl Transactions {
     /// Returns the result of a transaction without writes, or `None` if other transactions were in its way.
     ///
     /// Each slice is as it was read until it is validated, so all of them are at the instant between the two rounds.
-    async fn read_without_locks(&self, slices: &[Slice], call: &Call) -> Result<Option<Result<TxnResponse>>> {
+    async fn read_without_locks(&self, slices: &[Slice], call: &Call) -> Result<Option<TxnResponse>> {
         let read = |at: usize| async move {
             let slice = &slices[at];
             (slice, self.step(slice.partition, Step::Read(slice.txn.clone()), call).await)
@@ -135,7 +135,7 @@ impl Transactions {
                 return Ok(None);
             }
         }
-        Ok(Some(results.into_response()))
+        results.into_response().map(Some)
     }
 
     /// Prepares the other slices, and then commits with the home's own.

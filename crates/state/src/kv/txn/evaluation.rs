@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
-use rushkv_base::codec::{decode, encode};
+use rushkv_base::codec::{Malformed, decode, encode};
 use rushkv_base::limits::{TXN_REMEMBERED_BYTES_MAX, VALUE_BYTES_MAX};
 use rushkv_base::runtime::injected;
 use rushkv_protocol::error::{Error, Reason, Refusal, Result};
@@ -57,8 +57,30 @@ pub fn exceeds_allowance(error: &Error) -> bool {
     error.refusal == Some(Refusal::ReadLimit)
 }
 
-/// The result of a transaction, unless the records could not be read.
-pub type Evaluated<T> = Result<Result<T>, ReadError>;
+pub type Evaluated<T> = Result<T, Failure>;
+
+/// Why an evaluation has no result.
+#[derive(Debug, thiserror::Error)]
+pub enum Failure {
+    /// An error for the caller.
+    #[error(transparent)]
+    Rejected(#[from] Error),
+    /// The records could not be read.
+    #[error(transparent)]
+    Unreadable(#[from] ReadError),
+}
+
+impl From<rushkv_storage::Error> for Failure {
+    fn from(error: rushkv_storage::Error) -> Failure {
+        Failure::Unreadable(error.into())
+    }
+}
+
+impl From<Malformed> for Failure {
+    fn from(error: Malformed) -> Failure {
+        Failure::Unreadable(error.into())
+    }
+}
 
 /// Encodes a transaction as a request. As in a command, the first byte says whether it needs a stamp.
 ///
@@ -100,12 +122,11 @@ pub fn read(
         Some(lock) => lock.stamp,
         None => decode_now(draft.get(TIME)?)?,
     };
-    let evaluated = evaluate(txn, draft, assignment, Allowance::Reader, reserve)?;
-    Ok(evaluated.map(|(response, _)| {
-        // The records of the intent will have its revision, and must count as newer than this read.
-        let revision = lock.map_or(response.revision, |lock| lock.revision.saturating_sub(1));
-        TxnResponse { revision, ..response }
-    }))
+    let (response, _) = evaluate(txn, draft, assignment, Allowance::Reader, reserve)?;
+
+    // The records of the intent will have its revision, and must count as newer than this read.
+    let revision = lock.map_or(response.revision, |lock| lock.revision.saturating_sub(1));
+    Ok(TxnResponse { revision, ..response })
 }
 
 /// An encoded response, or the reason, the message and the metadata of an error.
@@ -149,7 +170,10 @@ pub(super) fn evaluate(
     if result.is_err() && injected!(FailedWritesKept) {
         let _ = Txn::default().then(txn.then[0].clone()).evaluate(&mut records, at, |_| Ok(()));
     }
-    records.failure.map_or(Ok(result), Err)
+    match records.failure {
+        Some(failure) => Err(failure.into()),
+        None => Ok(result?),
+    }
 }
 
 /// Runs both branches of a slice, and leaves neither in the draft. Also returns the last partition time at which all records
@@ -164,13 +188,13 @@ pub(super) fn evaluate_both(
     let mut records = DraftRecords::new(draft, allowance);
     let branches = slice.evaluate_both(&mut records, at);
     if let Some(failure) = records.failure {
-        return Err(failure);
+        return Err(failure.into());
     }
     // Unlike other errors, this one is not the result of the branch, but a reason to run it again.
     let exceeded = [&branches.then, &branches.otherwise]
         .into_iter()
         .find_map(|branch| branch.as_ref().err().filter(|error| exceeds_allowance(error)).cloned());
-    Ok(exceeded.map_or(Ok((branches, records.alive_until)), Err))
+    exceeded.map_or(Ok((branches, records.alive_until)), |error| Err(error.into()))
 }
 
 /// Writes records to the draft.

@@ -60,7 +60,8 @@ use tokio::time::Instant;
 
 pub use entries::{AttemptId, Decision, Finished, Intent, IntentId, Lock, Prepared, Released};
 pub use evaluation::{
-    Allowance, Evaluated, decode_reply, encode_request, exceeds_allowance, read, response_bytes, shortened,
+    Allowance, Evaluated, Failure, decode_reply, encode_request, exceeds_allowance, read, response_bytes,
+    shortened,
 };
 pub use home::{Due, Home};
 pub use locks::{Blocker, Frozen, Locks, Waited, Wanted, is_locked_error, locked_error};

@@ -22,8 +22,8 @@ use super::entries::{decision_key, decode_value, encode_value, intent_key};
 use super::evaluation::{evaluate, evaluate_both, store, to_reply};
 use super::slices::spans;
 use super::{
-    Allowance, AttemptId, Decision, Evaluated, Finished, Frozen, Intent, IntentId, Lock, Merger, Pending,
-    Positions, Prepared, Released, Report, shortened,
+    Allowance, AttemptId, Decision, Evaluated, Failure, Finished, Frozen, Intent, IntentId, Lock, Merger,
+    Pending, Positions, Prepared, Released, Report, shortened,
 };
 use crate::kv::assignment::moment;
 use crate::kv::machine::TIME;
@@ -174,20 +174,16 @@ pub fn prepare(
 ) -> Planned<Answer> {
     let Prepare { attempt, home, ref slice, .. } = *prepare;
     let tags = spans(slice);
-    if let Err(moved) = context.check_range(&Vec::from_iter(tags.keys().copied())) {
-        return Ok(Err(moved));
-    }
+    context.check_range(&Vec::from_iter(tags.keys().copied()))?;
     if !context.pending.locks.has_room(user) {
-        return Ok(Err(overloaded("are holding locks")));
+        return Err(overloaded("are holding locks").into());
     }
-    let evaluated = evaluate_both(slice, draft, context.assignment, allowance)?;
-    Ok(evaluated.map(|(branches, _)| {
-        let (report, [then, otherwise]) = Report::of(branches);
-        let at = moment(context.assignment.as_ref(), draft.index, draft.time);
-        let lock = Lock { attempt, home, user, revision: at.revision, stamp: at.now, tags };
-        let prepared = Prepared { index: draft.index, intent: Intent { lock, then, otherwise } };
-        (Command::Prepared(Box::new(prepared)), Answer::Prepared(draft.index, report))
-    }))
+    let (branches, _) = evaluate_both(slice, draft, context.assignment, allowance)?;
+    let (report, [then, otherwise]) = Report::of(branches);
+    let at = moment(context.assignment.as_ref(), draft.index, draft.time);
+    let lock = Lock { attempt, home, user, revision: at.revision, stamp: at.now, tags };
+    let prepared = Prepared { index: draft.index, intent: Intent { lock, then, otherwise } };
+    Ok((Command::Prepared(Box::new(prepared)), Answer::Prepared(draft.index, report)))
 }
 
 /// Runs a transaction, or completes one whose other slices are prepared. `reserve` charges the memory for the results.
@@ -202,23 +198,19 @@ pub fn decide(
     context: Context<'_>,
     draft: &mut Draft,
 ) -> Planned<Conclusion> {
-    if let Err(moved) = context.check_range(&decide.tags) {
-        return Ok(Err(moved));
-    }
+    context.check_range(&decide.tags)?;
     if injected!(EvaluatedAtAppliedTime) {
         draft.time = decode_now(draft.get(TIME)?)?;
     }
-    let effect = match &decide.others {
+    let Effect { result, records, decision } = match &decide.others {
         None => decide_alone(decide, allowance, reserve, context, draft)?,
         Some(others) => decide_last(&decide.txn, others, allowance, reserve, context, draft)?,
     };
-    Ok(effect.map(|Effect { result, records, decision }| {
-        let reply = encode(&to_reply(result.as_ref().map(|response| shortened(response).encode_to_vec())));
-        let is_left_out = records.is_empty() && injected!(EmptyEntryLeftOut);
-        let conclusion = Conclusion { result, has_decision: decision.is_some() };
-        let decided = Decided { checksum: decide.checksum, index: draft.index, records, reply, decision };
-        (Command::Decided(if is_left_out { Decided::default() } else { decided }), conclusion)
-    }))
+    let reply = encode(&to_reply(result.as_ref().map(|response| shortened(response).encode_to_vec())));
+    let is_left_out = records.is_empty() && injected!(EmptyEntryLeftOut);
+    let conclusion = Conclusion { result, has_decision: decision.is_some() };
+    let decided = Decided { checksum: decide.checksum, index: draft.index, records, reply, decision };
+    Ok((Command::Decided(if is_left_out { Decided::default() } else { decided }), conclusion))
 }
 
 /// What a Decide logs.
@@ -244,7 +236,7 @@ fn decide_alone(
     // A lack of room for the results is not the outcome of the transaction, so a retry must not get it from the log.
     let has_no_room = Cell::new(false);
     let reserve = |bytes| reserve(bytes).inspect_err(|_| has_no_room.set(true));
-    Ok(match evaluate(&decide.txn, draft, context.assignment, allowance, reserve)? {
+    match evaluate(&decide.txn, draft, context.assignment, allowance, reserve) {
         Ok((mut response, records)) => {
             // Whether several tags share a partition must not show, because a split can change it.
             if decide.tags.len() > 1 {
@@ -252,9 +244,11 @@ fn decide_alone(
             }
             Ok(Effect { result: Ok(response), records, decision: None })
         }
-        Err(error) if has_no_room.get() || error.reason == Reason::Overloaded => Err(error),
-        Err(error) => Ok(Effect::failure(error)),
-    })
+        Err(Failure::Rejected(error)) if !has_no_room.get() && error.reason != Reason::Overloaded => {
+            Ok(Effect::failure(error))
+        }
+        Err(failure) => Err(failure),
+    }
 }
 
 fn decide_last(
@@ -267,25 +261,21 @@ fn decide_last(
 ) -> Evaluated<Effect> {
     let home = &context.pending.home;
     if !home.has_room() {
-        return Ok(Err(overloaded("have not finished yet")));
+        return Err(overloaded("have not finished yet").into());
     }
-    let (report, [then, otherwise]) = match evaluate_both(slice, draft, context.assignment, allowance)? {
-        Ok((branches, _)) => Report::of(branches),
-        Err(error) => return Ok(Err(error)),
-    };
-    if let Err(error) = reserve(report.bytes()) {
-        return Ok(Err(error));
-    }
+    let (branches, _) = evaluate_both(slice, draft, context.assignment, allowance)?;
+    let (report, [then, otherwise]) = Report::of(branches);
+    reserve(report.bytes())?;
     // In any other term, another leader may have told the other partitions to abort.
     if !home.end(others.attempt).is_some_and(|term| term == draft.term || injected!(RunningSurvivesTerm)) {
         let message = "the leader has changed during the transaction; nothing was changed";
-        return Ok(Err(Error::new(Reason::Unavailable, message)));
+        return Err(Error::new(Reason::Unavailable, message).into());
     }
     let mut results = others.results.clone();
     results.add(&others.positions, report);
     let response = match results.into_response() {
         Ok(response) => response,
-        Err(error) => return Ok(Ok(Effect::failure(error))),
+        Err(error) => return Ok(Effect::failure(error)),
     };
     let succeeded = response.succeeded;
     let records = if succeeded { then } else { otherwise };
@@ -297,7 +287,7 @@ fn decide_last(
         draft.set(key.clone(), Some(encode_value(&key, &decision)));
         decision
     });
-    Ok(Ok(Effect { result: Ok(response), records, decision }))
+    Ok(Effect { result: Ok(response), records, decision })
 }
 
 impl Finished {
@@ -339,7 +329,7 @@ pub fn finish(finishes: &[Finish], draft: &mut Draft) -> Planned<Answer> {
     for released in &entry.intents {
         draft.set(intent_key(released.intent), None);
     }
-    Ok(Ok((Command::Finished(entry), Answer::Finished(count))))
+    Ok((Command::Finished(entry), Answer::Finished(count)))
 }
 
 /// Returns the fates of intents. The entry is empty, but takes effect only if the draft had every decision.
@@ -357,7 +347,7 @@ pub fn ask(intents: &[(AttemptId, IntentId)], context: Context<'_>, draft: &mut 
             None => Some(Fate::Abort),
         });
     }
-    Ok(Ok((Command::Finished(Finished::empty(draft)), Answer::Fates(fates))))
+    Ok((Command::Finished(Finished::empty(draft)), Answer::Fates(fates)))
 }
 
 /// Evaluates a slice that only reads, on a draft with a view. `frozen` has the locks in that view.
@@ -369,11 +359,10 @@ pub fn read_slice(
 ) -> Evaluated<Answer> {
     let tags = slice.tags();
     if tags.iter().any(|tag| frozen.get(*tag).is_some()) {
-        return Ok(Ok(Answer::Conflict));
+        return Ok(Answer::Conflict);
     }
     draft.time = decode_now(draft.get(TIME)?)?;
     let revision = moment(assignment.as_ref(), draft.index, 0).revision;
-    Ok(evaluate_both(slice, draft, assignment, Allowance::Reader)?.map(|(branches, alive_until)| {
-        Answer::Read(Validity { tags, revision, alive_until }, Report::of(branches).0)
-    }))
+    let (branches, alive_until) = evaluate_both(slice, draft, assignment, Allowance::Reader)?;
+    Ok(Answer::Read(Validity { tags, revision, alive_until }, Report::of(branches).0))
 }

@@ -124,7 +124,12 @@ impl Leader {
         self.draft.term = TERM;
         let (pending, assignment) = (self.pending(), self.machine.totals().assignment());
         let (command, result) =
-            program(Context { assignment, pending: &pending }, &mut self.draft).unwrap()?;
+            program(Context { assignment, pending: &pending }, &mut self.draft).map_err(|failure| {
+                match failure {
+                    Failure::Rejected(error) => error,
+                    Failure::Unreadable(error) => panic!("{error}"),
+                }
+            })?;
         self.log.push(encode_command(&command));
         Ok(result)
     }
@@ -277,7 +282,7 @@ fn the_time_of_a_locked_tag_stands_still() {
     let txn = Txn::default().when(Condition::Exists("locked".into()));
     let response =
         read(&txn, &frozen, &mut Draft::new(leader.bench.space(), Some(view), 3), Some(WHOLE), |_| Ok(()));
-    assert_eq!(response.unwrap().map(|it| (it.succeeded, it.revision)), Ok((true, index - 1)));
+    assert_eq!(response.map(|it| (it.succeeded, it.revision)).unwrap(), (true, index - 1));
 }
 
 #[test]
