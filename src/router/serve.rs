@@ -123,7 +123,7 @@ impl PeerService {
             PeerRequest::Txn { home, txn, attempt } => boxed(self.txn(home, txn, attempt, call)),
             PeerRequest::Step { partition, step } => boxed(async move {
                 view.require_member()?;
-                replicas.step_local(partition, step, &call.collecting()).await
+                replicas.participant(partition, &call.collecting())?.step(step).await
             }),
             PeerRequest::Feed(request) => boxed(replicas.feed_local(*request, call)),
             PeerRequest::Backfill(request) => boxed(async move { replicas.backfill_local(request) }),

@@ -67,17 +67,33 @@ pub(crate) struct Commit {
     pub until: Option<Instant>,
 }
 
+/// One partition's side of a transaction, for one call.
+pub(crate) struct Participant<'a> {
+    replicas: &'a Replicas,
+    partition: PartitionId,
+    replica: Replica,
+    call: &'a Call,
+}
+
 impl Replicas {
-    /// Runs a transaction, or completes one whose other slices are prepared. Even one without writes gets an entry.
-    pub(crate) async fn commit(
-        &self,
+    /// # Errors
+    /// Returns [`Reason::Unavailable`] if this node has no replica of the partition.
+    pub(crate) fn participant<'a>(
+        &'a self,
         partition: PartitionId,
-        commit: Commit,
-        call: &Call,
-    ) -> Result<Conclusion> {
+        call: &'a Call,
+    ) -> Result<Participant<'a>> {
+        let replica = self.replica(partition).ok_or_else(|| self.no_replica(partition))?;
+        Ok(Participant { replicas: self, partition, replica, call })
+    }
+}
+
+impl Participant<'_> {
+    /// Runs a transaction, or completes one whose other slices are prepared. Even one without writes gets an entry.
+    pub(crate) async fn commit(&self, commit: Commit) -> Result<Conclusion> {
+        let Participant { replicas, partition, ref replica, call } = *self;
         let Commit { request, attempt, txn, tags, others, until } = commit;
-        let replica = &self.replica(partition).ok_or_else(|| self.no_replica(partition))?;
-        self.check_writable(partition, replica, txn.writes())?;
+        replicas.check_writable(partition, replica, txn.writes())?;
         let decide = &Arc::new(Decide { txn, tags, checksum: raft::checksum(&request), others });
         let run = |allowance| {
             let needs = if decide.others.is_some() { Needs::Decide } else { Needs::Write };
@@ -87,21 +103,11 @@ impl Replicas {
             let program = move |context: Context<'_>, draft: &mut Draft| {
                 steps::decide(&decide, allowance, reserve, context, draft)
             };
-            self.run_program(
-                partition,
-                replica,
-                Proposal { request: request.clone(), attempt, demand, program },
-                call.deadline,
-            )
+            self.run_program(Proposal { request: request.clone(), attempt, demand, program })
         };
         Ok(
             match self
-                .within_allowance(
-                    replica,
-                    &decide.txn,
-                    &call.until(budget_deadline(until, call.deadline)),
-                    run,
-                )
+                .within_allowance(&decide.txn, &call.until(budget_deadline(until, call.deadline)), run)
                 .await?
             {
                 Ran::Now(conclusion) => conclusion,
@@ -114,14 +120,8 @@ impl Replicas {
 
     /// Returns the result of an earlier attempt at a request, or the error that keeps it from running. This only saves the work
     /// of locking other partitions: the commit checks the same.
-    pub(crate) async fn recall_txn(
-        &self,
-        partition: PartitionId,
-        replica: &Replica,
-        request: &Bytes,
-        attempt: Attempt,
-        call: &Call,
-    ) -> Result<Option<TxnResponse>> {
+    pub(crate) async fn recall(&self, request: &Bytes, attempt: Attempt) -> Result<Option<TxnResponse>> {
+        let Participant { replicas, partition, ref replica, call } = *self;
         let known = attempt.known_revision.saturating_sub(replica.totals.revision_base());
         if replica.group.recall(Request { id: attempt.id, known }, request, 0) == Recalled::NeverApplied {
             return Ok(None);
@@ -129,27 +129,25 @@ impl Replicas {
         // Only the proposer knows the rest. If it runs this program, there is nothing to recall.
         let program = |_: &mut Draft| void_command();
         let (program, demand) = (Some(Box::new(program) as raft::Program), demand(call, Needs::Nothing));
-        let answer =
-            self.replicate(replica, request.clone(), program, Some(attempt), demand, call.deadline).await?;
+        let answer = replicas
+            .replicate(replica, request.clone(), program, Some(attempt), demand, call.deadline)
+            .await?;
         match kv::decode_response(&answer) {
             Ok(kv::Response::Decided(reply)) => kv::txn::decode_reply(&reply).map(Some),
             Ok(kv::Response::Misplaced) => Ok(None),
-            other => Err(self.refusal(partition, other, [].iter())),
+            other => Err(replicas.refusal(partition, other, [].iter())),
         }
     }
 
     /// Runs a step for the home or for a participant of a transaction. It may come from another node.
-    pub(crate) async fn step_local(&self, partition: PartitionId, step: Step, call: &Call) -> Result<Answer> {
-        let replica = &self.replica(partition).ok_or_else(|| self.no_replica(partition))?;
+    pub(crate) async fn step(&self, step: Step) -> Result<Answer> {
+        let Participant { ref replica, .. } = *self;
         let check_count = |count| check_size("the step has", count, steps::INTENTS_PER_STEP_MAX, "intents");
         match step {
-            Step::Prepare(prepare) => self.prepare(partition, replica, Arc::new(prepare), call).await,
+            Step::Prepare(prepare) => self.prepare(Arc::new(prepare)).await,
             Step::Finish(finishes) => {
                 check_count(finishes.len())?;
-                self.settle(partition, replica, Needs::Release, call, move |_, draft| {
-                    steps::finish(&finishes, draft)
-                })
-                .await
+                self.settle(Needs::Release, move |_, draft| steps::finish(&finishes, draft)).await
             }
             Step::Ask(intents) => {
                 check_count(intents.len())?;
@@ -158,42 +156,33 @@ impl Replicas {
                     return Ok(Answer::Fates(vec![None; intents.len()]));
                 }
                 let ask = move |context: Context<'_>, draft: &mut Draft| steps::ask(&intents, context, draft);
-                self.settle(partition, replica, Needs::Nothing, call, ask).await
+                self.settle(Needs::Nothing, ask).await
             }
-            Step::Read(slice) => self.read_slice(partition, slice, call).await,
-            Step::Validate(validity) => self.validate(partition, validity, call.deadline).await,
+            Step::Read(slice) => self.read_slice(slice).await,
+            Step::Validate(validity) => self.validate(validity).await,
         }
     }
 
     /// Deletes decisions whose intents are all finished.
-    pub(crate) async fn forget(
-        &self,
-        partition: PartitionId,
-        replica: &Replica,
-        attempts: Vec<AttemptId>,
-        call: &Call,
-    ) -> Result<()> {
-        self.check_intact(partition, replica)?;
+    pub(crate) async fn forget(&self, attempts: Vec<AttemptId>) -> Result<()> {
+        let Participant { replicas, partition, ref replica, call } = *self;
+        replicas.check_intact(partition, replica)?;
         let command = kv::encode_command(&kv::Command::Forget(attempts));
-        let answer =
-            self.replicate(replica, command, None, None, demand(call, Needs::Nothing), call.deadline).await?;
+        let answer = replicas
+            .replicate(replica, command, None, None, demand(call, Needs::Nothing), call.deadline)
+            .await?;
         match kv::decode_response(&answer) {
             Ok(kv::Response::Done) => Ok(()),
-            other => Err(self.refusal(partition, other, [].iter())),
+            other => Err(replicas.refusal(partition, other, [].iter())),
         }
     }
 
-    async fn prepare(
-        &self,
-        partition: PartitionId,
-        replica: &Replica,
-        prepare: Arc<Prepare>,
-        call: &Call,
-    ) -> Result<Answer> {
+    async fn prepare(&self, prepare: Arc<Prepare>) -> Result<Answer> {
+        let Participant { replicas, partition, ref replica, call } = *self;
         let slice = &prepare.slice;
         slice.check()?;
         // The records are written twice: in the intent, and when it is finished.
-        self.check_writable(partition, replica, slice.writes().chain(slice.writes()))?;
+        replicas.check_writable(partition, replica, slice.writes().chain(slice.writes()))?;
         let until = Some(Instant::now() + Duration::from_millis(prepare.patience_ms.into()));
         let since = Instant::now().checked_sub(Duration::from_millis(prepare.age_ms.into()));
         let run = |allowance| {
@@ -208,45 +197,34 @@ impl Replicas {
                 Ok((command, answer))
             };
             let request = kv::txn::encode_request(slice, true);
-            self.run_program(
-                partition,
-                replica,
-                Proposal { request, attempt: None, demand, program },
-                call.deadline,
-            )
+            self.run_program(Proposal { request, attempt: None, demand, program })
         };
-        self.within_allowance(replica, slice, &call.until(budget_deadline(until, call.deadline)), run)
-            .await?
-            .now()
+        self.within_allowance(slice, &call.until(budget_deadline(until, call.deadline)), run).await?.now()
     }
 
     /// Runs a Finish or an Ask. They release locks, so they wait for none, and neither a low disk nor a closed partition
     /// stops them.
     async fn settle(
         &self,
-        partition: PartitionId,
-        replica: &Replica,
         needs: Needs,
-        call: &Call,
         program: impl FnOnce(Context<'_>, &mut Draft) -> Planned<Answer> + Send + 'static,
     ) -> Result<Answer> {
-        self.check_intact(partition, replica)?;
+        let Participant { replicas, partition, ref replica, call } = *self;
+        replicas.check_intact(partition, replica)?;
         let proposal = Proposal { request: STAMPED, attempt: None, demand: demand(call, needs), program };
-        self.run_program(partition, replica, proposal, call.deadline).await?.now()
+        self.run_program(proposal).await?.now()
     }
 
     /// Returns the result of a program once its entry has taken effect.
     async fn run_program<T, F>(
         &self,
-        partition: PartitionId,
-        replica: &Replica,
         Proposal { request, attempt, demand, program }: Proposal<F>,
-        deadline: Deadline,
     ) -> Result<Ran<T>>
     where
         T: Send + 'static,
         F: FnOnce(Context<'_>, &mut Draft) -> Planned<T> + Send + 'static,
     {
+        let Participant { replicas, partition, ref replica, call } = *self;
         let totals = replica.totals.clone();
         let (sender, mut planned) = oneshot::channel();
         let program = move |draft: &mut Draft| {
@@ -259,27 +237,25 @@ impl Replicas {
             let _ = sender.send(result);
             command
         };
-        let answer =
-            self.replicate(replica, request, Some(Box::new(program)), attempt, demand, deadline).await?;
+        let answer = replicas
+            .replicate(replica, request, Some(Box::new(program)), attempt, demand, call.deadline)
+            .await?;
         // There is no result if the program has not run.
-        let result = planned
-            .try_recv()
-            .ok()
-            .transpose()
-            .map_err(|failure| self.evaluation_error(partition, failure))?;
+        let result = planned.try_recv().ok().transpose().map_err(|failure| self.evaluation_error(failure))?;
         match (kv::decode_response(&answer), result) {
             (Ok(kv::Response::Decided(_) | kv::Response::Done), Some(result)) => Ok(Ran::Now(result)),
             (_, Some(result)) if injected!(EmptyEntryLeftOut) => Ok(Ran::Now(result)),
             (Ok(kv::Response::Decided(reply)), None) => Ok(Ran::Before(reply)),
-            (other, _) => Err(self.refusal(partition, other, [].iter())),
+            (other, _) => Err(replicas.refusal(partition, other, [].iter())),
         }
     }
 
-    fn evaluation_error(&self, partition: PartitionId, failure: Failure) -> Error {
+    fn evaluation_error(&self, failure: Failure) -> Error {
+        let Participant { replicas, partition, .. } = *self;
         match failure {
-            Failure::Unreadable(error) => self.read_error(partition, &error),
+            Failure::Unreadable(error) => replicas.read_error(partition, &error),
             Failure::Rejected(error) if error.reason == Reason::Moved => {
-                self.view.moved_error(partition, [].iter())
+                replicas.view.moved_error(partition, [].iter())
             }
             Failure::Rejected(error) => error,
         }
@@ -288,20 +264,20 @@ impl Replicas {
     /// Calls `run` with the small allowance, and with the large one if `txn` needs it. `call` is for the work budget.
     async fn within_allowance<T, F: Future<Output = Result<T>>>(
         &self,
-        replica: &Replica,
         txn: &Arc<Txn>,
         call: &Call,
         run: impl Fn(Allowance) -> F,
     ) -> Result<T> {
-        let charge = self.charge_txn(replica, txn, call).await?;
+        let Participant { replicas, ref replica, .. } = *self;
+        let charge = replicas.charge_txn(replica, txn, call).await?;
         let result = run(Allowance::Small).await;
         charge.settle(&result);
         if !result.as_ref().is_err_and(kv::txn::exceeds_allowance) {
             return result;
         }
 
-        Box::pin(self.rehearse(replica, txn.clone(), call)).await?;
-        let charge = self.charge_large_txn(replica, txn, call).await?;
+        Box::pin(self.rehearse(txn.clone(), call)).await?;
+        let charge = replicas.charge_large_txn(replica, txn, call).await?;
         let result = run(Allowance::Large).await;
         charge.settle(&result);
         result
@@ -309,13 +285,14 @@ impl Replicas {
 
     /// Evaluates a transaction without an effect, where it holds up no write. fjall then knows which deleted keys the next
     /// scans can jump over. With sled, they are tombstones until the next checkpoint. Overwritten values also go away here.
-    async fn rehearse(&self, replica: &Replica, txn: Arc<Txn>, call: &Call) -> Result<()> {
-        if !self.store.engine().recovers_prefix() {
-            self.wants_checkpoint.store(true, Ordering::Relaxed);
+    async fn rehearse(&self, txn: Arc<Txn>, call: &Call) -> Result<()> {
+        let Participant { replicas, ref replica, .. } = *self;
+        if !replicas.store.engine().recovers_prefix() {
+            replicas.wants_checkpoint.store(true, Ordering::Relaxed);
         }
         // The real attempt reports any problem.
         let Ok(space) = replica.group.stale() else { return Ok(()) };
-        let permit = self.work.wait_for_turn(Kind::Scan, usize::MAX, call).await?;
+        let permit = replicas.work.wait_for_turn(Kind::Scan, usize::MAX, call).await?;
         let rehearse = move || {
             drop(space.drop_old_values());
             drop(kv::txn::read(&txn, &Frozen::default(), &mut Draft::new(space, None, 0), None, |_| Ok(())));

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::budget::Call;
+use super::Participant;
 use crate::budget::work::Kind;
 use crate::error::{Result, invalid};
 use crate::kv::feed::{Detail, Read, Stop};
@@ -47,28 +47,22 @@ impl Replicas {
             false => Err(self.view.no_leader(partition.group())),
         }
     }
+}
 
+impl Participant<'_> {
     /// Runs a transaction that has one tag, and no writes.
-    pub(crate) async fn read_txn(
-        &self,
-        partition: PartitionId,
-        txn: Arc<Txn>,
-        call: &Call,
-    ) -> Result<TxnResponse> {
+    pub(crate) async fn read(&self, txn: Arc<Txn>) -> Result<TxnResponse> {
+        let Participant { call, .. } = *self;
         let tags = txn.tags();
         let reserve = call.reserver();
         let read = move |frozen: &Frozen, assignment, draft: &mut Draft| {
             kv::txn::read(&txn, frozen, draft, assignment, reserve)
         };
-        self.read_tags(partition, &tags, call, read).await
+        self.read_tags(&tags, read).await
     }
 
-    pub(super) async fn read_slice(
-        &self,
-        partition: PartitionId,
-        slice: Arc<Txn>,
-        call: &Call,
-    ) -> Result<Answer> {
+    pub(super) async fn read_slice(&self, slice: Arc<Txn>) -> Result<Answer> {
+        let Participant { call, .. } = *self;
         slice.check()?;
         if !slice.is_read_only() {
             return invalid("a slice with a write has to be prepared");
@@ -80,49 +74,45 @@ impl Replicas {
             reserve(answer.bytes())?;
             Ok(answer)
         };
-        self.read_tags(partition, &tags, call, read).await
+        self.read_tags(&tags, read).await
     }
 
     /// Evaluates something on a view, once the earlier locks of its tags are gone.
     async fn read_tags<T: Send + 'static>(
         &self,
-        partition: PartitionId,
         tags: &[u64],
-        call: &Call,
         read: impl FnOnce(&Frozen, Option<Assignment>, &mut Draft) -> Evaluated<T> + Send + 'static,
     ) -> Result<T> {
+        let Participant { replicas, partition, call, .. } = *self;
         let (replica, space) =
-            self.readable_replica(partition, Consistency::Linearizable, call.deadline).await?;
+            replicas.readable_replica(partition, Consistency::Linearizable, call.deadline).await?;
         let cleared =
-            self.await_locks(partition, (&replica, &space), Wanted::Tags(tags), call.deadline).await?;
+            replicas.await_locks(partition, (&replica, &space), Wanted::Tags(tags), call.deadline).await?;
         // Like a page of a scan, the results can be large before they are counted.
-        let permit = self.work.wait_for_turn(Kind::Scan, costs::PAGE, call).await?;
-        let (view, index) = self.leader_view(partition, &replica, call.deadline).await?;
+        let permit = replicas.work.wait_for_turn(Kind::Scan, costs::PAGE, call).await?;
+        let (view, index) = replicas.leader_view(partition, &replica, call.deadline).await?;
         let assignment = replica.totals.assignment();
         let read = move || {
             let frozen = cleared.frozen_in(&view)?;
             read(&frozen, assignment, &mut Draft::new(space, Some(view), index))
         };
         let result = permit.run(read).await?;
-        self.check_tags(partition, &replica, tags)?;
-        result.map_err(|failure| self.evaluation_error(partition, failure))
+        self.check_tags(&replica, tags)?;
+        result.map_err(|failure| self.evaluation_error(failure))
     }
 
     /// Checks that the result of a Read has been true ever since, and that no transaction is about to change it.
-    pub(super) async fn validate(
-        &self,
-        partition: PartitionId,
-        validity: Validity,
-        deadline: Deadline,
-    ) -> Result<Answer> {
+    pub(super) async fn validate(&self, validity: Validity) -> Result<Answer> {
+        let Participant { replicas, partition, call, .. } = *self;
         let Validity { tags, revision, alive_until } = validity;
-        let (replica, _) = self.readable_replica(partition, Consistency::Linearizable, deadline).await?;
+        let (replica, _) =
+            replicas.readable_replica(partition, Consistency::Linearizable, call.deadline).await?;
         // Look at the locks first. One that is gone has left its changes in the feed.
         let is_locked = replica.totals.pending.locks.blocker(&Needs::Write(tags.clone())).is_some();
         // With this view, the feed has all that any reader can have seen.
-        let (view, _) = self.leader_view(partition, &replica, deadline).await?;
-        let now = self.read_view(partition, view, kv::time_in).await?;
-        self.check_tags(partition, &replica, &tags)?;
+        let (view, _) = replicas.leader_view(partition, &replica, call.deadline).await?;
+        let now = replicas.read_view(partition, view, kv::time_in).await?;
+        self.check_tags(&replica, &tags)?;
         // Comparing the records would miss a key that was created and deleted again.
         let is_unchanged = match replica.feed.read(&[Keys::default()], revision, u64::MAX, Detail::Keys) {
             Read::Batch(batch) if batch.stop == Stop::Current => {
@@ -134,14 +124,15 @@ impl Replicas {
     }
 
     /// Checks after a read that the partition still holds the tags.
-    fn check_tags(&self, partition: PartitionId, replica: &Replica, tags: &[u64]) -> Result<()> {
+    fn check_tags(&self, replica: &Replica, tags: &[u64]) -> Result<()> {
+        let Participant { replicas, partition, .. } = *self;
         match replica
             .totals
             .assignment()
             .is_some_and(|assignment| tags.iter().all(|tag| assignment.serves(*tag)))
         {
             true => Ok(()),
-            false => Err(self.view.moved_error(partition, [].iter())),
+            false => Err(replicas.view.moved_error(partition, [].iter())),
         }
     }
 }

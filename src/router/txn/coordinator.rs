@@ -87,7 +87,7 @@ impl Transactions {
                 until: None,
             };
             if slices.is_empty() {
-                let conclusion = self.replicas.commit(home, commit, call).await;
+                let conclusion = self.replicas.participant(home, call)?.commit(commit).await;
                 break conclusion.and_then(|conclusion| conclusion.result);
             }
             match self.commit_all(&replica, (&slices, &own), commit, &mut patience, call).await {
@@ -150,7 +150,7 @@ impl Transactions {
         let home = own.partition;
         if let Some(attempt) = commit.attempt
             && let Some(earlier) =
-                self.replicas.recall_txn(home, replica, &commit.request, attempt, call).await?
+                self.replicas.participant(home, call)?.recall(&commit.request, attempt).await?
         {
             return Ok(earlier);
         }
@@ -188,7 +188,12 @@ impl Transactions {
         };
         let until = Some(patience.of_next_step(Instant::now()).lock);
         running.may_have_decision = true;
-        match self.replicas.commit(home, Commit { others: Some(others), until, ..commit }, call).await {
+        match self
+            .replicas
+            .participant(home, call)?
+            .commit(Commit { others: Some(others), until, ..commit })
+            .await
+        {
             Ok(conclusion) => {
                 running.may_have_decision = conclusion.has_decision;
                 conclusion.result

@@ -96,11 +96,11 @@ impl Transactions {
             return Box::pin(self.coordinate(home, &txn, attempt, call)).await;
         }
         if txn.is_read_only() {
-            return Box::pin(self.replicas.read_txn(home, txn, call)).await;
+            return Box::pin(self.replicas.participant(home, call)?.read(txn)).await;
         }
         let request = kv::txn::encode_request(&txn, false);
         let commit = Commit { request, attempt, txn, tags, others: None, until: None };
-        self.replicas.commit(home, commit, call).await?.result
+        self.replicas.participant(home, call)?.commit(commit).await?.result
     }
 
     /// Sends a step to the leader of a partition. It is repeated only while it has certainly had no effect, and not if it has
@@ -112,7 +112,10 @@ impl Transactions {
             let result = match &target {
                 Ok(Target::Local) => {
                     // This reserves the answer only until it is returned, as on another node.
-                    self.replicas.step_local(partition, step.clone(), &call.collecting()).await
+                    async {
+                        self.replicas.participant(partition, &call.collecting())?.step(step.clone()).await
+                    }
+                    .await
                 }
                 Ok(Target::Remote(node)) => self.step_remote(*node, partition, &step, call).await,
                 Err(error) => Err(error.clone()),

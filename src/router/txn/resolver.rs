@@ -104,7 +104,7 @@ impl Resolver {
             if is_late || delivered.len() >= FORGET_COUNT || home.is_paused() {
                 forget_at = None;
                 busy.insert(self.partition);
-                jobs.push(forget(transactions, replica, self.partition, delivered).boxed());
+                jobs.push(forget(transactions, self.partition, delivered).boxed());
             }
         }
     }
@@ -151,11 +151,8 @@ impl Resolver {
         if !finishes.is_empty() {
             transactions
                 .replicas
-                .step_local(
-                    self.partition,
-                    Step::Finish(finishes),
-                    &Call::internal(Instant::now() + STEP_TIMEOUT),
-                )
+                .participant(self.partition, &Call::internal(Instant::now() + STEP_TIMEOUT))?
+                .step(Step::Finish(finishes))
                 .await?;
         }
         Ok(())
@@ -199,17 +196,14 @@ async fn deliver(
 /// Deletes decisions, and returns the home when the next deletion may follow.
 async fn forget(
     transactions: Arc<Transactions>,
-    replica: Replica,
     home: PartitionId,
     delivered: Vec<AttemptId>,
 ) -> PartitionId {
-    if let Err(error) = transactions
-        .replicas
-        .forget(home, &replica, delivered, &Call::internal(Instant::now() + STEP_TIMEOUT))
-        .await
-    {
+    let call = Call::internal(Instant::now() + STEP_TIMEOUT);
+    let deleted = async { transactions.replicas.participant(home, &call)?.forget(delivered).await }.await;
+    if let Err(error) = deleted {
         tracing::debug!(partition = %home, %error, "failed to delete decisions, retrying");
-        drop((transactions, replica));
+        drop(transactions);
         sleep(CHECK_INTERVAL).await;
     }
     home

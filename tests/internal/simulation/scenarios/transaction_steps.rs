@@ -30,7 +30,7 @@ fn participant() -> NodeId {
 
 async fn send_to(node: NodeId, step: Step) -> Result<Answer> {
     let sent = sim().run_on(node, async |it| {
-        it.replicas.step_local(PARTICIPANT, step, &client_call(Instant::now() + SECOND)).await
+        it.replicas.participant(PARTICIPANT, &client_call(Instant::now() + SECOND))?.step(step).await
     });
     sent.await.unwrap()
 }
