@@ -2,13 +2,15 @@
 
 use std::collections::BinaryHeap;
 use std::ops::Bound;
+use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::TryFutureExt as _;
 use futures_util::future::try_join_all;
 
 use super::requests::with_partition;
 use super::txn::Cleared;
-use super::{Replicas, costs};
+use super::{Replica, Replicas, costs};
 use crate::budget::Call;
 use crate::budget::work::Kind;
 use crate::error::{Error, Reason, Result};
@@ -16,7 +18,7 @@ use crate::kv::txn::{Frozen, Wanted};
 use crate::limits::{SCAN_MESSAGE_BYTES, SCAN_MESSAGE_RECORDS};
 use crate::meta::Generations;
 use crate::raft::{Space, SpaceView};
-use crate::request::{Consistency, ScanPage, ScanQuery};
+use crate::request::{Consistency, Deadline, ScanPage, ScanQuery};
 use crate::storage::{self, Order};
 use crate::types::PartitionId;
 use crate::{kv, placement, runtime};
@@ -39,61 +41,31 @@ impl Replicas {
         query: &ScanQuery,
         call: &Call,
     ) -> Result<ScanPage> {
-        let keys = &[kv::Keys {
-            start: query.start.clone().unwrap_or_default(),
-            end: query.end.clone().unwrap_or_default(),
-        }];
         for _ in 0..VIEW_ATTEMPTS {
-            let reads = partitions.iter().map(|(partition, generation)| async move {
-                let replica = self.readable_replica(*partition, query.consistency, call.deadline).await;
-                let (replica, space) = replica.map_err(|error| with_partition(error, *partition))?;
-                self.check_complete(*partition, &replica)
-                    .map_err(|error| with_partition(error, *partition))?;
-                let range = replica.totals.assignment().filter(|it| it.generation == *generation);
-                let range = range.ok_or_else(|| {
-                    with_partition(self.view.moved_error(*partition, [].iter()), *partition)
-                })?;
-                let cleared = match query.consistency {
-                    Consistency::Linearizable => {
-                        let waited = self.await_locks(
-                            *partition,
-                            (&replica, &space),
-                            Wanted::Ranges(keys),
-                            call.deadline,
-                        );
-                        waited.await.map_err(|error| with_partition(error, *partition))?
-                    }
-                    Consistency::Stale => Cleared::default(),
-                };
-                Ok::<_, Error>((Source { partition: *partition, space, range, cleared }, replica))
+            let sources = partitions.iter().map(|(&partition, &generation)| {
+                Source::await_readable(self, partition, generation, query, call.deadline)
+                    .map_err(move |error| with_partition(error, partition))
             });
-            let (spaces, replicas): (Vec<_>, Vec<_>) = try_join_all(reads).await?.into_iter().unzip();
-            let asked = query.clone();
+            let sources: Arc<[Source]> = try_join_all(sources).await?.into();
             // The merge holds the next record of each partition.
-            let large = replicas.iter().filter(|replica| replica.has_large_values()).count();
+            let large = sources.iter().filter(|source| source.replica.has_large_values()).count();
             let permit =
                 self.work.wait_for_turn(Kind::Scan, costs::PAGE + large * costs::LARGE_READ, call).await?;
-            let page = permit.run(move || scan_page(&spaces, &asked)).await?;
-            match page {
-                Err((_, kv::ReadError::Storage(storage::Error::ViewExpired { .. }))) => {}
-                Err((partition, error)) => {
-                    return Err(with_partition(self.read_error(partition, &error), partition));
-                }
-                Ok(page) => {
-                    // Check the ranges after the read, because a partition may delete the records of keys that it no
-                    // longer holds.
-                    let mut found = partitions.iter().zip(&replicas);
-                    let moved = found.find(|((_, generation), replica)| {
-                        replica.totals.assignment().is_none_or(|now| now.generation != **generation)
-                    });
-                    return match moved {
-                        Some(((partition, _), _)) => {
-                            Err(with_partition(self.view.moved_error(*partition, [].iter()), *partition))
-                        }
-                        None => Ok(page),
-                    };
-                }
-            }
+            let read = {
+                let sources = sources.clone();
+                let query = query.clone();
+                move || scan_page(&sources, &query)
+            };
+            let (partition, error) = match permit.run(read).await? {
+                Err((_, kv::ReadError::Storage(storage::Error::ViewExpired { .. }))) => continue,
+                Err((partition, error)) => (partition, self.read_error(partition, &error)),
+                // Check the ranges after the read, because a partition may delete the records of keys that it no longer holds.
+                Ok(page) => match sources.iter().find(|source| source.has_moved()) {
+                    Some(moved) => (moved.partition, self.view.moved_error(moved.partition, [].iter())),
+                    None => return Ok(page),
+                },
+            };
+            return Err(with_partition(error, partition));
         }
         Err(Error::new(
             Reason::Overloaded,
@@ -105,12 +77,42 @@ impl Replicas {
 /// A partition that a page is read from.
 struct Source {
     partition: PartitionId,
+    replica: Replica,
     space: Space,
     range: kv::Assignment,
     cleared: Cleared,
 }
 
 impl Source {
+    /// Waits until the partition can be read at the consistency of the query.
+    async fn await_readable(
+        replicas: &Replicas,
+        partition: PartitionId,
+        generation: u64,
+        query: &ScanQuery,
+        deadline: Deadline,
+    ) -> Result<Source> {
+        let (replica, space) = replicas.readable_replica(partition, query.consistency, deadline).await?;
+        replicas.check_complete(partition, &replica)?;
+        let range = replica.totals.assignment().filter(|range| range.generation == generation);
+        let range = range.ok_or_else(|| replicas.view.moved_error(partition, [].iter()))?;
+        let keys = [kv::Keys {
+            start: query.start.clone().unwrap_or_default(),
+            end: query.end.clone().unwrap_or_default(),
+        }];
+        let cleared = match query.consistency {
+            Consistency::Linearizable => {
+                replicas.await_locks(partition, (&replica, &space), Wanted::Ranges(&keys), deadline).await?
+            }
+            Consistency::Stale => Cleared::default(),
+        };
+        Ok(Source { partition, replica, space, range, cleared })
+    }
+
+    fn has_moved(&self) -> bool {
+        self.replica.totals.assignment().is_none_or(|now| now.generation != self.range.generation)
+    }
+
     fn open(&self) -> std::result::Result<(SpaceView, Frozen), kv::ReadError> {
         let view = self.space.view()?;
         let frozen = self.cleared.frozen_in(&view)?;
@@ -120,15 +122,15 @@ impl Source {
 
 /// Merges the records of several partitions in key order.
 fn scan_page(
-    spaces: &[Source],
+    partitions: &[Source],
     query: &ScanQuery,
 ) -> std::result::Result<ScanPage, (PartitionId, kv::ReadError)> {
-    let views = spaces.iter().map(|source| source.open().map_err(|error| (source.partition, error)));
+    let views = partitions.iter().map(|source| source.open().map_err(|error| (source.partition, error)));
     let views = views.collect::<std::result::Result<Vec<_>, _>>()?;
     let start = query.start.clone().map_or(Bound::Unbounded, Bound::Included);
     let end = query.end.clone().map_or(Bound::Unbounded, Bound::Excluded);
     let order = if query.reverse { Order::Descending } else { Order::Ascending };
-    let mut sources: Vec<_> = (views.iter().zip(spaces))
+    let mut sources: Vec<_> = (views.iter().zip(partitions))
         .map(|((view, frozen), Source { partition, range, .. })| {
             // After a split, the partition has records of the other half for a while.
             let is_own =
