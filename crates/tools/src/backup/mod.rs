@@ -24,6 +24,7 @@ mod recorder;
 mod report;
 mod restore;
 mod runner;
+mod schedule;
 #[cfg(test)]
 mod tests;
 mod timeline;

@@ -9,7 +9,6 @@ use indicatif::ProgressBar;
 use parking_lot::Mutex;
 use rushkv_client::Client;
 use rushkv_client::error::Reason;
-use rushkv_protocol::backoff::Backoff;
 use rushkv_protocol::proto::v1::{Cut, LeaseTargetRequest, TakeCutRequest};
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
@@ -24,6 +23,7 @@ use super::identity::Identity;
 use super::location::Target;
 use super::names::{BackupName, PointName, TargetId};
 use super::report::Reporter;
+use super::schedule::{Action, Jobs, Schedule};
 use super::timeline::Aging;
 use super::{Result, describe, key, patiently, prune, random, upload};
 use crate::terminal::{Fault, Outcome, Printer, text};
@@ -32,9 +32,6 @@ use crate::terminal::{Fault, Outcome, Printer, text};
 const LEASE_INTERVAL: Duration = Duration::from_secs(5);
 const PRUNE_INTERVAL: Duration = Duration::from_hours(1);
 const TICK: Duration = Duration::from_millis(200);
-
-/// How often the target is checked. That lists all files of one backup.
-const CHECK_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Runners that start together may each give a new target an id. After this time, they all read the same one.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
@@ -192,47 +189,62 @@ impl Runner {
 
     /// Keeps one backup running. A new one replaces it only once it has a point, so that there is no gap.
     async fn supervise(&self, jobs: &mut Vec<Job>) -> Result<Infallible> {
-        let new_backoff = || Backoff::new(Duration::from_secs(1), Duration::from_mins(5));
-        let (mut backoff, mut start_at, mut check_at) = (new_backoff(), Instant::now(), Instant::now());
+        let mut schedule = Schedule::new(Instant::now());
         // Until there is a new point, the cluster relies on that of an earlier runner.
         let cluster = patiently(|| self.setup.client.take_cut(TakeCutRequest { dry_run: true })).await?;
         let mut status =
             Status { point: self.reporter().verified_in(&cluster), problem: None, listing: None };
-        let mut may_start = false;
+
         loop {
             if self.report_points(jobs, &mut status).await? {
-                (backoff, check_at) = (new_backoff(), Instant::now());
+                schedule.succeeded(Instant::now());
             }
             let replaced = jobs.iter().rposition(|job| job.reported.is_some()).unwrap_or(0);
             end_all(jobs.drain(..replaced).collect()).await;
 
-            let mut failed: Vec<Job> = jobs.extract_if(.., |job| job.task.is_finished()).collect();
-            if !failed.is_empty() || Instant::now() >= check_at {
-                let health = self.check(&mut status).await;
-                self.report_health(&health, &mut status).await?;
-                failed.extend(jobs.extract_if(.., |job| health.ends(&job.capture.name)));
-                may_start = matches!(health, Health::Good | Health::Damaged(..));
-                check_at = Instant::now() + CHECK_INTERVAL;
-            }
-            if !failed.is_empty() {
-                end_all(failed).await;
-                start_at = Instant::now() + backoff.fail();
-                // The target may be full.
-                self.prune_now.notify_one();
-            }
-
-            let is_old = |job: &Job| job.reported.is_some() && job.started.elapsed() >= self.args.full_every;
-            if may_start && jobs.iter().all(is_old) && Instant::now() >= start_at {
-                match self.start().await {
+            match schedule.decide(self.assess(jobs), Instant::now()) {
+                Action::Check => self.check_and_end_failed(jobs, &mut status, &mut schedule).await?,
+                Action::Start => match self.start().await {
                     Ok(job) => jobs.push(job),
                     Err(fault) => {
                         self.setup.note(format!("warning: can't start a full backup; trying again: {fault}"));
-                        start_at = Instant::now() + backoff.fail();
+                        schedule.failed(Instant::now());
                     }
-                }
+                },
+                Action::Wait => sleep(TICK).await,
             }
-            sleep(TICK).await;
         }
+    }
+
+    fn assess(&self, jobs: &[Job]) -> Jobs {
+        let is_old = |job: &Job| job.reported.is_some() && job.started.elapsed() >= self.args.full_every;
+        if jobs.iter().any(|job| job.task.is_finished()) {
+            Jobs::Failed
+        } else if jobs.iter().all(is_old) {
+            Jobs::Due
+        } else {
+            Jobs::Current
+        }
+    }
+
+    async fn check_and_end_failed(
+        &self,
+        jobs: &mut Vec<Job>,
+        status: &mut Status,
+        schedule: &mut Schedule,
+    ) -> Result<()> {
+        let mut failed: Vec<Job> = jobs.extract_if(.., |job| job.task.is_finished()).collect();
+        let health = self.check(status).await;
+        self.report_health(&health, status).await?;
+        failed.extend(jobs.extract_if(.., |job| health.ends(&job.capture.name)));
+        schedule.checked(matches!(health, Health::Good | Health::Damaged(..)), Instant::now());
+        if !failed.is_empty() {
+            end_all(failed).await;
+            schedule.failed(Instant::now());
+            // The target may be full.
+            self.prune_now.notify_one();
+        }
+        Ok(())
     }
 
     async fn start(&self) -> Result<Job> {
