@@ -173,6 +173,6 @@ fn rate(text: &str) -> Result<u64, String> {
 
 fn interval(text: &str) -> Result<Duration, String> {
     Some(text::duration(text)?)
-        .filter(|it| (2..=600).contains(&it.as_secs()))
+        .filter(|interval| (2..=600).contains(&interval.as_secs()))
         .ok_or_else(|| "must be from 2s to 10m".into())
 }

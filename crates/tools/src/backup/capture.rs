@@ -93,13 +93,14 @@ impl Capture {
         id.map_or(Ok(()), |id| identity.check_id(id))?;
         let claim = match identity
             .claim_for(&cluster)
-            .and_then(|it| check_history(&catalog, &cluster, it.term).map(|()| it))
+            .and_then(|claim| check_history(&catalog, &cluster, claim.term).map(|()| claim))
         {
             Err(_) if take_over => identity.take_over(&cluster)?,
             claim => claim?,
         };
         if cluster.at_unix_ms.abs_diff(text::unix_ms()) > CLOCK_TOLERANCE_MS {
-            let (theirs, own) = (text::time(cluster.at_unix_ms), text::time(text::unix_ms()));
+            let theirs = text::time(cluster.at_unix_ms);
+            let own = text::time(text::unix_ms());
             setup.note(format!(
                 "warning: it is {theirs} in the cluster, but {own} on this machine; check the clocks"
             ));
@@ -131,25 +132,32 @@ impl Capture {
             rate.map_or(Duration::ZERO, |rate| Duration::from_secs_f64(bytes as f64 / rate as f64))
         };
         let (mut recorder, mut schedules) = (Recorder::new(&self.cluster), BTreeMap::<u32, Schedule>::new());
-        let (mut reads, mut cuts, mut pages) = (FuturesUnordered::new(), FuturesUnordered::new(), 0);
-        let (mut page_at, mut cut_at, mut failing_since) = (Instant::now(), Instant::now(), None);
+        let mut reads = FuturesUnordered::new();
+        let mut cuts = FuturesUnordered::new();
+        let mut pages = 0;
+        let mut page_at = Instant::now();
+        let mut cut_at = Instant::now();
+        let mut failing_since = None;
         loop {
-            let (now, is_crowded) = (Instant::now(), recorder.readers.len() > READS_MAX);
+            let now = Instant::now();
+            let is_crowded = recorder.readers.len() > READS_MAX;
             let has_room = self.buffered_bytes.load(Relaxed) < BUFFER_BYTES / 4;
             for (&partition, reader) in &recorder.readers {
-                let (schedule, is_complete) =
-                    (schedules.entry(partition).or_default(), reader.position.is_complete());
+                let schedule = schedules.entry(partition).or_default();
+                let is_complete = reader.position.is_complete();
                 let page = !is_complete && has_room && pages < PAGES_MAX && now >= page_at;
                 let is_due = reader.position.revision.is_some() && schedule.paused_until <= Some(now);
                 if schedule.is_reading || !(page || (is_due && reads.len() < READS_MAX)) {
                     continue;
                 }
                 if page {
-                    (pages, page_at) = (pages + 1, page_at.max(now - TICK) + cost(PAGE_BYTES));
+                    pages += 1;
+                    page_at = page_at.max(now - TICK) + cost(PAGE_BYTES);
                 }
                 schedule.is_reading = true;
-                let (position, hash, copy) =
-                    (Some(reader.position.clone()), reader.position.first_hash, reader.copy);
+                let position = Some(reader.position.clone());
+                let hash = reader.position.first_hash;
+                let copy = reader.copy;
                 let request = ReadChangesRequest { position, page, wait: is_complete && !is_crowded };
                 reads.push(async move {
                     (partition, copy, page, patiently(|| client.read_changes(hash, &request)).await)
@@ -160,43 +168,45 @@ impl Capture {
                 cuts.push(client.take_cut(TakeCutRequest::default()));
             }
             tokio::select! {
-                Some((partition, copy, page, response)) = reads.next() => {
-                    let (response, schedule) = (response?, schedules.entry(partition).or_default());
-                    let pause = READ_PAUSE * if is_crowded { recorder.readers.len() as u32 / 32 } else { 1 };
-                    schedule.is_reading = false;
-                    schedule.paused_until = (!response.more).then(|| Instant::now() + pause);
-                    if page {
-                        let bytes = response.page.iter().map(|it| it.key.len() + it.value.len()).sum();
-                        (pages, page_at) = (pages - 1, page_at + cost(bytes) - cost(PAGE_BYTES));
-                        bar.inc(bytes as u64);
-                    }
-                    if response.next.is_empty() {
-                        self.count_restart(partition, schedule)?;
-                    }
-                    recorder.add(partition, copy, response);
-                }
-                Some(cut) = cuts.next() => match cut {
-                    Ok(cut) => {
-                        failing_since = None;
-                        recorder.set_cut(cut);
-                    }
-                    Err(error) => {
-                        let is_first = failing_since.is_none();
-                        // Each attempt can delay writes, so they become rarer.
-                        let failing = failing_since.get_or_insert(now).elapsed();
-                        if !is_transient(&error) || (interval.is_none() && failing > PATIENCE) {
-                            return Err(error.into());
+                            Some((partition, copy, page, response)) = reads.next() => {
+            let response = response?;
+            let schedule = schedules.entry(partition).or_default();
+                                let pause = READ_PAUSE * if is_crowded { recorder.readers.len() as u32 / 32 } else { 1 };
+                                schedule.is_reading = false;
+                                schedule.paused_until = (!response.more).then(|| Instant::now() + pause);
+                                if page {
+                                    let bytes = response.page.iter().map(|change| change.key.len() + change.value.len()).sum();
+            pages -= 1;
+            page_at = page_at + cost(bytes) - cost(PAGE_BYTES);
+                                    bar.inc(bytes as u64);
+                                }
+                                if response.next.is_empty() {
+                                    self.count_restart(partition, schedule)?;
+                                }
+                                recorder.add(partition, copy, response);
+                            }
+                            Some(cut) = cuts.next() => match cut {
+                                Ok(cut) => {
+                                    failing_since = None;
+                                    recorder.set_cut(cut);
+                                }
+                                Err(error) => {
+                                    let is_first = failing_since.is_none();
+                                    // Each attempt can delay writes, so they become rarer.
+                                    let failing = failing_since.get_or_insert(now).elapsed();
+                                    if !is_transient(&error) || (interval.is_none() && failing > PATIENCE) {
+                                        return Err(error.into());
+                                    }
+                                    // One slow write is enough to end an attempt.
+                                    if !is_first {
+                                        self.setup.note(format!("warning: no cut was possible; trying again: {error}"));
+                                    }
+                                    cut_at = Instant::now() + failing.min(PATIENCE / 6);
+                                    recorder.abandon_cut();
+                                }
+                            },
+                            () = sleep(TICK) => {}
                         }
-                        // One slow write is enough to end an attempt.
-                        if !is_first {
-                            self.setup.note(format!("warning: no cut was possible; trying again: {error}"));
-                        }
-                        cut_at = Instant::now() + failing.min(PATIENCE / 6);
-                        recorder.abandon_cut();
-                    }
-                },
-                () = sleep(TICK) => {}
-            }
             for output in recorder.take() {
                 let is_point = matches!(output, Output::Point(_));
                 self.enqueue(output, &queue)?;
@@ -229,7 +239,8 @@ impl Capture {
         };
         let buffered = self.buffered_bytes.fetch_add(upload.bytes(), Relaxed);
         if buffered > BUFFER_BYTES || queue.try_send(upload).is_err() {
-            let (target, size) = (&self.setup.target, text::size(buffered as u64));
+            let target = &self.setup.target;
+            let size = text::size(buffered as u64);
             return Err(Fault::Local(format!(
                 "{target} does not keep up with the writes: the buffer is full at {size}"
             )));

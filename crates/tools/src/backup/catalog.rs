@@ -124,7 +124,7 @@ impl Backup {
         if let Some(last) = self.last_point() {
             self.check_segments(target, last)?;
             let has_point =
-                |number: u64| self.points.get(number as usize).is_some_and(|it| it.number == number);
+                |number: u64| self.points.get(number as usize).is_some_and(|point| point.number == number);
             if let Some(number) = (0..=last.number).find(|number| !has_point(*number)) {
                 return Err(target.damage(&format!("{name}/{number:09}-*.point"), "is missing"));
             }
@@ -191,7 +191,7 @@ impl Catalog {
         self.identity
             .strangers
             .iter()
-            .chain(self.backups.iter().flat_map(|it| &it.strangers))
+            .chain(self.backups.iter().flat_map(|backup| &backup.strangers))
             .cloned()
             .collect()
     }

@@ -76,7 +76,8 @@ pub async fn with_notes<T>(
     bar: &ProgressBar,
     printer: &mut Printer,
 ) -> T {
-    let (mut work, mut result) = (Box::pin(work), None);
+    let mut work = Box::pin(work);
+    let mut result = None;
     loop {
         tokio::select! {
             Some(note) = notes.recv() => bar.suspend(|| printer.message(&note)),

@@ -206,7 +206,7 @@ mod tests {
         let change = Change { key: "the key".into(), value: "the value".into(), ..Change::default() };
         let segment = Segment { frames: vec![Frame { page: vec![change], ..Frame::default() }] };
         let file = pack(&key, "a", &segment.encode_to_vec()).unwrap().to_vec();
-        assert!(!file.windows(5).any(|it| it == b"value"));
+        assert!(!file.windows(5).any(|window| window == b"value"));
         assert_eq!(unpack(&key, "a", file.clone()), Ok(segment));
         unpack::<Segment>(&key, "b", file.clone()).unwrap_err();
         unpack::<Segment>(&Key::public(), "a", file.clone()).unwrap_err();

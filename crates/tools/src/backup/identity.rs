@@ -130,13 +130,15 @@ impl Identity {
     }
 
     fn is_related(&self, cluster: &Cut) -> bool {
-        let is_own = |id: &str| id == cluster.cluster_id || cluster.ancestors.iter().any(|it| it == id);
+        let is_own =
+            |id: &str| id == cluster.cluster_id || cluster.ancestors.iter().any(|ancestor| ancestor == id);
         self.backups.iter().any(|backup| is_own(&backup.cluster_id))
     }
 
     /// Returns the claim under which a cluster writes. Fails if the target has backups, and belongs to another cluster.
     pub fn claim_for(&self, cluster: &Cut) -> Result<Claim> {
-        let (url, own) = (&self.url, &cluster.cluster_id);
+        let url = &self.url;
+        let own = &cluster.cluster_id;
         let other = match &self.claim {
             None => return Ok(Claim { target: super::random()? as TargetId, term: 0, owner: own.clone() }),
             Some(claim) if claim.owner == *own => return Ok(claim.clone()),
@@ -223,7 +225,8 @@ mod tests {
 
     #[test]
     fn added_files_do_not_change_the_identity() {
-        let (key, public) = (secret(), Key::public());
+        let key = secret();
+        let public = Key::public();
         let [own, copied, forged] =
             [backup(&key, "a", 1, 0), backup(&key, "a", 2, 9), backup(&public, "a", 1, 9)];
         // A drill has taken over a copy of the target.
@@ -242,8 +245,10 @@ mod tests {
 
     #[test]
     fn a_wrong_key_is_no_damage() {
-        let (key, public) = (secret(), Key::public());
-        let (encrypted, plain) = (backup(&key, "a", 1, 0), backup(&public, "a", 1, 0));
+        let key = secret();
+        let public = Key::public();
+        let encrypted = backup(&key, "a", 1, 0);
+        let plain = backup(&public, "a", 1, 0);
         for (key, file, directories) in [
             (&public, IdFile::OtherKey(key.id()), &[&encrypted, &plain][..]),
             (&key, IdFile::OtherKey(public.id()), &[&plain]),

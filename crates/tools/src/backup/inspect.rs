@@ -30,10 +30,11 @@ pub async fn read_catalog(target: &Target, wanted: Option<&str>, printer: &mut P
 pub async fn list(target: &Target, printer: &mut Printer) -> Outcome {
     let catalog = read_catalog(target, None, printer).await?;
     // Each row comes with the place of its first point in the timeline.
-    let (points, mut rows) = (&catalog.timeline.0, Vec::new());
+    let points = &catalog.timeline.0;
+    let mut rows = Vec::new();
     for backup in &catalog.backups {
-        let (first, last) =
-            (catalog.points_of(&backup.name).next(), catalog.points_of(&backup.name).next_back());
+        let first = catalog.points_of(&backup.name).next();
+        let last = catalog.points_of(&backup.name).next_back();
         let state = match last {
             _ if backup.check(target).is_err() => "damaged",
             None => "incomplete",
@@ -44,9 +45,13 @@ pub async fn list(target: &Target, printer: &mut Printer) -> Outcome {
             }
             Some(_) => "complete",
         };
-        let (count, size) = (Cell::Number(backup.all_points().count() as u64), Cell::Size(backup.bytes));
+        let count = Cell::Number(backup.all_points().count() as u64);
+        let size = Cell::Size(backup.bytes);
         let row = vec![time(first), time(last), state.into(), count, size, backup.name.as_str().into()];
-        rows.push((points.iter().position(|it| it.name.backup == backup.name).unwrap_or(usize::MAX), row));
+        rows.push((
+            points.iter().position(|point| point.name.backup == backup.name).unwrap_or(usize::MAX),
+            row,
+        ));
     }
     let continuous: Vec<_> =
         points.iter().enumerate().filter(|(_, point)| point.name.interval_ms > 0).collect();
@@ -91,8 +96,8 @@ pub async fn show(wanted: &PointInTime, printer: &mut Printer) -> Outcome {
 
 pub async fn print_point(target: &Target, point: &Dated, printer: &mut Printer) -> Outcome {
     let Point { cut, .. } = verify::point(target, &point.name).await?;
-    let settings = cut.settings.iter().map(|it| format!("{}={}", it.name, it.value));
-    let revisions = cut.partitions.iter().map(|it| format!("{}={}", it.partition, it.revision));
+    let settings = cut.settings.iter().map(|setting| format!("{}={}", setting.name, setting.value));
+    let revisions = cut.partitions.iter().map(|state| format!("{}={}", state.partition, state.revision));
     printer.record(&[
         (column("Point", "point"), point.time().into()),
         (column("Backup", "backup"), point.name.backup.as_str().into()),
@@ -101,7 +106,7 @@ pub async fn print_point(target: &Target, point: &Dated, printer: &mut Printer) 
         (column("Keys", "key_count"), Cell::Number(super::key_count(&cut))),
         (column("Data", "data_bytes"), Cell::Size(super::data_bytes(&cut))),
         (column("Revision by partition", "revisions"), Cell::List(revisions.collect())),
-        (column("Users", "users"), Cell::List(cut.users.iter().map(|it| it.name.clone()).collect())),
+        (column("Users", "users"), Cell::List(cut.users.iter().map(|user| user.name.clone()).collect())),
         (column("Settings", "settings"), Cell::List(settings.collect())),
     ])?;
     Ok(0)
@@ -109,8 +114,10 @@ pub async fn print_point(target: &Target, point: &Dated, printer: &mut Printer) 
 
 pub async fn verify(target: &Target, printer: &mut Printer) -> Outcome {
     let catalog = Catalog::read(target, None).await?;
-    let (mut rows, mut problems, mut strangers) = (Vec::new(), Vec::new(), catalog.strangers());
-    let segments = catalog.backups.iter().filter_map(Backup::last_point).map(|it| it.segments);
+    let mut rows = Vec::new();
+    let mut problems = Vec::new();
+    let mut strangers = catalog.strangers();
+    let segments = catalog.backups.iter().filter_map(Backup::last_point).map(|point| point.segments);
     let bar = bar(printer, segments.fold(0, u64::saturating_add), "verifying");
     for backup in &catalog.backups {
         let verdict = verify::backup(target, backup, &bar).await?;

@@ -52,7 +52,7 @@ impl Key {
         if args.no_key {
             return Ok(Key::public());
         }
-        let variable = std::env::var_os(FILE_VARIABLE).filter(|it| !it.is_empty()).map(Into::into);
+        let variable = std::env::var_os(FILE_VARIABLE).filter(|path| !path.is_empty()).map(Into::into);
         match args.key_file.clone().or(variable) {
             Some(path) => Key::read(&path),
             // A file that exists but can't be read is an error, and so is a link to a missing one.
@@ -176,7 +176,8 @@ mod tests {
     #[test]
     fn a_generated_key_is_private_and_never_replaced() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, other) = (dir.path().join("backup.key"), dir.path().join("other.key"));
+        let path = dir.path().join("backup.key");
+        let other = dir.path().join("other.key");
         generate(&path).unwrap();
         generate(&other).unwrap();
         let id = Key::read(&path).unwrap().id();

@@ -38,14 +38,17 @@ impl Plan {
 }
 
 pub async fn command(args: Prune, client: &Client, printer: &mut Printer) -> Outcome {
-    let (target, cluster) = (Target::open(&args.place)?, describe(client).await?);
+    let target = Target::open(&args.place)?;
+    let cluster = describe(client).await?;
     let catalog = Catalog::read(&target, None).await?;
     let plan = plan(&catalog, &cluster, args.keep, Aging::Dates, &bar(printer, 0, "verifying")).await?;
     plan.warnings(&catalog).iter().for_each(|warning| printer.message(warning));
     if !args.dry_run {
         report_damage(&plan, &catalog, &cluster, client).await?;
-        let complete = |backups: &[Backup]| backups.iter().filter(|it| it.last_point().is_some()).count();
-        let (removed, all) = (complete(&plan.obsolete), complete(&catalog.backups));
+        let complete =
+            |backups: &[Backup]| backups.iter().filter(|backup| backup.last_point().is_some()).count();
+        let removed = complete(&plan.obsolete);
+        let all = complete(&catalog.backups);
         if 2 * removed > all && !args.yes {
             let keep = text::rounded(args.keep);
             confirm(
@@ -57,8 +60,11 @@ pub async fn command(args: Prune, client: &Client, printer: &mut Printer) -> Out
             remove(&target, backup).await?;
         }
     }
-    let rows: Vec<_> =
-        plan.obsolete.iter().map(|it| vec![it.name.as_str().into(), Cell::Size(it.bytes)]).collect();
+    let rows: Vec<_> = plan
+        .obsolete
+        .iter()
+        .map(|backup| vec![backup.name.as_str().into(), Cell::Size(backup.bytes)])
+        .collect();
     printer.message(&format!(
         "Backups that {} removed: {}",
         if args.dry_run { "would be" } else { "were" },
@@ -117,7 +123,8 @@ fn by_age(catalog: &Catalog, keep_ms: u64, aging: Aging, clocks: [u64; 2]) -> Ve
     let is_old = |point: &PointName, age: u64| {
         age > keep_ms && (point.at_unix_ms + keep_ms < now || point.at_unix_ms > now + CLOCK_TOLERANCE_MS)
     };
-    let mut rest: BTreeMap<&BackupName, &Backup> = catalog.backups.iter().map(|it| (&it.name, it)).collect();
+    let mut rest: BTreeMap<&BackupName, &Backup> =
+        catalog.backups.iter().map(|backup| (&backup.name, backup)).collect();
     let mut backups = Vec::new();
     for (point, age) in catalog.timeline.ages(aging) {
         backups.extend(rest.remove(&point.name.backup).map(|backup| (backup, is_old(&point.name, age))));
@@ -130,7 +137,8 @@ fn by_age(catalog: &Catalog, keep_ms: u64, aging: Aging, clocks: [u64; 2]) -> Ve
 /// Removes the files of a backup that the key vouches for: the marker first, so that no point is added, and the points
 /// before the segments that they need.
 pub async fn remove(target: &Target, backup: &Backup) -> Result<()> {
-    let (key, forged) = (&target.key, verify::forged_segments(target, backup).await?);
+    let key = &target.key;
+    let forged = verify::forged_segments(target, backup).await?;
     let ends = backup.end.iter().map(|point| point.end_file(key));
     let segments = backup.segments.keys().rev().filter(|number| forged.binary_search(number).is_err());
     let rounds: [Vec<String>; 3] = [

@@ -54,8 +54,9 @@ impl Recorder {
             // After a split, the partitions share the earlier frames of their copy.
             for reader in self.readers.values_mut().filter(|reader| reader.copy == copy) {
                 self.copies += 1;
-                (reader.copy, reader.position.revision, reader.position.cursor) =
-                    (self.copies, None, Default::default());
+                reader.copy = self.copies;
+                reader.position.revision = None;
+                reader.position.cursor = Default::default();
             }
             return self.abandon_cut();
         }
@@ -85,7 +86,8 @@ impl Recorder {
     }
 
     pub fn abandon_cut(&mut self) {
-        (self.is_cutting, self.cut) = (false, None);
+        self.is_cutting = false;
+        self.cut = None;
     }
 
     /// Returns what can be stored now.
@@ -101,8 +103,9 @@ impl Recorder {
         let revisions: BTreeMap<_, _> =
             cut.partitions.iter().map(|state| (state.partition, state.revision)).collect();
         let split = |frame: &mut Frame| {
-            let at =
-                frame.changes.partition_point(|it| Some(&it.revision) <= revisions.get(&frame.partition));
+            let at = frame
+                .changes
+                .partition_point(|change| Some(&change.revision) <= revisions.get(&frame.partition));
             Frame { changes: frame.changes.split_off(at), page: Vec::new(), ..*frame }
         };
         let later: Vec<Frame> = self.frames.iter_mut().map(split).collect();
@@ -115,7 +118,9 @@ impl Recorder {
     }
 
     fn segments(&mut self) -> Vec<Output> {
-        let (mut outputs, mut frames, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut outputs = Vec::new();
+        let mut frames = Vec::new();
+        let mut bytes = 0;
         for frame in take(&mut self.frames) {
             if bytes >= SEGMENT_BYTES {
                 outputs.push(Output::Segment(Segment { frames: take(&mut frames) }));

@@ -23,7 +23,7 @@ impl<'a> Reporter<'a> {
 
     /// Returns the point that counts as verified in a description of the cluster.
     pub fn verified_in(&self, cluster: &Cut) -> Option<PointName> {
-        PointName::parse(&self.target.key, &cluster.targets.iter().find(|it| it.id == self.id)?.point)
+        PointName::parse(&self.target.key, &cluster.targets.iter().find(|target| target.id == self.id)?.point)
     }
 
     pub async fn verified(&self, point: &PointName) -> Result<()> {

@@ -37,13 +37,14 @@ const TICK: Duration = Duration::from_millis(200);
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 
 pub async fn run(args: Run, client: Client, printer: &mut Printer) -> Outcome {
-    let (target, cluster) = (Target::open(&args.source.place)?, describe(&client).await?);
+    let target = Target::open(&args.source.place)?;
+    let cluster = describe(&client).await?;
     key::require(&target.key, &args.source.place.key, !cluster.ca_hashes.is_empty())?;
     let id = match open(&target, &cluster).await {
         Ok(id) => id,
         Err(fault) => {
             // Whatever was at this URL no longer counts as verified.
-            for known in cluster.targets.iter().filter(|it| it.url_hash == target.url_hash()) {
+            for known in cluster.targets.iter().filter(|known| known.url_hash == target.url_hash()) {
                 Reporter::new(&client, &cluster, &target, known.id).problem(&fault.to_string()).await?;
             }
             return Err(fault);
@@ -52,7 +53,7 @@ pub async fn run(args: Run, client: Client, printer: &mut Printer) -> Outcome {
     let host = rustix::system::uname()
         .nodename()
         .to_string_lossy()
-        .replace(|it: char| !it.is_ascii_alphanumeric(), "-");
+        .replace(|letter: char| !letter.is_ascii_alphanumeric(), "-");
     let lease = LeaseTargetRequest {
         target: id,
         url_hash: target.url_hash(),
@@ -263,10 +264,11 @@ impl Runner {
         let mut has_first = false;
         for job in jobs {
             let newest = job.capture.newest.lock().clone();
-            let Some(point) = newest.filter(|it| Some(it) != job.reported.as_ref()) else { continue };
+            let Some(point) = newest.filter(|point| Some(point) != job.reported.as_ref()) else { continue };
             self.reporter().verified(&point).await?;
             *self.reported_at.lock() = Instant::now();
-            (status.point, status.problem) = (Some(point.clone()), None);
+            status.point = Some(point.clone());
+            status.problem = None;
             if job.reported.replace(point).is_none() {
                 self.setup.note(format!(
                     "full backup {} is stored and verified; following changes",
@@ -311,14 +313,14 @@ impl Runner {
         }
         let backup = Backup::read(target, &point.backup).await?;
         backup.check_segments(target, point)?;
-        if !backup.all_points().any(|it| it == point) {
+        if !backup.all_points().any(|listed| listed == point) {
             return Err(target.damage(&point.file(&target.key), "is missing"));
         }
         backup.check(target)?;
         let before = listing
             .iter()
-            .filter(|it| it.name == backup.name)
-            .flat_map(|it| it.segments.range(..point.segments));
+            .filter(|listed| listed.name == backup.name)
+            .flat_map(|listed| listed.segments.range(..point.segments));
         for (number, _) in before.filter(|(number, stamp)| backup.segments.get(number) != Some(stamp)) {
             target.read::<Segment>(backup.name.segment(*number)).await?;
         }

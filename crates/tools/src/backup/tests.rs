@@ -61,8 +61,11 @@ fn cut(revision: u64) -> Cut {
 proptest! {
     #[test]
     fn exactly_the_changes_up_to_a_cut_come_before_its_point(steps in proptest::collection::vec(0..12u8, 200)) {
-        let (mut recorder, mut sums) = (Recorder::new(&cut(1)), verify::Sums::default());
-        let (mut newest, mut in_flight, mut points) = (1, None, 0);
+let mut recorder = Recorder::new(&cut(1));
+let mut sums = verify::Sums::default();
+let mut newest = 1;
+let mut in_flight = None;
+let mut points = 0;
         for step in steps.into_iter().chain([4, 9, 4, 7, 9, 4]) {
             let after = recorder.readers[&0].position.revision;
             match step {
@@ -116,14 +119,15 @@ impl Fixture {
         let backup =
             BackupName::new(&target.key, &Cut { at_unix_ms, ..cut(0) }, *id, 0, random().unwrap() as u32);
         target.create_directory(backup.as_str()).await.unwrap();
-        let (mut bytes, mut last) = (0, None);
+        let mut bytes = 0;
+        let mut last = None;
         for (number, (revisions, revision)) in (0..).zip(segments) {
             let mut changes: Vec<Change> = revisions.iter().copied().map(change).collect();
             if number == 0 {
                 changes[0].replaced_hash = 0;
             }
-            let (name, segment) =
-                (backup.segment(number), Segment { frames: vec![Frame { changes, ..Frame::default() }] });
+            let name = backup.segment(number);
+            let segment = Segment { frames: vec![Frame { changes, ..Frame::default() }] };
             let file = format::pack(&target.key, &name, &segment.encode_to_vec()).unwrap();
             bytes += file.len() as u64;
             target.put(&name, file).await.unwrap();
@@ -199,7 +203,8 @@ impl Fixture {
 
     /// Keeps a week, and returns the backups that were removed.
     async fn prune(&self, cluster: &Cut) -> Result<Vec<BackupName>> {
-        let (catalog, week) = (Catalog::read(&self.target, None).await?, Duration::from_millis(7 * DAY_MS));
+        let catalog = Catalog::read(&self.target, None).await?;
+        let week = Duration::from_millis(7 * DAY_MS);
         let plan = prune::plan(&catalog, cluster, week, Aging::Dates, &ProgressBar::hidden()).await?;
         for backup in &plan.obsolete {
             prune::remove(&self.target, backup).await?;
@@ -238,7 +243,8 @@ async fn each_corrupted_and_each_missing_file_is_named() {
 #[tokio::test]
 async fn a_backup_that_lost_its_end_is_damaged_unless_it_was_killed() {
     let fixture = Fixture::new(1, 1).await;
-    let (last, key) = (fixture.store(0, 1).await, &fixture.target.key);
+    let last = fixture.store(0, 1).await;
+    let key = &fixture.target.key;
     for name in [last.end_file(key), last.file(key), last.backup.segment(1)] {
         fs::remove_file(fixture.path(&name)).unwrap();
         assert!(fixture.problem().await.contains("later points may be missing"));
@@ -268,7 +274,8 @@ async fn files_that_can_not_be_read_in_bounded_time_and_memory_are_damage() {
 #[tokio::test]
 async fn prune_keeps_recent_and_running_backups_and_the_newest_intact_one() {
     let fixture = Fixture::new(1, 1).await;
-    let (running, key) = (fixture.store(40, 10).await, &fixture.target.key);
+    let running = fixture.store(40, 10).await;
+    let key = &fixture.target.key;
     fs::remove_file(fixture.path(&running.end_file(key))).unwrap();
     fixture.target.write(&running.backup.marker(key), &()).await.unwrap();
     let [oldest, intact] = [fixture.store(30, 20).await.backup, fixture.store(20, 30).await.backup];
@@ -382,12 +389,14 @@ impl Attack {
                 fixture.set(name, &content[..length.index(content.len().max(1))]);
             }
             Attack::Swap(a, b) => {
-                let (a, b) = (a.get(&files), b.get(&files));
+                let a = a.get(&files);
+                let b = b.get(&files);
                 fixture.set(&a.0, &b.1);
                 fixture.set(&b.0, &a.1);
             }
             Attack::MakePlain(file) => {
-                let (name, point) = (&file.get(&files).0, Point { cut: cut(0), copies: vec![0] });
+                let name = &file.get(&files).0;
+                let point = Point { cut: cut(0), copies: vec![0] };
                 fixture.set(name, &format::pack(&Key::public(), name, &point.encode_to_vec()).unwrap());
             }
             Attack::Replay(file) => {

@@ -116,7 +116,7 @@ fn right_dates(points: &[PointName], limit: u64) -> Vec<usize> {
         let duration = own.saturating_add(rest.map_or(0, |(duration, _)| duration));
         successors[index] = rest.map(|(_, next)| next);
         while let Some((&earlier, _)) =
-            best.range(..point.at_unix_ms).next_back().filter(|(_, it)| it.0 <= duration)
+            best.range(..point.at_unix_ms).next_back().filter(|(_, earlier)| earlier.0 <= duration)
         {
             best.remove(&earlier);
         }
@@ -172,7 +172,7 @@ mod tests {
     #[test]
     fn a_few_seconds_of_a_runner_do_not_outweigh_single_backups() {
         let mut names: Vec<_> =
-            timeline(&[500_000, 600_000, 1, 2, 3, 4], 2000).0.into_iter().map(|it| it.name).collect();
+            timeline(&[500_000, 600_000, 1, 2, 3, 4], 2000).0.into_iter().map(|point| point.name).collect();
         names[..2].iter_mut().for_each(|name| name.interval_ms = 0);
         let dates: Vec<u64> = Timeline::new(names, NOW).0.iter().map(|point| point.at).collect();
         assert_eq!(dates, [500_000, 600_000, NOW, NOW, NOW, NOW]);
@@ -198,8 +198,8 @@ mod tests {
         #[test]
         fn the_order_is_that_of_the_history_and_dates_follow_it(times in prop::collection::vec(0..2 * NOW, 0..40)) {
             let Timeline(points) = timeline(&times, 0);
-            prop_assert!(points.iter().map(|it| it.name.number).eq(0..times.len() as u64));
-            prop_assert!(points.iter().map(|it| it.at).is_sorted());
+            prop_assert!(points.iter().map(|point| point.name.number).eq(0..times.len() as u64));
+            prop_assert!(points.iter().map(|point| point.at).is_sorted());
         }
 
         #[test]

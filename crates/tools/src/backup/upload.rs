@@ -45,7 +45,8 @@ enum Ready {
 pub async fn run(capture: &Capture, mut queue: mpsc::Receiver<Upload>) -> Result<()> {
     let mut started = 0;
     let start = |upload: Upload| {
-        let (name, bytes) = (capture.name.segment(started), upload.bytes());
+        let name = capture.name.segment(started);
+        let bytes = upload.bytes();
         started += u64::from(matches!(upload, Upload::Segment(_)));
         async move {
             let ready = match upload {
@@ -136,7 +137,9 @@ fn check_marker(capture: &Capture, marker: Option<Vec<u8>>) -> Result<()> {
 /// Writes a file. Returns what the target has for it, and its size.
 async fn store<M: Content>(capture: &Capture, name: String, content: Vec<u8>) -> Result<(M, u64)> {
     let target = &capture.setup.target;
-    let (key, packed_name, marker) = (target.key.clone(), name.clone(), capture.name.marker(&target.key));
+    let key = target.key.clone();
+    let packed_name = name.clone();
+    let marker = capture.name.marker(&target.key);
     let file = blocking(move || format::pack(&key, &packed_name, &content)).await??;
     loop {
         let stored = match target.get(&marker).await {

@@ -110,14 +110,17 @@ impl Verdict {
 
 /// Verifies the points of a backup in order, and advances `bar` for each segment.
 pub async fn backup(target: &Target, backup: &Backup, bar: &ProgressBar) -> Result<Verdict> {
-    let (mut verdict, mut sums, mut read) = (Verdict::default(), Sums::default(), 0);
-    let mut segments = segments(target, &backup.name, 0..backup.last_point().map_or(0, |it| it.segments));
+    let mut verdict = Verdict::default();
+    let mut sums = Sums::default();
+    let mut read = 0;
+    let mut segments =
+        segments(target, &backup.name, 0..backup.last_point().map_or(0, |point| point.segments));
     let key = &target.key;
     let files = backup
         .points
         .iter()
-        .map(|it| (it, it.file(key)))
-        .chain(backup.end.iter().map(|it| (it, it.end_file(key))));
+        .map(|point| (point, point.file(key)))
+        .chain(backup.end.iter().map(|point| (point, point.end_file(key))));
     let mut points = stream::iter(files)
         .map(async |(name, file)| (name, point_in(target, file).await))
         .buffered(READS_MAX);
@@ -141,7 +144,8 @@ pub async fn backup(target: &Target, backup: &Backup, bar: &ProgressBar) -> Resu
 
 /// Returns the numbers of the segments after the last point that the key does not authenticate.
 pub async fn forged_segments(target: &Target, backup: &Backup) -> Result<Vec<u64>> {
-    let (mut forged, mut spare) = (Vec::new(), segments(target, &backup.name, backup.spare_segments()));
+    let mut forged = Vec::new();
+    let mut spare = segments(target, &backup.name, backup.spare_segments());
     while let Some((number, segment)) = spare.next().await {
         match segment {
             Err(Fault::Damage(_)) => forged.push(number),

@@ -30,7 +30,7 @@ pub(super) fn parse(url: &str, exists: impl Fn(&Path) -> bool) -> Result<Url<'_>
 fn is_directory(path: &str, exists: impl Fn(&Path) -> bool) -> bool {
     let first = path.split('/').find(|part| !part.is_empty()).unwrap_or_default();
     // This excludes s3:bucket, user@host:path, \\host\share, and what a shell would have expanded or unquoted.
-    let is_plain = first.chars().all(|it| it.is_alphanumeric() || "._-+".contains(it));
+    let is_plain = first.chars().all(|letter| letter.is_alphanumeric() || "._-+".contains(letter));
     if !is_plain || path.starts_with("//") {
         return false;
     }
@@ -48,7 +48,8 @@ mod tests {
 
     #[test]
     fn only_paths_become_directories() {
-        let parse = |url| parse(url, |path| [".", "..", "old"].iter().any(|it| path == Path::new(it)));
+        let parse =
+            |url| parse(url, |path| [".", "..", "old"].iter().any(|existing| path == Path::new(existing)));
         assert_eq!(parse("s3://bucket/prefix"), Ok(Url::S3("bucket/prefix")));
         assert_eq!(parse("file:///mnt/a"), Ok(Url::Directory(Path::new("/mnt/a"))));
         for path in ["/mnt/a b/12:00", "new", "new/", "old/new", "./s3:bucket", "../a"] {

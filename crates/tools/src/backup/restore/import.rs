@@ -40,8 +40,9 @@ impl Place {
 
 /// Removes the records of a restore that was replaced.
 pub async fn clear(closed: &Cut, client: &Client, printer: &Printer) -> Result<()> {
-    let has_old_records =
-        |it: &&PartitionState| it.key_count > 0 && it.import_position.first().is_none_or(|it| *it == 0);
+    let has_old_records = |state: &&PartitionState| {
+        state.key_count > 0 && state.import_position.first().is_none_or(|byte| *byte == 0)
+    };
     let partitions: Vec<&PartitionState> = closed.partitions.iter().filter(has_old_records).collect();
     let bar = &bar(printer, partitions.len() as u64, "removing the earlier restore");
     let clear = async |&PartitionState { partition, generation, .. }| {
@@ -64,7 +65,8 @@ pub async fn import(
     client: &Client,
     printer: &Printer,
 ) -> Result<()> {
-    let (bar, started) = (bar(printer, replay.segment_count(), "restoring"), Instant::now());
+    let bar = bar(printer, replay.segment_count(), "restoring");
+    let started = Instant::now();
     let mut partitions = closed.partitions.clone();
     let mut segments = replay.frames(0..replay.segment_count());
     let mut next = segments.next().await;
@@ -77,7 +79,7 @@ pub async fn import(
     }
     let now = if limit == 0 { 0 } else { closed.at_unix_ms + started.elapsed().as_millis() as u64 };
     let time = now.max(replay.dated.latest);
-    try_join_all(partitions.iter_mut().map(|it| send(client, it, Vec::new(), Place::END, time)))
+    try_join_all(partitions.iter_mut().map(|partition| send(client, partition, Vec::new(), Place::END, time)))
         .await
         .map(drop)
 }
@@ -93,8 +95,10 @@ fn divide(
     let mut parts = vec![Vec::new(); partitions.len()];
     let changes = frames.into_iter().flat_map(|frame| frame.changes.into_iter().chain(frame.page));
     for (number, change) in (0..).zip(changes) {
-        let (place, at) = (Place { segment, change: number }, place_of(partitions, &change.key));
-        let Some(partition) = partitions.get(at).filter(|it| it.import_position[..] < place.position()[..])
+        let place = Place { segment, change: number };
+        let at = place_of(partitions, &change.key);
+        let Some(partition) =
+            partitions.get(at).filter(|state| state.import_position[..] < place.position()[..])
         else {
             continue;
         };
@@ -113,7 +117,9 @@ fn divide(
 }
 
 async fn send_all(client: &Client, to: &mut PartitionState, changes: Vec<(Place, Change)>) -> Result<()> {
-    let (mut changes, mut batch, mut bytes) = (changes.into_iter().peekable(), Vec::new(), 0);
+    let mut changes = changes.into_iter().peekable();
+    let mut batch = Vec::new();
+    let mut bytes = 0;
     while let Some((place, change)) = changes.next() {
         bytes += change.key.len() + change.value.len();
         batch.push(change);

@@ -66,21 +66,27 @@ pub async fn restore(
     let mut changes = 0;
     replay
         .verify(printer, |_, frame| {
-            changes += frame.changes.iter().filter(|it| it.key.starts_with(&prefix)).count()
+            changes += frame.changes.iter().filter(|change| change.key.starts_with(&prefix)).count()
         })
         .await?;
     print_losses(replay, printer);
     let passes = changes as u64 / CHANGES_PER_PASS + 1;
-    let (bar, mut writer, mut expired) =
-        (bar(printer, passes * replay.segment_count(), "restoring"), Writer::default(), 0);
+    let bar = bar(printer, passes * replay.segment_count(), "restoring");
+    let mut writer = Writer::default();
+    let mut expired = 0;
     let all = async {
         for pass in 0..passes {
-            let (mut seen, mut segments) = (HashSet::new(), replay.frames((0..replay.segment_count()).rev()));
+            let mut seen = HashSet::new();
+            let mut segments = replay.frames((0..replay.segment_count()).rev());
             while let Some((_, frames)) = segments.next().await {
                 let frames = frames?;
                 let now = if args.keep_ttl { 0 } else { text::unix_ms() }.max(replay.dated.latest);
-                let changes = frames.iter().flat_map(|it| {
-                    it.changes.iter().map(|it| (it, false)).chain(it.page.iter().map(|it| (it, true)))
+                let changes = frames.iter().flat_map(|frame| {
+                    frame
+                        .changes
+                        .iter()
+                        .map(|change| (change, false))
+                        .chain(frame.page.iter().map(|change| (change, true)))
                 });
                 for (change, is_oldest) in changes.rev() {
                     let Some(rest) = change.key.strip_prefix(&prefix[..]) else { continue };
@@ -95,8 +101,8 @@ pub async fn restore(
                         continue;
                     };
                     // A slice would keep the whole segment in memory.
-                    let (value, ttl_ms) =
-                        (change.value.to_vec().into(), (expiry > 0).then(|| (expiry - now).max(1)));
+                    let value = change.value.to_vec().into();
+                    let ttl_ms = (expiry > 0).then(|| (expiry - now).max(1));
                     let write = Write::new([&into, rest].concat(), Action::Put { value, ttl_ms })
                         .only_if(precondition);
                     write.check()?;

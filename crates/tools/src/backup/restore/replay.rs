@@ -32,9 +32,10 @@ impl Replay {
         salvage: bool,
         printer: &mut Printer,
     ) -> Result<Replay> {
-        let (target, mut losses) = (catalog.target.clone(), salvage.then(Losses::default));
+        let target = catalog.target.clone();
+        let mut losses = salvage.then(Losses::default);
         let mut earlier =
-            catalog.points_of(&selected.name.backup).filter(|it| it.name.number < selected.name.number);
+            catalog.points_of(&selected.name.backup).filter(|point| point.name.number < selected.name.number);
         let mut dated = selected;
         let point = loop {
             match (verify::point(&target, &dated.name).await, &mut losses, earlier.next_back()) {
@@ -49,7 +50,8 @@ impl Replay {
         let age = text::rounded(Duration::from_millis(text::unix_ms().saturating_sub(dated.at)));
         printer.message(&format!("Using the point {}, which is {age} old.", dated.time()));
         if dated.is_misdated() {
-            let (own, latest) = (text::time(dated.name.at_unix_ms), text::time(dated.latest));
+            let own = text::time(dated.name.at_unix_ms);
+            let latest = text::time(dated.latest);
             printer.message(&format!(
                 "warning: a clock was wrong: this point is dated {own}, but may be as late as {latest}"
             ));
@@ -85,7 +87,8 @@ impl Replay {
 
     /// Reads all files, so that a damaged backup fails before the cluster changes.
     pub async fn verify(&mut self, printer: &Printer, mut visit: impl FnMut(&Replay, &Frame)) -> Result<()> {
-        let (mut sums, mut losses) = (Sums::default(), self.losses.take());
+        let mut sums = Sums::default();
+        let mut losses = self.losses.take();
         let bar = bar(printer, self.segment_count(), "verifying");
         let mut segments = self.frames(0..self.segment_count());
         while let Some((number, frames)) = segments.next().await {

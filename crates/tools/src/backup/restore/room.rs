@@ -46,12 +46,13 @@ impl Spread<'_> {
         let scale = total / self.bytes.iter().sum::<u64>().max(1) as f64;
         let need = |node: &NodeRoom| {
             let partitions = self.cluster.partitions.iter().zip(&self.bytes);
-            let lacking =
-                partitions.filter(|(it, _)| node.partitions.contains(&it.partition)).map(|(it, bytes)| {
+            let lacking = partitions.filter(|(state, _)| node.partitions.contains(&state.partition)).map(
+                |(state, bytes)| {
                     // An unfinished restore has stored some of the records, or others that make room for them.
                     ((*bytes as f64 * scale) as u64)
-                        .saturating_sub(it.data_bytes + it.key_count * RECORD_BYTES)
-                });
+                        .saturating_sub(state.data_bytes + state.key_count * RECORD_BYTES)
+                },
+            );
             let records = lacking.fold(0, u64::saturating_add);
             let factor = if node.engine == "sled" { 2.5 } else { 1.25 };
             let needed = ((records as f64 * factor) as u64).saturating_add(records.min(LOG_BYTES_MAX));

@@ -35,7 +35,7 @@ pub async fn restore(
         Some(resumed) => resumed.clone(),
         None => v1::Restore {
             id: random()?.max(1),
-            replaces: running.map_or(0, |it| it.id),
+            replaces: running.map_or(0, |restore| restore.id),
             point: selected.name.file(&catalog.target.key),
             point_unix_ms: selected.latest,
             expired_before_unix_ms: if args.keep_ttl { 0 } else { cluster.at_unix_ms },
@@ -87,7 +87,7 @@ pub async fn restore(
         patiently(|| client.finish_restore(finish.clone())).await?;
     }
 
-    let is_new = |user: &&v1::SavedUser| cluster.users.iter().all(|it| it.name != user.name);
+    let is_new = |user: &&v1::SavedUser| cluster.users.iter().all(|present| present.name != user.name);
     let users = newest.users.iter().filter(is_new);
     let administrators = users.clone().filter(|user| is_administrator(user));
     printer.record(&[
@@ -148,7 +148,7 @@ async fn fill(
     client: &Client,
     printer: &mut Printer,
 ) -> Result<u64> {
-    let revisions = newest.partitions.iter().chain(&replay.cut().partitions).map(|it| it.revision);
+    let revisions = newest.partitions.iter().chain(&replay.cut().partitions).map(|state| state.revision);
     let begin = v1::BeginRestoreRequest {
         restore: Some(restore.clone()),
         revision_max: revisions.max().unwrap_or(0),
@@ -184,7 +184,7 @@ fn resumed_point(
         .timeline
         .0
         .iter()
-        .find(|it| Some(&it.name) == name.as_ref())
+        .find(|user| Some(&user.name) == name.as_ref())
         .filter(|point| !is_chosen || selected.name == point.name)
         .filter(|_| keeps_ttl == args.keep_ttl && (args.salvage || running.losses_hash == 0));
     if let Some(point) = point {
@@ -246,7 +246,10 @@ fn check_cluster(newest: &Cut, cluster: &Cut, keep_users: bool) -> Result<()> {
                 .into(),
         ));
     }
-    match newest.users.iter().find(|user| !keep_users && cluster.users.iter().any(|it| it.name == user.name))
+    match newest
+        .users
+        .iter()
+        .find(|user| !keep_users && cluster.users.iter().any(|present| present.name == user.name))
     {
         Some(v1::SavedUser { name, .. }) => Err(refused(format!(
             "the user {name} exists already, so its old tokens would not work; run rushkvctl user remove {name}, or add --keep-users"
@@ -273,8 +276,10 @@ fn warn(newest: &Cut, restored: &Cut, cluster: &Cut, printer: &mut Printer) {
             "the users are those of {at}; tokens and rules that were revoked later are valid again"
         ));
     }
-    if let Some(old) =
-        restored.settings.iter().find(|it| it.name == "replicas" && !cluster.settings.contains(it))
+    if let Some(old) = restored
+        .settings
+        .iter()
+        .find(|setting| setting.name == "replicas" && !cluster.settings.contains(setting))
     {
         warn(&format!(
             "this cluster keeps its number of replicas; for the old one, use rushkvctl cluster set replicas={}",

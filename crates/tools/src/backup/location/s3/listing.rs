@@ -36,8 +36,11 @@ impl HttpService for Filter {
 
 /// Removes each `element` whose `field` is no valid path. A name can't contain a tag, because XML escapes its `<`.
 fn retain_valid(xml: &str, element: &str, field: &str) -> String {
-    let (start, end) = (format!("<{element}>"), format!("</{element}>"));
-    let (field_start, mut kept, mut rest) = (format!("<{field}>"), String::new(), xml);
+    let start = format!("<{element}>");
+    let end = format!("</{element}>");
+    let field_start = format!("<{field}>");
+    let mut kept = String::new();
+    let mut rest = xml;
     while let Some((before, (entry, after))) =
         rest.split_once(&start).and_then(|(before, rest)| Some((before, rest.split_once(&end)?)))
     {
@@ -57,7 +60,7 @@ fn is_valid(escaped: &str) -> bool {
     // Servers write quotes and control characters as numbers. The prefix of the target may have quotes.
     let unquoted = ["&#34;", "&#39;", "&#x22;", "&#x27;"]
         .iter()
-        .fold(escaped.to_string(), |it, quote| it.replace(quote, "'"));
+        .fold(escaped.to_string(), |text, quote| text.replace(quote, "'"));
     !unquoted.contains("&#") && Path::parse(unquoted).is_ok()
 }
 
@@ -69,7 +72,7 @@ mod tests {
     fn only_valid_names_remain() {
         let entry = |key: &str| format!("<Contents><Key>{key}</Key><Size>1</Size></Contents>");
         let listing =
-            |keys: &[&str]| format!("<List>{}</List>", keys.iter().map(|it| entry(it)).collect::<String>());
+            |keys: &[&str]| format!("<List>{}</List>", keys.iter().map(|key| entry(key)).collect::<String>());
         let all = listing(&["a//b", "a/1.data", "a/1.data/", "a/../b", "a/&#x1;", "a/\t", "it&#39;s/2.data"]);
         assert_eq!(retain_valid(&all, "Contents", "Key"), listing(&["a/1.data", "it&#39;s/2.data"]));
     }

@@ -38,13 +38,15 @@ impl Bucket {
         // This fails only if it was done before.
         let _ = (*rushkv_protocol::tls::provider()).clone().install_default();
         let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
-        if bucket.is_empty() || !bucket.bytes().all(|it| it.is_ascii_alphanumeric() || b".-_".contains(&it)) {
+        if bucket.is_empty()
+            || !bucket.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
+        {
             return Err(io::Error::other("the name of the bucket is invalid; use s3://BUCKET/PREFIX"));
         }
         let mut is_plain = false;
         for name in ["AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"] {
             let Ok(url) = std::env::var(name) else { continue };
-            if !url.parse::<hyper::Uri>().is_ok_and(|it| it.scheme().is_some()) {
+            if !url.parse::<hyper::Uri>().is_ok_and(|uri| uri.scheme().is_some()) {
                 return Err(io::Error::other(format!("{name} is not a URL such as https://s3.example.com")));
             }
             is_plain = url.starts_with("http://");
@@ -100,7 +102,8 @@ impl Store for Bucket {
     }
 
     fn get(&self, name: &str, bytes_max: usize) -> BoxFuture<'_, io::Result<Vec<u8>>> {
-        let (store, path) = (self.store.clone(), Path::from(name));
+        let store = self.store.clone();
+        let path = Path::from(name);
         // Callers read ahead, and poll that only later. Without a task, the wait would count as silence of the server.
         Box::pin(async move { tokio::spawn(async move { download(&store, &path, bytes_max).await }).await? })
     }
@@ -115,7 +118,7 @@ impl Store for Bucket {
             let listing = self.store.list_with_delimiter(None).await.map_err(explain)?;
             // A simple server ignores the delimiter, and lists all files.
             let of_files =
-                listing.objects.iter().filter_map(|it| Some(it.location.as_ref().split_once('/')?.0));
+                listing.objects.iter().filter_map(|object| Some(object.location.as_ref().split_once('/')?.0));
             let names: BTreeSet<&str> =
                 listing.common_prefixes.iter().map(Path::as_ref).chain(of_files).collect();
             Ok(names.into_iter().map(String::from).collect())
@@ -126,12 +129,12 @@ impl Store for Bucket {
         let directory = Path::from(directory);
         let listing = self.store.list(Some(&directory));
         let files = listing
-            .try_filter(move |it| std::future::ready(it.location.prefix_matches(&directory)))
-            .map_ok(|it| File {
-                name: it.location.into(),
+            .try_filter(move |object| std::future::ready(object.location.prefix_matches(&directory)))
+            .map_ok(|object| File {
+                name: object.location.into(),
                 is_regular: true,
-                bytes: it.size,
-                modified_unix_ms: it.last_modified.timestamp_millis().unsigned_abs(),
+                bytes: object.size,
+                modified_unix_ms: object.last_modified.timestamp_millis().unsigned_abs(),
             });
         Box::pin(files.try_collect().map_err(explain))
     }
@@ -158,7 +161,7 @@ fn explain(error: object_store::Error) -> io::Error {
     let text = error.to_string();
     let field =
         |name| Some(text.split_once(&format!("<{name}>"))?.1.split_once('<')?.0.trim_end_matches('.'));
-    let cause = std::iter::successors(error.source(), |it| (*it).source()).last();
+    let cause = std::iter::successors(error.source(), |cause| (*cause).source()).last();
     let cause = cause.map_or(String::new(), ToString::to_string);
     let message = match field("Code").zip(field("Message")) {
         Some((
