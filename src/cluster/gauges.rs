@@ -241,7 +241,7 @@ impl Gauges {
         };
         set(&self.halted, replicas.iter().filter(|(_, replica)| halted(replica)).count() as u64);
         let led = replicas.iter().filter(|(_, replica)| replica.group.leads());
-        let pending = led.map(|(_, replica)| &replica.totals.pending);
+        let pending = led.map(|(_, replica)| &replica.pending);
         set(&self.intents, pending.clone().map(|pending| pending.locks.count() as u64).sum());
         set(&self.decisions, pending.clone().map(|pending| pending.home.decision_count() as u64).sum());
         let oldest =

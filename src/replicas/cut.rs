@@ -37,8 +37,8 @@ impl Replicas {
             CutRound::Release => {
                 hold = replica.hold.take();
                 // The caller compares the revisions before and after this, so these are the decisions of the cut.
-                let has_decisions = replica.totals.pending.home.decision_count() > 0;
-                replica.totals.pending.pause_decisions(None);
+                let has_decisions = replica.pending.home.decision_count() > 0;
+                replica.pending.pause_decisions(None);
                 if has_decisions && !injected!(CutIgnoresDecisions) {
                     return Err(refused(format!(
                         "partition {partition} has a transaction that is not finished yet"
@@ -69,7 +69,7 @@ async fn drain(replica: &Replica) {
     if injected!(CutIgnoresDecisions) {
         return;
     }
-    let pending = &replica.totals.pending;
+    let pending = &replica.pending;
     pending.pause_decisions(Some(Instant::now() + PAUSE_MAX));
     let drained = async {
         // Commits that have passed the gate may not be applied yet.

@@ -72,6 +72,8 @@ pub type Replica = Arc<LocalReplica>;
 pub struct LocalReplica {
     pub group: raft::Group,
     pub totals: Arc<kv::Totals>,
+    /// The locks and the decisions of transactions.
+    pub pending: Arc<kv::txn::Pending>,
     pub feed: Arc<kv::feed::Ring>,
     pub hold: hold::Hold,
     pub calls: call_rate::CallRate,
@@ -86,6 +88,7 @@ impl LocalReplica {
     pub fn new(group: raft::Group, totals: Arc<kv::Totals>, feed: Arc<kv::feed::Ring>) -> LocalReplica {
         LocalReplica {
             group,
+            pending: totals.pending.clone(),
             totals,
             feed,
             hold: hold::Hold::default(),

@@ -299,7 +299,7 @@ impl Replicas {
         let (replica, space) = self.readable_replica(partition, consistency, call.deadline).await?;
         replica.calls.add(keys.len());
 
-        let locks = &replica.totals.pending.locks;
+        let locks = &replica.pending.locks;
         let is_linearizable = consistency == Consistency::Linearizable;
         // The future is boxed, because each get would otherwise need memory for it.
         let await_locks = || {
@@ -558,7 +558,7 @@ type Found = std::result::Result<Option<kv::Record>, kv::ReadError>;
 fn read_small(replica: &Replica, space: &Space, key: &[u8]) -> Option<Found> {
     let is_small =
         replica.totals.large_values() == 0 || kv::value_bytes(space, key) <= INLINE_VALUE_BYTES_MAX;
-    is_small.then(|| kv::get_current(space, key, &replica.totals.pending.locks))
+    is_small.then(|| kv::get_current(space, key, &replica.pending.locks))
 }
 
 /// Reads records until they fill a message, or until `reserve` fails. The inner result is an error if it fails for the

@@ -95,7 +95,7 @@ const BLOCKED_AFTER: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// Returns a problem for each home that keeps tags locked in a partition that this node leads.
 fn blocked_transactions(id: PartitionId, replica: &Replica) -> Vec<Problem> {
-    let mut by_home = replica.totals.pending.locks.older_than(BLOCKED_AFTER);
+    let mut by_home = replica.pending.locks.older_than(BLOCKED_AFTER);
     by_home.retain(|_, _| replica.group.leads());
     let problem = |home| {
         let message =

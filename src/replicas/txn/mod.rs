@@ -152,7 +152,7 @@ impl Participant<'_> {
             Step::Ask(intents) => {
                 check_count(intents.len())?;
                 // Telling the caller to wait is always safe, so it needs no entry.
-                if intents.iter().all(|(attempt, _)| replica.totals.pending.home.is_running(*attempt)) {
+                if intents.iter().all(|(attempt, _)| replica.pending.home.is_running(*attempt)) {
                     return Ok(Answer::Fates(vec![None; intents.len()]));
                 }
                 let ask = move |context: Context<'_>, draft: &mut Draft| steps::ask(&intents, context, draft);

@@ -24,7 +24,7 @@ impl Cleared {
     /// Returns the tags that were locked after the wait, and still are in `view`.
     pub fn frozen_in(&self, view: &SpaceView) -> Result<Frozen, kv::ReadError> {
         match &self.0 {
-            Some((replica, waited)) => replica.totals.pending.locks.frozen_in(view, *waited),
+            Some((replica, waited)) => replica.pending.locks.frozen_in(view, *waited),
             None => Ok(Frozen::default()),
         }
     }
@@ -40,7 +40,7 @@ impl Replicas {
         wanted: Wanted<'_>,
         deadline: Deadline,
     ) -> Result<Cleared> {
-        let locks = &replica.totals.pending.locks;
+        let locks = &replica.pending.locks;
         let waited = locks.wait(wanted, deadline).await?;
         match locks.belong_to(space) {
             true => Ok(Cleared(Some((replica.clone(), waited)))),
@@ -108,7 +108,7 @@ impl Participant<'_> {
         let (replica, _) =
             replicas.readable_replica(partition, Consistency::Linearizable, call.deadline).await?;
         // Look at the locks first. One that is gone has left its changes in the feed.
-        let is_locked = replica.totals.pending.locks.blocker(&Needs::Write(tags.clone())).is_some();
+        let is_locked = replica.pending.locks.blocker(&Needs::Write(tags.clone())).is_some();
         // With this view, the feed has all that any reader can have seen.
         let (view, _) = replicas.leader_view(partition, &replica, call.deadline).await?;
         let now = replicas.read_view(partition, view, kv::time_in).await?;

@@ -40,7 +40,7 @@ struct Running<'a> {
 
 impl Drop for Running<'_> {
     fn drop(&mut self) {
-        let home = &self.replica.totals.pending.home;
+        let home = &self.replica.pending.home;
         // If Decide has not ended the attempt, it now never will.
         let was_running = home.end(self.id).is_some();
         if was_running || !self.may_have_decision {
@@ -209,7 +209,7 @@ impl Transactions {
 
     fn begin<'a>(&'a self, home: PartitionId, replica: &'a Replica) -> Result<Running<'a>> {
         let term = replica.group.leading_term().ok_or_else(|| self.view.no_leader(home.group()))?;
-        let attempts = &replica.totals.pending.home;
+        let attempts = &replica.pending.home;
         let number =
             attempts.next_number().ok_or_else(|| refused("the operating system has no random numbers"))?;
         let id = AttemptId { cluster: self.cluster_hash()?, number };

@@ -48,7 +48,7 @@ pub(crate) struct Resolver {
 
 impl Resolver {
     pub fn new(transactions: &Arc<Transactions>, partition: PartitionId, replica: &Replica) -> Resolver {
-        let pending = replica.totals.pending.clone();
+        let pending = replica.pending.clone();
         Resolver {
             transactions: Arc::downgrade(transactions),
             partition,

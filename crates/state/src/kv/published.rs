@@ -9,7 +9,7 @@ use rushkv_raft::Clock;
 use super::Assignment;
 use super::txn::Pending;
 
-/// Statistics and status of a partition, which can be read without access to its state machine.
+/// What a state machine publishes for other tasks: its statistics, its range, its status and its transactions.
 #[derive(Debug, Default)]
 pub struct Totals {
     pub(super) keys: AtomicU64,

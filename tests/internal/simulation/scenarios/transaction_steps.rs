@@ -61,7 +61,7 @@ async fn scan() -> bool {
 async fn prepare(slice: Txn) -> Step {
     let attempt = AttemptId { cluster: 0, number: sim().history_ns() };
     let home = sim().process(leader_of(HOME.0).unwrap()).unwrap().replicas.replica(HOME).unwrap();
-    home.totals.pending.home.begin(attempt, 0);
+    home.pending.home.begin(attempt, 0);
     let prepare = Prepare { attempt, home: HOME, slice: Arc::new(slice), patience_ms: 1000, age_ms: 0 };
     let Answer::Prepared(index, _) = send(Step::Prepare(prepare)).await else { panic!("not prepared") };
     Step::Finish(vec![Finish { attempt, index, fate: Fate::Commit { succeeded: true } }])

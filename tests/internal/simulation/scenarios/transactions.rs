@@ -114,7 +114,7 @@ async fn run_clients(seed: u64, pause_ms: u64, end: Instant, calm_down: impl Asy
 fn check_at_rest() {
     for process in sim().members().into_iter().filter_map(|node| sim().process(node)) {
         for (id, replica) in process.replicas.all() {
-            let pending = &replica.totals.pending;
+            let pending = &replica.pending;
             let left = (pending.locks.count(), pending.home.decision_count());
             assert_eq!(left, (0, 0), "intents or decisions are left in partition {id}");
         }
@@ -207,7 +207,7 @@ async fn lock_first_key(txn: Txn, timeout: Duration) -> NodeId {
         it.router.transactions.txn(txn, None, &client_call(Instant::now() + timeout)).await
     }));
     let replica = sim().process(participant).unwrap().replicas.replica(PartitionId(0)).unwrap();
-    while replica.totals.pending.locks.is_empty() {
+    while replica.pending.locks.is_empty() {
         sleep(SECOND / 10_000).await;
     }
     coordinator
@@ -263,8 +263,7 @@ pub async fn regain_leadership(_seed: u64) {
         let node = group.key().replica.node();
         sim().run_on(node, async move |_| group.transfer_leader(to, Instant::now() + SECOND).await).await;
     };
-    let locks =
-        sim().process(participant).unwrap().replicas.replica(PartitionId(0)).unwrap().totals.pending.clone();
+    let locks = sim().process(participant).unwrap().replicas.replica(PartitionId(0)).unwrap().pending.clone();
     // The cluster moves the leadership back on its own, and may be faster than the participant.
     while !locks.locks.is_empty() {
         if first.group.leads() {

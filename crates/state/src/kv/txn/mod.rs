@@ -3,7 +3,8 @@
 //! **In one partition**, the leader evaluates a transaction just before it appends the result, as a
 //! [program](rushkv_raft::Program). The entry is valid only at the index for which it was computed.
 //!
-//! **Across partitions**, this is two-phase commit. No value flows from one key to another, so each partition evaluates its
+//! **Across partitions**, this is two-phase commit with presumed abort (Mohan, Lindsay and Obermarck, 1986).
+//! No value flows from one key to another, so each partition evaluates its
 //! *slice* alone. The *home* is the partition with the highest hash, and its leader coordinates an *attempt*:
 //!
 //! ```text
