@@ -12,7 +12,7 @@ use crate::cluster::audit::Audit;
 use crate::error::Result;
 use crate::meta::Actor;
 use crate::peer::{NodeRequest, PeerRequest};
-use crate::replicas::disk_space::Space;
+use crate::replicas::disk_space::DiskSpace;
 use crate::replicas::{ClusterView, Local, Replicas};
 use crate::request::Deadline;
 use crate::router::Router;
@@ -92,7 +92,7 @@ impl Schedule {
         }
     }
 
-    fn is_due(&mut self, space: Space, now: Instant) -> bool {
+    fn is_due(&mut self, space: DiskSpace, now: Instant) -> bool {
         let garbage = space.garbage();
         self.garbage = self.garbage.min(garbage);
         let least = match space.is_low {
@@ -108,7 +108,7 @@ impl Schedule {
             || ((space.is_low || is_old) && now >= self.earliest && (is_more || now >= self.retry))
     }
 
-    fn has_shrunk(&mut self, space: Space, now: Instant) -> bool {
+    fn has_shrunk(&mut self, space: DiskSpace, now: Instant) -> bool {
         let (live, (level, since)) = (space.live, self.level);
         self.live_max = self.live_max.max(live);
         self.level = if live + live / 100 < level { (live, now) } else { (level.max(live), since) };
@@ -116,10 +116,10 @@ impl Schedule {
         freed >= GARBAGE_BYTES_MIN.max(live / SHRUNK_DIVISOR) && now - self.level.1 >= SHRUNK_AGE_MIN
     }
 
-    fn record(&mut self, before: Space, after: Space, took: Duration, now: Instant) {
+    fn record(&mut self, before: DiskSpace, after: DiskSpace, took: Duration, now: Instant) {
         self.backoff.record(before.disk.saturating_sub(after.disk) >= GARBAGE_BYTES_MIN_LOW);
         // The compaction may have missed records that were deleted while it ran, so they count as new garbage.
-        self.garbage = Space { live: before.live, ..after }.garbage();
+        self.garbage = DiskSpace { live: before.live, ..after }.garbage();
         self.live_max = before.live;
         self.earliest = now + took * REST_FACTOR;
         self.retry = now + self.backoff.delay();
@@ -237,8 +237,8 @@ mod tests {
 
     const MIB: u64 = 1024 * 1024;
 
-    fn space(live: u64, disk: u64, is_low: bool) -> Space {
-        Space { disk: disk * MIB, live: live * MIB, is_low }
+    fn space(live: u64, disk: u64, is_low: bool) -> DiskSpace {
+        DiskSpace { disk: disk * MIB, live: live * MIB, is_low }
     }
 
     #[test]

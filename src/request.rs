@@ -157,12 +157,12 @@ pub struct CutRequest {
 pub enum CutRound {
     /// Confirms the leadership.
     Probe,
-    /// Confirms the leadership, and that a hold is allowed now.
+    /// Confirms the leadership, and that a barrier is allowed now.
     Prepare,
     /// Pauses the commits of transactions across partitions, and waits until the committed ones are finished.
     Drain,
     /// Holds back new writes, and waits for those in flight.
-    Hold,
+    Barrier,
     /// Confirms the leadership, and then lets the writes continue.
     Release,
 }

@@ -68,7 +68,7 @@ pub trait Backend: Send + Sync + 'static {
         &self,
         keys: &kv::Keys,
         options: WatchOptions,
-        turns: Arc<Semaphore>,
+        permits: Arc<Semaphore>,
         call: Call,
     ) -> Result<Watcher>;
 
@@ -127,10 +127,10 @@ impl Backend for Node {
         &self,
         keys: &kv::Keys,
         options: WatchOptions,
-        turns: Arc<Semaphore>,
+        permits: Arc<Semaphore>,
         call: Call,
     ) -> Result<Watcher> {
-        self.router.watches.watch(keys, options, turns, call)
+        self.router.watches.watch(keys, options, permits, call)
     }
 
     fn belongs_to_cluster(&self, id: &str) -> bool {

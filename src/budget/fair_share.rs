@@ -32,8 +32,8 @@ use crate::meta::ANONYMOUS;
 const REFUSAL_PAUSE: Duration = Duration::from_micros(300);
 const REFUSAL_PAUSE_MAX: Duration = Duration::from_millis(250);
 
-/// See [`Share::watch_turns`].
-const WATCH_TURNS: usize = 4;
+/// See [`Share::watch_permits`].
+const WATCH_PERMITS: usize = 4;
 
 /// Something that all connections of a port share. Each resource has a pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -125,7 +125,7 @@ struct User {
     overdraft: AtomicUsize,
     /// The time at which the user's rejected calls will have been paid for. See [`Share::pause_after_refusal`].
     paused_until: Mutex<Instant>,
-    watch_turns: Arc<Semaphore>,
+    watch_permits: Arc<Semaphore>,
 }
 
 impl Pools {
@@ -143,7 +143,7 @@ impl Pools {
 
     /// Creates the share of a connection, for the calls of one user or of callers that need no token.
     pub fn share(self: &Arc<Self>, user: Option<&str>, client: Option<SocketAddr>) -> Arc<Share> {
-        let new_turns = || Arc::new(Semaphore::new(WATCH_TURNS));
+        let new_permits = || Arc::new(Semaphore::new(WATCH_PERMITS));
         let user = user.map(|name| {
             let mut users = self.users.lock();
             users.retain(|_, user| Arc::strong_count(user) > 1);
@@ -153,18 +153,18 @@ impl Pools {
                     held: Held::default(),
                     overdraft: AtomicUsize::new(0),
                     paused_until: Mutex::new(Instant::now()),
-                    watch_turns: new_turns(),
+                    watch_permits: new_permits(),
                 })
             };
             users.entry(name.into()).or_insert_with(new).clone()
         });
-        let watch_turns = user.as_ref().map_or_else(new_turns, |user| user.watch_turns.clone());
+        let watch_permits = user.as_ref().map_or_else(new_permits, |user| user.watch_permits.clone());
         Arc::new(Share {
             pools: self.clone(),
             user,
             client,
             own: Held::default(),
-            watch_turns,
+            watch_permits,
             forwarded: Mutex::default(),
         })
     }
@@ -240,7 +240,7 @@ pub struct Share {
     own: Held,
     /// Limits how many watches of the user, or else of the connection, catch up concurrently. Thousands can start or be
     /// reset together, so they wait instead of being rejected.
-    pub watch_turns: Arc<Semaphore>,
+    pub watch_permits: Arc<Semaphore>,
     /// For the connection of another node: see [`Share::forwarded`].
     forwarded: Mutex<BTreeMap<Option<UserHash>, Arc<Share>>>,
 }

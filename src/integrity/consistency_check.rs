@@ -1,6 +1,6 @@
 //! Compares the replicas of each partition (invariant 11).
 //!
-//! The leader writes a mark to the log, and each replica stores the hash of its records at that mark. The leader
+//! The leader writes a `ComputeHash` to the log, and each replica stores the hash of its records at that `ComputeHash`. The leader
 //! collects the hashes, [`super::quorum`] compares them, and the leader writes the verdict to the log. A replica that
 //! is outvoted stops when it applies the verdict, and [`super::replace_replica`] replaces it.
 
@@ -39,14 +39,14 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(20);
 /// How often to look for partitions that are due for a check.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Timeout for a check. A replica that has not applied the mark by then is compared in the next check.
+/// Timeout for a check. A replica that has not applied the `ComputeHash` by then is compared in the next check.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time allowed for a replica to apply the mark. This is part of `CHECK_TIMEOUT`.
-const MARK_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time allowed for a replica to apply the `ComputeHash`. This is part of `CHECK_TIMEOUT`.
+const HASH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often to check whether a replica has applied the mark.
-const MARK_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How often to check whether a replica has applied the `ComputeHash`.
+const HASH_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug)]
 pub(crate) struct Metrics {
@@ -79,7 +79,7 @@ impl Metrics {
 /// The last check of a partition that this node leads.
 struct LastCheck {
     due: Instant,
-    /// The log index of the mark.
+    /// The log index of the `ComputeHash`.
     index: u64,
     /// Whether all replicas were compared and none differed.
     complete: bool,
@@ -191,7 +191,7 @@ impl Integrity {
                 }
             }
         };
-        // This call can be retried like a read, because an additional mark does no harm.
+        // This call can be retried like a read, because an additional `ComputeHash` does no harm.
         self.router.leaders.call_leader(partition.group(), Kind::Read, call, attempt, &mut None).await
     }
 
@@ -203,7 +203,7 @@ impl Integrity {
     ) -> Result<v1::Comparison> {
         let replica =
             self.replicas.replica(partition).ok_or_else(|| self.view.no_leader(partition.group()))?;
-        // Fail before a mark is written, so that the caller can retry.
+        // Fail before a `ComputeHash` is written, so that the caller can retry.
         if replica.group.status().joint {
             return Err(Error::new(
                 Reason::Unavailable,
@@ -214,17 +214,19 @@ impl Integrity {
             .replicas
             .propose_local(
                 partition.group(),
-                kv::encode_command(&kv::Command::Mark),
+                kv::encode_command(&kv::Command::ComputeHash),
                 None,
                 &Call::internal(deadline),
             )
             .await?;
-        let Ok(kv::Response::Mark(kv::Mark { index: mark, hash: own })) = kv::decode_response(&marked) else {
-            return Err(Error::new(Reason::Internal, "the response to a mark is malformed"));
+        let Ok(kv::Response::Hash(kv::HashAt { index: check_index, hash: own })) =
+            kv::decode_response(&marked)
+        else {
+            return Err(Error::new(Reason::Internal, "the response to a `ComputeHash` is malformed"));
         };
         let status = replica.group.status();
         let here = replica.group.key().replica;
-        let mark_deadline = deadline.min(Instant::now() + MARK_TIMEOUT);
+        let hash_deadline = deadline.min(Instant::now() + HASH_TIMEOUT);
         let members: Vec<ReplicaId> = status.voters.iter().chain(&status.learners).copied().collect();
         let replica = &replica;
         let asked = members.iter().map(|member| async move {
@@ -232,8 +234,8 @@ impl Integrity {
                 true if replica.group.is_suspect() => Err(suspect_error(partition)),
                 true => Ok(own),
                 false => {
-                    let request = NodeRequest::HashAt { partition, replica: *member, index: mark };
-                    self.router.peers.ask(member.node(), PeerRequest::Node(request), mark_deadline).await
+                    let request = NodeRequest::HashAt { partition, replica: *member, index: check_index };
+                    self.router.peers.ask(member.node(), PeerRequest::Node(request), hash_deadline).await
                 }
             };
             (*member, response)
@@ -250,16 +252,18 @@ impl Integrity {
         };
         let verdict = match agreement {
             Agreement::Same(_) | Agreement::Incomplete => None,
-            Agreement::Majority(hash) => Some(Verdict::Majority { mark, hash }),
-            Agreement::None => Some(Verdict::NoMajority { mark }),
+            Agreement::Majority(hash) => Some(Verdict::Majority { check_index, hash }),
+            Agreement::None => Some(Verdict::NoMajority { check_index }),
         };
         let resumed = match agreement {
-            Agreement::Same(hash) if replica.totals.is_halted() => Some(Verdict::Majority { mark, hash }),
+            Agreement::Same(hash) if replica.totals.is_halted() => {
+                Some(Verdict::Majority { check_index, hash })
+            }
             _ => None,
         };
         if verdict.is_some() {
             self.check_metrics.diverged.inc();
-            tracing::error!(%partition, mark, ?agreement, ?hashes, "replicas differ");
+            tracing::error!(%partition, check_index, ?agreement, ?hashes, "replicas differ");
         }
         if matches!(agreement, Agreement::Same(_)) {
             self.check_metrics.compared.inc();
@@ -283,13 +287,13 @@ impl Integrity {
         }
         // While the voters are changing, it is unclear which of them form a majority.
         let voters = if status.joint { &[][..] } else { &status.voters };
-        Ok(self.comparison(partition, mark, agreement, responses, voters))
+        Ok(self.comparison(partition, check_index, agreement, responses, voters))
     }
 
     fn comparison(
         &self,
         partition: PartitionId,
-        mark: u64,
+        check_index: u64,
         agreement: Agreement,
         responses: Vec<(ReplicaId, Result<u128>)>,
         voters: &[ReplicaId],
@@ -316,19 +320,19 @@ impl Integrity {
         });
         v1::Comparison {
             partition: partition.0,
-            log_index: mark,
+            log_index: check_index,
             agreement: agreement.into(),
             replicas: replicas.collect(),
             problem: String::new(),
         }
     }
 
-    /// Waits until this node's replica has applied the mark, and returns the replica's hash at the mark.
+    /// Waits until this node's replica has applied the `ComputeHash`, and returns the replica's hash at the `ComputeHash`.
     pub(crate) async fn hash_local(
         &self,
         partition: PartitionId,
         replica: ReplicaId,
-        mark: u64,
+        check_index: u64,
         deadline: Deadline,
     ) -> Result<u128> {
         loop {
@@ -347,20 +351,24 @@ impl Integrity {
                 return Err(suspect_error(partition));
             }
             let applied = applied(&held);
-            if applied >= mark {
-                let space = held.group.stale();
-                let space = space.map_err(|error| Error::new(Reason::Unavailable, error.to_string()))?;
-                let hash =
-                    kv::hash_at(&space, mark).map_err(|error| self.replicas.read_error(partition, &error))?;
+            if applied >= check_index {
+                let keyspace = held.group.stale();
+                let keyspace =
+                    keyspace.map_err(|error| Error::new(Reason::Unavailable, error.to_string()))?;
+                let hash = kv::hash_at(&keyspace, check_index)
+                    .map_err(|error| self.replicas.read_error(partition, &error))?;
                 return hash.ok_or_else(|| {
-                    Error::new(Reason::Unavailable, format!("the replica has no hash for log index {mark}"))
+                    Error::new(
+                        Reason::Unavailable,
+                        format!("the replica has no hash for log index {check_index}"),
+                    )
                 });
             }
-            if Instant::now() + MARK_POLL_INTERVAL >= deadline {
-                let message = format!("the replica has applied {applied} of {mark} log entries");
+            if Instant::now() + HASH_POLL_INTERVAL >= deadline {
+                let message = format!("the replica has applied {applied} of {check_index} log entries");
                 return Err(Error::new(Reason::DeadlineExceeded, message));
             }
-            sleep(MARK_POLL_INTERVAL).await;
+            sleep(HASH_POLL_INTERVAL).await;
         }
     }
 }

@@ -18,7 +18,7 @@ use crate::kv::{self, ReadError};
 use crate::meta::Setting;
 use crate::peer::{NodeRequest, PeerRequest};
 use crate::proto::v1;
-use crate::raft::Space;
+use crate::raft::Keyspace;
 use crate::replicas::Replica;
 use crate::replicas::scrub_requests::PendingChecks;
 use crate::request::Deadline;
@@ -87,7 +87,7 @@ impl Metrics {
 /// The result of reading one replica.
 enum ReadResult {
     Valid,
-    Corrupted(Space, String),
+    Corrupted(Keyspace, String),
     /// The view expired, or the replica is recovering or was removed.
     Skipped,
 }
@@ -142,8 +142,8 @@ async fn check_failed_merges(integrity: &Integrity, metrics: &Metrics) {
     }
     for (partition, replica) in integrity.replicas.all() {
         let is_known = replica.group.damage().is_some() || replica.group.is_suspect();
-        let Some(space) = replica.group.stale().ok().filter(|_| !is_known) else { continue };
-        let Some(why) = space.merge_failure() else { continue };
+        let Some(keyspace) = replica.group.stale().ok().filter(|_| !is_known) else { continue };
+        let Some(why) = keyspace.merge_failure() else { continue };
         replica.read_failure.lock().get_or_insert_with(|| why.clone());
         match read(integrity, &replica, metrics).await {
             ReadResult::Valid if integrity.can_rebuild_engine() => return integrity.exit_for_rebuild(&why),
@@ -151,7 +151,7 @@ async fn check_failed_merges(integrity: &Integrity, metrics: &Metrics) {
             // The replica can't take writes for much longer either way.
             ReadResult::Valid | ReadResult::Corrupted(..) => {
                 metrics.damaged.inc();
-                integrity.handle_corruption(partition, &replica, &space, why).await;
+                integrity.handle_corruption(partition, &replica, &keyspace, why).await;
             }
         }
     }
@@ -164,10 +164,10 @@ async fn check(integrity: &Integrity, partition: PartitionId, replica: &Replica,
     match read(integrity, replica, metrics).await {
         ReadResult::Valid => *replica.read_failure.lock() = None,
         ReadResult::Skipped => metrics.skipped.inc(),
-        ReadResult::Corrupted(space, why) => {
+        ReadResult::Corrupted(keyspace, why) => {
             tracing::error!(%partition, key = %replica.group.key(), why, "replica failed verification");
             metrics.damaged.inc();
-            integrity.handle_corruption(partition, replica, &space, why).await;
+            integrity.handle_corruption(partition, replica, &keyspace, why).await;
         }
     }
 }
@@ -177,7 +177,7 @@ async fn read(integrity: &Integrity, replica: &Replica, metrics: &Metrics) -> Re
         if attempt > 1 {
             sleep(RETRY_INTERVAL).await;
         }
-        let Ok(space) = replica.group.stale() else { continue };
+        let Ok(keyspace) = replica.group.stale() else { continue };
         if !replica.totals.is_consistent() {
             continue;
         }
@@ -185,7 +185,7 @@ async fn read(integrity: &Integrity, replica: &Replica, metrics: &Metrics) -> Re
         let bytes = metrics.bytes.clone();
         let stopped = Arc::new(AtomicBool::new(false));
         let _stop = StopOnDrop(stopped.clone());
-        let read = space.clone();
+        let read = keyspace.clone();
         let mut reading = tokio::task::spawn_blocking(move || {
             let view = read.long_view()?;
             let mut unpaused_bytes = 0;
@@ -208,17 +208,17 @@ async fn read(integrity: &Integrity, replica: &Replica, metrics: &Metrics) -> Re
                 break reading;
             }
         };
-        if !replica.group.holds(&space) {
+        if !replica.group.holds(&keyspace) {
             // A snapshot has replaced the records, and with them any corruption.
             continue;
         }
         match reading {
             Ok(Ok(Some(_))) => return ReadResult::Valid,
             Ok(Err(ReadError::Malformed(malformed))) => {
-                return ReadResult::Corrupted(space, malformed.to_string());
+                return ReadResult::Corrupted(keyspace, malformed.to_string());
             }
             Ok(Err(ReadError::Storage(error @ storage::Error::Corrupt { .. }))) => {
-                return ReadResult::Corrupted(space, error.to_string());
+                return ReadResult::Corrupted(keyspace, error.to_string());
             }
             Ok(Err(ReadError::Storage(error))) => {
                 tracing::debug!(%error, attempt, "failed to read a replica")
@@ -261,11 +261,17 @@ impl Integrity {
 
     /// Handles a replica that failed verification. Quarantines the replica if the other replicas have all of its data.
     /// Otherwise the replica remains a member of its group, but serves only stale reads.
-    async fn handle_corruption(&self, partition: PartitionId, replica: &Replica, space: &Space, why: String) {
+    async fn handle_corruption(
+        &self,
+        partition: PartitionId,
+        replica: &Replica,
+        keyspace: &Keyspace,
+        why: String,
+    ) {
         let key = replica.group.key();
         // Mark the replica as suspect before asking the others. If two replicas are corrupted, neither may rely on the
         // other.
-        let is_new = match replica.group.mark_suspect(space, &why).await {
+        let is_new = match replica.group.mark_suspect(keyspace, &why).await {
             Ok(is_new) => is_new,
             Err(error) => {
                 return self

@@ -46,10 +46,10 @@ pub struct Grpc {
     by_path: FxHashMap<&'static str, usize>,
 }
 
-/// A request in flight. When this value is dropped, the request is counted. If [`Call::answered`] has not been called
+/// A request in flight. When this value is dropped, the request is counted. If [`CallTimer::answered`] has not been called
 /// by then, the request counts as cancelled by the client.
 #[derive(Debug)]
-pub struct Call {
+pub struct CallTimer {
     metrics: Arc<Grpc>,
     method: usize,
     started: Instant,
@@ -144,9 +144,9 @@ impl Grpc {
     }
 
     /// Records the start of a request to `path` (`/service/method`).
-    pub fn call(self: &Arc<Grpc>, path: &str) -> Call {
+    pub fn call(self: &Arc<Grpc>, path: &str) -> CallTimer {
         self.in_flight.inc();
-        Call {
+        CallTimer {
             metrics: self.clone(),
             method: self.by_path.get(path).copied().unwrap_or(METHODS.len()),
             started: Instant::now(),
@@ -193,7 +193,7 @@ impl Grpc {
     }
 }
 
-impl Call {
+impl CallTimer {
     /// Sets the status code that the client receives.
     pub fn answered(&mut self, code: Code) {
         if !self.is_final {
@@ -208,7 +208,7 @@ impl Call {
     }
 }
 
-impl Drop for Call {
+impl Drop for CallTimer {
     fn drop(&mut self) {
         let method = &self.metrics.methods[self.method];
         method.seconds.observe(self.started.elapsed().as_secs_f64());

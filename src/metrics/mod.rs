@@ -8,7 +8,7 @@ mod process;
 
 use prometheus::{IntGaugeVec, Opts, Registry, TextEncoder};
 
-pub use grpc::{Call, Grpc};
+pub use grpc::{CallTimer, Grpc};
 use process::Process;
 
 /// Upper bounds of latency histograms, in seconds. They range from 50 us (a read from memory over loopback takes about

@@ -28,7 +28,7 @@ pub(super) const LARGE_READ: usize = 2 * VALUE_BYTES_MAX;
 /// A page of a scan with its blocks, or a transaction that only reads.
 pub(super) const PAGE: usize = 4 * 1024 * 1024;
 
-/// The first attempt at a transaction that may read much. [`kv::txn::Allowance::Small`] ends it early.
+/// The first attempt at a transaction that may read much. [`kv::txn::ReadLimit::Small`] ends it early.
 const TXN: usize = 256 * 1024;
 
 /// A stored value is read and hashed. A touch also encodes it again, and the engine and the feed copy it.
@@ -193,12 +193,12 @@ impl Replicas {
         writes: &[Write],
         call: &Call,
     ) -> Result<Vec<usize>> {
-        let Some(space) = replica.group.stale().ok().filter(|_| replica.totals.large_values() > 0) else {
+        let Some(keyspace) = replica.group.stale().ok().filter(|_| replica.totals.large_values() > 0) else {
             return Ok(vec![0; writes.len()]);
         };
         let keys: Vec<Bytes> = writes.iter().map(|write| write.key.clone()).collect();
         let is_quick = keys.len() <= INLINE_KEYS_MAX && self.is_disk_fast();
-        let look_up = move || keys.iter().map(|key| kv::value_bytes(&space, key)).collect();
+        let look_up = move || keys.iter().map(|key| kv::value_bytes(&keyspace, key)).collect();
         if is_quick {
             return Ok(look_up());
         }

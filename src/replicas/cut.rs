@@ -28,14 +28,14 @@ impl Replicas {
             return Err(moved());
         }
         // The writes continue when this is dropped, so also after an error.
-        let mut hold = None;
+        let mut barrier = None;
         match round {
             CutRound::Probe => {}
-            CutRound::Prepare => replica.hold.check()?,
+            CutRound::Prepare => replica.barrier.check()?,
             CutRound::Drain => drain(&replica).await,
-            CutRound::Hold => replica.hold.start(&replica.group).await?,
+            CutRound::Barrier => replica.barrier.start(&replica.group).await?,
             CutRound::Release => {
-                hold = replica.hold.take();
+                barrier = replica.barrier.take();
                 // The caller compares the revisions before and after this, so these are the decisions of the cut.
                 let has_decisions = replica.pending.home.decision_count() > 0;
                 replica.pending.pause_decisions(None);
@@ -46,12 +46,12 @@ impl Replicas {
                 }
             }
         }
-        // The release confirms the leadership for the drain and the hold, too.
-        if !matches!(round, CutRound::Drain | CutRound::Hold) {
+        // The release confirms the leadership for the drain and the barrier, too.
+        if !matches!(round, CutRound::Drain | CutRound::Barrier) {
             self.intact_replica(partition, Consistency::Linearizable, deadline).await?;
         }
         let (view, index) = self.leader_view(partition, &replica, deadline).await?;
-        drop(hold);
+        drop(barrier);
         let read = move |view: &_| {
             if kv::is_splitting(view)? { Ok(None) } else { kv::state(view, partition.0, index) }
         };
@@ -63,7 +63,7 @@ impl Replicas {
     }
 }
 
-/// Makes it likely that the partition has no decision during the hold. Without decisions, each transaction is in all partitions
+/// Makes it likely that the partition has no decision during the barrier. Without decisions, each transaction is in all partitions
 /// of a cut, or in none.
 async fn drain(replica: &Replica) {
     if injected!(CutIgnoresDecisions) {

@@ -57,7 +57,7 @@ impl Volume for DataDir {
 
 /// Space used in the engine's files, in bytes.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Space {
+pub(crate) struct DiskSpace {
     /// Size of the files, except for those in which the engine reuses the space of deleted records.
     pub disk: u64,
     /// Size of the live records before compression.
@@ -66,7 +66,7 @@ pub(crate) struct Space {
     pub is_low: bool,
 }
 
-impl Space {
+impl DiskSpace {
     pub(crate) fn garbage(self) -> i64 {
         self.disk.cast_signed() - self.live.cast_signed()
     }
@@ -150,8 +150,8 @@ impl Disk {
         *self.compaction_obstacle.lock() = obstacle;
     }
 
-    pub(crate) fn engine_space(&self) -> Space {
-        Space {
+    pub(crate) fn engine_space(&self) -> DiskSpace {
+        DiskSpace {
             disk: self.shrinkable_bytes.load(Ordering::Relaxed),
             live: self.live_bytes.load(Ordering::Relaxed),
             is_low: self.is_low(),

@@ -17,7 +17,7 @@ use crate::kv::feed::{Batch, Change, Child, Copied, Detail, Page, Query, Read, S
 use crate::kv::txn::{Frozen, Wanted};
 use crate::kv::{self, Assignment, Keys};
 use crate::placement;
-use crate::raft::{Space, SpaceView};
+use crate::raft::{Keyspace, KeyspaceView};
 use crate::request::{BackfillRequest, Consistency, FeedRequest, FeedResponse, Span};
 use crate::runtime::{self, injected};
 use crate::types::PartitionId;
@@ -78,8 +78,8 @@ impl Replicas {
     pub(crate) async fn read_view<T: Send + 'static>(
         &self,
         partition: PartitionId,
-        view: SpaceView,
-        read: impl FnOnce(&SpaceView) -> Result<T, kv::ReadError> + Send + 'static,
+        view: KeyspaceView,
+        read: impl FnOnce(&KeyspaceView) -> Result<T, kv::ReadError> + Send + 'static,
     ) -> Result<T> {
         let read = runtime::spawn_blocking(move || read(&view)).await;
         let read = read.map_err(|error| Error::new(Reason::Internal, error.to_string()))?;
@@ -190,11 +190,11 @@ impl Reader<'_> {
     async fn confirm(&self, ranges: &[Keys]) -> Result<Cleared> {
         let Reader { replicas, partition, .. } = *self;
         let deadline = self.call.deadline;
-        let (replica, space) =
+        let (replica, keyspace) =
             replicas.readable_replica(partition, Consistency::Linearizable, deadline).await?;
         match self.awaits_locks {
             true => {
-                replicas.await_locks(partition, (&replica, &space), Wanted::Ranges(ranges), deadline).await
+                replicas.await_locks(partition, (&replica, &keyspace), Wanted::Ranges(ranges), deadline).await
             }
             false => Ok(Cleared::default()),
         }
@@ -263,7 +263,7 @@ impl Reader<'_> {
         };
         let detail = self.detail;
         let bytes_max = self.replicas.feed_memory.response_bytes();
-        let read = move |view: &SpaceView| {
+        let read = move |view: &KeyspaceView| {
             let _permit = permit;
             read_page(view, &cleared.frozen_in(view)?, &rest, &hashes, detail, bytes_max)
         };
@@ -282,7 +282,7 @@ impl Reader<'_> {
         let (view, _) = self.replicas.leader_view(self.partition, self.replica, self.call.deadline).await?;
         let lacking = batch.changes.iter().filter(|change| lacks_value(change, detail));
         let split_off = self.split_off(lacking.map(|change| &change.key[..]));
-        let read = move |view: &SpaceView| {
+        let read = move |view: &KeyspaceView| {
             let _permit = permit;
             for change in batch.changes.iter_mut().filter(|change| lacks_value(change, detail)) {
                 let stored = match (kv::stored_in(view, &change.key)?, split_off.get(&change.key[..])) {
@@ -305,13 +305,13 @@ impl Reader<'_> {
     }
 
     /// Returns the local replica of each key that a split has moved to another partition.
-    fn split_off<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) -> BTreeMap<Vec<u8>, Space> {
-        let space = |key: &[u8]| {
+    fn split_off<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) -> BTreeMap<Vec<u8>, Keyspace> {
+        let keyspace = |key: &[u8]| {
             let (_, holder) =
                 self.replicas.view.locate(key).ok().filter(|(_, holder)| *holder != self.partition)?;
             Some((key.to_vec(), self.replicas.replica(holder)?.group.stale().ok()?))
         };
-        keys.filter_map(space).collect()
+        keys.filter_map(keyspace).collect()
     }
 }
 
@@ -322,7 +322,7 @@ fn lacks_value(change: &Change, detail: Detail) -> bool {
 
 /// Reads the first records of `keys`. After a split, the view also has records with other hashes for a while.
 fn read_page(
-    view: &SpaceView,
+    view: &KeyspaceView,
     frozen: &Frozen,
     keys: &Keys,
     hashes: &RangeInclusive<u64>,

@@ -8,7 +8,7 @@ use super::{Replica, Replicas};
 use crate::budget::Call;
 use crate::error::{Error, Reason, Result};
 use crate::kv::{self, Import};
-use crate::raft::{Draft, Needs};
+use crate::raft::{Needs, Overlay};
 use crate::types::PartitionId;
 
 impl Replicas {
@@ -40,8 +40,8 @@ impl Replicas {
             false => self.disk.check_added(import.bytes())?,
         }
         let (totals, (sender, mut decided)) = (replica.totals.clone(), oneshot::channel());
-        let program = move |draft: &mut Draft| {
-            let (import, result) = match import.decide(draft, &totals.assignment().unwrap_or(assignment)) {
+        let procedure = move |overlay: &mut Overlay| {
+            let (import, result) = match import.decide(overlay, &totals.assignment().unwrap_or(assignment)) {
                 Ok(Some(import)) => (import, Ok(true)),
                 other => (Import::default(), other.map(|_| false)),
             };
@@ -53,7 +53,7 @@ impl Replicas {
             .replicate(
                 replica,
                 encoded,
-                Some(Box::new(program)),
+                Some(Box::new(procedure)),
                 None,
                 demand(call, Needs::Nothing),
                 call.deadline,

@@ -1,6 +1,7 @@
 //! What this node holds: its open replicas, its view of the cluster, and its disk. Everything here is local, and never
 //! calls another node. A call for a partition that this node does not lead fails, and the router tries elsewhere.
 
+mod barrier;
 mod call_rate;
 pub mod checkpoints;
 pub mod clock;
@@ -10,7 +11,6 @@ mod costs;
 mod cut;
 pub mod disk_space;
 pub mod feed;
-mod hold;
 pub mod identity;
 pub mod impairment;
 mod import;
@@ -75,7 +75,7 @@ pub struct LocalReplica {
     /// The locks and the decisions of transactions.
     pub pending: Arc<kv::txn::Pending>,
     pub feed: Arc<kv::feed::Ring>,
-    pub hold: hold::Hold,
+    pub barrier: barrier::Barrier,
     pub calls: call_rate::CallRate,
     /// Why the split that this replica drives does not continue. Empty if it does.
     pub split_problem: Mutex<String>,
@@ -91,7 +91,7 @@ impl LocalReplica {
             pending: totals.pending.clone(),
             totals,
             feed,
-            hold: hold::Hold::default(),
+            barrier: barrier::Barrier::default(),
             calls: call_rate::CallRate::default(),
             split_problem: Mutex::default(),
             read_failure: Mutex::default(),
@@ -274,7 +274,7 @@ impl Replicas {
         let partition = group.0.checked_sub(1).map(PartitionId).ok_or_else(|| self.view.no_leader(group))?;
         let replica = self.replica(partition).ok_or_else(|| self.view.no_leader(group))?;
         let before = replica.group.status();
-        self.space(partition, &replica.group, Consistency::Linearizable, deadline).await?;
+        self.keyspace(partition, &replica.group, Consistency::Linearizable, deadline).await?;
         // Check that the membership did not change while the leadership was being confirmed.
         let status = replica.group.status();
         let settled = status.role == Role::Leader && status.membership_committed && !status.joint;

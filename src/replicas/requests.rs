@@ -15,7 +15,7 @@ use crate::kv::txn::{Wanted, locked_error};
 use crate::kv::{self, Write};
 use crate::limits::MESSAGE_BYTES_MAX;
 use crate::raft::{
-    Demand, Group, Needs, Program, ProposeError, ReadError, Recalled, Request, Space, SpaceView,
+    Demand, Group, Keyspace, KeyspaceView, Needs, Procedure, ProposeError, ReadError, Recalled, Request,
 };
 use crate::request::{Attempt, Consistency, Deadline};
 use crate::runtime::{injected, unix_ms};
@@ -152,7 +152,7 @@ impl Replicas {
         &self,
         replica: &Replica,
         encoded: Bytes,
-        program: Option<Program>,
+        procedure: Option<Procedure>,
         attempt: Option<Attempt>,
         demand: Demand,
         deadline: Deadline,
@@ -170,7 +170,7 @@ impl Replicas {
             }
         }
         let started = Instant::now();
-        let answer = replica.group.propose_request(encoded, program, request, demand, deadline).await;
+        let answer = replica.group.propose_request(encoded, procedure, request, demand, deadline).await;
         self.copy_rate.record(started.elapsed(), &answer);
         if let (Err(ProposeError::Reused), Some(attempt)) = (&answer, attempt)
             && let Some((since, range)) = replica.totals.assignments().last()
@@ -239,7 +239,7 @@ impl Replicas {
         partition: PartitionId,
         replica: &Replica,
         deadline: Deadline,
-    ) -> Result<(SpaceView, u64)> {
+    ) -> Result<(KeyspaceView, u64)> {
         let view = replica.group.view(deadline).await.filter(|_| replica.group.leads());
         view.ok_or_else(|| self.view.no_leader(partition.group()))?
             .map_err(|error| self.read_error(partition, &error.into()))
@@ -296,7 +296,7 @@ impl Replicas {
         consistency: Consistency,
         call: &Call,
     ) -> Result<Vec<Result<Option<kv::Record>>>> {
-        let (replica, space) = self.readable_replica(partition, consistency, call.deadline).await?;
+        let (replica, keyspace) = self.readable_replica(partition, consistency, call.deadline).await?;
         replica.calls.add(keys.len());
 
         let locks = &replica.pending.locks;
@@ -305,19 +305,19 @@ impl Replicas {
         let await_locks = || {
             Box::pin(async {
                 let tags: Vec<u64> = keys.iter().map(|key| placement::hash(key)).collect();
-                self.await_locks(partition, (&replica, &space), Wanted::Tags(&tags), call.deadline).await
+                self.await_locks(partition, (&replica, &keyspace), Wanted::Tags(&tags), call.deadline).await
             })
         };
         if let [key] = keys {
             if is_linearizable
-                && !(locks.is_empty() && locks.belong_to(&space))
+                && !(locks.is_empty() && locks.belong_to(&keyspace))
                 && !injected!(GetIgnoresLocks)
             {
                 await_locks().await?;
             }
-            let record = match self.is_disk_fast() || kv::is_cached(&space, key) {
-                true => read_small(&replica, &space, key),
-                false => Box::pin(self.read_small_on_thread(&replica, &space, key, call)).await?,
+            let record = match self.is_disk_fast() || kv::is_cached(&keyspace, key) {
+                true => read_small(&replica, &keyspace, key),
+                false => Box::pin(self.read_small_on_thread(&replica, &keyspace, key, call)).await?,
             };
             if let Some(record) = record {
                 let record = self.found(partition, &replica, record);
@@ -334,7 +334,7 @@ impl Replicas {
         let reserve = call.reserver();
         let read = Box::pin(async {
             let permit = self.work.wait_for_turn(Kind::Get, cost, call).await?;
-            permit.run(move || read_keys(&space, &asked, &cleared, has_large_values, reserve)).await
+            permit.run(move || read_keys(&keyspace, &asked, &cleared, has_large_values, reserve)).await
         });
         let read = read.await?;
         let records = read.map_err(|error| self.read_error(partition, &error))??;
@@ -346,16 +346,17 @@ impl Replicas {
     async fn read_small_on_thread(
         &self,
         replica: &Replica,
-        space: &Space,
+        keyspace: &Keyspace,
         key: &Bytes,
         call: &Call,
     ) -> Result<Option<Found>> {
         let permit = self.work.wait_for_turn(Kind::Get, costs::THREAD, call).await?;
         let replica = replica.clone();
-        let space = space.clone();
+        let keyspace = keyspace.clone();
         let key = key.clone();
         // The permit limits the length of the queue, so it stays there if the caller gives up.
-        let (found, _permit) = self.readers.run(move || (read_small(&replica, &space, &key), permit)).await;
+        let (found, _permit) =
+            self.readers.run(move || (read_small(&replica, &keyspace, &key), permit)).await;
         Ok(found)
     }
 
@@ -418,19 +419,19 @@ impl Replicas {
         converted
     }
 
-    /// Returns this node's replica of a partition, and a [`Space`] with its records at the requested consistency level.
+    /// Returns this node's replica of a partition, and a [`Keyspace`] with its records at the requested consistency level.
     pub(crate) async fn readable_replica(
         &self,
         partition: PartitionId,
         consistency: Consistency,
         deadline: Deadline,
-    ) -> Result<(Replica, Space)> {
-        let (replica, space) = self.intact_replica(partition, consistency, deadline).await?;
+    ) -> Result<(Replica, Keyspace)> {
+        let (replica, keyspace) = self.intact_replica(partition, consistency, deadline).await?;
         // The check after the read is not enough, because the partition could open in between.
         if !replica.has_lost_range() {
             self.check_open(partition, &replica)?;
         }
-        Ok((replica, space))
+        Ok((replica, keyspace))
     }
 
     /// Like [`Replicas::readable_replica`], even if the partition is closed.
@@ -439,31 +440,31 @@ impl Replicas {
         partition: PartitionId,
         consistency: Consistency,
         deadline: Deadline,
-    ) -> Result<(Replica, Space)> {
+    ) -> Result<(Replica, Keyspace)> {
         let replica = self.replica(partition).ok_or_else(|| self.no_replica(partition))?;
-        let space = self.space(partition, &replica.group, consistency, deadline).await?;
+        let keyspace = self.keyspace(partition, &replica.group, consistency, deadline).await?;
         match consistency {
-            // Check this after obtaining the space. If the partition is not halted at this point, the records in the
-            // space are from before any halt.
+            // Check this after obtaining the keyspace. If the partition is not halted at this point, the records in the
+            // keyspace are from before any halt.
             Consistency::Linearizable if replica.totals.is_halted() => Err(halted_error(partition)),
             Consistency::Linearizable if replica.group.is_suspect() => Err(suspect_error(partition)),
-            _ => Ok((replica, space)),
+            _ => Ok((replica, keyspace)),
         }
     }
 
     /// Returns a group's records at the requested consistency level, even if the partition is halted.
-    pub(crate) async fn space(
+    pub(crate) async fn keyspace(
         &self,
         partition: PartitionId,
         group: &Group,
         consistency: Consistency,
         deadline: Deadline,
-    ) -> Result<Space> {
-        let space = match consistency {
+    ) -> Result<Keyspace> {
+        let keyspace = match consistency {
             Consistency::Stale => group.stale(),
             Consistency::Linearizable => group.read(deadline).await,
         };
-        space.map_err(|error| match error {
+        keyspace.map_err(|error| match error {
             ReadError::NotLeader { leader } => self.not_leader(partition.group(), leader),
             ReadError::Damaged(_) => {
                 Error::new(Reason::ReplicaCorrupted, format!("partition {partition}: {error}"))
@@ -555,27 +556,28 @@ fn convert_read_error(partition: PartitionId, error: &kv::ReadError) -> Error {
 type Found = std::result::Result<Option<kv::Record>, kv::ReadError>;
 
 /// Reads the record of a key, unless its value is larger than [`INLINE_VALUE_BYTES_MAX`].
-fn read_small(replica: &Replica, space: &Space, key: &[u8]) -> Option<Found> {
+fn read_small(replica: &Replica, keyspace: &Keyspace, key: &[u8]) -> Option<Found> {
     let is_small =
-        replica.totals.large_values() == 0 || kv::value_bytes(space, key) <= INLINE_VALUE_BYTES_MAX;
-    is_small.then(|| kv::get_current(space, key, &replica.pending.locks))
+        replica.totals.large_values() == 0 || kv::value_bytes(keyspace, key) <= INLINE_VALUE_BYTES_MAX;
+    is_small.then(|| kv::get_current(keyspace, key, &replica.pending.locks))
 }
 
 /// Reads records until they fill a message, or until `reserve` fails. The inner result is an error if it fails for the
 /// first record.
 fn read_keys(
-    space: &Space,
+    keyspace: &Keyspace,
     keys: &[Bytes],
     cleared: &Cleared,
     has_large_values: bool,
     reserve: impl Fn(usize) -> Result<()>,
 ) -> std::result::Result<Result<Vec<Found>>, kv::ReadError> {
     // A client that reads no responses must not make the node read a large value for each call that it then refuses.
-    let mut reserved = keys.first().filter(|_| has_large_values).map_or(0, |key| kv::value_bytes(space, key));
+    let mut reserved =
+        keys.first().filter(|_| has_large_values).map_or(0, |key| kv::value_bytes(keyspace, key));
     if let Err(error) = reserve(reserved) {
         return Ok(Err(error));
     }
-    let view = space.view()?;
+    let view = keyspace.view()?;
     let frozen = cleared.frozen_in(&view)?;
     let mut results = Vec::with_capacity(keys.len());
     let mut bytes = 0;

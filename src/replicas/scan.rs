@@ -17,7 +17,7 @@ use crate::error::{Error, Reason, Result};
 use crate::kv::txn::{Frozen, Wanted};
 use crate::limits::{SCAN_MESSAGE_BYTES, SCAN_MESSAGE_RECORDS};
 use crate::meta::Generations;
-use crate::raft::{Space, SpaceView};
+use crate::raft::{Keyspace, KeyspaceView};
 use crate::request::{Consistency, Deadline, ScanPage, ScanQuery};
 use crate::storage::{self, Order};
 use crate::types::PartitionId;
@@ -78,7 +78,7 @@ impl Replicas {
 struct Source {
     partition: PartitionId,
     replica: Replica,
-    space: Space,
+    keyspace: Keyspace,
     range: kv::Assignment,
     cleared: Cleared,
 }
@@ -92,7 +92,7 @@ impl Source {
         query: &ScanQuery,
         deadline: Deadline,
     ) -> Result<Source> {
-        let (replica, space) = replicas.readable_replica(partition, query.consistency, deadline).await?;
+        let (replica, keyspace) = replicas.readable_replica(partition, query.consistency, deadline).await?;
         replicas.check_complete(partition, &replica)?;
         let range = replica.totals.assignment().filter(|range| range.generation == generation);
         let range = range.ok_or_else(|| replicas.view.moved_error(partition, [].iter()))?;
@@ -102,19 +102,21 @@ impl Source {
         }];
         let cleared = match query.consistency {
             Consistency::Linearizable => {
-                replicas.await_locks(partition, (&replica, &space), Wanted::Ranges(&keys), deadline).await?
+                replicas
+                    .await_locks(partition, (&replica, &keyspace), Wanted::Ranges(&keys), deadline)
+                    .await?
             }
             Consistency::Stale => Cleared::default(),
         };
-        Ok(Source { partition, replica, space, range, cleared })
+        Ok(Source { partition, replica, keyspace, range, cleared })
     }
 
     fn has_moved(&self) -> bool {
         self.replica.totals.assignment().is_none_or(|now| now.generation != self.range.generation)
     }
 
-    fn open(&self) -> std::result::Result<(SpaceView, Frozen), kv::ReadError> {
-        let view = self.space.view()?;
+    fn open(&self) -> std::result::Result<(KeyspaceView, Frozen), kv::ReadError> {
+        let view = self.keyspace.view()?;
         let frozen = self.cleared.frozen_in(&view)?;
         Ok((view, frozen))
     }

@@ -26,7 +26,7 @@ impl Copies {
 
     /// Returns the states that the partitions had at one instant, and the Unix time of that instant in milliseconds.
     ///
-    /// The release starts after the hold has begun everywhere. A partition that has the same revision in both rounds also
+    /// The release starts after the barrier has begun everywhere. A partition that has the same revision in both rounds also
     /// had it in between, and no other leader can have had a newer one, because the release confirms the leadership.
     pub(crate) async fn cut(&self, of: &Generations) -> Result<(Vec<PartitionState>, u64)> {
         let round = |round| requests(of, round).map(|request| self.cut_round(request));
@@ -35,14 +35,14 @@ impl Copies {
         // From here on, a failure in one partition must not keep the others from being released.
         // A drain that has failed shows in the release.
         join_all(round(CutRound::Drain)).await;
-        let held = join_all(round(CutRound::Hold)).await;
+        let held = join_all(round(CutRound::Barrier)).await;
         let at_unix_ms = unix_ms();
         let released = join_all(held.into_iter().map(|held| self.release(held))).await;
         let states = released.into_iter().collect::<Result<_>>()?;
         Ok((states, at_unix_ms))
     }
 
-    /// Ends the hold of a partition, and returns its state if that has not changed since.
+    /// Ends the barrier of a partition, and returns its state if that has not changed since.
     async fn release(&self, held: Result<PartitionState>) -> Result<PartitionState> {
         let held = held?;
         let partition = PartitionId(held.partition);

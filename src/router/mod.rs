@@ -119,7 +119,7 @@ impl Router {
             replicas: replicas.clone(),
             peers: peers.clone(),
             leaders: leaders.clone(),
-            scan_turns: WorkBudget::new(replicas.memory.scans_max),
+            scan_permits: WorkBudget::new(replicas.memory.scans_max),
         };
         let transactions = Arc::new(Transactions {
             view: view.clone(),

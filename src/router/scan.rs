@@ -55,7 +55,7 @@ pub struct Scans {
     pub(super) leaders: Arc<Leaders>,
     /// Has one unit for each scan that collects a page. The budget of the replicas can't cover these: two nodes would each
     /// hold all of it while they wait for the other's.
-    pub(super) scan_turns: Arc<WorkBudget>,
+    pub(super) scan_permits: Arc<WorkBudget>,
 }
 
 impl Scans {
@@ -70,7 +70,7 @@ impl Scans {
         let mut previous: Option<Error> = None;
         loop {
             // Other scans get the turn while this one waits for a leader.
-            let turn = self.scan_turns.wait_for_turn(Kind::Scan, 1, call).await;
+            let turn = self.scan_permits.wait_for_turn(Kind::Scan, 1, call).await;
             let turn = turn.map_err(|error| previous.clone().unwrap_or(error))?;
             let cluster = self.view.require_cluster()?;
             let mut generations = cluster.state.generations();

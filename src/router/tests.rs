@@ -112,7 +112,7 @@ async fn commands_that_need_a_newer_cluster_version_are_rejected() {
         node.router.write_batch(vec![put("k")], &Call::internal(soon())).await.remove(0).unwrap_err();
     let proposed = node
         .replicas
-        .propose_local(group, kv::encode_command(&kv::Command::Mark), None, &Call::internal(soon()))
+        .propose_local(group, kv::encode_command(&kv::Command::ComputeHash), None, &Call::internal(soon()))
         .await
         .unwrap_err();
     for error in [written, in_batch, proposed] {
@@ -164,9 +164,10 @@ async fn writes_to_a_halted_partition_do_not_enter_the_log() {
     let propose = async |command| {
         node.replicas.propose_local(group, command, None, &Call::internal(soon())).await.unwrap()
     };
-    let next_index =
-        async || kv::testing::mark_of(propose(kv::encode_command(&kv::Command::Mark)).await).index;
-    propose(kv::encode_command(&kv::Command::Verdict(kv::Verdict::NoMajority { mark: 0 }))).await;
+    let next_index = async || {
+        kv::testing::computed_hash(propose(kv::encode_command(&kv::Command::ComputeHash)).await).index
+    };
+    propose(kv::encode_command(&kv::Command::Verdict(kv::Verdict::NoMajority { check_index: 0 }))).await;
     let before = next_index().await;
     assert_eq!(
         node.router.write(put("k"), &Call::internal(soon())).await.unwrap_err().reason,

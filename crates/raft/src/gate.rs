@@ -17,8 +17,8 @@ pub trait Gate: fmt::Debug + Send + Sync {
     fn is_open(&self) -> bool;
 
     /// Returns a turn for each proposal. `queue` is in the order of arrival, and the locks of all earlier entries have been
-    /// applied. Among the proposals that go, programs enter the log first.
-    fn admit(&self, queue: &mut [Queued<'_>]) -> Vec<Turn>;
+    /// applied. Among the proposals that go, procedures enter the log first.
+    fn admit(&self, queue: &mut [Queued<'_>]) -> Vec<Admission>;
 
     /// Notified when a waiting proposal may be able to go.
     fn changed(&self) -> &Notify;
@@ -55,7 +55,7 @@ pub enum Needs {
     Release,
     /// The entry uses the tags, and leaves them free.
     Write(Vec<u64>),
-    /// The same, for a program that also has to wait while the state machine pauses decisions.
+    /// The same, for a procedure that also has to wait while the state machine pauses decisions.
     Decide(Vec<u64>),
     /// The entry locks the tags.
     Lock(Vec<u64>),
@@ -65,7 +65,7 @@ pub enum Needs {
 
 /// What happens to a proposal.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Turn {
+pub enum Admission {
     Go,
     Wait,
     Refuse(ProposeError),

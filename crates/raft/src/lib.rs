@@ -2,7 +2,7 @@
 //! interface may change in any release.
 //!
 //! A [`Group`] replicates the commands of a [`Machine`]. The group's log is part of the node's write-ahead log, and its
-//! state is stored in a [`Space`] of the node's storage engine. [`Store`] holds the state that all groups on a node
+//! state is stored in a [`Keyspace`] of the node's storage engine. [`Store`] holds the state that all groups on a node
 //! share. This crate does not interpret commands or records.
 //!
 //! The replicas of a group send messages through a [`Carrier`], which the node provides, and receive them through
@@ -11,7 +11,7 @@
 //! ```text
 //! propose -> [batch] -> core -> LogStore -> wal: fsync -> commit -> StateMachine -> Machine -> engine -> response
 //! entries -> network: pipelined per replica -> Carrier ... receive -> core -> LogStore -> wal -> response
-//! read    -> [batch] -> voters confirm the leader -> Space
+//! read    -> [batch] -> voters confirm the leader -> Keyspace
 //! ```
 //!
 //! | to | use |
@@ -35,7 +35,7 @@ mod group;
 mod log;
 mod metrics;
 mod network;
-mod program;
+mod procedure;
 mod recovery;
 mod requests;
 mod runtime;
@@ -48,7 +48,7 @@ mod types;
 
 pub use clock::Clock;
 pub use doubt::{Doubts, StoredDoubts};
-pub use gate::{Demand, Gate, Needs, Queued, Turn};
+pub use gate::{Admission, Demand, Gate, Needs, Queued};
 pub use group::creation::create_log;
 pub use group::destroy::complete_deletions;
 pub use group::membership::{MembershipError, Removed};
@@ -59,15 +59,15 @@ pub use metrics::Metrics;
 pub use network::carrier::{Carrier, CarrierError, Class, Inbox, NoPeers, Route};
 pub use network::message::encode_report_request;
 pub use network::snapshot_send::Transfer;
-pub use program::{Draft, Program};
+pub use procedure::{Overlay, Procedure};
 pub use recovery::{Survivor, become_only_voter, forget, load, survivors};
 pub use requests::{Recalled, Request, RequestId, checksum};
 pub use state::engine_rebuild::{RebuildReport, is_due as rebuild_reason, rebuild};
-pub use state::keyspace::{Space, SpaceView};
+pub use state::keyspace::{Keyspace, KeyspaceView};
 pub use state::machine::{ApplyBatch, ApplyError, Key, Machine};
 pub use state::readers::Readers;
 pub use state::replica_store::{Store, StoreError, has_damage};
-pub use state::salvage::{SalvagedSpace, has_intact_state, salvaged_spaces, strip_range};
+pub use state::salvage::{SalvagedKeyspace, has_intact_state, salvaged_keyspaces, strip_range};
 
 /// What openraft may log. Otherwise, it would log five warnings per second for each group while a peer is down, whereas
 /// `transport` reports the lost connection once. `raft_inner` only repeats errors that it returns, such as that of each

@@ -133,7 +133,7 @@ pub async fn become_only_voter(
     state_machine.apply_whole_log(end).await.map_err(|error| failed(&error))
 }
 
-/// Deletes a replica's log and records. Unless `may_return` is set, also writes a tombstone, which prevents the replica
+/// Deletes a replica's log and records. Unless `may_return` is set, also writes a deletion marker, which prevents the replica
 /// from being created again.
 pub async fn forget(
     key: LogKey,

@@ -18,7 +18,7 @@ use super::types::log_id;
 use super::{Metrics, NoPeers, Store};
 use crate::log::retention::Retention;
 use crate::network::message::{Request, decode_vote_answer};
-use crate::state::keyspace::{Space, SpaceId};
+use crate::state::keyspace::{Keyspace, KeyspaceId};
 use crate::state::machine::{ApplyBatch, Machine};
 
 /// The contents of an append or a heartbeat. Only leaders send these messages.
@@ -67,15 +67,15 @@ pub fn has_applied_entries(store: &Store, wal: &wal::Wal) -> bool {
 }
 
 /// Returns a batch that is never written to the engine.
-pub fn batch(space: &Space) -> ApplyBatch<'_> {
-    ApplyBatch::new(space)
+pub fn batch(keyspace: &Keyspace) -> ApplyBatch<'_> {
+    ApplyBatch::new(keyspace)
 }
 
-/// A space in a temporary engine, for testing state machines.
+/// A keyspace in a temporary engine, for testing state machines.
 #[derive(Debug)]
 pub struct Bench {
     engine: Arc<dyn Engine>,
-    space: Space,
+    keyspace: Keyspace,
     /// The partition time of the next commands.
     pub time: Option<u64>,
     _dir: tempfile::TempDir,
@@ -85,32 +85,32 @@ impl Bench {
     pub fn new(kind: Kind) -> Bench {
         let dir = tempfile::tempdir().unwrap();
         let engine = storage::open(kind, &dir.path().join("engine"), &storage::Options::default()).unwrap();
-        let space = Space::new(engine.clone(), SpaceId(0));
-        Bench { engine, space, time: None, _dir: dir }
+        let keyspace = Keyspace::new(engine.clone(), KeyspaceId(0));
+        Bench { engine, keyspace, time: None, _dir: dir }
     }
 
-    /// Creates a space that contains the records in `content`.
+    /// Creates a keyspace that contains the records in `content`.
     pub fn with(kind: Kind, content: &BTreeMap<Bytes, Bytes>) -> Bench {
         let bench = Bench::new(kind);
         let mut batch = Batch::default();
         for (key, value) in content {
-            batch.put(bench.space.key(key), value.clone());
+            batch.put(bench.keyspace.key(key), value.clone());
         }
         bench.engine.apply(batch).unwrap();
         bench
     }
 
-    pub fn space(&self) -> Space {
-        self.space.clone()
+    pub fn keyspace(&self) -> Keyspace {
+        self.keyspace.clone()
     }
 
     pub fn load(&self, machine: &mut impl Machine, replay: bool) {
-        machine.load(&self.space, replay).unwrap();
+        machine.load(&self.keyspace, replay).unwrap();
     }
 
     /// Applies a single command as a separate batch.
     pub fn apply(&mut self, machine: &mut impl Machine, index: u64, command: Bytes) -> Bytes {
-        let mut batch = ApplyBatch::new(&self.space);
+        let mut batch = ApplyBatch::new(&self.keyspace);
         batch.set_time(self.time);
         let answer = machine.apply(index, command, &mut batch).unwrap();
         machine.finish(&mut batch).unwrap();
@@ -122,14 +122,14 @@ impl Bench {
     /// Notifies `machine` of a checkpoint up to `index` and applies the resulting deletions.
     pub fn checkpoint(&mut self, machine: &mut impl Machine, index: u64) {
         machine.checkpointed(index);
-        let mut batch = ApplyBatch::new(&self.space);
+        let mut batch = ApplyBatch::new(&self.keyspace);
         machine.drop_checkpointed(&mut batch).unwrap();
         self.engine.apply(batch.take_batch()).unwrap();
     }
 
-    /// Returns all records in the space.
+    /// Returns all records in the keyspace.
     pub fn raw(&self) -> BTreeMap<Bytes, Bytes> {
-        let view = self.space.view().unwrap();
+        let view = self.keyspace.view().unwrap();
         view.scan((Bound::Unbounded, Bound::Unbounded), Order::Ascending).map(Result::unwrap).collect()
     }
 }
@@ -158,15 +158,15 @@ pub struct StoredReplica {
 }
 
 impl StoredReplica {
-    /// Creates a replica whose log is empty and whose space contains the records in `content`.
+    /// Creates a replica whose log is empty and whose keyspace contains the records in `content`.
     pub fn new(content: &BTreeMap<Bytes, Bytes>) -> StoredReplica {
         let dir = tempfile::tempdir().unwrap();
         let OpenDisk { wal, store } = open(dir.path(), Kind::Memory, true);
         let key = LogKey { group: GroupId(1), replica: ReplicaId(1) };
-        let space = store.replica(key).unwrap().space;
+        let keyspace = store.replica(key).unwrap().keyspace;
         let mut batch = Batch::default();
         for (key, value) in content {
-            batch.put(space.key(key), value.clone());
+            batch.put(keyspace.key(key), value.clone());
         }
         store.engine().apply(batch).unwrap();
         StoredReplica { key, store, wal, _dir: dir }

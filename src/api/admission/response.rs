@@ -249,7 +249,7 @@ pub(in crate::api) async fn abort_if_unread(
 
 /// The call that a response belongs to.
 pub(in crate::api) struct CallState {
-    pub call: metrics::Call,
+    pub call: metrics::CallTimer,
     /// `None` if the call was rejected before it started.
     pub method: Option<&'static Method>,
     pub connection: Arc<Connection>,
@@ -262,7 +262,11 @@ pub(in crate::api) struct CallState {
 
 impl CallState {
     /// Returns the state of a request that holds no resources, such as a rejected one.
-    pub fn without_method(call: metrics::Call, share: Arc<Share>, connection: Arc<Connection>) -> CallState {
+    pub fn without_method(
+        call: metrics::CallTimer,
+        share: Arc<Share>,
+        connection: Arc<Connection>,
+    ) -> CallState {
         CallState { call, method: None, connection, share, _grants: None, revoked: None }
     }
 }

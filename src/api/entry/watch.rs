@@ -38,7 +38,7 @@ impl Request for (Keys, WatchOptions) {
     async fn run(self, node: &Arc<impl Backend>, origin: &Origin, call: &Call) -> Routed<Responses> {
         let share = origin.share.clone();
         let started =
-            node.watch(&self.0, self.1, share.watch_turns.clone(), call.clone()).and_then(|watcher| {
+            node.watch(&self.0, self.1, share.watch_permits.clone(), call.clone()).and_then(|watcher| {
                 let grant = share.reserve(Resource::Streams, watcher.bytes())?;
                 let (sender, responses) = mpsc::channel(1);
                 tokio::spawn(forward(Box::new(watcher), sender, share, call.deadline, grant));

@@ -147,7 +147,7 @@ impl Op {
         api: Api<impl Backend>,
         origin: Origin,
         limit: Deadlines,
-        (id, counted): (u64, metrics::Call),
+        (id, counted): (u64, metrics::CallTimer),
     ) -> BufferedResponse<Response> {
         let share = &origin.share;
         match self {
@@ -195,7 +195,7 @@ fn response(
     id: u64,
     outcome: Result<Outcome, (Error, Happened)>,
     leader: Option<Leader>,
-    mut counted: metrics::Call,
+    mut counted: metrics::CallTimer,
 ) -> Response {
     let outcome = match outcome {
         Ok(outcome) => {

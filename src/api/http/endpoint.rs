@@ -12,7 +12,7 @@ use tonic::Code;
 
 use super::port::Port;
 use super::reply::{self, Reply};
-use super::request::Call;
+use super::request::HttpCall;
 use super::{json, problem};
 use crate::access::{Effect, Method};
 use crate::api::admission::origin::Origin;
@@ -22,7 +22,7 @@ use crate::error::{Reason, Result};
 use crate::metrics;
 
 /// Executes a request that has arrived completely.
-pub(super) type Handler = Box<dyn Fn(Call) -> BoxFuture<'static, Result<Reply>> + Send + Sync>;
+pub(super) type Handler = Box<dyn Fn(HttpCall) -> BoxFuture<'static, Result<Reply>> + Send + Sync>;
 
 /// A gRPC method that is served over HTTP.
 pub(super) struct Endpoint {
@@ -53,7 +53,7 @@ impl Endpoint {
         request: Request,
         origin: Origin,
         port: Port,
-        counted: metrics::Call,
+        counted: metrics::CallTimer,
     ) -> Response {
         let verb = request.method().clone();
         let result = self.run(request, &origin, &port).await;
@@ -90,7 +90,7 @@ impl Endpoint {
 
     async fn run(&self, request: Request, origin: &Origin, port: &Port) -> Result<Reply> {
         let messages = self.messages.get_or_init(|| json::messages(self.method.path)).clone();
-        let call = Call::read(request, self.method, messages, origin.clone(), port.clone()).await?;
+        let call = HttpCall::read(request, self.method, messages, origin.clone(), port.clone()).await?;
         let reply = (self.handler)(call).await?;
         // The response to a write is never refused, because the write has taken place.
         if self.method.effect == Effect::Read

@@ -9,7 +9,7 @@ use futures_util::{FutureExt as _, TryStreamExt as _};
 
 use super::etags::{self, Verdict};
 use super::reply::{self, Reply};
-use super::request::Call;
+use super::request::HttpCall;
 use super::retries::Retries;
 use super::{problem, watch};
 use crate::api::Backend;
@@ -62,7 +62,7 @@ impl<N: Backend> Service<N> {
     }
 
     /// Executes a call of the method with this name.
-    pub fn call(self: Arc<Self>, name: &'static str, call: Call) -> BoxFuture<'static, Result<Reply>> {
+    pub fn call(self: Arc<Self>, name: &'static str, call: HttpCall) -> BoxFuture<'static, Result<Reply>> {
         match name {
             "Get" => self.get(call).boxed(),
             "Scan" => self.scan(call).boxed(),
@@ -74,7 +74,7 @@ impl<N: Backend> Service<N> {
         }
     }
 
-    async fn get(self: Arc<Self>, mut call: Call) -> Result<Reply> {
+    async fn get(self: Arc<Self>, mut call: HttpCall) -> Result<Reply> {
         let key = call.take_key()?;
         let request = call.message(v1::GetRequest::default())?;
         let get = Get(key.clone(), consistency(request.consistency)?);
@@ -98,7 +98,7 @@ impl<N: Backend> Service<N> {
         }
     }
 
-    async fn write(self: Arc<Self>, name: &str, mut call: Call) -> Result<Reply> {
+    async fn write(self: Arc<Self>, name: &str, mut call: HttpCall) -> Result<Reply> {
         let key = call.take_key()?;
         let operation = operation(name, &mut call)?;
         let precondition = etags::precondition(&call.head.headers)?;
@@ -119,7 +119,7 @@ impl<N: Backend> Service<N> {
     }
 
     /// Returns one page. The client continues with its `page_token`.
-    async fn scan(self: Arc<Self>, mut call: Call) -> Result<Reply> {
+    async fn scan(self: Arc<Self>, mut call: HttpCall) -> Result<Reply> {
         let scan = call.message(v1::ScanRequest { limit: PAGE_RECORDS, ..Default::default() })?;
         // With any other limit, the scan would read pages that are never sent.
         if !(1..=SCAN_MESSAGE_RECORDS as u64).contains(&scan.limit) {
@@ -131,14 +131,14 @@ impl<N: Backend> Service<N> {
         Ok(call.reply(&page))
     }
 
-    async fn batch_get(self: Arc<Self>, mut call: Call) -> Result<Reply> {
+    async fn batch_get(self: Arc<Self>, mut call: HttpCall) -> Result<Reply> {
         let request = call.message(v1::BatchGetRequest::default())?;
         let batch = GetBatch(request.keys.clone(), consistency(request.consistency)?);
         let found = self.api.execute(&call.origin, batch, call.clock.unary()).await.result?;
         Ok(call.reply(&v1::BatchGetResponse { results: fill(request.keys, found) }))
     }
 
-    async fn batch_write(self: Arc<Self>, mut call: Call) -> Result<Reply> {
+    async fn batch_write(self: Arc<Self>, mut call: HttpCall) -> Result<Reply> {
         let request = call.message(v1::BatchWriteRequest::default())?;
         let writes = wire::batch(request)?.ops;
         let results = self.retries.batch(&call, &writes).await?;
@@ -147,7 +147,7 @@ impl<N: Backend> Service<N> {
         Ok(call.reply(&v1::BatchWriteResponse { outcomes }))
     }
 
-    async fn txn(self: Arc<Self>, mut call: Call) -> Result<Reply> {
+    async fn txn(self: Arc<Self>, mut call: HttpCall) -> Result<Reply> {
         let request = call.message(v1::TxnRequest::default())?;
         let (txn, _) = Txn::from_wire(request)?;
         // Only a valid transaction has a key that stands for its partition.
@@ -158,7 +158,7 @@ impl<N: Backend> Service<N> {
 }
 
 /// Returns the message for the write with this name, without its key and its precondition.
-fn operation(name: &str, call: &mut Call) -> Result<Operation> {
+fn operation(name: &str, call: &mut HttpCall) -> Result<Operation> {
     match name {
         "Put" => {
             // The body is the value, so it must not be parsed as JSON.

@@ -4,7 +4,7 @@
 //! ```text
 //!  in the loop of the connection │ in the future of the request
 //!                                │                 ┌─▶ kv, watch ─▶ entry point ──┐
-//!  routing ─▶ Port::admit ───────┼─▶ Call::read ───┤                              ├─▶ reply::send
+//!  routing ─▶ Port::admit ───────┼─▶ HttpCall::read ───┤                              ├─▶ reply::send
 //!                                │                 └─▶ rpc ───────▶ gRPC service ─┘
 //! ```
 //!

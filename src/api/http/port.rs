@@ -52,7 +52,7 @@ impl Port {
     }
 
     /// Responds to a request that was not admitted.
-    pub fn refuse(&self, mut call: metrics::Call, error: &Error, verb: &Verb) -> Response {
+    pub fn refuse(&self, mut call: metrics::CallTimer, error: &Error, verb: &Verb) -> Response {
         call.answered(error.reason.row().grpc);
         let share = self.connection.refuse();
         let state = CallState::without_method(call, share, self.connection.clone());

@@ -31,7 +31,7 @@ const PARAMETERS_MAX: usize = 16;
 const CHEAP_JSON_BYTES_MAX: usize = 4 * 1024;
 
 /// A request that has arrived completely.
-pub(super) struct Call {
+pub(super) struct HttpCall {
     pub head: Parts,
     pub body: Bytes,
     /// The turn to parse a large body. Drop it as soon as that is done.
@@ -55,7 +55,7 @@ enum Subject {
     Message,
 }
 
-impl Call {
+impl HttpCall {
     /// Waits for the body, at most until the client's deadline. Its memory counts towards the share of `origin`.
     pub async fn read(
         request: Request,
@@ -63,7 +63,7 @@ impl Call {
         messages: MethodDescriptor,
         origin: Origin,
         port: Port,
-    ) -> Result<Call> {
+    ) -> Result<HttpCall> {
         let (head, incoming) = request.into_parts();
         // The URL is in memory twice: as it has arrived, and decoded.
         let url_bytes = head.uri.path_and_query().map_or(0, |url| url.as_str().len());
@@ -85,7 +85,7 @@ impl Call {
         if let Some(mut credential) = origin.caller.credential(&port.stopping) {
             credential.check()?;
         }
-        let call = Call { head, body, parsing, query, method, messages, origin, clock, port };
+        let call = HttpCall { head, body, parsing, query, method, messages, origin, clock, port };
         check_headers(&call.head.headers, call.subject())?;
         Ok(call)
     }

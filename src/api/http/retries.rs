@@ -8,7 +8,7 @@ use std::time::Duration;
 use rushkv_protocol::safe_retries::{Next, Progress, RequestIds, Revisions};
 use tokio::time::{Instant, sleep};
 
-use super::request::Call;
+use super::request::HttpCall;
 use crate::api::Backend;
 use crate::api::entry::{Api, Request};
 use crate::error::{Happened, Result};
@@ -44,7 +44,7 @@ impl<N: Backend> Retries<N> {
     /// Executes a write or a transaction in the partition of `key`. `revision` returns the revision in a response.
     pub async fn one<M: Clone>(
         &self,
-        call: &Call,
+        call: &HttpCall,
         key: &[u8],
         message: &M,
         revision: fn(&Response<M>) -> u64,
@@ -68,7 +68,7 @@ impl<N: Backend> Retries<N> {
 
     /// Executes a batch, and returns one result for each write. The writes to a partition lose their leader together, so
     /// they are repeated together, as the protocol requires.
-    pub async fn batch(&self, call: &Call, writes: &[Write]) -> Result<Vec<Result<Outcome>>> {
+    pub async fn batch(&self, call: &HttpCall, writes: &[Write]) -> Result<Vec<Result<Outcome>>> {
         let id = self.ids.next();
         let memory_before = call.origin.grants.bytes.amount();
         let mut pending = Vec::with_capacity(writes.len());
@@ -107,7 +107,7 @@ impl<N: Backend> Retries<N> {
     /// Executes the pending writes once.
     async fn attempt_batch(
         &self,
-        call: &Call,
+        call: &HttpCall,
         id: [u8; 16],
         writes: &[Write],
         pending: &[Pending],

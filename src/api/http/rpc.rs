@@ -12,7 +12,7 @@ use tonic::{Code, Status};
 
 use super::json;
 use super::reply::{self, Reply};
-use super::request::Call;
+use super::request::HttpCall;
 use crate::access::{Lifetime, METHODS, Method, Right};
 use crate::api::wire::invalid;
 use crate::error::{Error, Happened, Reason, Result, excerpt, from_status};
@@ -35,8 +35,8 @@ pub(crate) fn methods() -> Vec<(&'static str, &'static Method)> {
     served
 }
 
-pub(super) async fn call(call: Call) -> Result<Reply> {
-    let Call { body, parsing, query, method, messages, origin, clock, port, .. } = call;
+pub(super) async fn call(call: HttpCall) -> Result<Reply> {
+    let HttpCall { body, parsing, query, method, messages, origin, clock, port, .. } = call;
     if let Some(name) = query.keys().next() {
         let name = excerpt(name);
         return Err(invalid(format!("{name}: unknown parameter; send the fields as JSON in the body")));

@@ -10,7 +10,7 @@ use prost_reflect::MessageDescriptor;
 use serde_json::Value;
 
 use super::reply::{self, Reply};
-use super::request::Call;
+use super::request::HttpCall;
 use super::{json, problem};
 use crate::api::admission::response::Content;
 use crate::api::entry::Api;
@@ -21,7 +21,7 @@ use crate::limits::WATCH_DEADLINE_MAX;
 use crate::proto::v1::{WatchRequest, WatchResponse};
 
 /// Starts a watch. An error before its first response has an HTTP status, and a later one is the last event.
-pub(super) async fn start(api: Api<impl Backend>, mut call: Call) -> Result<Reply> {
+pub(super) async fn start(api: Api<impl Backend>, mut call: HttpCall) -> Result<Reply> {
     // A client that reconnects repeats its URL, whose position is older.
     if let Some(id) = call.head.headers.get("last-event-id").filter(|id| !id.is_empty()) {
         let position = String::from_utf8_lossy(id.as_bytes()).into_owned();

@@ -242,7 +242,7 @@ impl Dispatch {
         request: Request<Incoming>,
         method: &'static Method,
         origin: Origin,
-        mut call: metrics::Call,
+        mut call: metrics::CallTimer,
         stopping: watch::Receiver<bool>,
     ) -> Result<Response<EitherBody<ResponseBody, http::Body>>, Infallible> {
         let mut response =

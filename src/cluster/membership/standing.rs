@@ -233,7 +233,7 @@ fn is_stand_in(me: &v1::PeerState, caller: &v1::PeerState) -> bool {
 
 /// Returns whether the node with this disk id used to be a member and was removed.
 pub(super) fn has_removed(state: &meta::State, disk_id: &str) -> bool {
-    !disk_id.is_empty() && state.removed.values().any(|tombstone| tombstone.disk_id == disk_id)
+    !disk_id.is_empty() && state.removed.values().any(|former| former.disk_id == disk_id)
 }
 
 #[cfg(test)]
@@ -252,8 +252,8 @@ mod tests {
     #[test]
     fn only_the_removed_disk_is_removed() {
         let mut state = meta::State::default();
-        let tombstone = meta::Tombstone { name: "node3".into(), disk_id: "d3".into() };
-        state.removed.insert(NodeId(3), tombstone);
+        let former = meta::RemovedMember { name: "node3".into(), disk_id: "d3".into() };
+        state.removed.insert(NodeId(3), former);
         assert!(has_removed(&state, "d3"));
         assert!(!has_removed(&state, "d4") && !has_removed(&state, ""));
     }

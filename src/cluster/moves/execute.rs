@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use super::Reconciler;
 use super::leader_transfer::Transfers;
-use super::plan::{Observed, Present, Step, decide, desired_while_halted, replicas_to_close};
+use super::plan::{MoveStep, Observed, Present, decide, desired_while_halted, replicas_to_close};
 use crate::dev_build;
 use crate::meta::{self, MemberState};
 use crate::peer::PeerRequest;
@@ -107,7 +107,7 @@ impl ReconcileState {
         group: &Group,
         state: &meta::State,
         is_halted: bool,
-    ) -> Option<(GroupId, Step, crate::types::LogId)> {
+    ) -> Option<(GroupId, MoveStep, crate::types::LogId)> {
         let id = group.key().group;
         let status = group.status();
         if status.role != Role::Leader {
@@ -134,8 +134,8 @@ impl ReconcileState {
             false => desired,
         };
         match decide(&desired, &observed) {
-            Step::Nothing => None,
-            Step::TransferLeader(to) if !transfers.is_due(to, now) => None,
+            MoveStep::Nothing => None,
+            MoveStep::TransferLeader(to) if !transfers.is_due(to, now) => None,
             step => Some((id, step, expect)),
         }
     }
@@ -196,20 +196,20 @@ fn observed(here: ReplicaId, status: &Status, commit_index: u64, holders: &meta:
 
 impl Reconciler {
     /// Carries out one step. If it fails, the next round plans again from the current state.
-    async fn run_step(&self, group: &Group, step: Step, expect: crate::types::LogId) {
+    async fn run_step(&self, group: &Group, step: MoveStep, expect: crate::types::LogId) {
         let id = group.key().group;
         let deadline = Instant::now() + STEP_TIMEOUT;
         let shown = format!("{step:?}");
         let done: Result<(), MembershipError> = match step {
-            Step::Nothing => Ok(()),
-            Step::Flatten => group.flatten(Removed::StayLearners, expect, deadline).await.map(drop),
-            Step::AddLearner(replica) => group.add_learner(replica, expect, deadline).await.map(drop),
-            Step::ChangeVoters(voters) => {
+            MoveStep::Nothing => Ok(()),
+            MoveStep::Flatten => group.flatten(Removed::StayLearners, expect, deadline).await.map(drop),
+            MoveStep::AddLearner(replica) => group.add_learner(replica, expect, deadline).await.map(drop),
+            MoveStep::ChangeVoters(voters) => {
                 group.change_voters(&voters, Removed::StayLearners, expect, deadline).await.map(drop)
             }
-            Step::RemoveLearner(replica) => group.remove(replica, expect, deadline).await.map(drop),
-            Step::TransferLeader(to) => group.transfer_leader(to, deadline).await.map(drop),
-            Step::Report { holders, index } => {
+            MoveStep::RemoveLearner(replica) => group.remove(replica, expect, deadline).await.map(drop),
+            MoveStep::TransferLeader(to) => group.transfer_leader(to, deadline).await.map(drop),
+            MoveStep::Report { holders, index } => {
                 let moved = meta::Command::ReportHolders { group: id, holders, index };
                 if let Err(error) = self.router.metadata.change(&moved, deadline).await {
                     tracing::debug!(%error, group = %id, "failed to report a membership, retrying");

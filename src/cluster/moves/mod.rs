@@ -46,7 +46,7 @@ pub struct Reconciler {
     hooks: Hooks,
     /// Held while the state of group 0 is applied to the replicas.
     pub(crate) state_lock: tokio::sync::Mutex<()>,
-    removal_turns: kv::RemovalTurns,
+    removal_schedule: kv::RemovalSchedule,
 }
 
 impl Reconciler {
@@ -58,7 +58,7 @@ impl Reconciler {
             router,
             hooks,
             state_lock: Default::default(),
-            removal_turns: Default::default(),
+            removal_schedule: Default::default(),
         })
     }
 

@@ -92,7 +92,7 @@ impl Reconciler {
         self.open_excluded(state, me).await?;
         let present = self.replicas.all().into_iter().map(|(id, replica)| (id, replica.group.key().replica));
         let present: BTreeSet<(PartitionId, ReplicaId)> = present.collect();
-        for open in plan::replicas_to_open(state, me, &present, &self.tombstones()?) {
+        for open in plan::replicas_to_open(state, me, &present, &self.destroyed_replicas()?) {
             // A node holds one replica of a partition at a time, so an older one has to be closed first.
             if self.replicas.replica(open.partition).is_none() {
                 self.open_replica(state, open).await?;
@@ -146,7 +146,7 @@ impl Reconciler {
         } else {
             group.elect_if_alone().await;
         }
-        self.supervisor.spawn(kv::expire(group.clone(), totals.clone(), self.removal_turns.clone()));
+        self.supervisor.spawn(kv::expire(group.clone(), totals.clone(), self.removal_schedule.clone()));
         let replica = Arc::new(LocalReplica::new(group, totals, feed));
         self.supervisor.spawn(Resolver::new(&self.router.transactions, id, &replica).run());
         self.replicas.insert(id, replica);
@@ -154,8 +154,8 @@ impl Reconciler {
     }
 
     /// Returns the replicas that were destroyed on this node.
-    fn tombstones(&self) -> Result<BTreeSet<(PartitionId, ReplicaId)>> {
-        let keys = self.replicas.store.tombstones().map_err(refused)?;
+    fn destroyed_replicas(&self) -> Result<BTreeSet<(PartitionId, ReplicaId)>> {
+        let keys = self.replicas.store.destroyed_replicas().map_err(refused)?;
         let data = keys.into_iter().filter_map(|key| Some((key.group.0.checked_sub(1)?, key.replica)));
         Ok(data.map(|(number, replica)| (PartitionId(number), replica)).collect())
     }
@@ -208,18 +208,18 @@ impl Reconciler {
         let (Some(cluster), Some(local_member)) = (self.view.cluster(), self.view.local_member()) else {
             return false;
         };
-        let tombstones = match self.tombstones() {
-            Ok(tombstones) => tombstones,
+        let destroyed = match self.destroyed_replicas() {
+            Ok(destroyed) => destroyed,
             Err(error) => {
-                // Only log the error: the next update from group 0 reads the tombstones, too, and makes the process
+                // Only log the error: the next update from group 0 reads the deletion markers, too, and makes the process
                 // exit if that fails.
-                tracing::warn!(%error, "failed to read the tombstones of destroyed replicas");
+                tracing::warn!(%error, "failed to read the deletion markers of destroyed replicas");
                 return true;
             }
         };
         let mut more = false;
         for (partition, replica) in
-            plan::replicas_to_replace(&cluster.state, local_member.number(), &tombstones)
+            plan::replicas_to_replace(&cluster.state, local_member.number(), &destroyed)
         {
             let command = meta::Command::ReplaceDestroyed { partition, replica };
             match self.router.metadata.change(&command, Instant::now() + REPORT_TIMEOUT).await {

@@ -46,7 +46,7 @@ pub struct Observed {
 
 /// The next step for the leader of a group.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Step {
+pub enum MoveStep {
     /// There is nothing to do, or something else has to happen first.
     Nothing,
     /// Leave the joint configuration, and keep only its newer set of voters, which contains the leader.
@@ -115,9 +115,9 @@ impl Observed {
 }
 
 /// Returns the next step on the way from the observed members to the desired ones.
-pub fn decide(desired: &Desired, observed: &Observed) -> Step {
+pub fn decide(desired: &Desired, observed: &Observed) -> MoveStep {
     if !observed.membership_committed {
-        return Step::Nothing;
+        return MoveStep::Nothing;
     }
     let voters: BTreeSet<ReplicaId> = observed.voters.iter().copied().collect();
     if observed.joint {
@@ -126,7 +126,7 @@ pub fn decide(desired: &Desired, observed: &Observed) -> Step {
     let members: BTreeSet<ReplicaId> = voters.iter().chain(&observed.learners).copied().collect();
     let here = observed.here;
     if desired.voters.is_empty() {
-        return Step::Nothing; // there is no replica to move to
+        return MoveStep::Nothing; // there is no replica to move to
     }
     if !voters.contains(&here) {
         // The leader was elected before the change that removed its vote was committed. Without a transfer, it would
@@ -136,13 +136,13 @@ pub fn decide(desired: &Desired, observed: &Observed) -> Step {
     let wanted = || desired.voters.iter().chain(&desired.learners).copied();
     let report = || {
         let holders = members.iter().copied().collect();
-        Step::Report { holders, index: observed.membership_index }
+        MoveStep::Report { holders, index: observed.membership_index }
     };
     if let Some(missing) = wanted().find(|replica| !members.contains(replica)) {
         // A replica that was removed from the group can't be added again. Report the current members instead, so that
         // group 0 chooses a new replica.
         let was_excluded = desired.replaces_excluded && observed.reported_holders.contains(&missing);
-        return if was_excluded { report() } else { Step::AddLearner(missing) };
+        return if was_excluded { report() } else { MoveStep::AddLearner(missing) };
     }
     // Report all additions together. Until then, group 0 counts the new replicas as members anyway.
     if !members.iter().eq(&observed.reported_holders) {
@@ -160,10 +160,12 @@ pub fn decide(desired: &Desired, observed: &Observed) -> Step {
     let extras: Vec<ReplicaId> =
         members.iter().copied().filter(|replica| !desired.contains(*replica)).collect();
     let step = match has_voters {
-        true => {
-            extras.iter().copied().find(|extra| observed.can_remove(*extra, desired)).map(Step::RemoveLearner)
-        }
-        false => Some(change_voters(desired, observed, &voters)).filter(|step| *step != Step::Nothing),
+        true => extras
+            .iter()
+            .copied()
+            .find(|extra| observed.can_remove(*extra, desired))
+            .map(MoveStep::RemoveLearner),
+        false => Some(change_voters(desired, observed, &voters)).filter(|step| *step != MoveStep::Nothing),
     };
     if let Some(step) = step {
         return step;
@@ -172,14 +174,17 @@ pub fn decide(desired: &Desired, observed: &Observed) -> Step {
         |replica: &ReplicaId| *replica != here && voters.contains(replica) && observed.is_complete(*replica);
     match desired.preferred_leader {
         Some(preferred) if has_voters && extras.is_empty() && takes_over(&preferred) => {
-            Step::TransferLeader(preferred)
+            MoveStep::TransferLeader(preferred)
         }
         // This replica must not lead, for example because its node is drained. Any other one that may lead is a better
         // choice. Don't wait until all replicas have moved, because this can take hours.
-        _ if desired.voters.contains(&here) && !desired.leaders.contains(&here) => {
-            desired.leaders.iter().copied().find(takes_over).map_or(Step::Nothing, Step::TransferLeader)
-        }
-        _ => Step::Nothing,
+        _ if desired.voters.contains(&here) && !desired.leaders.contains(&here) => desired
+            .leaders
+            .iter()
+            .copied()
+            .find(takes_over)
+            .map_or(MoveStep::Nothing, MoveStep::TransferLeader),
+        _ => MoveStep::Nothing,
     }
 }
 
@@ -213,18 +218,20 @@ pub fn desired_while_halted(
 /// this, because the group could get stuck if it crashed while only its own log contained the entry that removes its
 /// vote. The former leader could no longer be elected, and it could not vote for the other candidates either, because
 /// its log would be longer than theirs.
-fn flatten(desired: &Desired, observed: &Observed, newer: &BTreeSet<ReplicaId>) -> Step {
+fn flatten(desired: &Desired, observed: &Observed, newer: &BTreeSet<ReplicaId>) -> MoveStep {
     match newer.contains(&observed.here) {
-        true => Step::Flatten,
+        true => MoveStep::Flatten,
         false => transfer_leadership(desired, observed, newer),
     }
 }
 
 /// Transfers the leadership to a complete voter, if there is one.
-fn transfer_leadership(desired: &Desired, observed: &Observed, voters: &BTreeSet<ReplicaId>) -> Step {
+fn transfer_leadership(desired: &Desired, observed: &Observed, voters: &BTreeSet<ReplicaId>) -> MoveStep {
     let preferred = desired.preferred_leader.filter(|replica| voters.contains(replica));
     let mut successors = preferred.into_iter().chain(voters.iter().copied());
-    successors.find(|replica| observed.is_complete(*replica)).map_or(Step::Nothing, Step::TransferLeader)
+    successors
+        .find(|replica| observed.is_complete(*replica))
+        .map_or(MoveStep::Nothing, MoveStep::TransferLeader)
 }
 
 /// Removes the older of two replicas on the same node. A node holds only one replica of a partition at a time, so the
@@ -234,41 +241,41 @@ fn remove_older(
     desired: &Desired,
     observed: &Observed,
     voters: &BTreeSet<ReplicaId>,
-) -> Option<Step> {
+) -> Option<MoveStep> {
     if !voters.contains(&older) {
-        return Some(Step::RemoveLearner(older));
+        return Some(MoveStep::RemoveLearner(older));
     }
     let rest: Vec<ReplicaId> = voters.iter().copied().filter(|voter| *voter != older).collect();
     if !observed.can_vote(&rest, desired) {
         return None;
     }
     match older == observed.here {
-        true => rest.into_iter().find(|voter| observed.is_complete(*voter)).map(Step::TransferLeader),
-        false => Some(Step::ChangeVoters(rest)),
+        true => rest.into_iter().find(|voter| observed.is_complete(*voter)).map(MoveStep::TransferLeader),
+        false => Some(MoveStep::ChangeVoters(rest)),
     }
 }
 
 /// Returns the next step for changing the voters. All desired voters must already be members of the group.
-fn change_voters(desired: &Desired, observed: &Observed, voters: &BTreeSet<ReplicaId>) -> Step {
+fn change_voters(desired: &Desired, observed: &Observed, voters: &BTreeSet<ReplicaId>) -> MoveStep {
     let here = observed.here;
     if !observed.can_vote(&desired.voters, desired) {
         // A single voter acknowledges writes with one copy, so a second one does not wait for a third.
         let second = desired.voters.iter().find(|voter| **voter != here && observed.is_complete(**voter));
         return match second {
-            Some(second) if voters.len() == 1 => Step::ChangeVoters(vec![here, *second]),
-            _ => Step::Nothing,
+            Some(second) if voters.len() == 1 => MoveStep::ChangeVoters(vec![here, *second]),
+            _ => MoveStep::Nothing,
         };
     }
     if desired.voters.contains(&here) {
-        return Step::ChangeVoters(desired.voters.clone());
+        return MoveStep::ChangeVoters(desired.voters.clone());
     }
     // A leader does not remove its own vote. It transfers the leadership to a voter that stays, and the new leader
     // continues.
     let mut successors = desired.preferred_leader.into_iter().chain(desired.voters.iter().copied());
     match successors.find(|replica| voters.contains(replica) && observed.is_complete(*replica)) {
-        Some(successor) => Step::TransferLeader(successor),
+        Some(successor) => MoveStep::TransferLeader(successor),
         // None of the current voters will stay, so first make the new ones voters in addition to the leader.
-        None => Step::ChangeVoters(desired.voters.iter().copied().chain([here]).collect()),
+        None => MoveStep::ChangeVoters(desired.voters.iter().copied().chain([here]).collect()),
     }
 }
 
@@ -319,13 +326,13 @@ pub struct Open {
 
 /// Returns the replicas that this node has to open. These are the replicas that a partition should have, those that may
 /// still be members of its group, and, while the partition is being created, its initial replicas. Replicas that are
-/// already open (`present`) or were destroyed (`tombstones`) are left out. Replicas are created only if this function
+/// already open (`present`) or were destroyed (`destroyed`) are left out. Replicas are created only if this function
 /// returns them, never because of a message.
 pub fn replicas_to_open(
     state: &meta::State,
     me: NodeId,
     present: &BTreeSet<(PartitionId, ReplicaId)>,
-    tombstones: &BTreeSet<(PartitionId, ReplicaId)>,
+    destroyed: &BTreeSet<(PartitionId, ReplicaId)>,
 ) -> Vec<Open> {
     let mut open = Vec::new();
     for (id, partition) in &state.partitions {
@@ -335,7 +342,7 @@ pub fn replicas_to_open(
         let named: BTreeSet<ReplicaId> =
             current.iter().chain(&partition.holders.replicas).chain(initial).copied().collect();
         for replica in named.into_iter().filter(|replica| replica.node() == me) {
-            if present.contains(&(*id, replica)) || tombstones.contains(&(*id, replica)) {
+            if present.contains(&(*id, replica)) || destroyed.contains(&(*id, replica)) {
                 continue;
             }
             let initializes = creating && partition.initial_voters().contains(&replica);
@@ -351,12 +358,12 @@ pub fn replicas_to_open(
 pub fn replicas_to_replace(
     state: &meta::State,
     me: NodeId,
-    tombstones: &BTreeSet<(PartitionId, ReplicaId)>,
+    destroyed: &BTreeSet<(PartitionId, ReplicaId)>,
 ) -> Vec<(PartitionId, ReplicaId)> {
     let wanted = state.partitions.iter().flat_map(|(id, partition)| {
         partition.replicas.iter().filter(|replica| replica.node() == me).map(|replica| (*id, *replica))
     });
-    wanted.filter(|wanted| tombstones.contains(wanted)).collect()
+    wanted.filter(|wanted| destroyed.contains(wanted)).collect()
 }
 
 /// A replica on this node, and what is known about its membership in its group.
@@ -383,7 +390,7 @@ impl Present {
     }
 }
 
-/// Returns the replicas that this node has to destroy, leaving only tombstones. Group 0 must no longer want such a
+/// Returns the replicas that this node has to destroy, leaving only deletion markers. Group 0 must no longer want such a
 /// replica, and its group must have excluded it. The exclusion must be confirmed by the replica's own committed
 /// membership, or by a leader that a quorum has confirmed. Both conditions are necessary: group 0 does not know what is
 /// committed in the group, and the group may not have added a new replica yet. Group 0's state is ignored if it is

@@ -14,7 +14,7 @@ use super::copy::{Temporary, copy_tree};
 use crate::hint::START_OVER;
 use crate::kv::salvage::{Losses, Partition};
 use crate::kv::{self, Assignment, Record};
-use crate::raft::{self, SalvagedSpace};
+use crate::raft::{self, SalvagedKeyspace};
 use crate::storage::{self, DataDir, Engine, Loss};
 use crate::types::{GroupId, LogKey};
 use crate::{placement, wal};
@@ -123,11 +123,11 @@ impl Copy<'_> {
         let losses =
             storage::salvage(self.engine.kind(), &self.options.dir.join("engine"), self.engine.as_ref())?;
         let mut replicas = Vec::new();
-        for SalvagedSpace { key, space, losses } in raft::salvaged_spaces(&self.engine, &losses)? {
+        for SalvagedKeyspace { key, keyspace, losses } in raft::salvaged_keyspaces(&self.engine, &losses)? {
             if key.is_none_or(|key| key.group != GroupId::META) {
                 replicas.push(Replica {
                     key,
-                    partition: Partition::open(space, losses)?,
+                    partition: Partition::open(keyspace, losses)?,
                     replay_error: None,
                 });
             }
@@ -166,7 +166,7 @@ impl Copy<'_> {
 
     /// Applies the log to each replica, and notes in it if writes are lost because that fails.
     async fn replay(&self, replicas: &mut [Replica], losses: &[Loss], is_clean: bool) {
-        // Opening the store would delete the spaces that it has no replica for.
+        // Opening the store would delete the keyspaces that it has no replica for.
         let is_listed =
             raft::has_intact_state(losses) && replicas.iter().all(|replica| replica.key.is_some());
         let replay = match is_listed {
@@ -193,8 +193,8 @@ impl Copy<'_> {
         let is_chosen = wanted.is_empty() || wanted.iter().any(|number| replica.may_be(*number));
         // A closed partition is being filled, by a split or a restore, and has never served its records.
         let is_closed = partition.assignment().is_some_and(|assignment| !assignment.is_open);
-        let is_other_space = key.is_none() && partition.assignment().is_none() && partition.is_empty();
-        is_chosen && !is_closed && !is_other_space
+        let is_other_keyspace = key.is_none() && partition.assignment().is_none() && partition.is_empty();
+        is_chosen && !is_closed && !is_other_keyspace
     }
 
     /// `filling` has the ranges of the closed partitions. Until such a child of a split opens, its parent has the records.

@@ -159,7 +159,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::raft::{ApplyBatch, ApplyError, Space};
+    use crate::raft::{ApplyBatch, ApplyError, Keyspace};
     use crate::storage::Kind;
     use crate::types::{NodeId, ReplicaId};
 
@@ -169,7 +169,7 @@ mod tests {
     const TOTALS: &[u8] = b"t";
 
     impl raft::Machine for NewerMachine {
-        fn load(&mut self, _space: &Space, _replay: bool) -> Result<u64, ApplyError> {
+        fn load(&mut self, _space: &Keyspace, _replay: bool) -> Result<u64, ApplyError> {
             Ok(0)
         }
 

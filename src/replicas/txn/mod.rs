@@ -1,7 +1,7 @@
 //! Makes one attempt at a transaction, or at one of its steps, in a partition that this node leads.
 //!
 //! All other writes to the partition wait while the leader evaluates a transaction, and nobody knows before how much it will
-//! read. So it first runs with a small allowance. If that is not enough, it has no effect, and runs again once the
+//! read. So it first runs with a small read limit. If that is not enough, it has no effect, and runs again once the
 //! [work budget](crate::budget::work) has room for the worst case.
 
 mod reads;
@@ -22,11 +22,11 @@ use crate::budget::work::Kind;
 
 use crate::error::{Error, Reason, Result};
 use crate::kv::txn::steps::{self, Answer, Conclusion, Context, Decide, Others, Planned, Prepare, Step};
-use crate::kv::txn::{Allowance, AttemptId, Failure, Frozen};
+use crate::kv::txn::{AttemptId, Failure, Frozen, ReadLimit};
 use crate::kv::{self, Txn};
 use crate::limits::check_size;
 use crate::proto::v1::TxnResponse;
-use crate::raft::{self, Demand, Draft, Needs, Recalled, Request};
+use crate::raft::{self, Demand, Needs, Overlay, Recalled, Request};
 use crate::request::{Attempt, Deadline};
 use crate::runtime::injected;
 use crate::types::PartitionId;
@@ -38,18 +38,18 @@ const STAMPED: Bytes = Bytes::from_static(&[1]);
 /// How much longer than for a lock a step waits for the work budget. Unlike a conflict, that error reaches the client.
 const BUDGET_PATIENCE: Duration = Duration::from_millis(500);
 
-/// A program, and on which terms it enters the log.
+/// A procedure, and on which terms it enters the log.
 struct Proposal<F> {
     request: Bytes,
     attempt: Option<Attempt>,
     demand: Demand,
-    program: F,
+    procedure: F,
 }
 
-/// The result of a program.
+/// The result of a procedure.
 enum Ran<T> {
     Now(T),
-    /// The program did not run, because an earlier attempt at the request has. This is its reply.
+    /// The procedure did not run, because an earlier attempt at the request has. This is its reply.
     Before(Bytes),
 }
 
@@ -95,19 +95,19 @@ impl Participant<'_> {
         let Commit { request, attempt, txn, tags, others, until } = commit;
         replicas.check_writable(partition, replica, txn.writes())?;
         let decide = &Arc::new(Decide { txn, tags, checksum: raft::checksum(&request), others });
-        let run = |allowance| {
+        let run = |read_limit| {
             let needs = if decide.others.is_some() { Needs::Decide } else { Needs::Write };
             let demand = Demand { until, ..demand(call, needs(decide.tags.clone())) };
             let decide = decide.clone();
             let reserve = call.reserver();
-            let program = move |context: Context<'_>, draft: &mut Draft| {
-                steps::decide(&decide, allowance, reserve, context, draft)
+            let procedure = move |context: Context<'_>, overlay: &mut Overlay| {
+                steps::decide(&decide, read_limit, reserve, context, overlay)
             };
-            self.run_program(Proposal { request: request.clone(), attempt, demand, program })
+            self.run_procedure(Proposal { request: request.clone(), attempt, demand, procedure })
         };
         Ok(
             match self
-                .within_allowance(&decide.txn, &call.until(budget_deadline(until, call.deadline)), run)
+                .within_read_limit(&decide.txn, &call.until(budget_deadline(until, call.deadline)), run)
                 .await?
             {
                 Ran::Now(conclusion) => conclusion,
@@ -126,11 +126,12 @@ impl Participant<'_> {
         if replica.group.recall(Request { id: attempt.id, known }, request, 0) == Recalled::NeverApplied {
             return Ok(None);
         }
-        // Only the proposer knows the rest. If it runs this program, there is nothing to recall.
-        let program = |_: &mut Draft| void_command();
-        let (program, demand) = (Some(Box::new(program) as raft::Program), demand(call, Needs::Nothing));
+        // Only the proposer knows the rest. If it runs this procedure, there is nothing to recall.
+        let procedure = |_: &mut Overlay| void_command();
+        let (procedure, demand) =
+            (Some(Box::new(procedure) as raft::Procedure), demand(call, Needs::Nothing));
         let answer = replicas
-            .replicate(replica, request.clone(), program, Some(attempt), demand, call.deadline)
+            .replicate(replica, request.clone(), procedure, Some(attempt), demand, call.deadline)
             .await?;
         match kv::decode_response(&answer) {
             Ok(kv::Response::Decided(reply)) => kv::txn::decode_reply(&reply).map(Some),
@@ -147,7 +148,7 @@ impl Participant<'_> {
             Step::Prepare(prepare) => self.prepare(Arc::new(prepare)).await,
             Step::Finish(finishes) => {
                 check_count(finishes.len())?;
-                self.settle(Needs::Release, move |_, draft| steps::finish(&finishes, draft)).await
+                self.settle(Needs::Release, move |_, overlay| steps::finish(&finishes, overlay)).await
             }
             Step::Ask(intents) => {
                 check_count(intents.len())?;
@@ -155,7 +156,8 @@ impl Participant<'_> {
                 if intents.iter().all(|(attempt, _)| replica.pending.home.is_running(*attempt)) {
                     return Ok(Answer::Fates(vec![None; intents.len()]));
                 }
-                let ask = move |context: Context<'_>, draft: &mut Draft| steps::ask(&intents, context, draft);
+                let ask =
+                    move |context: Context<'_>, overlay: &mut Overlay| steps::ask(&intents, context, overlay);
                 self.settle(Needs::Nothing, ask).await
             }
             Step::Read(slice) => self.read_slice(slice).await,
@@ -185,21 +187,21 @@ impl Participant<'_> {
         replicas.check_writable(partition, replica, slice.writes().chain(slice.writes()))?;
         let until = Some(Instant::now() + Duration::from_millis(prepare.patience_ms.into()));
         let since = Instant::now().checked_sub(Duration::from_millis(prepare.age_ms.into()));
-        let run = |allowance| {
+        let run = |read_limit| {
             let demand = Demand { until, since, ..demand(call, Needs::Lock(slice.tags())) };
             let prepare = prepare.clone();
             let user = demand.user;
             let reserve = call.reserver();
-            let program = move |context: Context<'_>, draft: &mut Draft| {
-                let (command, answer) = steps::prepare(&prepare, user, allowance, context, draft)?;
+            let procedure = move |context: Context<'_>, overlay: &mut Overlay| {
+                let (command, answer) = steps::prepare(&prepare, user, read_limit, context, overlay)?;
                 // Without room for the answer, there must be no intent.
                 reserve(answer.bytes())?;
                 Ok((command, answer))
             };
             let request = kv::txn::encode_request(slice, true);
-            self.run_program(Proposal { request, attempt: None, demand, program })
+            self.run_procedure(Proposal { request, attempt: None, demand, procedure })
         };
-        self.within_allowance(slice, &call.until(budget_deadline(until, call.deadline)), run).await?.now()
+        self.within_read_limit(slice, &call.until(budget_deadline(until, call.deadline)), run).await?.now()
     }
 
     /// Runs a Finish or an Ask. They release locks, so they wait for none, and neither a low disk nor a closed partition
@@ -207,29 +209,29 @@ impl Participant<'_> {
     async fn settle(
         &self,
         needs: Needs,
-        program: impl FnOnce(Context<'_>, &mut Draft) -> Planned<Answer> + Send + 'static,
+        procedure: impl FnOnce(Context<'_>, &mut Overlay) -> Planned<Answer> + Send + 'static,
     ) -> Result<Answer> {
         let Participant { replicas, partition, ref replica, call } = *self;
         replicas.check_intact(partition, replica)?;
-        let proposal = Proposal { request: STAMPED, attempt: None, demand: demand(call, needs), program };
-        self.run_program(proposal).await?.now()
+        let proposal = Proposal { request: STAMPED, attempt: None, demand: demand(call, needs), procedure };
+        self.run_procedure(proposal).await?.now()
     }
 
-    /// Returns the result of a program once its entry has taken effect.
-    async fn run_program<T, F>(
+    /// Returns the result of a procedure once its entry has taken effect.
+    async fn run_procedure<T, F>(
         &self,
-        Proposal { request, attempt, demand, program }: Proposal<F>,
+        Proposal { request, attempt, demand, procedure }: Proposal<F>,
     ) -> Result<Ran<T>>
     where
         T: Send + 'static,
-        F: FnOnce(Context<'_>, &mut Draft) -> Planned<T> + Send + 'static,
+        F: FnOnce(Context<'_>, &mut Overlay) -> Planned<T> + Send + 'static,
     {
         let Participant { replicas, partition, ref replica, call } = *self;
         let totals = replica.totals.clone();
         let (sender, mut planned) = oneshot::channel();
-        let program = move |draft: &mut Draft| {
+        let procedure = move |overlay: &mut Overlay| {
             let context = Context { assignment: totals.assignment(), pending: &totals.pending };
-            let (command, result) = match program(context, draft) {
+            let (command, result) = match procedure(context, overlay) {
                 Ok((command, result)) => (kv::encode_command(&command), Ok(result)),
                 Err(failure) => (void_command(), Err(failure)),
             };
@@ -238,9 +240,9 @@ impl Participant<'_> {
             command
         };
         let answer = replicas
-            .replicate(replica, request, Some(Box::new(program)), attempt, demand, call.deadline)
+            .replicate(replica, request, Some(Box::new(procedure)), attempt, demand, call.deadline)
             .await?;
-        // There is no result if the program has not run.
+        // There is no result if the procedure has not run.
         let result = planned.try_recv().ok().transpose().map_err(|failure| self.evaluation_error(failure))?;
         match (kv::decode_response(&answer), result) {
             (Ok(kv::Response::Decided(_) | kv::Response::Done), Some(result)) => Ok(Ran::Now(result)),
@@ -261,24 +263,24 @@ impl Participant<'_> {
         }
     }
 
-    /// Calls `run` with the small allowance, and with the large one if `txn` needs it. `call` is for the work budget.
-    async fn within_allowance<T, F: Future<Output = Result<T>>>(
+    /// Calls `run` with the small read limit, and with the large one if `txn` needs it. `call` is for the work budget.
+    async fn within_read_limit<T, F: Future<Output = Result<T>>>(
         &self,
         txn: &Arc<Txn>,
         call: &Call,
-        run: impl Fn(Allowance) -> F,
+        run: impl Fn(ReadLimit) -> F,
     ) -> Result<T> {
         let Participant { replicas, ref replica, .. } = *self;
         let charge = replicas.charge_txn(replica, txn, call).await?;
-        let result = run(Allowance::Small).await;
+        let result = run(ReadLimit::Small).await;
         charge.settle(&result);
-        if !result.as_ref().is_err_and(kv::txn::exceeds_allowance) {
+        if !result.as_ref().is_err_and(kv::txn::exceeds_read_limit) {
             return result;
         }
 
         Box::pin(self.rehearse(txn.clone(), call)).await?;
         let charge = replicas.charge_large_txn(replica, txn, call).await?;
-        let result = run(Allowance::Large).await;
+        let result = run(ReadLimit::Large).await;
         charge.settle(&result);
         result
     }
@@ -291,18 +293,20 @@ impl Participant<'_> {
             replicas.wants_checkpoint.store(true, Ordering::Relaxed);
         }
         // The real attempt reports any problem.
-        let Ok(space) = replica.group.stale() else { return Ok(()) };
+        let Ok(keyspace) = replica.group.stale() else { return Ok(()) };
         let permit = replicas.work.wait_for_turn(Kind::Scan, usize::MAX, call).await?;
         let rehearse = move || {
-            drop(space.drop_old_values());
-            drop(kv::txn::read(&txn, &Frozen::default(), &mut Draft::new(space, None, 0), None, |_| Ok(())));
+            drop(keyspace.drop_old_values());
+            drop(kv::txn::read(&txn, &Frozen::default(), &mut Overlay::new(keyspace, None, 0), None, |_| {
+                Ok(())
+            }));
         };
         permit.run(rehearse).await
     }
 }
 
 impl<T> Ran<T> {
-    /// Returns the result of a program without a request id, which is never answered from memory.
+    /// Returns the result of a procedure without a request id, which is never answered from memory.
     fn now(self) -> Result<T> {
         match self {
             Ran::Now(result) => Ok(result),

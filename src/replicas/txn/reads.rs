@@ -11,7 +11,7 @@ use crate::kv::txn::{Evaluated, Frozen, Waited, Wanted};
 use crate::kv::{self, Assignment, Keys, Txn};
 use crate::placement;
 use crate::proto::v1::TxnResponse;
-use crate::raft::{Draft, Needs, Space, SpaceView};
+use crate::raft::{Keyspace, KeyspaceView, Needs, Overlay};
 use crate::replicas::{Replica, Replicas, costs};
 use crate::request::{Consistency, Deadline};
 use crate::types::PartitionId;
@@ -22,7 +22,7 @@ pub(in crate::replicas) struct Cleared(Option<(Replica, Waited)>);
 
 impl Cleared {
     /// Returns the tags that were locked after the wait, and still are in `view`.
-    pub fn frozen_in(&self, view: &SpaceView) -> Result<Frozen, kv::ReadError> {
+    pub fn frozen_in(&self, view: &KeyspaceView) -> Result<Frozen, kv::ReadError> {
         match &self.0 {
             Some((replica, waited)) => replica.pending.locks.frozen_in(view, *waited),
             None => Ok(Frozen::default()),
@@ -31,18 +31,18 @@ impl Cleared {
 }
 
 impl Replicas {
-    /// Waits for the transactions that have locked what a linearizable read wants from `space`, because they may have
+    /// Waits for the transactions that have locked what a linearizable read wants from `keyspace`, because they may have
     /// committed. Call this after the leadership was confirmed.
     pub(in crate::replicas) async fn await_locks(
         &self,
         partition: PartitionId,
-        (replica, space): (&Replica, &Space),
+        (replica, keyspace): (&Replica, &Keyspace),
         wanted: Wanted<'_>,
         deadline: Deadline,
     ) -> Result<Cleared> {
         let locks = &replica.pending.locks;
         let waited = locks.wait(wanted, deadline).await?;
-        match locks.belong_to(space) {
+        match locks.belong_to(keyspace) {
             true => Ok(Cleared(Some((replica.clone(), waited)))),
             false => Err(self.view.no_leader(partition.group())),
         }
@@ -55,8 +55,8 @@ impl Participant<'_> {
         let Participant { call, .. } = *self;
         let tags = txn.tags();
         let reserve = call.reserver();
-        let read = move |frozen: &Frozen, assignment, draft: &mut Draft| {
-            kv::txn::read(&txn, frozen, draft, assignment, reserve)
+        let read = move |frozen: &Frozen, assignment, overlay: &mut Overlay| {
+            kv::txn::read(&txn, frozen, overlay, assignment, reserve)
         };
         self.read_tags(&tags, read).await
     }
@@ -69,8 +69,8 @@ impl Participant<'_> {
         }
         let tags = slice.tags();
         let reserve = call.reserver();
-        let read = move |frozen: &Frozen, assignment, draft: &mut Draft| {
-            let answer = steps::read_slice(&slice, frozen, assignment, draft)?;
+        let read = move |frozen: &Frozen, assignment, overlay: &mut Overlay| {
+            let answer = steps::read_slice(&slice, frozen, assignment, overlay)?;
             reserve(answer.bytes())?;
             Ok(answer)
         };
@@ -81,20 +81,20 @@ impl Participant<'_> {
     async fn read_tags<T: Send + 'static>(
         &self,
         tags: &[u64],
-        read: impl FnOnce(&Frozen, Option<Assignment>, &mut Draft) -> Evaluated<T> + Send + 'static,
+        read: impl FnOnce(&Frozen, Option<Assignment>, &mut Overlay) -> Evaluated<T> + Send + 'static,
     ) -> Result<T> {
         let Participant { replicas, partition, call, .. } = *self;
-        let (replica, space) =
+        let (replica, keyspace) =
             replicas.readable_replica(partition, Consistency::Linearizable, call.deadline).await?;
         let cleared =
-            replicas.await_locks(partition, (&replica, &space), Wanted::Tags(tags), call.deadline).await?;
+            replicas.await_locks(partition, (&replica, &keyspace), Wanted::Tags(tags), call.deadline).await?;
         // Like a page of a scan, the results can be large before they are counted.
         let permit = replicas.work.wait_for_turn(Kind::Scan, costs::PAGE, call).await?;
         let (view, index) = replicas.leader_view(partition, &replica, call.deadline).await?;
         let assignment = replica.totals.assignment();
         let read = move || {
             let frozen = cleared.frozen_in(&view)?;
-            read(&frozen, assignment, &mut Draft::new(space, Some(view), index))
+            read(&frozen, assignment, &mut Overlay::new(keyspace, Some(view), index))
         };
         let result = permit.run(read).await?;
         self.check_tags(&replica, tags)?;

@@ -95,7 +95,7 @@ pub struct Watcher {
     /// Notified when a tail has something to read.
     wake: Arc<Notify>,
     /// Limits the concurrent reads from leaders for all watchers of a user.
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     call: Call,
     contact_checked_at: Instant,
 }
@@ -134,12 +134,12 @@ pub struct Watches {
 }
 
 impl Watches {
-    /// Starts a watch of keys that have been [checked](Keys::check). Each read from a leader takes a permit of `turns`.
+    /// Starts a watch of keys that have been [checked](Keys::check). Each read from a leader takes a permit of `permits`.
     pub fn watch(
         self: &Arc<Self>,
         keys: &Keys,
         mut options: WatchOptions,
-        turns: Arc<Semaphore>,
+        permits: Arc<Semaphore>,
         call: Call,
     ) -> Result<Watcher> {
         drop(self.leaders.enter()?);
@@ -169,7 +169,7 @@ impl Watches {
             sources: Vec::new(),
             last: 0,
             wake: Arc::default(),
-            turns,
+            permits,
             call,
             contact_checked_at: Instant::now(),
         };
@@ -342,7 +342,7 @@ impl Watcher {
         let partition = self.position.parts[index].partition;
         let mut cause = None;
         while Instant::now() < deadline {
-            // Calls to an unreachable leader would occupy the turns that watchers of other partitions need.
+            // Calls to an unreachable leader would occupy the permits that watchers of other partitions need.
             cause = self.sources[index].subscription.failure();
             if cause.is_none() && !self.sources[index].subscription.is_covered() {
                 // The tail has to start before the copy, or it could not continue it.
@@ -350,7 +350,7 @@ impl Watcher {
                 continue;
             }
             if cause.is_none() {
-                let Ok(_turn) = timeout_at(deadline, self.turns.acquire()).await else {
+                let Ok(_turn) = timeout_at(deadline, self.permits.acquire()).await else {
                     cause = Some(Error::new(Reason::Overloaded, "too many watches are catching up"));
                     break;
                 };

@@ -30,7 +30,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::history::{self, Operation};
 use crate::kv;
-use crate::raft::{self, Class, Group, Inbox as _, Role, Route, Space};
+use crate::raft::{self, Class, Group, Inbox as _, Keyspace, Role, Route};
 use crate::runtime::{self, InjectedBug};
 use crate::types::{GroupId, LogKey, NodeId, PartitionId};
 use invariants::Invariants;
@@ -530,10 +530,10 @@ impl Simulation {
         self.snapshots.set(self.snapshots.get() + 1);
     }
 
-    fn published(&self, key: LogKey, index: u64, space: &Space) {
+    fn published(&self, key: LogKey, index: u64, keyspace: &Keyspace) {
         let mut invariants = self.invariants.borrow_mut();
-        invariants.same_state.published(key, index, space);
-        invariants.balances.published(key.group, index, space);
+        invariants.same_state.published(key, index, keyspace);
+        invariants.balances.published(key.group, index, keyspace);
     }
 
     /// Compares the logs of all running nodes. Called each time the executor is idle.

@@ -22,11 +22,11 @@ use crate::clock::Stamper;
 use crate::log::storage::LogStore;
 use crate::network::carrier::Carrier;
 use crate::requests::{Caller, Request, RequestId, Requests};
-use crate::state::state_machine::{CurrentSpace, StateMachine};
+use crate::state::state_machine::{CurrentKeyspace, StateMachine};
 use crate::types::{Command, TypeConfig};
-use crate::{Demand, Draft, Gate, Metrics, Needs, Program, Queued, Turn};
+use crate::{Admission, Demand, Gate, Metrics, Needs, Overlay, Procedure, Queued};
 
-/// Maximum number of proposals that are taken from the queue together, and of programs that are postponed.
+/// Maximum number of proposals that are taken from the queue together, and of procedures that are postponed.
 const PROPOSALS_PER_MESSAGE: usize = 512;
 
 /// Maximum number of reads that can wait for a leadership confirmation. Further reads are rejected.
@@ -39,7 +39,7 @@ const FIRST_APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// A queued command.
 pub(super) struct Proposal {
     pub command: Bytes,
-    pub program: Option<Program>,
+    pub procedure: Option<Procedure>,
     pub request: Option<Request>,
     pub demand: Demand,
     pub caller: Caller,
@@ -61,7 +61,7 @@ pub(super) type ProposalGate = Arc<RwLock<()>>;
 /// A group with a single replica does not wait at all, because its log and state machine do their own batching.
 const BATCH_DELAY_MAX: Duration = Duration::from_millis(5);
 
-/// How long programs wait for the earlier proposals to be applied. After that, the leader has probably lost its majority.
+/// How long procedures wait for the earlier proposals to be applied. After that, the leader has probably lost its majority.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often the gate is asked again about waiting proposals if no lock is released. It then refuses those that are late.
@@ -71,7 +71,7 @@ const WAITING_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 pub(super) struct Proposer {
     pub raft: Raft<TypeConfig, StateMachine>,
     pub log: LogStore,
-    pub space: CurrentSpace,
+    pub keyspace: CurrentKeyspace,
     pub proposal_gate: ProposalGate,
     /// Stamps the commands that depend on the time, if there are any.
     pub stamper: Option<Stamper>,
@@ -99,7 +99,7 @@ impl Proposer {
         let mut is_stuck = false;
         while self.collect(&mut queue, &mut batch, is_stuck).await {
             is_stuck = false;
-            if is_locking || batch.iter().any(|one| one.program.is_some()) {
+            if is_locking || batch.iter().any(|one| one.procedure.is_some()) {
                 if !is_leader(&raft_metrics.borrow_watched(), self.term) {
                     unanswered = None;
                 }
@@ -112,7 +112,7 @@ impl Proposer {
                 // Postponed and waiting proposals must not keep others in the queue.
                 batch.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(PROPOSALS_PER_MESSAGE));
                 let is_late =
-                    |one: &mut Proposal| unanswered.is_some() && (is_locking || one.program.is_some());
+                    |one: &mut Proposal| unanswered.is_some() && (is_locking || one.procedure.is_some());
                 for late in batch.extract_if(.., is_late) {
                     let _ = late.caller.answer.send(Err(ProposeError::NotLeader { leader: None }));
                 }
@@ -213,39 +213,39 @@ impl Proposer {
         let mut waiting = Vec::new();
         for (proposal, turn) in std::mem::take(batch).into_iter().zip(turns) {
             match turn {
-                Turn::Go => batch.push(proposal),
-                Turn::Wait => waiting.push(proposal),
-                Turn::Refuse(error) => drop(proposal.caller.answer.send(Err(error))),
+                Admission::Go => batch.push(proposal),
+                Admission::Wait => waiting.push(proposal),
+                Admission::Refuse(error) => drop(proposal.caller.answer.send(Err(error))),
             }
         }
         waiting
     }
 
-    /// Returns the commands for the core. Programs that would take too long stay in `batch`.
+    /// Returns the commands for the core. Procedures that would take too long stay in `batch`.
     fn admit_all(&mut self, batch: &mut Vec<Proposal>, now: Instant) -> (Vec<Command>, Vec<Proposed>) {
-        // Programs come first, so that they need not know what the other commands will do. All proposals of a batch are
+        // Procedures come first, so that they need not know what the other commands will do. All proposals of a batch are
         // concurrent, so any order is linearizable.
-        if batch.iter().any(|one| one.program.is_some()) {
-            batch.sort_by_key(|one| one.program.is_none());
+        if batch.iter().any(|one| one.procedure.is_some()) {
+            batch.sort_by_key(|one| one.procedure.is_none());
         }
         let (mut commands, mut proposed) = (Vec::with_capacity(batch.len()), Vec::with_capacity(batch.len()));
-        let (mut draft, mut postponed) = (None, Vec::new());
+        let (mut overlay, mut postponed) = (None, Vec::new());
         for mut proposal in batch.drain(..) {
-            if proposal.program.is_some() && draft.as_ref().is_some_and(Draft::is_full) {
+            if proposal.procedure.is_some() && overlay.as_ref().is_some_and(Overlay::is_full) {
                 match postponed.len() < PROPOSALS_PER_MESSAGE {
                     true => postponed.push(proposal),
                     false => drop(proposal.caller.answer.send(Err(ProposeError::Overloaded))),
                 }
                 continue;
             }
-            let program = proposal.program.take();
+            let procedure = proposal.procedure.take();
             let Some((mut command, proposal)) = self.admit(proposal, now) else { continue };
-            if let Some(program) = program {
+            if let Some(procedure) = procedure {
                 // Read the index before the records. If they are newer, the entry ends up at a later index.
                 let applied = self.requests.applied();
-                let draft = draft.get_or_insert_with(|| Draft::new(self.space.get(), None, applied));
-                draft.term = self.term;
-                command.bytes = draft.run(program, command.stamp.unwrap_or(0));
+                let overlay = overlay.get_or_insert_with(|| Overlay::new(self.keyspace.get(), None, applied));
+                overlay.term = self.term;
+                command.bytes = overlay.run(procedure, command.stamp.unwrap_or(0));
             }
             commands.push(command);
             proposed.push(proposal);

@@ -1,4 +1,4 @@
-//! Deletes replicas. A replica's state is deleted first, leaving a tombstone, and then its log (invariant 8).
+//! Deletes replicas. A replica's state is deleted first, leaving a deletion marker, and then its log (invariant 8).
 
 use rushkv_base::runtime;
 use rushkv_base::types::LogKey;
@@ -9,12 +9,12 @@ use super::{Group, OpenError};
 use crate::state::replica_store::Store;
 
 impl Group {
-    /// Stops the replica and deletes its log and state. Only a tombstone remains.
+    /// Stops the replica and deletes its log and state. Only a deletion marker remains.
     pub async fn destroy(&self) -> Result<(), OpenError> {
         self.shutdown().await;
-        let (store, key, space) = (self.store.clone(), self.key, self.space.get());
-        // Write the tombstone first, so that the replica can't be created again after a crash.
-        runtime::spawn_blocking(move || store.destroy(key, space))
+        let (store, key, keyspace) = (self.store.clone(), self.key, self.keyspace.get());
+        // Write the deletion marker first, so that the replica can't be created again after a crash.
+        runtime::spawn_blocking(move || store.destroy(key, keyspace))
             .await
             .map_err(|error| failed(key, &error))?
             .map_err(|error| failed(key, &error))?;
@@ -22,12 +22,12 @@ impl Group {
     }
 }
 
-/// Completes deletions that were interrupted by a crash after the tombstone was written. Otherwise, the write-ahead log
+/// Completes deletions that were interrupted by a crash after the deletion marker was written. Otherwise, the write-ahead log
 /// would have to keep the unused log forever. Call this before you open any replica.
 pub async fn complete_deletions(store: &Store, wal: &wal::Wal) -> Result<(), OpenError> {
     let logs = wal.keys();
     let Some(any) = logs.first().copied() else { return Ok(()) };
-    for key in store.tombstones().map_err(|error| failed(any, &error))? {
+    for key in store.destroyed_replicas().map_err(|error| failed(any, &error))? {
         if logs.contains(&key) {
             tracing::info!(%key, "deleting the log of a destroyed replica");
             destroy_log(&wal.log(key)).await?;
@@ -57,7 +57,7 @@ mod tests {
     use rushkv_storage::Kind;
 
     use super::*;
-    use crate::state::keyspace::Space;
+    use crate::state::keyspace::Keyspace;
     use crate::tests::cluster::{Cluster, key};
     use crate::tests::storage_suite::{SLOW, SLOW_BEGUN, open};
     use crate::types::StoredMembership;
@@ -67,17 +67,17 @@ mod tests {
         let mut cluster = Cluster::new(kind, 1).await;
         cluster.write("something ").await;
         let group = cluster.group(1).clone();
-        let (space, applied) = (group.space.get(), group.status().applied);
+        let (keyspace, applied) = (group.keyspace.get(), group.status().applied);
         group.destroy().await.unwrap();
         let disk = cluster.take_disk(1).await;
-        let newer = Space::new(disk.store.engine().clone(), disk.store.new_space());
-        disk.store.activate(key(1), &space, &newer, applied, &StoredMembership::default()).unwrap();
-        drop((group, space, newer));
+        let newer = Keyspace::new(disk.store.engine().clone(), disk.store.new_keyspace());
+        disk.store.activate(key(1), &keyspace, &newer, applied, &StoredMembership::default()).unwrap();
+        drop((group, keyspace, newer));
         disk.store.engine().close().unwrap();
         disk.wal.close().unwrap();
         drop(disk);
         let disk = open(&cluster.path(1), kind, true);
-        assert_eq!((disk.store.unopened(), disk.store.tombstones().unwrap()), (vec![], vec![key(1)]));
+        assert_eq!((disk.store.unopened(), disk.store.destroyed_replicas().unwrap()), (vec![], vec![key(1)]));
     }
 
     #[tokio::test]
@@ -102,7 +102,7 @@ mod tests {
             tokio::time::sleep(std::time::Duration::from_millis(5)).await;
         }
         group.shutdown().await;
-        let record = group.space.get().get(b"journal").unwrap().unwrap();
+        let record = group.keyspace.get().get(b"journal").unwrap().unwrap();
         assert!(record.ends_with(SLOW), "the apply is still running: {record:?}");
     }
 
@@ -111,8 +111,8 @@ mod tests {
         cluster.write("something ").await;
         let group = cluster.group(1).clone();
         let disk = cluster.take_disk(1).await;
-        // Simulate a crash after the tombstone was written.
-        disk.store.destroy(key(1), group.space.get()).unwrap();
+        // Simulate a crash after the deletion marker was written.
+        disk.store.destroy(key(1), group.keyspace.get()).unwrap();
         assert_eq!(disk.wal.keys(), [key(1)]);
         complete_deletions(&disk.store, &disk.wal).await.unwrap();
         assert_eq!(disk.wal.keys(), []);

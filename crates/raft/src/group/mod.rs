@@ -38,16 +38,16 @@ use super::doubt::survey::Surveyor;
 use super::network::snapshot_receive;
 use super::requests::{Caller, Recalled, Request, Requests};
 use super::types::{TypeConfig, log_id};
-use super::{Demand, Metrics, Program, SpaceView};
+use super::{Demand, KeyspaceView, Metrics, Procedure};
 use crate::log::retention::{Follower, PurgeInput, Retention};
 use crate::log::storage::LogStore;
 use crate::network::carrier::Carrier;
 use crate::network::client::Peers;
 use crate::network::snapshot_send::{Outgoing, Transfer};
-use crate::state::keyspace::Space;
+use crate::state::keyspace::Keyspace;
 use crate::state::machine::{AnyMachine, Machine};
 use crate::state::replica_store::{CommitRecord, Store};
-use crate::state::state_machine::{CurrentSpace, Damage, Failure, MachineLifetime, StateMachine};
+use crate::state::state_machine::{CurrentKeyspace, Damage, Failure, MachineLifetime, StateMachine};
 use batching::{Proposal, ProposalGate, Proposer, READERS_MAX, Reader, read_all};
 use election::{config, count_elections};
 use inbound::{APPEND_BYTES_MAX, CONTROLS_MAX};
@@ -116,7 +116,7 @@ pub struct Group {
     pub(super) key: LogKey,
     pub(super) raft: Raft<TypeConfig, StateMachine>,
     pub(super) metrics: Metrics,
-    pub(super) space: CurrentSpace,
+    pub(super) keyspace: CurrentKeyspace,
     damage: Damage,
     failure: Failure,
     pub(super) suspicion: Suspicion,
@@ -165,7 +165,7 @@ impl fmt::Debug for Group {
 pub struct OpenError {
     pub key: LogKey,
     pub problem: String,
-    /// True if the data is intact but was written by a newer version of the program.
+    /// True if the data is intact but was written by a newer version of the procedure.
     pub is_unsupported: bool,
 }
 
@@ -217,9 +217,9 @@ impl Group {
         let OpenedReplica { log_store, state_machine } =
             startup::start(key, store.clone(), log.clone(), machine, metrics).await?;
         startup::check_log_end(key, &group_store, &log)?;
-        let space = state_machine.current_space();
+        let keyspace = state_machine.current_keyspace();
         let suspicion = group_store.suspicion(key).map_err(|error| open_error(error.to_string()))?;
-        let suspicion = Suspicion::restore(space.get().id(), suspicion);
+        let suspicion = Suspicion::restore(keyspace.get().id(), suspicion);
         let (damage, failure) = (state_machine.damage(), state_machine.failure());
         let (machine_lifetime, committed) = (state_machine.lifetime(), state_machine.commit_record());
         let requests = state_machine.requests();
@@ -240,7 +240,7 @@ impl Group {
             raft: raft.clone(),
             log: log_store.clone(),
             proposal_gate: proposal_gate.clone(),
-            space: space.clone(),
+            keyspace: keyspace.clone(),
             stamper,
             gate,
             requests: requests.clone(),
@@ -280,7 +280,7 @@ impl Group {
             key,
             raft,
             metrics: metrics.clone(),
-            space,
+            keyspace,
             damage,
             failure,
             suspicion,
@@ -374,11 +374,11 @@ impl Group {
     }
 
     /// Replicates a command like [`Group::propose`]. If an earlier attempt at the same request took effect, returns its
-    /// reply instead. If there is a program, its result is replicated, and `command` only describes the request.
+    /// reply instead. If there is a procedure, its result is replicated, and `command` only describes the request.
     pub async fn propose_request(
         &self,
         command: Bytes,
-        program: Option<Program>,
+        procedure: Option<Procedure>,
         request: Option<Request>,
         demand: Demand,
         deadline: Instant,
@@ -397,7 +397,7 @@ impl Group {
             .map_err(|_| ProposeError::Overloaded)?;
         let (answer, answered) = oneshot::channel();
         let caller = Caller { answer, _permit: permit };
-        let proposal = Proposal { command, program, request, demand, caller, deadline };
+        let proposal = Proposal { command, procedure, request, demand, caller, deadline };
         match self.proposals.try_send(proposal) {
             Ok(()) => {}
             Err(mpsc::error::TrySendError::Full(_)) => return Err(ProposeError::Overloaded),
@@ -436,8 +436,8 @@ impl Group {
         drop(self.proposal_gate.write().await);
     }
 
-    /// Starts a linearizable read. The returned space contains every write that was acknowledged before this call.
-    pub async fn read(&self, deadline: Instant) -> Result<Space, ReadError> {
+    /// Starts a linearizable read. The returned keyspace contains every write that was acknowledged before this call.
+    pub async fn read(&self, deadline: Instant) -> Result<Keyspace, ReadError> {
         if let Some(why) = self.damage() {
             return Err(ReadError::Damaged(why.to_string()));
         }
@@ -445,7 +445,7 @@ impl Group {
             return Err(ReadError::NotLeader { leader: None });
         }
         if self.leads_alone() {
-            return Ok(self.space.get());
+            return Ok(self.keyspace.get());
         }
         let (ready, readied) = oneshot::channel();
         match self.readers.try_send(ready) {
@@ -454,7 +454,7 @@ impl Group {
             Err(mpsc::error::TrySendError::Closed(_)) => return Err(ReadError::Stopped("closed".into())),
         }
         match timeout_at(deadline, readied).await {
-            Ok(Ok(result)) => result.map(|()| self.space.get()),
+            Ok(Ok(result)) => result.map(|()| self.keyspace.get()),
             Ok(Err(_)) => Err(ReadError::Stopped("closed".into())),
             Err(_) => Err(ReadError::Deadline),
         }
@@ -481,7 +481,7 @@ impl Group {
 
     /// Opens a view between two applies, and returns the index of the last entry in it. Returns `None` if the replica has
     /// stopped, or is busy until the deadline.
-    pub async fn view(&self, deadline: Instant) -> Option<storage::Result<(SpaceView, u64)>> {
+    pub async fn view(&self, deadline: Instant) -> Option<storage::Result<(KeyspaceView, u64)>> {
         // `with_state_machine` would log an error whenever the caller has stopped waiting.
         let (sender, view) = oneshot::channel();
         let request = self.raft.external_state_machine_request(move |machine| {
@@ -499,10 +499,10 @@ impl Group {
     ///
     /// A quarantined replica only returns them if it is the last copy. It has stopped before the entry that it could not
     /// apply, and no majority can have outvoted it, so each record with a valid checksum was once current.
-    pub fn stale(&self) -> Result<Space, ReadError> {
+    pub fn stale(&self) -> Result<Keyspace, ReadError> {
         match self.damage() {
             Some(why) if !self.is_last_copy() => Err(ReadError::Damaged(why.to_string())),
-            _ => Ok(self.space.get()),
+            _ => Ok(self.keyspace.get()),
         }
     }
 
@@ -592,9 +592,9 @@ impl Group {
         upto.filter(|upto| Some(*upto) > purged)
     }
 
-    /// Returns whether `space` is still this replica's current space. Installing a snapshot replaces the current space.
-    pub fn holds(&self, space: &Space) -> bool {
-        self.space.get().id() == space.id()
+    /// Returns whether `keyspace` is still this replica's current keyspace. Installing a snapshot replaces the current keyspace.
+    pub fn holds(&self, keyspace: &Keyspace) -> bool {
+        self.keyspace.get().id() == keyspace.id()
     }
 
     /// Quarantines this replica durably and stops it. The replica then no longer responds to messages (invariant 15).

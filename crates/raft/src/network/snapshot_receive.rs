@@ -1,4 +1,4 @@
-//! Receives snapshots. Records are written to a new space as they arrive, and the space is installed at the end. Each
+//! Receives snapshots. Records are written to a new keyspace as they arrive, and the keyspace is installed at the end. Each
 //! group receives only one snapshot at a time. If a newer one starts, the transfer of the previous one is aborted.
 
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use super::message::{SnapshotAnswer, SnapshotRequest};
 use crate::Metrics;
-use crate::state::keyspace::Space;
+use crate::state::keyspace::Keyspace;
 use crate::state::machine::ApplyError;
 use crate::state::replica_store::Store;
 use crate::state::snapshot::{Received, SnapshotData};
@@ -51,7 +51,7 @@ pub(crate) struct Receiver {
     pub raft: Raft<TypeConfig, StateMachine>,
     pub store: Arc<Store>,
     /// Verifies the records of a snapshot: see [`Machine::verify`](crate::Machine::verify).
-    pub verify: fn(&Space) -> Result<(), ApplyError>,
+    pub verify: fn(&Keyspace) -> Result<(), ApplyError>,
     pub failure: Failure,
     pub metrics: Metrics,
 }
@@ -163,11 +163,11 @@ impl Receiver {
 
     async fn install(&self, transfer: Transfer) -> Result<SnapshotAnswer, String> {
         let Transfer { vote, meta, received, from, .. } = transfer;
-        if let Some(space) = received.space() {
+        if let Some(keyspace) = received.keyspace() {
             let (verify, received) = (self.verify, received.clone());
             let verified = runtime::spawn_blocking(move || {
                 received.write(Vec::new(), true)?;
-                verify(&space)
+                verify(&keyspace)
             })
             .await;
             if let Err(error) = verified.map_err(|error| error.to_string())? {

@@ -34,7 +34,7 @@ pub struct RebuildReport {
 /// Returns why the engine has to be rebuilt, or `None` if it does not. Set `is_suspect` if a write may have run into
 /// corrupted data. In that case, this reads the whole engine to check it.
 pub fn is_due(engine: &dyn Engine, is_suspect: bool) -> Result<Option<String>, StoreError> {
-    if gc::has_unreadable_spaces(engine)? {
+    if gc::has_unreadable_keyspaces(engine)? {
         return Ok(Some("it contains corrupted records that no replica uses".into()));
     }
     if !is_suspect {
@@ -72,8 +72,8 @@ pub fn rebuild(old: &dyn Engine, new: &dyn Engine) -> Result<Result<RebuildRepor
             // Skip the replica's records, because it was already quarantined.
             continue;
         }
-        new.load(&prefix(initial.space), &[], true)?;
-        match copy(old, new, whole(initial.space))? {
+        new.load(&prefix(initial.keyspace), &[], true)?;
+        match copy(old, new, whole(initial.keyspace))? {
             Ok(records) => report.records += records,
             Err(error) if !can_be_rebuilt(new, key, &initial)? => {
                 return Ok(Err(format!(
@@ -81,7 +81,7 @@ pub fn rebuild(old: &dyn Engine, new: &dyn Engine) -> Result<Result<RebuildRepor
                 )));
             }
             Err(error @ Error::Corrupt { .. }) => {
-                new.delete_range(whole(initial.space))?;
+                new.delete_range(whole(initial.keyspace))?;
                 let mut batch = Batch::default();
                 batch.put(damage_key(key), error.to_string());
                 new.apply(batch)?;
@@ -112,7 +112,7 @@ fn copy(old: &dyn Engine, new: &dyn Engine, range: KeyRange) -> Result<storage::
     let copied = for_each_chunk(old, range, &mut |pairs| {
         let mut batch = Batch::default();
         for (key, value) in pairs {
-            // Skip notes about unused spaces, because the new engine does not contain these spaces.
+            // Skip notes about unused spaces, because the new engine does not contain these keyspaces.
             if !gc::is_note(&key) {
                 batch.put(key, value);
                 records += 1;

@@ -10,7 +10,7 @@ use rushkv_base::codec::Malformed;
 use rushkv_base::hint::START_NEWER;
 use rushkv_storage::{self as storage, Batch};
 
-use super::keyspace::Space;
+use super::keyspace::Keyspace;
 use super::state_machine::blocking;
 use crate::clock::Clock;
 use crate::gate::Gate;
@@ -47,19 +47,19 @@ impl ApplyError {
 /// already contain the effects of later entries. So a state machine must be able to tell from its records whether an
 /// entry has already taken effect. If it has, the state machine must skip the entry.
 pub trait Machine: Send + Sync + 'static {
-    /// Loads the state from `space`. This is called before the first command, and after each installation of a
+    /// Loads the state from `keyspace`. This is called before the first command, and after each installation of a
     /// snapshot. If `replay` is set, the log will be applied again to a state that may already contain the effects of
     /// later entries. In that case, returns the index of the newest entry whose effects were found, or 0 if there are
     /// none.
-    fn load(&mut self, space: &Space, replay: bool) -> Result<u64, ApplyError>;
+    fn load(&mut self, keyspace: &Keyspace, replay: bool) -> Result<u64, ApplyError>;
 
-    /// Verifies all records in `space`. They were received in a snapshot and will replace this replica's current
+    /// Verifies all records in `keyspace`. They were received in a snapshot and will replace this replica's current
     /// records. Blocks on disk I/O.
     ///
     /// # Errors
     /// Returns [`ApplyError::Malformed`] if the records could not have been written by the group's commands, and
     /// [`ApplyError::Unsupported`] if a newer version wrote them.
-    fn verify(_space: &Space) -> Result<(), ApplyError>
+    fn verify(_space: &Keyspace) -> Result<(), ApplyError>
     where
         Self: Sized,
     {
@@ -94,7 +94,7 @@ pub trait Machine: Send + Sync + 'static {
     }
 
     /// Returns the checksum by which a repeated request is compared with this command. The result of a
-    /// [`Program`](crate::Program) must have the checksum of the request that it stands for.
+    /// [`Procedure`](crate::Procedure) must have the checksum of the request that it stands for.
     fn checksum(&self, command: &[u8]) -> u32 {
         crate::requests::checksum(command)
     }
@@ -103,7 +103,7 @@ pub trait Machine: Send + Sync + 'static {
     /// order and in full.
     fn resumed(&mut self, _applied: u64) {}
 
-    /// Returns keys of the space that [`Machine::apply`] will probably read for this command, and whose values are small. If the
+    /// Returns keys of the keyspace that [`Machine::apply`] will probably read for this command, and whose values are small. If the
     /// disk is slow, they are read ahead, and together.
     fn keys_to_read(&self, _command: &[u8]) -> Vec<Bytes> {
         Vec::new()
@@ -132,7 +132,7 @@ pub trait Machine: Send + Sync + 'static {
 /// A type-erased [`Machine`]. It gives all groups the same type, so openraft's code is compiled only once.
 pub(crate) struct AnyMachine {
     pub machine: Box<dyn Machine>,
-    pub verify: fn(&Space) -> Result<(), ApplyError>,
+    pub verify: fn(&Keyspace) -> Result<(), ApplyError>,
     pub needs_time: fn(&[u8]) -> bool,
     pub is_refusal: fn(&[u8]) -> bool,
 }
@@ -155,7 +155,7 @@ const STORE_WRITES_MAX: usize = 2;
 /// engine's state together with these writes.
 #[derive(Debug)]
 pub struct ApplyBatch<'a> {
-    space: &'a Space,
+    keyspace: &'a Keyspace,
     /// The writes, in the order in which each key was first written, so that batches are identical on every replica.
     writes: IndexMap<Bytes, Option<Bytes>>,
     /// Total size of the values that were written.
@@ -172,15 +172,15 @@ pub struct ApplyBatch<'a> {
 /// thread's other tasks to another thread, which costs more than a read from memory.
 const MISSES_MAX: usize = 16;
 
-/// A key in the engine's format, including the prefix of its space. It is encoded once and can then be used for several
+/// A key in the engine's format, including the prefix of its keyspace. It is encoded once and can then be used for several
 /// operations.
 #[derive(Debug)]
 pub struct Key(Bytes);
 
 impl<'a> ApplyBatch<'a> {
-    pub(crate) fn new(space: &'a Space) -> ApplyBatch<'a> {
+    pub(crate) fn new(keyspace: &'a Keyspace) -> ApplyBatch<'a> {
         ApplyBatch {
-            space,
+            keyspace,
             writes: IndexMap::new(),
             written_bytes: 0,
             misses: Cell::new(0),
@@ -205,14 +205,14 @@ impl<'a> ApplyBatch<'a> {
         self.time = time;
     }
 
-    /// Returns the space without the writes of this batch.
-    pub fn space(&self) -> &'a Space {
-        self.space
+    /// Returns the keyspace without the writes of this batch.
+    pub fn keyspace(&self) -> &'a Keyspace {
+        self.keyspace
     }
 
     /// Returns the key for the concatenation of `parts`.
     pub fn key<const N: usize>(&self, parts: [&[u8]; N]) -> Key {
-        Key(self.space.key_of(parts))
+        Key(self.keyspace.key_of(parts))
     }
 
     /// Returns the current value of a key, including earlier writes in this batch.
@@ -224,7 +224,7 @@ impl<'a> ApplyBatch<'a> {
     }
 
     fn read(&self, key: &[u8]) -> storage::Result<Option<Bytes>> {
-        let engine = self.space.engine();
+        let engine = self.keyspace.engine();
         if let Some(found) = engine.cached(key) {
             return Ok(found);
         }
@@ -268,13 +268,13 @@ mod tests {
     use rushkv_storage::{Kind, Options};
 
     use super::*;
-    use crate::state::keyspace::SpaceId;
+    use crate::state::keyspace::KeyspaceId;
 
     #[test]
     fn a_batch_holds_the_turn_from_its_limit_until_it_is_dropped() {
         let engine = storage::open(Kind::Memory, "".as_ref(), &Options::default()).unwrap();
-        let (space, turns) = (Space::new(engine, SpaceId(1)), Mutex::new(()));
-        let mut batch = ApplyBatch::new(&space).taking_turns_above(4, &turns);
+        let (keyspace, turns) = (Keyspace::new(engine, KeyspaceId(1)), Mutex::new(()));
+        let mut batch = ApplyBatch::new(&keyspace).taking_turns_above(4, &turns);
         for is_locked in [false, true, true] {
             batch.put(batch.key([b"k"]), "abc".into());
             assert_eq!(turns.is_locked(), is_locked);

@@ -1,4 +1,4 @@
-//! The applied state of a replica: its state machine, its space in the storage engine, and its snapshots.
+//! The applied state of a replica: its state machine, its keyspace in the storage engine, and its snapshots.
 
 pub(super) mod engine_rebuild;
 pub(super) mod gc;

@@ -1,14 +1,14 @@
-//! The storage that all groups on a node share: the engine, which is divided into spaces, and the checkpoint file.
+//! The storage that all groups on a node share: the engine, which is divided into keyspaces, and the checkpoint file.
 //!
 //! The engine contains these keys (`docs/internals/formats/engine.md`):
-//! - `s` group replica: the replica's space, and the state with which the space was created
+//! - `s` group replica: the replica's keyspace, and the state with which the keyspace was created
 //! - `a` group replica: the log id of the last applied entry
 //! - `m` group replica: the last applied membership
 //! - `x` group replica: why the replica is quarantined
 //! - `q` group replica: why the replica is suspect
 //! - `t` group replica: the replica was destroyed
-//! - `u` space: the space is unused and may be corrupted
-//! - `d` space key: a record of the replica that owns the space
+//! - `u` keyspace: the keyspace is unused and may be corrupted
+//! - `d` keyspace key: a record of the replica that owns the keyspace
 //!
 //! When entries are applied, their records and the `a` key are written in the same batch.
 //!
@@ -30,7 +30,7 @@ use parking_lot::{Mutex, MutexGuard};
 pub(crate) use committed_file::CommitRecord;
 use committed_file::CommittedFile;
 use layout::{
-    APPLIED, DAMAGE, MEMBERSHIP, STATE, SUSPECT, TOMBSTONE, applied_key, decode_applied, decode_checkpoint,
+    APPLIED, DAMAGE, DESTROYED, MEMBERSHIP, STATE, SUSPECT, applied_key, decode_applied, decode_checkpoint,
     decode_initial_state, decode_replica_key, encode_checkpoint, encode_initial_state, replica_key,
     state_key,
 };
@@ -43,7 +43,7 @@ use rushkv_storage::wal;
 use rushkv_storage::{self as storage, Batch, Engine};
 
 use super::gc;
-use super::keyspace::{Space, SpaceId, prefix};
+use super::keyspace::{Keyspace, KeyspaceId, prefix};
 use super::readers::Readers;
 use crate::Doubts;
 use crate::codec::{decode_stored_membership, encode_stored_membership, put_log_id};
@@ -66,10 +66,10 @@ pub enum StoreError {
     File { path: PathBuf, source: std::io::Error },
 }
 
-/// A replica's space, and the last entry and membership that were applied to it.
+/// A replica's keyspace, and the last entry and membership that were applied to it.
 #[derive(Debug, Clone)]
 pub(crate) struct Progress {
-    pub space: SpaceId,
+    pub keyspace: KeyspaceId,
     pub applied: Option<LogId>,
     pub membership: StoredMembership,
 }
@@ -77,8 +77,8 @@ pub(crate) struct Progress {
 /// The stored state of a replica.
 #[derive(Debug)]
 pub(crate) struct StoredReplica {
-    pub space: Space,
-    /// The last entry of the snapshot that the space was created from, if there was one.
+    pub keyspace: Keyspace,
+    /// The last entry of the snapshot that the keyspace was created from, if there was one.
     pub base_snapshot: Option<LogId>,
     pub applied: Option<LogId>,
     /// The newest entry whose effects the engine may contain. During a replay, this can be later than `applied`.
@@ -105,7 +105,7 @@ pub struct Store {
     inner: Mutex<Inner>,
     /// A lock that is held while a checkpoint is taken.
     checkpointing: Mutex<()>,
-    /// A lock that is held while a replica's space is replaced, removed or marked as suspect.
+    /// A lock that is held while a replica's keyspace is replaced, removed or marked as suspect.
     replacing: Mutex<()>,
     /// A lock that is held while a replica applies a batch that is much larger than its commands.
     pub(super) amplified_batches: Mutex<()>,
@@ -117,18 +117,18 @@ pub struct Store {
 
 #[derive(Debug)]
 struct Inner {
-    next_space: u32,
+    next_keyspace: u32,
     /// The progress of the replicas that have been opened since the node started.
     progress: BTreeMap<LogKey, Progress>,
     /// The replicas that exist, but have not been opened since the node started.
     unopened: BTreeSet<LogKey>,
-    /// Spaces that are no longer used. They are deleted once their last reader is done.
-    retired: Vec<Space>,
+    /// Keyspaces that are no longer used. They are deleted once their last reader is done.
+    retired: Vec<Keyspace>,
 }
 
-/// A replica's space, and the state with which the space was created.
+/// A replica's keyspace, and the state with which the keyspace was created.
 pub(super) struct InitialState {
-    pub space: SpaceId,
+    pub keyspace: KeyspaceId,
     applied: Option<LogId>,
     pub membership: StoredMembership,
 }
@@ -140,7 +140,7 @@ impl Store {
     }
 
     /// Opens the store on `engine`, with its checkpoint file in `dir`. Set `clean` if the engine was closed properly
-    /// the last time. Deletes spaces that do not belong to any replica.
+    /// the last time. Deletes keyspaces that do not belong to any replica.
     pub fn open(engine: Arc<dyn Engine>, dir: &Path, clean: bool) -> Result<Store, StoreError> {
         Store::open_on(Arc::new(disk::Disk), engine, dir, clean)
     }
@@ -161,15 +161,16 @@ impl Store {
             false => read_checkpoint(files.as_ref(), &checkpoint_path)?,
         };
         let owned = initial_states(engine.as_ref())?;
-        at_start
-            .retain(|key, progress| owned.get(key).is_some_and(|initial| initial.space == progress.space));
-        let used: BTreeSet<SpaceId> = owned.values().map(|initial| initial.space).collect();
-        let next_space = gc::sweep(engine.as_ref(), &used)?;
+        at_start.retain(|key, progress| {
+            owned.get(key).is_some_and(|initial| initial.keyspace == progress.keyspace)
+        });
+        let used: BTreeSet<KeyspaceId> = owned.values().map(|initial| initial.keyspace).collect();
+        let next_keyspace = gc::sweep(engine.as_ref(), &used)?;
         let unopened = owned.into_keys().collect();
         let path = dir.join("committed");
         let committed_file = files.open_in_place(&path).and_then(|file| CommittedFile::new(file, &unopened));
         let committed_file = committed_file.map_err(|source| StoreError::File { path, source })?;
-        let inner = Inner { next_space, progress: BTreeMap::new(), unopened, retired: Vec::new() };
+        let inner = Inner { next_keyspace, progress: BTreeMap::new(), unopened, retired: Vec::new() };
         Ok(Store {
             engine,
             files,
@@ -241,13 +242,13 @@ impl Store {
             Some(bytes) => decode_initial_state(bytes)?,
             None => self.create(key)?,
         };
-        let space = Space::new(self.engine.clone(), initial.space);
+        let keyspace = Keyspace::new(self.engine.clone(), initial.keyspace);
         let claimed = match self.engine.get(&applied_key(key))? {
             Some(bytes) => decode_applied(bytes)?,
             None => initial.applied,
         };
         let (applied, membership) = if self.replay {
-            match self.at_start.get(&key).filter(|progress| progress.space == initial.space) {
+            match self.at_start.get(&key).filter(|progress| progress.keyspace == initial.keyspace) {
                 Some(progress) => (progress.applied, progress.membership.clone()),
                 None => (initial.applied, initial.membership),
             }
@@ -260,9 +261,9 @@ impl Store {
         };
         let damage = self.engine.get(&damage_key(key))?;
         let damage = damage.map(|why| String::from_utf8_lossy(&why).into_owned());
-        self.progressed(key, space.id(), applied, membership.clone());
+        self.progressed(key, keyspace.id(), applied, membership.clone());
         Ok(StoredReplica {
-            space,
+            keyspace,
             base_snapshot: initial.applied,
             applied,
             claimed,
@@ -297,13 +298,18 @@ impl Store {
         Ok(self.engine.checkpoint()?)
     }
 
-    /// Durably marks the replica's records in `space` as suspect: they are readable but failed verification. The mark
-    /// is removed when these records are replaced. Returns `false` if the replica no longer uses this space. Blocks on
+    /// Durably marks the replica's records in `keyspace` as suspect: they are readable but failed verification. The mark
+    /// is removed when these records are replaced. Returns `false` if the replica no longer uses this keyspace. Blocks on
     /// disk I/O.
-    pub(crate) fn mark_suspect(&self, key: LogKey, space: SpaceId, why: &str) -> Result<bool, StoreError> {
+    pub(crate) fn mark_suspect(
+        &self,
+        key: LogKey,
+        keyspace: KeyspaceId,
+        why: &str,
+    ) -> Result<bool, StoreError> {
         let _guard = self.replacing.lock();
         let held = self.engine.get(&state_key(key))?.map(decode_initial_state).transpose()?;
-        if held.is_none_or(|initial| initial.space != space) {
+        if held.is_none_or(|initial| initial.keyspace != keyspace) {
             return Ok(false);
         }
         let mut batch = Batch::default();
@@ -325,33 +331,33 @@ impl Store {
     }
 
     /// Returns the replicas that were destroyed on this node. Their ids must not be used again.
-    pub fn tombstones(&self) -> Result<Vec<LogKey>, StoreError> {
-        tombstones(self.engine.as_ref())
+    pub fn destroyed_replicas(&self) -> Result<Vec<LogKey>, StoreError> {
+        destroyed_replicas(self.engine.as_ref())
     }
 
-    /// Durably deletes a stopped replica and leaves a tombstone. Blocks on disk I/O.
-    pub(crate) fn destroy(&self, key: LogKey, space: Space) -> Result<(), StoreError> {
-        self.remove(key, space, true)
+    /// Durably deletes a stopped replica and leaves a deletion marker. Blocks on disk I/O.
+    pub(crate) fn destroy(&self, key: LogKey, keyspace: Keyspace) -> Result<(), StoreError> {
+        self.remove(key, keyspace, true)
     }
 
-    /// Deletes a replica that is not open. Leaves a tombstone unless `may_return` is set.
+    /// Deletes a replica that is not open. Leaves a deletion marker unless `may_return` is set.
     pub(crate) fn forget(&self, key: LogKey, may_return: bool) -> Result<(), StoreError> {
         let Some(initial) = self.engine.get(&state_key(key))?.map(decode_initial_state).transpose()? else {
             return Ok(());
         };
-        self.remove(key, Space::new(self.engine.clone(), initial.space), !may_return)?;
+        self.remove(key, Keyspace::new(self.engine.clone(), initial.keyspace), !may_return)?;
         self.sweep_retired()
     }
 
-    fn remove(&self, key: LogKey, space: Space, leaves_tombstone: bool) -> Result<(), StoreError> {
+    fn remove(&self, key: LogKey, keyspace: Keyspace, leaves_marker: bool) -> Result<(), StoreError> {
         let _guard = self.replacing.lock();
         let mut batch = Batch::default();
         if self.engine.get(&damage_key(key))?.is_some() {
-            gc::note(&mut batch, space.id());
+            gc::note(&mut batch, keyspace.id());
         }
         delete_state(&mut batch, key);
-        if leaves_tombstone {
-            batch.put(replica_key(TOMBSTONE, key), Bytes::new());
+        if leaves_marker {
+            batch.put(replica_key(DESTROYED, key), Bytes::new());
         }
         self.engine.apply(batch)?;
         self.engine.checkpoint()?;
@@ -360,15 +366,18 @@ impl Store {
         inner.progress.remove(&key);
         inner.unopened.remove(&key);
         // `sweep_retired` deletes the records once their last reader is done.
-        inner.retired.push(space);
+        inner.retired.push(keyspace);
         Ok(())
     }
 
     fn create(&self, key: LogKey) -> Result<InitialState, StoreError> {
-        let initial =
-            InitialState { space: self.new_space(), applied: None, membership: StoredMembership::default() };
-        // The engine may create files for the space. The first apply must not wait for that.
-        self.engine.load(&prefix(initial.space), &[], true)?;
+        let initial = InitialState {
+            keyspace: self.new_keyspace(),
+            applied: None,
+            membership: StoredMembership::default(),
+        };
+        // The engine may create files for the keyspace. The first apply must not wait for that.
+        self.engine.load(&prefix(initial.keyspace), &[], true)?;
         let mut batch = Batch::default();
         batch.put(state_key(key), encode_initial_state(&initial));
         self.engine.apply(batch)?;
@@ -377,10 +386,10 @@ impl Store {
         Ok(initial)
     }
 
-    pub(crate) fn new_space(&self) -> SpaceId {
+    pub(crate) fn new_keyspace(&self) -> KeyspaceId {
         let mut inner = self.lock();
-        let id = SpaceId(inner.next_space);
-        inner.next_space += 1;
+        let id = KeyspaceId(inner.next_keyspace);
+        inner.next_keyspace += 1;
         id
     }
 
@@ -395,16 +404,16 @@ impl Store {
         batch.put(membership_key(key), encode_stored_membership(membership));
     }
 
-    /// Makes `new` the replica's current space, in one durable batch. The records in `new` must already be durable.
+    /// Makes `new` the replica's current keyspace, in one durable batch. The records in `new` must already be durable.
     pub(crate) fn activate(
         &self,
         key: LogKey,
-        old: &Space,
-        new: &Space,
+        old: &Keyspace,
+        new: &Keyspace,
         applied: Option<LogId>,
         membership: &StoredMembership,
     ) -> Result<(), StoreError> {
-        let initial = InitialState { space: new.id(), applied, membership: membership.clone() };
+        let initial = InitialState { keyspace: new.id(), applied, membership: membership.clone() };
         let mut batch = Batch::default();
         batch.put(state_key(key), encode_initial_state(&initial));
         match applied {
@@ -423,8 +432,8 @@ impl Store {
     }
 
     /// Deletes an unused space in the background.
-    pub(crate) fn discard(self: &Arc<Self>, space: Space) {
-        self.lock().retired.push(space);
+    pub(crate) fn discard(self: &Arc<Self>, keyspace: Keyspace) {
+        self.lock().retired.push(keyspace);
         // Outside of an async runtime, leave the deletion to the next sweep.
         if tokio::runtime::Handle::try_current().is_ok() {
             let store = self.clone();
@@ -440,13 +449,13 @@ impl Store {
     pub(crate) fn progressed(
         &self,
         key: LogKey,
-        space: SpaceId,
+        keyspace: KeyspaceId,
         applied: Option<LogId>,
         membership: StoredMembership,
     ) {
         let mut inner = self.lock();
         inner.unopened.remove(&key);
-        inner.progress.insert(key, Progress { space, applied, membership });
+        inner.progress.insert(key, Progress { keyspace, applied, membership });
     }
 
     /// Makes the effects of all applied entries durable, and records how far each replica has applied its log. For each
@@ -471,19 +480,19 @@ impl Store {
         Ok(progress.into_iter().map(|(key, progress)| (key, progress.applied)).collect())
     }
 
-    /// Deletes the unused spaces that have no readers left. This can take a long time for large spaces, so don't call
+    /// Deletes the unused spaces that have no readers left. This can take a long time for large keyspaces, so don't call
     /// it while a client is waiting. Blocks on disk I/O.
     pub fn sweep_retired(&self) -> Result<(), StoreError> {
-        let free: Vec<Space> = {
+        let free: Vec<Keyspace> = {
             let mut inner = self.lock();
             let (free, kept) = std::mem::take(&mut inner.retired).into_iter().partition(|s| !s.is_shared());
             inner.retired = kept;
             free
         };
         let mut free = free.into_iter();
-        while let Some(space) = free.next() {
-            if let Err(error) = gc::delete(self.engine.as_ref(), space.id()) {
-                self.lock().retired.extend([space].into_iter().chain(free));
+        while let Some(keyspace) = free.next() {
+            if let Err(error) = gc::delete(self.engine.as_ref(), keyspace.id()) {
+                self.lock().retired.extend([keyspace].into_iter().chain(free));
                 return Err(error.into());
             }
         }
@@ -498,9 +507,9 @@ pub fn has_damage(engine: &dyn Engine) -> Result<bool, StoreError> {
     Ok(first.transpose()?.is_some())
 }
 
-fn tombstones(engine: &dyn Engine) -> Result<Vec<LogKey>, StoreError> {
+fn destroyed_replicas(engine: &dyn Engine) -> Result<Vec<LogKey>, StoreError> {
     let view = engine.view()?;
-    let range = storage::prefix_range(&Bytes::from_static(&[TOMBSTONE]));
+    let range = storage::prefix_range(&Bytes::from_static(&[DESTROYED]));
     let mut found = Vec::new();
     for pair in view.scan(range, storage::Order::Ascending) {
         found.push(decode_replica_key(pair?.0)?);
@@ -512,7 +521,7 @@ fn tombstones(engine: &dyn Engine) -> Result<Vec<LogKey>, StoreError> {
 /// the replica was destroyed. The log has already been deleted, so the replica would look as if it had lost its log.
 fn forget_destroyed(engine: &dyn Engine) -> Result<(), StoreError> {
     let mut batch = Batch::default();
-    for key in tombstones(engine)? {
+    for key in destroyed_replicas(engine)? {
         if engine.get(&state_key(key))?.is_some() {
             tracing::warn!(%key, "deleting the remaining state of a destroyed replica");
             delete_state(&mut batch, key);
@@ -564,14 +573,14 @@ mod tests {
     fn checkpoints_round_trip_and_flipped_bits_are_detected() {
         let key = LogKey { group: GroupId(3), replica: ReplicaId(9) };
         let entry = Progress {
-            space: SpaceId(7),
+            keyspace: KeyspaceId(7),
             applied: Some(LogId { term: 2, index: 11 }),
             membership: StoredMembership::default(),
         };
         let bytes = encode_checkpoint(&[(key, entry)].into());
         let read = decode_checkpoint(&bytes).unwrap();
         assert_eq!(read[&key].applied, Some(LogId { term: 2, index: 11 }));
-        assert_eq!(read[&key].space, SpaceId(7));
+        assert_eq!(read[&key].keyspace, KeyspaceId(7));
         for bit in 0..bytes.len() * 8 {
             let mut changed = bytes.to_vec();
             changed[bit / 8] ^= 1 << (bit % 8);
@@ -604,21 +613,21 @@ mod tests {
     }
 
     fn progress(store: &Store, key: LogKey, index: u64) {
-        let space = store.replica(key).unwrap().space.id();
+        let keyspace = store.replica(key).unwrap().keyspace.id();
         let at = Some(LogId { term: 1, index });
-        store.progressed(key, space, at, StoredMembership::default());
+        store.progressed(key, keyspace, at, StoredMembership::default());
     }
 
     #[test]
     fn a_suspicion_applies_to_the_current_space() {
         let dir = tempfile::tempdir().unwrap();
         let store = open(dir.path());
-        let id = store.replica(FIRST).unwrap().space.id();
+        let id = store.replica(FIRST).unwrap().keyspace.id();
         assert!(store.mark_suspect(FIRST, id, "checksums differ").unwrap());
         drop(store);
         let store = open(dir.path());
-        let old = store.replica(FIRST).unwrap().space;
-        let new = Space::new(store.engine().clone(), store.new_space());
+        let old = store.replica(FIRST).unwrap().keyspace;
+        let new = Keyspace::new(store.engine().clone(), store.new_keyspace());
         assert_eq!(store.suspicion(FIRST).unwrap().as_deref(), Some("checksums differ"));
         store.activate(FIRST, &old, &new, None, &StoredMembership::default()).unwrap();
         assert_eq!(store.suspicion(FIRST).unwrap(), None, "removed with the records");
@@ -651,8 +660,8 @@ mod tests {
 
         let store = open(dir.path());
         assert_eq!((applied(&store, FIRST), applied(&store, SECOND)), (Some(6), Some(7)));
-        let space = store.replica(SECOND).unwrap().space;
-        store.destroy(SECOND, space).unwrap();
+        let keyspace = store.replica(SECOND).unwrap().keyspace;
+        store.destroy(SECOND, keyspace).unwrap();
         store.checkpoint().unwrap();
         drop(store);
         let store = open(dir.path());

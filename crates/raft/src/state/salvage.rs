@@ -9,16 +9,16 @@ use bytes::Bytes;
 use rushkv_base::types::LogKey;
 use rushkv_storage::{Batch, Engine, KeyRange, Loss};
 
-use super::keyspace::{DATA, Space, SpaceId, next_space, prefix, space_of};
+use super::keyspace::{DATA, Keyspace, KeyspaceId, next_keyspace, prefix, space_of};
 use super::replica_store::{StoreError, damage_key, initial_states};
 
-/// A space in the copy.
+/// A keyspace in the copy.
 #[derive(Debug)]
-pub struct SalvagedSpace {
+pub struct SalvagedKeyspace {
     /// `None` if the list of replicas is lost.
     pub key: Option<LogKey>,
-    pub space: Space,
-    /// The keys in these don't have the prefix of the space.
+    pub keyspace: Keyspace,
+    /// The keys in these don't have the prefix of the keyspace.
     pub losses: Vec<Loss>,
 }
 
@@ -34,12 +34,15 @@ pub fn has_intact_state(losses: &[Loss]) -> bool {
     })
 }
 
-/// Returns the spaces of the replicas, and lifts their quarantines, so that their logs can be applied. If the list of
-/// replicas may be incomplete, returns all other spaces, too.
-pub fn salvaged_spaces(engine: &Arc<dyn Engine>, losses: &[Loss]) -> Result<Vec<SalvagedSpace>, StoreError> {
+/// Returns the keyspaces of the replicas, and lifts their quarantines, so that their logs can be applied. If the list of
+/// replicas may be incomplete, returns all other keyspaces, too.
+pub fn salvaged_keyspaces(
+    engine: &Arc<dyn Engine>,
+    losses: &[Loss],
+) -> Result<Vec<SalvagedKeyspace>, StoreError> {
     let listed = initial_states(engine.as_ref()).unwrap_or_default();
-    let mut keys: BTreeMap<SpaceId, Option<LogKey>> =
-        listed.iter().map(|(key, initial)| (initial.space, Some(*key))).collect();
+    let mut keys: BTreeMap<KeyspaceId, Option<LogKey>> =
+        listed.iter().map(|(key, initial)| (initial.keyspace, Some(*key))).collect();
     let mut batch = Batch::default();
     listed.keys().for_each(|key| batch.delete(damage_key(*key)));
     engine.apply(batch)?;
@@ -47,20 +50,20 @@ pub fn salvaged_spaces(engine: &Arc<dyn Engine>, losses: &[Loss]) -> Result<Vec<
     let may_be_incomplete =
         !has_intact_state(losses) || losses.iter().any(|loss| matches!(loss, Loss::Unknown(_)));
     let view = engine.view()?;
-    let mut from = may_be_incomplete.then_some(SpaceId(0));
-    while let Some(found) = from.map(|from| next_space(view.as_ref(), from)).transpose()?.flatten() {
+    let mut from = may_be_incomplete.then_some(KeyspaceId(0));
+    while let Some(found) = from.map(|from| next_keyspace(view.as_ref(), from)).transpose()?.flatten() {
         keys.entry(found).or_insert(None);
-        from = found.0.checked_add(1).map(SpaceId);
+        from = found.0.checked_add(1).map(KeyspaceId);
     }
-    let salvaged = |(id, key)| SalvagedSpace {
+    let salvaged = |(id, key)| SalvagedKeyspace {
         key,
-        space: Space::new(engine.clone(), id),
+        keyspace: Keyspace::new(engine.clone(), id),
         losses: losses.iter().filter_map(|loss| within(&prefix(id), loss)).collect(),
     };
     Ok(keys.into_iter().map(salvaged).collect())
 }
 
-/// Returns the part of a loss that is in a space.
+/// Returns the part of a loss that is in a keyspace.
 fn within(prefix: &Bytes, loss: &Loss) -> Option<Loss> {
     let strip = |key: &Bytes| key.starts_with(prefix).then(|| key.slice(prefix.len()..));
     match loss {

@@ -1,6 +1,6 @@
-//! Snapshots. A snapshot is a pinned view of a replica's key [space](super::keyspace), together with the log id of the
+//! Snapshots. A snapshot is a pinned view of a replica's key [keyspace](super::keyspace), together with the log id of the
 //! last applied entry and the membership. Creating a snapshot writes nothing. Its records are read while they are sent,
-//! and the receiver writes them to a new space as they arrive.
+//! and the receiver writes them to a new keyspace as they arrive.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use openraft::storage::RaftSnapshotBuilder;
 use parking_lot::Mutex;
 use rushkv_storage::{self as storage, Order, Pair, Write};
 
-use super::keyspace::{Space, SpaceView};
+use super::keyspace::{Keyspace, KeyspaceView};
 use super::replica_store::Store;
 use super::state_machine::{DamageMark, blocking};
 use crate::types::TypeConfig;
@@ -30,14 +30,14 @@ pub enum SnapshotData {
 #[derive(Debug)]
 pub struct Pinned {
     /// `None` only while this value is being dropped.
-    view: Option<SpaceView>,
+    view: Option<KeyspaceView>,
     /// The last key that was read, or `None` before the first read.
     after: Option<Bytes>,
     damage: DamageMark,
 }
 
 impl Pinned {
-    pub(crate) fn new(view: SpaceView, damage: DamageMark) -> Pinned {
+    pub(crate) fn new(view: KeyspaceView, damage: DamageMark) -> Pinned {
         Pinned { view: Some(view), after: None, damage }
     }
 
@@ -75,13 +75,13 @@ impl Drop for Pinned {
     }
 }
 
-/// A new space for records received from another replica. Dropping this value before the space is installed deletes the
-/// space.
+/// A new keyspace for records received from another replica. Dropping this value before the keyspace is installed deletes the
+/// keyspace.
 #[derive(Debug)]
 pub struct Received {
     store: Arc<Store>,
-    /// `None` once the space has been taken for installation.
-    space: Option<Space>,
+    /// `None` once the keyspace has been taken for installation.
+    keyspace: Option<Keyspace>,
     pending: Mutex<Pending>,
 }
 
@@ -95,16 +95,16 @@ struct Pending {
 
 impl Received {
     pub(crate) fn new(store: Arc<Store>) -> Received {
-        let space = Space::new(store.engine().clone(), store.new_space());
-        Received { store, space: Some(space), pending: Mutex::default() }
+        let keyspace = Keyspace::new(store.engine().clone(), store.new_keyspace());
+        Received { store, keyspace: Some(keyspace), pending: Mutex::default() }
     }
 
     /// Adds records, which must be in key order. They can be read after the last ones. Blocks on disk I/O.
     pub(crate) fn write(&self, records: Vec<Pair>, is_last: bool) -> storage::Result<()> {
-        let Some(space) = &self.space else { return Ok(()) };
+        let Some(keyspace) = &self.keyspace else { return Ok(()) };
         let mut pending = self.pending.lock();
         for (key, value) in records {
-            let key = space.key(&key);
+            let key = keyspace.key(&key);
             if std::mem::replace(&mut pending.last_key, key.clone()) >= key {
                 return Err(storage::Error::Refused(
                     "the records of the snapshot are not in key order".into(),
@@ -113,27 +113,27 @@ impl Received {
             pending.bytes += size_of::<Write>() + key.len() + value.len();
             pending.writes.push(Write::Put(key, value));
         }
-        if !is_last && pending.bytes < space.engine().load_bytes() {
+        if !is_last && pending.bytes < keyspace.engine().load_bytes() {
             return Ok(());
         }
         pending.bytes = 0;
-        space.engine().load(&space.key(&[]), &std::mem::take(&mut pending.writes), is_last)
+        keyspace.engine().load(&keyspace.key(&[]), &std::mem::take(&mut pending.writes), is_last)
     }
 
-    pub(crate) fn space(&self) -> Option<Space> {
-        self.space.clone()
+    pub(crate) fn keyspace(&self) -> Option<Keyspace> {
+        self.keyspace.clone()
     }
 
-    /// Returns the space for installation.
-    pub(crate) fn take(mut self) -> Space {
-        self.space.take().expect("the space is taken only once")
+    /// Returns the keyspace for installation.
+    pub(crate) fn take(mut self) -> Keyspace {
+        self.keyspace.take().expect("the keyspace is taken only once")
     }
 }
 
 impl Drop for Received {
     fn drop(&mut self) {
-        if let Some(space) = self.space.take() {
-            self.store.discard(space);
+        if let Some(keyspace) = self.keyspace.take() {
+            self.store.discard(keyspace);
         }
     }
 }

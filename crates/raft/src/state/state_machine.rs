@@ -1,4 +1,4 @@
-//! Implements openraft's state machine on top of a [`Machine`] and a space in the engine.
+//! Implements openraft's state machine on top of a [`Machine`] and a keyspace in the engine.
 //!
 //! Invariants:
 //! - An entry is applied only after it is durable in the log (invariant 2). Otherwise, a crash could leave the engine
@@ -21,7 +21,7 @@ use rushkv_storage::{self as storage, wal};
 
 use tokio::sync::watch;
 
-use super::keyspace::{Space, SpaceView};
+use super::keyspace::{Keyspace, KeyspaceView};
 use super::machine::{AnyMachine, ApplyBatch, ApplyError, Machine};
 use super::replica_store::{CommitRecord, Store, StoreError, StoredReplica};
 use super::snapshot::{Pinned, RaftSnapshot, Received, SnapshotBuilder, SnapshotData};
@@ -59,21 +59,21 @@ const READ_AHEAD_KEYS_MAX: usize = 1024;
 /// Size of the chunks in which an installed snapshot is written.
 const INSTALL_BYTES: usize = 512 * 1024;
 
-/// The space that a group's reads use. It is replaced when a snapshot is installed.
+/// The keyspace that a group's reads use. It is replaced when a snapshot is installed.
 #[derive(Debug, Clone)]
-pub(crate) struct CurrentSpace(Arc<RwLock<Space>>);
+pub(crate) struct CurrentKeyspace(Arc<RwLock<Keyspace>>);
 
-impl CurrentSpace {
-    fn new(space: Space) -> CurrentSpace {
-        CurrentSpace(Arc::new(RwLock::new(space)))
+impl CurrentKeyspace {
+    fn new(keyspace: Keyspace) -> CurrentKeyspace {
+        CurrentKeyspace(Arc::new(RwLock::new(keyspace)))
     }
 
-    pub(crate) fn get(&self) -> Space {
+    pub(crate) fn get(&self) -> Keyspace {
         self.0.read().clone()
     }
 
-    fn replace(&self, space: Space) {
-        *self.0.write() = space;
+    fn replace(&self, keyspace: Keyspace) {
+        *self.0.write() = keyspace;
     }
 }
 
@@ -122,12 +122,12 @@ pub(crate) struct StateMachine {
     machine: Box<dyn Machine>,
     /// [`Machine::is_refusal`]
     is_refusal: fn(&[u8]) -> bool,
-    space: Space,
-    current: CurrentSpace,
+    keyspace: Keyspace,
+    current: CurrentKeyspace,
     log: LogStore,
     committed: CommitRecord,
     applied: Option<LogId>,
-    /// The last entry of the snapshot that the space was created from, if there was one.
+    /// The last entry of the snapshot that the keyspace was created from, if there was one.
     base_snapshot: Option<LogId>,
     /// Index of the newest entry that was known to be committed at startup.
     known_committed: u64,
@@ -162,7 +162,7 @@ impl StateMachine {
         metrics: Metrics,
     ) -> Result<StateMachine, ApplyOrStoreError> {
         let AnyMachine { mut machine, is_refusal, .. } = machine;
-        let StoredReplica { space, base_snapshot, applied, claimed, membership, replay, damage } =
+        let StoredReplica { keyspace, base_snapshot, applied, claimed, membership, replay, damage } =
             store.replica(key)?;
         let log_end = log.log().last().map_or(0, |last| last.index);
         let (committed, recorded) = store.commit_record(key);
@@ -175,11 +175,11 @@ impl StateMachine {
             Some(why) => {
                 // The last copy still serves stale reads, as far as its state can be loaded.
                 if store.is_only_voter(key) {
-                    drop(machine.load(&space, replay));
+                    drop(machine.load(&keyspace, replay));
                 }
                 Err(why)
             }
-            None => match machine.load(&space, replay) {
+            None => match machine.load(&keyspace, replay) {
                 Err(error) if error.is_damage() => Err(error.to_string()),
                 Err(error) => return Err(error.into()),
                 Ok(newest) => {
@@ -193,14 +193,14 @@ impl StateMachine {
         if let Err(why) = loaded {
             damage.set(why)?;
         }
-        let current = CurrentSpace::new(space.clone());
+        let current = CurrentKeyspace::new(keyspace.clone());
         let requests = Arc::new(Requests::new(store.request_memory(), &metrics));
         Ok(StateMachine {
             key,
             store,
             machine,
             is_refusal,
-            space,
+            keyspace,
             current,
             log,
             committed,
@@ -241,9 +241,12 @@ impl StateMachine {
     }
 
     /// Opens a view, and returns the index of the last entry in it.
-    pub(crate) fn view(&self) -> storage::Result<(SpaceView, u64)> {
-        let view =
-            if self.store.engine().is_ready() { self.space.view() } else { blocking(|| self.space.view()) };
+    pub(crate) fn view(&self) -> storage::Result<(KeyspaceView, u64)> {
+        let view = if self.store.engine().is_ready() {
+            self.keyspace.view()
+        } else {
+            blocking(|| self.keyspace.view())
+        };
         Ok((view?, self.applied.map_or(0, |applied| applied.index)))
     }
 
@@ -296,12 +299,12 @@ impl StateMachine {
         self.apply_waiting(&mut waiting).await
     }
 
-    /// Returns the last entry of the snapshot that this replica's space was created from.
+    /// Returns the last entry of the snapshot that this replica's keyspace was created from.
     pub(crate) fn base_snapshot(&self) -> Option<LogId> {
         self.base_snapshot
     }
 
-    pub(crate) fn current_space(&self) -> CurrentSpace {
+    pub(crate) fn current_keyspace(&self) -> CurrentKeyspace {
         self.current.clone()
     }
 
@@ -350,7 +353,7 @@ impl StateMachine {
 
     fn drop_checkpointed(&mut self) -> Result<(), ApplyError> {
         for _ in 0..DROPS_PER_CHECKPOINT {
-            let mut batch = ApplyBatch::new(&self.space);
+            let mut batch = ApplyBatch::new(&self.keyspace);
             self.machine.drop_checkpointed(&mut batch)?;
             let batch = batch.take_batch();
             if batch.is_empty() {
@@ -384,8 +387,8 @@ impl StateMachine {
         }
         let _timer = self.metrics.apply_seconds.start_timer();
         let unamplified_bytes = entries.iter().map(payload_bytes).sum::<usize>() + AMPLIFIED_BYTES_MIN;
-        let mut batch =
-            ApplyBatch::new(&self.space).taking_turns_above(unamplified_bytes, &self.store.amplified_batches);
+        let mut batch = ApplyBatch::new(&self.keyspace)
+            .taking_turns_above(unamplified_bytes, &self.store.amplified_batches);
         let mut replies = Vec::with_capacity(entries.len());
         let mut membership = None;
         for entry in entries {
@@ -419,7 +422,7 @@ impl StateMachine {
         if let Some(membership) = membership {
             self.membership = membership;
         }
-        self.store.progressed(self.key, self.space.id(), self.applied, self.membership.clone());
+        self.store.progressed(self.key, self.keyspace.id(), self.applied, self.membership.clone());
         self.machine.published(applied.index);
         let requests =
             entries.iter().zip(&replies).filter_map(|(Entry { log_id: id, payload }, Reply(reply))| {
@@ -458,7 +461,7 @@ impl StateMachine {
             });
             let keys = commands.flat_map(|command| self.machine.keys_to_read(command));
             let keys = keys.take(READ_AHEAD_KEYS_MAX).collect();
-            self.space.read_ahead(keys, &self.store.readers).await;
+            self.keyspace.read_ahead(keys, &self.store.readers).await;
         }
         self.log.durability().wait_durable(last.index).await?;
         let (entries, responders): (Vec<Entry>, Vec<_>) = std::mem::take(waiting).into_iter().unzip();
@@ -480,13 +483,13 @@ impl StateMachine {
 
     /// Returns a snapshot of the current metadata and the records in `view`, which can be read while later entries are
     /// applied.
-    fn snapshot(&self, view: SpaceView) -> RaftSnapshot {
+    fn snapshot(&self, view: KeyspaceView) -> RaftSnapshot {
         let snapshot = SnapshotData::Pinned(Pinned::new(view, self.damage.clone()));
         RaftSnapshot { meta: self.snapshot_meta(), snapshot }
     }
 
-    /// Returns a space that contains the snapshot's records.
-    fn filled(&self, snapshot: SnapshotData) -> Result<Space, ApplyOrStoreError> {
+    /// Returns a keyspace that contains the snapshot's records.
+    fn filled(&self, snapshot: SnapshotData) -> Result<Keyspace, ApplyOrStoreError> {
         let mut pinned = match snapshot {
             SnapshotData::Received(received) => return Ok(received.take()),
             SnapshotData::Pinned(pinned) => pinned,
@@ -502,20 +505,20 @@ impl StateMachine {
         }
     }
 
-    /// Writes a snapshot durably to a separate space, and then makes that space the current one.
+    /// Writes a snapshot durably to a separate keyspace, and then makes that keyspace the current one.
     fn install(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> Result<(), ApplyOrStoreError> {
-        let space = self.filled(snapshot)?;
+        let keyspace = self.filled(snapshot)?;
         self.store.engine().checkpoint()?;
         let applied = meta.last_log_id.as_ref().map(log_id);
-        self.store.activate(self.key, &self.space, &space, applied, &meta.last_membership)?;
-        self.machine.load(&space, false)?;
+        self.store.activate(self.key, &self.keyspace, &keyspace, applied, &meta.last_membership)?;
+        self.machine.load(&keyspace, false)?;
         self.known_committed = applied.map_or(0, |id| id.index);
         self.applied = applied;
         self.base_snapshot = applied;
         self.membership = meta.last_membership.clone();
         self.metrics.snapshots_installed.inc();
-        self.current.replace(space.clone());
-        self.space = space;
+        self.current.replace(keyspace.clone());
+        self.keyspace = keyspace;
         self.resume();
         tracing::info!(key = %self.key, applied = ?applied, "snapshot installed");
         Ok(())
@@ -582,7 +585,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         // After a checkpoint, openraft only needs the metadata, and closes the view immediately. Before a transfer, it
         // calls `get_current_snapshot`.
-        match self.space.view() {
+        match self.keyspace.view() {
             Ok(view) => SnapshotBuilder::new(self.snapshot(view)),
             Err(error) => {
                 tracing::error!(group = %self.key.group, %error, "can't create a view for a snapshot");
@@ -605,7 +608,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             return Ok(None);
         }
         // Opening a view can block, because fjall locks its list of tables while it writes the list to disk.
-        let view = blocking(|| self.space.long_view()).map_err(io::Error::other);
+        let view = blocking(|| self.keyspace.long_view()).map_err(io::Error::other);
         Ok(Some(self.snapshot(self.record_failure(view)?)))
     }
 }

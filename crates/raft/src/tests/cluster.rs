@@ -332,7 +332,7 @@ impl Cluster {
     pub async fn wait_until_applied(&self, id: u64, expected: &str) {
         let deadline = soon();
         loop {
-            let found = self.group(id).stale().map(|space| super::storage_suite::content(&space));
+            let found = self.group(id).stale().map(|keyspace| super::storage_suite::content(&keyspace));
             if found.as_deref() == Ok(expected) {
                 return;
             }

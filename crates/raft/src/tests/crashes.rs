@@ -74,8 +74,8 @@ async fn leader_killed_between_submit_and_fsync(kind: Kind) {
     cluster.write("after ").await;
     let leader = cluster.leader().await;
     assert!(cluster.group(leader).status().term > term);
-    let space = cluster.group(leader).read(soon()).await.unwrap();
-    let content = super::storage_suite::content(&space);
+    let keyspace = cluster.group(leader).read(soon()).await.unwrap();
+    let content = super::storage_suite::content(&keyspace);
     assert!(
         ["acknowledged after ", "acknowledged submitted after "].contains(&content.as_str()),
         "{content}"
@@ -128,8 +128,8 @@ async fn follower_killed_with_an_unfsynced_tail(kind: Kind) {
     cluster.write("after ").await;
     let outcome = submitted.await.unwrap();
     let now = cluster.leader().await;
-    let space = cluster.group(now).read(soon()).await.unwrap();
-    let content = super::storage_suite::content(&space);
+    let keyspace = cluster.group(now).read(soon()).await.unwrap();
+    let content = super::storage_suite::content(&keyspace);
     match outcome {
         Ok(_) => assert_eq!(content, "acknowledged submitted after "),
         Err(error) => {

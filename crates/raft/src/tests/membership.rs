@@ -248,7 +248,7 @@ async fn interrupted_snapshot(kind: Kind) {
     cluster.wait_until_applied(away, "a b ").await;
     let metrics = &cluster.nodes[&away].metrics;
     assert_eq!((metrics.snapshots_installed.get(), metrics.snapshots_abandoned.get()), (1, 1));
-    // Check that the records of the aborted transfer are deleted, and only the space in use remains.
+    // Check that the records of the aborted transfer are deleted, and only the keyspace in use remains.
     let engine = cluster.nodes[&away].disk.store.engine().clone();
     cluster.nodes[&away].checkpoint().await;
     let deadline = soon();
@@ -257,12 +257,12 @@ async fn interrupted_snapshot(kind: Kind) {
         let range = rushkv_storage::prefix_range(b"d");
         let keys: Vec<_> =
             view.scan(range, rushkv_storage::Order::Ascending).map(|pair| pair.unwrap().0).collect();
-        let spaces: std::collections::BTreeSet<_> = keys.iter().map(|key| space_of(key)).collect();
-        if spaces.len() == 1 {
+        let keyspaces: std::collections::BTreeSet<_> = keys.iter().map(|key| space_of(key)).collect();
+        if keyspaces.len() == 1 {
             assert_eq!(keys.len(), 13);
             return;
         }
-        assert!(Instant::now() < deadline, "{} spaces", spaces.len());
+        assert!(Instant::now() < deadline, "{} keyspaces", keyspaces.len());
         sleep(Duration::from_millis(20)).await;
     }
 }

@@ -48,9 +48,9 @@ pub(crate) const SLOW: &[u8] = b"~";
 pub(crate) static SLOW_BEGUN: AtomicBool = AtomicBool::new(false);
 
 impl Machine for Journal {
-    fn load(&mut self, space: &Space, _replay: bool) -> Result<u64, ApplyError> {
-        self.revision = revision(&space.get(RECORD)?);
-        let view = space.view()?;
+    fn load(&mut self, keyspace: &Keyspace, _replay: bool) -> Result<u64, ApplyError> {
+        self.revision = revision(&keyspace.get(RECORD)?);
+        let view = keyspace.view()?;
         let bulk = storage::prefix_range(b"bulk ");
         if let Some(last) = view.scan(bulk, storage::Order::Descending).next() {
             let key = String::from_utf8_lossy(&last?.0).into_owned();
@@ -59,8 +59,8 @@ impl Machine for Journal {
         Ok(self.revision)
     }
 
-    fn verify(space: &Space) -> Result<(), ApplyError> {
-        match content(space).contains(NEWER) {
+    fn verify(keyspace: &Keyspace) -> Result<(), ApplyError> {
+        match content(keyspace).contains(NEWER) {
             true => Err(ApplyError::Unsupported(Malformed::new("journal", "unknown kind"))),
             false => Ok(()),
         }
@@ -201,19 +201,19 @@ pub(crate) async fn propose(group: &Group, command: &'static str) {
 }
 
 pub(crate) async fn journal(group: &Group) -> String {
-    let space = loop {
+    let keyspace = loop {
         match group.read(soon()).await {
-            Ok(space) => break space,
+            Ok(keyspace) => break keyspace,
             Err(ReadError::NotLeader { .. }) => tokio::time::sleep(Duration::from_millis(5)).await,
             Err(error) => panic!("{error}"),
         }
     };
-    content(&space)
+    content(&keyspace)
 }
 
 /// Returns all applied commands, in order.
-pub(crate) fn content(space: &Space) -> String {
-    let record = space.get(RECORD).unwrap().unwrap_or_default();
+pub(crate) fn content(keyspace: &Keyspace) -> String {
+    let record = keyspace.get(RECORD).unwrap().unwrap_or_default();
     String::from_utf8(record.get(8..).unwrap_or_default().to_vec()).unwrap()
 }
 

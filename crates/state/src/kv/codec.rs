@@ -87,7 +87,7 @@ fn checksum(key: &[u8], header: &[u8], value: &[u8]) -> u32 {
     crc32c::crc32c_append(sum, value)
 }
 
-/// Version of the layout of the partition's other values: totals, clock, assignments, seals, halts and marks.
+/// Version of the layout of the partition's other values: totals, clock, assignments, seals, halts and recent hashes.
 ///
 /// The version is stored in the highest byte of the value's first number, which is a count or a log index and never
 /// gets that large.
@@ -178,7 +178,7 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, Malformed> {
         Command::RemoveExpired(expired) => expired.iter().map(|one| one.key.len()).max(),
         Command::Seal
         | Command::Unseal
-        | Command::Mark
+        | Command::ComputeHash
         | Command::Verdict(_)
         | Command::Assign(_)
         | Command::Forget(_)
@@ -298,7 +298,7 @@ mod tests {
 
     #[test]
     fn commands_with_an_unknown_field_or_variant_are_rejected() {
-        let known = encode_command(&Command::Verdict(Verdict::NoMajority { mark: 1 }));
+        let known = encode_command(&Command::Verdict(Verdict::NoMajority { check_index: 1 }));
         decode_command(&[&known[..], &[0]].concat()).unwrap_err();
         decode_command(&[0, 99]).unwrap_err();
     }
@@ -372,9 +372,9 @@ mod tests {
         }
 
         #[test]
-        fn verdicts_round_trip(mark: u64, hash: u128, majority: bool) {
+        fn verdicts_round_trip(check_index: u64, hash: u128, majority: bool) {
             let verdict =
-                if majority { Verdict::Majority { mark, hash } } else { Verdict::NoMajority { mark } };
+                if majority { Verdict::Majority { check_index, hash } } else { Verdict::NoMajority { check_index } };
             prop_assert_eq!(decode_command(&encode_command(&Command::Verdict(verdict))).unwrap(), Command::Verdict(verdict));
         }
 

@@ -9,14 +9,14 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use bytes::{Buf as _, BufMut, Bytes, BytesMut};
 use rushkv_base::codec::{Malformed, Reader};
 use rushkv_base::runtime;
-use rushkv_raft::{ApplyError, Group, ProposeError, Role, Space};
+use rushkv_raft::{ApplyError, Group, Keyspace, ProposeError, Role};
 use rushkv_storage::Order;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::codec::{FIRST_NUMBER_MAX, decode_response, encode_command};
 use super::machine::EXPIRIES;
 use super::txn::Frozen;
-use super::{Command, ReadError, Record, RemovalTurns, Response, Totals};
+use super::{Command, ReadError, Record, RemovalSchedule, Response, Totals};
 
 /// Maximum number and total size of the records that one command removes. Each replica reads these records when it
 /// applies the command, which delays other writes to the partition.
@@ -109,7 +109,7 @@ impl Time {
 
 /// Advances the partition time and removes expired records while this replica is the leader and has records with an
 /// expiry. All replicas of a node share `turns`. Returns when the group has stopped.
-pub async fn expire(group: Group, totals: Arc<Totals>, turns: RemovalTurns) {
+pub async fn expire(group: Group, totals: Arc<Totals>, turns: RemovalSchedule) {
     tokio::select! {
         biased;
         _ = group.stopped() => {}
@@ -160,7 +160,7 @@ impl Progress {
     }
 }
 
-async fn run(group: &Group, totals: &Totals, turns: &RemovalTurns) {
+async fn run(group: &Group, totals: &Totals, turns: &RemovalSchedule) {
     let mut progress = Progress::new();
     let mut changes = group.changes();
     loop {
@@ -191,11 +191,11 @@ async fn run(group: &Group, totals: &Totals, turns: &RemovalTurns) {
 async fn tick(group: &Group, totals: &Totals, progress: &mut Progress) -> Duration {
     let started = Instant::now();
     // A quarantined replica can't be read, and is about to stop.
-    let Ok(space) = group.stale() else { return TICK_PAUSE_MAX };
+    let Ok(keyspace) = group.stale() else { return TICK_PAUSE_MAX };
     let (now, after, boost) = (totals.clock.applied(), progress.removed.clone(), progress.boost);
     // Read this after the time. Any later intent then sees the same records as expired.
     let frozen = totals.pending.locks.frozen();
-    let found = runtime::spawn_blocking(move || find_expired(&space, now, after, boost, &frozen)).await;
+    let found = runtime::spawn_blocking(move || find_expired(&keyspace, now, after, boost, &frozen)).await;
     let due = match found {
         Ok(Ok(due)) => {
             totals.expiry_index_corrupted.store(false, Ordering::Relaxed);
@@ -267,7 +267,7 @@ impl Due {
 /// Scans only the part of the index between the key `after` and the time of the next tick, because each touch deletes
 /// an index entry, and the engine may have to skip over deleted entries until its next compaction.
 pub(super) fn find_expired(
-    space: &Space,
+    keyspace: &Keyspace,
     now: u64,
     after: Bytes,
     boost: u32,
@@ -275,7 +275,7 @@ pub(super) fn find_expired(
 ) -> Result<Due, ReadError> {
     let next_tick = now.saturating_add(TICK_PAUSE_MAX.as_millis() as u64);
     let range = (Bound::Excluded(after), Bound::Excluded(index_key(next_tick, &[])));
-    let view = space.view()?;
+    let view = keyspace.view()?;
     let (mut due, mut bytes) = (Due::default(), 0);
     for pair in view.scan(range, Order::Ascending) {
         let (index_key, value) = pair?;

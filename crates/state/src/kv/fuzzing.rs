@@ -7,7 +7,7 @@ use rushkv_base::types::PartitionId;
 use rushkv_protocol::txn::effect::Changed;
 
 use super::assignment::{Assignment, Assignments};
-use super::checksums::Marks;
+use super::checksums::RecentHashes;
 use super::codec::{
     FIELDS_BYTES, HEADER_BYTES, decode_command, decode_response, decode_stored, decode_value, encode_command,
     encode_stored,
@@ -16,7 +16,7 @@ use super::expiry::{Expired, Time};
 use super::seals::Seals;
 use super::totals::Summary;
 use super::txn::{AttemptId, Decision, Finished, Intent, IntentId, Lock, Prepared, Released};
-use super::{Action, Command, Mark, Outcome, Precondition, Rejection, Response, Verdict, Write};
+use super::{Action, Command, HashAt, Outcome, Precondition, Rejection, Response, Verdict, Write};
 
 pub fn command(input: &[u8]) -> bool {
     let command = decode_command(input).inspect(|command| assert_eq!(encode_command(command), input));
@@ -32,9 +32,9 @@ pub fn record(input: &[u8]) -> bool {
     if let Ok(Some(seals)) = &seals {
         assert_eq!(seals.encode(), bytes);
     }
-    let marks = decode_value(Some(bytes.clone()), Marks::decode);
-    if let Ok(Some(marks)) = &marks {
-        assert_eq!(marks.encode(), bytes);
+    let recent_hashes = decode_value(Some(bytes.clone()), RecentHashes::decode);
+    if let Ok(Some(recent_hashes)) = &recent_hashes {
+        assert_eq!(recent_hashes.encode(), bytes);
     }
     let assignments = decode_value(Some(bytes.clone()), Assignments::decode);
     if let Ok(Some(assignments)) = &assignments {
@@ -48,7 +48,8 @@ pub fn record(input: &[u8]) -> bool {
     if let Ok(Some(time)) = &time {
         assert_eq!(time.encode(), bytes);
     }
-    let is_other = seals.is_ok() || marks.is_ok() || assignments.is_ok() || summary.is_ok() || time.is_ok();
+    let is_other =
+        seals.is_ok() || recent_hashes.is_ok() || assignments.is_ok() || summary.is_ok() || time.is_ok();
     let Some((key, record)) = bytes.split_first() else { return false };
     let key = &[*key];
     let _ = decode_stored(key, &bytes.slice(1..));
@@ -118,7 +119,7 @@ pub fn command_seeds() -> Vec<Vec<u8>> {
         Command::RemoveExpired(vec![Expired { key: key.clone(), expiry: 6, revision: 7 }]),
         Command::Seal,
         Command::Unseal,
-        Command::Mark,
+        Command::ComputeHash,
         Command::Assign(Assignment {
             first: 0,
             last: u64::MAX,
@@ -128,8 +129,8 @@ pub fn command_seeds() -> Vec<Vec<u8>> {
             is_open: true,
             child: None,
         }),
-        Command::Verdict(Verdict::Majority { mark: 9, hash: 1 << 100 }),
-        Command::Verdict(Verdict::NoMajority { mark: 9 }),
+        Command::Verdict(Verdict::Majority { check_index: 9, hash: 1 << 100 }),
+        Command::Verdict(Verdict::NoMajority { check_index: 9 }),
         Command::Writes(vec![Write::put_keeping_ttl(key.clone(), "value"), Write::persist(key.clone())]),
         Command::Decided(super::Decided {
             checksum: 1,
@@ -152,7 +153,7 @@ pub fn command_seeds() -> Vec<Vec<u8>> {
     ];
     let answers = [
         Response::Outcomes(outcomes.to_vec()),
-        Response::Mark(Mark { index: 9, hash: 1 << 100 }),
+        Response::Hash(HashAt { index: 9, hash: 1 << 100 }),
         Response::Moved,
     ];
     commands.iter().map(encode_command).chain(answers.iter().map(encode)).map(Vec::from).collect()

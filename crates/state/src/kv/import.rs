@@ -11,7 +11,7 @@ use rushkv_base::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX, check_batch, check_key
 use rushkv_protocol::error::{Error, Reason, Result};
 use rushkv_protocol::proto::v1::ImportRecordsRequest;
 use rushkv_protocol::txn::effect::Changed;
-use rushkv_raft::{Draft, SpaceView};
+use rushkv_raft::{KeyspaceView, Overlay};
 
 use super::assignment::Assignment;
 use super::machine::IMPORT;
@@ -44,7 +44,7 @@ pub struct Imported {
 }
 
 impl Imported {
-    pub fn read(view: &SpaceView) -> Result<Imported, ReadError> {
+    pub fn read(view: &KeyspaceView) -> Result<Imported, ReadError> {
         Imported::decode(view.get(IMPORT)?)
     }
 
@@ -100,9 +100,13 @@ impl Import {
         Ok(())
     }
 
-    /// Returns the command for the draft's index, or `None` if the partition has moved on.
-    pub fn decide(mut self, draft: &mut Draft, assignment: &Assignment) -> Result<Option<Import>, ReadError> {
-        let current = Imported::decode(draft.get(IMPORT)?)?.during(assignment.generation).position;
+    /// Returns the command for the overlay's index, or `None` if the partition has moved on.
+    pub fn decide(
+        mut self,
+        overlay: &mut Overlay,
+        assignment: &Assignment,
+    ) -> Result<Option<Import>, ReadError> {
+        let current = Imported::decode(overlay.get(IMPORT)?)?.during(assignment.generation).position;
         if assignment.generation != self.generation {
             return Ok(None);
         } else if current == self.position {
@@ -111,8 +115,8 @@ impl Import {
         } else if current != self.after && !rushkv_base::runtime::injected!(ImportOrderNotChecked) {
             return Ok(None);
         }
-        draft.set(Bytes::from_static(IMPORT), Some(encode(&self.imported())));
-        Ok(Some(Import { index: draft.index, ..self }))
+        overlay.set(Bytes::from_static(IMPORT), Some(encode(&self.imported())));
+        Ok(Some(Import { index: overlay.index, ..self }))
     }
 
     pub(super) fn imported(&self) -> Imported {

@@ -1,13 +1,13 @@
-//! The state machine of a partition. It applies the commands in the partition's log to the partition's space in the
+//! The state machine of a partition. It applies the commands in the partition's log to the partition's keyspace in the
 //! storage engine.
 //!
-//! The space contains these keys:
+//! The keyspace contains these keys:
 //!
 //! - `r` followed by a key: the record of that key
 //! - `t`: totals of all records; missing until the first write takes effect
 //! - `s`: seals
 //! - `h`: halts
-//! - `m`: marks
+//! - `m`: recent hashes
 //! - `p`: assignments
 //! - `i`: the position of the last import
 //! - `c`: the partition time; missing until the first entry with a stamp
@@ -24,12 +24,12 @@ use rushkv_base::runtime::injected;
 use rushkv_protocol::txn::effect::Changed;
 use rushkv_protocol::write::effect::revision_after_loss;
 use rushkv_protocol::write::effect::{Effect, Moment};
-use rushkv_raft::{ApplyBatch, ApplyError, Clock, Gate, Key, Space};
+use rushkv_raft::{ApplyBatch, ApplyError, Clock, Gate, Key, Keyspace};
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::assignment::{Assignment, Assignments, moment};
-use super::checksums::Marks;
+use super::checksums::RecentHashes;
 use super::codec::{
     Stored, decode_command, decode_stored, decode_value, encode_stored, is_refusal, needs_time,
     request_checksum,
@@ -42,7 +42,7 @@ use super::totals::{Bookkeeping, Summary, count};
 use super::txn::apply::Keeper;
 use super::txn::{Finished, Prepared, Released};
 use super::{
-    Command, Decided, Import, Imported, Mark, Outcome, Record, Rejection, Response, Totals, Verdict, Write,
+    Command, Decided, HashAt, Import, Imported, Outcome, Record, Rejection, Response, Totals, Verdict, Write,
 };
 use crate::placement;
 
@@ -50,7 +50,7 @@ pub(super) const RECORD: u8 = b'r';
 pub(super) const TOTALS: &[u8] = b"t";
 pub(super) const SEALS: &[u8] = b"s";
 pub(super) const HALTS: &[u8] = b"h";
-pub(super) const MARKS: &[u8] = b"m";
+pub(super) const HASHES: &[u8] = b"m";
 pub(super) const ASSIGNMENTS: &[u8] = b"p";
 pub(super) const IMPORT: &[u8] = b"i";
 pub(super) const TIME: &[u8] = b"c";
@@ -79,7 +79,7 @@ pub struct Machine {
     reassigned: bool,
     seals: Seals,
     halts: Seals,
-    marks: Marks,
+    recent_hashes: RecentHashes,
     imported: Imported,
     time: Time,
     /// The partition time that is stored, or that the next `finish` stores.
@@ -91,7 +91,7 @@ pub struct Machine {
     tombstones: VecDeque<(Bytes, u64)>,
     /// Highest log index that the engine's last checkpoint covers.
     checkpointed: u64,
-    /// During a replay, the highest log index whose effects were already in the space when the replay started.
+    /// During a replay, the highest log index whose effects were already in the keyspace when the replay started.
     /// Otherwise 0.
     replay_until: u64,
     feed: Recorder,
@@ -115,7 +115,7 @@ impl Machine {
             reassigned: false,
             seals: Seals::default(),
             halts: Seals::default(),
-            marks: Marks::default(),
+            recent_hashes: RecentHashes::default(),
             imported: Imported::default(),
             time: Time::default(),
             stored_time: Time::default(),
@@ -344,7 +344,8 @@ impl Machine {
     /// times, so their records would differ.
     fn remove_locally(&mut self, batch: &mut ApplyBatch<'_>) -> Result<(), ApplyError> {
         let Time { index, now, .. } = self.time;
-        let due = super::expiry::find_expired(batch.space(), now, index_key(0, &[]), 1, &Default::default())?;
+        let due =
+            super::expiry::find_expired(batch.keyspace(), now, index_key(0, &[]), 1, &Default::default())?;
         batch.set_time(Some(now));
         self.remove_expired(index, due.expired, batch)?;
         rushkv_raft::Machine::finish(self, batch)
@@ -366,8 +367,8 @@ impl Machine {
 
     /// Finds the remaining tombstones and verifies the totals. During a replay, the records may be newer than the
     /// totals, so the totals are recomputed instead. Returns the log index of the newest write.
-    fn recount(&mut self, space: &Space, replay: bool) -> Result<u64, ApplyError> {
-        let Some(mut counted) = count(&space.long_view()?, |_| true)? else { return Ok(0) };
+    fn recount(&mut self, keyspace: &Keyspace, replay: bool) -> Result<u64, ApplyError> {
+        let Some(mut counted) = count(&keyspace.long_view()?, |_| true)? else { return Ok(0) };
         if !replay && counted.summary != self.summary {
             return Err(ApplyError::Malformed(self.summary.mismatch(&counted.summary)));
         }
@@ -385,12 +386,13 @@ impl Machine {
         batch: &mut ApplyBatch<'_>,
     ) -> Result<(), ApplyError> {
         let halted = match verdict {
-            Verdict::Majority { mark, hash } => {
+            Verdict::Majority { check_index, hash } => {
                 // A replay skips the comparison, because it was made when the verdict was first applied.
-                let own = self.marks.at(mark).filter(|_| index > self.replay_until);
+                let own = self.recent_hashes.at(check_index).filter(|_| index > self.replay_until);
                 if let Some(own) = own.filter(|own| *own != hash) {
-                    let problem =
-                        format!("their hash at log index {mark} is {own:032x}; {OUTVOTED} {hash:032x}");
+                    let problem = format!(
+                        "their hash at log index {check_index} is {own:032x}; {OUTVOTED} {hash:032x}"
+                    );
                     return Err(ApplyError::Malformed(Malformed::new("records", problem)));
                 }
                 false
@@ -408,14 +410,14 @@ impl Machine {
         Ok(())
     }
 
-    fn mark(&mut self, index: u64, batch: &mut ApplyBatch<'_>) -> Bytes {
+    fn check_index(&mut self, index: u64, batch: &mut ApplyBatch<'_>) -> Bytes {
         let hash = self.summary.hash_with(self.assignments.at(index)).wrapping_add(self.txns.hash().into());
         // During a replay, the records may be newer than this log entry, so their hash would be wrong.
         if index > self.replay_until {
-            self.marks.set(index, hash);
-            batch.put(batch.key([MARKS]), self.marks.encode());
+            self.recent_hashes.set(index, hash);
+            batch.put(batch.key([HASHES]), self.recent_hashes.encode());
         }
-        encode(&Response::Mark(Mark { index, hash }))
+        encode(&Response::Hash(HashAt { index, hash }))
     }
 
     fn store_totals(&mut self, batch: &mut ApplyBatch<'_>) {
@@ -452,36 +454,36 @@ impl Machine {
 }
 
 impl rushkv_raft::Machine for Machine {
-    fn load(&mut self, space: &Space, replay: bool) -> Result<u64, ApplyError> {
+    fn load(&mut self, keyspace: &Keyspace, replay: bool) -> Result<u64, ApplyError> {
         (self.summary, self.replay_until) = (Summary::default(), 0);
         self.tombstones.clear();
         self.feed.pause();
         (self.changed, self.written) = (false, false);
-        self.assignments = decode_value(space.get(ASSIGNMENTS)?, Assignments::decode)?.unwrap_or_default();
+        self.assignments = decode_value(keyspace.get(ASSIGNMENTS)?, Assignments::decode)?.unwrap_or_default();
         // Stale reads need it even if the rest is corrupted.
         self.publish_assignment();
-        self.seals = decode_value(space.get(SEALS)?, Seals::decode)?.unwrap_or_default();
-        self.halts = decode_value(space.get(HALTS)?, Seals::decode)?.unwrap_or_default();
-        self.marks = decode_value(space.get(MARKS)?, Marks::decode)?.unwrap_or_default();
-        self.imported = Imported::decode(space.get(IMPORT)?)?;
+        self.seals = decode_value(keyspace.get(SEALS)?, Seals::decode)?.unwrap_or_default();
+        self.halts = decode_value(keyspace.get(HALTS)?, Seals::decode)?.unwrap_or_default();
+        self.recent_hashes = decode_value(keyspace.get(HASHES)?, RecentHashes::decode)?.unwrap_or_default();
+        self.imported = Imported::decode(keyspace.get(IMPORT)?)?;
         let mut bookkeeping = Bookkeeping::default();
-        if let Some(totals) = decode_value(space.get(TOTALS)?, Summary::decode)? {
+        if let Some(totals) = decode_value(keyspace.get(TOTALS)?, Summary::decode)? {
             (self.summary, bookkeeping) = totals;
             self.written = true;
             check_assigned(&self.assignments, replay)?;
         }
-        self.txns.load(space)?;
+        self.txns.load(keyspace)?;
         if !replay {
             bookkeeping.check_txn_hash(self.txns.hash())?;
         }
-        self.time = decode_value(space.get(TIME)?, Time::decode)?.unwrap_or_default();
+        self.time = decode_value(keyspace.get(TIME)?, Time::decode)?.unwrap_or_default();
         self.stored_time = self.time;
         self.last_change = bookkeeping.last_change;
         self.summary.expiring = self.time.expiring;
         // Count the records again if the engine may have lost some of them: sled silently omits records that it cannot
         // read.
         if replay || bookkeeping.tombstones > 0 || self.keep_tombstones {
-            let newest = self.recount(space, replay)?;
+            let newest = self.recount(keyspace, replay)?;
             self.last_change = self.last_change.max(newest);
             self.replay_until = if replay { newest.max(self.time.index) } else { 0 };
             // Totals are only stored if a write has ever taken effect.
@@ -493,8 +495,8 @@ impl rushkv_raft::Machine for Machine {
         Ok(self.replay_until)
     }
 
-    fn verify(space: &Space) -> Result<(), ApplyError> {
-        verify(&space.long_view()?, |_| true)?;
+    fn verify(keyspace: &Keyspace) -> Result<(), ApplyError> {
+        verify(&keyspace.long_view()?, |_| true)?;
         Ok(())
     }
 
@@ -590,7 +592,7 @@ impl rushkv_raft::Machine for Machine {
                 }
                 return Ok(encode(&Response::Done));
             }
-            Command::Mark => return Ok(self.mark(index, batch)),
+            Command::ComputeHash => return Ok(self.check_index(index, batch)),
             Command::Verdict(verdict) => {
                 self.apply_verdict(index, verdict, batch)?;
                 return Ok(encode(&Response::Done));

@@ -14,7 +14,7 @@ mod import;
 mod machine;
 mod published;
 mod read;
-mod removal_turns;
+mod removal_schedule;
 pub mod salvage;
 mod seals;
 #[cfg(any(test, feature = "testing"))]
@@ -41,7 +41,7 @@ pub use read::{
 };
 #[cfg(test)]
 pub use read::{assignment, get};
-pub use removal_turns::RemovalTurns;
+pub use removal_schedule::RemovalSchedule;
 pub use totals::{LARGE_VALUE_BYTES, Summary};
 
 pub use rushkv_protocol::write::effect::{Cause, Record, Rejection};
@@ -57,8 +57,8 @@ pub enum Command {
     /// Unseals the partition, because its cluster will not be dissolved after all.
     Unseal,
     /// Makes every replica record the hash of its records at this log index.
-    Mark,
-    /// The result of comparing the replicas at a mark.
+    ComputeHash,
+    /// The result of comparing the replicas at a `ComputeHash`.
     Verdict(Verdict),
     /// Assigns a range of the hash space to the partition. Before the first assignment, the partition rejects every
     /// write.
@@ -102,7 +102,7 @@ impl Command {
             Command::Writes(ops) => ops.iter().map(needed_version).max().unwrap_or(FIRST_VERSION),
             Command::Seal
             | Command::Unseal
-            | Command::Mark
+            | Command::ComputeHash
             | Command::Verdict(_)
             | Command::Assign(_)
             | Command::RemoveExpired(_)
@@ -127,7 +127,7 @@ impl Command {
             | Command::Forget(_) => true,
             Command::Seal
             | Command::Unseal
-            | Command::Mark
+            | Command::ComputeHash
             | Command::Verdict(_)
             | Command::Assign(_)
             | Command::RaiseRevisions(_) => false,
@@ -139,11 +139,11 @@ impl Command {
         match self {
             Command::Writes(ops) => ops.iter().any(|write| write.action.properties().ttl_ms.is_some()),
             Command::RemoveExpired(_) | Command::Forget(_) => true,
-            // The result of a program gets the stamp of its request.
+            // The result of a procedure gets the stamp of its request.
             Command::Decided(_) | Command::Prepared(_) | Command::Finished(_) => false,
             Command::Seal
             | Command::Unseal
-            | Command::Mark
+            | Command::ComputeHash
             | Command::Verdict(_)
             | Command::Assign(_)
             | Command::Import(_)
@@ -160,21 +160,21 @@ pub fn needed_version(write: &Write) -> u32 {
 
 /// The hash of a replica's records at a log index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub struct Mark {
-    /// Log index of the mark.
+pub struct HashAt {
+    /// Log index of the `ComputeHash`.
     pub index: u64,
     /// [`Summary::hash`] at that index, combined with the partition's assignment, intents and decisions.
     pub hash: u128,
 }
 
-/// Result of a consistency check. `mark` is the log index at which the replicas were compared.
+/// Result of a consistency check. `check_index` is the log index at which the replicas were compared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum Verdict {
     /// A strict majority of the replicas has this hash, so replicas with a different hash are corrupted. If the
     /// partition was halted, it resumes.
-    Majority { mark: u64, hash: u128 },
+    Majority { check_index: u64, hash: u128 },
     /// The replicas differ, and no hash has a majority. The partition is halted: it rejects linearizable calls.
-    NoMajority { mark: u64 },
+    NoMajority { check_index: u64 },
 }
 
 /// Response to a [`Command`].
@@ -190,12 +190,12 @@ pub enum Response {
     Moved,
     /// Response to [`Command::Seal`]: whether any write had taken effect before it.
     WasWritten(bool),
-    /// Response to [`Command::Mark`].
-    Mark(Mark),
+    /// Response to [`Command::ComputeHash`].
+    Hash(HashAt),
     /// Response to all other commands.
     Done,
     /// [`Decided::reply`].
     Decided(Bytes),
-    /// The result of a program is not at its index, so it had no effect.
+    /// The result of a procedure is not at its index, so it had no effect.
     Misplaced,
 }

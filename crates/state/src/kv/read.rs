@@ -6,17 +6,17 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use rushkv_base::codec::Malformed;
 use rushkv_base::hint::START_NEWER;
 use rushkv_protocol::proto::v1::PartitionState;
-use rushkv_raft::{ApplyError, Space, SpaceView};
+use rushkv_raft::{ApplyError, Keyspace, KeyspaceView};
 use rushkv_storage::{self as storage, KeyRange, Order, Pair};
 
 use super::Command;
 #[cfg(test)]
 use super::assignment::Assignment;
 use super::assignment::Assignments;
-use super::checksums::Marks;
+use super::checksums::RecentHashes;
 use super::codec::{HEADER_BYTES, decode_command, decode_stored, decode_value};
 use super::expiry::Time;
-use super::machine::{ASSIGNMENTS, HALTS, MARKS, RECORD, SEALS, TIME, TOTALS};
+use super::machine::{ASSIGNMENTS, HALTS, HASHES, RECORD, SEALS, TIME, TOTALS};
 use super::seals::Seals;
 use super::totals::{Summary, count};
 use super::txn::{Frozen, Locks, entries};
@@ -58,7 +58,7 @@ pub(super) fn live(key: &[u8], bytes: Option<Bytes>) -> Result<Option<Record>, R
 }
 
 /// Describes the partition in `view`, whose last entry is at `index`. Returns `None` before its first assignment.
-pub fn state(view: &SpaceView, partition: u32, index: u64) -> Result<Option<PartitionState>, ReadError> {
+pub fn state(view: &KeyspaceView, partition: u32, index: u64) -> Result<Option<PartitionState>, ReadError> {
     let assignments = decode_value(view.get(ASSIGNMENTS)?, Assignments::decode)?.unwrap_or_default();
     let Some(assignment) = assignments.newest() else { return Ok(None) };
     let (summary, _) = decode_value(view.get(TOTALS)?, Summary::decode)?.unwrap_or_default();
@@ -78,34 +78,34 @@ pub fn state(view: &SpaceView, partition: u32, index: u64) -> Result<Option<Part
 }
 
 /// Returns whether the totals in `view` still include the records that a split has just moved.
-pub fn is_splitting(view: &SpaceView) -> Result<bool, ReadError> {
+pub fn is_splitting(view: &KeyspaceView) -> Result<bool, ReadError> {
     let assignments = decode_value(view.get(ASSIGNMENTS)?, Assignments::decode)?.unwrap_or_default();
     let Some(assignment) = assignments.newest().filter(|it| it.child.is_some()) else { return Ok(false) };
     Ok(Imported::read(view)?.during(assignment.generation).position.is_empty())
 }
 
 /// Returns the partition time in `view`.
-pub fn time_in(view: &SpaceView) -> Result<u64, ReadError> {
+pub fn time_in(view: &KeyspaceView) -> Result<u64, ReadError> {
     decode_now(view.get(TIME)?)
 }
 
 /// Reads the stored record of a key, which may have expired.
-pub fn stored_in(view: &SpaceView, key: &[u8]) -> Result<Option<Record>, ReadError> {
+pub fn stored_in(view: &KeyspaceView, key: &[u8]) -> Result<Option<Record>, ReadError> {
     live(key, view.get(&record_key(key))?)
 }
 
-/// Returns the newest assignment in `space`.
+/// Returns the newest assignment in `keyspace`.
 #[cfg(test)]
-pub fn assignment(space: &Space) -> Result<Option<Assignment>, ReadError> {
-    let assignments = decode_value(space.get(ASSIGNMENTS)?, Assignments::decode)?;
+pub fn assignment(keyspace: &Keyspace) -> Result<Option<Assignment>, ReadError> {
+    let assignments = decode_value(keyspace.get(ASSIGNMENTS)?, Assignments::decode)?;
     Ok(assignments.and_then(|assignments| assignments.newest().copied()))
 }
 
-/// Returns the hash that this replica recorded at log index `mark`, or `None` if it recorded none or has dropped it
+/// Returns the hash that this replica recorded at log index `check_index`, or `None` if it recorded none or has dropped it
 /// since.
-pub fn hash_at(space: &Space, mark: u64) -> Result<Option<u128>, ReadError> {
-    let marks = decode_value(space.get(MARKS)?, Marks::decode)?;
-    Ok(marks.and_then(|marks| marks.at(mark)))
+pub fn hash_at(keyspace: &Keyspace, check_index: u64) -> Result<Option<u128>, ReadError> {
+    let recent_hashes = decode_value(keyspace.get(HASHES)?, RecentHashes::decode)?;
+    Ok(recent_hashes.and_then(|recent_hashes| recent_hashes.at(check_index)))
 }
 
 /// Reads every record in `view` from the engine and compares the totals with the stored ones.
@@ -116,11 +116,11 @@ pub fn hash_at(space: &Space, mark: u64) -> Result<Option<u128>, ReadError> {
 /// # Errors
 /// [`ReadError::Malformed`] if a record is corrupted or the totals differ, [`ReadError::Unsupported`] if a newer
 /// version wrote a record.
-pub fn verify(view: &SpaceView, pace: impl FnMut(usize) -> bool) -> Result<Option<Summary>, ReadError> {
+pub fn verify(view: &KeyspaceView, pace: impl FnMut(usize) -> bool) -> Result<Option<Summary>, ReadError> {
     // A long view can only be read in key order.
     let expiring = decode_value(view.get(TIME)?, Time::decode)?.unwrap_or_default().expiring;
     decode_value(view.get(HALTS)?, Seals::decode)?;
-    decode_value(view.get(MARKS)?, Marks::decode)?;
+    decode_value(view.get(HASHES)?, RecentHashes::decode)?;
     let assignments = decode_value(view.get(ASSIGNMENTS)?, Assignments::decode)?.unwrap_or_default();
     let Some(counted) = count(view, pace)? else { return Ok(None) };
     decode_value(view.get(SEALS)?, Seals::decode)?;
@@ -135,12 +135,12 @@ pub fn verify(view: &SpaceView, pace: impl FnMut(usize) -> bool) -> Result<Optio
     Ok(Some(stored))
 }
 
-/// Reads the record of a key from `space`.
+/// Reads the record of a key from `keyspace`.
 ///
 /// A record that is not cached is read from the engine on the caller's thread. In the meantime, the thread's other
 /// tasks can continue on other threads.
-pub fn get_current(space: &Space, key: &[u8], locks: &Locks) -> Result<Option<Record>, ReadError> {
-    get_through(|key| space.get_in_task(key), key, locks)
+pub fn get_current(keyspace: &Keyspace, key: &[u8], locks: &Locks) -> Result<Option<Record>, ReadError> {
+    get_through(|key| keyspace.get_in_task(key), key, locks)
 }
 
 /// Like [`get_current`]. Entries can be applied between any two calls of `read`.
@@ -161,11 +161,11 @@ pub(super) fn get_through(
 
 /// Reads the record of a key as if nothing were locked.
 #[cfg(test)]
-pub fn get(space: &Space, key: &[u8]) -> Result<Option<Record>, ReadError> {
-    get_current(space, key, &Locks::default())
+pub fn get(keyspace: &Keyspace, key: &[u8]) -> Result<Option<Record>, ReadError> {
+    get_current(keyspace, key, &Locks::default())
 }
 
-/// Returns the keys in the space of the records that a command of clients replaces.
+/// Returns the keys in the keyspace of the records that a command of clients replaces.
 pub(super) fn replaced_records(command: &[u8]) -> Vec<Bytes> {
     match decode_command(command) {
         Ok(Command::Writes(ops)) => ops.iter().map(|op| record_key(&op.key)).collect(),
@@ -175,18 +175,18 @@ pub(super) fn replaced_records(command: &[u8]) -> Vec<Bytes> {
 }
 
 /// Returns whether the record of a key is in the record cache.
-pub fn is_cached(space: &Space, key: &[u8]) -> bool {
-    space.is_cached(&record_key(key))
+pub fn is_cached(keyspace: &Keyspace, key: &[u8]) -> bool {
+    keyspace.is_cached(&record_key(key))
 }
 
 /// Returns about how large the stored value of a key is. If the key can't be read, this returns 0, and leaves it to the real
 /// read to report that.
-pub fn value_bytes(space: &Space, key: &[u8]) -> usize {
-    space.value_bytes(&record_key(key)).unwrap_or(0).saturating_sub(HEADER_BYTES)
+pub fn value_bytes(keyspace: &Keyspace, key: &[u8]) -> usize {
+    keyspace.value_bytes(&record_key(key)).unwrap_or(0).saturating_sub(HEADER_BYTES)
 }
 
 /// Reads the record of a key from `view`, in which the tags of `frozen` are locked.
-pub fn get_in(view: &SpaceView, key: &[u8], frozen: &Frozen) -> Result<Option<Record>, ReadError> {
+pub fn get_in(view: &KeyspaceView, key: &[u8], frozen: &Frozen) -> Result<Option<Record>, ReadError> {
     match stored_in(view, key)? {
         Some(record) if record.expiry != 0 => Ok(record.at(frozen.time_of(key, time_in(view)?))),
         record => Ok(record),
@@ -200,7 +200,7 @@ pub(super) fn decode_now(time: Option<Bytes>) -> Result<u64, ReadError> {
 
 /// Iterates over the records in `range`. The tags of `frozen` are locked in the view.
 pub fn scan(
-    view: &SpaceView,
+    view: &KeyspaceView,
     range: KeyRange,
     order: Order,
     frozen: Frozen,
@@ -230,7 +230,7 @@ pub fn scan(
     view.scan(range, order).filter_map(move |pair| read(pair).transpose())
 }
 
-/// Returns where the records of `keys` are in a space.
+/// Returns where the records of `keys` are in a keyspace.
 pub(super) fn record_range(keys: &Keys) -> KeyRange {
     let end = keys.upper().map_or(Bytes::from_static(&[RECORD + 1]), record_key);
     (Bound::Included(record_key(&keys.start)), Bound::Excluded(end))
@@ -239,7 +239,7 @@ pub(super) fn record_range(keys: &Keys) -> KeyRange {
 /// Passes the first stored records of `keys` to `visit`. Stops after `bytes_max`, including tombstones, and then returns the
 /// key to continue with.
 pub fn page(
-    view: &SpaceView,
+    view: &KeyspaceView,
     keys: &Keys,
     bytes_max: usize,
     mut visit: impl FnMut(Bytes, Record),

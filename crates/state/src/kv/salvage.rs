@@ -8,7 +8,7 @@ use std::ops::RangeBounds as _;
 
 use bytes::Bytes;
 use rushkv_base::codec::Malformed;
-use rushkv_raft::{Space, strip_range};
+use rushkv_raft::{Keyspace, strip_range};
 use rushkv_storage::{KeyRange, Loss, Order, prefix_range};
 
 use super::assignment::Assignments;
@@ -41,7 +41,7 @@ impl Losses {
 /// A partition in the copy.
 #[derive(Debug)]
 pub struct Partition {
-    space: Space,
+    keyspace: Keyspace,
     losses: Losses,
     /// The partition's own keys that may be outdated. They count as lost: old totals would match old records.
     outdated_state: BTreeSet<Bytes>,
@@ -51,7 +51,7 @@ pub struct Partition {
 
 impl Partition {
     /// Removes the records with a wrong checksum, so that the log can be applied.
-    pub fn open(space: Space, found: Vec<Loss>) -> Result<Partition, ReadError> {
+    pub fn open(keyspace: Keyspace, found: Vec<Loss>) -> Result<Partition, ReadError> {
         let prefix = Bytes::from_static(&[RECORD]);
         let mut losses = Losses::default();
         let of_client = |key: Bytes| key.starts_with(&prefix).then(|| key.slice(1..));
@@ -67,7 +67,7 @@ impl Partition {
         }
         let mut corrupted = Vec::new();
         let mut newest = 0;
-        for pair in space.long_view()?.scan(prefix_range(&prefix), Order::Ascending) {
+        for pair in keyspace.long_view()?.scan(prefix_range(&prefix), Order::Ascending) {
             let (key, value) = pair?;
             match decode_stored(&key[1..], &value) {
                 Ok(stored) => newest = stored.index.max(newest),
@@ -75,9 +75,9 @@ impl Partition {
                 Err(error) => return Err(error),
             }
         }
-        space.discard(corrupted.iter())?;
+        keyspace.discard(corrupted.iter())?;
         losses.keys.extend(corrupted.into_iter().filter_map(of_client));
-        Ok(Partition { space, losses, outdated_state, newest })
+        Ok(Partition { keyspace, losses, outdated_state, newest })
     }
 
     /// Returns whether no record was found.
@@ -100,7 +100,7 @@ impl Partition {
     /// Compares the records with the totals. Call this after the log has been applied. `are_totals_original` is false if
     /// that has counted them again.
     pub fn settle(&mut self, are_totals_original: bool) -> Result<(), ReadError> {
-        let counted = count(&self.space.long_view()?, |_| true)?.unwrap_or_default().summary;
+        let counted = count(&self.keyspace.long_view()?, |_| true)?.unwrap_or_default().summary;
         // A partition without writes has no totals, but an assignment.
         let totals = self
             .totals()
@@ -122,7 +122,7 @@ impl Partition {
 
     /// Counts the keys that intents would write as lost. Only their homes know whether these transactions have committed.
     fn add_unfinished(&mut self) -> Result<(), ReadError> {
-        let read = entries::read_all(&self.space.long_view()?, |entries::Stored { item, .. }| {
+        let read = entries::read_all(&self.keyspace.long_view()?, |entries::Stored { item, .. }| {
             if let Item::Intent { intent, .. } = item {
                 self.losses.keys.extend(intent.then.into_keys().chain(intent.otherwise.into_keys()));
             }
@@ -144,7 +144,7 @@ impl Partition {
         mut visit: impl FnMut(Bytes, Record, bool) -> Result<(), E>,
     ) -> Result<Losses, E> {
         let now = self.value(TIME, Time::decode).map(|time| time.now);
-        let view = self.space.long_view().map_err(ReadError::from)?;
+        let view = self.keyspace.long_view().map_err(ReadError::from)?;
         for pair in view.scan(prefix_range(&[RECORD]), Order::Ascending) {
             let (key, value) = pair.map_err(ReadError::from)?;
             let key = key.slice(1..);
@@ -168,7 +168,7 @@ impl Partition {
     }
 
     fn value<T>(&self, key: &[u8], decode: fn(Bytes) -> Result<T, Malformed>) -> Option<T> {
-        let stored = self.space.get(key).ok().filter(|_| !self.outdated_state.contains(key))?;
+        let stored = self.keyspace.get(key).ok().filter(|_| !self.outdated_state.contains(key))?;
         decode_value(stored, decode).ok()?
     }
 }

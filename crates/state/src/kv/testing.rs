@@ -4,19 +4,19 @@
 
 use bytes::Bytes;
 
-use super::{Mark, Response, decode_response};
+use super::{HashAt, Response, decode_response};
 
-/// Decodes the response to [`Command::Mark`](super::Command::Mark).
-pub fn mark_of(response: Bytes) -> Mark {
+/// Decodes the response to [`Command::ComputeHash`](super::Command::ComputeHash).
+pub fn computed_hash(response: Bytes) -> HashAt {
     match decode_response(&response) {
-        Ok(Response::Mark(mark)) => mark,
-        other => panic!("a mark returned {other:?}"),
+        Ok(Response::Hash(check_index)) => check_index,
+        other => panic!("ComputeHash returned {other:?}"),
     }
 }
 
 /// Returns the log index of the newest entry with a stamp, as it is stored.
-pub fn last_stamped_index(space: &rushkv_raft::Space) -> u64 {
-    space
+pub fn last_stamped_index(keyspace: &rushkv_raft::Keyspace) -> u64 {
+    keyspace
         .get(super::machine::TIME)
         .unwrap()
         .map_or(0, |stored| super::expiry::Time::decode(stored).unwrap().index)

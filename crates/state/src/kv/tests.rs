@@ -15,7 +15,7 @@ use rushkv_raft::testing::{Bench, StoredReplica};
 use rushkv_storage::{Kind, Order};
 use tokio::time::{Instant, sleep};
 
-use super::testing::mark_of;
+use super::testing::computed_hash;
 use super::*;
 
 fn put(key: &str, value: &str, precondition: Precondition) -> Write {
@@ -108,7 +108,7 @@ fn versions_revisions_and_preconditions() {
     assert_eq!(run(12, delete("k", None)), found(false, 12));
     assert_eq!(run(13, put("k", "d", Version(3))), refused(0));
     assert_eq!(run(14, put("k", "e", Absent)), written(1, 14));
-    let record = get(&bench.space(), b"k").unwrap().unwrap();
+    let record = get(&bench.keyspace(), b"k").unwrap().unwrap();
     assert_eq!((record.version, record.create_revision, record.mod_revision), (1, 14, 14));
     assert_eq!(record.value, "e");
     assert_eq!((machine.totals().keys(), machine.totals().bytes()), (1, 2));
@@ -145,7 +145,7 @@ fn operations_of_one_command_see_each_other() {
     ];
     let outcomes = run(&mut bench, &mut machine, 3, &ops);
     assert_eq!(outcomes[3], written(1, 3));
-    assert_eq!(get(&bench.space(), b"k").unwrap().unwrap().value, "c");
+    assert_eq!(get(&bench.keyspace(), b"k").unwrap().unwrap().value, "c");
 }
 
 #[test]
@@ -154,9 +154,9 @@ fn tombstones_are_invisible_and_deleted_after_a_checkpoint() {
     let mut machine = assigned_machine(&mut bench, false);
     run(&mut bench, &mut machine, 1, &[put("a", "1", Precondition::None), put("b", "2", Precondition::None)]);
     run(&mut bench, &mut machine, 2, &[delete("a", Precondition::None)]);
-    assert_eq!(get(&bench.space(), b"a").unwrap(), None);
+    assert_eq!(get(&bench.keyspace(), b"a").unwrap(), None);
     let keys = |bench: &Bench| {
-        let view = bench.space().view().unwrap();
+        let view = bench.keyspace().view().unwrap();
         let all = (std::ops::Bound::Unbounded, std::ops::Bound::Unbounded);
         view.scan(all, Order::Ascending).count()
     };
@@ -170,7 +170,7 @@ fn tombstones_are_invisible_and_deleted_after_a_checkpoint() {
     rushkv_raft::Machine::checkpointed(&mut machine, 3);
     run(&mut bench, &mut machine, 4, &[put("b", "4", Precondition::None)]);
     assert_eq!(keys(&bench), 3);
-    let view = bench.space().view().unwrap();
+    let view = bench.keyspace().view().unwrap();
     let all = (std::ops::Bound::Unbounded, std::ops::Bound::Unbounded);
     assert_eq!(scan(&view, all, Order::Descending, Default::default()).count(), 1);
 }
@@ -225,7 +225,7 @@ fn a_sealed_partition_rejects_writes_and_reports_earlier_ones() {
     }
     let mut machine = Machine::new(true);
     bench.load(&mut machine, false);
-    assert_eq!(get(&bench.space(), b"a").unwrap(), None);
+    assert_eq!(get(&bench.keyspace(), b"a").unwrap(), None);
     bench.apply(&mut machine, 6, encode_command(&Command::Unseal));
     run(&mut bench, &mut machine, 7, &[put("a", "1", Precondition::None)]);
     run(&mut bench, &mut machine, 8, &[delete("a", Precondition::None)]);
@@ -273,7 +273,7 @@ fn a_partition_rejects_keys_that_it_does_not_hold() {
     apply(7, encode_command(&Command::Assign(WHOLE)));
     assert_eq!(apply(8, write(&["a"])), Response::Moved, "an older assignment changes nothing");
     assert_eq!(totals.assignment(), Some(Assignment { revision_base: 100, ..lower }));
-    let record = get(&bench.space(), b"b").unwrap().unwrap();
+    let record = get(&bench.keyspace(), b"b").unwrap().unwrap();
     assert_eq!((record.create_revision, record.mod_revision), (103, 106));
 }
 
@@ -285,14 +285,14 @@ fn a_lost_assignment_is_reported_as_corruption() {
     let bench = Bench::with(Kind::Memory, &content);
     assert!(matches!(check(&bench), Err(ReadError::Malformed(_))));
     let mut machine = Machine::new(false);
-    let loaded = rushkv_raft::Machine::load(&mut machine, &bench.space(), false).unwrap_err();
+    let loaded = rushkv_raft::Machine::load(&mut machine, &bench.keyspace(), false).unwrap_err();
     assert!(loaded.to_string().contains("range"), "{loaded}");
     // During a replay, the assignment may still appear later in the log, so it is not reported as lost until the newest
-    // write in the space has been replayed.
+    // write in the keyspace has been replayed.
     bench.load(&mut machine, true);
-    let space = bench.space();
+    let keyspace = bench.keyspace();
     let mut apply = |index| {
-        let mut batch = rushkv_raft::testing::batch(&space);
+        let mut batch = rushkv_raft::testing::batch(&keyspace);
         rushkv_raft::Machine::apply(&mut machine, index, encode_command(&Command::Assign(WHOLE)), &mut batch)
     };
     let error = apply(4).unwrap_err();
@@ -304,9 +304,10 @@ fn a_lost_assignment_is_reported_as_corruption() {
 #[tokio::test(flavor = "multi_thread")]
 async fn values_of_a_newer_version_stop_the_node_without_a_quarantine() {
     let (mut bench, mut machine) = machine_with_records();
-    let halt = encode_command(&Command::Verdict(Verdict::NoMajority { mark: 4 }));
+    let halt = encode_command(&Command::Verdict(Verdict::NoMajority { check_index: 4 }));
     bench.time = Some(1);
-    for (index, command) in (4..).zip([encode_command(&Command::Mark), encode_command(&Command::Seal), halt])
+    for (index, command) in
+        (4..).zip([encode_command(&Command::ComputeHash), encode_command(&Command::Seal), halt])
     {
         bench.apply(&mut machine, index, command);
     }
@@ -350,9 +351,9 @@ fn any_command() -> impl Strategy<Value = Bytes> {
         6 => proptest::collection::vec(any_op(), 1..4).prop_map(|ops| encode_command(&Command::Writes(ops.to_vec()))),
         1 => Just(encode_command(&Command::Seal)),
         1 => Just(encode_command(&Command::Unseal)),
-        1 => Just(encode_command(&Command::Mark)),
-        1 => Just(encode_command(&Command::Verdict(Verdict::NoMajority { mark: 1 }))),
-        1 => Just(encode_command(&Command::Verdict(Verdict::Majority { mark: 0, hash: 0 }))),
+        1 => Just(encode_command(&Command::ComputeHash)),
+        1 => Just(encode_command(&Command::Verdict(Verdict::NoMajority { check_index: 1 }))),
+        1 => Just(encode_command(&Command::Verdict(Verdict::Majority { check_index: 0, hash: 0 }))),
         1 => any_assignment().prop_map(|assignment| encode_command(&Command::Assign(assignment))),
         1 => Just(encode_command(&Command::RaiseRevisions(1000))),
         2 => (any_op(), 0..3u64).prop_map(|(op, version)| {
@@ -366,7 +367,7 @@ fn any_command() -> impl Strategy<Value = Bytes> {
 
 /// Returns all records by key.
 fn records(bench: &Bench) -> BTreeMap<Bytes, Record> {
-    let view = bench.space().view().unwrap();
+    let view = bench.keyspace().view().unwrap();
     let all = (std::ops::Bound::Unbounded, std::ops::Bound::Unbounded);
     scan(&view, all, Order::Ascending, Default::default()).map(Result::unwrap).collect()
 }
@@ -394,11 +395,11 @@ proptest! {
         let commands = log;
         let expected = records(&bench);
         let expected_totals = (machine.totals().keys(), machine.totals().bytes());
-        let marks = |bench: &Bench| -> Vec<Option<u128>> {
-            (1..=commands.len() as u64).map(|index| hash_at(&bench.space(), index).unwrap()).collect()
+        let recent_hashes = |bench: &Bench| -> Vec<Option<u128>> {
+            (1..=commands.len() as u64).map(|index| hash_at(&bench.keyspace(), index).unwrap()).collect()
         };
-        let expected_marks = marks(&bench);
-        let sums = |bench: &Bench| verify(&bench.space().view().unwrap(), |_| true).unwrap();
+        let expected_marks = recent_hashes(&bench);
+        let sums = |bench: &Bench| verify(&bench.keyspace().view().unwrap(), |_| true).unwrap();
         let expected_sums = sums(&bench);
 
         // Restore each key to its state at a different time, at or after the checkpoint.
@@ -422,10 +423,10 @@ proptest! {
         prop_assert!(expiry::is_indexed(&bench));
         prop_assert_eq!((machine.totals().keys(), machine.totals().bytes()), expected_totals);
         // Apply one more entry to end the replay. In production, every new leader appends an entry.
-        bench.apply(&mut machine, commands.len() as u64 + 1, encode_command(&Command::Mark));
+        bench.apply(&mut machine, commands.len() as u64 + 1, encode_command(&Command::ComputeHash));
         prop_assert!(machine.totals().is_consistent());
         prop_assert_eq!(sums(&bench), expected_sums);
-        for (found, expected) in marks(&bench).into_iter().zip(expected_marks) {
+        for (found, expected) in recent_hashes(&bench).into_iter().zip(expected_marks) {
             prop_assert!(found.is_none() || found == expected, "a replay recorded {found:?} instead of {expected:?}");
         }
     }
@@ -449,9 +450,9 @@ proptest! {
                 bench.apply(&mut machine, at as u64 + 1, command);
             }
             prop_assert!(expiry::is_indexed(&bench));
-            let sums = verify(&bench.space().view().unwrap(), |_| true).unwrap();
-            let marked = mark_of(bench.apply(&mut machine, 99, encode_command(&Command::Mark)));
-            prop_assert_eq!(hash_at(&bench.space(), 99).unwrap(), Some(marked.hash));
+            let sums = verify(&bench.keyspace().view().unwrap(), |_| true).unwrap();
+            let marked = computed_hash(bench.apply(&mut machine, 99, encode_command(&Command::ComputeHash)));
+            prop_assert_eq!(hash_at(&bench.keyspace(), 99).unwrap(), Some(marked.hash));
             found.push((sums, marked));
         }
         prop_assert_eq!(found[0], found[1]);
@@ -470,7 +471,7 @@ fn a_record_under_another_key_is_not_served() {
         .map(|(_, value)| ("rb".into(), value))
         .collect();
     let bench = Bench::with(Kind::Memory, &moved);
-    assert!(matches!(get(&bench.space(), b"b"), Err(ReadError::Malformed(_))));
+    assert!(matches!(get(&bench.keyspace(), b"b"), Err(ReadError::Malformed(_))));
 }
 
 /// Returns a state machine with three records.
@@ -484,7 +485,7 @@ fn machine_with_records() -> (Bench, Machine) {
 }
 
 fn check(bench: &Bench) -> Result<Option<Summary>, ReadError> {
-    verify(&bench.space().view().unwrap(), |_| true)
+    verify(&bench.keyspace().view().unwrap(), |_| true)
 }
 
 #[test]
@@ -509,7 +510,7 @@ fn a_changed_record_with_a_valid_checksum_is_detected() {
         assert!(matches!(error, ReadError::Malformed(_)), "{error}");
     }
     assert_eq!(
-        verify(&bench.space().view().unwrap(), |_| false).unwrap(),
+        verify(&bench.keyspace().view().unwrap(), |_| false).unwrap(),
         None,
         "the verification was stopped"
     );
@@ -518,11 +519,12 @@ fn a_changed_record_with_a_valid_checksum_is_detected() {
 #[test]
 fn only_an_outvoted_replica_is_corrupted() {
     let (mut bench, mut machine) = machine_with_records();
-    let Mark { index, hash } = mark_of(bench.apply(&mut machine, 4, encode_command(&Command::Mark)));
+    let HashAt { index, hash } =
+        computed_hash(bench.apply(&mut machine, 4, encode_command(&Command::ComputeHash)));
     assert_eq!(index, 4);
     let mut apply_verdict = |index, verdict| {
-        let space = bench.space();
-        let mut batch = rushkv_raft::testing::batch(&space);
+        let keyspace = bench.keyspace();
+        let mut batch = rushkv_raft::testing::batch(&keyspace);
         rushkv_raft::Machine::apply(
             &mut machine,
             index,
@@ -530,10 +532,10 @@ fn only_an_outvoted_replica_is_corrupted() {
             &mut batch,
         )
     };
-    apply_verdict(5, Verdict::Majority { mark: 4, hash }).unwrap();
-    // The replica has recorded no hash at this mark, so there is nothing to compare.
-    apply_verdict(6, Verdict::Majority { mark: 3, hash: hash ^ 1 }).unwrap();
-    let error = apply_verdict(7, Verdict::Majority { mark: 4, hash: hash ^ 1 }).unwrap_err();
+    apply_verdict(5, Verdict::Majority { check_index: 4, hash }).unwrap();
+    // The replica has recorded no hash at this check_index, so there is nothing to compare.
+    apply_verdict(6, Verdict::Majority { check_index: 3, hash: hash ^ 1 }).unwrap();
+    let error = apply_verdict(7, Verdict::Majority { check_index: 4, hash: hash ^ 1 }).unwrap_err();
     assert!(matches!(error, rushkv_raft::ApplyError::Malformed(_)), "{error}");
 }
 
@@ -541,15 +543,20 @@ fn only_an_outvoted_replica_is_corrupted() {
 fn a_halted_partition_rejects_writes_until_the_replicas_agree() {
     let (mut bench, mut machine) = machine_with_records();
     let op = encode_command(&Command::Writes(vec![put("a", "later", Precondition::None)]));
-    bench.apply(&mut machine, 4, encode_command(&Command::Verdict(Verdict::NoMajority { mark: 3 })));
+    bench.apply(&mut machine, 4, encode_command(&Command::Verdict(Verdict::NoMajority { check_index: 3 })));
     assert!(machine.totals().is_halted());
     assert_eq!(decode_response(&bench.apply(&mut machine, 5, op.clone())).unwrap(), Response::Halted);
     let mut machine = Machine::new(true);
     bench.load(&mut machine, false);
     assert!(machine.totals().is_halted(), "the partition is still halted after a restart");
-    let Mark { index, hash } = mark_of(bench.apply(&mut machine, 6, encode_command(&Command::Mark)));
-    bench.apply(&mut machine, 7, encode_command(&Command::Verdict(Verdict::Majority { mark: index, hash })));
+    let HashAt { index, hash } =
+        computed_hash(bench.apply(&mut machine, 6, encode_command(&Command::ComputeHash)));
+    bench.apply(
+        &mut machine,
+        7,
+        encode_command(&Command::Verdict(Verdict::Majority { check_index: index, hash })),
+    );
     assert!(!machine.totals().is_halted());
     assert!(matches!(decode_response(&bench.apply(&mut machine, 8, op)).unwrap(), Response::Outcomes(_)));
-    assert_eq!(get(&bench.space(), b"a").unwrap().unwrap().mod_revision, 8);
+    assert_eq!(get(&bench.keyspace(), b"a").unwrap().unwrap().mod_revision, 8);
 }

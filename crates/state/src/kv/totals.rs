@@ -7,7 +7,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use rushkv_base::codec::{Malformed, Reader};
-use rushkv_raft::SpaceView;
+use rushkv_raft::KeyspaceView;
 use rushkv_storage::{self as storage, Order};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -140,7 +140,7 @@ pub(super) struct RecordCount {
 /// Reads every record in `view` and computes the totals. `pace` is called with the size of each record in bytes, and
 /// may block to limit the read rate. If it returns false, the scan stops and returns `None`.
 pub(super) fn count(
-    view: &SpaceView,
+    view: &KeyspaceView,
     mut pace: impl FnMut(usize) -> bool,
 ) -> Result<Option<RecordCount>, ReadError> {
     let mut counted = RecordCount::default();

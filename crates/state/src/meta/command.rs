@@ -24,7 +24,7 @@ use super::presence::{Move, Presence};
 use super::recovery::Recovery;
 use super::settings::Setting;
 use super::splits::SplitCommand;
-use super::state::{CANT_WRITE, JoinTarget, Member, MemberState, State, Tombstone};
+use super::state::{CANT_WRITE, JoinTarget, Member, MemberState, RemovedMember, State};
 use super::users::{UserChange, UserUpdate};
 use crate::placement::{Placement, RoutingTable, partitions_needed, place, place_around};
 
@@ -390,8 +390,8 @@ impl State {
                 target.addresses.join(" or ")
             ));
         }
-        if let Some(tombstone) = self.removed.values().find(|was| was.disk_id == disk_id) {
-            let name = &tombstone.name;
+        if let Some(former) = self.removed.values().find(|was| was.disk_id == disk_id) {
+            let name = &former.name;
             return Err(format!(
                 "this data directory belonged to {name}, which was removed from the cluster; {REJOIN}"
             ));
@@ -547,10 +547,10 @@ impl State {
         Ok(())
     }
 
-    /// Turns a member into a tombstone.
+    /// Records a member as removed.
     pub(super) fn retire(&mut self, number: NodeId) {
         let Some(Member { name, disk_id, .. }) = self.members.remove(&number) else { return };
-        self.removed.insert(number, Tombstone { name, disk_id });
+        self.removed.insert(number, RemovedMember { name, disk_id });
         self.absent.remove(&number);
         self.weights.remove(&number);
         // The earlier placement can no longer be restored, because it may contain this member.

@@ -1,10 +1,10 @@
-//! State machine of the metadata group. It stores the state as a single record in its space, and publishes each change.
+//! State machine of the metadata group. It stores the state as a single record in its keyspace, and publishes each change.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use rushkv_base::codec::encode;
-use rushkv_raft::{ApplyBatch, ApplyError, Space};
+use rushkv_raft::{ApplyBatch, ApplyError, Keyspace};
 use tokio::sync::watch;
 
 use super::audit::{Actor, AuditEntry};
@@ -42,9 +42,9 @@ impl Machine {
 }
 
 impl rushkv_raft::Machine for Machine {
-    fn load(&mut self, space: &Space, _replay: bool) -> Result<u64, ApplyError> {
+    fn load(&mut self, keyspace: &Keyspace, _replay: bool) -> Result<u64, ApplyError> {
         let logged = self.state.has_cluster().then(|| self.state.last_audit_number());
-        (self.state, self.revision) = match space.get(STATE)? {
+        (self.state, self.revision) = match keyspace.get(STATE)? {
             Some(bytes) => decode_state(bytes)?,
             None => (State::default(), 0),
         };
@@ -56,8 +56,8 @@ impl rushkv_raft::Machine for Machine {
         Ok(self.revision)
     }
 
-    fn verify(space: &Space) -> Result<(), ApplyError> {
-        space.get(STATE)?.map(decode_state).transpose()?;
+    fn verify(keyspace: &Keyspace) -> Result<(), ApplyError> {
+        keyspace.get(STATE)?.map(decode_state).transpose()?;
         Ok(())
     }
 

@@ -9,7 +9,7 @@ use rushkv_protocol::write::effect::revision_after_loss;
 
 use super::group0_replica;
 use super::partition::{CreationState, Holders};
-use super::state::{MemberState, State, Tombstone};
+use super::state::{MemberState, RemovedMember, State};
 
 /// The surviving members and replicas. All others are lost and cannot return, because the cluster gets a new id.
 #[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
@@ -51,7 +51,7 @@ impl State {
             self.members.keys().copied().filter(|number| !members.contains(number)).collect();
         for number in lost {
             if let Some(member) = self.members.remove(&number) {
-                self.removed.insert(number, Tombstone { name: member.name, disk_id: member.disk_id });
+                self.removed.insert(number, RemovedMember { name: member.name, disk_id: member.disk_id });
             }
         }
         for member in self.members.values_mut() {

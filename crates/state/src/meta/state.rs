@@ -55,7 +55,7 @@ pub struct Member {
 
 /// A removed member. Its name and disk id are kept to recognize the node if it returns.
 #[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub struct Tombstone {
+pub struct RemovedMember {
     pub name: String,
     pub disk_id: String,
 }
@@ -87,7 +87,7 @@ pub struct State {
     pub(super) next_number: NodeId,
     pub members: BTreeMap<NodeId, Member>,
     /// Former members.
-    pub removed: BTreeMap<NodeId, Tombstone>,
+    pub removed: BTreeMap<NodeId, RemovedMember>,
     /// The replicas of the metadata group.
     pub group0: Holders,
     pub partitions: BTreeMap<PartitionId, Partition>,
@@ -149,13 +149,13 @@ impl State {
     /// Returns the number of the current or former member with this disk id.
     pub fn number_of_disk(&self, disk_id: &str) -> Option<NodeId> {
         let members = self.members.iter().map(|(number, member)| (number, &member.disk_id));
-        let removed = self.removed.iter().map(|(number, tombstone)| (number, &tombstone.disk_id));
+        let removed = self.removed.iter().map(|(number, former)| (number, &former.disk_id));
         members.chain(removed).find(|(_, disk)| *disk == disk_id).map(|(number, _)| *number)
     }
 
     /// Returns the number of a former member with this name.
     pub fn removed_member(&self, name: &str) -> Option<NodeId> {
-        self.removed.iter().find(|(_, tombstone)| tombstone.name == name).map(|(number, _)| *number)
+        self.removed.iter().find(|(_, former)| former.name == name).map(|(number, _)| *number)
     }
 
     pub(super) fn active(&self) -> impl Iterator<Item = (NodeId, &Member)> {

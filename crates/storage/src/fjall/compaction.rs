@@ -9,7 +9,7 @@ use bytes::Bytes;
 use parking_lot::MutexGuard;
 
 use super::merge_filter::Relocated;
-use super::merge_plan::{self, Compaction, Relocation, Shape, Step};
+use super::merge_plan::{self, Compaction, MergeStep, Relocation, Shape};
 use super::trees::Tree;
 use super::{Db, WAIT_STEP, convert, internals, io_error};
 use crate::corruption_marker::{self, MERGING};
@@ -49,7 +49,7 @@ impl Db {
         for prefix in self.prefixes() {
             has_merged |= self.take_turn(&prefix, |tree, shape| {
                 let steps = merge_plan::routine(shape, tree.tried_garbage.load(Relaxed));
-                if steps == [Step::Whole] {
+                if steps == [MergeStep::Whole] {
                     tree.tried_garbage.store(shape.files.garbage, Relaxed);
                 }
                 self.merge_first(tree, shape, steps)
@@ -115,7 +115,7 @@ impl Db {
             }
             let mut keys = Relocated::default();
             tree.lsm.keys_in_blob_files(&ids, |key, bytes| keys.insert(key, bytes)).map_err(merge_error)?;
-            self.filters.relocating(keys, || self.merge_first(tree, shape, &[Step::Whole]))
+            self.filters.relocating(keys, || self.merge_first(tree, shape, &[MergeStep::Whole]))
         })? {
             // The next step needs the space that this one has freed.
             self.wait_for_readers()?;
@@ -161,7 +161,7 @@ impl Db {
         let _busy = self.busy.clone();
         let merged = merge(&tree, &shape).and_then(|has_merged| {
             if has_merged && tree.lsm.files().needs_cleanup(&shape.files) {
-                self.merge_first(&tree, &shape, &[Step::Cleanup])?;
+                self.merge_first(&tree, &shape, &[MergeStep::Cleanup])?;
             }
             Ok(has_merged)
         });
@@ -187,7 +187,7 @@ impl Db {
     }
 
     /// Takes the first of the steps that is possible. Returns whether there was one.
-    fn merge_first(&self, tree: &Tree, shape: &Shape, steps: &[Step]) -> Result<bool> {
+    fn merge_first(&self, tree: &Tree, shape: &Shape, steps: &[MergeStep]) -> Result<bool> {
         for step in steps {
             if tree.lsm.merge(shape.merge(*step), self.snapshots.watermark()).map_err(merge_error)? {
                 return Ok(true);

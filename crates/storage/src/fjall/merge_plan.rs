@@ -1,7 +1,7 @@
 //! Decides which tables of a tree to merge next. The functions have no side effects: [`super::compaction`] measures the
 //! tree, and carries out the first of their steps that changes it.
 //!
-//! fjall does not let its users choose tables. So each [`Step`] is one of its strategies, with settings that leave it one
+//! fjall does not let its users choose tables. So each [`MergeStep`] is one of its strategies, with settings that leave it one
 //! choice.
 
 use std::collections::BTreeSet;
@@ -51,7 +51,7 @@ const THOROUGH_GARBAGE_DIVISOR: u64 = 20;
 const RELOCATED_BYTES: u64 = 128 * MIB;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum MergeStep {
     /// Merges a level that is too large into the next one.
     Regular,
     /// Merges a whole level with the last one. fjall only rewrites a blob file in a merge of all tables that refer to it.
@@ -120,7 +120,7 @@ impl Files {
         self.garbage > self.tables().max(GARBAGE_BYTES_MIN)
     }
 
-    /// Returns whether a [`Step::Cleanup`] should follow the merge that has turned `before` into these files.
+    /// Returns whether a [`MergeStep::Cleanup`] should follow the merge that has turned `before` into these files.
     pub fn needs_cleanup(&self, before: &Files) -> bool {
         self.garbage != before.garbage && self.levels[1..=2] == [0, 0]
     }
@@ -155,44 +155,44 @@ impl Shape {
     }
 
     /// Returns the strategy that carries out a step.
-    pub fn merge(&self, step: Step) -> Merge {
+    pub fn merge(&self, step: MergeStep) -> Merge {
         let files = &self.files;
         let leveled =
             |level0_tables, table_bytes| Merge::Leveled { level0_tables, table_bytes, growth: GROWTH };
         match step {
-            Step::Regular if self.free < AMPLE_BYTES => leveled(LEVEL0_TABLES_MERGED / 2, TABLE_BYTES),
-            Step::Regular => leveled(LEVEL0_TABLES_MERGED, TABLE_BYTES),
-            Step::Whole => Merge::Levels { from: files.lowest(), into: LAST },
-            Step::Shallow => {
+            MergeStep::Regular if self.free < AMPLE_BYTES => leveled(LEVEL0_TABLES_MERGED / 2, TABLE_BYTES),
+            MergeStep::Regular => leveled(LEVEL0_TABLES_MERGED, TABLE_BYTES),
+            MergeStep::Whole => Merge::Levels { from: files.lowest(), into: LAST },
+            MergeStep::Shallow => {
                 let next = (1..LAST).find(|level| files.levels[*level] > 0);
                 Merge::Levels { from: 0, into: next.unwrap_or(LAST - 1) }
             }
             // With a threshold of 0, every level is too large.
-            Step::Drain => leveled(0, (self.free / 2 / STEP_TABLES_MAX).clamp(MIB, 2 * TABLE_BYTES)),
-            Step::Divide => {
+            MergeStep::Drain => leveled(0, (self.free / 2 / STEP_TABLES_MAX).clamp(MIB, 2 * TABLE_BYTES)),
+            MergeStep::Divide => {
                 let narrow = files.upper_tables() / (files.tables() / (4 * TABLE_BYTES)).max(16);
                 // What could not be drained must not count as too large, and neither must any lower level.
                 let table_bytes = narrow.max(files.levels[LAST - 1]) + 4096;
                 Merge::Leveled { level0_tables: 1, table_bytes, growth: 1e9 }
             }
-            Step::Cleanup => Merge::Levels { from: 1, into: 2 },
+            MergeStep::Cleanup => Merge::Levels { from: 1, into: 2 },
         }
     }
 }
 
 /// Returns the step that keeps a tree in shape while it is written. `tried_garbage` is the garbage before the last
-/// [`Step::Whole`]: if it has not changed, the same merge would free nothing again.
-pub(super) fn routine(shape: &Shape, tried_garbage: u64) -> &'static [Step] {
+/// [`MergeStep::Whole`]: if it has not changed, the same merge would free nothing again.
+pub(super) fn routine(shape: &Shape, tried_garbage: u64) -> &'static [MergeStep] {
     let files = &shape.files;
     let is_cheap = files.tables() <= STEP_BYTES && !shape.is_pinned && shape.fits(files.tables());
     let is_new = files.lowest() > 0 || files.garbage != tried_garbage;
     let is_garbage_due = files.has_garbage() && files.garbage > files.blobs / 3 && is_new;
     if is_cheap && (files.table_count > SMALL_TABLES_MAX || is_garbage_due) {
-        &[Step::Whole]
+        &[MergeStep::Whole]
     } else if files.copied() < SPARE_BYTES || shape.fits(files.tables().min(STEP_BYTES)) {
-        &[Step::Regular]
+        &[MergeStep::Regular]
     } else if files.level0_tables >= usize::from(LEVEL0_TABLES_MERGED / 2) {
-        &[Step::Shallow]
+        &[MergeStep::Shallow]
     } else {
         &[]
     }
@@ -213,7 +213,7 @@ pub(super) struct Compaction {
 /// What a compaction does next. It ends if none of the steps changes the tree.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Decision {
-    pub steps: &'static [Step],
+    pub steps: &'static [MergeStep],
     /// Set if much would be left if it ended now.
     pub obstacle: Option<Obstacle>,
 }
@@ -237,23 +237,23 @@ impl Compaction {
         if files.upper_entries < files.entries / 50 {
             return Decision { steps: &[], obstacle: files.has_garbage().then(|| shape.obstacle()) };
         }
-        let steps: &[Step] = match (files.lowest(), shape.fits(files.upper_tables())) {
-            (0, true) => &[Step::Divide],
-            (_, true) => &[Step::Drain, Step::Divide],
-            (1.., false) if shape.fits(0) => &[Step::Drain],
+        let steps: &[MergeStep] = match (files.lowest(), shape.fits(files.upper_tables())) {
+            (0, true) => &[MergeStep::Divide],
+            (_, true) => &[MergeStep::Drain, MergeStep::Divide],
+            (1.., false) if shape.fits(0) => &[MergeStep::Drain],
             _ => &[],
         };
         Decision { steps, obstacle: (files.upper_entries > files.entries / 10).then(|| shape.obstacle()) }
     }
 
     /// Each merge of all tables rewrites a part of the blob files, so it is repeated while the garbage shrinks.
-    fn whole_unless_done(&mut self, files: &Files) -> &'static [Step] {
+    fn whole_unless_done(&mut self, files: &Files) -> &'static [MergeStep] {
         if files.lowest() > 0 {
-            return &[Step::Whole];
+            return &[MergeStep::Whole];
         }
         match self.tried_garbage.replace(files.garbage) {
             Some(before) if before == files.garbage || files.garbage <= files.blobs / 16 => &[],
-            _ => &[Step::Whole],
+            _ => &[MergeStep::Whole],
         }
     }
 }
@@ -291,7 +291,7 @@ impl Relocation {
         Relocation { left: blob_files }
     }
 
-    /// Returns the files that the next [`Step::Whole`] empties, or none at the end.
+    /// Returns the files that the next [`MergeStep::Whole`] empties, or none at the end.
     pub fn next_files(&mut self, shape: &Shape) -> Result<BTreeSet<u64>, Obstacle> {
         let tables = shape.files.tables();
         // The other half is for the deletes that clients send meanwhile.

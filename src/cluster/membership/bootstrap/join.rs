@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::intent::{BOOTSTRAP, JOINING};
 use super::peer_check;
-use super::plan::{PeerResponse, Step, decide, decide_after_dissolution, nodes_behind};
+use super::plan::{BootstrapStep, PeerResponse, decide, decide_after_dissolution, nodes_behind};
 use crate::cluster::membership::Membership;
 use crate::cluster::membership::group0::Group0Origin;
 use crate::error::{Error, Reason, Result};
@@ -161,13 +161,15 @@ impl Membership {
             None => decide(&self.peer_state(), &responses),
         };
         match step {
-            Step::Wait(what) => self.set_waiting_for(what),
-            Step::Refuse(why) => self.supervisor.fail(why),
-            Step::Bootstrap { members, replaces } => self.create_cluster(members, replaces, channels).await?,
-            Step::Join { address } => self.request_admission(&address, channels).await?,
+            BootstrapStep::Wait(what) => self.set_waiting_for(what),
+            BootstrapStep::Refuse(why) => self.supervisor.fail(why),
+            BootstrapStep::Bootstrap { members, replaces } => {
+                self.create_cluster(members, replaces, channels).await?
+            }
+            BootstrapStep::Join { address } => self.request_admission(&address, channels).await?,
             // There is nothing to do. This node has persisted the bootstrap, so the other members will send it the log
             // of group 0.
-            Step::Bootstrapped => {}
+            BootstrapStep::Bootstrapped => {}
         }
         Ok(())
     }

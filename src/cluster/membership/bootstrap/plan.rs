@@ -21,7 +21,7 @@ const LIST_EACH_NODE: &str = "to create a cluster, list the address of each of i
 
 /// The next step of a node without a cluster.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Step {
+pub(crate) enum BootstrapStep {
     /// The node has to wait. The text says what it is waiting for.
     Wait(String),
     /// The node can't continue until an operator fixes the problem. The text says what is wrong, and how to fix it.
@@ -80,7 +80,10 @@ pub(in crate::cluster::membership) fn nodes_behind(mut responses: Vec<PeerRespon
 }
 
 /// Decides on the next step, based on this node's own state and its peers' responses.
-pub(in crate::cluster::membership) fn decide(me: &v1::PeerState, responses: &[PeerResponse]) -> Step {
+pub(in crate::cluster::membership) fn decide(
+    me: &v1::PeerState,
+    responses: &[PeerResponse],
+) -> BootstrapStep {
     let my = member_of(me);
     let mut others: BTreeMap<String, (&str, &v1::PeerState)> = BTreeMap::new();
     let mut silent = Vec::new();
@@ -92,7 +95,7 @@ pub(in crate::cluster::membership) fn decide(me: &v1::PeerState, responses: &[Pe
         let node = member_of(peer_state);
         if node.disk_id == my.disk_id {
             if canonical(&node.address) != canonical(&my.address) || node.name != my.name {
-                return Step::Refuse(format!(
+                return BootstrapStep::Refuse(format!(
                     "\"{}\" at {} runs on a copy of this node's data directory: stop one of the two, and \
                      start it with a new data_dir",
                     node.name, node.address
@@ -104,7 +107,7 @@ pub(in crate::cluster::membership) fn decide(me: &v1::PeerState, responses: &[Pe
         if let Some((_, twin)) = others.insert(node.disk_id.clone(), (address, peer_state))
             && canonical(&member_of(twin).address) != canonical(&node.address)
         {
-            return Step::Refuse(format!(
+            return BootstrapStep::Refuse(format!(
                 "{} and {} run on copies of one data directory: stop one of the two, and start it with a \
                  new data_dir",
                 member_of(twin).address,
@@ -118,74 +121,74 @@ pub(in crate::cluster::membership) fn decide(me: &v1::PeerState, responses: &[Pe
         peer_states().map(|one| one.cluster_id.as_str()).filter(|id| !id.is_empty()).collect();
     if clusters.len() > 1 {
         let list: Vec<&str> = clusters.into_iter().collect();
-        return Step::Refuse(format!(
+        return BootstrapStep::Refuse(format!(
             "the peers belong to different clusters ({}): list peers of one cluster only",
             list.join(", ")
         ));
     }
     if let Some(cluster) = clusters.first() {
         if *cluster == me.prepared_id {
-            return Step::Bootstrapped;
+            return BootstrapStep::Bootstrapped;
         }
         let members =
             others.values().filter(|(_, one)| one.cluster_id == *cluster && speaks_for_cluster(one));
         let member = members.min_by_key(|(_, one)| !one.has_leader);
         return match member {
-            Some((_, one)) if cluster_name(one) != cluster_name(me) => Step::Refuse(format!(
+            Some((_, one)) if cluster_name(one) != cluster_name(me) => BootstrapStep::Refuse(format!(
                 "\"{}\" is a member of a cluster named \"{}\", but cluster.name is \"{}\" here: list peers \
                  of the right cluster",
                 member_of(one).name,
                 cluster_name(one),
                 cluster_name(me)
             )),
-            Some((_, one)) if one.sealed => Step::Wait(format!(
+            Some((_, one)) if one.sealed => BootstrapStep::Wait(format!(
                 "\"{}\", whose cluster is being dissolved to join another",
                 member_of(one).name
             )),
-            Some((address, _)) => Step::Join { address: (*address).to_string() },
-            None => Step::Wait("a member of the cluster to respond".into()),
+            Some((address, _)) => BootstrapStep::Join { address: (*address).to_string() },
+            None => BootstrapStep::Wait("a member of the cluster to respond".into()),
         };
     }
     for peer_state in peer_states() {
         let node = member_of(peer_state);
         if node.name == my.name {
-            return Step::Refuse(format!(
+            return BootstrapStep::Refuse(format!(
                 "{} has the node_id \"{}\", too: give each node its own node_id",
                 node.address, node.name
             ));
         }
         let twins = peer_states().filter(|other| member_of(other).name == node.name).count();
         if twins > 1 {
-            return Step::Refuse(format!(
+            return BootstrapStep::Refuse(format!(
                 "{twins} peers have the node_id \"{}\": give each node its own node_id",
                 node.name
             ));
         }
     }
     if responses.is_empty() {
-        return Step::Wait(
+        return BootstrapStep::Wait(
             "a cluster to join: list one of its members in peers, or set bootstrap = true".into(),
         );
     }
     if let Some(node) = [me].into_iter().chain(peer_states()).find(|one| one.never_bootstraps) {
-        return Step::Wait(format!(
+        return BootstrapStep::Wait(format!(
             "a member of a cluster to respond: \"{}\" has bootstrap = false; to create a cluster, set it to true",
             member_of(node).name
         ));
     }
     if let Some(entry) = shared_entry(&my.address, responses, peer_states()) {
-        return Step::Wait(format!(
+        return BootstrapStep::Wait(format!(
             "a member of a cluster to respond: {entry} is a name for several nodes, which serves only to join; \
              {LIST_EACH_NODE}"
         ));
     }
     if !silent.is_empty() {
-        return Step::Wait(format!("{} to respond", silent.join(", ")));
+        return BootstrapStep::Wait(format!("{} to respond", silent.join(", ")));
     }
     // An entry may lead to more nodes later, or to another node with each connection.
     let is_foreign = |one: &&PeerResponse| !is_own_address(&one.entry, &my.address);
     if let Some(one) = responses.iter().find(is_foreign).filter(|_| others.is_empty()) {
-        return Step::Wait(format!(
+        return BootstrapStep::Wait(format!(
             "another node at {}; {LIST_EACH_NODE}; to run this node alone, set peers = []",
             one.address
         ));
@@ -195,7 +198,7 @@ pub(in crate::cluster::membership) fn decide(me: &v1::PeerState, responses: &[Pe
     let own: Vec<v1::SeenPeer> = responses.iter().map(PeerResponse::seen).collect();
     for v1::SeenPeer { entry, node } in own.iter().chain(peer_states().flat_map(|other| &other.seen)) {
         if let Some(node) = nodes.iter().find(|it| it.disk_id == *node && !is_name_of(entry, it)) {
-            return Step::Wait(format!(
+            return BootstrapStep::Wait(format!(
                 "a member of a cluster to respond: {entry} leads to \"{}\", but is not its name, so it may stand for several \
                  nodes, and serves only to join; {LIST_EACH_NODE}, here {}",
                 node.name, node.address
@@ -204,10 +207,13 @@ pub(in crate::cluster::membership) fn decide(me: &v1::PeerState, responses: &[Pe
     }
     for peer_state in peer_states() {
         if let Some(problem) = differing_settings(me, peer_state) {
-            return Step::Wait(problem);
+            return BootstrapStep::Wait(problem);
         }
         if peer_state.protocol_max < me.protocol_min || me.protocol_max < peer_state.protocol_min {
-            return Step::Wait(format!("\"{}\" to run a compatible version", member_of(peer_state).name));
+            return BootstrapStep::Wait(format!(
+                "\"{}\" to run a compatible version",
+                member_of(peer_state).name
+            ));
         }
     }
     let all_nodes: BTreeSet<&str> = others.keys().map(String::as_str).chain([my.disk_id.as_str()]).collect();
@@ -225,7 +231,7 @@ pub(in crate::cluster::membership) fn decide(me: &v1::PeerState, responses: &[Pe
             .filter(|node| !seen.contains(node.disk_id.as_str()))
             .map(|node| format!("\"{}\"", node.name))
             .collect();
-        return Step::Wait(match missing.is_empty() {
+        return BootstrapStep::Wait(match missing.is_empty() {
             true => format!(
                 "\"{name}\", which has a peer that this node does not have: configure the same peers on both"
             ),
@@ -238,11 +244,11 @@ pub(in crate::cluster::membership) fn decide(me: &v1::PeerState, responses: &[Pe
         member.number = u32::try_from(at + 1).unwrap_or(u32::MAX);
     }
     if members[0].name != my.name {
-        return Step::Wait(format!("\"{}\" to create the cluster", members[0].name));
+        return BootstrapStep::Wait(format!("\"{}\" to create the cluster", members[0].name));
     }
     // A node with a log may have taken part in a bootstrap that completed.
     if let Some(peer_state) = peer_states().find(|one| one.has_log) {
-        return Step::Refuse(format!(
+        return BootstrapStep::Refuse(format!(
             "\"{}\" has a log from another bootstrap ({}): start the nodes that took part in it, or start \
              it with a new data_dir",
             member_of(peer_state).name,
@@ -253,7 +259,7 @@ pub(in crate::cluster::membership) fn decide(me: &v1::PeerState, responses: &[Pe
         .map(|one| one.prepared_id.as_str())
         .filter(|id| !id.is_empty() && *id != me.prepared_id)
         .collect();
-    Step::Bootstrap { members, replaces: prepared.first().map(|id| (*id).to_string()) }
+    BootstrapStep::Bootstrap { members, replaces: prepared.first().map(|id| (*id).to_string()) }
 }
 
 /// Returns whether an entry of `peers` that has led to this node can't have meant any other: it is an IP address, or it starts
@@ -354,7 +360,7 @@ pub(in crate::cluster::membership) fn decide_after_dissolution(
     join_intent: &v1::JoinIntent,
     me: &v1::PeerState,
     responses: &[PeerResponse],
-) -> Step {
+) -> BootstrapStep {
     let answers =
         || responses.iter().filter_map(|one| Some((one.address.as_str(), one.peer_state.as_ref()?)));
     let members = || answers().filter(|(_, one)| speaks_for_cluster(one) && !one.sealed);
@@ -363,17 +369,17 @@ pub(in crate::cluster::membership) fn decide_after_dissolution(
         .min_by_key(|(_, one)| !one.has_leader);
     // If no member of that cluster responds, it may have dissolved, too.
     let Some((address, one)) = there.or_else(|| members().next()) else {
-        return Step::Wait(format!("a member of cluster {} to respond", join_intent.cluster_id));
+        return BootstrapStep::Wait(format!("a member of cluster {} to respond", join_intent.cluster_id));
     };
     if cluster_name(one) != cluster_name(me) {
-        return Step::Refuse(format!(
+        return BootstrapStep::Refuse(format!(
             "{address} belongs to a cluster named \"{}\", but cluster.name is \"{}\" here: use the same \
              name, or start this node with a new data_dir to create its own cluster",
             cluster_name(one),
             cluster_name(me)
         ));
     }
-    Step::Join { address: address.to_string() }
+    BootstrapStep::Join { address: address.to_string() }
 }
 
 fn cluster_name(peer_state: &v1::PeerState) -> &str {

@@ -30,7 +30,7 @@ pub(crate) struct Invitation<'a> {
 
 /// The next step in adding the node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Step {
+enum DissolveStep {
     /// The node with this name is already a member.
     Member(String),
     /// The node has no cluster, and is asking this one for admission.
@@ -63,7 +63,7 @@ fn offline_member(members: &[v1::Member], address: &str, name: Option<&str>) -> 
 }
 
 /// Decides on the next step, based on the state of this cluster and the state of the node.
-fn decide(state: &meta::State, invitation: Invitation<'_>, node: &v1::PeerState) -> Result<Step> {
+fn decide(state: &meta::State, invitation: Invitation<'_>, node: &v1::PeerState) -> Result<DissolveStep> {
     let Invitation { address, name, replaces } = invitation;
     let info = node.node.clone().unwrap_or_default();
     if let Some(name) = name
@@ -79,7 +79,7 @@ fn decide(state: &meta::State, invitation: Invitation<'_>, node: &v1::PeerState)
         return refuse(Reason::ClusterRefused, why);
     }
     if node.cluster_id == state.cluster_id || state.members.values().any(|one| one.disk_id == info.disk_id) {
-        return Ok(Step::Member(info.name));
+        return Ok(DissolveStep::Member(info.name));
     }
     let refuse = |why: String| refuse(Reason::ClusterRefused, why);
     if state.sealed.is_some() {
@@ -102,13 +102,13 @@ fn decide(state: &meta::State, invitation: Invitation<'_>, node: &v1::PeerState)
     }
     let has_found_us = node.seen.iter().any(|peer| state.number_of_disk(&peer.node).is_some());
     if node.joining_id == state.cluster_id || (takes_place && node.cluster_id.is_empty() && has_found_us) {
-        return Ok(Step::Joining);
+        return Ok(DissolveStep::Joining);
     }
     if !node.joining_id.is_empty() {
         return refuse(format!("\"{}\" is joining another cluster, {}", info.name, node.joining_id));
     }
     if node.cluster_id.is_empty() {
-        return Ok(Step::NoCluster(info.name));
+        return Ok(DissolveStep::NoCluster(info.name));
     }
     if node.members.len() > 1 {
         return refuse(format!(
@@ -132,7 +132,7 @@ fn decide(state: &meta::State, invitation: Invitation<'_>, node: &v1::PeerState)
             info.address, member.name, info.name
         ));
     }
-    Ok(Step::Dissolve)
+    Ok(DissolveStep::Dissolve)
 }
 
 fn no_cluster(node: &str) -> Error {
@@ -160,13 +160,13 @@ impl Membership {
             let missing = match (self.view.require_cluster(), self.hello_until(address, deadline).await) {
                 (Err(error), _) => error,
                 (Ok(cluster), Ok(peer_state)) => match decide(&cluster.state, invitation, &peer_state)? {
-                    Step::NoCluster(node) => no_cluster(&node),
-                    Step::Member(_) | Step::Joining => return Ok(peer_state),
-                    Step::Dissolve if peer_state.written => {
+                    DissolveStep::NoCluster(node) => no_cluster(&node),
+                    DissolveStep::Member(_) | DissolveStep::Joining => return Ok(peer_state),
+                    DissolveStep::Dissolve if peer_state.written => {
                         let name = peer_state.node.unwrap_or_default().name;
                         return refuse(Reason::ClusterRefused, in_use_message(&name));
                     }
-                    Step::Dissolve => {
+                    DissolveStep::Dissolve => {
                         return self.reach(&peer_state.node.unwrap_or_default(), deadline).await;
                     }
                 },
@@ -221,7 +221,7 @@ impl Membership {
         deadline: Deadline,
     ) -> Result<Option<v1::PeerState>> {
         let state = self.view.require_cluster()?.state.clone();
-        if decide(&state, invitation, node)? != Step::Dissolve {
+        if decide(&state, invitation, node)? != DissolveStep::Dissolve {
             return Ok(None);
         }
         self.request_dissolution(&state, invitation.address, deadline).await?;
@@ -332,13 +332,13 @@ mod tests {
     #[test]
     fn a_single_node_cluster_is_dissolved_before_its_node_joins() {
         let state = cluster();
-        assert_eq!(decide(&state, invite("x:1", None), &alone("x")), Ok(Step::Dissolve));
-        assert_eq!(decide(&state, invite("x:1", Some("x")), &alone("x")), Ok(Step::Dissolve));
+        assert_eq!(decide(&state, invite("x:1", None), &alone("x")), Ok(DissolveStep::Dissolve));
+        assert_eq!(decide(&state, invite("x:1", Some("x")), &alone("x")), Ok(DissolveStep::Dissolve));
         let bound = v1::PeerState { joining_id: "c".into(), cluster_id: String::new(), ..alone("x") };
-        assert_eq!(decide(&state, invite("x:1", None), &bound), Ok(Step::Joining));
+        assert_eq!(decide(&state, invite("x:1", None), &bound), Ok(DissolveStep::Joining));
         let member = v1::PeerState { cluster_id: "c".into(), ..alone("x") };
-        assert_eq!(decide(&state, invite("x:1", None), &member), Ok(Step::Member("x".into())));
-        assert_eq!(decide(&state, invite("a:1", None), &alone("a")), Ok(Step::Member("a".into())));
+        assert_eq!(decide(&state, invite("x:1", None), &member), Ok(DissolveStep::Member("x".into())));
+        assert_eq!(decide(&state, invite("a:1", None), &alone("a")), Ok(DissolveStep::Member("a".into())));
     }
 
     #[test]
@@ -359,8 +359,8 @@ mod tests {
         twin.node.as_mut().unwrap().disk_id = "another".into();
         assert!(why(&state, None, twin).contains("already has a member \"a\""));
         let mut once = cluster();
-        let tombstone = meta::Tombstone { name: "x".into(), disk_id: "disk-x".into() };
-        once.removed.insert(crate::types::NodeId(9), tombstone);
+        let former = meta::RemovedMember { name: "x".into(), disk_id: "disk-x".into() };
+        once.removed.insert(crate::types::NodeId(9), former);
         let gone = v1::PeerState { cluster_id: "c".into(), ..alone("x") };
         assert!(why(&once, None, gone).contains("was removed from this cluster"));
         let mut other = alone("x");
@@ -385,11 +385,11 @@ mod tests {
         node.node =
             Some(v1::Member { disk_id: "new".into(), address: "b:8080".into(), ..node.node.unwrap() });
         let replace = Invitation { replaces: Some("b"), ..invite("b:8080", None) };
-        assert_eq!(decide(&cluster(), replace, &node), Ok(Step::Dissolve));
+        assert_eq!(decide(&cluster(), replace, &node), Ok(DissolveStep::Dissolve));
         node.cluster_id.clear();
-        assert_eq!(decide(&cluster(), replace, &node), Ok(Step::NoCluster("b".into())));
+        assert_eq!(decide(&cluster(), replace, &node), Ok(DissolveStep::NoCluster("b".into())));
         node.seen = vec![v1::SeenPeer { entry: "a:8080".into(), node: "disk-a".into() }];
-        assert_eq!(decide(&cluster(), replace, &node), Ok(Step::Joining));
+        assert_eq!(decide(&cluster(), replace, &node), Ok(DissolveStep::Joining));
         let error = decide(&cluster(), invite("b:8080", None), &node).unwrap_err();
         assert!(error.message.ends_with("rushkvctl node replace b b:8080"), "{error}");
     }
@@ -397,7 +397,10 @@ mod tests {
     #[test]
     fn a_node_without_a_cluster_is_not_asked_to_dissolve() {
         let looking = v1::PeerState { cluster_id: String::new(), ..alone("x") };
-        assert_eq!(decide(&cluster(), invite("x:1", None), &looking), Ok(Step::NoCluster("x".into())));
+        assert_eq!(
+            decide(&cluster(), invite("x:1", None), &looking),
+            Ok(DissolveStep::NoCluster("x".into()))
+        );
     }
 
     #[test]

@@ -43,85 +43,85 @@ fn observed(voters: &[u32], learners: &[u32]) -> Observed {
 
 #[test]
 fn the_leader_follows_each_rule() {
-    let cases: &[(&str, Desired, Observed, Step)] = &[
-        ("nothing to do", desired(&[1, 2, 3], &[]), observed(&[1, 2, 3], &[]), Step::Nothing),
+    let cases: &[(&str, Desired, Observed, MoveStep)] = &[
+        ("nothing to do", desired(&[1, 2, 3], &[]), observed(&[1, 2, 3], &[]), MoveStep::Nothing),
         (
             "a new replica is added first",
             desired(&[1, 2, 4], &[]),
             observed(&[1, 2, 3], &[]),
-            Step::AddLearner(r(4)),
+            MoveStep::AddLearner(r(4)),
         ),
         (
             "it becomes a voter once it is complete",
             desired(&[1, 2, 4], &[]),
             observed(&[1, 2, 3], &[4]),
-            Step::ChangeVoters(rs(&[1, 2, 4])),
+            MoveStep::ChangeVoters(rs(&[1, 2, 4])),
         ),
         (
             "a leader without a vote transfers the leadership to a voter",
             desired(&[1, 2, 4], &[]),
             Observed { here: r(3), ..observed(&[1, 2, 4], &[3]) },
-            Step::TransferLeader(r(1)),
+            MoveStep::TransferLeader(r(1)),
         ),
         (
             "the old replica is removed last",
             desired(&[1, 2, 4], &[]),
             observed(&[1, 2, 4], &[3]),
-            Step::RemoveLearner(r(3)),
+            MoveStep::RemoveLearner(r(3)),
         ),
         (
             "a leader that is being removed transfers the leadership first",
             desired(&[2, 3, 4], &[]),
             observed(&[1, 2, 3], &[4]),
-            Step::TransferLeader(r(2)),
+            MoveStep::TransferLeader(r(2)),
         ),
         (
             "the preferred leader is skipped if it has no vote",
             desired(&[4, 2, 3], &[]),
             observed(&[1, 2, 3], &[4]),
-            Step::TransferLeader(r(2)),
+            MoveStep::TransferLeader(r(2)),
         ),
         (
             "without a successor, the new voter is added beside the leader",
             desired(&[2], &[1]),
             observed(&[1], &[2]),
-            Step::ChangeVoters(rs(&[2, 1])),
+            MoveStep::ChangeVoters(rs(&[2, 1])),
         ),
         (
             "then the leader transfers the leadership",
             desired(&[2], &[1]),
             observed(&[1, 2], &[]),
-            Step::TransferLeader(r(2)),
+            MoveStep::TransferLeader(r(2)),
         ),
         (
             "then it becomes a learner",
             desired(&[2], &[1]),
             observed(&[2, 1], &[]),
-            Step::ChangeVoters(rs(&[2])),
+            MoveStep::ChangeVoters(rs(&[2])),
         ),
         (
             "the preferred leader becomes the leader",
             desired(&[2, 1, 3], &[]),
             observed(&[1, 2, 3], &[]),
-            Step::TransferLeader(r(2)),
+            MoveStep::TransferLeader(r(2)),
         ),
         (
             "a second copy starts as a learner",
             desired(&[1, 2], &[]),
             observed(&[1], &[]),
-            Step::AddLearner(r(2)),
+            MoveStep::AddLearner(r(2)),
         ),
         (
             "it does not vote while it catches up",
             desired(&[1, 2], &[]),
             Observed { matched: [(r(2), 0)].into(), ..observed(&[1], &[2]) },
-            Step::Nothing,
+            MoveStep::Nothing,
         ),
         (
             "then it votes, even if a third copy is incomplete",
             desired(&[1, 2, 3], &[]),
             Observed { matched: observed(&[1], &[2]).matched, ..observed(&[1], &[2, 3]) },
-            Step::ChangeVoters(rs(&[1, 2])),
+            MoveStep::ChangeVoters(rs(&[1, 2])),
         ),
     ];
     for (what, desired, observed, expected) in cases {
@@ -139,21 +139,21 @@ fn steps_wait_for_their_preconditions() {
     };
     let behind = |node: u32| move |o: &mut Observed| o.matched.extend([(r(node), 99)]);
     let silent = |node: u32| move |o: &mut Observed| o.matched.retain(|id, _| *id != r(node));
-    assert_eq!(next_step(&[1, 2, 3], &[], &|o| o.membership_committed = false), Step::Nothing);
-    assert_eq!(next_step(&[1, 2, 3], &[], &|o| o.joint = true), Step::Flatten);
+    assert_eq!(next_step(&[1, 2, 3], &[], &|o| o.membership_committed = false), MoveStep::Nothing);
+    assert_eq!(next_step(&[1, 2, 3], &[], &|o| o.joint = true), MoveStep::Flatten);
     let outside = |node: u32| move |o: &mut Observed| (o.joint, o.here) = (true, r(node));
-    assert_eq!(next_step(&[2, 3], &[], &outside(1)), Step::TransferLeader(r(2)));
+    assert_eq!(next_step(&[2, 3], &[], &outside(1)), MoveStep::TransferLeader(r(2)));
     let no_successor = |o: &mut Observed| (o.joint, o.here, o.commit_index) = (true, r(1), 101);
-    assert_eq!(next_step(&[2, 3], &[], &no_successor), Step::Nothing);
-    let report = Step::Report { holders: rs(&[1, 2, 3, 4]), index: 7 };
+    assert_eq!(next_step(&[2, 3], &[], &no_successor), MoveStep::Nothing);
+    let report = MoveStep::Report { holders: rs(&[1, 2, 3, 4]), index: 7 };
     assert_eq!(next_step(&[1, 2, 3], &[4], &|o| o.reported_holders.truncate(2)), report);
-    assert_eq!(next_step(&[1, 2, 3], &[4], &behind(4)), Step::Nothing);
-    assert_eq!(next_step(&[1, 2, 3], &[4], &silent(4)), Step::Nothing);
-    assert_eq!(next_step(&[1, 2, 4], &[3], &behind(2)), Step::Nothing);
-    assert_eq!(next_step(&[1, 2, 4], &[3], &silent(4)), Step::Nothing);
-    assert_eq!(next_step(&[1, 2, 4], &[3], &behind(3)), Step::RemoveLearner(r(3)));
-    assert_eq!(next_step(&[2, 1, 4], &[], &behind(1)), Step::Nothing);
-    assert_eq!(decide(&Desired::default(), &observed(&[1], &[])), Step::Nothing);
+    assert_eq!(next_step(&[1, 2, 3], &[4], &behind(4)), MoveStep::Nothing);
+    assert_eq!(next_step(&[1, 2, 3], &[4], &silent(4)), MoveStep::Nothing);
+    assert_eq!(next_step(&[1, 2, 4], &[3], &behind(2)), MoveStep::Nothing);
+    assert_eq!(next_step(&[1, 2, 4], &[3], &silent(4)), MoveStep::Nothing);
+    assert_eq!(next_step(&[1, 2, 4], &[3], &behind(3)), MoveStep::RemoveLearner(r(3)));
+    assert_eq!(next_step(&[2, 1, 4], &[], &behind(1)), MoveStep::Nothing);
+    assert_eq!(decide(&Desired::default(), &observed(&[1], &[])), MoveStep::Nothing);
 }
 
 fn state(names: &[&str]) -> State {
@@ -300,7 +300,7 @@ struct Model {
     partition: meta::Partition,
     /// Steps that were decided but not carried out yet. Each has the leader that decided on it, and the index of the
     /// membership that it applies to.
-    pending: Vec<(Step, ReplicaId, u64)>,
+    pending: Vec<(MoveStep, ReplicaId, u64)>,
     /// The replicas that exist, at most one per node.
     open: BTreeSet<ReplicaId>,
     destroyed: BTreeSet<ReplicaId>,
@@ -445,19 +445,19 @@ impl Model {
         let Some(observed) = self.observe() else { return };
         let step = decide(&self.desired(), &observed);
         self.check_step(&step);
-        if step != Step::Nothing {
+        if step != MoveStep::Nothing {
             self.pending.push((step, observed.here, observed.membership_index));
         }
     }
 
     /// Checks that no step removes a copy while a wanted one is incomplete, or gives a vote or the leadership to an
     /// incomplete replica. The only exceptions are incomplete copies, which don't have to wait for lost replicas.
-    fn check_step(&self, step: &Step) {
+    fn check_step(&self, step: &MoveStep) {
         let desired = self.desired();
         let complete =
             |replica: &ReplicaId| self.up(*replica) && self.logs.get(replica) >= Some(&self.commit);
         match step {
-            Step::RemoveLearner(gone) => {
+            MoveStep::RemoveLearner(gone) => {
                 let rest = self.membership().members.iter().filter(|replica| *replica != gone);
                 let nodes: BTreeSet<NodeId> =
                     rest.filter(|r| complete(r)).map(|replica| replica.node()).collect();
@@ -475,19 +475,19 @@ impl Model {
                 assert!(self.membership().voters.iter().all(|set| !set.contains(gone)));
                 assert!(!desired.contains(*gone) && Some(*gone) != self.leader);
             }
-            Step::ChangeVoters(voters) => {
+            MoveStep::ChangeVoters(voters) => {
                 let present = self.membership().voters.last().unwrap();
                 let is_exempt = |voter: &ReplicaId| present.contains(voter) || desired.lost.contains(voter);
                 assert!(voters.iter().all(|voter| complete(voter) || is_exempt(voter)));
                 assert!(voters.iter().filter(|voter| complete(voter)).count() * 2 > voters.len());
                 assert!(voters.contains(&self.leader.unwrap()), "the leader removes its own vote");
             }
-            Step::TransferLeader(to) => {
+            MoveStep::TransferLeader(to) => {
                 let sets = &self.membership().voters;
                 assert!(complete(to) && sets.last().unwrap().contains(to));
                 assert!(sets.len() > 1 || desired.voters.contains(to));
             }
-            Step::Flatten => {
+            MoveStep::Flatten => {
                 let newer = self.membership().voters.last().unwrap();
                 assert!(newer.contains(&self.leader.unwrap()), "the leader removes its own vote");
             }
@@ -495,8 +495,8 @@ impl Model {
         }
     }
 
-    fn carry_out(&mut self, (step, by, for_index): (Step, ReplicaId, u64)) {
-        if let Step::Report { holders, index } = step {
+    fn carry_out(&mut self, (step, by, for_index): (MoveStep, ReplicaId, u64)) {
+        if let MoveStep::Report { holders, index } = step {
             self.partition.report(holders, index);
             return;
         }
@@ -507,9 +507,9 @@ impl Model {
         }
         let (mut voters, mut members) = (vec![now.voters.last().unwrap().clone()], now.members.clone());
         match step {
-            Step::Nothing | Step::Report { .. } => return,
-            Step::Flatten => {}
-            Step::AddLearner(replica) => {
+            MoveStep::Nothing | MoveStep::Report { .. } => return,
+            MoveStep::Flatten => {}
+            MoveStep::AddLearner(replica) => {
                 assert!(
                     !self.history.iter().any(|was| was.members.contains(&replica)),
                     "a replica id is used again"
@@ -517,15 +517,15 @@ impl Model {
                 members.insert(replica);
                 self.logs.entry(replica).or_insert(0);
             }
-            Step::ChangeVoters(new) => {
+            MoveStep::ChangeVoters(new) => {
                 let new: BTreeSet<ReplicaId> = new.into_iter().collect();
                 assert!(new.is_subset(&members));
                 voters.push(new);
             }
-            Step::RemoveLearner(replica) => {
+            MoveStep::RemoveLearner(replica) => {
                 members.remove(&replica);
             }
-            Step::TransferLeader(to) => {
+            MoveStep::TransferLeader(to) => {
                 if self.logs[&to] == self.logs[&leader] {
                     self.elect(to);
                 }

@@ -19,7 +19,7 @@ use crate::kv::feed::{Batch, Change, Cursor, Detail, Query, Read, Stop};
 use crate::kv::{self, Assignment, Import, Imported, Keys, Record};
 use crate::meta::{Command, CreationState, Setting, Split, SplitCommand, SplitPhase, State};
 use crate::placement::{self, Tally};
-use crate::raft::SpaceView;
+use crate::raft::KeyspaceView;
 use crate::replicas::{ClusterView, Replica, Replicas, refused};
 use crate::request::{FeedRequest, Span};
 use crate::router::Router;
@@ -450,7 +450,7 @@ impl Job {
 
     async fn read<T: Send + 'static>(
         &self,
-        read: impl FnOnce(&SpaceView) -> Result<T, kv::ReadError> + Send + 'static,
+        read: impl FnOnce(&KeyspaceView) -> Result<T, kv::ReadError> + Send + 'static,
     ) -> Result<T> {
         let (view, _) =
             self.replicas.leader_view(self.id, &self.replica, Instant::now() + STEP_TIMEOUT).await?;

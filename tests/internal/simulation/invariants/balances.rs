@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use crate::proto::v1::PartitionState;
-use crate::raft::Space;
+use crate::raft::Keyspace;
 use crate::types::{GroupId, PartitionId};
 use crate::{kv, placement};
 
@@ -19,11 +19,11 @@ pub struct Balances {
 }
 
 impl Balances {
-    pub fn published(&mut self, group: GroupId, index: u64, space: &Space) {
+    pub fn published(&mut self, group: GroupId, index: u64, keyspace: &Keyspace) {
         if !self.is_enabled || group == GroupId::META {
             return;
         }
-        let view = space.view().unwrap();
+        let view = keyspace.view().unwrap();
         let Some(state) = kv::state(&view, 0, index).unwrap() else { return };
         let is_own =
             |key: &&&str| (state.first_hash..=state.last_hash).contains(&placement::hash(key.as_bytes()));

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::ops::Bound;
 
 use crate::kv;
-use crate::raft::Space;
+use crate::raft::Keyspace;
 use crate::simulation::world::trace::hash_of;
 use crate::storage::Order;
 use crate::types::{GroupId, LogKey, ReplicaId};
@@ -17,8 +17,8 @@ pub struct SameState {
 }
 
 impl SameState {
-    pub fn published(&mut self, key: LogKey, index: u64, space: &Space) {
-        let hash = set_hash(key.group, space);
+    pub fn published(&mut self, key: LogKey, index: u64, keyspace: &Keyspace) {
+        let hash = set_hash(key.group, keyspace);
         let (first, by) = *self.seen.entry((key.group, index)).or_insert((hash, key.replica));
         self.compared += u64::from(by != key.replica);
         assert!(first == hash, "same state: {key} and {by} differ after entry {index}");
@@ -26,8 +26,8 @@ impl SameState {
 }
 
 /// Hashes the records. Ignores tombstones, because replicas may drop them at different times.
-fn set_hash(group: GroupId, space: &Space) -> u64 {
-    let view = space.view().unwrap();
+fn set_hash(group: GroupId, keyspace: &Keyspace) -> u64 {
+    let view = keyspace.view().unwrap();
     let all = || (Bound::Unbounded, Bound::Unbounded);
     if group == GroupId::META {
         let records = view.scan(all(), Order::Ascending).map(|pair| pair.unwrap());

@@ -10,7 +10,7 @@ use super::{healing, settings, watch};
 use crate::error::Reason;
 use crate::kv::{self, Import, Imported, Keys, Record, Write};
 use crate::meta::{Command, MoveControl, Setting, SplitPhase};
-use crate::raft::SpaceView;
+use crate::raft::KeyspaceView;
 use crate::request::{Attempt, Consistency, ScanQuery};
 use crate::simulation::world::host::{Process, client_call};
 use crate::simulation::world::rng::Rng;
@@ -143,7 +143,7 @@ pub async fn with_lost_changes(seed: u64) {
 }
 
 /// Returns a view of each replica of a partition.
-fn views(partition: PartitionId) -> Vec<SpaceView> {
+fn views(partition: PartitionId) -> Vec<KeyspaceView> {
     let replicas =
         sim().members().into_iter().filter_map(|node| sim().process(node)?.replicas.replica(partition));
     replicas.map(|replica| replica.group.stale().unwrap().view().unwrap()).collect()

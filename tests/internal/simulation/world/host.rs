@@ -360,7 +360,7 @@ async fn open_observed(replicas: &Replicas, key: LogKey, machine: impl Machine) 
         }
         // A node would only quarantine such a replica, but nothing here corrupts data.
         assert!(watched.damage().is_none(), "{key} is corrupted: {why}");
-        while !store.tombstones().unwrap().contains(&key) {
+        while !store.destroyed_replicas().unwrap().contains(&key) {
             sleep(Duration::from_millis(10)).await;
         }
         sim().log(format!("{key} is destroyed"));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::trace::hash_of;
-use crate::raft::{ApplyBatch, ApplyError, Clock, Gate, Machine, Space};
+use crate::raft::{ApplyBatch, ApplyError, Clock, Gate, Keyspace, Machine};
 use crate::simulation::sim;
 use crate::types::LogKey;
 
@@ -14,7 +14,7 @@ use crate::types::LogKey;
 pub struct ObservedMachine<M> {
     key: LogKey,
     machine: M,
-    space: Option<Space>,
+    keyspace: Option<Keyspace>,
     /// When a replay starts, the records may already contain the effects of entries up to this index. Until the replay
     /// has reached it, the records can't be compared with those of other replicas.
     mixed_until: u64,
@@ -22,16 +22,16 @@ pub struct ObservedMachine<M> {
 
 impl<M: Machine> ObservedMachine<M> {
     pub fn new(key: LogKey, machine: M) -> ObservedMachine<M> {
-        ObservedMachine { key, machine, space: None, mixed_until: 0 }
+        ObservedMachine { key, machine, keyspace: None, mixed_until: 0 }
     }
 }
 
 impl<M: Machine> Machine for ObservedMachine<M> {
-    fn load(&mut self, space: &Space, replay: bool) -> Result<u64, ApplyError> {
-        if self.space.replace(space.clone()).is_some() {
+    fn load(&mut self, keyspace: &Keyspace, replay: bool) -> Result<u64, ApplyError> {
+        if self.keyspace.replace(keyspace.clone()).is_some() {
             sim().installed(self.key);
         }
-        self.mixed_until = self.machine.load(space, replay)?;
+        self.mixed_until = self.machine.load(keyspace, replay)?;
         Ok(self.mixed_until)
     }
 
@@ -70,8 +70,8 @@ impl<M: Machine> Machine for ObservedMachine<M> {
 
     fn published(&mut self, index: u64) {
         self.machine.published(index);
-        if let Some(space) = self.space.as_ref().filter(|_| index >= self.mixed_until) {
-            sim().published(self.key, index, space);
+        if let Some(keyspace) = self.keyspace.as_ref().filter(|_| index >= self.mixed_until) {
+            sim().published(self.key, index, keyspace);
         }
     }
 

@@ -92,8 +92,8 @@ async fn travel(from: NodeId, to: NodeId) -> Option<()> {
 async fn serve(process: Process, request: Bytes, timeout: Duration) -> v1::PeerReply {
     let deadlines = Deadlines::new(Instant::now(), timeout);
     let (_, decoded): (Terms, PeerRequest) = decode("request", &request).unwrap();
-    // The holds of the other partitions end before this one starts.
-    if matches!(decoded, PeerRequest::Cut(CutRequest { round: CutRound::Hold, .. }))
+    // The barriers of the other partitions end before this one starts.
+    if matches!(decoded, PeerRequest::Cut(CutRequest { round: CutRound::Barrier, .. }))
         && sim().network.rng.chance(30)
     {
         sleep(sim().network.rng.ms(500, 900)).await;

@@ -10,7 +10,7 @@ use rushkv_storage::{Kind, Options};
 
 use super::*;
 use crate::Store;
-use crate::state::keyspace::{Space, SpaceId};
+use crate::state::keyspace::{Keyspace, KeyspaceId};
 use crate::types::{Membership, StoredMembership};
 
 const META: LogKey = LogKey { group: GroupId::META, replica: ReplicaId(1) };
@@ -28,10 +28,10 @@ fn open(kind: Kind, dir: &Path) -> Arc<dyn Engine> {
     storage::open(kind, dir, &OPTIONS).unwrap()
 }
 
-fn fill(engine: &dyn Engine, space: &Space) {
+fn fill(engine: &dyn Engine, keyspace: &Keyspace) {
     let mut batch = Batch::default();
     for number in 0..RECORDS {
-        batch.put(space.key(&number.to_be_bytes()), "value");
+        batch.put(keyspace.key(&number.to_be_bytes()), "value");
     }
     engine.apply(batch).unwrap();
 }
@@ -44,36 +44,36 @@ fn of_voters(count: u64) -> StoredMembership {
     )
 }
 
-/// Fills an engine with the four replicas above and an unused space. Returns the replicas' spaces.
-fn populated(engine: &Arc<dyn Engine>, dir: &Path) -> BTreeMap<LogKey, Space> {
+/// Fills an engine with the four replicas above and an unused space. Returns the replicas' keyspaces.
+fn populated(engine: &Arc<dyn Engine>, dir: &Path) -> BTreeMap<LogKey, Keyspace> {
     let store = Store::open(engine.clone(), dir, true).unwrap();
-    let mut spaces = BTreeMap::new();
+    let mut keyspaces = BTreeMap::new();
     for key in [META, FIRST, SECOND, THIRD] {
-        let space = store.replica(key).unwrap().space;
-        fill(engine.as_ref(), &space);
+        let keyspace = store.replica(key).unwrap().keyspace;
+        fill(engine.as_ref(), &keyspace);
         let mut batch = Batch::default();
         Store::record_applied(&mut batch, key, LogId { term: 1, index: 7 });
         Store::record_membership(&mut batch, key, &of_voters(3));
         engine.apply(batch).unwrap();
-        spaces.insert(key, space);
+        keyspaces.insert(key, keyspace);
     }
     store.mark_damaged(THIRD, "corrupted before the test").unwrap();
-    let unknown = Space::new(engine.clone(), store.new_space());
+    let unknown = Keyspace::new(engine.clone(), store.new_keyspace());
     fill(engine.as_ref(), &unknown);
     let mut batch = Batch::default();
     gc::note(&mut batch, unknown.id());
     engine.apply(batch).unwrap();
-    spaces
+    keyspaces
 }
 
-fn records(engine: &dyn Engine, space: &Space) -> usize {
+fn records(engine: &dyn Engine, keyspace: &Keyspace) -> usize {
     let view = engine.view().unwrap();
-    view.scan(whole(space.id()), Order::Ascending).map(Result::unwrap).count()
+    view.scan(whole(keyspace.id()), Order::Ascending).map(Result::unwrap).count()
 }
 
-fn damaged(engine: &Arc<dyn Engine>, space: &Space) -> Damaged {
+fn damaged(engine: &Arc<dyn Engine>, keyspace: &Keyspace) -> Damaged {
     let from = Bytes::copy_from_slice(&(RECORDS / 2).to_be_bytes());
-    Damaged::new(engine.clone(), Bound::Included(space.key(&from)), whole(space.id()).1)
+    Damaged::new(engine.clone(), Bound::Included(keyspace.key(&from)), whole(keyspace.id()).1)
 }
 
 #[test]
@@ -81,21 +81,21 @@ fn readable_records_are_copied_and_unreadable_replicas_are_quarantined() {
     for kind in [Kind::Fjall, Kind::Sled] {
         let root = tempfile::tempdir().unwrap();
         let (old, new) = (open(kind, &root.path().join("old")), open(kind, &root.path().join("new")));
-        let spaces = populated(&old, root.path());
-        let report = rebuild(&damaged(&old, &spaces[&SECOND]), new.as_ref()).unwrap().unwrap();
+        let keyspaces = populated(&old, root.path());
+        let report = rebuild(&damaged(&old, &keyspaces[&SECOND]), new.as_ref()).unwrap().unwrap();
         assert_eq!(report.damaged, [SECOND]);
-        let counts: Vec<usize> = spaces.values().map(|space| records(new.as_ref(), space)).collect();
+        let counts: Vec<usize> = keyspaces.values().map(|keyspace| records(new.as_ref(), keyspace)).collect();
         let all = RECORDS as usize;
         assert_eq!(counts, [all, all, 0, 0], "{kind}: one replica is corrupted, another one was before");
         assert_eq!(initial_states(new.as_ref()).unwrap().len(), 4);
-        assert!(!gc::has_unreadable_spaces(new.as_ref()).unwrap());
+        assert!(!gc::has_unreadable_keyspaces(new.as_ref()).unwrap());
         assert_eq!(is_due(new.as_ref(), true).unwrap(), None);
 
         let store = Store::open(new.clone(), root.path(), true).unwrap();
         assert!(store.has_damage().unwrap());
-        for (key, space) in &spaces {
+        for (key, keyspace) in &keyspaces {
             let found = store.replica(*key).unwrap();
-            assert_eq!((found.space.id(), found.applied.unwrap().index), (space.id(), 7));
+            assert_eq!((found.keyspace.id(), found.applied.unwrap().index), (keyspace.id(), 7));
             assert_eq!(found.damage.is_some(), [SECOND, THIRD].contains(key), "{key}");
         }
     }
@@ -105,9 +105,9 @@ fn readable_records_are_copied_and_unreadable_replicas_are_quarantined() {
 fn no_rebuild_if_a_corrupted_replica_can_not_be_replaced() {
     let root = tempfile::tempdir().unwrap();
     let (old, new) = (open(Kind::Memory, root.path()), open(Kind::Memory, root.path()));
-    let spaces = populated(&old, root.path());
+    let keyspaces = populated(&old, root.path());
     let obstacle = |engine: &dyn Engine| rebuild(engine, new.as_ref()).unwrap().unwrap_err();
-    assert!(obstacle(&damaged(&old, &spaces[&META])).contains("g0/"));
+    assert!(obstacle(&damaged(&old, &keyspaces[&META])).contains("g0/"));
     let list = Damaged::new(old.clone(), Bound::Included(Bytes::from_static(b"s")), Bound::Unbounded);
     assert!(obstacle(&list).contains("list of replicas"));
     // A replica can't be replaced if its group has only one or two voters.
@@ -115,7 +115,7 @@ fn no_rebuild_if_a_corrupted_replica_can_not_be_replaced() {
         let mut batch = Batch::default();
         Store::record_membership(&mut batch, SECOND, &of_voters(voters));
         old.apply(batch).unwrap();
-        assert!(obstacle(&damaged(&old, &spaces[&SECOND])).contains("g2/"));
+        assert!(obstacle(&damaged(&old, &keyspaces[&SECOND])).contains("g2/"));
     }
     // The records of a quarantined last copy must not be left behind either.
     let mut batch = Batch::default();
@@ -128,16 +128,16 @@ fn no_rebuild_if_a_corrupted_replica_can_not_be_replaced() {
 fn a_rebuild_is_due_after_unused_corruption_or_a_confirmed_suspicion() {
     let root = tempfile::tempdir().unwrap();
     let engine = open(Kind::Memory, root.path());
-    let spaces = populated(&engine, root.path());
-    let damaged = damaged(&engine, &spaces[&FIRST]);
+    let keyspaces = populated(&engine, root.path());
+    let damaged = damaged(&engine, &keyspaces[&FIRST]);
     assert_eq!(is_due(&damaged, false).unwrap(), None, "the engine was not read");
     assert!(is_due(&damaged, true).unwrap().is_some());
     assert_eq!(is_due(engine.as_ref(), true).unwrap(), None);
-    // Replace a corrupted replica. Its corrupted space remains in the engine.
+    // Replace a corrupted replica. Its corrupted keyspace remains in the engine.
     let store = Store::open(engine.clone(), root.path(), true).unwrap();
     store.mark_damaged(FIRST, "corrupted by the test").unwrap();
-    store.destroy(FIRST, spaces[&FIRST].clone()).unwrap();
-    gc::delete(&damaged, spaces[&FIRST].id()).unwrap();
+    store.destroy(FIRST, keyspaces[&FIRST].clone()).unwrap();
+    gc::delete(&damaged, keyspaces[&FIRST].id()).unwrap();
     assert!(is_due(engine.as_ref(), false).unwrap().is_some());
 }
 
@@ -229,7 +229,7 @@ fn with_latent_damage(
 /// Writes large values between the records of [`FIRST`]. The engines store these values in separate pages and blocks.
 fn put_large(
     engine: &dyn Engine,
-    space: &Space,
+    keyspace: &Keyspace,
     words: u64,
     seeds: std::ops::Range<u64>,
 ) -> storage::Result<()> {
@@ -239,14 +239,14 @@ fn put_large(
         let value: Vec<u8> = NEEDLE.into_iter().chain(words.flat_map(u64::to_le_bytes)).collect();
         let key = [&(RECORDS / 2).to_be_bytes()[..], &(seed % 100).to_be_bytes()].concat();
         let mut batch = Batch::default();
-        batch.put(space.key(&key), value);
+        batch.put(keyspace.key(&key), value);
         engine.apply(batch)?;
     }
     engine.checkpoint()
 }
 
-/// Returns the spaces that can't be read completely, with the error for each.
-fn unreadable(engine: &dyn Engine, ids: &BTreeMap<LogKey, SpaceId>) -> BTreeMap<LogKey, String> {
+/// Returns the keyspaces that can't be read completely, with the error for each.
+fn unreadable(engine: &dyn Engine, ids: &BTreeMap<LogKey, KeyspaceId>) -> BTreeMap<LogKey, String> {
     let view = engine.view().unwrap();
     let error_of = |id| view.scan(whole(id), Order::Ascending).find_map(Result::err);
     ids.iter().filter_map(|(key, id)| Some((*key, error_of(*id)?.to_string()))).collect()
@@ -259,30 +259,30 @@ fn a_write_that_hits_corruption_causes_a_rebuild() {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("engine");
         let engine = open(kind, &dir);
-        let ids: BTreeMap<LogKey, SpaceId> =
-            populated(&engine, root.path()).into_iter().map(|(key, space)| (key, space.id())).collect();
+        let ids: BTreeMap<LogKey, KeyspaceId> =
+            populated(&engine, root.path()).into_iter().map(|(key, keyspace)| (key, keyspace.id())).collect();
         let first = ids[&FIRST];
         // Write enough values for fjall to create a table.
-        put_large(engine.as_ref(), &Space::new(engine.clone(), first), words, 0..puts).unwrap();
+        put_large(engine.as_ref(), &Keyspace::new(engine.clone(), first), words, 0..puts).unwrap();
         engine.close().unwrap();
         drop(engine);
         // Reopen the engine until some of its data can be corrupted without detection. When sled opens, it reads its
         // log and drops any corrupted parts, unless it already read them during an earlier start.
         let mut latent = (1..10).find_map(|attempt| {
             let engine = open(kind, &dir);
-            fill(engine.as_ref(), &Space::new(engine.clone(), SpaceId(attempt * 100)));
+            fill(engine.as_ref(), &Keyspace::new(engine.clone(), KeyspaceId(attempt * 100)));
             engine.close().unwrap();
             drop(engine);
             with_latent_damage(kind, &dir, &root.path().join(attempt.to_string()))
         });
         let (dir, engine) = latent.take().expect("no copy has undetected corruption");
         assert_eq!(storage::suspicion(&dir).unwrap(), None);
-        let space = Space::new(engine.clone(), first);
+        let keyspace = Keyspace::new(engine.clone(), first);
         let failed = (1..8).find_map(|round| {
-            put_large(engine.as_ref(), &space, words, round * puts..(round + 1) * puts).err()
+            put_large(engine.as_ref(), &keyspace, words, round * puts..(round + 1) * puts).err()
         });
-        // fjall only stops the merges of this space.
-        let why = storage::suspicion(&dir).unwrap().or(space.merge_failure());
+        // fjall only stops the merges of this keyspace.
+        let why = storage::suspicion(&dir).unwrap().or(keyspace.merge_failure());
         assert!(why.is_some(), "{kind}: {failed:?}");
         // Simulate a restart with a copy of the files, because the failed engine may still hold its lock.
         let after = root.path().join("after");

@@ -9,7 +9,7 @@ use rushkv_base::types::{GroupId, LogId, LogKey, ReplicaId};
 
 use super::{InitialState, Progress};
 use crate::codec::{decode_stored_membership, encode_stored_membership, put_log_id, take_log_id};
-use crate::state::keyspace::SpaceId;
+use crate::state::keyspace::KeyspaceId;
 
 /// Decodes the group and the replica id from an engine key. The first byte of the key is its kind.
 pub(super) fn decode_replica_key(key: Bytes) -> Result<LogKey, Malformed> {
@@ -25,7 +25,7 @@ pub(super) const APPLIED: u8 = b'a';
 pub(super) const MEMBERSHIP: u8 = b'm';
 pub(super) const DAMAGE: u8 = b'x';
 pub(super) const SUSPECT: u8 = b'q';
-pub(super) const TOMBSTONE: u8 = b't';
+pub(super) const DESTROYED: u8 = b't';
 
 pub(super) fn replica_key(kind: u8, key: LogKey) -> Bytes {
     let mut out = BytesMut::with_capacity(13);
@@ -60,7 +60,7 @@ pub(super) fn decode_applied(bytes: Bytes) -> Result<Option<LogId>, Malformed> {
 
 pub(super) fn encode_initial_state(initial: &InitialState) -> Bytes {
     let mut out = BytesMut::new();
-    out.put_u32_le(initial.space.0);
+    out.put_u32_le(initial.keyspace.0);
     put_log_id(&mut out, initial.applied);
     out.write_bytes(&encode_stored_membership(&initial.membership));
     out.freeze()
@@ -68,11 +68,11 @@ pub(super) fn encode_initial_state(initial: &InitialState) -> Bytes {
 
 pub(super) fn decode_initial_state(bytes: Bytes) -> Result<InitialState, Malformed> {
     let mut input = Reader::new("replica state", bytes);
-    let space = SpaceId(input.u32()?);
+    let keyspace = KeyspaceId(input.u32()?);
     let applied = take_log_id(&mut input)?;
     let membership = decode_stored_membership(input.bytes()?)?;
     input.end()?;
-    Ok(InitialState { space, applied, membership })
+    Ok(InitialState { keyspace, applied, membership })
 }
 
 /// First bytes of the checkpoint file. They identify the file type and its version.
@@ -85,7 +85,7 @@ pub(super) fn encode_checkpoint(progress: &BTreeMap<LogKey, Progress>) -> Bytes 
     for (key, progress) in progress {
         out.put_u32_le(key.group.0);
         out.put_u64_le(key.replica.0);
-        out.put_u32_le(progress.space.0);
+        out.put_u32_le(progress.keyspace.0);
         put_log_id(&mut out, progress.applied);
         out.write_bytes(&encode_stored_membership(&progress.membership));
     }
@@ -110,10 +110,10 @@ pub(super) fn decode_checkpoint(content: &[u8]) -> Result<BTreeMap<LogKey, Progr
     let mut progress = BTreeMap::new();
     for _ in 0..input.u32()? {
         let key = LogKey { group: GroupId(input.u32()?), replica: ReplicaId(input.u64()?) };
-        let space = SpaceId(input.u32()?);
+        let keyspace = KeyspaceId(input.u32()?);
         let applied = take_log_id(&mut input)?;
         let membership = decode_stored_membership(input.bytes()?)?;
-        progress.insert(key, Progress { space, applied, membership });
+        progress.insert(key, Progress { keyspace, applied, membership });
     }
     input.end()?;
     Ok(progress)

@@ -7,7 +7,7 @@ fn add(delta: i64) -> Write {
 }
 
 fn value(bench: &Bench) -> Bytes {
-    get(&bench.space(), b"k").unwrap().unwrap().value
+    get(&bench.keyspace(), b"k").unwrap().unwrap().value
 }
 
 #[test]
@@ -51,12 +51,12 @@ fn an_addition_keeps_the_expiry() {
     run(&mut bench, &mut machine, 1, &[expiring]);
     bench.time = Some(1030);
     run(&mut bench, &mut machine, 2, &[add(1)]);
-    assert_eq!(get(&bench.space(), b"k").unwrap().unwrap().expiry, 20);
+    assert_eq!(get(&bench.keyspace(), b"k").unwrap().unwrap().expiry, 20);
     assert!(expiry::is_indexed(&bench));
     bench.time = Some(1051);
     let outcomes = run(&mut bench, &mut machine, 3, &[add(1)]);
     assert_eq!(outcomes, [added(1, 1, 3)], "the key had expired");
-    assert_eq!(get(&bench.space(), b"k").unwrap().unwrap().expiry, 0);
+    assert_eq!(get(&bench.keyspace(), b"k").unwrap().unwrap().expiry, 0);
 }
 
 #[test]

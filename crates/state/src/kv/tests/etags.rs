@@ -18,11 +18,11 @@ fn a_touch_keeps_all_that_a_condition_can_test() {
     let mut machine = assigned_machine(&mut bench, true);
     bench.time = Some(1000);
     let written = etags(&mut bench, &mut machine, 1, &[Write::put("k", "v")]);
-    let before = get(&bench.space(), b"k").unwrap().unwrap();
+    let before = get(&bench.keyspace(), b"k").unwrap().unwrap();
     assert_eq!(written, [before.etag]);
     for (index, touch) in (2..).zip([Write::touch("k", Duration::from_secs(1)), Write::persist("k")]) {
         assert_eq!(etags(&mut bench, &mut machine, index, &[touch]), written);
-        assert_eq!(Record { expiry: 0, ..get(&bench.space(), b"k").unwrap().unwrap() }, before);
+        assert_eq!(Record { expiry: 0, ..get(&bench.keyspace(), b"k").unwrap().unwrap() }, before);
     }
 }
 

@@ -27,8 +27,8 @@ pub(super) fn resolve(bench: &Bench, command: Bytes) -> Bytes {
     if !command.is_empty() {
         return command;
     }
-    let due =
-        find_expired(&bench.space(), bench.time.unwrap(), index_key(0, b""), 1, &Default::default()).unwrap();
+    let due = find_expired(&bench.keyspace(), bench.time.unwrap(), index_key(0, b""), 1, &Default::default())
+        .unwrap();
     encode_command(&Command::RemoveExpired(due.expired.clone()))
 }
 
@@ -48,10 +48,10 @@ pub(super) fn is_indexed(bench: &Bench) -> bool {
 /// Returns the version of the key and its remaining time to live. Checks that all kinds of reads return the same
 /// result.
 fn read(bench: &Bench) -> Option<(u64, u64)> {
-    let view = bench.space().view().unwrap();
+    let view = bench.keyspace().view().unwrap();
     let all = (std::ops::Bound::Unbounded, std::ops::Bound::Unbounded);
     let scanned = scan(&view, all, Order::Ascending, Default::default()).map(|pair| pair.unwrap().1).next();
-    let found = get(&bench.space(), b"k").unwrap();
+    let found = get(&bench.keyspace(), b"k").unwrap();
     assert_eq!((&found, &found), (&scanned, &get_in(&view, b"k", &Default::default()).unwrap()));
     found.map(|record| (record.version, record.expiry))
 }
@@ -154,8 +154,9 @@ fn machine_with_ttls(ttls: &[u64]) -> (Bench, Machine) {
 #[test]
 fn expired_records_are_removed_in_the_order_of_their_expiry() {
     let (mut bench, mut machine) = machine_with_ttls(&[30, 0, 10, 20]);
-    let find =
-        |bench: &Bench, now, after| find_expired(&bench.space(), now, after, 1, &Default::default()).unwrap();
+    let find = |bench: &Bench, now, after| {
+        find_expired(&bench.keyspace(), now, after, 1, &Default::default()).unwrap()
+    };
     let due = find(&bench, 1021, index_key(0, b""));
     let keys: Vec<&Bytes> = due.expired.iter().map(|expired| &expired.key).collect();
     assert_eq!(keys, ["k2", "k3"]);
@@ -190,10 +191,10 @@ fn a_tick_starts_within_a_second_of_the_previous_one_even_if_that_was_slow() {
 #[test]
 fn ticks_read_only_the_part_of_the_index_that_they_need() {
     let (bench, _) = machine_with_ttls(&[10, 500, 5000]);
-    let due = find_expired(&bench.space(), 1011, index_key(0, b""), 1, &Default::default()).unwrap();
+    let due = find_expired(&bench.keyspace(), 1011, index_key(0, b""), 1, &Default::default()).unwrap();
     assert_eq!((due.expired.len(), due.next_expiry), (1, Some(1500)));
     assert_eq!(due.end, index_key(1011, b""), "the next tick starts here");
-    let due = find_expired(&bench.space(), 1501, due.end, 1, &Default::default()).unwrap();
+    let due = find_expired(&bench.keyspace(), 1501, due.end, 1, &Default::default()).unwrap();
     assert_eq!((&due.expired[0].key, due.next_expiry), (&Bytes::from("k1"), None));
 }
 
@@ -208,9 +209,9 @@ fn a_removal_contains_only_a_few_large_records() {
         let large = Write::new(key, Action::Put { value, ttl_ms: Some(10) });
         run(&mut bench, &mut machine, index, &[large]);
     }
-    let first = find_expired(&bench.space(), 1011, index_key(0, b""), 1, &Default::default()).unwrap();
+    let first = find_expired(&bench.keyspace(), 1011, index_key(0, b""), 1, &Default::default()).unwrap();
     assert_eq!((first.expired.len(), first.has_more), (2, true));
-    let second = find_expired(&bench.space(), 1011, first.end, 1, &Default::default()).unwrap();
+    let second = find_expired(&bench.keyspace(), 1011, first.end, 1, &Default::default()).unwrap();
     assert_eq!((second.expired.len(), second.has_more), (1, false));
 }
 
@@ -219,7 +220,7 @@ fn a_removal_contains_only_a_few_large_records() {
 fn late_removals_are_larger() {
     let (bench, _) = machine_with_ttls(&[10; 5000]);
     let find = |now, boost| {
-        find_expired(&bench.space(), now, index_key(0, b""), boost, &Default::default()).unwrap()
+        find_expired(&bench.keyspace(), now, index_key(0, b""), boost, &Default::default()).unwrap()
     };
     let (early, late) = (find(1011, 4), find(1011 + 55_000, 1));
     assert!(early.has_more && late.has_more);
@@ -261,7 +262,8 @@ fn late_removals_grow_until_clients_write_more_slowly_than_they_remove() {
 #[test]
 fn a_removal_keeps_records_that_were_written_again() {
     let (mut bench, mut machine) = machine_with_ttls(&[10, 10, 10]);
-    let due = find_expired(&bench.space(), 1011, index_key(0, b""), 1, &Default::default()).unwrap().expired;
+    let due =
+        find_expired(&bench.keyspace(), 1011, index_key(0, b""), 1, &Default::default()).unwrap().expired;
     bench.time = Some(1011);
     let again = [
         put("k0", "new", Precondition::None),
@@ -276,9 +278,10 @@ fn a_removal_keeps_records_that_were_written_again() {
 #[test]
 fn a_halted_partition_removes_nothing() {
     let (mut bench, mut machine) = machine_with_ttls(&[10]);
-    let due = find_expired(&bench.space(), 1011, index_key(0, b""), 1, &Default::default()).unwrap().expired;
+    let due =
+        find_expired(&bench.keyspace(), 1011, index_key(0, b""), 1, &Default::default()).unwrap().expired;
     bench.time = Some(1011);
-    bench.apply(&mut machine, 2, encode_command(&Command::Verdict(Verdict::NoMajority { mark: 1 })));
+    bench.apply(&mut machine, 2, encode_command(&Command::Verdict(Verdict::NoMajority { check_index: 1 })));
     assert_eq!(
         decode_response(&bench.apply(&mut machine, 3, encode_command(&Command::RemoveExpired(due.clone()))))
             .unwrap(),
@@ -294,9 +297,13 @@ fn the_time_of_a_halted_partition_stands_still() {
     let totals = machine.totals();
     let is_running = || totals.clock.wait_until_running().now_or_never().is_some();
     assert!(is_running());
-    bench.apply(&mut machine, 2, encode_command(&Command::Verdict(Verdict::NoMajority { mark: 1 })));
+    bench.apply(&mut machine, 2, encode_command(&Command::Verdict(Verdict::NoMajority { check_index: 1 })));
     assert!(!is_running());
-    bench.apply(&mut machine, 3, encode_command(&Command::Verdict(Verdict::Majority { mark: 1, hash: 0 })));
+    bench.apply(
+        &mut machine,
+        3,
+        encode_command(&Command::Verdict(Verdict::Majority { check_index: 1, hash: 0 })),
+    );
     assert!(is_running());
 }
 
@@ -318,13 +325,13 @@ async fn the_time_of_a_suspect_leader_stands_still() {
     let (group, totals) = start(&replica).await;
     let deadline = Instant::now() + Duration::from_secs(30);
     while let Err(ProposeError::NotLeader { .. }) =
-        group.propose(encode_command(&Command::Mark), deadline).await
+        group.propose(encode_command(&Command::ComputeHash), deadline).await
     {
         sleep(Duration::from_millis(5)).await;
     }
     group.mark_suspect(&group.stale().unwrap(), "a test").await.unwrap();
     let before = totals.clock.applied();
-    let task = tokio::spawn(expire(group.clone(), totals.clone(), crate::kv::RemovalTurns::default()));
+    let task = tokio::spawn(expire(group.clone(), totals.clone(), crate::kv::RemovalSchedule::default()));
     // A healthy leader would advance the time immediately, and again when the record expires.
     sleep(Duration::from_millis(400)).await;
     assert_eq!(totals.clock.applied(), before);
@@ -340,7 +347,7 @@ async fn records_expire_even_if_their_index_is_corrupted() {
     content.insert(index_key(1, b"k"), Bytes::new());
     let replica = StoredReplica::new(&content);
     let (group, totals) = start(&replica).await;
-    let task = tokio::spawn(expire(group.clone(), totals.clone(), crate::kv::RemovalTurns::default()));
+    let task = tokio::spawn(expire(group.clone(), totals.clone(), crate::kv::RemovalSchedule::default()));
     let deadline = Instant::now() + Duration::from_secs(30);
     while get(&group.stale().unwrap(), b"k0").unwrap().is_some() {
         assert!(Instant::now() < deadline, "the record does not expire");

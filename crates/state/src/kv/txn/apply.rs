@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use rushkv_raft::{ApplyBatch, ApplyError, Space};
+use rushkv_raft::{ApplyBatch, ApplyError, Keyspace};
 
 use super::entries::{Item, Stored, decision_key, encode_value, hash_of, intent_key, read_all};
 use super::{AttemptId, Decision, Intent, Pending};
@@ -40,11 +40,11 @@ impl Keeper {
         self.hash
     }
 
-    /// Replaces the tables with the contents of `space`.
-    pub fn load(&mut self, space: &Space) -> Result<(), ApplyError> {
+    /// Replaces the tables with the contents of `keyspace`.
+    pub fn load(&mut self, keyspace: &Keyspace) -> Result<(), ApplyError> {
         let (mut locks, mut decisions) = (Vec::new(), Vec::new());
         self.hashes.clear();
-        self.hash = read_all(&space.view()?, |Stored { key, hash, item }| {
+        self.hash = read_all(&keyspace.view()?, |Stored { key, hash, item }| {
             self.hashes.insert(key, hash);
             match item {
                 Item::Intent { index, intent, bytes } => locks.push((index, intent.lock, bytes)),
@@ -52,7 +52,7 @@ impl Keeper {
             }
         })?;
         self.unpublished.clear();
-        self.pending.locks.replace(space, locks);
+        self.pending.locks.replace(keyspace, locks);
         self.pending.home.replace(decisions);
         Ok(())
     }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use rushkv_base::codec::{Malformed, decode, encode};
 use rushkv_base::types::PartitionId;
 use rushkv_protocol::txn::effect::Changed;
-use rushkv_raft::SpaceView;
+use rushkv_raft::KeyspaceView;
 use rushkv_storage::{Order, prefix_range};
 
 use crate::kv::{Keys, ReadError};
@@ -125,7 +125,7 @@ pub(super) fn hash_of(stored: &[u8]) -> u64 {
     stored.last_chunk().map_or(0, |sum| u32::from_le_bytes(*sum).into())
 }
 
-/// An intent or a decision in a space.
+/// An intent or a decision in a keyspace.
 #[derive(Debug)]
 pub(in crate::kv) enum Item {
     Intent { index: u64, intent: Intent, bytes: usize },
@@ -141,7 +141,7 @@ pub(in crate::kv) struct Stored {
 }
 
 /// Passes all intents and decisions to `visit`, and returns the sum of their [hashes](hash_of).
-pub(in crate::kv) fn read_all(view: &SpaceView, mut visit: impl FnMut(Stored)) -> Result<u64, ReadError> {
+pub(in crate::kv) fn read_all(view: &KeyspaceView, mut visit: impl FnMut(Stored)) -> Result<u64, ReadError> {
     let range = (prefix_range(&[INTENT]).0, prefix_range(&[DECISION]).1);
     let mut sum = 0u64;
     for pair in view.scan(range, Order::Ascending) {
@@ -163,7 +163,7 @@ pub(in crate::kv) fn read_all(view: &SpaceView, mut visit: impl FnMut(Stored)) -
 }
 
 /// Returns the locks of the intents in `view` that were logged after `index`.
-pub(super) fn locks_after(view: &SpaceView, index: u64) -> Result<Vec<Lock>, ReadError> {
+pub(super) fn locks_after(view: &KeyspaceView, index: u64) -> Result<Vec<Lock>, ReadError> {
     let range = (Bound::Excluded(intent_key(index)), prefix_range(&[INTENT]).1);
     let lock = |pair: rushkv_storage::Result<(Bytes, Bytes)>| {
         let (key, stored) = pair?;

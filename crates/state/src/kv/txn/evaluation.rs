@@ -1,4 +1,4 @@
-//! Evaluates a transaction or a slice on the records of the leader, within an allowance.
+//! Evaluates a transaction or a slice on the records of the leader, within a read limit.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use rushkv_base::runtime::injected;
 use rushkv_protocol::error::{Error, Reason, Refusal, Result};
 use rushkv_protocol::proto::v1::TxnResponse;
 use rushkv_protocol::txn::effect::{Branches, Changed, Records, Visitor};
-use rushkv_raft::Draft;
+use rushkv_raft::Overlay;
 use rushkv_storage::Order;
 use tokio::time::Instant;
 
@@ -26,14 +26,14 @@ use crate::placement;
 /// Stepping over a key takes about as long as reading this many bytes.
 const STEP_BYTES: usize = 256;
 
-/// How long the scans of an evaluation with [`Allowance::Small`] may take. The engine also steps over old values of keys
+/// How long the scans of an evaluation with [`ReadLimit::Small`] may take. The engine also steps over old values of keys
 /// that were overwritten, which nobody can count.
 const SMALL_SCAN_TIME: Duration = Duration::from_millis(10);
 
 /// How much an evaluation may read. Unlike the limits of a transaction, this includes keys that have expired or were
 /// deleted, so the same transaction may fit later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Allowance {
+pub enum ReadLimit {
     /// The largest value, or about 4,000 keys. That takes a millisecond or two.
     Small,
     /// All that a transaction may read, and about 200,000 deleted keys.
@@ -42,18 +42,18 @@ pub enum Allowance {
     Reader,
 }
 
-impl Allowance {
+impl ReadLimit {
     fn bytes(self) -> usize {
         match self {
-            Allowance::Small => VALUE_BYTES_MAX + 64 * 1024,
-            Allowance::Large => 64 * 1024 * 1024,
-            Allowance::Reader => 1024 * 1024 * 1024,
+            ReadLimit::Small => VALUE_BYTES_MAX + 64 * 1024,
+            ReadLimit::Large => 64 * 1024 * 1024,
+            ReadLimit::Reader => 1024 * 1024 * 1024,
         }
     }
 }
 
-/// Returns whether a transaction has failed only because of its [`Allowance`]. It has then had no effect.
-pub fn exceeds_allowance(error: &Error) -> bool {
+/// Returns whether a transaction has failed only because of its [`ReadLimit`]. It has then had no effect.
+pub fn exceeds_read_limit(error: &Error) -> bool {
     error.refusal == Some(Refusal::ReadLimit)
 }
 
@@ -113,16 +113,16 @@ pub fn shortened(response: &TxnResponse) -> TxnResponse {
 pub fn read(
     txn: &Txn,
     frozen: &Frozen,
-    draft: &mut Draft,
+    overlay: &mut Overlay,
     assignment: Option<Assignment>,
     reserve: impl Fn(usize) -> Result<()>,
 ) -> Evaluated<TxnResponse> {
     let lock = txn.accesses().next().and_then(|access| frozen.get(placement::hash(access.key())));
-    draft.time = match lock {
+    overlay.time = match lock {
         Some(lock) => lock.stamp,
-        None => decode_now(draft.get(TIME)?)?,
+        None => decode_now(overlay.get(TIME)?)?,
     };
-    let (response, _) = evaluate(txn, draft, assignment, Allowance::Reader, reserve)?;
+    let (response, _) = evaluate(txn, overlay, assignment, ReadLimit::Reader, reserve)?;
 
     // The records of the intent will have its revision, and must count as newer than this read.
     let revision = lock.map_or(response.revision, |lock| lock.revision.saturating_sub(1));
@@ -156,16 +156,16 @@ fn malformed_reply() -> Error {
     Error::new(Reason::Internal, "the result of the transaction is malformed")
 }
 
-/// Runs a transaction, and leaves its writes in the draft.
+/// Runs a transaction, and leaves its writes in the overlay.
 pub(super) fn evaluate(
     txn: &Txn,
-    draft: &mut Draft,
+    overlay: &mut Overlay,
     assignment: Option<Assignment>,
-    allowance: Allowance,
+    read_limit: ReadLimit,
     reserve: impl Fn(usize) -> Result<()>,
 ) -> Evaluated<(TxnResponse, Changed)> {
-    let at = moment(assignment.as_ref(), draft.index, draft.time);
-    let mut records = DraftRecords::new(draft, allowance);
+    let at = moment(assignment.as_ref(), overlay.index, overlay.time);
+    let mut records = OverlayRecords::new(overlay, read_limit);
     let result = txn.evaluate(&mut records, at, |response| reserve(response_bytes(response)));
     if result.is_err() && injected!(FailedWritesKept) {
         let _ = Txn::default().then(txn.then[0].clone()).evaluate(&mut records, at, |_| Ok(()));
@@ -176,16 +176,16 @@ pub(super) fn evaluate(
     }
 }
 
-/// Runs both branches of a slice, and leaves neither in the draft. Also returns the last partition time at which all records
+/// Runs both branches of a slice, and leaves neither in the overlay. Also returns the last partition time at which all records
 /// that it has seen are alive.
 pub(super) fn evaluate_both(
     slice: &Txn,
-    draft: &mut Draft,
+    overlay: &mut Overlay,
     assignment: Option<Assignment>,
-    allowance: Allowance,
+    read_limit: ReadLimit,
 ) -> Evaluated<(Branches, u64)> {
-    let at = moment(assignment.as_ref(), draft.index, draft.time);
-    let mut records = DraftRecords::new(draft, allowance);
+    let at = moment(assignment.as_ref(), overlay.index, overlay.time);
+    let mut records = OverlayRecords::new(overlay, read_limit);
     let branches = slice.evaluate_both(&mut records, at);
     if let Some(failure) = records.failure {
         return Err(failure.into());
@@ -193,31 +193,31 @@ pub(super) fn evaluate_both(
     // Unlike other errors, this one is not the result of the branch, but a reason to run it again.
     let exceeded = [&branches.then, &branches.otherwise]
         .into_iter()
-        .find_map(|branch| branch.as_ref().err().filter(|error| exceeds_allowance(error)).cloned());
+        .find_map(|branch| branch.as_ref().err().filter(|error| exceeds_read_limit(error)).cloned());
     exceeded.map_or(Ok((branches, records.alive_until)), |error| Err(error.into()))
 }
 
-/// Writes records to the draft.
-pub(super) fn store(records: &Changed, draft: &mut Draft) {
+/// Writes records to the overlay.
+pub(super) fn store(records: &Changed, overlay: &mut Overlay) {
     for (key, record) in records {
-        set(draft, key, record.as_ref());
+        set(overlay, key, record.as_ref());
     }
 }
 
-fn set(draft: &mut Draft, key: &[u8], record: Option<&Record>) {
-    draft.set(record_key(key), record.map(|record| encode_stored(key, 0, Some(record))));
+fn set(overlay: &mut Overlay, key: &[u8], record: Option<&Record>) {
+    overlay.set(record_key(key), record.map(|record| encode_stored(key, 0, Some(record))));
 }
 
-struct DraftRecords<'a> {
-    draft: &'a mut Draft,
+struct OverlayRecords<'a> {
+    overlay: &'a mut Overlay,
     meter: Meter,
     failure: Option<ReadError>,
     alive_until: u64,
 }
 
-impl<'a> DraftRecords<'a> {
-    fn new(draft: &'a mut Draft, allowance: Allowance) -> DraftRecords<'a> {
-        DraftRecords { draft, meter: Meter::new(allowance), failure: None, alive_until: u64::MAX }
+impl<'a> OverlayRecords<'a> {
+    fn new(overlay: &'a mut Overlay, read_limit: ReadLimit) -> OverlayRecords<'a> {
+        OverlayRecords { overlay, meter: Meter::new(read_limit), failure: None, alive_until: u64::MAX }
     }
 }
 
@@ -230,23 +230,23 @@ fn same_until(record: Option<&Record>, now: u64) -> u64 {
 
 /// Counts what an evaluation has read.
 struct Meter {
-    allowance: Allowance,
+    read_limit: ReadLimit,
     bytes: usize,
     first_scanned: Option<Instant>,
 }
 
 impl Meter {
-    fn new(allowance: Allowance) -> Meter {
-        Meter { allowance, bytes: 0, first_scanned: None }
+    fn new(read_limit: ReadLimit) -> Meter {
+        Meter { read_limit, bytes: 0, first_scanned: None }
     }
 
     fn count(&mut self, key: &[u8], stored: Option<&Bytes>) -> Result<()> {
         self.bytes += STEP_BYTES + key.len() + stored.map_or(0, Bytes::len);
-        if self.bytes <= self.allowance.bytes() { Ok(()) } else { Err(self.exceeded()) }
+        if self.bytes <= self.read_limit.bytes() { Ok(()) } else { Err(self.exceeded()) }
     }
 
     fn count_scanned(&mut self, key: &[u8], stored: Option<&Bytes>) -> Result<()> {
-        if self.allowance == Allowance::Small
+        if self.read_limit == ReadLimit::Small
             && self.first_scanned.get_or_insert_with(Instant::now).elapsed() > SMALL_SCAN_TIME
         {
             return Err(self.exceeded());
@@ -265,24 +265,24 @@ fn abort(failure: &mut Option<ReadError>, cause: impl Into<ReadError>) -> Error 
     Error::new(Reason::Internal, failure.insert(cause.into()).to_string())
 }
 
-impl Records for DraftRecords<'_> {
+impl Records for OverlayRecords<'_> {
     fn get(&mut self, key: &Bytes) -> Result<Option<Record>> {
-        let stored = self.draft.get(&record_key(key)).map_err(|error| abort(&mut self.failure, error))?;
+        let stored = self.overlay.get(&record_key(key)).map_err(|error| abort(&mut self.failure, error))?;
         self.meter.count(key, stored.as_ref())?;
         let record = live(key, stored).map_err(|error| abort(&mut self.failure, error))?;
-        self.alive_until = self.alive_until.min(same_until(record.as_ref(), self.draft.time));
+        self.alive_until = self.alive_until.min(same_until(record.as_ref(), self.overlay.time));
         Ok(record)
     }
 
     fn set(&mut self, key: &Bytes, record: Option<Record>) {
-        set(self.draft, key, record.as_ref());
+        set(self.overlay, key, record.as_ref());
     }
 
     fn scan(&mut self, keys: &Keys, reverse: bool, visit: Visitor<'_>) -> Result<()> {
         let order = if reverse { Order::Descending } else { Order::Ascending };
-        let now = self.draft.time;
+        let now = self.overlay.time;
         let mut continues = Ok(true);
-        let scanned = self.draft.scan(record_range(keys), order, |(key, stored)| {
+        let scanned = self.overlay.scan(record_range(keys), order, |(key, stored)| {
             continues = self.meter.count_scanned(&key, stored.as_ref()).and_then(|()| {
                 match live(&key[1..], stored) {
                     Ok(record) => {
@@ -304,12 +304,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_the_first_attempt_ends_when_its_scans_are_slow() {
-        for allowance in [Allowance::Small, Allowance::Large] {
-            let mut meter = Meter::new(allowance);
+        for read_limit in [ReadLimit::Small, ReadLimit::Large] {
+            let mut meter = Meter::new(read_limit);
             meter.count_scanned(b"a", None).unwrap();
             tokio::time::advance(2 * SMALL_SCAN_TIME).await;
-            let has_ended = meter.count_scanned(b"b", None).is_err_and(|error| exceeds_allowance(&error));
-            assert_eq!(has_ended, allowance == Allowance::Small);
+            let has_ended = meter.count_scanned(b"b", None).is_err_and(|error| exceeds_read_limit(&error));
+            assert_eq!(has_ended, read_limit == ReadLimit::Small);
         }
     }
 }

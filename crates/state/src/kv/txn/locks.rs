@@ -8,12 +8,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rushkv_base::types::PartitionId;
 use rushkv_protocol::error::{Error, Reason, Refusal, Result};
-use rushkv_raft::{Needs, Space, SpaceView};
+use rushkv_raft::{Keyspace, KeyspaceView, Needs};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
 use super::entries::locks_after;
-use super::turns::{Shares, give_up_at};
+use super::scheduler::{Shares, give_up_at};
 use super::{AttemptId, Lock};
 use crate::kv::{Keys, ReadError};
 use crate::placement;
@@ -65,8 +65,8 @@ pub struct Locks {
     count: AtomicUsize,
     /// The log index of the newest intent so far.
     newest: AtomicU64,
-    /// The space that contains the intents.
-    space: AtomicU32,
+    /// The keyspace that contains the intents.
+    keyspace: AtomicU32,
     table: Mutex<Table>,
     /// Wakes the task that asks about old intents.
     added: Notify,
@@ -177,9 +177,9 @@ impl Locks {
         self.released.notify_waiters();
     }
 
-    /// Replaces all locks with those in `space`. Each has the log index and the size of its intent.
-    pub(super) fn replace(&self, space: &Space, locks: Vec<(u64, Lock, usize)>) {
-        self.space.store(space.id().0, Ordering::SeqCst);
+    /// Replaces all locks with those in `keyspace`. Each has the log index and the size of its intent.
+    pub(super) fn replace(&self, keyspace: &Keyspace, locks: Vec<(u64, Lock, usize)>) {
+        self.keyspace.store(keyspace.id().0, Ordering::SeqCst);
         *self.table.lock() = Table::default();
         self.count.store(0, Ordering::SeqCst);
         for (index, lock, bytes) in locks {
@@ -199,10 +199,10 @@ impl Locks {
         self.count.load(Ordering::SeqCst)
     }
 
-    /// Returns whether the locks are those of `space`. Ask this after looking at them: a snapshot can replace them with those
+    /// Returns whether the locks are those of `keyspace`. Ask this after looking at them: a snapshot can replace them with those
     /// of a newer state.
-    pub fn belong_to(&self, space: &Space) -> bool {
-        self.space.load(Ordering::SeqCst) == space.id().0
+    pub fn belong_to(&self, keyspace: &Keyspace) -> bool {
+        self.keyspace.load(Ordering::SeqCst) == keyspace.id().0
     }
 
     /// Returns the oldest lock among the needed tags.
@@ -280,7 +280,7 @@ impl Locks {
     }
 
     /// Returns the tags that are locked in `view`, which was opened after a wait.
-    pub fn frozen_in(&self, view: &SpaceView, Waited(index): Waited) -> Result<Frozen, ReadError> {
+    pub fn frozen_in(&self, view: &KeyspaceView, Waited(index): Waited) -> Result<Frozen, ReadError> {
         // The table may already lack some intents of the view.
         match self.newest.load(Ordering::SeqCst) == index {
             true => Ok(Frozen::default()),

@@ -1,7 +1,7 @@
 //! Transactions: what a partition decides, stores and locks for them. `src/router/txn/` sends the steps between partitions.
 //!
 //! **In one partition**, the leader evaluates a transaction just before it appends the result, as a
-//! [program](rushkv_raft::Program). The entry is valid only at the index for which it was computed.
+//! [procedure](rushkv_raft::Procedure). The entry is valid only at the index for which it was computed.
 //!
 //! **Across partitions**, this is two-phase commit with presumed abort (Mohan, Lindsay and Obermarck, 1986).
 //! No value flows from one key to another, so each partition evaluates its
@@ -23,7 +23,7 @@
 //! 1. **Nothing uses a locked tag.** The leader keeps writes out of its log, and reads wait. Applying an entry never checks a
 //!    lock, so a replay needs none. All tags are locked at the commit, so the transaction takes effect at that instant.
 //! 2. **No decision means abort, unless the attempt is running.** An attempt runs only in the term in which it began, and
-//!    Decide ends it. Ask is a program in the same log, so either it sees the decision, or there will never be one. An abort
+//!    Decide ends it. Ask is a procedure in the same log, so either it sees the decision, or there will never be one. An abort
 //!    is never stored, and a home that loses its leader loses nothing else.
 //! 3. **A decision stays until each of its intents is finished.** Finish and Ask always log an entry, because a deposed
 //!    leader might not have the intent or the decision.
@@ -36,9 +36,9 @@
 //! |---|---|
 //! | [`entries`] | intents, decisions, and how they are logged and stored |
 //! | [`slices`] | divides a transaction, and merges the results of its slices |
-//! | [`steps`] | the messages between partitions, and the programs that decide them |
+//! | [`steps`] | the messages between partitions, and the procedures that decide them |
 //! | [`evaluation`] | runs a transaction or a slice on the leader's records |
-//! | [`turns`] | which waiting proposal goes next |
+//! | [`scheduler`] | which waiting proposal goes next |
 //! | [`locks`], [`home`] | what a replica keeps in memory as a participant, and as a home |
 //! | [`apply`] | the part of the state machine that stores intents and decisions |
 //!
@@ -49,19 +49,19 @@ pub(super) mod entries;
 mod evaluation;
 mod home;
 mod locks;
+mod scheduler;
 mod slices;
 pub mod steps;
 #[cfg(test)]
 mod tests;
-mod turns;
 
-use rushkv_raft::{Gate, Queued, Turn};
+use rushkv_raft::{Admission, Gate, Queued};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 pub use entries::{AttemptId, Decision, Finished, Intent, IntentId, Lock, Prepared, Released};
 pub use evaluation::{
-    Allowance, Evaluated, Failure, decode_reply, encode_request, exceeds_allowance, read, response_bytes,
+    Evaluated, Failure, ReadLimit, decode_reply, encode_request, exceeds_read_limit, read, response_bytes,
     shortened,
 };
 pub use home::{Due, Home};
@@ -88,12 +88,12 @@ impl Gate for Pending {
         self.locks.is_empty()
     }
 
-    fn admit(&self, queue: &mut [Queued<'_>]) -> Vec<Turn> {
+    fn admit(&self, queue: &mut [Queued<'_>]) -> Vec<Admission> {
         let (is_paused, now) = (self.home.is_paused(), Instant::now());
-        if !is_paused && !self.locks.has_readers() && turns::may_linger(queue, now) {
-            return vec![Turn::Wait; queue.len()];
+        if !is_paused && !self.locks.has_readers() && scheduler::may_linger(queue, now) {
+            return vec![Admission::Wait; queue.len()];
         }
-        turns::decide(queue, |needs| self.locks.blocker(needs), is_paused, now)
+        scheduler::decide(queue, |needs| self.locks.blocker(needs), is_paused, now)
     }
 
     fn changed(&self) -> &Notify {

@@ -1,8 +1,8 @@
 //! The steps of a transaction, and what the leader of a partition decides for each. The functions change nothing but the
-//! draft, except that Decide ends its attempt.
+//! overlay, except that Decide ends its attempt.
 //!
-//! A program that refuses a step leaves the draft as it was, and logs a void entry. It makes every check that could refuse it,
-//! because the next programs of its batch build on what it has written.
+//! A procedure that refuses a step leaves the overlay as it was, and logs a void entry. It makes every check that could refuse it,
+//! because the next procedures of its batch build on what it has written.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -16,14 +16,14 @@ use rushkv_base::types::PartitionId;
 use rushkv_protocol::error::{Error, Reason, Result};
 use rushkv_protocol::proto::v1::TxnResponse;
 use rushkv_protocol::txn::effect::Changed;
-use rushkv_raft::Draft;
+use rushkv_raft::Overlay;
 
 use super::entries::{decision_key, decode_value, encode_value, intent_key};
 use super::evaluation::{evaluate, evaluate_both, store, to_reply};
 use super::slices::spans;
 use super::{
-    Allowance, AttemptId, Decision, Evaluated, Failure, Finished, Frozen, Intent, IntentId, Lock, Merger,
-    Pending, Positions, Prepared, Released, Report, shortened,
+    AttemptId, Decision, Evaluated, Failure, Finished, Frozen, Intent, IntentId, Lock, Merger, Pending,
+    Positions, Prepared, ReadLimit, Released, Report, shortened,
 };
 use crate::kv::assignment::moment;
 use crate::kv::machine::TIME;
@@ -110,14 +110,14 @@ pub struct Validity {
     pub alive_until: u64,
 }
 
-/// What a program knows besides its draft.
+/// What a procedure knows besides its overlay.
 #[derive(Debug, Clone, Copy)]
 pub struct Context<'a> {
     pub assignment: Option<Assignment>,
     pub pending: &'a Pending,
 }
 
-/// The entry of a program, and the result that counts if the entry takes effect. After an error, there is nothing to log.
+/// The entry of a procedure, and the result that counts if the entry takes effect. After an error, there is nothing to log.
 pub type Planned<T> = Evaluated<(Command, T)>;
 
 /// A transaction that the leader is about to decide.
@@ -164,13 +164,13 @@ fn overloaded(what: &str) -> Error {
     )
 }
 
-/// Returns the intent of a slice, and its report. Neither branch stays in the draft.
+/// Returns the intent of a slice, and its report. Neither branch stays in the overlay.
 pub fn prepare(
     prepare: &Prepare,
     user: u64,
-    allowance: Allowance,
+    read_limit: ReadLimit,
     context: Context<'_>,
-    draft: &mut Draft,
+    overlay: &mut Overlay,
 ) -> Planned<Answer> {
     let Prepare { attempt, home, ref slice, .. } = *prepare;
     let tags = spans(slice);
@@ -178,12 +178,12 @@ pub fn prepare(
     if !context.pending.locks.has_room(user) {
         return Err(overloaded("are holding locks").into());
     }
-    let (branches, _) = evaluate_both(slice, draft, context.assignment, allowance)?;
+    let (branches, _) = evaluate_both(slice, overlay, context.assignment, read_limit)?;
     let (report, [then, otherwise]) = Report::of(branches);
-    let at = moment(context.assignment.as_ref(), draft.index, draft.time);
+    let at = moment(context.assignment.as_ref(), overlay.index, overlay.time);
     let lock = Lock { attempt, home, user, revision: at.revision, stamp: at.now, tags };
-    let prepared = Prepared { index: draft.index, intent: Intent { lock, then, otherwise } };
-    Ok((Command::Prepared(Box::new(prepared)), Answer::Prepared(draft.index, report)))
+    let prepared = Prepared { index: overlay.index, intent: Intent { lock, then, otherwise } };
+    Ok((Command::Prepared(Box::new(prepared)), Answer::Prepared(overlay.index, report)))
 }
 
 /// Runs a transaction, or completes one whose other slices are prepared. `reserve` charges the memory for the results.
@@ -193,23 +193,23 @@ pub fn prepare(
 /// runs again.
 pub fn decide(
     decide: &Decide,
-    allowance: Allowance,
+    read_limit: ReadLimit,
     reserve: impl Fn(usize) -> Result<()>,
     context: Context<'_>,
-    draft: &mut Draft,
+    overlay: &mut Overlay,
 ) -> Planned<Conclusion> {
     context.check_range(&decide.tags)?;
     if injected!(EvaluatedAtAppliedTime) {
-        draft.time = decode_now(draft.get(TIME)?)?;
+        overlay.time = decode_now(overlay.get(TIME)?)?;
     }
     let Effect { result, records, decision } = match &decide.others {
-        None => decide_alone(decide, allowance, reserve, context, draft)?,
-        Some(others) => decide_last(&decide.txn, others, allowance, reserve, context, draft)?,
+        None => decide_alone(decide, read_limit, reserve, context, overlay)?,
+        Some(others) => decide_last(&decide.txn, others, read_limit, reserve, context, overlay)?,
     };
     let reply = encode(&to_reply(result.as_ref().map(|response| shortened(response).encode_to_vec())));
     let is_left_out = records.is_empty() && injected!(EmptyEntryLeftOut);
     let conclusion = Conclusion { result, has_decision: decision.is_some() };
-    let decided = Decided { checksum: decide.checksum, index: draft.index, records, reply, decision };
+    let decided = Decided { checksum: decide.checksum, index: overlay.index, records, reply, decision };
     Ok((Command::Decided(if is_left_out { Decided::default() } else { decided }), conclusion))
 }
 
@@ -228,15 +228,15 @@ impl Effect {
 
 fn decide_alone(
     decide: &Decide,
-    allowance: Allowance,
+    read_limit: ReadLimit,
     reserve: impl Fn(usize) -> Result<()>,
     context: Context<'_>,
-    draft: &mut Draft,
+    overlay: &mut Overlay,
 ) -> Evaluated<Effect> {
     // A lack of room for the results is not the outcome of the transaction, so a retry must not get it from the log.
     let has_no_room = Cell::new(false);
     let reserve = |bytes| reserve(bytes).inspect_err(|_| has_no_room.set(true));
-    match evaluate(&decide.txn, draft, context.assignment, allowance, reserve) {
+    match evaluate(&decide.txn, overlay, context.assignment, read_limit, reserve) {
         Ok((mut response, records)) => {
             // Whether several tags share a partition must not show, because a split can change it.
             if decide.tags.len() > 1 {
@@ -254,20 +254,20 @@ fn decide_alone(
 fn decide_last(
     slice: &Txn,
     others: &Others,
-    allowance: Allowance,
+    read_limit: ReadLimit,
     reserve: impl Fn(usize) -> Result<()>,
     context: Context<'_>,
-    draft: &mut Draft,
+    overlay: &mut Overlay,
 ) -> Evaluated<Effect> {
     let home = &context.pending.home;
     if !home.has_room() {
         return Err(overloaded("have not finished yet").into());
     }
-    let (branches, _) = evaluate_both(slice, draft, context.assignment, allowance)?;
+    let (branches, _) = evaluate_both(slice, overlay, context.assignment, read_limit)?;
     let (report, [then, otherwise]) = Report::of(branches);
     reserve(report.bytes())?;
     // In any other term, another leader may have told the other partitions to abort.
-    if !home.end(others.attempt).is_some_and(|term| term == draft.term || injected!(RunningSurvivesTerm)) {
+    if !home.end(others.attempt).is_some_and(|term| term == overlay.term || injected!(RunningSurvivesTerm)) {
         let message = "the leader has changed during the transaction; nothing was changed";
         return Err(Error::new(Reason::Unavailable, message).into());
     }
@@ -279,30 +279,30 @@ fn decide_last(
     };
     let succeeded = response.succeeded;
     let records = if succeeded { then } else { otherwise };
-    store(&records, draft);
+    store(&records, overlay);
     // If the other partitions write nothing, committing them is the same as aborting them.
     let decision = others.results.has_writes(succeeded).then(|| {
         let decision = Decision { attempt: others.attempt, succeeded, intents: others.intents.clone() };
         let key = decision_key(others.attempt);
-        draft.set(key.clone(), Some(encode_value(&key, &decision)));
+        overlay.set(key.clone(), Some(encode_value(&key, &decision)));
         decision
     });
     Ok(Effect { result: Ok(response), records, decision })
 }
 
 impl Finished {
-    fn empty(draft: &Draft) -> Finished {
-        Finished { index: draft.index, intents: Vec::new() }
+    fn empty(overlay: &Overlay) -> Finished {
+        Finished { index: overlay.index, intents: Vec::new() }
     }
 }
 
-/// Ends as many intents as fit into an entry. Their tags stay locked until it is applied, so the draft needs no records.
-pub fn finish(finishes: &[Finish], draft: &mut Draft) -> Planned<Answer> {
-    let mut entry = Finished::empty(draft);
+/// Ends as many intents as fit into an entry. Their tags stay locked until it is applied, so the overlay needs no records.
+pub fn finish(finishes: &[Finish], overlay: &mut Overlay) -> Planned<Answer> {
+    let mut entry = Finished::empty(overlay);
     let (mut count, mut bytes) = (0, 0);
     for Finish { attempt, index, fate } in finishes.iter().copied() {
         let key = intent_key(index);
-        if let Some(stored) = draft.get(&key)? {
+        if let Some(stored) = overlay.get(&key)? {
             bytes += stored.len();
             if count > 0 && bytes > MESSAGE_BYTES_MAX {
                 break;
@@ -327,18 +327,22 @@ pub fn finish(finishes: &[Finish], draft: &mut Draft) -> Planned<Answer> {
     }
     // Only now can nothing fail any more.
     for released in &entry.intents {
-        draft.set(intent_key(released.intent), None);
+        overlay.set(intent_key(released.intent), None);
     }
     Ok((Command::Finished(entry), Answer::Finished(count)))
 }
 
-/// Returns the fates of intents. The entry is empty, but takes effect only if the draft had every decision.
-pub fn ask(intents: &[(AttemptId, IntentId)], context: Context<'_>, draft: &mut Draft) -> Planned<Answer> {
+/// Returns the fates of intents. The entry is empty, but takes effect only if the overlay had every decision.
+pub fn ask(
+    intents: &[(AttemptId, IntentId)],
+    context: Context<'_>,
+    overlay: &mut Overlay,
+) -> Planned<Answer> {
     let mut fates = Vec::with_capacity(intents.len());
     for (attempt, intent) in intents {
         let key = decision_key(*attempt);
         let decision: Option<Decision> =
-            draft.get(&key)?.map(|stored| decode_value(&key, &stored)).transpose()?;
+            overlay.get(&key)?.map(|stored| decode_value(&key, &stored)).transpose()?;
         fates.push(match decision {
             // A copy of the Prepare has arrived late, and must not commit the slice again.
             Some(decision) if !decision.intents.contains(intent) => Some(Fate::Abort),
@@ -347,22 +351,22 @@ pub fn ask(intents: &[(AttemptId, IntentId)], context: Context<'_>, draft: &mut 
             None => Some(Fate::Abort),
         });
     }
-    Ok((Command::Finished(Finished::empty(draft)), Answer::Fates(fates)))
+    Ok((Command::Finished(Finished::empty(overlay)), Answer::Fates(fates)))
 }
 
-/// Evaluates a slice that only reads, on a draft with a view. `frozen` has the locks in that view.
+/// Evaluates a slice that only reads, on an overlay with a view. `frozen` has the locks in that view.
 pub fn read_slice(
     slice: &Txn,
     frozen: &Frozen,
     assignment: Option<Assignment>,
-    draft: &mut Draft,
+    overlay: &mut Overlay,
 ) -> Evaluated<Answer> {
     let tags = slice.tags();
     if tags.iter().any(|tag| frozen.get(*tag).is_some()) {
         return Ok(Answer::Conflict);
     }
-    draft.time = decode_now(draft.get(TIME)?)?;
-    let revision = moment(assignment.as_ref(), draft.index, 0).revision;
-    let (branches, alive_until) = evaluate_both(slice, draft, assignment, Allowance::Reader)?;
+    overlay.time = decode_now(overlay.get(TIME)?)?;
+    let revision = moment(assignment.as_ref(), overlay.index, 0).revision;
+    let (branches, alive_until) = evaluate_both(slice, overlay, assignment, ReadLimit::Reader)?;
     Ok(Answer::Read(Validity { tags, revision, alive_until }, Report::of(branches).0))
 }

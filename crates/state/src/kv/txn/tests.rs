@@ -12,12 +12,12 @@ use rushkv_protocol::txn::effect::Changed;
 use rushkv_protocol::write::effect::Moment;
 use rushkv_protocol::{Condition, Op};
 use rushkv_raft::testing::Bench;
-use rushkv_raft::{Demand, Draft, Needs};
+use rushkv_raft::{Demand, Needs, Overlay};
 use rushkv_storage::Kind;
 
 use super::steps::{self, Answer, Context, Decide, Fate, Finish, Others, Planned, Prepare};
 use super::*;
-use crate::kv::testing::mark_of;
+use crate::kv::testing::computed_hash;
 use crate::kv::tests::{WHOLE, assigned_machine};
 use crate::kv::{self, Assignment, Command, Keys, Machine, Precondition, Record, Txn, Write, encode_command};
 use crate::placement;
@@ -97,7 +97,7 @@ const TERM: u64 = 3;
 struct Leader {
     bench: Bench,
     machine: Machine,
-    draft: Draft,
+    overlay: Overlay,
     log: Vec<Bytes>,
     applied: usize,
 }
@@ -107,28 +107,32 @@ impl Leader {
         let mut bench = Bench::new(Kind::Memory);
         let machine = assigned_machine(&mut bench, false);
         bench.time = Some(1000);
-        Leader { draft: Draft::new(bench.space(), None, 0), bench, machine, log: Vec::new(), applied: 0 }
+        Leader {
+            overlay: Overlay::new(bench.keyspace(), None, 0),
+            bench,
+            machine,
+            log: Vec::new(),
+            applied: 0,
+        }
     }
 
     fn pending(&self) -> Arc<Pending> {
         self.machine.totals().pending.clone()
     }
 
-    /// Adds a program to the current batch.
+    /// Adds a procedure to the current batch.
     fn plan<T>(
         &mut self,
-        program: impl FnOnce(Context<'_>, &mut Draft) -> Planned<T>,
+        procedure: impl FnOnce(Context<'_>, &mut Overlay) -> Planned<T>,
     ) -> rushkv_protocol::error::Result<T> {
-        self.draft.index = self.log.len() as u64 + 1;
-        self.draft.time = 1000;
-        self.draft.term = TERM;
+        self.overlay.index = self.log.len() as u64 + 1;
+        self.overlay.time = 1000;
+        self.overlay.term = TERM;
         let (pending, assignment) = (self.pending(), self.machine.totals().assignment());
-        let (command, result) =
-            program(Context { assignment, pending: &pending }, &mut self.draft).map_err(|failure| {
-                match failure {
-                    Failure::Rejected(error) => error,
-                    Failure::Unreadable(error) => panic!("{error}"),
-                }
+        let (command, result) = procedure(Context { assignment, pending: &pending }, &mut self.overlay)
+            .map_err(|failure| match failure {
+                Failure::Rejected(error) => error,
+                Failure::Unreadable(error) => panic!("{error}"),
             })?;
         self.log.push(encode_command(&command));
         Ok(result)
@@ -139,24 +143,24 @@ impl Leader {
             self.bench.apply(&mut self.machine, index, command.clone());
         }
         self.applied = self.log.len();
-        self.draft = Draft::new(self.bench.space(), None, 0);
+        self.overlay = Overlay::new(self.bench.keyspace(), None, 0);
     }
 
     fn prepare(&mut self, attempt: AttemptId, slice: Txn) -> u64 {
         let prepare =
             Prepare { attempt, home: PartitionId(9), slice: Arc::new(slice), patience_ms: 0, age_ms: 0 };
-        match self.plan(|context, draft| steps::prepare(&prepare, 0, Allowance::Small, context, draft)) {
+        match self.plan(|context, overlay| steps::prepare(&prepare, 0, ReadLimit::Small, context, overlay)) {
             Ok(Answer::Prepared(index, _)) => index,
             other => panic!("{other:?}"),
         }
     }
 
     fn finish(&mut self, attempt: AttemptId, index: u64, fate: Fate) {
-        self.plan(|_, draft| steps::finish(&[Finish { attempt, index, fate }], draft)).unwrap();
+        self.plan(|_, overlay| steps::finish(&[Finish { attempt, index, fate }], overlay)).unwrap();
     }
 
     fn ask(&mut self, intent: IntentId) -> Option<Fate> {
-        match self.plan(|context, draft| steps::ask(&[(ATTEMPT, intent)], context, draft)) {
+        match self.plan(|context, overlay| steps::ask(&[(ATTEMPT, intent)], context, overlay)) {
             Ok(Answer::Fates(fates)) => fates[0],
             other => panic!("{other:?}"),
         }
@@ -176,12 +180,12 @@ impl Leader {
         let others =
             Some(Others { attempt: ATTEMPT, intents, results, positions: slices[1].positions.clone() });
         let decide = Decide { txn: slices[1].txn.clone(), tags: slices[1].txn.tags(), checksum: 0, others };
-        self.plan(|context, draft| steps::decide(&decide, Allowance::Small, |_| Ok(()), context, draft))
+        self.plan(|context, overlay| steps::decide(&decide, ReadLimit::Small, |_| Ok(()), context, overlay))
             .map(drop)
     }
 
     fn get(&self, key: &str) -> Option<Record> {
-        kv::get_current(&self.bench.space(), key.as_bytes(), &self.pending().locks).unwrap()
+        kv::get_current(&self.bench.keyspace(), key.as_bytes(), &self.pending().locks).unwrap()
     }
 
     fn is_locked(&self, key: &str) -> bool {
@@ -261,9 +265,9 @@ fn the_time_of_a_locked_tag_stands_still() {
     leader.apply();
     assert_eq!([leader.get("locked").is_some(), leader.get("free").is_some()], [true, false]);
 
-    let view = leader.bench.space().view().unwrap();
+    let view = leader.bench.keyspace().view().unwrap();
     let due = kv::expiry::find_expired(
-        &leader.bench.space(),
+        &leader.bench.keyspace(),
         2000,
         kv::expiry::index_key(0, b""),
         1,
@@ -273,7 +277,8 @@ fn the_time_of_a_locked_tag_stands_still() {
     assert_eq!(Vec::from_iter(due.expired.into_iter().map(|expired| expired.key)), ["free"]);
     leader.finish(ATTEMPT, index, COMMIT);
     leader.apply();
-    let later = kv::expiry::find_expired(&leader.bench.space(), 2000, due.end, 1, &locks.frozen()).unwrap();
+    let later =
+        kv::expiry::find_expired(&leader.bench.keyspace(), 2000, due.end, 1, &locks.frozen()).unwrap();
     assert!(later.expired.iter().any(|expired| expired.key == "locked"), "a skipped record is never removed");
 
     // The lock is gone now, but not in the view.
@@ -281,7 +286,9 @@ fn the_time_of_a_locked_tag_stands_still() {
     assert!(kv::get_in(&view, b"locked", &frozen).unwrap().is_some());
     let txn = Txn::default().when(Condition::Exists("locked".into()));
     let response =
-        read(&txn, &frozen, &mut Draft::new(leader.bench.space(), Some(view), 3), Some(WHOLE), |_| Ok(()));
+        read(&txn, &frozen, &mut Overlay::new(leader.bench.keyspace(), Some(view), 3), Some(WHOLE), |_| {
+            Ok(())
+        });
     assert_eq!(response.map(|it| (it.succeeded, it.revision)).unwrap(), (true, index - 1));
 }
 
@@ -301,7 +308,7 @@ fn a_key_that_is_locked_during_a_get_does_not_expire() {
                 leader.log.push(encode_command(&Command::RemoveExpired(Vec::new())));
                 leader.apply();
             }
-            leader.bench.space().get(key)
+            leader.bench.keyspace().get(key)
         };
         assert!(
             kv::read::get_through(read, b"k", &pending.locks).unwrap().is_some(),
@@ -338,36 +345,36 @@ async fn a_finish_lingers_only_briefly_and_only_while_nobody_needs_it() {
     };
     let mut queue =
         [Needs::Release, Needs::Write(vec![7])].map(|needs| Demand { needs, ..Demand::default() });
-    assert_eq!((first_turn(&mut queue[..1]), first_turn(&mut queue)), (Turn::Wait, Turn::Go));
+    assert_eq!((first_turn(&mut queue[..1]), first_turn(&mut queue)), (Admission::Wait, Admission::Go));
 
     let mut read = Box::pin(pending.locks.wait(Wanted::Tags(&tags), deadline));
     assert!(futures_util::FutureExt::now_or_never(&mut read).is_none());
-    assert_eq!(first_turn(&mut queue[..1]), Turn::Go);
+    assert_eq!(first_turn(&mut queue[..1]), Admission::Go);
     drop(read);
-    assert_eq!(first_turn(&mut queue[..1]), Turn::Wait);
+    assert_eq!(first_turn(&mut queue[..1]), Admission::Wait);
     tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-    assert_eq!(first_turn(&mut queue[..1]), Turn::Go);
+    assert_eq!(first_turn(&mut queue[..1]), Admission::Go);
 }
 
 #[test]
 fn a_lost_or_changed_intent_is_detected() {
     let mut leader = Leader::new();
-    let mark = |leader: &mut Leader| {
-        leader.log.push(encode_command(&Command::Mark));
+    let check_index = |leader: &mut Leader| {
+        leader.log.push(encode_command(&Command::ComputeHash));
         leader.applied += 1;
-        mark_of(leader.bench.apply(
+        computed_hash(leader.bench.apply(
             &mut leader.machine,
             leader.applied as u64,
-            encode_command(&Command::Mark),
+            encode_command(&Command::ComputeHash),
         ))
         .hash
     };
-    let before = mark(&mut leader);
+    let before = check_index(&mut leader);
     leader.prepare(ATTEMPT, Txn::default().then(Write::put("k", "v")));
     leader.apply();
-    assert_ne!(mark(&mut leader), before);
+    assert_ne!(check_index(&mut leader), before);
     let verify = |content: &BTreeMap<Bytes, Bytes>| {
-        kv::verify(&Bench::with(Kind::Memory, content).space().view().unwrap(), |_| true)
+        kv::verify(&Bench::with(Kind::Memory, content).keyspace().view().unwrap(), |_| true)
     };
     let mut content = leader.bench.raw();
     verify(&content).unwrap();

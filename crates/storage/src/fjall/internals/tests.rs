@@ -7,7 +7,7 @@ use fjall::Readable as _;
 
 use super::*;
 use crate::engine_dir::disk_bytes;
-use crate::fjall::merge_plan::{Shape, Step};
+use crate::fjall::merge_plan::{MergeStep, Shape};
 use crate::fjall::trees::Tree;
 use crate::fjall::version::Version;
 
@@ -63,7 +63,7 @@ impl Bare {
         next_sequence_number(&self.database)
     }
 
-    fn run(&self, step: Step) -> bool {
+    fn run(&self, step: MergeStep) -> bool {
         let shape = Shape { files: self.lsm.files(), free: 1 << 40, is_pinned: false };
         self.lsm.merge(shape.merge(step), self.now()).unwrap()
     }
@@ -119,7 +119,7 @@ fn merges_keep_the_sequence_number_of_a_write() {
     bare.put(0..1, 8);
     let written = bare.lsm.last_write_to(key(0).as_bytes()).unwrap();
     bare.flush();
-    assert!(bare.run(Step::Whole));
+    assert!(bare.run(MergeStep::Whole));
     assert_eq!(bare.lsm.last_write_to(key(0).as_bytes()).unwrap(), written);
     assert_eq!(bare.lsm.flushed_until(), written);
 }
@@ -140,7 +140,7 @@ fn an_iterator_outlives_its_snapshot_and_its_files() {
     let pairs = bare.lsm.range(&bare.database.snapshot(), (Unbounded, Unbounded));
     bare.put(0..100, 8);
     bare.flush();
-    assert!(bare.run(Step::Whole) && bare.run(Step::Cleanup));
+    assert!(bare.run(MergeStep::Whole) && bare.run(MergeStep::Cleanup));
     bare.lsm.release(bare.now()).unwrap();
     assert_eq!(pairs.filter(|pair| pair.as_ref().unwrap().1.len() == LARGE).count(), 100);
 }
@@ -159,7 +159,7 @@ fn replaced_files_stay_until_the_watermark_has_passed() {
     assert_eq!(snapshot.get(&bare.lsm.keyspace, key(7)).unwrap().unwrap().len(), 800);
     assert!(bare.disk_bytes() > full / 2);
     drop(snapshot);
-    assert!(bare.run(Step::Whole));
+    assert!(bare.run(MergeStep::Whole));
     bare.lsm.release(bare.now()).unwrap();
     assert!(bare.disk_bytes() < full / 4, "{} of {full}", bare.disk_bytes());
 }
@@ -171,7 +171,7 @@ fn a_regular_step_waits_for_eight_tables() {
     for tables in 1..=8 {
         bare.put(0..10, 8);
         bare.flush();
-        assert_eq!(bare.run(Step::Regular), tables == 8, "{tables} tables");
+        assert_eq!(bare.run(MergeStep::Regular), tables == 8, "{tables} tables");
     }
     assert_eq!(bare.levels(), [LAST]);
 }
@@ -182,7 +182,7 @@ fn a_shallow_step_leaves_the_last_level_and_its_garbage_alone() {
     bare.load(100, LARGE);
     bare.put(0..100, 8);
     bare.flush();
-    assert!(bare.run(Step::Shallow));
+    assert!(bare.run(MergeStep::Shallow));
     assert_eq!((bare.levels(), bare.lsm.files().garbage), (vec![LAST - 1, LAST], 0));
 }
 
@@ -195,11 +195,11 @@ fn dividing_and_draining_empty_the_upper_levels() {
         bare.put((half..4000).step_by(2), 400);
         bare.flush();
     }
-    assert!(bare.run(Step::Divide));
+    assert!(bare.run(MergeStep::Divide));
     assert_eq!(bare.levels(), [LAST - 1, LAST]);
     assert!(bare.lsm.table_count() > 8, "the new tables are narrow");
     for _ in 0..100 {
-        bare.run(Step::Drain);
+        bare.run(MergeStep::Drain);
     }
     assert_eq!((bare.levels(), bare.lsm.files().entries), (vec![LAST], 4000));
 }
@@ -210,10 +210,10 @@ fn a_dead_blob_file_is_deleted_by_the_next_merge_even_of_empty_levels() {
     bare.load(100, LARGE);
     bare.put(0..100, 8);
     bare.flush();
-    assert!(bare.run(Step::Whole));
+    assert!(bare.run(MergeStep::Whole));
     let files = bare.lsm.files();
     assert!(files.blobs > 0 && files.garbage == files.blobs, "{files:?}");
-    assert!(bare.run(Step::Cleanup));
+    assert!(bare.run(MergeStep::Cleanup));
     assert_eq!(bare.lsm.files().blobs, 0);
 }
 
@@ -236,7 +236,7 @@ fn each_blob_file_knows_its_garbage_and_its_keys() {
     }
     bare.put(10..12, 8);
     bare.flush();
-    assert!(bare.run(Step::Whole));
+    assert!(bare.run(MergeStep::Whole));
     let [file] = bare.lsm.blob_files_with_garbage().unwrap()[..] else { panic!("not one file") };
     assert_eq!((file.garbage / LARGE as u64, file.bytes / LARGE as u64), (2, 10));
     let mut keys = Vec::new();

@@ -1,6 +1,6 @@
 //! Tables of shapes, with the steps that they call for. All sizes are in MiB.
 
-use super::Step::{Divide, Drain, Regular, Shallow, Whole};
+use super::MergeStep::{Divide, Drain, Regular, Shallow, Whole};
 use super::*;
 
 /// Returns a tree with these sizes of level 0, of the level above the last one, and of the last one.
@@ -31,7 +31,7 @@ impl Shape {
 #[test]
 fn routine_steps_depend_on_the_garbage_and_the_free_space() {
     let (small, cramped) = (tree([4, 0, 20], 10_000), tree([4, 0, 20], 200).with_blobs(4000, 2000));
-    let cases: [(&str, Shape, &[Step]); 9] = [
+    let cases: [(&str, Shape, &[MergeStep]); 9] = [
         ("nothing special", small, &[Regular]),
         ("many small tables", small.with_tables(1, 300), &[Whole]),
         ("much garbage", small.with_blobs(1000, 400), &[Whole]),
@@ -56,7 +56,7 @@ fn a_routine_merge_that_has_freed_nothing_is_not_repeated() {
 
 #[test]
 fn a_compaction_takes_the_largest_step_that_fits() {
-    let cases: [(&str, Shape, &[Step], Option<Obstacle>); 9] = [
+    let cases: [(&str, Shape, &[MergeStep], Option<Obstacle>); 9] = [
         ("a small tree", tree([10, 0, 100], 1000), &[Whole], None),
         ("much garbage in blobs", tree([10, 0, 500], 5000).with_blobs(4000, 2000), &[Whole], None),
         ("a large tree", tree([300, 0, 1000], 1000), &[Divide], Some(Obstacle::Space)),

@@ -43,7 +43,7 @@ fn leads_to(entry: &str, name: &str) -> v1::SeenPeer {
     v1::SeenPeer { entry: entry.into(), node: format!("disk-{name}") }
 }
 
-fn decide_with(me: &str, change: impl Fn(&mut v1::PeerState)) -> Step {
+fn decide_with(me: &str, change: impl Fn(&mut v1::PeerState)) -> BootstrapStep {
     let peers: Vec<PeerResponse> = ALL
         .iter()
         .filter(|name| **name != me)
@@ -56,23 +56,23 @@ fn decide_with(me: &str, change: impl Fn(&mut v1::PeerState)) -> Step {
     decide(&peer_state(me, &ALL), &peers)
 }
 
-fn wait(step: Step) -> String {
+fn wait(step: BootstrapStep) -> String {
     match step {
-        Step::Wait(what) => what,
+        BootstrapStep::Wait(what) => what,
         other => panic!("{other:?}"),
     }
 }
 
-fn refusal(step: Step) -> String {
+fn refusal(step: BootstrapStep) -> String {
     match step {
-        Step::Refuse(why) => why,
+        BootstrapStep::Refuse(why) => why,
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
 fn only_the_node_with_the_lowest_name_bootstraps_and_numbers_follow_names() {
-    let Step::Bootstrap { members, replaces: None } = decide_with("a", |_| {}) else { panic!() };
+    let BootstrapStep::Bootstrap { members, replaces: None } = decide_with("a", |_| {}) else { panic!() };
     let numbered: Vec<_> = members.iter().map(|one| (one.number, one.name.as_str())).collect();
     assert_eq!(numbered, [(1, "a"), (2, "b"), (3, "c")]);
     for other in ["b", "c"] {
@@ -95,7 +95,7 @@ fn a_node_waits_for_silent_peers_and_for_peers_that_do_not_see_all_nodes() {
 fn its_own_address_in_peers_is_ignored_and_a_copy_of_its_disk_is_rejected() {
     let me = peer_state("a", &["a", "b"]);
     let mut peers = vec![response(peer_state("a", &["a", "b"])), response(peer_state("b", &["a", "b"]))];
-    assert!(matches!(decide(&me, &peers), Step::Bootstrap { .. }));
+    assert!(matches!(decide(&me, &peers), BootstrapStep::Bootstrap { .. }));
     peers[0].peer_state.as_mut().unwrap().node.as_mut().unwrap().address = "elsewhere:8080".into();
     assert!(refusal(decide(&me, &peers)).contains("copy of this node's data directory"));
 }
@@ -104,7 +104,8 @@ fn its_own_address_in_peers_is_ignored_and_a_copy_of_its_disk_is_rejected() {
 fn a_node_whose_only_peer_is_itself_bootstraps_alone() {
     let me = peer_state("a", &["a"]);
     let itself = response(peer_state("a", &["a"]));
-    let Step::Bootstrap { members, replaces: None } = decide(&me, &[itself.clone(), itself.clone()]) else {
+    let BootstrapStep::Bootstrap { members, replaces: None } = decide(&me, &[itself.clone(), itself.clone()])
+    else {
         panic!()
     };
     assert_eq!(members.iter().map(|one| (one.number, one.name.as_str())).collect::<Vec<_>>(), [(1, "a")]);
@@ -137,7 +138,7 @@ fn a_name_for_several_nodes_serves_only_to_join() {
     assert!(is_refused(&[behind_name(b.clone())]), "a load balancer sends each node to the other");
 
     b.cluster_id = "c1".into();
-    assert!(matches!(decide(&me, &[behind_name(me.clone()), behind_name(b)]), Step::Join { .. }));
+    assert!(matches!(decide(&me, &[behind_name(me.clone()), behind_name(b)]), BootstrapStep::Join { .. }));
 }
 
 #[test]
@@ -147,7 +148,7 @@ fn a_host_name_counts_as_one_node_only_if_it_is_its_own() {
         decide(&peer_state("a", &[]), &[b])
     };
     for entry in ["b:8080", "B.example.com:8080", "10.0.0.2:8080", "[fd00::2]:8080"] {
-        assert!(matches!(decide_with_entry(entry), Step::Bootstrap { .. }), "{entry}");
+        assert!(matches!(decide_with_entry(entry), BootstrapStep::Bootstrap { .. }), "{entry}");
     }
     // The other nodes of the zone may be down.
     assert!(wait(decide_with_entry("zone-1:8080")).ends_with("in peers, here b:8080"));
@@ -169,7 +170,7 @@ fn localhost_is_no_shared_name() {
     let mut b = peer_state("b", &["a"]);
     b.seen.push(leads_to("localhost:8080", "b"));
     let itself = PeerResponse { entry: "localhost:8080".into(), ..response(me.clone()) };
-    assert!(matches!(decide(&me, &[itself, response(b)]), Step::Bootstrap { .. }));
+    assert!(matches!(decide(&me, &[itself, response(b)]), BootstrapStep::Bootstrap { .. }));
 }
 
 #[test]
@@ -180,7 +181,7 @@ fn one_node_that_never_bootstraps_prevents_a_new_cluster_but_no_join() {
     let mut b = peer_state("b", &["a", "b"]);
     assert!(wait(decide(&me, &[response(b.clone())])).contains("\"a\" has bootstrap = false"));
     b.cluster_id = "c1".into();
-    assert!(matches!(decide(&me, &[response(b)]), Step::Join { .. }));
+    assert!(matches!(decide(&me, &[response(b)]), BootstrapStep::Join { .. }));
 }
 
 #[test]
@@ -224,14 +225,14 @@ fn settings_must_match() {
 #[test]
 fn one_existing_cluster_is_joined_but_two_are_rejected() {
     let joined = |one: &mut v1::PeerState| one.cluster_id = "c1".into();
-    assert!(matches!(decide_with("a", joined), Step::Join { .. }));
+    assert!(matches!(decide_with("a", joined), BootstrapStep::Join { .. }));
     let two = |one: &mut v1::PeerState| one.cluster_id = member_of(one).name;
     assert!(refusal(decide_with("a", two)).contains("different clusters"));
     let mut me = peer_state("a", &ALL);
     me.prepared_id = "c1".into();
     let mut member = peer_state("b", &ALL);
     member.cluster_id = "c1".into();
-    assert_eq!(decide(&me, &[response(member)]), Step::Bootstrapped);
+    assert_eq!(decide(&me, &[response(member)]), BootstrapStep::Bootstrapped);
     let other_name = |one: &mut v1::PeerState| {
         one.cluster_id = "c1".into();
         one.settings.as_mut().unwrap().cluster_name = "other".into();
@@ -248,7 +249,7 @@ fn two_peers_on_copies_of_one_disk_are_rejected() {
     assert!(why.contains("copies of one data directory"), "{why}");
     // One peer that is listed with two addresses counts once.
     let twice = [response(peer_state("b", &["a", "b"])), response(peer_state("b", &["a", "b"]))];
-    assert!(matches!(decide(&me, &twice), Step::Bootstrap { .. }));
+    assert!(matches!(decide(&me, &twice), BootstrapStep::Bootstrap { .. }));
 }
 
 #[test]
@@ -293,10 +294,13 @@ fn a_node_joins_the_cluster_that_it_dissolved_for() {
     assert!(wait(decide_after_dissolution(&join_intent, &me, &[silent])).contains("cluster c1 to respond"));
     assert!(wait(decide_after_dissolution(&join_intent, &me, &[of_cluster("a", "")])).contains("cluster c1"));
     let there = [of_cluster("a", "c2"), of_cluster("b", "c1")];
-    assert_eq!(decide_after_dissolution(&join_intent, &me, &there), Step::Join { address: "b:8080".into() });
+    assert_eq!(
+        decide_after_dissolution(&join_intent, &me, &there),
+        BootstrapStep::Join { address: "b:8080".into() }
+    );
     assert_eq!(
         decide_after_dissolution(&join_intent, &me, &there[..1]),
-        Step::Join { address: "a:8080".into() }
+        BootstrapStep::Join { address: "a:8080".into() }
     );
     let mut sealed = of_cluster("a", "c1");
     sealed.peer_state.as_mut().unwrap().sealed = true;
@@ -310,7 +314,7 @@ fn a_node_joins_the_cluster_that_it_dissolved_for() {
 #[test]
 fn an_earlier_bootstrap_is_replaced_only_if_no_node_has_its_log() {
     let prepared = |one: &mut v1::PeerState| one.prepared_id = "old".into();
-    let Step::Bootstrap { replaces, .. } = decide_with("a", prepared) else { panic!() };
+    let BootstrapStep::Bootstrap { replaces, .. } = decide_with("a", prepared) else { panic!() };
     assert_eq!(replaces.as_deref(), Some("old"));
     let with_log = |one: &mut v1::PeerState| {
         one.prepared_id = "old".into();

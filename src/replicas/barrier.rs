@@ -1,4 +1,4 @@
-//! Holds back the writes of a partition between the two rounds of a cut. A hold only makes it likely that the cut
+//! Holds back the writes of a partition between the two rounds of a cut. A barrier only makes it likely that the cut
 //! succeeds, so it can end at any time.
 
 use std::sync::Arc;
@@ -15,25 +15,25 @@ use crate::{raft, runtime};
 /// The minimum time from one hold to the next.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// The bounds for the time after which a hold ends without the second round.
+/// The bounds for the time after which a barrier ends without the second round.
 const LIMIT_MIN: Duration = Duration::from_millis(30);
 const LIMIT_MAX: Duration = Duration::from_millis(400);
 
-/// Returns how long a hold may last, given the duration of the one before. All partitions wait for the slowest, so a cut that
+/// Returns how long a barrier may last, given the duration of the one before. All partitions wait for the slowest, so a cut that
 /// takes far longer than usual gives up. Its next attempt gets more time.
 fn limit(previous: Option<Duration>) -> Duration {
     previous.map_or(LIMIT_MAX, |took| (took * 3).clamp(LIMIT_MIN, LIMIT_MAX))
 }
 
 #[derive(Debug, Default)]
-pub struct Hold {
+pub struct Barrier {
     started_at: Mutex<Option<Instant>>,
     took: Arc<Mutex<Option<Duration>>>,
     end: Mutex<Option<oneshot::Sender<()>>>,
 }
 
-impl Hold {
-    /// Fails if the last hold is too recent. All partitions must pass this before any of them holds. Otherwise, attempts
+impl Barrier {
+    /// Fails if the last barrier is too recent. All partitions must pass this before any of them holds. Otherwise, attempts
     /// could forever find one half or the other too recent.
     pub(super) fn check(&self) -> Result<()> {
         match self.started_at.lock().is_some_and(|last| last.elapsed() < INTERVAL_MIN) {

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use rushkv_raft::{Demand, Needs, ProposeError, Queued, Turn};
+use rushkv_raft::{Admission, Demand, Needs, ProposeError, Queued};
 use tokio::time::Instant;
 
 use super::Blocker;
@@ -51,7 +51,7 @@ pub(super) fn decide(
     blocker: impl Fn(&Needs) -> Option<Blocker>,
     are_decisions_paused: bool,
     now: Instant,
-) -> Vec<Turn> {
+) -> Vec<Admission> {
     for Queued { command, demand, .. } in queue.iter_mut() {
         if demand.needs == Needs::Unknown {
             demand.needs = needs_of(command);
@@ -59,7 +59,7 @@ pub(super) fn decide(
     }
     let mut order: Vec<usize> = (0..queue.len()).collect();
     order.sort_by_key(|at| (!goes_first(queue[*at].demand), queue[*at].demand.since.unwrap_or(now)));
-    let mut turns = vec![Turn::Go; queue.len()];
+    let mut turns = vec![Admission::Go; queue.len()];
     // The tags that earlier proposals are about to lock, and those that they wait for.
     let (mut locking, mut wanted) = (Tags::default(), Tags::default());
     // The tags of earlier writes that go. A lock on them could enter the log before these writes.
@@ -85,14 +85,14 @@ pub(super) fn decide(
         let is_late = now >= give_up_at(blocker, *deadline) || demand.until.is_some_and(|until| now >= until);
         turns[at] = if is_late {
             let queued = || "a key is in use by other transactions; nothing was changed".to_string();
-            Turn::Refuse(ProposeError::Locked(blocker.map_or_else(queued, |blocker| blocker.describe())))
+            Admission::Refuse(ProposeError::Locked(blocker.map_or_else(queued, |blocker| blocker.describe())))
         } else if waiting.has_room(demand.user, WAITING_BYTES_MAX) {
             waiting.add(demand.user, command.len().max(WAITING_BYTES_MIN));
             wanted.add(needs);
             demand.since.get_or_insert(now);
-            Turn::Wait
+            Admission::Wait
         } else {
-            Turn::Refuse(ProposeError::Overloaded)
+            Admission::Refuse(ProposeError::Overloaded)
         };
     }
     turns
@@ -108,7 +108,7 @@ fn goes_first(demand: &Demand) -> bool {
     }
 }
 
-/// Returns what a command needs that is not a program.
+/// Returns what a command needs that is not a procedure.
 fn needs_of(command: &[u8]) -> Needs {
     match decode_command(command) {
         Ok(Command::Writes(writes)) => {
@@ -190,7 +190,7 @@ mod tests {
     }
 
     /// Runs a round in which the tag 1 has been locked for a while, or not at all. Removes all proposals that don't wait.
-    fn round(demands: &mut Vec<Demand>, lock_age: Option<Duration>) -> Vec<Turn> {
+    fn round(demands: &mut Vec<Demand>, lock_age: Option<Duration>) -> Vec<Admission> {
         let (command, now) = (Bytes::new(), Instant::now() + 10 * SECOND);
         let lock = lock_age.map(|age| Blocker { since: now - age, home: PartitionId(7) });
         let locked = Tags { some: [1].into(), is_everything: false };
@@ -200,14 +200,14 @@ mod tests {
             .collect();
         let turns = decide(&mut queue, |needs| lock.filter(|_| locked.overlaps(needs)), false, now);
         let mut each = turns.iter();
-        demands.retain(|_| each.next() == Some(&Turn::Wait));
+        demands.retain(|_| each.next() == Some(&Admission::Wait));
         turns
     }
 
     #[test]
     fn nobody_locks_a_tag_that_an_older_proposal_waits_for() {
+        use Admission::{Go, Wait};
         use Needs::{Lock, Nothing, Write};
-        use Turn::{Go, Wait};
         let mut queue = demands([Lock(vec![1, 2]), Lock(vec![2, 3]), Lock(vec![3]), Lock(vec![4]), Nothing]);
         assert_eq!(round(&mut queue, Some(SECOND)), [Wait, Wait, Wait, Go, Go]);
         assert_eq!(round(&mut queue, None), [Go, Wait, Wait], "the first one locks its tags");
@@ -221,19 +221,19 @@ mod tests {
         let mut queue = demands([Needs::Lock(vec![1])]);
         round(&mut queue, Some(SECOND));
         queue.push(Demand { needs: Needs::Lock(vec![1]), since: Some(Instant::now()), ..Demand::default() });
-        assert_eq!(round(&mut queue, None), [Turn::Wait, Turn::Go]);
+        assert_eq!(round(&mut queue, None), [Admission::Wait, Admission::Go]);
     }
 
     #[test]
     fn a_waiting_transaction_keeps_no_write_from_a_free_tag() {
         let mut queue = demands([Needs::Lock(vec![1, 2]), Needs::Everything, Needs::Write(vec![2])]);
-        assert_eq!(round(&mut queue, Some(SECOND)), [Turn::Wait, Turn::Wait, Turn::Go]);
+        assert_eq!(round(&mut queue, Some(SECOND)), [Admission::Wait, Admission::Wait, Admission::Go]);
     }
 
     #[test]
     fn a_split_and_a_commit_wait_only_for_the_present_locks() {
+        use Admission::{Go, Wait};
         use Needs::{Decide, Everything, Lock};
-        use Turn::{Go, Wait};
         let mut queue = demands([Lock(vec![1]), Lock(vec![5]), Everything]);
         assert_eq!(round(&mut queue, Some(SECOND)), [Wait, Wait, Wait]);
         assert_eq!(round(&mut queue, None), [Wait, Wait, Go]);
@@ -244,8 +244,8 @@ mod tests {
 
     #[test]
     fn writes_and_locks_of_one_tag_take_turns() {
+        use Admission::{Go, Wait};
         use Needs::{Lock, Write};
-        use Turn::{Go, Wait};
         let mut queue = demands([Lock(vec![1]), Lock(vec![1]), Write(vec![1])]);
         assert_eq!(round(&mut queue, Some(SECOND)), [Wait, Wait, Wait]);
         queue.extend(demands([Write(vec![1])]));
@@ -268,7 +268,7 @@ mod tests {
             let mut queue: Vec<Demand> = kinds.iter().map(demand).collect();
             let all: Vec<Needs> = queue.iter().map(|demand| demand.needs.clone()).collect();
             let turns = round(&mut queue, None);
-            let going: Vec<&Needs> = all.iter().zip(turns).filter(|(_, turn)| *turn == Turn::Go).map(|it| it.0).collect();
+            let going: Vec<&Needs> = all.iter().zip(turns).filter(|(_, turn)| *turn == Admission::Go).map(|it| it.0).collect();
             proptest::prop_assert!(!going.is_empty());
             for lock in going.iter().filter(|needs| matches!(needs, Needs::Lock(_))) {
                 let mut locked = Tags::default();
@@ -282,7 +282,7 @@ mod tests {
     fn nobody_waits_for_an_old_lock() {
         let turns =
             round(&mut demands([Needs::Write(vec![1, 2]), Needs::Write(vec![2])]), Some(LOCK_AGE_MAX));
-        let [Turn::Refuse(error), Turn::Go] = &turns[..] else { panic!("{turns:?}") };
+        let [Admission::Refuse(error), Admission::Go] = &turns[..] else { panic!("{turns:?}") };
         assert!(error.to_string().contains("waits for partition p7"), "{error}");
     }
 
@@ -290,7 +290,7 @@ mod tests {
     fn one_user_leaves_room_for_others_to_wait() {
         let mut queue = demands(vec![Needs::Lock(vec![1]); 3000]);
         queue.push(Demand { needs: Needs::Write(vec![1]), user: 9, ..Demand::default() });
-        assert_eq!(round(&mut queue, Some(SECOND)).last(), Some(&Turn::Wait));
+        assert_eq!(round(&mut queue, Some(SECOND)).last(), Some(&Admission::Wait));
         assert_eq!(queue.len(), 1024 + 1);
     }
 }

@@ -7,57 +7,57 @@ use bytes::Bytes;
 use rushkv_storage::{self as storage, Entry, KeyRange, Order};
 
 use super::state::state_machine::blocking;
-use super::{Space, SpaceView};
+use super::{Keyspace, KeyspaceView};
 
-/// Returns the command for the log index [`Draft::index`]. The state machine must refuse that command at any other index,
-/// because the program has then not seen all entries before it.
-pub type Program = Box<dyn FnOnce(&mut Draft) -> Bytes + Send>;
+/// Returns the command for the log index [`Overlay::index`]. The state machine must refuse that command at any other index,
+/// because the procedure has then not seen all entries before it.
+pub type Procedure = Box<dyn FnOnce(&mut Overlay) -> Bytes + Send>;
 
-/// A batch takes no more programs once they have read and written this many bytes, because all proposals wait for it.
+/// A batch takes no more procedures once they have read and written this many bytes, because all proposals wait for it.
 const COST_MAX: usize = 4 * 1024 * 1024;
 
 /// Looking up a key takes about as long as copying this many bytes.
 const KEY_COST: usize = 1024;
 
-/// The records as they will be once the earlier programs of the same batch have been applied.
+/// The records as they will be once the earlier procedures of the same batch have been applied.
 #[derive(Debug)]
-pub struct Draft {
-    /// The log index at which the current program runs.
+pub struct Overlay {
+    /// The log index at which the current procedure runs.
     pub index: u64,
     /// Its partition time, or 0 if nothing depends on the time.
     pub time: u64,
     /// The term in which the entry is appended, if it is.
     pub term: u64,
-    space: Space,
-    view: Option<SpaceView>,
+    keyspace: Keyspace,
+    view: Option<KeyspaceView>,
     overlay: BTreeMap<Bytes, Option<Bytes>>,
     cost: usize,
 }
 
-impl Draft {
-    /// Without a view, `space` must not change while it is read.
-    pub fn new(space: Space, view: Option<SpaceView>, index: u64) -> Draft {
-        Draft { index, time: 0, term: 0, space, view, overlay: BTreeMap::new(), cost: 0 }
+impl Overlay {
+    /// Without a view, `keyspace` must not change while it is read.
+    pub fn new(keyspace: Keyspace, view: Option<KeyspaceView>, index: u64) -> Overlay {
+        Overlay { index, time: 0, term: 0, keyspace, view, overlay: BTreeMap::new(), cost: 0 }
     }
 
     pub(super) fn is_full(&self) -> bool {
         self.cost >= COST_MAX
     }
 
-    /// Runs a program at the next index.
-    pub(super) fn run(&mut self, program: Program, time: u64) -> Bytes {
+    /// Runs a procedure at the next index.
+    pub(super) fn run(&mut self, procedure: Procedure, time: u64) -> Bytes {
         (self.index, self.time) = (self.index + 1, time);
         if rushkv_base::runtime::injected!(NoOverlay) {
             self.overlay.clear();
         }
-        program(self)
+        procedure(self)
     }
 
     pub fn get(&mut self, key: &[u8]) -> storage::Result<Option<Bytes>> {
         let value = match (self.overlay.get(key), &self.view) {
             (Some(value), _) => value.clone(),
             (None, Some(view)) => view.get(key)?,
-            (None, None) => self.space.get_in_task(key)?,
+            (None, None) => self.keyspace.get_in_task(key)?,
         };
         self.cost += KEY_COST + value.as_ref().map_or(0, Bytes::len);
         Ok(value)
@@ -84,7 +84,7 @@ impl Draft {
         blocking(|| {
             let view = match &mut self.view {
                 Some(view) => view,
-                none => none.insert(self.space.view()?),
+                none => none.insert(self.keyspace.view()?),
             };
             let mut stored = view.entries(range, order);
             let mut next = stored.next().transpose()?;

@@ -14,9 +14,9 @@ const TURN: Duration = Duration::from_millis(3);
 
 /// The start of the next free turn. Clones share it.
 #[derive(Debug, Clone, Default)]
-pub struct RemovalTurns(Arc<Mutex<Option<Instant>>>);
+pub struct RemovalSchedule(Arc<Mutex<Option<Instant>>>);
 
-impl RemovalTurns {
+impl RemovalSchedule {
     /// Reserves the next free turn, and returns its start, but no time after `latest`. A turn ends after a fixed time,
     /// so a partition that can't commit its removal does not delay the others.
     pub(super) fn reserve(&self, latest: Instant) -> Instant {
@@ -34,7 +34,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn removals_start_one_after_another_but_never_too_late() {
-        let (turns, now) = (RemovalTurns::default(), Instant::now());
+        let (turns, now) = (RemovalSchedule::default(), Instant::now());
         let starts = [(); 4].map(|()| turns.clone().reserve(now + 2 * TURN) - now);
         assert_eq!(starts, [Duration::ZERO, TURN, 2 * TURN, 2 * TURN]);
         tokio::time::advance(10 * TURN).await;
