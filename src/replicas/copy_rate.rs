@@ -36,7 +36,7 @@ const SETTLING_SECONDS: u32 = 5;
 const SAMPLES_MIN: f64 = 50.0;
 
 /// A snapshot transfer has to finish before this many bytes of later writes are in the log. Otherwise, a purge of the
-/// log could force it to start over. This is half of the limit in `raft/log/retention.rs`.
+/// log could force it to start over. This is half of the limit in `crates/raft/src/log/retention.rs`.
 const LOG_BYTES: f64 = 128.0 * MIB;
 
 /// The rate of writes is the highest one of this many seconds, so that it does not drop between two bursts.

@@ -3,8 +3,8 @@
 //!
 //! Engines also read existing data when they write or merge files. So corruption can crash every process that opens the
 //! engine, even if no client reads the corrupted records. The marker makes the next start check the engine
-//! (`raft/state/engine_rebuild.rs`). If the marker can't be written, the error is only logged, because the disk then
-//! has a more urgent problem.
+//! (`crates/raft/src/state/engine_rebuild.rs`). If the marker can't be written, the error is only logged, because the
+//! disk then has a more urgent problem.
 
 use std::io;
 use std::path::Path;

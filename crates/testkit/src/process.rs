@@ -16,8 +16,8 @@ pub use crate::ports::{HTTP_OFFSET, free_port};
 /// Environment variable that names the secret file.
 pub const SECRET_FILE: &str = "RUSHKV__SECURITY__SECRET_FILE";
 
-/// Environment variable that shortens the pauses of background loops: see `crates/base/src/dev_build.rs`. Set it to 1 to run the
-/// tests with the real pauses, as `tests/system/run` does.
+/// Environment variable that shortens the pauses of background loops: see `crates/base/src/dev_build.rs`. Set it to 1
+/// to run the tests with the real pauses, as `tests/system/run` does.
 const LOOP_SPEEDUP: &str = "RUSHKV_LOOP_SPEEDUP";
 
 /// Time limit for a daemon to start serving.

@@ -689,7 +689,7 @@ impl Group {
 
 /// How long to wait for openraft to record a snapshot. This needs no I/O, but may have to wait for an apply that is
 /// blocked in the storage engine. The timeout therefore exceeds the stall limit for engine writes, after which the
-/// process is terminated (`storage/stall_detection.rs`).
+/// process is terminated (`crates/storage/src/stall_detection.rs`).
 const SNAPSHOT_RECORD_TIMEOUT: Duration = Duration::from_mins(11);
 
 /// Interval at which [`Group::wait_for_proposals`] checks for unanswered proposals. The interval is short because a

@@ -296,7 +296,7 @@ fn a_write_that_hits_corruption_causes_a_rebuild() {
         match rebuild(engine.as_ref(), new.as_ref()).unwrap() {
             Ok(report) => {
                 // A sled page that made one read fail may not affect the next read: see `READ_ATTEMPTS_MAX` in
-                // `storage/sled/mod.rs`.
+                // `crates/storage/src/sled/mod.rs`.
                 let after = unreadable(engine.as_ref(), &ids);
                 let is_marked = |key| report.damaged.contains(key);
                 let can_be = |key: &LogKey| [FIRST, SECOND].contains(key) && before.contains_key(key);
