@@ -7,7 +7,7 @@
 //!   responses, [`upload`] stores them, and [`report`] tells the cluster.
 //! - Reading: [`identity`] says which target this is, the [`catalog`] what it holds, and the [`timeline`] in which order.
 //!   [`inspect`], [`prune`] and [`mod@restore`] act on that, once [`verify`] has read the files.
-//! - Files: a [`target`] stores them. [`names`], [`mod@format`] and [`key`] make them impossible to forge.
+//! - Files: a [`Target`] stores them. [`names`], [`mod@format`] and [`key`] make them impossible to forge.
 
 pub mod args;
 mod capture;
