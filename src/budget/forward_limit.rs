@@ -3,20 +3,23 @@
 //! If a partition can't commit writes, the calls for it wait until their deadlines. Without a limit, they would soon
 //! take up the whole connection to the node that leads it, and the calls for its healthy partitions would have to wait.
 //! A partition's in-flight calls are therefore limited to the number of slots that remain free for other partitions.
-//! Further calls are rejected immediately. Each user has its own count, so that none can get the calls of others rejected.
+//! Further calls are rejected immediately. A few calls of each user are exempt, so that none can lock the others out.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use parking_lot::{Mutex, MutexGuard};
 
 use super::UserHash;
 use crate::error::{Error, Reason, Result};
-use crate::limits::{FORWARDED_CALLS_MAX, FORWARDED_STREAMS_MAX, USERS_MAX};
+use crate::limits::{FORWARDED_CALLS_MAX, FORWARDED_STREAMS_MAX};
 use crate::types::{NodeId, PartitionId};
 
 /// Number of calls that a partition may always have in flight. A batch counts once for each of its partitions, so a few
 /// batches can reach the total limit although no partition is stuck. The excess calls then wait for a stream.
 const CALLS_MIN: usize = 128;
+
+/// Number of calls that a user may always have in flight for a partition.
+const USER_CALLS_MIN: usize = 16;
 
 /// The calls that share a limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -41,20 +44,22 @@ impl Lane {
 
 /// Counts the forwarded calls in flight.
 #[derive(Debug, Default)]
-pub struct ForwardLimit(Mutex<HashMap<(NodeId, Lane, UserHash), InFlight>>);
+pub struct ForwardLimit(Mutex<HashMap<(NodeId, Lane), InFlight>>);
 
 #[derive(Debug, Default)]
 struct InFlight {
     total: usize,
-    by_partition: HashMap<PartitionId, usize>,
+    by_partition: BTreeMap<PartitionId, usize>,
+    by_user: BTreeMap<(PartitionId, UserHash), usize>,
 }
 
 /// A forwarded call. It counts as in flight until this value is dropped.
 #[derive(Debug)]
 pub struct Forward<'a> {
     limit: &'a ForwardLimit,
-    to: (NodeId, Lane, UserHash),
+    to: (NodeId, Lane),
     partition: PartitionId,
+    user: UserHash,
 }
 
 impl ForwardLimit {
@@ -69,27 +74,25 @@ impl ForwardLimit {
         partition: PartitionId,
         user: UserHash,
     ) -> Result<Forward<'_>> {
-        let to = (node, lane, user);
+        let to = (node, lane);
         let mut all = self.lock();
-        // Idle counts stay until there are many, so that a call needs no allocation.
-        if all.len() > USERS_MAX && !all.contains_key(&to) {
-            all.retain(|_, calls| calls.total > 0);
-        }
         let calls = all.entry(to).or_default();
         let own = calls.by_partition.get(&partition).copied().unwrap_or_default();
         let limit = lane.calls_max().saturating_sub(calls.total).max(CALLS_MIN);
-        if own >= limit {
+        if own >= limit && calls.by_user.get(&(partition, user)).is_some_and(|count| *count >= USER_CALLS_MIN)
+        {
             let message = format!(
                 "{own} calls to partition {partition} are waiting for its leader; the limit is currently {limit}"
             );
             return Err(Error::new(Reason::Overloaded, message));
         }
         calls.total += 1;
+        *calls.by_user.entry((partition, user)).or_default() += 1;
         *calls.by_partition.entry(partition).or_default() += 1;
-        Ok(Forward { limit: self, to, partition })
+        Ok(Forward { limit: self, to, partition, user })
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<(NodeId, Lane, UserHash), InFlight>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<(NodeId, Lane), InFlight>> {
         self.0.lock()
     }
 }
@@ -99,12 +102,15 @@ impl Drop for Forward<'_> {
         let mut all = self.limit.lock();
         let Some(calls) = all.get_mut(&self.to) else { return };
         calls.total -= 1;
-        if let Some(own) = calls.by_partition.get_mut(&self.partition) {
-            *own -= 1;
-            if *own == 0 {
-                calls.by_partition.remove(&self.partition);
-            }
-        }
+        decrement(&mut calls.by_partition, &self.partition);
+        decrement(&mut calls.by_user, &(self.partition, self.user));
+    }
+}
+
+fn decrement<K: Ord>(counts: &mut BTreeMap<K, usize>, key: &K) {
+    match counts.get_mut(key) {
+        Some(count) if *count > 1 => *count -= 1,
+        _ => drop(counts.remove(key)),
     }
 }
 
@@ -128,7 +134,8 @@ mod tests {
         assert_eq!(other.len(), FORWARDED_CALLS_MAX / 4);
         assert_eq!(fill(3, Lane::SingleKey, 1).len(), FORWARDED_CALLS_MAX / 2, "each node has its own limit");
         assert_eq!(fill(2, Lane::Batch, 1).len(), FORWARDED_STREAMS_MAX / 4);
-        limit.reserve(NodeId(2), Lane::SingleKey, PartitionId(1), 7).expect("another user has room");
+        let of_other_user = || limit.reserve(NodeId(2), Lane::SingleKey, PartitionId(1), 7).ok();
+        assert_eq!(Vec::from_iter(std::iter::from_fn(of_other_user)).len(), USER_CALLS_MIN);
         drop((stuck, other));
         assert_eq!(fill(2, Lane::SingleKey, 3).len(), FORWARDED_CALLS_MAX / 2);
         assert!(limit.lock().values().all(|calls| calls.total == 0 && calls.by_partition.is_empty()));

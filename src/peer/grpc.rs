@@ -97,7 +97,9 @@ impl GrpcNetwork {
             Traffic::Calls | Traffic::Steps => {
                 let new = || WorkBudget::new(FORWARDED_STREAMS_MAX);
                 let streams = self.streams.lock().entry((node, traffic)).or_insert_with(new).clone();
-                Some(streams.wait_for_turn(work::Kind::Forward, 1, call).await?)
+                // The streams may be stuck at a node that no longer leads, so let the router choose again.
+                let waiting = call.until(Instant::now() + SEND_TIMEOUT);
+                Some(streams.wait_for_turn(work::Kind::Forward, 1, &waiting).await.map_err(refused)?)
             }
         };
         let channel =

@@ -8,16 +8,20 @@ pub mod reply;
 mod request;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::budget::Call;
 use crate::budget::allowance::{Allowance, Allowances};
-use crate::budget::forward_limit::{ForwardLimit, Lane};
+use crate::budget::forward_limit::ForwardLimit;
 use crate::codec::encode;
 use crate::error::{Error, Reason, Refusal, Result};
+use crate::kv::txn::locked_error;
+use crate::kv::txn::steps::Step;
 use crate::meta::TokenIndex;
 use crate::proto::v1;
 use crate::replicas::{ClusterView, Local};
@@ -91,11 +95,21 @@ impl Peers {
     pub async fn call<T: Response>(&self, node: NodeId, request: &PeerRequest, call: &Call) -> Result<T> {
         let properties = request.properties();
         let send = |allowance| self.send(node, request, properties, allowance, call);
-        let allowances = if properties.lane == Lane::Step { &self.step_allowances } else { &self.allowances };
-        match properties.records {
-            Records::Allowance(queue) => allowances.call(queue, call, send).await,
+        let Records::Allowance(queue) = properties.records else {
             // The other node counts a page until it has been sent, and HTTP/2 limits what waits here.
-            Records::None | Records::Page => send(Allowance::UNLIMITED).await,
+            return send(Allowance::UNLIMITED).await;
+        };
+        match request {
+            // Those that have the turns may be waiting for this transaction's locks, so it has to release them in time.
+            PeerRequest::Step { step: Step::Prepare(prepare), .. } => {
+                let waiting = call.until(Instant::now() + Duration::from_millis(prepare.patience_ms.into()));
+                self.step_allowances.call(queue, &waiting, send).await.map_err(|error| {
+                    let has_waited = error.reason == Reason::Overloaded && Instant::now() >= waiting.deadline;
+                    if has_waited { locked_error(error.message) } else { error }
+                })
+            }
+            PeerRequest::Step { .. } => self.step_allowances.call(queue, call, send).await,
+            _ => self.allowances.call(queue, call, send).await,
         }
     }
 

@@ -398,8 +398,11 @@ impl ResponseBody {
 
     /// Starts to send a chunk of data, if there is memory for it.
     fn start_chunk(&mut self, data: Bytes) -> Result<()> {
-        let CallState { method, share, .. } = &self.state;
-        let bytes = data.len() + CHUNK_BYTES;
+        let CallState { method, share, _grants: grants, .. } = &self.state;
+        // A forwarded call has reserved its response until the body ends, which waits for large chunks.
+        let is_reserved =
+            data.len() > PIECE_BYTES && grants.as_ref().is_some_and(|grants| grants.response.get().is_some());
+        let bytes = if is_reserved { CHUNK_BYTES } else { data.len() + CHUNK_BYTES };
         let grant = match method.map(|method| method.effect) {
             Some(Effect::Read) => share.reserve(Resource::Responses, bytes)?,
             Some(Effect::Write) | None => share.reserve_unchecked(Resource::Responses, bytes),
