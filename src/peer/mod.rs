@@ -29,7 +29,7 @@ use crate::request::Deadline;
 use crate::transport::UsersRevision;
 use crate::types::NodeId;
 use reply::{Response, from_reply};
-pub use request::{NodeRequest, PeerRequest, Properties, Records, Shutdown, Terms};
+pub use request::{Header, NodeRequest, PeerRequest, Properties, Records, Shutdown};
 
 /// Carries encoded requests. A node has gRPC behind it, and the simulation has its own network.
 pub trait Network: std::fmt::Debug + Send + Sync {
@@ -141,8 +141,8 @@ impl Peers {
         let reserve = |user| self.forward_limit.reserve(node, properties.lane, properties.partition, user);
         let _forward = client.map(reserve).transpose()?;
         let users_revision = self.users_revision_for(request, call)?;
-        let terms = Terms { cluster_id: self.view.cluster_id()?, users_revision, client, allowance };
-        let reply = self.network.send(node, encode(&(terms, request)), properties, call).await;
+        let header = Header { cluster_id: self.view.cluster_id()?, users_revision, client, allowance };
+        let reply = self.network.send(node, encode(&(header, request)), properties, call).await;
         reply.and_then(from_reply).map_err(|error| {
             if let Some(Refusal::UsersOutdated { revision }) = error.refusal {
                 self.network.users_revision().report(revision);

@@ -25,7 +25,7 @@ use crate::types::{GroupId, PartitionId, ReplicaId};
 
 /// What precedes each request. The timeout travels outside, because it shrinks while the request waits to be sent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub struct Terms {
+pub struct Header {
     pub cluster_id: String,
     /// The revision of the users that the call was authorized with, or 0 if it needs no token.
     pub users_revision: u64,

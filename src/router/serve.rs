@@ -20,7 +20,7 @@ use crate::kv::txn::response_bytes;
 use crate::kv::{self, Record, Txn};
 use crate::limits::{MESSAGE_BYTES_MAX, OPERATION_BYTES, TXN_BYTES};
 use crate::peer::reply::Response;
-use crate::peer::{NodeRequest, PeerRequest, Properties, Records, Shutdown, Terms};
+use crate::peer::{Header, NodeRequest, PeerRequest, Properties, Records, Shutdown};
 use crate::proto::v1::TxnResponse;
 use crate::request::{Attempt, Consistency, Deadline};
 use crate::transport::Kind;
@@ -52,10 +52,10 @@ impl PeerService {
         node: &dyn NodeHandler,
     ) -> Result<(Bytes, Grant)> {
         let Router { view, peers, .. } = &*self.router;
-        let (terms, request): (Terms, PeerRequest) =
+        let (header, request): (Header, PeerRequest) =
             decode("request", &message).or_else(|error| invalid(error.to_string()))?;
         let Properties { kind, records, shutdown, .. } = request.properties();
-        view.check_cluster_id(&terms.cluster_id)?;
+        view.check_cluster_id(&header.cluster_id)?;
         request.check()?;
         let _running = match shutdown {
             Shutdown::Waits => Some(self.router.leaders.enter()?),
@@ -63,7 +63,7 @@ impl PeerService {
             Shutdown::Serves => None,
         };
 
-        let share = connection.forwarded(terms.client, |hash| peers.user_name(hash));
+        let share = connection.forwarded(header.client, |hash| peers.user_name(hash));
         let _slot = share.reserve(Resource::Calls, 1)?;
         let _request = share.reserve(Resource::Requests, message.len() + overhead_bytes(&request))?;
         drop(message);
@@ -73,20 +73,20 @@ impl PeerService {
             Records::Page => share.check_room(Resource::Responses, MESSAGE_BYTES_MAX)?,
         }
         let mut call =
-            Call::new(terms.client.map_or(User::Node, User::Forwarded), share.clone(), deadlines.node);
-        call.allowance = terms.allowance;
+            Call::new(header.client.map_or(User::Node, User::Forwarded), share.clone(), deadlines.node);
+        call.allowance = header.allowance;
 
         let handled = match kind {
             Kind::Read => Either::Left(deadlines.read(self.handle(request, &call, node))),
             Kind::Write => {
-                peers.check_users_revision(terms.users_revision)?;
+                peers.check_users_revision(header.users_revision)?;
                 Either::Right(deadlines.write(self.handle(request, &call, node)))
             }
         };
         let response = handled.await;
         if kind == Kind::Read {
             // Check this last, because a token may have been revoked while the read was waiting.
-            peers.check_users_revision(terms.users_revision)?;
+            peers.check_users_revision(header.users_revision)?;
         }
         let response = response?;
         // It is too late to refuse a write. Its handler has reserved its records before it took effect.

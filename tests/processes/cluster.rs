@@ -79,7 +79,7 @@ async fn serve_large_values(channels: &[Channel]) {
     // A follower may not have the value yet, but the leader does.
     let reads = channels.iter().map(async |channel| {
         let mut peer = Peer::new(channel.clone(), &cluster_id);
-        peer.terms.allowance.0 = 4096;
+        peer.header.allowance.0 = 4096;
         peer.get_stale("large").await
     });
     let refusals: Vec<_> = join_all(reads).await.into_iter().filter_map(Result::err).collect();

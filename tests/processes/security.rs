@@ -188,7 +188,7 @@ mod slow {
         let (_, app) = add(&root, "app", &cluster.nodes[0]).await;
         let cluster_id = root.cluster_info().await.unwrap().cluster_id;
         let mut peer = Peer::new(cluster.nodes[0].channel(), &cluster_id);
-        peer.terms.users_revision = 2;
+        peer.header.users_revision = 2;
         let reported = Instant::now();
         peer.call::<v1::DescribeResponse>(PeerRequest::Node(NodeRequest::Describe)).await.unwrap();
         while !root.cluster_info().await.unwrap().problems.iter().any(|it| it.reason == "USERS_OUTDATED") {

@@ -4,7 +4,7 @@ use rushkv::codec::encode;
 use rushkv::error::{Happened, Result, from_status};
 use rushkv::kv::Record;
 use rushkv::peer::reply::{Response, from_reply};
-use rushkv::peer::{PeerRequest, Terms};
+use rushkv::peer::{Header, PeerRequest};
 use rushkv::proto::v1::cluster_client::ClusterClient;
 use rushkv::proto::v1::peer_client::PeerClient;
 use rushkv::proto::v1::{LocateKeyRequest, PeerCall};
@@ -14,16 +14,16 @@ use tonic::transport::Channel;
 
 pub struct Peer {
     channel: Channel,
-    pub terms: Terms,
+    pub header: Header,
 }
 
 impl Peer {
     pub fn new(channel: Channel, cluster_id: &str) -> Peer {
-        Peer { channel, terms: Terms { cluster_id: cluster_id.into(), ..Terms::default() } }
+        Peer { channel, header: Header { cluster_id: cluster_id.into(), ..Header::default() } }
     }
 
     pub async fn call<T: Response>(&self, request: PeerRequest) -> Result<T> {
-        let call = PeerCall { request: encode(&(&self.terms, request)), ..PeerCall::default() };
+        let call = PeerCall { request: encode(&(&self.header, request)), ..PeerCall::default() };
         let reply = PeerClient::new(self.channel.clone()).call(call).await;
         from_reply(reply.map_err(|status| from_status(&status, Happened::Unknown))?.into_inner())
     }

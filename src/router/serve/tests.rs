@@ -92,26 +92,27 @@ fn examples(partition: PartitionId, revision: u64) -> Vec<PeerRequest> {
 
 #[test]
 fn the_format_of_requests_never_changes() {
-    let terms = Terms { cluster_id: "c".into(), users_revision: 1, client: Some(2), allowance: Allowance(3) };
+    let header =
+        Header { cluster_id: "c".into(), users_revision: 1, client: Some(2), allowance: Allowance(3) };
     let requests = examples(PartitionId(4), 5);
-    let encoded: Vec<Vec<u8>> = requests.iter().map(|request| encode(&(&terms, request)).into()).collect();
+    let encoded: Vec<Vec<u8>> = requests.iter().map(|request| encode(&(&header, request)).into()).collect();
     insta::assert_snapshot!(hex_lines(&encoded));
 }
 
 /// Sends a request while the user "greedy" has used up a resource with direct calls. Returns the size of the response.
-async fn send(node: &Node, terms: Terms, request: &PeerRequest, used_up: Resource) -> Result<usize> {
+async fn send(node: &Node, header: Header, request: &PeerRequest, used_up: Resource) -> Result<usize> {
     let pools = pools(POOL_BYTES);
     let _held = pools.share(Some("greedy"), None).reserve_unchecked(used_up, POOL_BYTES);
     let connection = pools.share(None, None);
     let deadlines = Deadlines::new(Instant::now(), TIMEOUT);
     let (response, memory) =
-        node.peer_service.serve(encode(&(terms, request)), &connection, deadlines, node).await?;
+        node.peer_service.serve(encode(&(header, request)), &connection, deadlines, node).await?;
     assert_eq!(memory.amount(), response.len());
     Ok(response.len())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_request_escapes_its_terms_or_its_budget() {
+async fn no_request_escapes_the_checks_or_its_budget() {
     let dir = tempfile::tempdir().unwrap();
     let node = crate::router::tests::start(dir.path(), &prometheus::Registry::new()).await;
     let soon = || Instant::now() + TIMEOUT;
@@ -121,25 +122,25 @@ async fn no_request_escapes_its_terms_or_its_budget() {
     }
     node.users.tokens().wait_for(|tokens| tokens.users().revision == 2).await.unwrap();
     let written = node.router.write(Write::put("k", vec![7; 10_000]), &Call::internal(soon())).await.unwrap();
-    let of = |user| Terms {
+    let of = |user| Header {
         cluster_id: node.view.cluster_id().unwrap(),
         client: Some(hash_of(user)),
-        ..Terms::default()
+        ..Header::default()
     };
 
     for request in examples(node.view.locate(b"k").unwrap().1, written.revision) {
         println!("{request:?}");
-        let send = |terms, used_up| send(&node, terms, &request, used_up);
-        let foreign = send(Terms { cluster_id: "other".into(), ..of("modest") }, Resource::Calls).await;
+        let send = |header, used_up| send(&node, header, &request, used_up);
+        let foreign = send(Header { cluster_id: "other".into(), ..of("modest") }, Resource::Calls).await;
         assert!(foreign.unwrap_err().message.contains("is for cluster other"));
         for resource in [Resource::Calls, Resource::Requests] {
             assert_eq!(send(of("greedy"), resource).await.unwrap_err().reason, Reason::Overloaded);
         }
-        let outdated = send(Terms { users_revision: 1, ..of("modest") }, Resource::Calls).await;
+        let outdated = send(Header { users_revision: 1, ..of("modest") }, Resource::Calls).await;
         assert_eq!(outdated.unwrap_err().refusal, Some(Refusal::UsersOutdated { revision: 2 }));
 
         let without_room = send(of("greedy"), Resource::Responses).await;
-        let limited = send(Terms { allowance: Allowance(ALLOWANCE), ..of("modest") }, Resource::Calls).await;
+        let limited = send(Header { allowance: Allowance(ALLOWANCE), ..of("modest") }, Resource::Calls).await;
         let bytes = match send(of("modest"), Resource::Responses).await {
             Err(error) if error.message.contains("has no replica") => 0,
             served => served.unwrap(),

@@ -19,7 +19,7 @@ use crate::budget::deadline::Deadlines;
 use crate::codec::decode;
 use crate::error::{Error, Reason, Result};
 use crate::peer::reply::{Response as _, to_reply};
-use crate::peer::{Network, NodeRequest, PeerRequest, Properties, Terms};
+use crate::peer::{Header, Network, NodeRequest, PeerRequest, Properties};
 use crate::proto::v1;
 use crate::request::{CutRequest, CutRound, Deadline};
 use crate::router::serve::NodeHandler;
@@ -91,7 +91,7 @@ async fn travel(from: NodeId, to: NodeId) -> Option<()> {
 
 async fn serve(process: Process, request: Bytes, timeout: Duration) -> v1::PeerReply {
     let deadlines = Deadlines::new(Instant::now(), timeout);
-    let (_, decoded): (Terms, PeerRequest) = decode("request", &request).unwrap();
+    let (_, decoded): (Header, PeerRequest) = decode("request", &request).unwrap();
     // The barriers of the other partitions end before this one starts.
     if matches!(decoded, PeerRequest::Cut(CutRequest { round: CutRound::Barrier, .. }))
         && sim().network.rng.chance(30)
