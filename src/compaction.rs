@@ -3,7 +3,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use prometheus::{Histogram, HistogramOpts, Registry};
+use prometheus::{Histogram, Registry};
 use rushkv_protocol::backoff::Backoff;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
@@ -12,6 +12,7 @@ use crate::cluster::audit::Audit;
 use crate::error::Result;
 use crate::meta::Actor;
 use crate::peer::{NodeRequest, PeerRequest};
+use crate::registry::RegistryExt as _;
 use crate::replicas::disk_space::DiskSpace;
 use crate::replicas::{ClusterView, Local, Replicas};
 use crate::request::Deadline;
@@ -50,12 +51,11 @@ const REST_FACTOR: u32 = 4;
 /// # Errors
 /// Returns an error if `registry` already has a metric with this name.
 pub(crate) fn register(registry: &Registry) -> prometheus::Result<Histogram> {
-    let opts =
-        HistogramOpts::new("rushkv_node_compaction_duration_seconds", "Duration of storage compactions.")
-            .buckets(vec![0.01, 0.1, 1.0, 10.0, 60.0, 600.0, 3600.0]);
-    let seconds = Histogram::with_opts(opts)?;
-    registry.register(Box::new(seconds.clone()))?;
-    Ok(seconds)
+    registry.histogram(
+        "rushkv_node_compaction_duration_seconds",
+        "Duration of storage compactions.",
+        &[0.01, 0.1, 1.0, 10.0, 60.0, 600.0, 3600.0],
+    )
 }
 
 /// Decides when a compaction is due. While there is a lot of garbage or disk space is low, a compaction is due whenever

@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use prometheus::{IntGauge, IntGaugeVec, Opts, Registry};
+use prometheus::{IntGauge, IntGaugeVec, Registry};
 use tokio::time::Instant;
 
 use crate::cluster::changes::Changes;
@@ -17,6 +17,7 @@ use crate::cluster::status::replicas::missing_entries;
 use crate::meta;
 use crate::proto::v1;
 use crate::raft::{Role, Status};
+use crate::registry::RegistryExt as _;
 use crate::replicas::identity::Identity;
 use crate::replicas::{ClusterView, Replicas};
 use crate::storage::Sizes;
@@ -78,22 +79,13 @@ impl Gauges {
     /// # Errors
     /// Returns an error if `registry` already has metrics with these names.
     pub fn register(registry: &Registry) -> prometheus::Result<Gauges> {
-        let gauge = |name: &str, help: &str| {
-            let gauge = IntGauge::new(name, help)?;
-            registry.register(Box::new(gauge.clone()))?;
-            prometheus::Result::Ok(gauge)
-        };
-        let info = IntGaugeVec::new(
-            Opts::new(
-                "rushkv_node_info",
+        let gauge = |name, help| registry.gauge(name, help);
+        Ok(Gauges {
+            info: registry.gauge_vec("rushkv_node_info",
                 "Identity of this node in the labels, exported while it is a member of a cluster; the value is \
                  always 1.",
-            ),
             &["node", "number", "cluster_id"],
-        )?;
-        registry.register(Box::new(info.clone()))?;
-        Ok(Gauges {
-            info,
+        )?,
             disk_free: gauge("rushkv_node_disk_free_bytes", "Free space on the data directory's disk.")?,
             disk_total: gauge("rushkv_node_disk_total_bytes", "Size of the data directory's disk.")?,
             engine_disk: gauge("rushkv_engine_disk_bytes", "Size of the storage engine's files.")?,

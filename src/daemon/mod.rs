@@ -243,7 +243,7 @@ async fn serve(
     if let Err(reason) = prepare_data_dir(&config.data_dir) {
         return failed(reason);
     }
-    let registry = metrics::Metrics::new().registry;
+    let registry = metrics::new_registry();
     let grpc_metrics = match metrics::Grpc::register(&registry) {
         Ok(metrics) => metrics,
         Err(error) => return failed(format!("can't register metrics: {error}")),

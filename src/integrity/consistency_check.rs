@@ -20,6 +20,7 @@ use crate::kv::{self, Verdict};
 use crate::peer::{NodeRequest, PeerRequest};
 use crate::proto::v1;
 use crate::raft::Role;
+use crate::registry::RegistryExt as _;
 use crate::replicas::Replica;
 use crate::replicas::requests::suspect_error;
 use crate::request::Deadline;
@@ -58,17 +59,12 @@ impl Metrics {
     /// # Errors
     /// Returns an error if a metric with one of these names is already registered.
     pub fn register(registry: &Registry) -> prometheus::Result<Metrics> {
-        let counter = |name: &str, help: &str| {
-            let counter = IntCounter::new(name, help)?;
-            registry.register(Box::new(counter.clone()))?;
-            prometheus::Result::Ok(counter)
-        };
         Ok(Metrics {
-            compared: counter(
+            compared: registry.counter(
                 "rushkv_node_consistency_checks_total",
                 "Consistency checks of partitions that this node led, and in which all replicas were compared.",
             )?,
-            diverged: counter(
+            diverged: registry.counter(
                 "rushkv_node_divergences_total",
                 "Consistency checks in which replicas of a partition differed.",
             )?,

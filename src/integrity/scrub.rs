@@ -19,6 +19,7 @@ use crate::meta::Setting;
 use crate::peer::{NodeRequest, PeerRequest};
 use crate::proto::v1;
 use crate::raft::Keyspace;
+use crate::registry::RegistryExt as _;
 use crate::replicas::Replica;
 use crate::replicas::scrub_requests::PendingChecks;
 use crate::request::Deadline;
@@ -55,31 +56,25 @@ impl Metrics {
     /// # Errors
     /// Returns an error if a metric with one of these names is already registered.
     pub fn register(registry: &Registry) -> prometheus::Result<Metrics> {
-        let counter = |name: &str, help: &str| {
-            let counter = IntCounter::new(name, help)?;
-            registry.register(Box::new(counter.clone()))?;
-            prometheus::Result::Ok(counter)
-        };
-        let ended = IntGauge::new(
-            "rushkv_node_scrub_last_pass_timestamp_seconds",
-            "Unix time when the last scrub finished; 0 if none has finished since the start.",
-        )?;
-        registry.register(Box::new(ended.clone()))?;
         Ok(Metrics {
-            passes: counter("rushkv_node_scrub_passes_total", "Finished scrubs of the storage engine.")?,
-            bytes: counter(
+            passes: registry
+                .counter("rushkv_node_scrub_passes_total", "Finished scrubs of the storage engine.")?,
+            bytes: registry.counter(
                 "rushkv_node_scrub_bytes_total",
                 "Bytes of keys and records that scrubs have read.",
             )?,
-            damaged: counter(
+            damaged: registry.counter(
                 "rushkv_node_scrub_corrupted_total",
                 "Replicas that failed verification in a scrub. Each was stopped, or serves stale reads only.",
             )?,
-            skipped: counter(
+            skipped: registry.counter(
                 "rushkv_node_scrub_skipped_total",
                 "Replicas that a scrub could not read completely because of recovery or heavy writes.",
             )?,
-            ended,
+            ended: registry.gauge(
+                "rushkv_node_scrub_last_pass_timestamp_seconds",
+                "Unix time when the last scrub finished; 0 if none has finished since the start.",
+            )?,
         })
     }
 }

@@ -7,15 +7,14 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use prometheus::core::Metric as _;
-use prometheus::{
-    Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, Opts, Registry,
-};
+use prometheus::{Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, Registry};
 use rustc_hash::FxHashMap;
 use tonic::Code;
 
 use super::LATENCY_SECONDS;
 use crate::access::{Lifetime, METHODS, Right};
 use crate::proto::v1::CallCounters;
+use crate::registry::RegistryExt as _;
 
 /// The number of gRPC status codes (0 to 16).
 const CODES: usize = 17;
@@ -63,13 +62,6 @@ impl Grpc {
     /// # Errors
     /// Returns an error if `registry` already contains a metric with one of the names.
     pub fn register(registry: &Registry) -> prometheus::Result<Arc<Grpc>> {
-        let requests = IntCounterVec::new(
-            Opts::new(
-                "rushkv_grpc_requests_total",
-                "Completed requests, by method and status code. HTTP requests count as their gRPC equivalents.",
-            ),
-            &["service", "method", "code"],
-        )?;
         let seconds = HistogramVec::new(
             HistogramOpts::new(
                 "rushkv_grpc_request_duration_seconds",
@@ -78,20 +70,9 @@ impl Grpc {
             .buckets(LATENCY_SECONDS.to_vec()),
             &["service", "method"],
         )?;
-        let in_flight = IntGauge::new("rushkv_grpc_requests_in_flight", "gRPC requests in flight.")?;
-        let connections = IntGauge::new("rushkv_grpc_connections", "Open connections to the gRPC port.")?;
-        let refused = IntCounterVec::new(
-            Opts::new(
-                "rushkv_grpc_connections_refused_total",
-                "Connections that the node closed: over a limit, idle, with the wrong protocol, or without a valid token.",
-            ),
-            &["reason"],
-        )?;
-        let access_denied = IntCounterVec::new(
-            Opts::new(
-                "rushkv_grpc_access_denied_total",
+        let seconds = registry.add(seconds)?;
+        let access_denied = registry.counter_vec("rushkv_grpc_access_denied_total",
                 "Calls and requests for metrics that were rejected because of their token, the rules of their user, or a foreign web page.",
-            ),
             &["reason"],
         )?;
         // Export these from the start, because Prometheus can't compute the rate of a counter that has just appeared.
@@ -100,22 +81,6 @@ impl Grpc {
         {
             access_denied.with_label_values(&[reason]);
         }
-        let answer_bytes = IntGauge::new(
-            "rushkv_grpc_response_buffer_bytes",
-            "Bytes of responses that clients have not received yet.",
-        )?;
-        let responses_aborted = IntCounter::new(
-            "rushkv_grpc_responses_aborted_total",
-            "Responses aborted because their clients did not read them.",
-        )?;
-        registry.register(Box::new(requests.clone()))?;
-        registry.register(Box::new(seconds.clone()))?;
-        registry.register(Box::new(in_flight.clone()))?;
-        registry.register(Box::new(connections.clone()))?;
-        registry.register(Box::new(refused.clone()))?;
-        registry.register(Box::new(access_denied.clone()))?;
-        registry.register(Box::new(answer_bytes.clone()))?;
-        registry.register(Box::new(responses_aborted.clone()))?;
 
         let split = |path: &'static str| path[1..].split_once('/').expect("METHODS holds /service/method");
         let methods = METHODS
@@ -131,13 +96,25 @@ impl Grpc {
             .collect();
         let by_path = METHODS.iter().enumerate().map(|(index, method)| (method.path, index)).collect();
         Ok(Arc::new(Grpc {
-            requests,
-            in_flight,
-            connections,
-            refused,
+            requests: registry.counter_vec("rushkv_grpc_requests_total",
+                "Completed requests, by method and status code. HTTP requests count as their gRPC equivalents.",
+            &["service", "method", "code"],
+        )?,
+            in_flight: registry.gauge("rushkv_grpc_requests_in_flight", "gRPC requests in flight.")?,
+            connections: registry.gauge("rushkv_grpc_connections", "Open connections to the gRPC port.")?,
+            refused: registry.counter_vec("rushkv_grpc_connections_refused_total",
+                "Connections that the node closed: over a limit, idle, with the wrong protocol, or without a valid token.",
+            &["reason"],
+        )?,
             access_denied,
-            answer_bytes,
-            responses_aborted,
+            answer_bytes: registry.gauge(
+            "rushkv_grpc_response_buffer_bytes",
+            "Bytes of responses that clients have not received yet.",
+        )?,
+            responses_aborted: registry.counter(
+            "rushkv_grpc_responses_aborted_total",
+            "Responses aborted because their clients did not read them.",
+        )?,
             methods,
             by_path,
         }))

@@ -6,8 +6,9 @@
 mod grpc;
 mod process;
 
-use prometheus::{IntGaugeVec, Opts, Registry, TextEncoder};
+use prometheus::{Registry, TextEncoder};
 
+use crate::registry::RegistryExt as _;
 pub use grpc::{CallTimer, Grpc};
 use process::Process;
 
@@ -19,45 +20,23 @@ pub const LATENCY_SECONDS: [f64; 17] = [
     10.0,
 ];
 
-/// The content type of [`Metrics::text`] and [`text`].
+/// The content type of [`text`].
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// The registry for all metrics. It always contains the metrics of the process and the build.
-#[derive(Debug, Clone)]
-pub struct Metrics {
-    pub registry: Registry,
-}
-
-impl Metrics {
-    /// Creates a registry with the metrics of the process and the build.
-    ///
-    /// # Panics
-    /// Never in practice: a new registry has no conflicting names.
-    pub fn new() -> Metrics {
-        let registry = Registry::new();
-        let build = IntGaugeVec::new(
-            Opts::new("rushkv_build_info", "Build information in the labels; the value is always 1."),
-            &["version", "arch", "os"],
-        )
-        .expect("the name and the labels are valid");
-        build
-            .with_label_values(&[env!("CARGO_PKG_VERSION"), std::env::consts::ARCH, std::env::consts::OS])
-            .set(1);
-        registry.register(Box::new(build)).expect("the registry is empty");
-        registry.register(Box::new(Process::new())).expect("no other metric is named process_*");
-        Metrics { registry }
-    }
-
-    /// Formats all metrics in the Prometheus text format.
-    pub fn text(&self) -> prometheus::Result<String> {
-        text(&self.registry)
-    }
-}
-
-impl Default for Metrics {
-    fn default() -> Metrics {
-        Metrics::new()
-    }
+/// Creates the registry for all metrics. It always contains those of the process and the build.
+///
+/// # Panics
+/// Never in practice: a new registry has no conflicting names.
+pub fn new_registry() -> Registry {
+    let registry = Registry::new();
+    let help = "Build information in the labels; the value is always 1.";
+    registry
+        .gauge_vec("rushkv_build_info", help, &["version", "arch", "os"])
+        .expect("the name and the labels are valid, and the registry is empty")
+        .with_label_values(&[env!("CARGO_PKG_VERSION"), std::env::consts::ARCH, std::env::consts::OS])
+        .set(1);
+    registry.register(Box::new(Process::new())).expect("no other metric is named process_*");
+    registry
 }
 
 /// Formats the metrics in `registry` in the Prometheus text format.
@@ -71,7 +50,7 @@ mod tests {
 
     #[test]
     fn text_contains_the_build() {
-        let text = Metrics::new().text().unwrap();
+        let text = text(&new_registry()).unwrap();
         assert!(
             text.contains(&format!("rushkv_build_info{{arch=\"{}\"", std::env::consts::ARCH))
                 && text.contains(&format!("version=\"{}\"}} 1", env!("CARGO_PKG_VERSION"))),

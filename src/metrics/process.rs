@@ -76,11 +76,11 @@ fn field(status: &str, name: &str) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use crate::metrics::Metrics;
+    use crate::metrics::{new_registry, text};
 
     #[test]
     fn all_metrics_of_the_process_have_a_value() {
-        let text = Metrics::new().text().unwrap();
+        let text = text(&new_registry()).unwrap();
         for name in [
             "cpu_seconds_total",
             "open_fds",

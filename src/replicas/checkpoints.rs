@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use super::{Replicas, refused};
 use crate::error::Result;
+use crate::registry::RegistryExt as _;
 use crate::types::{GroupId, LogKey, PartitionId};
 
 /// Maximum time until an applied entry is covered by a checkpoint.
@@ -25,14 +26,11 @@ pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// # Errors
 /// Returns an error if `registry` already has a metric with this name.
 pub(crate) fn register(registry: &Registry) -> prometheus::Result<Histogram> {
-    let opts = HistogramOpts::new(
+    registry.histogram(
         "rushkv_node_checkpoint_duration_seconds",
         "Duration of checkpoints, which make the engine durable so that the log can be purged.",
+        &[0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1.0, 5.0, 10.0, 30.0, 60.0],
     )
-    .buckets(vec![0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1.0, 5.0, 10.0, 30.0, 60.0]);
-    let checkpoint_seconds = Histogram::with_opts(opts)?;
-    registry.register(Box::new(checkpoint_seconds.clone()))?;
-    Ok(checkpoint_seconds)
 }
 
 impl Replicas {

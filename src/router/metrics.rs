@@ -1,9 +1,10 @@
 //! Metrics of routing.
 
-use prometheus::{IntCounter, IntCounterVec, IntGauge, Opts, Registry};
+use prometheus::{IntCounter, IntGauge, Registry};
 
 use super::{Target, is_worth_repeating};
 use crate::error::{Reason, Result};
+use crate::registry::RegistryExt as _;
 
 /// Counts the reads and writes that this node ran locally, forwarded to another node, or refused, and its transactions
 /// and watches.
@@ -25,56 +26,41 @@ impl Metrics {
     /// # Errors
     /// Returns an error if a metric with one of these names is already registered.
     pub fn register(registry: &Registry) -> prometheus::Result<Metrics> {
-        let calls = IntCounterVec::new(
-            Opts::new(
-                "rushkv_routing_calls_total",
-                "Reads and writes of keys that clients sent to this node, by where they were run.",
-            ),
+        let calls = registry.counter_vec(
+            "rushkv_routing_calls_total",
+            "Reads and writes of keys that clients sent to this node, by where they were run.",
             &["target"],
         )?;
-        let refused = IntCounter::new(
-            "rushkv_routing_refused_total",
-            "Forwarded reads and writes that this node refused because it is not the leader.",
+        let txns = registry.counter_vec(
+            "rushkv_transactions_total",
+            "Transactions that clients sent to this node, by result.",
+            &["result"],
         )?;
-        let txns =
-            Opts::new("rushkv_transactions_total", "Transactions that clients sent to this node, by result.");
-        let txns = IntCounterVec::new(txns, &["result"])?;
-        let txn_attempts = IntCounter::new(
-            "rushkv_transaction_attempts_total",
-            "Attempts at transactions that this node has coordinated, and that lock other partitions.",
-        )?;
-        let txn_aborts = IntCounter::new(
-            "rushkv_transaction_aborts_total",
-            "Attempts that were aborted before their commit, because of a conflict or a failure. The node or the client \
-             retries them.",
-        )?;
-        registry.register(Box::new(txn_attempts.clone()))?;
-        registry.register(Box::new(txn_aborts.clone()))?;
-        let watchers = IntGauge::new("rushkv_watchers", "Open watches on this node.")?;
-        let events =
-            IntCounter::new("rushkv_watch_events_total", "Records and changes that were sent to watchers.")?;
-        let resets = IntCounter::new(
-            "rushkv_watch_resets_total",
-            "Watches that had to start again, because the changes that they missed were no longer in memory.",
-        )?;
-        registry.register(Box::new(txns.clone()))?;
-        registry.register(Box::new(watchers.clone()))?;
-        registry.register(Box::new(events.clone()))?;
-        registry.register(Box::new(resets.clone()))?;
-        registry.register(Box::new(calls.clone()))?;
-        registry.register(Box::new(refused.clone()))?;
         let counter = |target| calls.with_label_values(&[target]);
         let txns = ["succeeded", "condition_failed", "error"].map(|result| txns.with_label_values(&[result]));
         Ok(Metrics {
             local: counter("local"),
             forwarded: counter("forwarded"),
-            refused,
+            refused: registry.counter(
+            "rushkv_routing_refused_total",
+            "Forwarded reads and writes that this node refused because it is not the leader.",
+        )?,
             txns,
-            txn_attempts,
-            txn_aborts,
-            watchers,
-            events,
-            resets,
+            txn_attempts: registry.counter(
+            "rushkv_transaction_attempts_total",
+            "Attempts at transactions that this node has coordinated, and that lock other partitions.",
+        )?,
+            txn_aborts: registry.counter(
+            "rushkv_transaction_aborts_total",
+            "Attempts that were aborted before their commit, because of a conflict or a failure. The node or the client \
+             retries them.",
+        )?,
+            watchers: registry.gauge("rushkv_watchers", "Open watches on this node.")?,
+            events: registry.counter("rushkv_watch_events_total", "Records and changes that were sent to watchers.")?,
+            resets: registry.counter(
+            "rushkv_watch_resets_total",
+            "Watches that had to start again, because the changes that they missed were no longer in memory.",
+        )?,
         })
     }
 

@@ -7,10 +7,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry};
+use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Registry};
 
 use super::handshake::{CLASSES, REASONS, name};
 use crate::raft::Class;
+use crate::registry::RegistryExt as _;
 use crate::types::NodeId;
 
 /// Label for nodes that are not peers.
@@ -61,17 +62,8 @@ impl Metrics {
     /// # Errors
     /// Returns an error if the registry already has metrics with these names.
     pub fn register(registry: &Registry) -> prometheus::Result<Metrics> {
-        let counter = |name: &str, help: &str, labels: &[&str]| {
-            let metric = IntCounterVec::new(Opts::new(name, help), labels)?;
-            registry.register(Box::new(metric.clone()))?;
-            prometheus::Result::Ok(metric)
-        };
-        let gauge = |name: &str, help: &str| {
-            let metric = IntGaugeVec::new(Opts::new(name, help), &["peer", "class"])?;
-            registry.register(Box::new(metric.clone()))?;
-            prometheus::Result::Ok(metric)
-        };
-        let by_peer = |name: &str, help: &str| counter(name, help, &["peer", "class"]);
+        let gauge = |name, help| registry.gauge_vec(name, help, &["peer", "class"]);
+        let by_peer = |name, help| registry.counter_vec(name, help, &["peer", "class"]);
         let metrics = Metrics {
             connected: gauge(
                 "rushkv_transport_connected",
@@ -99,7 +91,7 @@ impl Metrics {
                 "rushkv_transport_received_bytes_total",
                 "Bytes of messages received from the peer.",
             )?,
-            refused: counter(
+            refused: registry.counter_vec(
                 "rushkv_transport_handshakes_refused_total",
                 "Handshakes from other nodes that this node rejected.",
                 &["reason"],
@@ -110,11 +102,6 @@ impl Metrics {
             metrics.refused.with_label_values(&[reason]);
         }
         Ok(metrics)
-    }
-
-    /// Creates metrics that are not exported.
-    pub fn unregistered() -> Metrics {
-        Metrics::register(&Registry::new()).expect("the registry is new, so no name in it is taken")
     }
 
     /// Counts a handshake from another node that this node has rejected.

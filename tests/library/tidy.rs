@@ -24,7 +24,7 @@ const OTHERS: &[&str] = &["crates/client/src", "crates/fake/src", "crates/protoc
 /// the compiler checks this. `ARCHITECTURE.md` describes the layers.
 const LAYERS: &[&[&str]] = &[
     &["limits", "types"],
-    &["codec", "crash_point", "disk", "hint", "proto", "runtime", "test_logs"],
+    &["codec", "crash_point", "disk", "hint", "proto", "registry", "runtime", "test_logs"],
     &["dev_build"],
     &["access", "supervisor", "version"],
     &["wal", "storage", "placement", "metrics", "tls"],
@@ -265,6 +265,7 @@ const NOT_SIMULATED: &[(&str, &str)] = &[
     ("hint", "formats messages"),
     ("proto", "only contains messages"),
     ("metrics", "is never read by the server"),
+    ("registry", "creates metrics"),
     ("tls", "uses sockets; the simulation has its own network"),
     ("transport", "uses sockets; the simulation has its own network"),
     ("node", "opens files and sockets; the simulation builds the parts itself"),

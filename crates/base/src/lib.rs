@@ -8,6 +8,7 @@
 //! | [`codec`] | encode and decode binary formats |
 //! | [`disk`] | create and replace files durably |
 //! | [`runtime`] | spawn tasks, read the wall clock and generate random numbers |
+//! | [`registry`] | create metrics |
 //! | [`hint`] | tell an operator what to do about an error |
 //! | [`version`] | find the cluster versions that this program supports |
 //!
@@ -29,6 +30,7 @@ pub mod dev_build;
 pub mod disk;
 pub mod hint;
 pub mod limits;
+pub mod registry;
 pub mod runtime;
 #[cfg(feature = "test-logs")]
 pub mod test_logs;

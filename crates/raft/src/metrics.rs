@@ -1,7 +1,8 @@
 //! Prometheus metrics, aggregated over all Raft groups on a node. There is no group label, because it would multiply
 //! the number of series by the number of partitions.
 
-use prometheus::{Histogram, HistogramOpts, IntCounter, Registry};
+use prometheus::{Histogram, IntCounter, Registry};
+use rushkv_base::registry::RegistryExt as _;
 
 /// Metrics of all Raft groups on a node. Clones update the same series.
 #[derive(Debug, Clone)]
@@ -46,117 +47,106 @@ const COUNTS: [f64; 10] = [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 5
 impl Metrics {
     /// Registers the metrics in `registry`. Fails only if they are already registered.
     pub fn register(registry: &Registry) -> Result<Metrics, prometheus::Error> {
-        let histogram = |name: &str, help: &str, buckets: &[f64]| {
-            let opts = HistogramOpts::new(name, help).buckets(buckets.to_vec());
-            let histogram = Histogram::with_opts(opts)?;
-            registry.register(Box::new(histogram.clone()))?;
-            Ok::<_, prometheus::Error>(histogram)
-        };
-        let counter = |name: &str, help: &str| {
-            let counter = IntCounter::new(name, help)?;
-            registry.register(Box::new(counter.clone()))?;
-            Ok::<_, prometheus::Error>(counter)
-        };
         Ok(Metrics {
-            propose_seconds: histogram(
+            propose_seconds: registry.histogram(
                 "rushkv_raft_propose_duration_seconds",
                 "Time to replicate and apply a proposal, excluding the time in the queue.",
                 &SECONDS,
             )?,
-            hold_seconds: histogram(
+            hold_seconds: registry.histogram(
                 "rushkv_raft_hold_duration_seconds",
                 "Time for which the cut of a backup holds back the writes of a partition.",
                 &SECONDS,
             )?,
-            proposals_per_message: histogram(
+            proposals_per_message: registry.histogram(
                 "rushkv_raft_proposals_per_message",
                 "Proposals that were passed to the consensus core in one message.",
                 &COUNTS,
             )?,
-            apply_seconds: histogram(
+            apply_seconds: registry.histogram(
                 "rushkv_raft_apply_duration_seconds",
                 "Time to apply one batch of committed entries to the engine.",
                 &SECONDS,
             )?,
-            requests_repeated: counter(
+            requests_repeated: registry.counter(
                 "rushkv_raft_requests_repeated_total",
                 "Writes that a client sent again and that took effect only once.",
             )?,
-            requests_forgotten: counter(
+            requests_forgotten: registry.counter(
                 "rushkv_raft_requests_forgotten_total",
                 "Repeated writes that were rejected because this node no longer knows whether they took effect.",
             )?,
-            readers_per_round: histogram(
+            readers_per_round: registry.histogram(
                 "rushkv_raft_readers_per_round",
                 "Linearizable reads that shared one leadership confirmation.",
                 &COUNTS,
             )?,
-            read_rounds_unconfirmed: counter(
+            read_rounds_unconfirmed: registry.counter(
                 "rushkv_raft_read_rounds_unconfirmed_total",
                 "Failed leadership confirmations for reads: no majority responded, or a new leader was not ready.",
             )?,
-            appends_sent: counter(
+            appends_sent: registry.counter(
                 "rushkv_raft_appends_sent_total",
                 "Appends sent to followers, excluding heartbeats.",
             )?,
-            entries_sent: counter(
+            entries_sent: registry.counter(
                 "rushkv_raft_entries_sent_total",
                 "Log entries sent to followers, including retries.",
             )?,
-            append_conflicts: counter(
+            append_conflicts: registry.counter(
                 "rushkv_raft_append_conflicts_total",
                 "Appends that a follower rejected because its log differs.",
             )?,
-            heartbeats_sent: counter("rushkv_raft_heartbeats_sent_total", "Heartbeats sent to followers.")?,
-            appends_received: counter(
+            heartbeats_sent: registry.counter("rushkv_raft_heartbeats_sent_total", "Heartbeats sent to followers.")?,
+            appends_received: registry.counter(
                 "rushkv_raft_appends_received_total",
                 "Appends received from leaders, excluding heartbeats.",
             )?,
-            entries_received: counter(
+            entries_received: registry.counter(
                 "rushkv_raft_entries_received_total",
                 "Log entries received from leaders, including retries.",
             )?,
-            heartbeats_received: counter(
+            heartbeats_received: registry.counter(
                 "rushkv_raft_heartbeats_received_total",
                 "Heartbeats received from leaders.",
             )?,
-            votes_received: counter(
+            votes_received: registry.counter(
                 "rushkv_raft_votes_received_total",
                 "Vote and pre-vote requests received.",
             )?,
-            refused: counter(
+            refused: registry.counter(
                 "rushkv_raft_messages_refused_total",
                 "Messages from other replicas that were rejected, because of a full queue or a quarantined replica.",
             )?,
-            elections_won: counter(
+            elections_won: registry.counter(
                 "rushkv_raft_elections_won_total",
                 "Elections won by replicas of this node.",
             )?,
-            snapshot_bytes_sent: counter(
+            snapshot_bytes_sent: registry.counter(
                 "rushkv_raft_snapshot_sent_bytes_total",
                 "Bytes of records sent in snapshots.",
             )?,
-            snapshot_records_sent: counter(
+            snapshot_records_sent: registry.counter(
                 "rushkv_raft_snapshot_records_sent_total",
                 "Records sent in snapshots.",
             )?,
-            snapshots_sent: counter(
+            snapshots_sent: registry.counter(
                 "rushkv_raft_snapshots_sent_total",
                 "Snapshots sent and installed by the receiver.",
             )?,
-            snapshot_bytes_received: counter(
+            snapshot_bytes_received: registry.counter(
                 "rushkv_raft_snapshot_received_bytes_total",
                 "Bytes of records received in snapshots.",
             )?,
-            snapshot_records_received: counter(
+            snapshot_records_received: registry.counter(
                 "rushkv_raft_snapshot_records_received_total",
                 "Records received in snapshots.",
             )?,
-            snapshots_installed: counter(
+            snapshots_installed: registry.counter(
                 "rushkv_raft_snapshots_installed_total",
                 "Snapshots installed on this node.",
             )?,
-            snapshots_abandoned: counter(
+            snapshots_abandoned: registry.counter(
                 "rushkv_raft_snapshots_abandoned_total",
                 "Incoming snapshots that were aborted.",
             )?,

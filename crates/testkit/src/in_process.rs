@@ -8,7 +8,7 @@ use std::time::Duration;
 use rushkv::api::server::{grpc, monitoring};
 use rushkv::cluster::options::{BootstrapOptions, Options, Security};
 use rushkv::meta::Settings;
-use rushkv::metrics::{self, Metrics};
+use rushkv::metrics;
 use rushkv::node::Node;
 use rushkv::replicas::memory::Memory;
 use rushkv::storage;
@@ -85,8 +85,8 @@ impl TestNode {
         memory: Memory,
     ) -> TestNode {
         rushkv_base::test_logs::capture();
-        let metrics = Metrics::new();
-        let grpc_metrics = metrics::Grpc::register(&metrics.registry).unwrap();
+        let metrics = metrics::new_registry();
+        let grpc_metrics = metrics::Grpc::register(&metrics).unwrap();
         let (grpc, http) = (grpc_listener.local_addr().unwrap(), http_listener.local_addr().unwrap());
 
         let options = Options {
@@ -110,7 +110,7 @@ impl TestNode {
             disk_reserve_bytes: 0,
             security: Security::default(),
         };
-        let node = tokio::time::timeout(WAIT_MAX, Node::open(options, &metrics.registry))
+        let node = tokio::time::timeout(WAIT_MAX, Node::open(options, &metrics))
             .await
             .expect("the node opens in time")
             .unwrap_or_else(|error| panic!("the node can't be opened: {error:?}"));
@@ -131,9 +131,7 @@ impl TestNode {
         {
             let (node, stopped) = (node.clone(), stopped(stopping));
             servers.spawn(async move {
-                monitoring::serve(http_listener, node, metrics.registry, grpc_metrics, false, stopped)
-                    .await
-                    .unwrap();
+                monitoring::serve(http_listener, node, metrics, grpc_metrics, false, stopped).await.unwrap();
             });
         }
         TestNode { grpc, http, node, stop, servers }

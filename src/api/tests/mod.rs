@@ -24,7 +24,7 @@ use tonic_types::StatusExt as _;
 use super::fake::Fake;
 use super::grpc::services::Services;
 use super::server::grpc::{self, Options};
-use crate::metrics::{self, Metrics};
+use crate::metrics;
 use crate::proto::v1;
 use crate::proto::v1::kv_client::KvClient;
 
@@ -33,7 +33,7 @@ struct Server {
     /// The port for clients that can't use TLS.
     plaintext: SocketAddr,
     node: Arc<Fake>,
-    metrics: Metrics,
+    metrics: prometheus::Registry,
     stop: oneshot::Sender<()>,
     done: JoinHandle<std::io::Result<()>>,
 }
@@ -54,8 +54,8 @@ impl Server {
         local: Option<UnixListener>,
         local_backup: Option<UnixListener>,
     ) -> Server {
-        let metrics = Metrics::new();
-        let grpc_metrics = metrics::Grpc::register(&metrics.registry).unwrap();
+        let metrics = metrics::new_registry();
+        let grpc_metrics = metrics::Grpc::register(&metrics).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let for_plaintext = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -83,7 +83,7 @@ impl Server {
 
     /// Returns the value of the metric sample whose line contains all `parts`, or 0 if there is no such line.
     fn sample(&self, parts: &[&str]) -> f64 {
-        let text = self.metrics.text().unwrap();
+        let text = metrics::text(&self.metrics).unwrap();
         let mut lines = text
             .lines()
             .filter(|line| !line.starts_with('#') && parts.iter().all(|part| line.contains(part)));
@@ -99,7 +99,7 @@ impl Server {
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        panic!("{parts:?} never became {value}:\n{}", self.metrics.text().unwrap());
+        panic!("{parts:?} never became {value}:\n{}", metrics::text(&self.metrics).unwrap());
     }
 }
 

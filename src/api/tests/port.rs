@@ -10,7 +10,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 use tonic::{Code, Request};
 
-use super::{Fake, Metrics, Options, Server, assert_status, put};
+use super::{Fake, Options, Server, assert_status, put};
 use crate::api::grpc::health;
 use crate::api::server::monitoring;
 use crate::error::{Happened, Reason, from_status};
@@ -253,7 +253,7 @@ async fn a_cancelled_call_is_counted_and_the_drain_has_a_deadline() {
     TcpStream::connect(server.address).await.unwrap_err();
     // When a connection is closed, its in-flight call must be dropped, too.
     for _ in 0..200 {
-        if metrics.text().unwrap().contains("\nrushkv_grpc_requests_in_flight 0\n") {
+        if crate::metrics::text(&metrics).unwrap().contains("\nrushkv_grpc_requests_in_flight 0\n") {
             return;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -286,7 +286,7 @@ async fn the_http_endpoint_serves_metrics_liveness_and_readiness() {
     let shutdown = async {
         let _ = stopped.await;
     };
-    let registry = Metrics::new().registry;
+    let registry = crate::metrics::new_registry();
     let metrics = crate::metrics::Grpc::register(&registry).unwrap();
     let done = tokio::spawn(monitoring::serve(listener, node.clone(), registry, metrics, false, shutdown));
 

@@ -17,7 +17,7 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
 use super::port::{PREFACE, check_shutdown, closed, http_get_with};
-use super::{Fake, Metrics, Options, Server, assert_status, put};
+use super::{Fake, Options, Server, assert_status, put};
 use crate::api::server::monitoring;
 use crate::error::{Happened, Reason};
 use crate::meta::ANONYMOUS;
@@ -280,7 +280,7 @@ async fn check_call_with_removed_secret(begins_early: bool) {
 async fn start_http(node: &Arc<Fake>, host: &str, are_metrics_open: bool) -> SocketAddr {
     let listener = TcpListener::bind((host, 0)).await.unwrap();
     let port = listener.local_addr().unwrap().port();
-    let (registry, never) = (Metrics::new().registry, std::future::pending());
+    let (registry, never) = (crate::metrics::new_registry(), std::future::pending());
     let metrics = crate::metrics::Grpc::register(&registry).unwrap();
     tokio::spawn(monitoring::serve(listener, node.clone(), registry, metrics, are_metrics_open, never));
     ([127, 0, 0, 1], port).into()

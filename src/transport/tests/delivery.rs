@@ -231,7 +231,7 @@ async fn a_node_without_a_cluster_sends_nothing() {
     let two = Host::start(2, Options::default());
     let transport = Transport::new(
         Options::default(),
-        Metrics::unregistered(),
+        Metrics::register(&prometheus::Registry::new()).unwrap(),
         None,
         crate::lineage::Lineage::unchanging(),
     );

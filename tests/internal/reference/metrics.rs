@@ -100,7 +100,7 @@ pub fn page() -> String {
 /// Returns all metrics. A metric with labels is only listed once it has a time series, so this function creates one for
 /// each.
 fn all() -> Vec<MetricFamily> {
-    let registry = metrics::Metrics::new().registry;
+    let registry = metrics::new_registry();
     let grpc = metrics::Grpc::register(&registry).unwrap();
     grpc.call("/rushkv.v1.Kv/Put").answered(tonic::Code::Ok);
     grpc.connection_refused("limit");
