@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Status};
 
 use super::kv::respond as respond_routed;
-use super::users::{respond, rules, token_hash};
+use super::users::{rules, token_hash};
+use super::{RpcResult, respond};
 use crate::access::Action;
 use crate::api::admission::origin::Origin;
 use crate::api::deadline::Clock;
@@ -27,8 +28,6 @@ use crate::types::PartitionId;
 pub(in crate::api) struct Service {
     pub node: Arc<Node>,
 }
-
-type RpcResult<T> = std::result::Result<Response<T>, Status>;
 
 #[tonic::async_trait]
 impl Backup for Service {

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status};
 
+use super::{RpcResult, respond};
 use crate::access::Action;
 use crate::api::ControlPlane;
 use crate::api::admission::caller::Caller;
@@ -30,12 +31,6 @@ impl<N: ControlPlane> Service<N> {
     pub fn new(node: Arc<N>) -> Service<N> {
         Service { node, shared_info: Arc::default() }
     }
-}
-
-type RpcResult<T> = std::result::Result<Response<T>, Status>;
-
-fn respond<T>(result: Result<T>) -> RpcResult<T> {
-    result.map(Response::new).map_err(|error| to_status(&error))
 }
 
 #[tonic::async_trait]

@@ -8,6 +8,7 @@ use futures_util::stream::{self, MapErr};
 use prost::Message as _;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::RpcResult;
 use super::kv_pipeline::KvCalls;
 use super::pipeline::Pipeline;
 use super::watch::WatchBody;
@@ -37,8 +38,6 @@ impl<N> Service<N> {
         Service { api: Api { node }, metrics }
     }
 }
-
-type RpcResult<T> = std::result::Result<Response<T>, Status>;
 
 /// Builds a response. Adds the leader hint, if there is one, to both successful and failed responses.
 pub(super) fn respond<T>(Routed { result, leader }: Routed<T>) -> RpcResult<T> {

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use rushkv_protocol::address::HostPort;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 
+use super::RpcResult;
 use crate::api::ControlPlane;
 use crate::api::admission::origin::Origin;
 use crate::api::deadline::Clock;
@@ -45,8 +46,6 @@ impl<N: ControlPlane> Service<N> {
         self.api.execute(&origin, convert(request.into_inner()), limit).await.result
     }
 }
-
-type RpcResult<T> = std::result::Result<Response<T>, Status>;
 
 fn limit<T>(request: &Request<T>) -> Deadlines {
     Clock::of(request).limit(ORIGINAL_CALL_DEADLINE, ORIGINAL_CALL_DEADLINE)

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use tonic::{Request, Response, Status};
+use tonic::Request;
 
+use super::{RpcResult, respond};
 use crate::api::admission::origin::Origin;
 use crate::api::deadline::Clock;
-use crate::error::{Result, to_status};
 use crate::node::Node;
 use crate::proto::v1;
 use crate::proto::v1::maintenance_server::Maintenance;
@@ -14,19 +14,7 @@ use crate::types::PartitionId;
 
 #[derive(Debug)]
 pub(in crate::api) struct Service {
-    node: Arc<Node>,
-}
-
-impl Service {
-    pub fn new(node: Arc<Node>) -> Service {
-        Service { node }
-    }
-}
-
-type RpcResult<T> = std::result::Result<Response<T>, Status>;
-
-fn respond<T>(result: Result<T>) -> RpcResult<T> {
-    result.map(Response::new).map_err(|error| to_status(&error))
+    pub node: Arc<Node>,
 }
 
 #[tonic::async_trait]

@@ -12,3 +12,11 @@ pub(super) mod pipeline;
 pub(super) mod services;
 mod users;
 pub(super) mod watch;
+
+use crate::error::{Result, to_status};
+
+type RpcResult<T> = Result<tonic::Response<T>, tonic::Status>;
+
+fn respond<T>(result: Result<T>) -> RpcResult<T> {
+    result.map(tonic::Response::new).map_err(|error| to_status(&error))
+}

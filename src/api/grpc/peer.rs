@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Code, Request, Response, Streaming};
 
 use super::pipeline::{BufferedResponse, Calls, Pipeline, Started};
+use super::{RpcResult, respond};
 use crate::api::admission::origin::Origin;
 use crate::api::deadline::Clock;
-use crate::error::{Error, Reason, Result, to_status};
+use crate::error::{Error, Reason, Result};
 use crate::limits::CALL_BYTES;
 use crate::metrics;
 use crate::node::Node;
@@ -17,20 +18,8 @@ use crate::proto::v1::peer_server::Peer;
 
 #[derive(Debug, Clone)]
 pub(in crate::api) struct Service {
-    node: Arc<Node>,
-    metrics: Arc<metrics::Grpc>,
-}
-
-impl Service {
-    pub fn new(node: Arc<Node>, metrics: Arc<metrics::Grpc>) -> Service {
-        Service { node, metrics }
-    }
-}
-
-type RpcResult<T> = std::result::Result<Response<T>, Status>;
-
-fn respond<T>(result: Result<T>) -> RpcResult<T> {
-    result.map(Response::new).map_err(|error| to_status(&error))
+    pub node: Arc<Node>,
+    pub metrics: Arc<metrics::Grpc>,
 }
 
 fn missing(what: &str) -> Error {

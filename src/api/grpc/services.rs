@@ -62,14 +62,15 @@ impl Services {
         let mut services: Vec<(&'static str, Handler)> = Vec::new();
         let transport = node.transport.server(node.replicas.clone());
         services.push(("rushkv.v1.Transport", handler!(transport)));
-        let maintenance =
-            MaintenanceServer::new(maintenance::Service::new(node.clone())).max_decoding_message_size(max);
+        let maintenance = MaintenanceServer::new(maintenance::Service { node: node.clone() })
+            .max_decoding_message_size(max);
         services.push(("rushkv.v1.Maintenance", handler!(maintenance)));
-        let users = UsersServer::new(users::Service::new(node.clone())).max_decoding_message_size(max);
+        let users = UsersServer::new(users::Service { node: node.clone() }).max_decoding_message_size(max);
         services.push(("rushkv.v1.Users", handler!(users)));
         let backup = BackupServer::new(backup::Service { node: node.clone() }).max_decoding_message_size(max);
         services.push(("rushkv.v1.Backup", handler!(backup)));
-        let peers = PeerServer::new(peer::Service::new(node.clone(), metrics)).max_decoding_message_size(max);
+        let peers =
+            PeerServer::new(peer::Service { node: node.clone(), metrics }).max_decoding_message_size(max);
         let peers = handler!(peers);
         let checked_peers = move |request: Request<Body>| {
             let number = request.headers().get(crate::transport::NODE).map(|value| value.to_str());

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use rushkv_protocol::token::TokenHash;
-use tonic::{Request, Response, Status};
+use tonic::Request;
 
+use super::{RpcResult, respond};
 use crate::access::{Rule, Rules};
 use crate::api::admission::origin::Origin;
 use crate::api::deadline::Clock;
@@ -21,20 +22,10 @@ use crate::runtime::unix_ms;
 
 #[derive(Debug)]
 pub(in crate::api) struct Service {
-    node: Arc<Node>,
-}
-
-type RpcResult<T> = std::result::Result<Response<T>, Status>;
-
-pub(super) fn respond<T>(result: Result<T>) -> RpcResult<T> {
-    result.map(Response::new).map_err(|error| to_status(&error))
+    pub node: Arc<Node>,
 }
 
 impl Service {
-    pub fn new(node: Arc<Node>) -> Service {
-        Service { node }
-    }
-
     /// Changes a user. `convert` returns the name of the user and the change.
     async fn change<T>(
         &self,
