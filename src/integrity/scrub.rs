@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::Integrity;
 use crate::error::Result;
 use crate::hint::SAVE_LAST_COPY;
-use crate::kv::{self, ReadError};
+use crate::kv::{self, StateError};
 use crate::meta::Setting;
 use crate::peer::{NodeRequest, PeerRequest};
 use crate::proto::v1;
@@ -209,16 +209,16 @@ async fn read(integrity: &Integrity, replica: &Replica, metrics: &Metrics) -> Re
         }
         match reading {
             Ok(Ok(Some(_))) => return ReadResult::Valid,
-            Ok(Err(ReadError::Malformed(malformed))) => {
+            Ok(Err(StateError::Malformed(malformed))) => {
                 return ReadResult::Corrupted(keyspace, malformed.to_string());
             }
-            Ok(Err(ReadError::Storage(error @ storage::Error::Corrupt { .. }))) => {
+            Ok(Err(StateError::Storage(error @ storage::Error::Corrupt { .. }))) => {
                 return ReadResult::Corrupted(keyspace, error.to_string());
             }
-            Ok(Err(ReadError::Storage(error))) => {
+            Ok(Err(StateError::Storage(error))) => {
                 tracing::debug!(%error, attempt, "failed to read a replica")
             }
-            Ok(Err(error @ ReadError::Unsupported(_))) => {
+            Ok(Err(error @ StateError::Unsupported(_))) => {
                 integrity.supervisor.fail(format!("{}: {error}", replica.group.key()));
                 return ReadResult::Skipped;
             }

@@ -79,7 +79,7 @@ impl Replicas {
         &self,
         partition: PartitionId,
         view: KeyspaceView,
-        read: impl FnOnce(&KeyspaceView) -> Result<T, kv::ReadError> + Send + 'static,
+        read: impl FnOnce(&KeyspaceView) -> Result<T, kv::StateError> + Send + 'static,
     ) -> Result<T> {
         let read = runtime::spawn_blocking(move || read(&view)).await;
         let read = read.map_err(|error| Error::new(Reason::Internal, error.to_string()))?;
@@ -328,7 +328,7 @@ fn read_page(
     hashes: &RangeInclusive<u64>,
     detail: Detail,
     bytes_max: usize,
-) -> Result<Page, kv::ReadError> {
+) -> Result<Page, kv::StateError> {
     let now = kv::time_in(view)?;
     let mut records = Vec::new();
     let next_key = kv::page(view, keys, bytes_max, |key, record| {

@@ -405,8 +405,8 @@ impl Replicas {
 
     /// Converts the error from a failed read. If a record is corrupted, also reports that as a problem and requests a check
     /// of the whole replica. If a newer version wrote the record, makes the process exit.
-    pub(crate) fn read_error(&self, partition: PartitionId, error: &kv::ReadError) -> Error {
-        if let kv::ReadError::Unsupported(_) = error {
+    pub(crate) fn read_error(&self, partition: PartitionId, error: &kv::StateError) -> Error {
+        if let kv::StateError::Unsupported(_) = error {
             self.supervisor.fail(format!("partition {partition}: {error}"));
         }
         let converted = convert_read_error(partition, error);
@@ -538,22 +538,22 @@ pub(crate) fn suspect_error(partition: PartitionId) -> Error {
     Error::new(Reason::PartitionHalted, message)
 }
 
-fn convert_read_error(partition: PartitionId, error: &kv::ReadError) -> Error {
+fn convert_read_error(partition: PartitionId, error: &kv::StateError) -> Error {
     let reason = match error {
-        kv::ReadError::Storage(storage::Error::ViewExpired { .. }) => {
+        kv::StateError::Storage(storage::Error::ViewExpired { .. }) => {
             let message =
                 format!("partition {partition}: the view expired because of heavy writes; try again");
             return Error::new(Reason::Overloaded, message);
         }
         // The record is intact, and another node may be able to read it.
-        kv::ReadError::Unsupported(_) => Reason::Unavailable,
-        kv::ReadError::Storage(_) | kv::ReadError::Malformed(_) => Reason::ReplicaCorrupted,
+        kv::StateError::Unsupported(_) => Reason::Unavailable,
+        kv::StateError::Storage(_) | kv::StateError::Malformed(_) => Reason::ReplicaCorrupted,
     };
     tracing::error!(%partition, %error, "failed to read a record");
     Error::new(reason, format!("this node's replica of partition {partition} can't be read: {error}"))
 }
 
-type Found = std::result::Result<Option<kv::Record>, kv::ReadError>;
+type Found = std::result::Result<Option<kv::Record>, kv::StateError>;
 
 /// Reads the record of a key, unless its value is larger than [`INLINE_VALUE_BYTES_MAX`].
 fn read_small(replica: &Replica, keyspace: &Keyspace, key: &[u8]) -> Option<Found> {
@@ -570,7 +570,7 @@ fn read_keys(
     cleared: &Cleared,
     has_large_values: bool,
     reserve: impl Fn(usize) -> Result<()>,
-) -> std::result::Result<Result<Vec<Found>>, kv::ReadError> {
+) -> std::result::Result<Result<Vec<Found>>, kv::StateError> {
     // A client that reads no responses must not make the node read a large value for each call that it then refuses.
     let mut reserved =
         keys.first().filter(|_| has_large_values).map_or(0, |key| kv::value_bytes(keyspace, key));
@@ -606,10 +606,10 @@ mod tests {
     #[test]
     pub(crate) fn records_of_a_newer_version_are_unavailable_and_not_corrupted() {
         let malformed = || Malformed::new("record", "unknown format: kind 9");
-        let error = convert_read_error(PartitionId(3), &kv::ReadError::Unsupported(malformed()));
+        let error = convert_read_error(PartitionId(3), &kv::StateError::Unsupported(malformed()));
         assert_eq!(error.reason, Reason::Unavailable);
         assert!(error.message.contains("start the newer version"), "{error}");
-        let error = convert_read_error(PartitionId(3), &kv::ReadError::Malformed(malformed()));
+        let error = convert_read_error(PartitionId(3), &kv::StateError::Malformed(malformed()));
         assert_eq!(error.reason, Reason::ReplicaCorrupted);
     }
 }

@@ -57,7 +57,7 @@ impl Replicas {
                 move || scan_page(&sources, &query)
             };
             let (partition, error) = match permit.run(read).await? {
-                Err((_, kv::ReadError::Storage(storage::Error::ViewExpired { .. }))) => continue,
+                Err((_, kv::StateError::Storage(storage::Error::ViewExpired { .. }))) => continue,
                 Err((partition, error)) => (partition, self.read_error(partition, &error)),
                 // Check the ranges after the read, because a partition may delete the records of keys that it no longer holds.
                 Ok(page) => match sources.iter().find(|source| source.has_moved()) {
@@ -115,7 +115,7 @@ impl Source {
         self.replica.totals.assignment().is_none_or(|now| now.generation != self.range.generation)
     }
 
-    fn open(&self) -> std::result::Result<(KeyspaceView, Frozen), kv::ReadError> {
+    fn open(&self) -> std::result::Result<(KeyspaceView, Frozen), kv::StateError> {
         let view = self.keyspace.view()?;
         let frozen = self.cleared.frozen_in(&view)?;
         Ok((view, frozen))
@@ -126,7 +126,7 @@ impl Source {
 fn scan_page(
     partitions: &[Source],
     query: &ScanQuery,
-) -> std::result::Result<ScanPage, (PartitionId, kv::ReadError)> {
+) -> std::result::Result<ScanPage, (PartitionId, kv::StateError)> {
     let views = partitions.iter().map(|source| source.open().map_err(|error| (source.partition, error)));
     let views = views.collect::<std::result::Result<Vec<_>, _>>()?;
     let start = query.start.clone().map_or(Bound::Unbounded, Bound::Included);

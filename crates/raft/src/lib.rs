@@ -64,7 +64,7 @@ pub use recovery::{Survivor, become_only_voter, forget, load, survivors};
 pub use requests::{Recalled, Request, RequestId, checksum};
 pub use state::engine_rebuild::{RebuildReport, is_due as rebuild_reason, rebuild};
 pub use state::keyspace::{Keyspace, KeyspaceView};
-pub use state::machine::{ApplyBatch, ApplyError, Key, Machine};
+pub use state::machine::{ApplyBatch, Key, Machine, StateError};
 pub use state::readers::Readers;
 pub use state::replica_store::{Store, StoreError, has_damage};
 pub use state::salvage::{SalvagedKeyspace, has_intact_state, salvaged_keyspaces, strip_range};

@@ -67,7 +67,7 @@ pub enum Error {
     #[error(transparent)]
     Store(#[from] raft::StoreError),
     #[error(transparent)]
-    Read(#[from] kv::ReadError),
+    Read(#[from] kv::StateError),
 }
 
 fn refused(error: impl std::fmt::Display) -> Error {

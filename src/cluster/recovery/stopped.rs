@@ -159,7 +159,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::raft::{ApplyBatch, ApplyError, Keyspace};
+    use crate::raft::{ApplyBatch, Keyspace, StateError};
     use crate::storage::Kind;
     use crate::types::{NodeId, ReplicaId};
 
@@ -169,7 +169,7 @@ mod tests {
     const TOTALS: &[u8] = b"t";
 
     impl raft::Machine for NewerMachine {
-        fn load(&mut self, _space: &Keyspace, _replay: bool) -> Result<u64, ApplyError> {
+        fn load(&mut self, _space: &Keyspace, _replay: bool) -> Result<u64, StateError> {
             Ok(0)
         }
 
@@ -178,11 +178,11 @@ mod tests {
             _index: u64,
             _command: Bytes,
             _batch: &mut ApplyBatch<'_>,
-        ) -> Result<Bytes, ApplyError> {
+        ) -> Result<Bytes, StateError> {
             Ok(Bytes::new())
         }
 
-        fn finish(&mut self, batch: &mut ApplyBatch<'_>) -> Result<(), ApplyError> {
+        fn finish(&mut self, batch: &mut ApplyBatch<'_>) -> Result<(), StateError> {
             let mut totals = vec![1; 48];
             totals.extend(crc32c::crc32c(&totals).to_le_bytes());
             batch.put(batch.key([TOTALS]), totals.into());

@@ -22,7 +22,7 @@ pub(in crate::replicas) struct Cleared(Option<(Replica, Waited)>);
 
 impl Cleared {
     /// Returns the tags that were locked after the wait, and still are in `view`.
-    pub fn frozen_in(&self, view: &KeyspaceView) -> Result<Frozen, kv::ReadError> {
+    pub fn frozen_in(&self, view: &KeyspaceView) -> Result<Frozen, kv::StateError> {
         match &self.0 {
             Some((replica, waited)) => replica.pending.locks.frozen_in(view, *waited),
             None => Ok(Frozen::default()),

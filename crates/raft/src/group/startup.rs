@@ -11,7 +11,7 @@ use super::OpenError;
 use crate::Metrics;
 use crate::codec::decode_vote;
 use crate::log::storage::LogStore;
-use crate::state::machine::{AnyMachine, ApplyError};
+use crate::state::machine::{AnyMachine, StateError};
 use crate::state::replica_store::Store;
 use crate::state::state_machine::{ApplyOrStoreError, StateMachine};
 use crate::types::raft_log_id;
@@ -42,7 +42,7 @@ pub(crate) async fn start(
             .await
             .map_err(|error| open_error(error.to_string()))?
             .map_err(|error: ApplyOrStoreError| OpenError {
-                is_unsupported: matches!(error, ApplyOrStoreError::Apply(ApplyError::Unsupported(_))),
+                is_unsupported: matches!(error, ApplyOrStoreError::Apply(StateError::Unsupported(_))),
                 ..open_error(error.to_string())
             })?;
     if let Some(base_snapshot) = interrupted_installation(&state_machine, &log) {
@@ -108,8 +108,8 @@ pub(super) fn check_log_end(key: LogKey, store: &Store, log: &wal::Log) -> Resul
 
 /// Returns whether an apply failed because the command was written by a newer version.
 fn is_unsupported(error: &std::io::Error) -> bool {
-    let source = error.get_ref().and_then(|source| source.downcast_ref::<ApplyError>());
-    matches!(source, Some(ApplyError::Unsupported(_)))
+    let source = error.get_ref().and_then(|source| source.downcast_ref::<StateError>());
+    matches!(source, Some(StateError::Unsupported(_)))
 }
 
 /// Detects a snapshot installation that was interrupted by a crash, after the engine had switched to the snapshot but

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use super::message::{SnapshotAnswer, SnapshotRequest};
 use crate::Metrics;
 use crate::state::keyspace::Keyspace;
-use crate::state::machine::ApplyError;
+use crate::state::machine::StateError;
 use crate::state::replica_store::Store;
 use crate::state::snapshot::{Received, SnapshotData};
 use crate::state::state_machine::{Failure, StateMachine};
@@ -51,7 +51,7 @@ pub(crate) struct Receiver {
     pub raft: Raft<TypeConfig, StateMachine>,
     pub store: Arc<Store>,
     /// Verifies the records of a snapshot: see [`Machine::verify`](crate::Machine::verify).
-    pub verify: fn(&Keyspace) -> Result<(), ApplyError>,
+    pub verify: fn(&Keyspace) -> Result<(), StateError>,
     pub failure: Failure,
     pub metrics: Metrics,
 }
@@ -173,7 +173,7 @@ impl Receiver {
             if let Err(error) = verified.map_err(|error| error.to_string())? {
                 self.metrics.snapshots_abandoned.inc();
                 match &error {
-                    ApplyError::Unsupported(_) => self.stop(error.to_string()).await,
+                    StateError::Unsupported(_) => self.stop(error.to_string()).await,
                     _ if error.is_damage() => tracing::error!(
                         key = %self.key,
                         %from,

@@ -15,10 +15,10 @@ use super::state_machine::blocking;
 use crate::clock::Clock;
 use crate::gate::Gate;
 
-/// Why applying a command failed. If the state machine rejects a command, that is not an error: the reply contains the
-/// rejection.
+/// Why reading the state or applying a command failed. If the state machine rejects a command, that is not an error:
+/// the reply contains the rejection.
 #[derive(Debug, thiserror::Error)]
-pub enum ApplyError {
+pub enum StateError {
     #[error(transparent)]
     Storage(#[from] storage::Error),
     /// A record is malformed, which means that this replica's state is corrupted.
@@ -30,11 +30,11 @@ pub enum ApplyError {
     Unsupported(Malformed),
 }
 
-impl ApplyError {
+impl StateError {
     /// Returns whether the error means that this replica's state is corrupted. After any other error, the process must
     /// exit.
     pub fn is_damage(&self) -> bool {
-        matches!(self, ApplyError::Malformed(_) | ApplyError::Storage(storage::Error::Corrupt { .. }))
+        matches!(self, StateError::Malformed(_) | StateError::Storage(storage::Error::Corrupt { .. }))
     }
 }
 
@@ -51,15 +51,15 @@ pub trait Machine: Send + Sync + 'static {
     /// snapshot. If `replay` is set, the log will be applied again to a state that may already contain the effects of
     /// later entries. In that case, returns the index of the newest entry whose effects were found, or 0 if there are
     /// none.
-    fn load(&mut self, keyspace: &Keyspace, replay: bool) -> Result<u64, ApplyError>;
+    fn load(&mut self, keyspace: &Keyspace, replay: bool) -> Result<u64, StateError>;
 
     /// Verifies all records in `keyspace`. They were received in a snapshot and will replace this replica's current
     /// records. Blocks on disk I/O.
     ///
     /// # Errors
-    /// Returns [`ApplyError::Malformed`] if the records could not have been written by the group's commands, and
-    /// [`ApplyError::Unsupported`] if a newer version wrote them.
-    fn verify(_space: &Keyspace) -> Result<(), ApplyError>
+    /// Returns [`StateError::Malformed`] if the records could not have been written by the group's commands, and
+    /// [`StateError::Unsupported`] if a newer version wrote them.
+    fn verify(_space: &Keyspace) -> Result<(), StateError>
     where
         Self: Sized,
     {
@@ -110,10 +110,10 @@ pub trait Machine: Send + Sync + 'static {
     }
 
     /// Applies the committed command at `index` and returns the reply.
-    fn apply(&mut self, index: u64, command: Bytes, batch: &mut ApplyBatch<'_>) -> Result<Bytes, ApplyError>;
+    fn apply(&mut self, index: u64, command: Bytes, batch: &mut ApplyBatch<'_>) -> Result<Bytes, StateError>;
 
     /// Called after the last command of a batch, before the batch is written.
-    fn finish(&mut self, batch: &mut ApplyBatch<'_>) -> Result<(), ApplyError>;
+    fn finish(&mut self, batch: &mut ApplyBatch<'_>) -> Result<(), StateError>;
 
     /// Called when the effects of all commands up to `index` have become visible to reads.
     fn published(&mut self, index: u64);
@@ -124,7 +124,7 @@ pub trait Machine: Send + Sync + 'static {
 
     /// Deletes some of the data that a checkpoint has made obsolete, without waiting for the next batch of commands,
     /// which may never come. Writes nothing if no such data is left.
-    fn drop_checkpointed(&mut self, _batch: &mut ApplyBatch<'_>) -> Result<(), ApplyError> {
+    fn drop_checkpointed(&mut self, _batch: &mut ApplyBatch<'_>) -> Result<(), StateError> {
         Ok(())
     }
 }
@@ -132,7 +132,7 @@ pub trait Machine: Send + Sync + 'static {
 /// A type-erased [`Machine`]. It gives all groups the same type, so openraft's code is compiled only once.
 pub(crate) struct AnyMachine {
     pub machine: Box<dyn Machine>,
-    pub verify: fn(&Keyspace) -> Result<(), ApplyError>,
+    pub verify: fn(&Keyspace) -> Result<(), StateError>,
     pub needs_time: fn(&[u8]) -> bool,
     pub is_refusal: fn(&[u8]) -> bool,
 }

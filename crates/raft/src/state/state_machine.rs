@@ -22,7 +22,7 @@ use rushkv_storage::{self as storage, wal};
 use tokio::sync::watch;
 
 use super::keyspace::{Keyspace, KeyspaceView};
-use super::machine::{AnyMachine, ApplyBatch, ApplyError, Machine};
+use super::machine::{AnyMachine, ApplyBatch, Machine, StateError};
 use super::replica_store::{CommitRecord, Store, StoreError, StoredReplica};
 use super::snapshot::{Pinned, RaftSnapshot, Received, SnapshotBuilder, SnapshotData};
 use crate::Metrics;
@@ -351,7 +351,7 @@ impl StateMachine {
         self.record_failure(dropped)
     }
 
-    fn drop_checkpointed(&mut self) -> Result<(), ApplyError> {
+    fn drop_checkpointed(&mut self) -> Result<(), StateError> {
         for _ in 0..DROPS_PER_CHECKPOINT {
             let mut batch = ApplyBatch::new(&self.keyspace);
             self.machine.drop_checkpointed(&mut batch)?;
@@ -365,7 +365,7 @@ impl StateMachine {
     }
 
     /// Applies entries, usually as one engine batch. Returns the reply to each entry.
-    fn apply_entries(&mut self, entries: &[Entry]) -> Result<Vec<Reply>, ApplyError> {
+    fn apply_entries(&mut self, entries: &[Entry]) -> Result<Vec<Reply>, StateError> {
         let mut replies = self.apply_batch(entries)?;
         while replies.len() < entries.len() {
             let more = self.apply_batch(&entries[replies.len()..])?;
@@ -375,7 +375,7 @@ impl StateMachine {
     }
 
     /// Applies the first entries as one engine batch, up to [`WRITTEN_BYTES_MAX`]. Returns the reply to each of them.
-    fn apply_batch(&mut self, entries: &[Entry]) -> Result<Vec<Reply>, ApplyError> {
+    fn apply_batch(&mut self, entries: &[Entry]) -> Result<Vec<Reply>, StateError> {
         let Some(first) = entries.first() else {
             return Ok(Vec::new());
         };
@@ -439,7 +439,7 @@ impl StateMachine {
     /// Converts an error from the state machine into an error that makes openraft stop this replica. If the cause is
     /// corruption, also quarantines the replica durably, so that only this replica is affected. After any other error,
     /// the process must exit.
-    fn stop_error(&self, error: ApplyError) -> io::Error {
+    fn stop_error(&self, error: StateError) -> io::Error {
         if error.is_damage()
             && let Err(error) = self.damage.set(error.to_string())
         {
@@ -555,7 +555,7 @@ pub(crate) fn blocking<T>(work: impl FnOnce() -> T) -> T {
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyOrStoreError {
     #[error(transparent)]
-    Apply(#[from] ApplyError),
+    Apply(#[from] StateError),
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error(transparent)]

@@ -48,7 +48,7 @@ pub(crate) const SLOW: &[u8] = b"~";
 pub(crate) static SLOW_BEGUN: AtomicBool = AtomicBool::new(false);
 
 impl Machine for Journal {
-    fn load(&mut self, keyspace: &Keyspace, _replay: bool) -> Result<u64, ApplyError> {
+    fn load(&mut self, keyspace: &Keyspace, _replay: bool) -> Result<u64, StateError> {
         self.revision = revision(&keyspace.get(RECORD)?);
         let view = keyspace.view()?;
         let bulk = storage::prefix_range(b"bulk ");
@@ -59,14 +59,14 @@ impl Machine for Journal {
         Ok(self.revision)
     }
 
-    fn verify(keyspace: &Keyspace) -> Result<(), ApplyError> {
+    fn verify(keyspace: &Keyspace) -> Result<(), StateError> {
         match content(keyspace).contains(NEWER) {
-            true => Err(ApplyError::Unsupported(Malformed::new("journal", "unknown kind"))),
+            true => Err(StateError::Unsupported(Malformed::new("journal", "unknown kind"))),
             false => Ok(()),
         }
     }
 
-    fn apply(&mut self, index: u64, command: Bytes, batch: &mut ApplyBatch<'_>) -> Result<Bytes, ApplyError> {
+    fn apply(&mut self, index: u64, command: Bytes, batch: &mut ApplyBatch<'_>) -> Result<Bytes, StateError> {
         if index <= self.revision {
             return Ok(Bytes::new());
         }
@@ -92,7 +92,7 @@ impl Machine for Journal {
         Ok(command)
     }
 
-    fn finish(&mut self, _batch: &mut ApplyBatch<'_>) -> Result<(), ApplyError> {
+    fn finish(&mut self, _batch: &mut ApplyBatch<'_>) -> Result<(), StateError> {
         Ok(())
     }
 

@@ -4,7 +4,7 @@ use bytes::{Buf as _, BufMut, Bytes, BytesMut};
 use rushkv_base::codec::{Malformed, decode, encode};
 use rushkv_protocol::Etag;
 
-use super::read::ReadError;
+use super::StateError;
 use super::{Command, Record, Response};
 
 /// The value that the engine stores for a key: its record or, after a delete, a tombstone until the next checkpoint.
@@ -54,8 +54,8 @@ pub(super) fn encode_stored(key: &[u8], index: u64, record: Option<&Record>) -> 
 /// Decodes a stored record.
 ///
 /// # Errors
-/// [`ReadError::Malformed`] if the record is corrupted, [`ReadError::Unsupported`] if a newer version wrote it.
-pub(super) fn decode_stored(key: &[u8], bytes: &Bytes) -> Result<Stored, ReadError> {
+/// [`StateError::Malformed`] if the record is corrupted, [`StateError::Unsupported`] if a newer version wrote it.
+pub(super) fn decode_stored(key: &[u8], bytes: &Bytes) -> Result<Stored, StateError> {
     let short = || Malformed::new("record", format!("{} bytes are too few for its header", bytes.len()));
     let (header, value) = bytes.split_at_checked(HEADER_BYTES).ok_or_else(short)?;
     let (header, mut sum) = header.split_at(FIELDS_BYTES);
@@ -75,7 +75,7 @@ pub(super) fn decode_stored(key: &[u8], bytes: &Bytes) -> Result<Stored, ReadErr
             record: Some(Record { value, version, create_revision, mod_revision, etag, expiry }),
         }),
         TOMBSTONE if (flags, expiry) == (0, 0) => Ok(Stored { index, record: None }),
-        _ => Err(ReadError::Unsupported(problem(format!(
+        _ => Err(StateError::Unsupported(problem(format!(
             "unknown format: kind {kind}, flags {flags}, expiry {expiry}"
         )))),
     }
@@ -102,11 +102,11 @@ pub(super) const FIRST_NUMBER_MAX: u64 = u64::MAX >> 8;
 /// Decodes a value whose layout has a [version](LAYOUT_VERSION). `decode` only has to support the current version.
 ///
 /// # Errors
-/// [`ReadError::Malformed`] if the value is corrupted, [`ReadError::Unsupported`] if a newer version wrote it.
+/// [`StateError::Malformed`] if the value is corrupted, [`StateError::Unsupported`] if a newer version wrote it.
 pub(super) fn decode_value<T>(
     bytes: Option<Bytes>,
     decode: impl FnOnce(Bytes) -> Result<T, Malformed>,
-) -> Result<Option<T>, ReadError> {
+) -> Result<Option<T>, StateError> {
     let Some(bytes) = bytes else { return Ok(None) };
     // The stored seals are empty if a partition was unsealed without ever having been sealed.
     let version = bytes.get(LAYOUT_VERSION_AT).copied().unwrap_or(LAYOUT_VERSION);
@@ -118,8 +118,8 @@ pub(super) fn decode_value<T>(
             .split_last_chunk()
             .is_some_and(|(value, sum)| crc32c::crc32c(value) == u32::from_le_bytes(*sum));
         return Err(match is_intact {
-            true => ReadError::Unsupported(malformed),
-            false => ReadError::Malformed(malformed),
+            true => StateError::Unsupported(malformed),
+            false => StateError::Malformed(malformed),
         });
     }
     Ok(Some(decode(bytes)?))
@@ -347,11 +347,11 @@ mod tests {
         for at in [0, 1] {
             let mut newer = good.to_vec();
             newer[at] = 9;
-            assert!(matches!(decode_stored(b"k", &newer.clone().into()), Err(ReadError::Malformed(_))));
+            assert!(matches!(decode_stored(b"k", &newer.clone().into()), Err(StateError::Malformed(_))));
             let sum = checksum(b"k", &newer[..FIELDS_BYTES], b"v");
             newer[FIELDS_BYTES..HEADER_BYTES].copy_from_slice(&sum.to_le_bytes());
             let error = decode_stored(b"k", &newer.into()).unwrap_err();
-            assert!(matches!(error, ReadError::Unsupported(_)), "{error}");
+            assert!(matches!(error, StateError::Unsupported(_)), "{error}");
             assert!(error.to_string().contains("start the newer version"), "{error}");
         }
     }

@@ -9,14 +9,14 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use bytes::{Buf as _, BufMut, Bytes, BytesMut};
 use rushkv_base::codec::{Malformed, Reader};
 use rushkv_base::runtime;
-use rushkv_raft::{ApplyError, Group, Keyspace, ProposeError, Role};
+use rushkv_raft::{Group, Keyspace, ProposeError, Role, StateError};
 use rushkv_storage::Order;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::codec::{FIRST_NUMBER_MAX, decode_response, encode_command};
 use super::machine::EXPIRIES;
 use super::txn::Frozen;
-use super::{Command, ReadError, Record, RemovalSchedule, Response, Totals};
+use super::{Command, Record, RemovalSchedule, Response, Totals};
 
 /// Maximum number and total size of the records that one command removes. Each replica reads these records when it
 /// applies the command, which delays other writes to the partition.
@@ -206,7 +206,7 @@ async fn tick(group: &Group, totals: &Totals, progress: &mut Progress) -> Durati
                 let key = group.key();
                 tracing::error!(%key, %error, "can't read the expiry index: expired records are not removed");
             }
-            let is_corrupted = ApplyError::from(error).is_damage();
+            let is_corrupted = error.is_damage();
             totals.expiry_index_corrupted.store(is_corrupted, Ordering::Relaxed);
             // Advance the time anyway. Otherwise, clients could still read the expired records.
             Due { end: progress.removed.clone(), ..Due::default() }
@@ -272,7 +272,7 @@ pub(super) fn find_expired(
     after: Bytes,
     boost: u32,
     frozen: &Frozen,
-) -> Result<Due, ReadError> {
+) -> Result<Due, StateError> {
     let next_tick = now.saturating_add(TICK_PAUSE_MAX.as_millis() as u64);
     let range = (Bound::Excluded(after), Bound::Excluded(index_key(next_tick, &[])));
     let view = keyspace.view()?;

@@ -15,7 +15,7 @@ use rushkv_raft::{KeyspaceView, Overlay};
 
 use super::assignment::Assignment;
 use super::machine::IMPORT;
-use super::{ReadError, Record};
+use super::{Record, StateError};
 use crate::placement::{self, Tally};
 
 /// Larger versions and times can't be genuine, and could overflow later.
@@ -44,11 +44,11 @@ pub struct Imported {
 }
 
 impl Imported {
-    pub fn read(view: &KeyspaceView) -> Result<Imported, ReadError> {
+    pub fn read(view: &KeyspaceView) -> Result<Imported, StateError> {
         Imported::decode(view.get(IMPORT)?)
     }
 
-    pub(super) fn decode(stored: Option<Bytes>) -> Result<Imported, ReadError> {
+    pub(super) fn decode(stored: Option<Bytes>) -> Result<Imported, StateError> {
         Ok(stored.map(|bytes| decode("last import", &bytes)).transpose()?.unwrap_or_default())
     }
 
@@ -105,7 +105,7 @@ impl Import {
         mut self,
         overlay: &mut Overlay,
         assignment: &Assignment,
-    ) -> Result<Option<Import>, ReadError> {
+    ) -> Result<Option<Import>, StateError> {
         let current = Imported::decode(overlay.get(IMPORT)?)?.during(assignment.generation).position;
         if assignment.generation != self.generation {
             return Ok(None);

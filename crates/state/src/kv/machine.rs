@@ -24,7 +24,7 @@ use rushkv_base::runtime::injected;
 use rushkv_protocol::txn::effect::Changed;
 use rushkv_protocol::write::effect::revision_after_loss;
 use rushkv_protocol::write::effect::{Effect, Moment};
-use rushkv_raft::{ApplyBatch, ApplyError, Clock, Gate, Key, Keyspace};
+use rushkv_raft::{ApplyBatch, Clock, Gate, Key, Keyspace, StateError};
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -151,7 +151,7 @@ impl Machine {
         index: u64,
         decided: Decided,
         batch: &mut ApplyBatch<'_>,
-    ) -> Result<Response, ApplyError> {
+    ) -> Result<Response, StateError> {
         if decided.index != index {
             return Ok(Response::Misplaced);
         }
@@ -168,7 +168,7 @@ impl Machine {
         index: u64,
         prepared: Prepared,
         batch: &mut ApplyBatch<'_>,
-    ) -> Result<Response, ApplyError> {
+    ) -> Result<Response, StateError> {
         if prepared.index != index {
             return Ok(Response::Misplaced);
         }
@@ -184,7 +184,7 @@ impl Machine {
         index: u64,
         finished: Finished,
         batch: &mut ApplyBatch<'_>,
-    ) -> Result<Response, ApplyError> {
+    ) -> Result<Response, StateError> {
         if finished.index != index {
             return Ok(Response::Misplaced);
         }
@@ -201,7 +201,7 @@ impl Machine {
         index: u64,
         import: Import,
         batch: &mut ApplyBatch<'_>,
-    ) -> Result<Response, ApplyError> {
+    ) -> Result<Response, StateError> {
         if import.index != index {
             return Ok(Response::Misplaced);
         }
@@ -242,7 +242,7 @@ impl Machine {
         records: Changed,
         at: Moment,
         batch: &mut ApplyBatch<'_>,
-    ) -> Result<(), ApplyError> {
+    ) -> Result<(), StateError> {
         for (key, new) in records {
             if index > self.replay_until || !has_taken_effect(index, &key, batch)? {
                 let record_key = batch.key([&[RECORD], &key]);
@@ -259,7 +259,7 @@ impl Machine {
         index: u64,
         (position, write): (usize, Write),
         batch: &mut ApplyBatch<'_>,
-    ) -> Result<Result<Outcome, Rejection>, ApplyError> {
+    ) -> Result<Result<Outcome, Rejection>, StateError> {
         let key = write.key.clone();
         let record_key = batch.key([&[RECORD], &key]);
         let stored = live(&key, batch.get(&record_key)?)?;
@@ -316,7 +316,7 @@ impl Machine {
         index: u64,
         expired: Vec<Expired>,
         batch: &mut ApplyBatch<'_>,
-    ) -> Result<(), ApplyError> {
+    ) -> Result<(), StateError> {
         let now = batch.time().unwrap_or(0);
         for Expired { key, expiry, revision } in expired {
             if !self
@@ -342,7 +342,7 @@ impl Machine {
 
     /// An injected bug: removes all records that have expired at the newest stamp. Replicas would do this at different
     /// times, so their records would differ.
-    fn remove_locally(&mut self, batch: &mut ApplyBatch<'_>) -> Result<(), ApplyError> {
+    fn remove_locally(&mut self, batch: &mut ApplyBatch<'_>) -> Result<(), StateError> {
         let Time { index, now, .. } = self.time;
         let due =
             super::expiry::find_expired(batch.keyspace(), now, index_key(0, &[]), 1, &Default::default())?;
@@ -358,7 +358,7 @@ impl Machine {
         index: u64,
         ops: &[Write],
         batch: &mut ApplyBatch<'_>,
-    ) -> Result<Vec<bool>, ApplyError> {
+    ) -> Result<Vec<bool>, StateError> {
         if index > self.replay_until {
             return Ok(Vec::new());
         }
@@ -367,10 +367,10 @@ impl Machine {
 
     /// Finds the remaining tombstones and verifies the totals. During a replay, the records may be newer than the
     /// totals, so the totals are recomputed instead. Returns the log index of the newest write.
-    fn recount(&mut self, keyspace: &Keyspace, replay: bool) -> Result<u64, ApplyError> {
+    fn recount(&mut self, keyspace: &Keyspace, replay: bool) -> Result<u64, StateError> {
         let Some(mut counted) = count(&keyspace.long_view()?, |_| true)? else { return Ok(0) };
         if !replay && counted.summary != self.summary {
-            return Err(ApplyError::Malformed(self.summary.mismatch(&counted.summary)));
+            return Err(StateError::Malformed(self.summary.mismatch(&counted.summary)));
         }
         self.summary = counted.summary;
         counted.tombstones.sort_by_key(|(_, revision)| *revision);
@@ -384,7 +384,7 @@ impl Machine {
         index: u64,
         verdict: Verdict,
         batch: &mut ApplyBatch<'_>,
-    ) -> Result<(), ApplyError> {
+    ) -> Result<(), StateError> {
         let halted = match verdict {
             Verdict::Majority { check_index, hash } => {
                 // A replay skips the comparison, because it was made when the verdict was first applied.
@@ -393,7 +393,7 @@ impl Machine {
                     let problem = format!(
                         "their hash at log index {check_index} is {own:032x}; {OUTVOTED} {hash:032x}"
                     );
-                    return Err(ApplyError::Malformed(Malformed::new("records", problem)));
+                    return Err(StateError::Malformed(Malformed::new("records", problem)));
                 }
                 false
             }
@@ -431,7 +431,7 @@ impl Machine {
         }
     }
 
-    fn drop_tombstones(&mut self, batch: &mut ApplyBatch<'_>) -> Result<(), ApplyError> {
+    fn drop_tombstones(&mut self, batch: &mut ApplyBatch<'_>) -> Result<(), StateError> {
         for _ in 0..TOMBSTONES_PER_BATCH {
             match self.tombstones.front() {
                 Some((_, index)) if *index <= self.checkpointed => {}
@@ -454,7 +454,7 @@ impl Machine {
 }
 
 impl rushkv_raft::Machine for Machine {
-    fn load(&mut self, keyspace: &Keyspace, replay: bool) -> Result<u64, ApplyError> {
+    fn load(&mut self, keyspace: &Keyspace, replay: bool) -> Result<u64, StateError> {
         (self.summary, self.replay_until) = (Summary::default(), 0);
         self.tombstones.clear();
         self.feed.pause();
@@ -495,7 +495,7 @@ impl rushkv_raft::Machine for Machine {
         Ok(self.replay_until)
     }
 
-    fn verify(keyspace: &Keyspace) -> Result<(), ApplyError> {
+    fn verify(keyspace: &Keyspace) -> Result<(), StateError> {
         verify(&keyspace.long_view()?, |_| true)?;
         Ok(())
     }
@@ -529,7 +529,7 @@ impl rushkv_raft::Machine for Machine {
         if self.summary.large > 0 { Vec::new() } else { replaced_records(command) }
     }
 
-    fn apply(&mut self, index: u64, command: Bytes, batch: &mut ApplyBatch<'_>) -> Result<Bytes, ApplyError> {
+    fn apply(&mut self, index: u64, command: Bytes, batch: &mut ApplyBatch<'_>) -> Result<Bytes, StateError> {
         // Once the replay is complete, a partition with writes must have an assignment; a missing one has been lost. In
         // a partition without writes, the replay can end at a stamp that precedes the first assignment, so a missing
         // assignment is not an error.
@@ -538,7 +538,7 @@ impl rushkv_raft::Machine for Machine {
         if let Some(now) = batch.time() {
             self.advance_time(index, now);
         }
-        let ops = match decode_command(&command).map_err(ApplyError::Unsupported)? {
+        let ops = match decode_command(&command).map_err(StateError::Unsupported)? {
             command if self.seals.contains(index) && command.changes_data() => {
                 return Ok(encode(&Response::Sealed));
             }
@@ -608,7 +608,7 @@ impl rushkv_raft::Machine for Machine {
         Ok(encode(&Response::Outcomes(outcomes)))
     }
 
-    fn finish(&mut self, batch: &mut ApplyBatch<'_>) -> Result<(), ApplyError> {
+    fn finish(&mut self, batch: &mut ApplyBatch<'_>) -> Result<(), StateError> {
         self.drop_tombstones(batch)?;
         self.inconsistent = false;
         self.store_totals(batch);
@@ -651,7 +651,7 @@ impl rushkv_raft::Machine for Machine {
         self.checkpointed = self.checkpointed.max(index);
     }
 
-    fn drop_checkpointed(&mut self, batch: &mut ApplyBatch<'_>) -> Result<(), ApplyError> {
+    fn drop_checkpointed(&mut self, batch: &mut ApplyBatch<'_>) -> Result<(), StateError> {
         if self.inconsistent {
             return Ok(());
         }
@@ -665,7 +665,7 @@ impl rushkv_raft::Machine for Machine {
 }
 
 /// During a replay, returns whether the record of a key already contains the effect of the entry at `index`.
-fn has_taken_effect(index: u64, key: &[u8], batch: &mut ApplyBatch<'_>) -> Result<bool, ApplyError> {
+fn has_taken_effect(index: u64, key: &[u8], batch: &mut ApplyBatch<'_>) -> Result<bool, StateError> {
     let stored =
         batch.get(&batch.key([&[RECORD], key]))?.map(|bytes| decode_stored(key, &bytes)).transpose()?;
     let newer = stored.filter(|stored| stored.index >= index);

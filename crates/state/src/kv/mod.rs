@@ -35,13 +35,14 @@ pub use expiry::{Expired, expire};
 pub use import::{Import, Imported};
 pub use machine::{Machine, OUTVOTED};
 pub use published::Totals;
-pub use read::{
-    ReadError, get_current, get_in, hash_at, is_cached, is_splitting, page, scan, state, stored_in, time_in,
-    value_bytes, verify,
-};
 #[cfg(test)]
 pub use read::{assignment, get};
+pub use read::{
+    get_current, get_in, hash_at, is_cached, is_splitting, page, scan, state, stored_in, time_in,
+    value_bytes, verify,
+};
 pub use removal_schedule::RemovalSchedule;
+pub use rushkv_raft::StateError;
 pub use totals::{LARGE_VALUE_BYTES, Summary};
 
 pub use rushkv_protocol::write::effect::{Cause, Record, Rejection};

@@ -4,9 +4,8 @@ use std::ops::Bound;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use rushkv_base::codec::Malformed;
-use rushkv_base::hint::START_NEWER;
 use rushkv_protocol::proto::v1::PartitionState;
-use rushkv_raft::{ApplyError, Keyspace, KeyspaceView};
+use rushkv_raft::{Keyspace, KeyspaceView, StateError};
 use rushkv_storage::{self as storage, KeyRange, Order, Pair};
 
 use super::Command;
@@ -29,36 +28,13 @@ pub(super) fn record_key(key: &[u8]) -> Bytes {
     out.freeze()
 }
 
-/// An error that occurred while reading a record.
-#[derive(Debug, thiserror::Error)]
-pub enum ReadError {
-    #[error(transparent)]
-    Storage(#[from] storage::Error),
-    /// The record is corrupted.
-    #[error(transparent)]
-    Malformed(#[from] Malformed),
-    /// A newer version wrote the record.
-    #[error("{0}; {hint}", hint = START_NEWER)]
-    Unsupported(Malformed),
-}
-
-impl From<ReadError> for ApplyError {
-    fn from(error: ReadError) -> ApplyError {
-        match error {
-            ReadError::Storage(error) => error.into(),
-            ReadError::Malformed(error) => error.into(),
-            ReadError::Unsupported(error) => ApplyError::Unsupported(error),
-        }
-    }
-}
-
 /// Decodes a stored record, which may have expired. Returns `None` for a tombstone.
-pub(super) fn live(key: &[u8], bytes: Option<Bytes>) -> Result<Option<Record>, ReadError> {
+pub(super) fn live(key: &[u8], bytes: Option<Bytes>) -> Result<Option<Record>, StateError> {
     Ok(bytes.map(|bytes| decode_stored(key, &bytes)).transpose()?.and_then(|stored| stored.record))
 }
 
 /// Describes the partition in `view`, whose last entry is at `index`. Returns `None` before its first assignment.
-pub fn state(view: &KeyspaceView, partition: u32, index: u64) -> Result<Option<PartitionState>, ReadError> {
+pub fn state(view: &KeyspaceView, partition: u32, index: u64) -> Result<Option<PartitionState>, StateError> {
     let assignments = decode_value(view.get(ASSIGNMENTS)?, Assignments::decode)?.unwrap_or_default();
     let Some(assignment) = assignments.newest() else { return Ok(None) };
     let (summary, _) = decode_value(view.get(TOTALS)?, Summary::decode)?.unwrap_or_default();
@@ -78,32 +54,32 @@ pub fn state(view: &KeyspaceView, partition: u32, index: u64) -> Result<Option<P
 }
 
 /// Returns whether the totals in `view` still include the records that a split has just moved.
-pub fn is_splitting(view: &KeyspaceView) -> Result<bool, ReadError> {
+pub fn is_splitting(view: &KeyspaceView) -> Result<bool, StateError> {
     let assignments = decode_value(view.get(ASSIGNMENTS)?, Assignments::decode)?.unwrap_or_default();
     let Some(assignment) = assignments.newest().filter(|it| it.child.is_some()) else { return Ok(false) };
     Ok(Imported::read(view)?.during(assignment.generation).position.is_empty())
 }
 
 /// Returns the partition time in `view`.
-pub fn time_in(view: &KeyspaceView) -> Result<u64, ReadError> {
+pub fn time_in(view: &KeyspaceView) -> Result<u64, StateError> {
     decode_now(view.get(TIME)?)
 }
 
 /// Reads the stored record of a key, which may have expired.
-pub fn stored_in(view: &KeyspaceView, key: &[u8]) -> Result<Option<Record>, ReadError> {
+pub fn stored_in(view: &KeyspaceView, key: &[u8]) -> Result<Option<Record>, StateError> {
     live(key, view.get(&record_key(key))?)
 }
 
 /// Returns the newest assignment in `keyspace`.
 #[cfg(test)]
-pub fn assignment(keyspace: &Keyspace) -> Result<Option<Assignment>, ReadError> {
+pub fn assignment(keyspace: &Keyspace) -> Result<Option<Assignment>, StateError> {
     let assignments = decode_value(keyspace.get(ASSIGNMENTS)?, Assignments::decode)?;
     Ok(assignments.and_then(|assignments| assignments.newest().copied()))
 }
 
 /// Returns the hash that this replica recorded at log index `check_index`, or `None` if it recorded none or has dropped it
 /// since.
-pub fn hash_at(keyspace: &Keyspace, check_index: u64) -> Result<Option<u128>, ReadError> {
+pub fn hash_at(keyspace: &Keyspace, check_index: u64) -> Result<Option<u128>, StateError> {
     let recent_hashes = decode_value(keyspace.get(HASHES)?, RecentHashes::decode)?;
     Ok(recent_hashes.and_then(|recent_hashes| recent_hashes.at(check_index)))
 }
@@ -114,9 +90,9 @@ pub fn hash_at(keyspace: &Keyspace, check_index: u64) -> Result<Option<u128>, Re
 /// the verification stops and returns `None`.
 ///
 /// # Errors
-/// [`ReadError::Malformed`] if a record is corrupted or the totals differ, [`ReadError::Unsupported`] if a newer
+/// [`StateError::Malformed`] if a record is corrupted or the totals differ, [`StateError::Unsupported`] if a newer
 /// version wrote a record.
-pub fn verify(view: &KeyspaceView, pace: impl FnMut(usize) -> bool) -> Result<Option<Summary>, ReadError> {
+pub fn verify(view: &KeyspaceView, pace: impl FnMut(usize) -> bool) -> Result<Option<Summary>, StateError> {
     // A long view can only be read in key order.
     let expiring = decode_value(view.get(TIME)?, Time::decode)?.unwrap_or_default().expiring;
     decode_value(view.get(HALTS)?, Seals::decode)?;
@@ -139,7 +115,7 @@ pub fn verify(view: &KeyspaceView, pace: impl FnMut(usize) -> bool) -> Result<Op
 ///
 /// A record that is not cached is read from the engine on the caller's thread. In the meantime, the thread's other
 /// tasks can continue on other threads.
-pub fn get_current(keyspace: &Keyspace, key: &[u8], locks: &Locks) -> Result<Option<Record>, ReadError> {
+pub fn get_current(keyspace: &Keyspace, key: &[u8], locks: &Locks) -> Result<Option<Record>, StateError> {
     get_through(|key| keyspace.get_in_task(key), key, locks)
 }
 
@@ -148,7 +124,7 @@ pub(super) fn get_through(
     mut read: impl FnMut(&[u8]) -> rushkv_storage::Result<Option<Bytes>>,
     key: &[u8],
     locks: &Locks,
-) -> Result<Option<Record>, ReadError> {
+) -> Result<Option<Record>, StateError> {
     let record_key = record_key(key);
     let record = live(key, read(&record_key)?)?;
     if record.as_ref().is_none_or(|record| record.expiry == 0) {
@@ -161,7 +137,7 @@ pub(super) fn get_through(
 
 /// Reads the record of a key as if nothing were locked.
 #[cfg(test)]
-pub fn get(keyspace: &Keyspace, key: &[u8]) -> Result<Option<Record>, ReadError> {
+pub fn get(keyspace: &Keyspace, key: &[u8]) -> Result<Option<Record>, StateError> {
     get_current(keyspace, key, &Locks::default())
 }
 
@@ -186,7 +162,7 @@ pub fn value_bytes(keyspace: &Keyspace, key: &[u8]) -> usize {
 }
 
 /// Reads the record of a key from `view`, in which the tags of `frozen` are locked.
-pub fn get_in(view: &KeyspaceView, key: &[u8], frozen: &Frozen) -> Result<Option<Record>, ReadError> {
+pub fn get_in(view: &KeyspaceView, key: &[u8], frozen: &Frozen) -> Result<Option<Record>, StateError> {
     match stored_in(view, key)? {
         Some(record) if record.expiry != 0 => Ok(record.at(frozen.time_of(key, time_in(view)?))),
         record => Ok(record),
@@ -194,7 +170,7 @@ pub fn get_in(view: &KeyspaceView, key: &[u8], frozen: &Frozen) -> Result<Option
 }
 
 /// Decodes the stored partition time.
-pub(super) fn decode_now(time: Option<Bytes>) -> Result<u64, ReadError> {
+pub(super) fn decode_now(time: Option<Bytes>) -> Result<u64, StateError> {
     Ok(decode_value(time, Time::decode)?.unwrap_or_default().now)
 }
 
@@ -204,7 +180,7 @@ pub fn scan(
     range: KeyRange,
     order: Order,
     frozen: Frozen,
-) -> impl Iterator<Item = Result<(Bytes, Record), ReadError>> + '_ {
+) -> impl Iterator<Item = Result<(Bytes, Record), StateError>> + '_ {
     let all = storage::prefix_range(&[RECORD]);
     let bound = |bound: Bound<Bytes>, open: Bound<Bytes>| match bound {
         Bound::Included(key) => Bound::Included(record_key(&key)),
@@ -214,7 +190,7 @@ pub fn scan(
     let range = (bound(range.0, all.0), bound(range.1, all.1));
     // The partition time. It is read only if a record has an expiry.
     let mut time = None;
-    let mut read = move |pair: storage::Result<Pair>| -> Result<Option<(Bytes, Record)>, ReadError> {
+    let mut read = move |pair: storage::Result<Pair>| -> Result<Option<(Bytes, Record)>, StateError> {
         let (key, value) = pair?;
         let key = key.slice(1..);
         let mut record = live(&key, Some(value))?;
@@ -243,7 +219,7 @@ pub fn page(
     keys: &Keys,
     bytes_max: usize,
     mut visit: impl FnMut(Bytes, Record),
-) -> Result<Option<Bytes>, ReadError> {
+) -> Result<Option<Bytes>, StateError> {
     let mut bytes = 0;
     for pair in view.scan(record_range(keys), Order::Ascending) {
         let (key, value) = pair?;

@@ -17,7 +17,7 @@ use super::expiry::Time;
 use super::machine::{ASSIGNMENTS, RECORD, TIME, TOTALS};
 use super::totals::{Summary, count};
 use super::txn::entries::{self, Item};
-use super::{Assignment, ReadError, Record};
+use super::{Assignment, Record, StateError};
 
 /// What is missing from a partition. The keys are those of clients.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -51,7 +51,7 @@ pub struct Partition {
 
 impl Partition {
     /// Removes the records with a wrong checksum, so that the log can be applied.
-    pub fn open(keyspace: Keyspace, found: Vec<Loss>) -> Result<Partition, ReadError> {
+    pub fn open(keyspace: Keyspace, found: Vec<Loss>) -> Result<Partition, StateError> {
         let prefix = Bytes::from_static(&[RECORD]);
         let mut losses = Losses::default();
         let of_client = |key: Bytes| key.starts_with(&prefix).then(|| key.slice(1..));
@@ -71,7 +71,7 @@ impl Partition {
             let (key, value) = pair?;
             match decode_stored(&key[1..], &value) {
                 Ok(stored) => newest = stored.index.max(newest),
-                Err(ReadError::Malformed(_)) => corrupted.push(key),
+                Err(StateError::Malformed(_)) => corrupted.push(key),
                 Err(error) => return Err(error),
             }
         }
@@ -99,7 +99,7 @@ impl Partition {
 
     /// Compares the records with the totals. Call this after the log has been applied. `are_totals_original` is false if
     /// that has counted them again.
-    pub fn settle(&mut self, are_totals_original: bool) -> Result<(), ReadError> {
+    pub fn settle(&mut self, are_totals_original: bool) -> Result<(), StateError> {
         let counted = count(&self.keyspace.long_view()?, |_| true)?.unwrap_or_default().summary;
         // A partition without writes has no totals, but an assignment.
         let totals = self
@@ -121,7 +121,7 @@ impl Partition {
     }
 
     /// Counts the keys that intents would write as lost. Only their homes know whether these transactions have committed.
-    fn add_unfinished(&mut self) -> Result<(), ReadError> {
+    fn add_unfinished(&mut self) -> Result<(), StateError> {
         let read = entries::read_all(&self.keyspace.long_view()?, |entries::Stored { item, .. }| {
             if let Item::Intent { intent, .. } = item {
                 self.losses.keys.extend(intent.then.into_keys().chain(intent.otherwise.into_keys()));
@@ -130,7 +130,7 @@ impl Partition {
         let expected = self.value(TOTALS, Summary::decode).map(|(_, bookkeeping)| bookkeeping.txn_hash);
         match read {
             Ok(found) if expected.is_none_or(|expected| expected == found) => {}
-            Ok(_) | Err(ReadError::Malformed(_)) => {
+            Ok(_) | Err(StateError::Malformed(_)) => {
                 self.losses.unknown.push("an unfinished transaction can't be read".into());
             }
             Err(error) => return Err(error),
@@ -139,14 +139,14 @@ impl Partition {
     }
 
     /// Passes each record that has not expired to `visit`, with whether it may be outdated. Returns the losses.
-    pub fn read<E: From<ReadError>>(
+    pub fn read<E: From<StateError>>(
         mut self,
         mut visit: impl FnMut(Bytes, Record, bool) -> Result<(), E>,
     ) -> Result<Losses, E> {
         let now = self.value(TIME, Time::decode).map(|time| time.now);
-        let view = self.keyspace.long_view().map_err(ReadError::from)?;
+        let view = self.keyspace.long_view().map_err(StateError::from)?;
         for pair in view.scan(prefix_range(&[RECORD]), Order::Ascending) {
-            let (key, value) = pair.map_err(ReadError::from)?;
+            let (key, value) = pair.map_err(StateError::from)?;
             let key = key.slice(1..);
             let Stored { index, record: Some(record) } = decode_stored(&key, &value)? else { continue };
             // The log may have changed a value that was lost, and without the time, a key may have expired.

@@ -283,7 +283,7 @@ fn a_lost_assignment_is_reported_as_corruption() {
     let mut content = bench.raw();
     content.remove(&b"p"[..]);
     let bench = Bench::with(Kind::Memory, &content);
-    assert!(matches!(check(&bench), Err(ReadError::Malformed(_))));
+    assert!(matches!(check(&bench), Err(StateError::Malformed(_))));
     let mut machine = Machine::new(false);
     let loaded = rushkv_raft::Machine::load(&mut machine, &bench.keyspace(), false).unwrap_err();
     assert!(loaded.to_string().contains("range"), "{loaded}");
@@ -296,7 +296,7 @@ fn a_lost_assignment_is_reported_as_corruption() {
         rushkv_raft::Machine::apply(&mut machine, index, encode_command(&Command::Assign(WHOLE)), &mut batch)
     };
     let error = apply(4).unwrap_err();
-    assert!(matches!(error, rushkv_raft::ApplyError::Malformed(_)), "{error}");
+    assert!(matches!(error, rushkv_raft::StateError::Malformed(_)), "{error}");
     apply(3).unwrap();
     apply(4).unwrap();
 }
@@ -471,7 +471,7 @@ fn a_record_under_another_key_is_not_served() {
         .map(|(_, value)| ("rb".into(), value))
         .collect();
     let bench = Bench::with(Kind::Memory, &moved);
-    assert!(matches!(get(&bench.keyspace(), b"b"), Err(ReadError::Malformed(_))));
+    assert!(matches!(get(&bench.keyspace(), b"b"), Err(StateError::Malformed(_))));
 }
 
 /// Returns a state machine with three records.
@@ -484,7 +484,7 @@ fn machine_with_records() -> (Bench, Machine) {
     (bench, machine)
 }
 
-fn check(bench: &Bench) -> Result<Option<Summary>, ReadError> {
+fn check(bench: &Bench) -> Result<Option<Summary>, StateError> {
     verify(&bench.keyspace().view().unwrap(), |_| true)
 }
 
@@ -507,7 +507,7 @@ fn a_changed_record_with_a_valid_checksum_is_detected() {
     lost.remove(&b"rb"[..]);
     for content in [changed, lost] {
         let error = check(&Bench::with(Kind::Memory, &content)).unwrap_err();
-        assert!(matches!(error, ReadError::Malformed(_)), "{error}");
+        assert!(matches!(error, StateError::Malformed(_)), "{error}");
     }
     assert_eq!(
         verify(&bench.keyspace().view().unwrap(), |_| false).unwrap(),
@@ -536,7 +536,7 @@ fn only_an_outvoted_replica_is_corrupted() {
     // The replica has recorded no hash at this check_index, so there is nothing to compare.
     apply_verdict(6, Verdict::Majority { check_index: 3, hash: hash ^ 1 }).unwrap();
     let error = apply_verdict(7, Verdict::Majority { check_index: 4, hash: hash ^ 1 }).unwrap_err();
-    assert!(matches!(error, rushkv_raft::ApplyError::Malformed(_)), "{error}");
+    assert!(matches!(error, rushkv_raft::StateError::Malformed(_)), "{error}");
 }
 
 #[test]

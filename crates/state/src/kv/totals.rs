@@ -12,10 +12,10 @@ use rushkv_storage::{self as storage, Order};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::Record;
+use super::StateError;
 use super::assignment::Assignment;
 use super::codec::{FIRST_NUMBER_MAX, Stored, decode_stored};
 use super::machine::RECORD;
-use super::read::ReadError;
 
 /// A value above this size is large. Reading a smaller one costs no more than the rest of an operation. Changing this changes
 /// the format of the totals.
@@ -142,7 +142,7 @@ pub(super) struct RecordCount {
 pub(super) fn count(
     view: &KeyspaceView,
     mut pace: impl FnMut(usize) -> bool,
-) -> Result<Option<RecordCount>, ReadError> {
+) -> Result<Option<RecordCount>, StateError> {
     let mut counted = RecordCount::default();
     for pair in view.scan(storage::prefix_range(&[RECORD]), Order::Ascending) {
         let (key, stored) = pair?;

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use rushkv_base::codec::{Malformed, decode, encode};
-use rushkv_raft::ApplyError;
+use rushkv_raft::StateError;
 
 use super::command::{Command, CreateCluster, Response};
 use super::state::State;
@@ -70,16 +70,16 @@ pub(super) fn encode_state(state: &State, revision: u64) -> Bytes {
 /// Decodes the state and the log index of the command that produced it.
 ///
 /// # Errors
-/// [`ApplyError::Malformed`] if the checksum does not match. [`ApplyError::Unsupported`] if it matches but the state
+/// [`StateError::Malformed`] if the checksum does not match. [`StateError::Unsupported`] if it matches but the state
 /// can't be decoded: the state is then intact, and a newer version wrote it.
-pub(super) fn decode_state(bytes: Bytes) -> Result<(State, u64), ApplyError> {
+pub(super) fn decode_state(bytes: Bytes) -> Result<(State, u64), StateError> {
     let Some((body, sum)) = bytes.split_last_chunk::<4>() else {
         return Err(Malformed::new(STATE, "too short").into());
     };
     if crc32c::crc32c(body) != u32::from_le_bytes(*sum) {
         return Err(Malformed::new(STATE, "checksum mismatch").into());
     }
-    decode_intact(body).map_err(ApplyError::Unsupported)
+    decode_intact(body).map_err(StateError::Unsupported)
 }
 
 fn decode_intact(body: &[u8]) -> Result<(State, u64), Malformed> {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use rushkv_base::codec::encode;
-use rushkv_raft::{ApplyBatch, ApplyError, Keyspace};
+use rushkv_raft::{ApplyBatch, Keyspace, StateError};
 use tokio::sync::watch;
 
 use super::audit::{Actor, AuditEntry};
@@ -42,7 +42,7 @@ impl Machine {
 }
 
 impl rushkv_raft::Machine for Machine {
-    fn load(&mut self, keyspace: &Keyspace, _replay: bool) -> Result<u64, ApplyError> {
+    fn load(&mut self, keyspace: &Keyspace, _replay: bool) -> Result<u64, StateError> {
         let logged = self.state.has_cluster().then(|| self.state.last_audit_number());
         (self.state, self.revision) = match keyspace.get(STATE)? {
             Some(bytes) => decode_state(bytes)?,
@@ -56,7 +56,7 @@ impl rushkv_raft::Machine for Machine {
         Ok(self.revision)
     }
 
-    fn verify(keyspace: &Keyspace) -> Result<(), ApplyError> {
+    fn verify(keyspace: &Keyspace) -> Result<(), StateError> {
         keyspace.get(STATE)?.map(decode_state).transpose()?;
         Ok(())
     }
@@ -66,12 +66,12 @@ impl rushkv_raft::Machine for Machine {
         index: u64,
         command: Bytes,
         _batch: &mut ApplyBatch<'_>,
-    ) -> Result<Bytes, ApplyError> {
+    ) -> Result<Bytes, StateError> {
         if index <= self.revision {
             return Ok(Bytes::new());
         }
         let logged = self.state.last_audit_number();
-        let result = self.state.apply(decode_command(&command).map_err(ApplyError::Unsupported)?);
+        let result = self.state.apply(decode_command(&command).map_err(StateError::Unsupported)?);
         self.log_audit_entries(logged);
         if result.is_ok() {
             self.revision = index;
@@ -80,7 +80,7 @@ impl rushkv_raft::Machine for Machine {
         Ok(encode(&result))
     }
 
-    fn finish(&mut self, batch: &mut ApplyBatch<'_>) -> Result<(), ApplyError> {
+    fn finish(&mut self, batch: &mut ApplyBatch<'_>) -> Result<(), StateError> {
         if self.changed {
             batch.put(batch.key([STATE]), encode_state(&self.state, self.revision));
         }

@@ -450,7 +450,7 @@ impl Job {
 
     async fn read<T: Send + 'static>(
         &self,
-        read: impl FnOnce(&KeyspaceView) -> Result<T, kv::ReadError> + Send + 'static,
+        read: impl FnOnce(&KeyspaceView) -> Result<T, kv::StateError> + Send + 'static,
     ) -> Result<T> {
         let (view, _) =
             self.replicas.leader_view(self.id, &self.replica, Instant::now() + STEP_TIMEOUT).await?;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::trace::hash_of;
-use crate::raft::{ApplyBatch, ApplyError, Clock, Gate, Keyspace, Machine};
+use crate::raft::{ApplyBatch, Clock, Gate, Keyspace, Machine, StateError};
 use crate::simulation::sim;
 use crate::types::LogKey;
 
@@ -27,7 +27,7 @@ impl<M: Machine> ObservedMachine<M> {
 }
 
 impl<M: Machine> Machine for ObservedMachine<M> {
-    fn load(&mut self, keyspace: &Keyspace, replay: bool) -> Result<u64, ApplyError> {
+    fn load(&mut self, keyspace: &Keyspace, replay: bool) -> Result<u64, StateError> {
         if self.keyspace.replace(keyspace.clone()).is_some() {
             sim().installed(self.key);
         }
@@ -59,12 +59,12 @@ impl<M: Machine> Machine for ObservedMachine<M> {
         self.machine.resumed(applied);
     }
 
-    fn apply(&mut self, index: u64, command: Bytes, batch: &mut ApplyBatch<'_>) -> Result<Bytes, ApplyError> {
+    fn apply(&mut self, index: u64, command: Bytes, batch: &mut ApplyBatch<'_>) -> Result<Bytes, StateError> {
         sim().applied(self.key, index, hash_of(&command));
         self.machine.apply(index, command, batch)
     }
 
-    fn finish(&mut self, batch: &mut ApplyBatch<'_>) -> Result<(), ApplyError> {
+    fn finish(&mut self, batch: &mut ApplyBatch<'_>) -> Result<(), StateError> {
         self.machine.finish(batch)
     }
 
@@ -79,7 +79,7 @@ impl<M: Machine> Machine for ObservedMachine<M> {
         self.machine.checkpointed(index);
     }
 
-    fn drop_checkpointed(&mut self, batch: &mut ApplyBatch<'_>) -> Result<(), ApplyError> {
+    fn drop_checkpointed(&mut self, batch: &mut ApplyBatch<'_>) -> Result<(), StateError> {
         self.machine.drop_checkpointed(batch)
     }
 }

@@ -18,7 +18,7 @@ fn only_current_totals_show_that_nothing_is_lost() {
     for (found, is_lost) in [(outdated(&[b"ra"]), false), (outdated(&[b"ra", TOTALS]), true)] {
         let mut partition = Partition::open(bench.keyspace(), found).unwrap();
         partition.settle(true).unwrap();
-        let losses = partition.read(|_, _, _| Ok::<(), ReadError>(())).unwrap();
+        let losses = partition.read(|_, _, _| Ok::<(), StateError>(())).unwrap();
         assert_eq!(losses.outdated.contains(&b"a"[..]), is_lost);
     }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use rushkv_raft::{ApplyBatch, ApplyError, Keyspace};
+use rushkv_raft::{ApplyBatch, Keyspace, StateError};
 
 use super::entries::{Item, Stored, decision_key, encode_value, hash_of, intent_key, read_all};
 use super::{AttemptId, Decision, Intent, Pending};
@@ -41,7 +41,7 @@ impl Keeper {
     }
 
     /// Replaces the tables with the contents of `keyspace`.
-    pub fn load(&mut self, keyspace: &Keyspace) -> Result<(), ApplyError> {
+    pub fn load(&mut self, keyspace: &Keyspace) -> Result<(), StateError> {
         let (mut locks, mut decisions) = (Vec::new(), Vec::new());
         self.hashes.clear();
         self.hash = read_all(&keyspace.view()?, |Stored { key, hash, item }| {

@@ -12,7 +12,7 @@ use rushkv_protocol::txn::effect::Changed;
 use rushkv_raft::KeyspaceView;
 use rushkv_storage::{Order, prefix_range};
 
-use crate::kv::{Keys, ReadError};
+use crate::kv::{Keys, StateError};
 
 /// The first bytes of the keys of intents and decisions. No such key is used twice.
 const INTENT: u8 = b'x';
@@ -110,11 +110,11 @@ pub(super) fn encode_value(key: &[u8], value: &impl BorshSerialize) -> Bytes {
     [&body[..], &sum.to_le_bytes()].concat().into()
 }
 
-pub(super) fn decode_value<T: BorshDeserialize>(key: &[u8], stored: &[u8]) -> Result<T, ReadError> {
+pub(super) fn decode_value<T: BorshDeserialize>(key: &[u8], stored: &[u8]) -> Result<T, StateError> {
     match stored.split_last_chunk() {
         Some((body, sum)) if crc32c::crc32c_append(crc32c::crc32c(key), body) == u32::from_le_bytes(*sum) => {
             // The value is intact, so a newer version has written it if it can't be decoded.
-            decode("transaction", body).map_err(ReadError::Unsupported)
+            decode("transaction", body).map_err(StateError::Unsupported)
         }
         _ => Err(Malformed::new("transaction", "checksum mismatch").into()),
     }
@@ -141,7 +141,7 @@ pub(in crate::kv) struct Stored {
 }
 
 /// Passes all intents and decisions to `visit`, and returns the sum of their [hashes](hash_of).
-pub(in crate::kv) fn read_all(view: &KeyspaceView, mut visit: impl FnMut(Stored)) -> Result<u64, ReadError> {
+pub(in crate::kv) fn read_all(view: &KeyspaceView, mut visit: impl FnMut(Stored)) -> Result<u64, StateError> {
     let range = (prefix_range(&[INTENT]).0, prefix_range(&[DECISION]).1);
     let mut sum = 0u64;
     for pair in view.scan(range, Order::Ascending) {
@@ -163,7 +163,7 @@ pub(in crate::kv) fn read_all(view: &KeyspaceView, mut visit: impl FnMut(Stored)
 }
 
 /// Returns the locks of the intents in `view` that were logged after `index`.
-pub(super) fn locks_after(view: &KeyspaceView, index: u64) -> Result<Vec<Lock>, ReadError> {
+pub(super) fn locks_after(view: &KeyspaceView, index: u64) -> Result<Vec<Lock>, StateError> {
     let range = (Bound::Excluded(intent_key(index)), prefix_range(&[INTENT]).1);
     let lock = |pair: rushkv_storage::Result<(Bytes, Bytes)>| {
         let (key, stored) = pair?;

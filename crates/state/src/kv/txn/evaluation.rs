@@ -20,7 +20,7 @@ use crate::kv::assignment::{Assignment, moment};
 use crate::kv::codec::encode_stored;
 use crate::kv::machine::TIME;
 use crate::kv::read::{decode_now, live, record_key, record_range};
-use crate::kv::{Keys, ReadError, Record, Txn};
+use crate::kv::{Keys, Record, StateError, Txn};
 use crate::placement;
 
 /// Stepping over a key takes about as long as reading this many bytes.
@@ -67,7 +67,7 @@ pub enum Failure {
     Rejected(#[from] Error),
     /// The records could not be read.
     #[error(transparent)]
-    Unreadable(#[from] ReadError),
+    Unreadable(#[from] StateError),
 }
 
 impl From<rushkv_storage::Error> for Failure {
@@ -211,7 +211,7 @@ fn set(overlay: &mut Overlay, key: &[u8], record: Option<&Record>) {
 struct OverlayRecords<'a> {
     overlay: &'a mut Overlay,
     meter: Meter,
-    failure: Option<ReadError>,
+    failure: Option<StateError>,
     alive_until: u64,
 }
 
@@ -261,7 +261,7 @@ impl Meter {
 }
 
 /// Keeps the cause of a failed read, and returns an error that ends the evaluation.
-fn abort(failure: &mut Option<ReadError>, cause: impl Into<ReadError>) -> Error {
+fn abort(failure: &mut Option<StateError>, cause: impl Into<StateError>) -> Error {
     Error::new(Reason::Internal, failure.insert(cause.into()).to_string())
 }
 

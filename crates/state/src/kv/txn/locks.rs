@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout_at};
 use super::entries::locks_after;
 use super::scheduler::{Shares, give_up_at};
 use super::{AttemptId, Lock};
-use crate::kv::{Keys, ReadError};
+use crate::kv::{Keys, StateError};
 use crate::placement;
 
 /// The size of a partition's intents, of which one user gets half. That is 1,024 small ones.
@@ -280,7 +280,7 @@ impl Locks {
     }
 
     /// Returns the tags that are locked in `view`, which was opened after a wait.
-    pub fn frozen_in(&self, view: &KeyspaceView, Waited(index): Waited) -> Result<Frozen, ReadError> {
+    pub fn frozen_in(&self, view: &KeyspaceView, Waited(index): Waited) -> Result<Frozen, StateError> {
         // The table may already lack some intents of the view.
         match self.newest.load(Ordering::SeqCst) == index {
             true => Ok(Frozen::default()),
