@@ -4,7 +4,7 @@ use std::sync::Weak;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use prometheus::{Histogram, HistogramOpts, Registry};
+use prometheus::{Histogram, Registry};
 use tokio::time::Instant;
 
 use super::{Replicas, refused};
@@ -121,10 +121,7 @@ impl Replicas {
     /// Makes all applied entries durable in the engine, and purges them from the log.
     pub async fn checkpoint(&self) -> std::result::Result<(), String> {
         let store = self.store.clone();
-        let reached = crate::runtime::spawn_blocking(move || store.checkpoint())
-            .await
-            .map_err(|error| error.to_string())?
-            .map_err(|error| error.to_string())?;
+        let reached = crate::runtime::try_blocking(move || store.checkpoint()).await?;
         let is_low = self.disk.is_low();
         let meta = self.view.local_member().map(|local_member| local_member.meta.lagging_entries());
         let data = self.all().into_iter().map(|(_, replica)| replica.group.lagging_entries());
@@ -177,8 +174,7 @@ impl Replicas {
     /// the same time, they need these addresses to find each other before any of them can apply its log.
     pub(crate) async fn persist_addresses(&self) -> Result<()> {
         let store = self.store.clone();
-        let made = crate::runtime::spawn_blocking(move || store.checkpoint()).await.map_err(refused)?;
-        made.map(drop).map_err(refused)
+        crate::runtime::try_blocking(move || store.checkpoint()).await.map(drop).map_err(refused)
     }
 }
 

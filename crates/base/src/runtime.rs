@@ -112,6 +112,14 @@ where
     Task(Inner::Tokio(tokio::task::spawn_blocking(work)))
 }
 
+/// Like [`spawn_blocking`], for callers that only report a failure. Returns the message of the work's error, or of the task's.
+pub async fn try_blocking<T: Send + 'static, E: ToString>(
+    work: impl FnOnce() -> Result<T, E> + Send + 'static,
+) -> Result<T, String> {
+    let task = spawn_blocking(|| work().map_err(|error| error.to_string()));
+    task.await.map_err(|error| error.to_string())?
+}
+
 /// Returns whether this thread runs a simulation.
 #[cfg(feature = "testing")]
 pub(crate) fn is_simulated() -> bool {

@@ -142,9 +142,6 @@ pub async fn forget(
     may_return: bool,
 ) -> Result<(), OpenError> {
     let failed = |error: &dyn std::fmt::Display| OpenError::new(key, error);
-    runtime::spawn_blocking(move || store.forget(key, may_return))
-        .await
-        .map_err(|error| failed(&error))?
-        .map_err(|error| failed(&error))?;
+    runtime::try_blocking(move || store.forget(key, may_return)).await.map_err(|error| failed(&error))?;
     destroy_log(&log).await
 }

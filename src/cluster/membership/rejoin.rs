@@ -68,7 +68,7 @@ impl Membership {
         let old_data_dir = self.data_dir.aside_dir().display().to_string();
         // The audit log of the cluster gets an entry when the node is admitted.
         tracing::warn!(target: "audit", user = by.name, old_data_dir, "setting the data aside to join again");
-        tokio::task::spawn_blocking(decide).await.map_err(refused)?.map_err(refused)?;
+        crate::runtime::try_blocking(decide).await.map_err(refused)?;
         Ok(v1::RejoinResponse { node, old_data_dir })
     }
 

@@ -60,10 +60,7 @@ impl Membership {
         // A node that is dissolving its cluster still needs the file.
         if JOINING.read(&dir).map_err(refused)?.is_some_and(|intent| intent.left_disk_id.is_empty()) {
             self.replicas.persist_addresses().await?;
-            tokio::task::spawn_blocking(move || JOINING.remove(&dir))
-                .await
-                .map_err(refused)?
-                .map_err(refused)?;
+            crate::runtime::try_blocking(move || JOINING.remove(&dir)).await.map_err(refused)?;
         }
         Ok(())
     }
@@ -194,10 +191,7 @@ impl Membership {
 
     async fn write_fence(&self, fence: v1::Fence) -> Result<()> {
         let dir = self.data_dir.path().to_path_buf();
-        tokio::task::spawn_blocking(move || FENCE.write(&dir, &fence))
-            .await
-            .map_err(refused)?
-            .map_err(refused)
+        crate::runtime::try_blocking(move || FENCE.write(&dir, &fence)).await.map_err(refused)
     }
 
     /// Returns whether the node with this disk id was removed from this node's cluster.

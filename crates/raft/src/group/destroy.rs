@@ -14,9 +14,8 @@ impl Group {
         self.shutdown().await;
         let (store, key, keyspace) = (self.store.clone(), self.key, self.keyspace.get());
         // Write the deletion marker first, so that the replica can't be created again after a crash.
-        runtime::spawn_blocking(move || store.destroy(key, keyspace))
+        runtime::try_blocking(move || store.destroy(key, keyspace))
             .await
-            .map_err(|error| failed(key, &error))?
             .map_err(|error| failed(key, &error))?;
         destroy_log(&self.log).await
     }

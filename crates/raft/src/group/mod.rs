@@ -601,9 +601,8 @@ impl Group {
     /// If this returns an error, the process must exit.
     pub async fn quarantine(&self, why: String) -> Result<(), OpenError> {
         let (store, key, reason) = (self.store.clone(), self.key, why.clone());
-        runtime::spawn_blocking(move || store.mark_damaged(key, &reason))
+        runtime::try_blocking(move || store.mark_damaged(key, &reason))
             .await
-            .map_err(|error| OpenError::new(key, error))?
             .map_err(|error| OpenError::new(key, error))?;
         self.damage.get_or_init(|| why);
         self.shutdown().await;

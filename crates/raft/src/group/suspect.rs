@@ -73,9 +73,8 @@ impl Group {
             return Ok(false);
         }
         let (store, key, of, why) = (self.store.clone(), self.key, keyspace.id(), why.to_string());
-        runtime::spawn_blocking(move || store.mark_suspect(key, of, &why))
+        runtime::try_blocking(move || store.mark_suspect(key, of, &why))
             .await
-            .map_err(|error| OpenError::new(key, error))?
             .map_err(|error| OpenError::new(key, error))
     }
 }

@@ -177,8 +177,7 @@ impl Membership {
             return Err(refused("the bootstrap does not contain this data directory"));
         };
         let (dir, content) = (self.data_dir.path().to_path_buf(), bootstrap.clone());
-        let written = tokio::task::spawn_blocking(move || BOOTSTRAP.write(&dir, &content)).await;
-        written.map_err(|error| Error::new(Reason::Internal, error.to_string()))?.map_err(refused)?;
+        crate::runtime::try_blocking(move || BOOTSTRAP.write(&dir, &content)).await.map_err(refused)?;
         let identity = Identity {
             cluster_id: bootstrap.cluster_id.clone(),
             number: NodeId(mine.number),
