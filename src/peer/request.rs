@@ -148,7 +148,7 @@ impl PeerRequest {
         match self {
             Self::Write { partition, .. } => row(Write, SingleKey, *partition, Records::None, Waits),
             Self::Propose { group, .. } => {
-                row(Write, Batch, group.0.checked_sub(1).map_or(any, PartitionId), Records::None, Waits)
+                row(Write, Batch, group.partition().unwrap_or(any), Records::None, Waits)
             }
             Self::Get { partition, keys, .. } if keys.len() == 1 => {
                 row(Read, SingleKey, *partition, Records::Allowance(work::Kind::Get), Waits)

@@ -271,7 +271,7 @@ impl Replicas {
 
     /// Returns the members of a group that this node leads, after a majority has confirmed its leadership.
     pub async fn confirmed_members(&self, group: GroupId, deadline: Deadline) -> Result<Confirmed> {
-        let partition = group.0.checked_sub(1).map(PartitionId).ok_or_else(|| self.view.no_leader(group))?;
+        let partition = group.partition().ok_or_else(|| self.view.no_leader(group))?;
         let replica = self.replica(partition).ok_or_else(|| self.view.no_leader(group))?;
         let before = replica.group.status();
         self.keyspace(partition, &replica.group, Consistency::Linearizable, deadline).await?;

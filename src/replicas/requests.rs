@@ -45,7 +45,7 @@ impl Replicas {
         // Decode the command before it enters the log, even if another node forwarded it. A replica that applies an
         // undecodable command stops permanently, and this would affect every replica of the group.
         let malformed = |error: Malformed| Error::new(Reason::InvalidArgument, error.to_string());
-        if let Some(partition) = group.0.checked_sub(1).map(PartitionId) {
+        if let Some(partition) = group.partition() {
             let decoded = kv::decode_command(&command).map_err(malformed)?;
             return self.propose_to_partition(partition, decoded, command, attempt, call).await;
         }

@@ -146,7 +146,7 @@ impl PeerService {
         let answer = self.router.replicas.propose_local(group, command.clone(), attempt, call).await;
         let answer = self.router.leaders.metrics.count_refusal(answer)?;
         // If the keys have moved, the caller's routing table is outdated. Only this node can name their new partition.
-        if let Some(partition) = group.0.checked_sub(1).map(PartitionId)
+        if let Some(partition) = group.partition()
             && let Ok(kv::Response::Moved) = kv::decode_response(&answer)
             && let Ok(kv::Command::Writes(ops)) = kv::decode_command(&command)
         {

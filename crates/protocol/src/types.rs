@@ -36,6 +36,11 @@ id! {
 impl GroupId {
     /// The metadata group, which replicates the members, the placement and the routing table.
     pub const META: GroupId = GroupId(0);
+
+    /// Returns the partition that this group replicates, or `None` for the metadata group.
+    pub fn partition(self) -> Option<PartitionId> {
+        self.0.checked_sub(1).map(PartitionId)
+    }
 }
 
 impl PartitionId {

@@ -302,7 +302,7 @@ impl Reconciler {
 
     /// Asks the other nodes for the members of this replica's group. Returns the response of the group's leader.
     async fn confirmed(&self, key: LogKey, state: &meta::State) -> Option<Confirmed> {
-        let partition = state.partitions.get(&PartitionId(key.group.0.checked_sub(1)?))?;
+        let partition = state.partitions.get(&key.group.partition()?)?;
         // A replica that is being removed may still be the leader.
         let holders = partition.replicas.iter().chain(&partition.holders.replicas);
         let nodes: BTreeSet<NodeId> = holders.map(|replica| replica.node()).collect();

@@ -107,7 +107,7 @@ impl Reconciler {
     /// place. Otherwise the write-ahead log would keep copying their entries to new segments forever.
     async fn open_excluded(self: &Arc<Reconciler>, state: &meta::State, me: NodeId) -> Result<()> {
         for key in self.replicas.store.unopened() {
-            let Some(partition) = key.group.0.checked_sub(1).map(PartitionId) else { continue };
+            let Some(partition) = key.group.partition() else { continue };
             let is_its = key.replica.node() == me && state.has_discarded(partition, key.replica);
             if is_its && self.replicas.replica(partition).is_none() {
                 let open = plan::Open { partition, replica: key.replica, initialize: None };

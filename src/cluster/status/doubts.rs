@@ -47,5 +47,5 @@ impl ClusterStatus {
 }
 
 fn partitions(keys: &[LogKey]) -> impl Iterator<Item = PartitionId> {
-    keys.iter().filter_map(|key| key.group.0.checked_sub(1).map(PartitionId))
+    keys.iter().filter_map(|key| key.group.partition())
 }

@@ -158,7 +158,7 @@ impl ClusterStatus {
         let is_waiting = self.view.cluster().is_some_and(|cluster| !cluster.state.waiting.is_empty());
         is_waiting
             || led.iter().any(|(key, desired, status)| {
-                let partition = key.group.0.checked_sub(1).map(PartitionId);
+                let partition = key.group.partition();
                 let replica = partition.and_then(|id| self.replicas.replica(id));
                 is_moving(desired, status, replica.is_some_and(|replica| replica.totals.is_halted()))
             })
@@ -184,7 +184,7 @@ impl ClusterStatus {
     pub(crate) fn degraded_partitions(&self) -> Vec<PartitionId> {
         let mut led = self.led_groups();
         led.retain(|(key, desired, status)| !self.missing_replicas(*key, desired, status).is_empty());
-        led.iter().filter_map(|(key, ..)| key.group.0.checked_sub(1).map(PartitionId)).collect()
+        led.iter().filter_map(|(key, ..)| key.group.partition()).collect()
     }
 
     /// Returns the problems on this node and in the groups that it leads, and the members that are leaving.

@@ -189,7 +189,7 @@ impl State {
     /// to receive the changes that affect its replicas.
     pub fn desired(&self, group: GroupId) -> Option<Desired> {
         if group != GroupId::META {
-            let id = partition_of(group).filter(|id| self.partitions.contains_key(id))?;
+            let id = group.partition().filter(|id| self.partitions.contains_key(id))?;
             let holders = &self.partitions[&id].holders;
             let mut desired = Desired::new(
                 self.current_replicas(id),
@@ -252,12 +252,12 @@ impl State {
         if group == GroupId::META {
             return Some(&self.group0);
         }
-        self.partitions.get(&partition_of(group)?).map(|partition| &partition.holders)
+        self.partitions.get(&group.partition()?).map(|partition| &partition.holders)
     }
 
     /// Returns the partition that a group replicates, or `None` for the metadata group.
     pub(super) fn partition_mut(&mut self, group: GroupId) -> Option<&mut Partition> {
-        self.partitions.get_mut(&partition_of(group)?)
+        self.partitions.get_mut(&group.partition()?)
     }
 
     /// Returns the leaving members that no group refers to any more. The leader of the metadata group proposes
@@ -299,9 +299,4 @@ impl State {
             starts.iter().zip(ends).map(|((first, id), last)| Route { first: *first, last, partition: *id });
         RoutingTable::new(routes.collect())
     }
-}
-
-/// Returns the partition that a group replicates, or `None` for the metadata group.
-fn partition_of(group: GroupId) -> Option<PartitionId> {
-    group.0.checked_sub(1).map(PartitionId)
 }
