@@ -2,6 +2,7 @@
 //! forwarded at most once, and is retried until its deadline as long as it certainly had no effect. A write with an unknown
 //! outcome is never repeated here; the client can do that safely, with its request id.
 
+mod batch;
 pub mod cluster_version;
 mod copy;
 mod cut;
@@ -214,88 +215,6 @@ impl Router {
         Ok(outcomes.and_then(|mut outcomes| outcomes.pop().ok_or_else(|| missing_results(partition))?))
     }
 
-    /// Writes many keys and returns one outcome per operation, in order. The writes to each partition are atomic.
-    pub async fn write_batch(&self, batch: impl Into<WriteBatch>, call: &Call) -> Vec<Result<Outcome>> {
-        self.write_batch_routed(batch.into(), call).await.results
-    }
-
-    /// Like [`Router::write_batch`], but also returns the leader of the first key's partition if the request was
-    /// forwarded to it.
-    pub async fn write_batch_routed(&self, writes: WriteBatch, call: &Call) -> RoutedBatch<Outcome> {
-        let WriteBatch { ops, attempts } = writes;
-        let count = ops.len();
-        let refused = |error: Error| RoutedBatch { results: vec![Err(error); count], leader: None };
-        let _running = match self.leaders.enter() {
-            Ok(running) => running,
-            Err(error) => return refused(error),
-        };
-        let first = ops.first().map(|op| op.key.clone()).unwrap_or_default();
-        let mut batch = BatchResults::new(count);
-        let ops = ops.into_iter().enumerate();
-        let mut moved = match self.write_parts(ops, &attempts, call, &mut batch).await {
-            Ok(moved) => moved,
-            Err(error) => return refused(error),
-        };
-        while let Some((at, _)) = moved.first()
-            && let Some(Err(error)) = &batch.results[*at]
-            && self.leaders.wait_to_reroute(error, call.deadline).await
-        {
-            match self.write_parts(moved.into_iter(), &attempts, call, &mut batch).await {
-                Ok(again) => moved = again,
-                // Keep the previous results, which report that the keys have moved.
-                Err(_) => break,
-            }
-        }
-        let missing = || Err(Error::new(Reason::Internal, "an operation of the batch has no result"));
-        let results: Vec<Result<Outcome>> =
-            batch.results.into_iter().map(|result| result.unwrap_or_else(missing)).collect();
-        let leader =
-            results.first().and_then(|result| self.leaders.leader_hint(&first, result, batch.last_target));
-        RoutedBatch { results, leader }
-    }
-
-    /// Writes the operations, each paired with its position in the call. All operations on a partition are proposed as
-    /// one command. So if a put is rejected because disk space is low, the deletes in the same partition are rejected,
-    /// too. Returns the operations whose keys are no longer held by their partitions.
-    async fn write_parts(
-        &self,
-        ops: impl Iterator<Item = (usize, Write)>,
-        attempts: &[Attempt],
-        call: &Call,
-        batch: &mut BatchResults<Outcome>,
-    ) -> Result<Vec<(usize, Write)>> {
-        let mut parts: BTreeMap<PartitionId, (Vec<usize>, Vec<Write>)> = BTreeMap::new();
-        for (position, op) in ops {
-            let partition = self.locate_write(&op, call.deadline).await?;
-            let part = parts.entry(partition).or_default();
-            part.0.push(position);
-            part.1.push(op);
-        }
-        let written = parts.into_iter().map(|(partition, (positions, ops))| async move {
-            let mut last_target = None;
-            // All operations on the partition are one request. Any of their known revisions can be used, and the newest
-            // is the most likely to be accepted. But a client relies on a write with revision 0 having no effect.
-            let attempts = positions.iter().filter_map(|position| attempts.get(*position));
-            let attempt =
-                attempts.max_by_key(|attempt| (attempt.known_revision == 0, attempt.known_revision)).copied();
-            let written = self.write_partition(partition, &ops, attempt, call, &mut last_target);
-            let results = match written.await {
-                Ok(outcomes) if outcomes.len() == ops.len() => Ok(outcomes),
-                Ok(_) => Err(missing_results(partition)),
-                Err(error) => Err(error),
-            };
-            (PartitionResults { positions, last_target, results }, ops)
-        });
-        let mut moved = Vec::new();
-        for (part, ops) in join_all(written).await {
-            if part.has_moved() {
-                moved.extend(part.positions.iter().copied().zip(ops));
-            }
-            batch.add(part);
-        }
-        Ok(moved)
-    }
-
     pub async fn get(&self, key: Bytes, consistency: Consistency, call: &Call) -> Result<Option<kv::Record>> {
         self.get_routed(key, consistency, call).await.result
     }
@@ -325,88 +244,6 @@ impl Router {
         self.leaders.routed(&key, result, last_target)
     }
 
-    /// Reads many keys and returns one result per key, in order. Each partition is read from one consistent view. Stops
-    /// when the records fill a message, so the last keys may have no results.
-    pub async fn get_batch(
-        &self,
-        keys: Vec<Bytes>,
-        consistency: Consistency,
-        call: &Call,
-    ) -> Vec<Result<Option<kv::Record>>> {
-        self.get_batch_routed(keys, consistency, call).await.results
-    }
-
-    /// Like [`Router::get_batch`], but also returns the leader of the first key's partition if the request was forwarded
-    /// to it.
-    pub async fn get_batch_routed(
-        &self,
-        keys: Vec<Bytes>,
-        consistency: Consistency,
-        call: &Call,
-    ) -> RoutedBatch<Option<kv::Record>> {
-        let refused = |error: Error| {
-            let results = keys.iter().map(|_| Err(error.clone())).collect();
-            RoutedBatch { results, leader: None }
-        };
-        let _running = match self.leaders.enter() {
-            Ok(running) => running,
-            Err(error) => return refused(error),
-        };
-        let call = &call.collecting();
-        let mut batch = BatchResults::new(keys.len());
-        let all = 0..keys.len();
-        let mut moved = match self.read_parts(&keys, all, consistency, call, &mut batch).await {
-            Ok(moved) => moved,
-            Err(error) => return refused(error),
-        };
-        while let Some(at) = moved.first()
-            && let Some(Err(error)) = &batch.results[*at]
-            && self.leaders.wait_to_reroute(error, call.deadline).await
-        {
-            match self.read_parts(&keys, moved.into_iter(), consistency, call, &mut batch).await {
-                Ok(again) => moved = again,
-                // Keep the previous results, which report that the keys have moved.
-                Err(_) => break,
-            }
-        }
-        let results = results_that_fit(&keys, batch.results);
-        let last_target = batch.last_target.filter(|_| consistency == Consistency::Linearizable);
-        let leader = keys.first().zip(results.first());
-        let leader = leader.and_then(|(key, result)| self.leaders.leader_hint(key, result, last_target));
-        RoutedBatch { results, leader }
-    }
-
-    /// Reads the keys at `positions`. Returns the positions of keys that are no longer held by their partitions.
-    async fn read_parts(
-        &self,
-        keys: &[Bytes],
-        positions: impl Iterator<Item = usize>,
-        consistency: Consistency,
-        call: &Call,
-        batch: &mut BatchResults<Option<kv::Record>>,
-    ) -> Result<Vec<usize>> {
-        let mut parts: BTreeMap<PartitionId, (Vec<usize>, Vec<Bytes>)> = BTreeMap::new();
-        for position in positions {
-            let (_, partition) = self.view.locate(&keys[position])?;
-            let part = parts.entry(partition).or_default();
-            part.0.push(position);
-            part.1.push(keys[position].clone());
-        }
-        let reads = parts.into_iter().map(|(partition, (positions, keys))| async move {
-            let mut last_target = None;
-            let results = self.read_partition(partition, &keys, consistency, call, &mut last_target).await;
-            PartitionResults { positions, last_target, results }
-        });
-        let mut moved = Vec::new();
-        for part in join_all(reads).await {
-            if part.has_moved() {
-                moved.extend(&part.positions);
-            }
-            batch.add(part);
-        }
-        Ok(moved)
-    }
-
     /// Returns the partition that holds the key of a write.
     ///
     /// # Errors
@@ -415,19 +252,6 @@ impl Router {
     async fn locate_write(&self, op: &Write, deadline: Deadline) -> Result<PartitionId> {
         let cluster = self.metadata.cluster_at_version(kv::needed_version(op), deadline).await?;
         Ok(cluster.routing.partition_of(placement::hash(&op.key)))
-    }
-
-    async fn write_partition(
-        &self,
-        partition: PartitionId,
-        ops: &[Write],
-        attempt: Option<Attempt>,
-        call: &Call,
-        last_target: &mut Option<Target>,
-    ) -> Result<Vec<Result<Outcome>>> {
-        let (group, command) = (partition.group(), kv::encode_command(&kv::Command::Writes(ops.to_vec())));
-        let answer = self.leaders.propose_routed(group, command, attempt, call, last_target).await?;
-        self.write_outcomes(partition, ops.iter().map(|op| &op.key), answer)
     }
 
     /// Decodes a partition's response to a write proposal.
@@ -469,77 +293,6 @@ impl Router {
             Consistency::Stale => self.leaders.call_replicas(partition, call.deadline, attempt).await,
         }
     }
-}
-
-/// One partition's results in a call for several keys.
-struct PartitionResults<T> {
-    /// The positions of the partition's keys in the call.
-    positions: Vec<usize>,
-    /// The node that the request was sent to.
-    last_target: Option<Target>,
-    results: Result<Vec<Result<T>>>,
-}
-
-impl<T> PartitionResults<T> {
-    fn has_moved(&self) -> bool {
-        self.results.as_ref().is_err_and(|error| error.reason == Reason::Moved)
-    }
-}
-
-/// The results of a call for several keys, in the order of the keys.
-struct BatchResults<T> {
-    /// `None` if the partition returned fewer results than requested.
-    results: Vec<Option<Result<T>>>,
-    /// The node that the request for the first key was sent to.
-    last_target: Option<Target>,
-}
-
-impl<T: Clone> BatchResults<T> {
-    fn new(count: usize) -> BatchResults<T> {
-        BatchResults { results: vec![None; count], last_target: None }
-    }
-
-    fn add(&mut self, part: PartitionResults<T>) {
-        let PartitionResults { positions, last_target, results } = part;
-        if positions.first() == Some(&0) {
-            self.last_target = last_target;
-        }
-        match results {
-            Ok(part) => {
-                for (position, result) in positions.into_iter().zip(part) {
-                    self.results[position] = Some(result);
-                }
-            }
-            Err(error) => {
-                for position in positions {
-                    self.results[position] = Some(Err(error.clone()));
-                }
-            }
-        }
-    }
-}
-
-/// Returns as many results as fit into a message, starting with the first key.
-fn results_that_fit(
-    keys: &[Bytes],
-    found: Vec<Option<Result<Option<kv::Record>>>>,
-) -> Vec<Result<Option<kv::Record>>> {
-    let mut bytes = 0;
-    let mut results = Vec::with_capacity(found.len());
-    for (key, found) in keys.iter().zip(found) {
-        // Stop at the first missing result: if a partition's records filled a message, its later keys have no results.
-        let Some(found) = found else { break };
-        // The records of this very call may have used up the memory. The client then asks for the rest.
-        let is_refused = found.as_ref().is_err_and(|error| error.reason == Reason::Overloaded);
-        if bytes >= MESSAGE_BYTES_MAX || (is_refused && bytes > 0) {
-            break;
-        }
-        if let Ok(Some(record)) = &found {
-            bytes += key.len() + record.value.len();
-        }
-        results.push(found);
-    }
-    results
 }
 
 fn missing_results(partition: PartitionId) -> Error {
