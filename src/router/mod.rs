@@ -19,12 +19,10 @@ pub(crate) mod tests;
 pub(crate) mod txn;
 pub mod watcher;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -33,11 +31,10 @@ use crate::budget::Call;
 use crate::budget::work::WorkBudget;
 use crate::error::{Error, Reason, Result};
 use crate::kv::{self, Outcome, Write};
-use crate::limits::MESSAGE_BYTES_MAX;
 use crate::peer::{PeerRequest, Peers};
 use crate::placement;
 use crate::replicas::{ClusterView, Local, Replicas};
-use crate::request::{Attempt, Consistency, Deadline, Routed, RoutedBatch, WriteBatch};
+use crate::request::{Attempt, Consistency, Deadline, Routed};
 use crate::runtime::injected;
 use crate::transport::Kind;
 use crate::types::{NodeId, PartitionId};
@@ -178,14 +175,12 @@ impl Router {
                         Target::Local => self.write_here(partition, op.clone(), attempt, call).await,
                         Target::Remote(node) => {
                             let request = PeerRequest::Write { partition, write: op.clone(), attempt };
-                            self.peers.call(node, &request, call).await.map(Ok)
+                            self.peers.call(node, &request, call).await
                         }
                     }
                 };
                 let group = partition.group();
-                let written =
-                    self.leaders.call_leader(group, Kind::Write, call, send, &mut last_target).await;
-                match written.flatten() {
+                match self.leaders.call_leader(group, Kind::Write, call, send, &mut last_target).await {
                     Err(error) if self.leaders.wait_to_reroute(&error, call.deadline).await => {}
                     Err(Error { reason: Reason::OutcomeUnknown, .. })
                         if injected!(UnknownOutcomeRepeated)
@@ -199,20 +194,21 @@ impl Router {
         self.leaders.routed(&op.key, result, last_target)
     }
 
-    /// Proposes a write to this node's replica. The outer result is an error if the write did not enter the log.
+    /// Proposes a write to this node's replica.
     async fn write_here(
         &self,
         partition: PartitionId,
         op: Write,
         attempt: Option<Attempt>,
         call: &Call,
-    ) -> Result<Result<Outcome>> {
+    ) -> Result<Outcome> {
         let key = op.key.clone();
         let command = kv::Command::Writes(vec![op]);
         let encoded = kv::encode_command(&command);
         let answer = self.replicas.propose_to_partition(partition, command, encoded, attempt, call).await?;
-        let outcomes = self.write_outcomes(partition, [key].iter(), answer);
-        Ok(outcomes.and_then(|mut outcomes| outcomes.pop().ok_or_else(|| missing_results(partition))?))
+        self.write_outcomes(partition, [key].iter(), answer)?
+            .pop()
+            .ok_or_else(|| missing_results(partition))?
     }
 
     pub async fn get(&self, key: Bytes, consistency: Consistency, call: &Call) -> Result<Option<kv::Record>> {

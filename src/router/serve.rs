@@ -107,9 +107,7 @@ impl PeerService {
         let Router { view, replicas, leaders, .. } = &*self.router;
         match request {
             PeerRequest::Write { partition, write, attempt } => boxed(async move {
-                leaders
-                    .metrics
-                    .count_refusal(self.router.write_here(partition, write, attempt, call).await)?
+                leaders.metrics.count_refusal(self.router.write_here(partition, write, attempt, call).await)
             }),
             PeerRequest::Propose { group, command, attempt } => {
                 boxed(self.propose(group, command, attempt, call))
