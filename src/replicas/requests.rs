@@ -472,10 +472,6 @@ impl Replicas {
             ReadError::NoQuorum | ReadError::Stopped(_) => {
                 Error::new(Reason::Unavailable, format!("partition {partition}: {error}"))
             }
-            ReadError::Overloaded => Error::new(
-                Reason::Overloaded,
-                format!("too many reads are waiting for partition {partition}"),
-            ),
             ReadError::Deadline => Error::new(
                 Reason::DeadlineExceeded,
                 format!("the deadline passed while partition {partition} was confirming its leader"),

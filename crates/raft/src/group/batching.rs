@@ -11,9 +11,10 @@ use openraft::error::ClientWriteError;
 use openraft::metrics::RaftMetrics;
 use openraft::raft::WriteOption;
 use openraft::{Raft, ServerState};
+use parking_lot::Mutex;
 use rushkv_base::runtime;
 use rushkv_base::types::ReplicaId;
-use tokio::sync::{RwLock, mpsc, oneshot};
+use tokio::sync::{RwLock, SetOnce, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::read_index::{Claim, Confirmer, Verdict};
@@ -29,9 +30,6 @@ use crate::{Admission, Demand, Gate, Metrics, Needs, Overlay, Procedure, Queued}
 /// Maximum number of proposals that are taken from the queue together, and of procedures that are postponed.
 const PROPOSALS_PER_MESSAGE: usize = 512;
 
-/// Maximum number of reads that can wait for a leadership confirmation. Further reads are rejected.
-pub(super) const READERS_MAX: usize = 16 * 1024;
-
 /// How long reads wait for a new leader to apply the first entry of its term. This is longer than a batch takes to
 /// apply, but shorter than the deadline of a call, because all queued reads have to wait.
 const FIRST_APPLY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -46,8 +44,11 @@ pub(super) struct Proposal {
     pub deadline: Instant,
 }
 
-/// Reports the result of the leadership confirmation to a pending read.
-pub(crate) type Reader = oneshot::Sender<Result<(), ReadError>>;
+/// The result of a leadership confirmation.
+type Round = Arc<SetOnce<Result<(), ReadError>>>;
+
+/// The confirmation that has not started yet. All reads wait for this one value, so there is no queue that a user could fill.
+pub(super) type NextRound = Arc<Mutex<Round>>;
 
 /// A lock that lets a leadership transfer wait for in-flight proposals. Proposals hold the read lock from the time they
 /// are passed to the consensus core until they are answered. A transfer takes the write lock, so new proposals stay in
@@ -317,18 +318,24 @@ fn propose_error(error: ClientWriteError<TypeConfig>, this: ReplicaId) -> Propos
     }
 }
 
-/// Confirms this replica's leadership for queued reads. All reads in a batch share one confirmation.
+/// Confirms this replica's leadership for waiting reads. All that arrive during one confirmation share the next.
 pub(crate) async fn read_all(
     raft: Raft<TypeConfig, StateMachine>,
-    mut queue: mpsc::Receiver<Reader>,
+    next_round: NextRound,
+    mut wakeups: mpsc::Receiver<()>,
     log: LogStore,
     carrier: Arc<dyn Carrier>,
     metrics: Metrics,
 ) {
     let mut confirmer = Confirmer::new(log.log().key(), carrier);
-    let mut batch = Vec::new();
-    while queue.recv_many(&mut batch, READERS_MAX).await > 0 {
-        metrics.readers_per_round.observe(batch.len() as f64);
+    while wakeups.recv().await.is_some() {
+        // Take the round before the claim. A read must not use a confirmation that started before it.
+        let round = std::mem::take(&mut *next_round.lock());
+        let readers = Arc::strong_count(&round) - 1;
+        if readers == 0 {
+            continue;
+        }
+        metrics.readers_per_round.observe(readers as f64);
         let result = match leader_claim(&raft, &log).await {
             Ok(claim) => match confirmer.confirm(&claim).await {
                 Verdict::Confirmed => Ok(()),
@@ -340,10 +347,8 @@ pub(crate) async fn read_all(
         if result == Err(ReadError::NoQuorum) {
             metrics.read_rounds_unconfirmed.inc();
         }
-        for reader in batch.drain(..) {
-            // Ignore a failed send: the reader may have stopped waiting.
-            let _ = reader.send(result.clone());
-        }
+        // This can't fail, because each round is taken only once.
+        let _ = round.set(result);
     }
 }
 

@@ -48,7 +48,7 @@ use crate::state::keyspace::Keyspace;
 use crate::state::machine::{AnyMachine, Machine};
 use crate::state::replica_store::{CommitRecord, Store};
 use crate::state::state_machine::{CurrentKeyspace, Damage, Failure, MachineLifetime, StateMachine};
-use batching::{Proposal, ProposalGate, Proposer, READERS_MAX, Reader, read_all};
+use batching::{NextRound, Proposal, ProposalGate, Proposer, read_all};
 use election::{config, count_elections};
 use inbound::{APPEND_BYTES_MAX, CONTROLS_MAX};
 use read_index::Claim;
@@ -95,8 +95,6 @@ pub enum ReadError {
     Damaged(String),
     #[error("no majority has confirmed that this replica is the leader")]
     NoQuorum,
-    #[error("too many pending reads")]
-    Overloaded,
     #[error("the deadline passed")]
     Deadline,
     #[error("the group has stopped: {0}")]
@@ -126,7 +124,9 @@ pub struct Group {
     pub(super) proposal_gate: ProposalGate,
     /// Limits the total size of unanswered proposals.
     proposal_bytes: Arc<Semaphore>,
-    readers: mpsc::Sender<Reader>,
+    next_round: NextRound,
+    /// Wakes the task that confirms reads.
+    reads: mpsc::Sender<()>,
     /// Limits the total size of incoming appends that are waiting for the consensus core.
     pub(super) appends: Arc<Semaphore>,
     /// Limits the number of other incoming messages that are waiting for the consensus core.
@@ -248,10 +248,12 @@ impl Group {
             metrics: metrics.clone(),
         };
         runtime::spawn(proposer.run(queue));
-        let (readers, read_queue) = mpsc::channel(READERS_MAX);
+        let next_round = NextRound::default();
+        let (reads, wakeups) = mpsc::channel(1);
         runtime::spawn(read_all(
             raft.clone(),
-            read_queue,
+            next_round.clone(),
+            wakeups,
             log_store.clone(),
             carrier.clone(),
             metrics.clone(),
@@ -289,7 +291,8 @@ impl Group {
             requests,
             proposal_gate,
             proposal_bytes: Arc::new(Semaphore::new(GROUP_PENDING_BYTES_MAX)),
-            readers,
+            next_round,
+            reads,
             appends: Arc::new(Semaphore::new(APPEND_BYTES_MAX)),
             controls: Arc::new(Semaphore::new(CONTROLS_MAX)),
             snapshots,
@@ -447,17 +450,13 @@ impl Group {
         if self.leads_alone() {
             return Ok(self.keyspace.get());
         }
-        let (ready, readied) = oneshot::channel();
-        match self.readers.try_send(ready) {
-            Ok(()) => {}
-            Err(mpsc::error::TrySendError::Full(_)) => return Err(ReadError::Overloaded),
-            Err(mpsc::error::TrySendError::Closed(_)) => return Err(ReadError::Stopped("closed".into())),
+        let round = self.next_round.lock().clone();
+        // If the channel is full, the task is about to take a round anyway.
+        if let Err(mpsc::error::TrySendError::Closed(())) = self.reads.try_send(()) {
+            return Err(ReadError::Stopped("closed".into()));
         }
-        match timeout_at(deadline, readied).await {
-            Ok(Ok(result)) => result.map(|()| self.keyspace.get()),
-            Ok(Err(_)) => Err(ReadError::Stopped("closed".into())),
-            Err(_) => Err(ReadError::Deadline),
-        }
+        timeout_at(deadline, round.wait()).await.map_err(|_| ReadError::Deadline)?.clone()?;
+        Ok(self.keyspace.get())
     }
 
     /// Returns whether this replica is the leader and the only voter. In that case, no other replica has to confirm a
