@@ -4,7 +4,9 @@
 //! describes them and shows which file to edit for each kind of change.
 
 // The lower layers are crates of their own.
-pub use rushkv_base::{codec, crash_point, disk, hint, limits, registry, runtime, types, version};
+pub use rushkv_base::{
+    codec, crash_point, disk, fair_limit, hint, limits, registry, runtime, types, version,
+};
 pub use rushkv_raft as raft;
 pub use rushkv_state::{access, kv, meta, placement};
 pub use rushkv_storage::{self as storage, wal};

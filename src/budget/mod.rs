@@ -7,6 +7,7 @@
 //! |---|---|---|
 //! | connections, calls in flight, and memory for requests and responses | reserve | [`fair_share`] |
 //! | calls that wait for one partition on another node | reserve | [`forward_limit`] |
+//! | proposals in a Raft group, and partitions that watches span | reserve | [`fair_limit`](crate::fair_limit), because Raft is a lower layer |
 //! | expensive work, pages of scans, and streams to another node | wait for a turn | [`work`] |
 //! | large responses from another node | wait for a turn | [`allowance`] |
 //!

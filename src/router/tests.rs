@@ -5,10 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use prometheus::Registry;
 use tokio::time::{Instant, sleep};
 
-use crate::budget::Call;
+use crate::budget::fair_share::tests::pools;
+use crate::budget::{Call, User};
 use crate::cluster::options::{BootstrapOptions, Options, Security};
 use crate::error::{Reason, Result};
 use crate::kv::{self, Assignment, Outcome, Write};
@@ -174,5 +176,22 @@ async fn writes_to_a_halted_partition_do_not_enter_the_log() {
         Reason::PartitionHalted
     );
     assert_eq!(next_index().await, before + 1);
+    node.shutdown(soon()).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_user_who_fills_the_queue_of_a_group_leaves_room_for_others() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path(), &Registry::new()).await;
+    let replica = node.replicas.replica(node.view.locate(b"k").unwrap().1).unwrap();
+    let call_of = |user| Call::new(User::Forwarded(user), pools(1 << 30).share(None, None), soon());
+    let write = async |call: Call| node.router.write(Write::put("k", vec![7; 8000]), &call).await;
+    let held = replica.group.hold_proposals().await;
+    // A cancelled write stays in the queue.
+    let refused = (0..5000).find_map(|_| write(call_of(1)).now_or_never());
+    assert_eq!(refused.unwrap().unwrap_err().reason, Reason::Overloaded);
+    let release = async { drop(held) };
+    let (other, own, ()) = tokio::join!(biased; write(call_of(2)), write(Call::internal(soon())), release);
+    assert_eq!([other, own].map(version), [1, 2]);
     node.shutdown(soon()).await.unwrap();
 }

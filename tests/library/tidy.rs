@@ -24,7 +24,7 @@ const OTHERS: &[&str] = &["crates/client/src", "crates/fake/src", "crates/protoc
 /// the compiler checks this. `ARCHITECTURE.md` describes the layers.
 const LAYERS: &[&[&str]] = &[
     &["limits", "types"],
-    &["codec", "crash_point", "disk", "hint", "proto", "registry", "runtime", "test_logs"],
+    &["codec", "crash_point", "disk", "fair_limit", "hint", "proto", "registry", "runtime", "test_logs"],
     &["dev_build"],
     &["access", "supervisor", "version"],
     &["wal", "storage", "placement", "metrics", "tls"],
@@ -213,6 +213,7 @@ const SIMULATED: &[(&str, &[(&str, &str)])] = &[
         ],
     ),
     ("access", &[]),
+    ("fair_limit", &[]),
     ("supervisor", &[]),
     ("version", &[]),
     ("request", &[]),

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | [`types`] | identify nodes, replicas and log entries |
 //! | [`limits`] | look up a limit, and the reason for it |
+//! | [`fair_limit`] | share a limit among users |
 //! | [`codec`] | encode and decode binary formats |
 //! | [`disk`] | create and replace files durably |
 //! | [`runtime`] | spawn tasks, read the wall clock and generate random numbers |
@@ -28,6 +29,7 @@ pub mod codec;
 pub mod crash_point;
 pub mod dev_build;
 pub mod disk;
+pub mod fair_limit;
 pub mod hint;
 pub mod limits;
 pub mod registry;

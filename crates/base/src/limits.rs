@@ -82,11 +82,11 @@ pub const RULES_BYTES_MAX: usize = 2048;
 /// Maximum length in bytes of an action in the audit log. Longer ones are shortened.
 pub const AUDIT_ACTION_BYTES_MAX: usize = 512;
 
-/// Maximum total size in bytes of a group's pending proposals. Further proposals are rejected as overloaded.
+/// Maximum total size in bytes of the pending proposals of all users in a group. Further ones are rejected as overloaded.
 pub const GROUP_PENDING_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// Maximum number of pending proposals per group.
-pub const GROUP_PENDING_MAX: usize = 16 * 1024;
+/// Each pending proposal counts with at least this many bytes, which limits their number.
+pub const PROPOSAL_BYTES_MIN: usize = 2 * 1024;
 
 /// Maximum size of a log entry's payload in bytes. The largest payload is a full batch for a single partition.
 pub const ENTRY_BYTES_MAX: usize = DECODE_BYTES_MAX;

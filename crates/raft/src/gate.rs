@@ -6,6 +6,7 @@
 use std::fmt;
 
 use bytes::Bytes;
+use rushkv_base::fair_limit::Holder;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -37,7 +38,7 @@ pub struct Queued<'a> {
 pub struct Demand {
     pub needs: Needs,
     /// Whose share the proposal uses while it waits.
-    pub user: u64,
+    pub user: Holder,
     /// When to stop waiting, if that is before the deadline.
     pub until: Option<Instant>,
     /// Since when the request has been waiting. The gate sets this, unless an earlier attempt has waited already.

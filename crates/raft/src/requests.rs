@@ -10,7 +10,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use prometheus::IntCounter;
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use rushkv_base::fair_limit::Reservation;
+use tokio::sync::oneshot;
 
 use super::{Metrics, ProposeError};
 
@@ -47,7 +48,7 @@ pub enum Recalled {
 pub(super) struct Caller {
     pub answer: oneshot::Sender<Result<Bytes, ProposeError>>,
     /// The command's share of the limit on pending bytes. It is released when the proposal is answered.
-    pub _permit: OwnedSemaphorePermit,
+    pub _reservation: Reservation,
 }
 
 /// Limits the memory that a node's replicas use to remember requests. Each replica gets an equal share.
@@ -266,7 +267,7 @@ fn is_forgotten(known: u64, inner: &Inner) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use tokio::sync::Semaphore;
+    use rushkv_base::fair_limit::FairLimit;
 
     use super::*;
 
@@ -282,15 +283,15 @@ mod tests {
 
     type Answered = oneshot::Receiver<Result<Bytes, ProposeError>>;
 
-    /// Returns a caller that holds the only permit of `pending`.
-    fn caller(pending: &Arc<Semaphore>) -> (Caller, Answered) {
+    /// Returns a caller that holds all of `pending`.
+    fn caller(pending: &Arc<FairLimit>) -> (Caller, Answered) {
         let (answer, answered) = oneshot::channel();
-        (Caller { answer, _permit: pending.clone().try_acquire_owned().unwrap() }, answered)
+        (Caller { answer, _reservation: pending.reserve(None, 1).unwrap() }, answered)
     }
 
     /// Sends a request. Returns the caller if the command has to be proposed.
     fn send(requests: &Requests, id: u8, known: u64) -> (Option<Caller>, Answered) {
-        let (caller, answered) = caller(&Arc::new(Semaphore::new(1)));
+        let (caller, answered) = caller(&FairLimit::new(1));
         (requests.admit(Request { id: [id; 16], known }, &COMMAND, TERM, caller), answered)
     }
 
@@ -318,13 +319,13 @@ mod tests {
     fn a_waiting_repetition_counts_toward_the_limit_on_pending_bytes() {
         let requests = requests(1 << 20);
         let _first = send(&requests, 1, 10);
-        let pending = Arc::new(Semaphore::new(1));
+        let pending = FairLimit::new(1);
         let (caller, answered) = caller(&pending);
         assert!(requests.admit(Request { id: [1; 16], known: 10 }, &COMMAND, TERM, caller).is_none());
         drop(answered);
-        assert_eq!(pending.available_permits(), 0);
+        assert!(!pending.is_unused());
         requests.finish([1; 16], TERM, &Ok(Bytes::new()));
-        assert_eq!(pending.available_permits(), 1);
+        assert!(pending.is_unused());
     }
 
     #[test]
@@ -338,7 +339,7 @@ mod tests {
     #[test]
     fn requests_of_an_earlier_term_are_not_in_flight() {
         let requests = requests(1 << 20);
-        let (caller, _answered) = caller(&Arc::new(Semaphore::new(1)));
+        let (caller, _answered) = caller(&FairLimit::new(1));
         let request = Request { id: [1; 16], known: 10 };
         assert!(requests.admit(request, &COMMAND, TERM - 1, caller).is_some());
         assert!(send(&requests, 1, 10).0.is_some());

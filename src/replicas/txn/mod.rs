@@ -190,7 +190,7 @@ impl Participant<'_> {
         let run = |read_limit| {
             let demand = Demand { until, since, ..demand(call, Needs::Lock(slice.tags())) };
             let prepare = prepare.clone();
-            let user = demand.user;
+            let user = call.user.queue();
             let reserve = call.reserver();
             let procedure = move |context: Context<'_>, overlay: &mut Overlay| {
                 let (command, answer) = steps::prepare(&prepare, user, read_limit, context, overlay)?;
@@ -324,7 +324,7 @@ fn budget_deadline(until: Option<Instant>, deadline: Deadline) -> Deadline {
 
 /// Returns the demand of a call's user.
 pub(super) fn demand(call: &Call, needs: Needs) -> Demand {
-    Demand { needs, user: call.user.queue(), ..Demand::default() }
+    Demand { needs, user: call.user.client(), ..Demand::default() }
 }
 
 /// Returns a command that has no effect at any index.

@@ -1,6 +1,7 @@
 //! Batches concurrent requests: proposals are passed to the consensus core in one message, and reads share one
 //! leadership confirmation.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,7 +28,7 @@ use crate::state::state_machine::{CurrentKeyspace, StateMachine};
 use crate::types::{Command, TypeConfig};
 use crate::{Admission, Demand, Gate, Metrics, Needs, Overlay, Procedure, Queued};
 
-/// Maximum number of proposals that are taken from the queue together, and of procedures that are postponed.
+/// Maximum number of proposals that are taken from the queue together, and of a user's postponed procedures.
 const PROPOSALS_PER_MESSAGE: usize = 512;
 
 /// How long reads wait for a new leader to apply the first entry of its term. This is longer than a batch takes to
@@ -231,9 +232,12 @@ impl Proposer {
         }
         let (mut commands, mut proposed) = (Vec::with_capacity(batch.len()), Vec::with_capacity(batch.len()));
         let (mut overlay, mut postponed) = (None, Vec::new());
+        let mut postponed_by_user = BTreeMap::new();
         for mut proposal in batch.drain(..) {
             if proposal.procedure.is_some() && overlay.as_ref().is_some_and(Overlay::is_full) {
-                match postponed.len() < PROPOSALS_PER_MESSAGE {
+                let count = postponed_by_user.entry(proposal.demand.user).or_insert(0);
+                *count += 1;
+                match *count <= PROPOSALS_PER_MESSAGE {
                     true => postponed.push(proposal),
                     false => drop(proposal.caller.answer.send(Err(ProposeError::Overloaded))),
                 }

@@ -26,7 +26,8 @@ use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::error::RaftError;
 use parking_lot::Mutex;
-use rushkv_base::limits::{GROUP_PENDING_BYTES_MAX, GROUP_PENDING_MAX};
+use rushkv_base::fair_limit::FairLimit;
+use rushkv_base::limits::{GROUP_PENDING_BYTES_MAX, PROPOSAL_BYTES_MIN};
 use rushkv_base::runtime;
 use rushkv_base::types::{GroupId, LogId, LogKey, NodeId, ReplicaId};
 use rushkv_storage::{self as storage, wal};
@@ -65,7 +66,7 @@ pub enum ProposeError {
     /// The command was not appended, because this replica is quarantined.
     #[error("this replica is quarantined: {0}")]
     Damaged(String),
-    /// The command was not appended, because the queue is full.
+    /// The command was not appended, because its user's share of the queue is full.
     #[error("too many pending proposals")]
     Overloaded,
     /// The command was not appended, because its deadline passed while it was in the queue.
@@ -123,7 +124,7 @@ pub struct Group {
     requests: Arc<Requests>,
     pub(super) proposal_gate: ProposalGate,
     /// Limits the total size of unanswered proposals.
-    proposal_bytes: Arc<Semaphore>,
+    proposal_bytes: Arc<FairLimit>,
     next_round: NextRound,
     /// Wakes the task that confirms reads.
     reads: mpsc::Sender<()>,
@@ -234,7 +235,8 @@ impl Group {
             .await
             .map_err(|error| open_error(error.to_string()))?;
 
-        let (proposals, queue) = mpsc::channel(GROUP_PENDING_MAX);
+        // There is room for all that the users and the node can reserve.
+        let (proposals, queue) = mpsc::channel(2 * GROUP_PENDING_BYTES_MAX / PROPOSAL_BYTES_MIN);
         let proposal_gate = ProposalGate::default();
         let proposer = Proposer {
             raft: raft.clone(),
@@ -290,7 +292,7 @@ impl Group {
             proposals,
             requests,
             proposal_gate,
-            proposal_bytes: Arc::new(Semaphore::new(GROUP_PENDING_BYTES_MAX)),
+            proposal_bytes: FairLimit::new(GROUP_PENDING_BYTES_MAX),
             next_round,
             reads,
             appends: Arc::new(Semaphore::new(APPEND_BYTES_MAX)),
@@ -392,22 +394,13 @@ impl Group {
         if !self.may_lead() {
             return Err(ProposeError::NotLeader { leader: None });
         }
-        let bytes = u32::try_from(command.len()).map_err(|_| ProposeError::Overloaded)?;
-        let permit = self
-            .proposal_bytes
-            .clone()
-            .try_acquire_many_owned(bytes)
-            .map_err(|_| ProposeError::Overloaded)?;
+        let bytes = command.len().max(PROPOSAL_BYTES_MIN);
+        let reservation = self.proposal_bytes.reserve(demand.user, bytes).ok_or(ProposeError::Overloaded)?;
         let (answer, answered) = oneshot::channel();
-        let caller = Caller { answer, _permit: permit };
+        let caller = Caller { answer, _reservation: reservation };
         let proposal = Proposal { command, procedure, request, demand, caller, deadline };
-        match self.proposals.try_send(proposal) {
-            Ok(()) => {}
-            Err(mpsc::error::TrySendError::Full(_)) => return Err(ProposeError::Overloaded),
-            Err(mpsc::error::TrySendError::Closed(_)) => {
-                return Err(ProposeError::NotLeader { leader: None });
-            }
-        }
+        // This only fails if the group has stopped.
+        self.proposals.try_send(proposal).map_err(|_| ProposeError::NotLeader { leader: None })?;
         match timeout_at(deadline, answered).await {
             Ok(Ok(result)) => result,
             Ok(Err(_)) => Err(ProposeError::Unknown("the group has stopped".into())),
@@ -423,8 +416,8 @@ impl Group {
     /// Waits until every proposal to this replica has been answered, or until the deadline. After a leadership
     /// transfer, the old leader can answer its proposals only once the new leader reports them as committed.
     pub async fn wait_for_proposals(&self, deadline: Instant) {
-        // Every unanswered proposal holds some of the semaphore's permits.
-        while self.proposal_bytes.available_permits() < GROUP_PENDING_BYTES_MAX && Instant::now() < deadline {
+        // Every unanswered proposal holds a part of the limit.
+        while !self.proposal_bytes.is_unused() && Instant::now() < deadline {
             sleep(ANSWERED_CHECK_INTERVAL).await;
         }
     }

@@ -86,8 +86,8 @@ pub(super) fn decide(
         turns[at] = if is_late {
             let queued = || "a key is in use by other transactions; nothing was changed".to_string();
             Admission::Refuse(ProposeError::Locked(blocker.map_or_else(queued, |blocker| blocker.describe())))
-        } else if waiting.has_room(demand.user, WAITING_BYTES_MAX) {
-            waiting.add(demand.user, command.len().max(WAITING_BYTES_MIN));
+        } else if waiting.has_room(demand.user.unwrap_or(0), WAITING_BYTES_MAX) {
+            waiting.add(demand.user.unwrap_or(0), command.len().max(WAITING_BYTES_MIN));
             wanted.add(needs);
             demand.since.get_or_insert(now);
             Admission::Wait
@@ -289,7 +289,7 @@ mod tests {
     #[test]
     fn one_user_leaves_room_for_others_to_wait() {
         let mut queue = demands(vec![Needs::Lock(vec![1]); 3000]);
-        queue.push(Demand { needs: Needs::Write(vec![1]), user: 9, ..Demand::default() });
+        queue.push(Demand { needs: Needs::Write(vec![1]), user: Some(9), ..Demand::default() });
         assert_eq!(round(&mut queue, Some(SECOND)).last(), Some(&Admission::Wait));
         assert_eq!(queue.len(), 1024 + 1);
     }
