@@ -265,7 +265,13 @@ impl Watcher {
         self.sources.truncate(kept);
         for part in &self.position.parts[kept..] {
             let keys = self.scope.keys.clone();
-            let subscription = Subscription::new(&self.watches, part.partition, keys, self.wake.clone())?;
+            let subscription = Subscription::new(
+                &self.watches,
+                part.partition,
+                keys,
+                self.wake.clone(),
+                self.call.user.client(),
+            )?;
             self.sources.push(Source { subscription, is_confirmed: false });
         }
         Ok(())

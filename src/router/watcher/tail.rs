@@ -5,6 +5,7 @@
 //! leader's newest revision, and each watcher reads the skipped changes for itself.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use super::position::Part;
 use super::{CONTACT_TIMEOUT, no_contact};
 use crate::budget::Call;
 use crate::error::{Error, Reason, Result};
+use crate::fair_limit::{FairLimit, Holder, Reservation};
 use crate::kv::Keys;
 use crate::kv::feed::{Change, Cursor, Detail, Query, Read, Stop};
 use crate::limits::STREAMS_PER_CONNECTION_MAX;
@@ -26,7 +28,7 @@ use crate::router::feed::CALL_TIMEOUT;
 use crate::router::watcher::Watches;
 use crate::types::PartitionId;
 
-/// Maximum number of tails. Each occupies a stream to a leader, and the node's other requests need streams, too.
+/// Maximum number of tails that a user starts. Each occupies a stream to a leader, and the node's other requests need streams, too.
 pub(super) const TAILS_MAX: usize = STREAMS_PER_CONNECTION_MAX as usize / 2;
 
 /// How often a tail forgets the keys of former watchers, and ends if none is left.
@@ -43,6 +45,7 @@ const CANCELLED_MAX: usize = 8;
 #[derive(Debug)]
 pub(in crate::router) struct Tails {
     by_partition: Mutex<BTreeMap<PartitionId, Arc<Tail>>>,
+    limit: Arc<FairLimit>,
     cancellations: Semaphore,
     pub(super) created_at: Instant,
 }
@@ -51,6 +54,8 @@ impl Default for Tails {
     fn default() -> Tails {
         Tails {
             by_partition: Mutex::default(),
+            // A single user gets three quarters.
+            limit: FairLimit::new(TAILS_MAX * 4 / 3),
             cancellations: Semaphore::new(CANCELLED_MAX),
             created_at: Instant::now(),
         }
@@ -64,6 +69,8 @@ struct Tail {
     contact: Mutex<Contact>,
     /// Notified for each new subscriber.
     subscribed: Notify,
+    /// The tail counts for the user who has started it.
+    _reservation: Reservation,
 }
 
 #[derive(Debug)]
@@ -111,22 +118,21 @@ impl Subscription {
         partition: PartitionId,
         keys: Keys,
         wake: Arc<Notify>,
+        user: Holder,
     ) -> Result<Subscription> {
         let mut tails = watches.tails.by_partition.lock();
-        if tails.len() >= TAILS_MAX && !tails.contains_key(&partition) {
-            let message = format!(
-                "the watches of a node can span {TAILS_MAX} partitions in total; watch only a few keys or tags, \
-                 end other watches, or use another node"
-            );
-            return Err(Error::new(Reason::Overloaded, message));
-        }
-        let tail = tails.entry(partition).or_insert_with(|| {
-            let contact = Mutex::new(Contact { responded_at: Instant::now(), failure: None });
-            let tail =
-                Arc::new(Tail { partition, fanout: Mutex::default(), contact, subscribed: Notify::new() });
-            watches.supervisor.spawn(tail.clone().run(watches.clone()));
-            tail
-        });
+        let tail = match tails.entry(partition) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
+                let _reservation = watches.tails.limit.reserve(user, 1).ok_or_else(too_many_tails)?;
+                let contact = Mutex::new(Contact { responded_at: Instant::now(), failure: None });
+                let subscribed = Notify::new();
+                let tail =
+                    Arc::new(Tail { partition, fanout: Mutex::default(), contact, subscribed, _reservation });
+                watches.supervisor.spawn(tail.clone().run(watches.clone()));
+                entry.insert(tail)
+            }
+        };
         let id = tail.fanout.lock().subscribe(keys, wake);
         tail.subscribed.notify_one();
         Ok(Subscription { tail: tail.clone(), id })
@@ -167,6 +173,14 @@ impl Subscription {
         }
         Ok(())
     }
+}
+
+fn too_many_tails() -> Error {
+    let message = format!(
+        "the watches of a user can span up to {TAILS_MAX} partitions on a node, and fewer beside other users; \
+         watch only a few keys or tags, end other watches, or use another node"
+    );
+    Error::new(Reason::Overloaded, message)
 }
 
 impl Drop for Subscription {
