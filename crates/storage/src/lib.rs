@@ -13,7 +13,7 @@
 //!
 //! Writes are made durable by the write-ahead log, not by the engine. An engine only has to apply batches atomically
 //! and to make them durable at each [`Engine::checkpoint`]. Keys are opaque bytes here, except for the
-//! prefixes of [spaces](space).
+//! prefixes of [keyspaces](keyspace).
 //!
 //! `docs/decisions/0002-storage-engines.md` explains why there are two engines and what each of them guarantees.
 //! [`DataDir`] manages the directory that contains their files. Every engine has to pass `tests/conformance.rs`.
@@ -23,13 +23,13 @@ mod data_dir;
 mod durable_mark;
 mod engine_dir;
 mod fjall;
+pub mod keyspace;
 mod memory;
 mod preimages;
 mod read_time;
 mod record_cache;
 mod salvage;
 mod sled;
-pub mod space;
 mod stall_detection;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
@@ -363,25 +363,25 @@ pub trait Engine: fmt::Debug + Send + Sync + 'static {
         0
     }
 
-    /// Adds a piece to a new [space], which nothing else uses until the last piece. The writes of all pieces must be puts
+    /// Adds a piece to a new [keyspace], which nothing else uses until the last piece. The writes of all pieces must be puts
     /// in ascending key order. They are durable after the next checkpoint, or earlier. An engine may store a space separately
     /// if it was created in this way, even with one empty piece.
     fn load(&self, _prefix: &[u8], writes: &[Write], _is_last: bool) -> Result<()> {
         if writes.is_empty() { Ok(()) } else { self.write(writes) }
     }
 
-    /// Deletes a [space] that nothing reads or writes, without reading its records. Returns false if the engine can't.
+    /// Deletes a [keyspace] that nothing reads or writes, without reading its records. Returns false if the engine can't.
     fn drop_space(&self, _prefix: &[u8]) -> Result<bool> {
         Ok(false)
     }
 
-    /// Returns the corruption that has stopped the merges of a [space]. It may be in records that were deleted. Writes to the
+    /// Returns the corruption that has stopped the merges of a [keyspace]. It may be in records that were deleted. Writes to the
     /// space succeed for a while, and then fail with [`Error::Corrupt`].
     fn merge_failure(&self, _prefix: &[u8]) -> Option<String> {
         None
     }
 
-    /// Gets rid of the overwritten values in memory that scans of a [space] step over, if there may be many. Call this
+    /// Gets rid of the overwritten values in memory that scans of a [keyspace] step over, if there may be many. Call this
     /// after a slow scan. It can block on the disk.
     fn drop_old_values(&self, _prefix: &[u8]) -> Result<()> {
         Ok(())

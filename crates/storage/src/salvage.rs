@@ -5,7 +5,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use super::space::prefix_of;
+use super::keyspace::prefix_of;
 use super::{Batch, Engine, KeyRange, Kind, Result};
 
 /// Size of the batches in which the records are written.

@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::{StreamExt as _, stream};
-use rushkv_storage::space::{FOUR_BYTE_MARKER, TWO_BYTE_MARKER};
+use rushkv_storage::keyspace::{FOUR_BYTE_MARKER, TWO_BYTE_MARKER};
 use rushkv_storage::{self as storage, Batch, Engine, Entry, KeyRange, Order, Pair, View};
 
 use super::readers::Readers;
 use super::state_machine::blocking;
-pub(super) use rushkv_storage::space::DATA;
+pub(super) use rushkv_storage::keyspace::DATA;
 
 /// All replicas of a node share one queue, so each keeps only a few groups of keys there.
 const READ_AHEAD_IN_FLIGHT: usize = 8;
@@ -185,7 +185,7 @@ fn full_range(id: KeyspaceId, (low, high): KeyRange) -> KeyRange {
     (low, high)
 }
 
-/// Maximum length of a [prefix](storage::space) in bytes.
+/// Maximum length of a [prefix](storage::keyspace) in bytes.
 const PREFIX_BYTES_MAX: usize = 6;
 
 const TWO_BYTE_MIN: u32 = TWO_BYTE_MARKER as u32;

@@ -436,7 +436,7 @@ fn a_view_still_reads_deleted_records_after_compaction() {
 fn a_space_that_has_started_in_the_root_stays_there() {
     let dir = tempfile::tempdir().unwrap();
     let engine = Fjall::open(dir.path(), &OPTIONS).unwrap();
-    (1..spaces::TREES_MAX as u8).for_each(|n| engine.load(&[b'd', b'1' + n], &[], true).unwrap());
+    (1..keyspaces::TREES_MAX as u8).for_each(|n| engine.load(&[b'd', b'1' + n], &[], true).unwrap());
     let records = [record(1, 8), record(2, 8)];
     engine.load(b"d1", &records[..1], false).unwrap();
     assert!(engine.drop_space(b"d2").unwrap());

@@ -16,7 +16,7 @@ use super::encoding::{decode_key, decode_shared_value, decode_value, encode_key}
 use super::gaps::Gaps;
 use super::internals::Lsm;
 use super::merge_plan::{BLOB_GARBAGE_TENTHS, BLOB_STEPS};
-use crate::space::prefix_of;
+use crate::keyspace::prefix_of;
 use crate::{
     ENGINE_KEY_BYTES_MAX, Entry, Error, KeyRange, Kind, Order, Pair, Result, clamp_bounds, is_empty_range,
     prefix_range,

@@ -21,8 +21,8 @@ use super::io_error;
 use super::trees::{EDGE_KEYS, LIST_KEY, ROOT_ID};
 use super::version::{ListedTable, Version, read_range};
 use crate::Result;
+use crate::keyspace::prefix_of;
 use crate::salvage::{Loss, Sink};
-use crate::space::prefix_of;
 use table::TableReader;
 
 /// A blob starts with "BLOB", its checksum, a sequence number and three sizes. Its key and its compressed value follow.

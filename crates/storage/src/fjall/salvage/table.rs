@@ -10,7 +10,7 @@ use fjall::Slice;
 use crate::fjall::encoding::decode_key;
 use crate::fjall::internals::{BlockHeader, Stored, TableFile};
 use crate::fjall::version::{ListedTable, read_range};
-use crate::space::prefix_of;
+use crate::keyspace::prefix_of;
 use crate::{KeyRange, prefix_range};
 
 /// The search for the next block moves in steps of a page, because a disk that fails loses whole pages.
