@@ -37,19 +37,19 @@ pub(super) struct Accepted {
 
 /// The reason why a handshake was rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Refusal {
+pub(super) struct Rejection {
     /// One of [`REASONS`]. It is used as a metric label.
     pub reason: &'static str,
     pub why: String,
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for Rejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.why)
     }
 }
 
-/// All possible values of [`Refusal::reason`].
+/// All possible values of [`Rejection::reason`].
 pub(super) const REASONS: [&str; 7] =
     ["no_cluster", "malformed", "cluster", "node", "protocol", "class", "outdated"];
 
@@ -70,8 +70,8 @@ pub(super) fn offer(local: &Local, to: NodeId, class: Class, greeting: Bytes) ->
 ///
 /// Any node of the same cluster is accepted, even if it is unknown to this node. After a long absence, this node may
 /// not know any of the current members, and can only learn about them from their messages.
-pub(super) fn check(local: &Local, theirs: &v1::Handshake) -> Result<Accepted, Refusal> {
-    let refuse = |reason, why| Err(Refusal { reason, why });
+pub(super) fn check(local: &Local, theirs: &v1::Handshake) -> Result<Accepted, Rejection> {
+    let refuse = |reason, why| Err(Rejection { reason, why });
     let own = local.number;
     let from = NodeId(theirs.from_node);
     if theirs.cluster_id.is_empty() || theirs.cluster_id.len() > ID_BYTES_MAX {
@@ -115,15 +115,15 @@ pub(super) fn check_answer(
     peer: NodeId,
     class: Class,
     theirs: &v1::Handshake,
-) -> Result<Accepted, Refusal> {
+) -> Result<Accepted, Rejection> {
     let accepted = check(local, theirs)?;
     if accepted.from != peer {
         let why = format!("expected {peer}, but {} responded", accepted.from);
-        return Err(Refusal { reason: "node", why });
+        return Err(Rejection { reason: "node", why });
     }
     if accepted.class != class {
         let why = format!("{peer} responded for class {} instead of {}", name(accepted.class), name(class));
-        return Err(Refusal { reason: "class", why });
+        return Err(Rejection { reason: "class", why });
     }
     Ok(accepted)
 }

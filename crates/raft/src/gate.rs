@@ -17,7 +17,7 @@ pub trait Gate: fmt::Debug + Send + Sync {
     /// Returns whether nothing is locked. This is called for each batch, so it has to be quick.
     fn is_open(&self) -> bool;
 
-    /// Returns a turn for each proposal. `queue` is in the order of arrival, and the locks of all earlier entries have been
+    /// Returns an admission for each proposal. `queue` is in the order of arrival, and the locks of all earlier entries have been
     /// applied. Among the proposals that go, procedures enter the log first.
     fn admit(&self, queue: &mut [Queued<'_>]) -> Vec<Admission>;
 

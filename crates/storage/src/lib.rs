@@ -364,19 +364,19 @@ pub trait Engine: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Adds a piece to a new [keyspace], which nothing else uses until the last piece. The writes of all pieces must be puts
-    /// in ascending key order. They are durable after the next checkpoint, or earlier. An engine may store a space separately
+    /// in ascending key order. They are durable after the next checkpoint, or earlier. An engine may store a keyspace separately
     /// if it was created in this way, even with one empty piece.
     fn load(&self, _prefix: &[u8], writes: &[Write], _is_last: bool) -> Result<()> {
         if writes.is_empty() { Ok(()) } else { self.write(writes) }
     }
 
     /// Deletes a [keyspace] that nothing reads or writes, without reading its records. Returns false if the engine can't.
-    fn drop_space(&self, _prefix: &[u8]) -> Result<bool> {
+    fn drop_keyspace(&self, _prefix: &[u8]) -> Result<bool> {
         Ok(false)
     }
 
     /// Returns the corruption that has stopped the merges of a [keyspace]. It may be in records that were deleted. Writes to the
-    /// space succeed for a while, and then fail with [`Error::Corrupt`].
+    /// keyspace succeed for a while, and then fail with [`Error::Corrupt`].
     fn merge_failure(&self, _prefix: &[u8]) -> Option<String> {
         None
     }

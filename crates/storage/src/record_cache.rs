@@ -201,14 +201,14 @@ impl<E: Engine> Engine for CachedEngine<E> {
 
     fn load(&self, prefix: &[u8], writes: &[Write], is_last: bool) -> Result<()> {
         let loaded = self.engine.load(prefix, writes, is_last);
-        // Nothing reads the space meanwhile, but an earlier read may have found that a key is missing.
+        // Nothing reads the keyspace meanwhile, but an earlier read may have found that a key is missing.
         writes.iter().for_each(|write| drop(self.records.remove(write.key())));
         loaded
     }
 
-    fn drop_space(&self, prefix: &[u8]) -> Result<bool> {
+    fn drop_keyspace(&self, prefix: &[u8]) -> Result<bool> {
         self.records.retain(|key, _| !key.starts_with(prefix));
-        self.engine.drop_space(prefix)
+        self.engine.drop_keyspace(prefix)
     }
 
     fn merge_failure(&self, prefix: &[u8]) -> Option<String> {

@@ -30,7 +30,7 @@ pub enum Loss {
 /// Fails if `copy` can't be written, or if `dir` can't be listed.
 pub fn salvage(kind: Kind, dir: &Path, copy: &dyn Engine) -> Result<Vec<Loss>> {
     let mut sink =
-        Sink { copy, batch: Batch::default(), bytes: 0, spaces: BTreeSet::new(), losses: Vec::new() };
+        Sink { copy, batch: Batch::default(), bytes: 0, keyspaces: BTreeSet::new(), losses: Vec::new() };
     match kind {
         Kind::Fjall => super::fjall::salvage::read(dir, &mut sink)?,
         Kind::Sled => super::sled::salvage::read(dir, &mut sink)?,
@@ -45,16 +45,16 @@ pub(super) struct Sink<'a> {
     copy: &'a dyn Engine,
     batch: Batch,
     bytes: usize,
-    /// The prefixes of the spaces in the copy.
-    spaces: BTreeSet<Vec<u8>>,
+    /// The prefixes of the keyspaces in the copy.
+    keyspaces: BTreeSet<Vec<u8>>,
     losses: Vec<Loss>,
 }
 
 impl Sink<'_> {
     pub fn put(&mut self, key: Bytes, value: Bytes) -> Result<()> {
-        if let Some(prefix) = prefix_of(&key).filter(|prefix| !self.spaces.contains(*prefix)) {
+        if let Some(prefix) = prefix_of(&key).filter(|prefix| !self.keyspaces.contains(*prefix)) {
             self.copy.load(prefix, &[], true)?;
-            self.spaces.insert(prefix.to_vec());
+            self.keyspaces.insert(prefix.to_vec());
         }
         self.bytes += key.len() + value.len();
         self.batch.put(key, value);

@@ -171,9 +171,9 @@ impl<E: Engine> Engine for MonitoredEngine<E> {
         self.engine.load(prefix, writes, is_last)
     }
 
-    fn drop_space(&self, prefix: &[u8]) -> Result<bool> {
+    fn drop_keyspace(&self, prefix: &[u8]) -> Result<bool> {
         let _call = self.list("dropping a replica", CHECKPOINT_MAX);
-        self.engine.drop_space(prefix)
+        self.engine.drop_keyspace(prefix)
     }
 
     fn merge_failure(&self, prefix: &[u8]) -> Option<String> {

@@ -73,7 +73,7 @@ struct Client {
 }
 
 /// Why a client may not read the metrics.
-struct Refusal {
+struct Denial {
     status: StatusCode,
     /// The reason label for the metric that counts rejected calls.
     label: &'static str,
@@ -176,7 +176,7 @@ async fn export_metrics<N: ControlPlane>(
     Extension(client): Extension<Client>,
     headers: HeaderMap,
 ) -> Response<String> {
-    if let Err(Refusal { status, label, message }) = responder.check_access(&headers, client) {
+    if let Err(Denial { status, label, message }) = responder.check_access(&headers, client) {
         responder.authenticator.record_refusal(label, client.address, &format!("/metrics: {message}"));
         let mut response = text(status, message + "\n");
         if status == StatusCode::UNAUTHORIZED {
@@ -226,8 +226,8 @@ async fn no_route(method: Method) -> Response<String> {
 
 impl<N: ControlPlane> Responder<N> {
     /// Checks that a client may read the metrics.
-    fn check_access(&self, headers: &HeaderMap, client: Client) -> Result<(), Refusal> {
-        let refuse = |status, label, message: &str| Err(Refusal { status, label, message: message.into() });
+    fn check_access(&self, headers: &HeaderMap, client: Client) -> Result<(), Denial> {
+        let refuse = |status, label, message: &str| Err(Denial { status, label, message: message.into() });
         let Some(tokens) = &self.tokens else { return Ok(()) };
         if !client.is_encrypted {
             let message =

@@ -328,14 +328,14 @@ fn fjall_survives_power_losses_while_spaces_are_replaced() {
         drop(view);
         let mut round = || -> storage::Result<()> {
             space += 1;
-            engine.drop_space(&prefix(space))?;
+            engine.drop_keyspace(&prefix(space))?;
             for (at, piece) in records(space, 0).chunks(50).enumerate() {
                 engine.load(&prefix(space), piece, at == 3)?;
             }
             engine.write(&[now(space, 0)])?;
             engine.checkpoint()?;
             durable = space;
-            engine.drop_space(&prefix(space - 1))?;
+            engine.drop_keyspace(&prefix(space - 1))?;
             (1..10).try_for_each(|n| engine.write(&[records(space, n), vec![now(space, n)]].concat()))?;
             engine.compact(u64::MAX, rushkv::storage::Effort::Thorough).map(drop)
         };

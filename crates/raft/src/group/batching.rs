@@ -15,7 +15,7 @@ use openraft::{Raft, ServerState};
 use parking_lot::Mutex;
 use rushkv_base::runtime;
 use rushkv_base::types::ReplicaId;
-use tokio::sync::{RwLock, SetOnce, mpsc, oneshot};
+use tokio::sync::{RwLock, SetOnce, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::read_index::{Claim, Confirmer, Verdict};
@@ -211,10 +211,10 @@ impl Proposer {
             .iter_mut()
             .map(|one| Queued { command: &one.command, demand: &mut one.demand, deadline: one.deadline })
             .collect();
-        let turns = gate.admit(&mut queue);
+        let admissions = gate.admit(&mut queue);
         let mut waiting = Vec::new();
-        for (proposal, turn) in std::mem::take(batch).into_iter().zip(turns) {
-            match turn {
+        for (proposal, admission) in std::mem::take(batch).into_iter().zip(admissions) {
+            match admission {
                 Admission::Go => batch.push(proposal),
                 Admission::Wait => waiting.push(proposal),
                 Admission::Refuse(error) => drop(proposal.caller.answer.send(Err(error))),

@@ -166,7 +166,7 @@ impl fmt::Debug for Group {
 pub struct OpenError {
     pub key: LogKey,
     pub problem: String,
-    /// True if the data is intact but was written by a newer version of the procedure.
+    /// True if the data is intact but was written by a newer version of the program.
     pub is_unsupported: bool,
 }
 

@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_suspicion_applies_to_one_space() {
+    fn a_suspicion_applies_to_one_keyspace() {
         let suspicion = Suspicion::restore(KeyspaceId(7), None);
         assert_eq!(suspicion.reason(KeyspaceId(7)), None);
         assert!(suspicion.mark(KeyspaceId(7), "the first"));

@@ -112,7 +112,7 @@ fn copy(old: &dyn Engine, new: &dyn Engine, range: KeyRange) -> Result<storage::
     let copied = for_each_chunk(old, range, &mut |pairs| {
         let mut batch = Batch::default();
         for (key, value) in pairs {
-            // Skip notes about unused spaces, because the new engine does not contain these keyspaces.
+            // Skip notes about unused keyspaces, because the new engine does not contain these keyspaces.
             if !gc::is_note(&key) {
                 batch.put(key, value);
                 records += 1;

@@ -15,7 +15,7 @@ use rushkv_storage::{self as storage, Batch, Engine, Error, Order};
 
 use super::keyspace::{KeyspaceId, next_keyspace, prefix, whole};
 
-/// First byte of a note's key. A note marks an unused space that may be corrupted.
+/// First byte of a note's key. A note marks an unused keyspace that may be corrupted.
 const NOTE: u8 = b'u';
 
 /// Size limits for a chunk. Each chunk is read from one view.
@@ -71,7 +71,7 @@ pub(super) fn is_note(key: &[u8]) -> bool {
 pub(super) fn delete(engine: &dyn Engine, keyspace: KeyspaceId) -> storage::Result<()> {
     let note = note_key(keyspace);
     let is_noted = engine.get(&note)?.is_some();
-    let deleted = engine.drop_space(&prefix(keyspace)).and_then(|is_dropped| match is_dropped {
+    let deleted = engine.drop_keyspace(&prefix(keyspace)).and_then(|is_dropped| match is_dropped {
         true => Ok(()),
         false if is_noted => read_all(engine, keyspace).and_then(|()| engine.delete_range(whole(keyspace))),
         false => engine.delete_range(whole(keyspace)),
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn unreadable_spaces_are_abandoned_and_their_numbers_not_reused() {
+    fn unreadable_keyspaces_are_abandoned_and_their_numbers_not_reused() {
         for kind in [Kind::Fjall, Kind::Sled] {
             let dir = tempfile::tempdir().unwrap();
             let inner = storage::open(kind, dir.path(), &Options::default()).unwrap();
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn readable_spaces_with_a_note_are_deleted() {
+    fn readable_keyspaces_with_a_note_are_deleted() {
         let dir = tempfile::tempdir().unwrap();
         let engine = storage::open(Kind::Sled, dir.path(), &Options::default()).unwrap();
         for (attempts, goes) in [(0, true), (1, true), (2, false), (UNREADABLE, false)] {

@@ -215,7 +215,7 @@ fn prefix_bytes(id: KeyspaceId) -> usize {
 }
 
 /// Returns the keyspace that an engine key belongs to.
-pub(crate) fn space_of(key: &[u8]) -> Option<KeyspaceId> {
+pub(crate) fn keyspace_of(key: &[u8]) -> Option<KeyspaceId> {
     let (first, rest) = key.strip_prefix(&[DATA])?.split_first()?;
     Some(KeyspaceId(match *first {
         FOUR_BYTE_MARKER => u32::from_be_bytes(*rest.first_chunk()?),
@@ -253,8 +253,8 @@ pub(crate) fn next_keyspace(view: &dyn View, from: KeyspaceId) -> storage::Resul
         return Ok(None);
     };
     let (key, _) = first?;
-    // Every key in the range has a complete prefix, unless another procedure has written to the engine.
-    Ok(space_of(&key))
+    // Every key in the range has a complete prefix, unless another program has written to the engine.
+    Ok(keyspace_of(&key))
 }
 
 #[cfg(test)]
@@ -273,11 +273,11 @@ mod tests {
         for id in numbers.iter().copied().map(KeyspaceId) {
             let (low, high) = whole(id);
             let (Bound::Included(low), Bound::Excluded(high)) = (low, high) else { panic!("{id:?}") };
-            assert_eq!((low.len(), space_of(&low)), (prefix_bytes(id), Some(id)));
+            assert_eq!((low.len(), keyspace_of(&low)), (prefix_bytes(id), Some(id)));
             for key in [&b""[..], &[0], &[0xFF; 30]] {
                 let full = full_key(id, [key]);
                 assert!(low <= full && full < high, "{id:?}");
-                assert_eq!((space_of(&full), &full[prefix_bytes(id)..]), (Some(id), key));
+                assert_eq!((keyspace_of(&full), &full[prefix_bytes(id)..]), (Some(id), key));
             }
             for other in numbers.iter().filter(|other| **other > id.0) {
                 assert!(full_key(id, [&[0xFF; 30]]) < full_key(KeyspaceId(*other), []), "{id:?} {other}");
@@ -292,7 +292,7 @@ mod tests {
             &[DATA, 0xF2, 0],
             b"s\0",
         ] {
-            assert_eq!(space_of(short), None);
+            assert_eq!(keyspace_of(short), None);
         }
     }
 

@@ -59,7 +59,7 @@ pub trait Machine: Send + Sync + 'static {
     /// # Errors
     /// Returns [`StateError::Malformed`] if the records could not have been written by the group's commands, and
     /// [`StateError::Unsupported`] if a newer version wrote them.
-    fn verify(_space: &Keyspace) -> Result<(), StateError>
+    fn verify(_keyspace: &Keyspace) -> Result<(), StateError>
     where
         Self: Sized,
     {

@@ -431,7 +431,7 @@ impl Store {
         Ok(())
     }
 
-    /// Deletes an unused space in the background.
+    /// Deletes an unused keyspace in the background.
     pub(crate) fn discard(self: &Arc<Self>, keyspace: Keyspace) {
         self.lock().retired.push(keyspace);
         // Outside of an async runtime, leave the deletion to the next sweep.
@@ -439,7 +439,7 @@ impl Store {
             let store = self.clone();
             runtime::spawn_blocking(move || {
                 if let Err(error) = store.sweep_retired() {
-                    tracing::error!(%error, "can't delete an unused space; the next sweep will retry");
+                    tracing::error!(%error, "can't delete an unused keyspace; the next sweep will retry");
                 }
             });
         }
@@ -480,7 +480,7 @@ impl Store {
         Ok(progress.into_iter().map(|(key, progress)| (key, progress.applied)).collect())
     }
 
-    /// Deletes the unused spaces that have no readers left. This can take a long time for large keyspaces, so don't call
+    /// Deletes the unused keyspaces that have no readers left. This can take a long time for large keyspaces, so don't call
     /// it while a client is waiting. Blocks on disk I/O.
     pub fn sweep_retired(&self) -> Result<(), StoreError> {
         let free: Vec<Keyspace> = {
@@ -619,7 +619,7 @@ mod tests {
     }
 
     #[test]
-    fn a_suspicion_applies_to_the_current_space() {
+    fn a_suspicion_applies_to_the_current_keyspace() {
         let dir = tempfile::tempdir().unwrap();
         let store = open(dir.path());
         let id = store.replica(FIRST).unwrap().keyspace.id();

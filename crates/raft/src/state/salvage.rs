@@ -9,7 +9,7 @@ use bytes::Bytes;
 use rushkv_base::types::LogKey;
 use rushkv_storage::{Batch, Engine, KeyRange, Loss};
 
-use super::keyspace::{DATA, Keyspace, KeyspaceId, next_keyspace, prefix, space_of};
+use super::keyspace::{DATA, Keyspace, KeyspaceId, keyspace_of, next_keyspace, prefix};
 use super::replica_store::{StoreError, damage_key, initial_states};
 
 /// A keyspace in the copy.
@@ -24,11 +24,11 @@ pub struct SalvagedKeyspace {
 
 /// Returns whether the node's own keys are intact, which say how far each replica has applied its log.
 pub fn has_intact_state(losses: &[Loss]) -> bool {
-    let is_in_space =
+    let is_in_keyspace =
         |bound: &Bound<Bytes>| matches!(bound, Included(key) | Excluded(key) if key.starts_with(&[DATA]));
     losses.iter().all(|loss| match loss {
-        Loss::Value(key) | Loss::Outdated(key) => space_of(key).is_some(),
-        Loss::Range((low, high)) => is_in_space(low) && is_in_space(high),
+        Loss::Value(key) | Loss::Outdated(key) => keyspace_of(key).is_some(),
+        Loss::Range((low, high)) => is_in_keyspace(low) && is_in_keyspace(high),
         // The replay notices if the log does not fit.
         Loss::Unknown(_) => true,
     })

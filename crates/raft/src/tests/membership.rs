@@ -11,7 +11,7 @@ use super::cluster::*;
 use super::storage_suite::NEWER;
 use crate::log::retention::Retention;
 use crate::network::message::{SnapshotAnswer, SnapshotRequest, decode_snapshot_answer, encode_snapshot};
-use crate::state::keyspace::space_of;
+use crate::state::keyspace::keyspace_of;
 use crate::types::{SnapshotMeta, Vote, raft_log_id};
 use crate::*;
 
@@ -257,7 +257,7 @@ async fn interrupted_snapshot(kind: Kind) {
         let range = rushkv_storage::prefix_range(b"d");
         let keys: Vec<_> =
             view.scan(range, rushkv_storage::Order::Ascending).map(|pair| pair.unwrap().0).collect();
-        let keyspaces: std::collections::BTreeSet<_> = keys.iter().map(|key| space_of(key)).collect();
+        let keyspaces: std::collections::BTreeSet<_> = keys.iter().map(|key| keyspace_of(key)).collect();
         if keyspaces.len() == 1 {
             assert_eq!(keys.len(), 13);
             return;

@@ -108,12 +108,12 @@ impl Time {
 }
 
 /// Advances the partition time and removes expired records while this replica is the leader and has records with an
-/// expiry. All replicas of a node share `turns`. Returns when the group has stopped.
-pub async fn expire(group: Group, totals: Arc<Totals>, turns: RemovalSchedule) {
+/// expiry. All replicas of a node share `schedule`. Returns when the group has stopped.
+pub async fn expire(group: Group, totals: Arc<Totals>, schedule: RemovalSchedule) {
     tokio::select! {
         biased;
         _ = group.stopped() => {}
-        () = run(&group, &totals, &turns) => {}
+        () = run(&group, &totals, &schedule) => {}
     }
 }
 
@@ -160,7 +160,7 @@ impl Progress {
     }
 }
 
-async fn run(group: &Group, totals: &Totals, turns: &RemovalSchedule) {
+async fn run(group: &Group, totals: &Totals, schedule: &RemovalSchedule) {
     let mut progress = Progress::new();
     let mut changes = group.changes();
     loop {
@@ -181,7 +181,7 @@ async fn run(group: &Group, totals: &Totals, turns: &RemovalSchedule) {
             let pause = tick(group, totals, &mut progress).await;
             sleep(pause).await;
             if std::mem::take(&mut progress.needs_turn) {
-                sleep_until(turns.reserve(latest)).await;
+                sleep_until(schedule.reserve(latest)).await;
             }
         }
     }

@@ -34,10 +34,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn removals_start_one_after_another_but_never_too_late() {
-        let (turns, now) = (RemovalSchedule::default(), Instant::now());
-        let starts = [(); 4].map(|()| turns.clone().reserve(now + 2 * TURN) - now);
+        let (schedule, now) = (RemovalSchedule::default(), Instant::now());
+        let starts = [(); 4].map(|()| schedule.clone().reserve(now + 2 * TURN) - now);
         assert_eq!(starts, [Duration::ZERO, TURN, 2 * TURN, 2 * TURN]);
         tokio::time::advance(10 * TURN).await;
-        assert_eq!(turns.reserve(now + 20 * TURN), Instant::now(), "unused turns are not saved");
+        assert_eq!(schedule.reserve(now + 20 * TURN), Instant::now(), "unused turns are not saved");
     }
 }

@@ -1,4 +1,4 @@
-//! Creates, loads and drops the trees of spaces.
+//! Creates, loads and drops the trees of keyspaces.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -12,11 +12,11 @@ use super::trees::{EDGE_KEYS, Tree, name};
 use super::{Committing, Db, io_error};
 use crate::{Result, Write, prefix_range};
 
-/// Further spaces share the root. Their memtables would be tiny, and fjall hangs when it opens more than 1,000 keyspaces.
+/// Further keyspaces share the root. Their memtables would be tiny, and fjall hangs when it opens more than 1,000 trees.
 pub(super) const TREES_MAX: usize = 128;
 
 impl Db {
-    /// Returns the tree of a space, or creates it. Returns `None` if the space belongs in the root.
+    /// Returns the tree of a keyspace, or creates it. Returns `None` if the keyspace belongs in the root.
     fn own_tree(&self, prefix: &[u8], is_loading: bool) -> Result<Option<Arc<Tree>>> {
         let trees = self.trees();
         let first = || trees.scan(&self.snapshots.current(), prefix_range(prefix)).next().transpose();
@@ -43,7 +43,7 @@ impl Db {
         let last = is_last.then(|| edge(EDGE_KEYS[1]));
         let records = writes.iter().filter_map(|write| match write {
             Write::Put(key, value) => Some((&key[..], Slice::from(&*encode_value(value)))),
-            // A new space has nothing to delete.
+            // A new keyspace has nothing to delete.
             Write::Delete(_) => None,
         });
         let pairs = first.into_iter().chain(records).chain(last);
@@ -52,7 +52,7 @@ impl Db {
         self.release_old_files()
     }
 
-    pub(super) fn drop_space(&self, prefix: &[u8]) -> Result<bool> {
+    pub(super) fn drop_keyspace(&self, prefix: &[u8]) -> Result<bool> {
         let Some(tree) = self.trees().0.get(prefix).cloned() else { return Ok(false) };
         let lsm = &tree.lsm;
         // fjall counts the memtable until it is flushed, and keeps the files while a sealed journal refers to the tree. The first

@@ -481,8 +481,8 @@ impl Engine for Fjall {
         self.handle.get()?.load(prefix, writes, is_last)
     }
 
-    fn drop_space(&self, prefix: &[u8]) -> Result<bool> {
-        self.handle.get()?.drop_space(prefix)
+    fn drop_keyspace(&self, prefix: &[u8]) -> Result<bool> {
+        self.handle.get()?.drop_keyspace(prefix)
     }
 
     fn merge_failure(&self, prefix: &[u8]) -> Option<String> {

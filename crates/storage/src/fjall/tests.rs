@@ -254,7 +254,7 @@ fn assert_tables_shrink(dir: &Path, limit: u64) {
     }
 }
 
-/// Returns a put with a value that can't be compressed, in the space with the prefix `d1`.
+/// Returns a put with a value that can't be compressed, in the keyspace with the prefix `d1`.
 fn record(n: u32, bytes: u32) -> Write {
     let value =
         (0..bytes / 8).flat_map(|i| xxhash_rust::xxh3::xxh3_64(&(n * bytes + i).to_le_bytes()).to_le_bytes());
@@ -312,7 +312,7 @@ fn a_thorough_compaction_returns_the_space_of_scattered_deletes() {
 }
 
 #[test]
-fn a_space_is_written_once_and_leaves_no_file_behind() {
+fn a_keyspace_is_written_once_and_leaves_no_file_behind() {
     let dir = tempfile::tempdir().unwrap();
     let engine = Fjall::open(dir.path(), &OPTIONS).unwrap();
     for piece in 0..20 {
@@ -324,7 +324,7 @@ fn a_space_is_written_once_and_leaves_no_file_behind() {
     );
     engine.write(&[record(40, 50_000)]).unwrap();
     assert_eq!(records_in(&engine, b"d1").len(), 41);
-    assert!(engine.drop_space(b"d1").unwrap());
+    assert!(engine.drop_keyspace(b"d1").unwrap());
     let files = dir.path().join("keyspaces/2");
     let is_open = || {
         fs::read_dir("/proc/self/fd")
@@ -347,7 +347,7 @@ fn an_earlier_deletion_does_not_remove_a_new_tree() {
     let engine = open();
     engine.load(b"d1", &[record(1, 8)], true).unwrap();
     let db = engine.handle.get().unwrap();
-    // As if the power had failed in `drop_space`, after flushes had used some sequence numbers.
+    // As if the power had failed in `drop_keyspace`, after flushes had used some sequence numbers.
     let tree = Arc::make_mut(&mut db.trees.write()).0.remove(&b"d1"[..]).unwrap();
     db.touch(&db.committing.lock(), []).unwrap();
     internals::skip_sequence_numbers(&db.database, 100);
@@ -433,15 +433,15 @@ fn a_view_still_reads_deleted_records_after_compaction() {
 }
 
 #[test]
-fn a_space_that_has_started_in_the_root_stays_there() {
+fn a_keyspace_that_has_started_in_the_root_stays_there() {
     let dir = tempfile::tempdir().unwrap();
     let engine = Fjall::open(dir.path(), &OPTIONS).unwrap();
     (1..keyspaces::TREES_MAX as u8).for_each(|n| engine.load(&[b'd', b'1' + n], &[], true).unwrap());
     let records = [record(1, 8), record(2, 8)];
     engine.load(b"d1", &records[..1], false).unwrap();
-    assert!(engine.drop_space(b"d2").unwrap());
+    assert!(engine.drop_keyspace(b"d2").unwrap());
     engine.load(b"d1", &records[1..], true).unwrap();
-    assert!(!engine.drop_space(b"d1").unwrap());
+    assert!(!engine.drop_keyspace(b"d1").unwrap());
     assert_eq!(records_in(&engine, b""), records);
 }
 

@@ -1,4 +1,4 @@
-//! The trees of the database: one for each loaded space, and a root for all other keys. fjall calls them keyspaces.
+//! The trees of the database: one for each loaded keyspace, and a root for all other keys. fjall's type for a tree is `Keyspace`.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -28,7 +28,7 @@ pub(super) const ROOT_ID: u64 = 1;
 /// The root's key for the list of trees. [`encode_key`] never returns it.
 pub(super) const LIST_KEY: &[u8] = &[0, 1];
 
-/// Keys before and after all records of a space. fjall only merges tables within the key range of the next level.
+/// Keys before and after all records of a keyspace. fjall only merges tables within the key range of the next level.
 pub(super) const EDGE_KEYS: [&[u8]; 2] = [&[0], &[0xFF]];
 
 /// Values of this size are stored in blob files, so that merges need not copy them.
@@ -196,9 +196,9 @@ impl Trees {
             Unbounded => Bytes::new(),
         };
         let mut parts = Vec::new();
-        let spaces = self.0.range(first..).filter(|(prefix, _)| !prefix.is_empty());
-        // The root has the keys up to each space, and after the last one.
-        let ends = spaces.flat_map(|(prefix, tree)| {
+        let keyspaces = self.0.range(first..).filter(|(prefix, _)| !prefix.is_empty());
+        // The root has the keys up to each keyspace, and after the last one.
+        let ends = keyspaces.flat_map(|(prefix, tree)| {
             [(self.of(&[]), Excluded(prefix.clone())), (tree, prefix_range(prefix).1)]
         });
         for (tree, end) in ends.chain([(self.of(&[]), Unbounded)]) {

@@ -237,7 +237,7 @@ fn writes_of_a_batch_are_applied_in_order(kind: Kind) {
     assert_eq!(store.all(), expected);
 }
 
-fn spaces_are_part_of_one_order(kind: Kind) {
+fn keyspaces_are_part_of_one_order(kind: Kind) {
     let mut store = Fixture::new(kind);
     let keys: [&[u8]; 13] = [
         b"",
@@ -284,7 +284,7 @@ fn spaces_are_part_of_one_order(kind: Kind) {
         );
     }
     assert!(store.engine.get(b"d1a").unwrap().is_some());
-    if store.engine.drop_space(b"d1").unwrap() {
+    if store.engine.drop_keyspace(b"d1").unwrap() {
         assert_eq!(store.engine.get(b"d1a").unwrap(), None);
         all.retain(|(key, _)| !key.starts_with(b"d1"));
     }
@@ -598,7 +598,7 @@ on_every_engine! {
     view_does_not_change,
     views_are_consistent_under_concurrent_applies,
     delete_range_removes_only_the_range,
-    spaces_are_part_of_one_order,
+    keyspaces_are_part_of_one_order,
     checkpoint_and_reopen_keep_everything,
     closed_engine_rejects_calls,
     files_in_use_are_rejected,

@@ -34,8 +34,8 @@ const SLOTS: usize = 3;
 /// Generates short keys from a few different bytes, so that keys are often equal, adjacent, or prefixes of each other.
 fn key() -> impl Strategy<Value = Bytes> {
     let byte = prop_oneof![Just(0u8), Just(1), Just(b'a'), Just(b'b'), Just(0xff)];
-    let space = prop_oneof![3 => Just(&b""[..]), 1 => Just(&b"d1"[..])];
-    (space, prop::collection::vec(byte, 0..4)).prop_map(|(space, key)| [space, &key].concat().into())
+    let keyspace = prop_oneof![3 => Just(&b""[..]), 1 => Just(&b"d1"[..])];
+    (keyspace, prop::collection::vec(byte, 0..4)).prop_map(|(keyspace, key)| [keyspace, &key].concat().into())
 }
 
 fn value() -> impl Strategy<Value = Bytes> {

@@ -15,7 +15,7 @@ use rushkv_testkit::network::Network;
 
 pub const NODES: usize = 3;
 
-/// Size of each node's disk. The image is sparse, so unused space takes no room on the real disk.
+/// Size of each node's disk. The image is sparse, so unused keyspace takes no room on the real disk.
 const DISK_MIB: u64 = 2048;
 
 /// Environment variable that sets the disk reserve.

@@ -44,7 +44,7 @@ fn of_voters(count: u64) -> StoredMembership {
     )
 }
 
-/// Fills an engine with the four replicas above and an unused space. Returns the replicas' keyspaces.
+/// Fills an engine with the four replicas above and an unused keyspace. Returns the replicas' keyspaces.
 fn populated(engine: &Arc<dyn Engine>, dir: &Path) -> BTreeMap<LogKey, Keyspace> {
     let store = Store::open(engine.clone(), dir, true).unwrap();
     let mut keyspaces = BTreeMap::new();

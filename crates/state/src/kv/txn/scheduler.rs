@@ -45,7 +45,7 @@ pub(super) fn give_up_at(blocker: Option<Blocker>, deadline: Instant) -> Instant
     blocker.map_or(latest, |blocker| latest.min(blocker.since + LOCK_AGE_MAX))
 }
 
-/// Returns a turn for each proposal in `queue`, which is in the order of arrival. `blocker` returns the oldest lock in the way.
+/// Returns an admission for each proposal in `queue`, which is in the order of arrival. `blocker` returns the oldest lock in the way.
 pub(super) fn decide(
     queue: &mut [Queued<'_>],
     blocker: impl Fn(&Needs) -> Option<Blocker>,
@@ -59,7 +59,7 @@ pub(super) fn decide(
     }
     let mut order: Vec<usize> = (0..queue.len()).collect();
     order.sort_by_key(|at| (!goes_first(queue[*at].demand), queue[*at].demand.since.unwrap_or(now)));
-    let mut turns = vec![Admission::Go; queue.len()];
+    let mut admissions = vec![Admission::Go; queue.len()];
     // The tags that earlier proposals are about to lock, and those that they wait for.
     let (mut locking, mut wanted) = (Tags::default(), Tags::default());
     // The tags of earlier writes that go. A lock on them could enter the log before these writes.
@@ -83,7 +83,7 @@ pub(super) fn decide(
             continue;
         }
         let is_late = now >= give_up_at(blocker, *deadline) || demand.until.is_some_and(|until| now >= until);
-        turns[at] = if is_late {
+        admissions[at] = if is_late {
             let queued = || "a key is in use by other transactions; nothing was changed".to_string();
             Admission::Refuse(ProposeError::Locked(blocker.map_or_else(queued, |blocker| blocker.describe())))
         } else if waiting.has_room(demand.user.unwrap_or(0), WAITING_BYTES_MAX) {
@@ -95,7 +95,7 @@ pub(super) fn decide(
             Admission::Refuse(ProposeError::Overloaded)
         };
     }
-    turns
+    admissions
 }
 
 fn goes_first(demand: &Demand) -> bool {
@@ -198,10 +198,10 @@ mod tests {
             .iter_mut()
             .map(|demand| Queued { command: &command, demand, deadline: now + SECOND })
             .collect();
-        let turns = decide(&mut queue, |needs| lock.filter(|_| locked.overlaps(needs)), false, now);
-        let mut each = turns.iter();
+        let admissions = decide(&mut queue, |needs| lock.filter(|_| locked.overlaps(needs)), false, now);
+        let mut each = admissions.iter();
         demands.retain(|_| each.next() == Some(&Admission::Wait));
-        turns
+        admissions
     }
 
     #[test]
@@ -267,8 +267,8 @@ mod tests {
             };
             let mut queue: Vec<Demand> = kinds.iter().map(demand).collect();
             let all: Vec<Needs> = queue.iter().map(|demand| demand.needs.clone()).collect();
-            let turns = round(&mut queue, None);
-            let going: Vec<&Needs> = all.iter().zip(turns).filter(|(_, turn)| *turn == Admission::Go).map(|it| it.0).collect();
+            let admissions = round(&mut queue, None);
+            let going: Vec<&Needs> = all.iter().zip(admissions).filter(|(_, admission)| *admission == Admission::Go).map(|it| it.0).collect();
             proptest::prop_assert!(!going.is_empty());
             for lock in going.iter().filter(|needs| matches!(needs, Needs::Lock(_))) {
                 let mut locked = Tags::default();
@@ -280,9 +280,9 @@ mod tests {
 
     #[test]
     fn nobody_waits_for_an_old_lock() {
-        let turns =
+        let admissions =
             round(&mut demands([Needs::Write(vec![1, 2]), Needs::Write(vec![2])]), Some(LOCK_AGE_MAX));
-        let [Admission::Refuse(error), Admission::Go] = &turns[..] else { panic!("{turns:?}") };
+        let [Admission::Refuse(error), Admission::Go] = &admissions[..] else { panic!("{admissions:?}") };
         assert!(error.to_string().contains("waits for partition p7"), "{error}");
     }
 

@@ -114,9 +114,9 @@ impl TreeReader {
         for (key, stored) in journaled.iter().filter(|(key, _)| !own_keys.contains(&&key[..])) {
             emit(key, stored, false, sink)?;
         }
-        let space = self.prefix(&journaled).filter(|_| own_keys == EDGE_KEYS);
+        let keyspace = self.prefix(&journaled).filter(|_| own_keys == EDGE_KEYS);
         for hole in self.tables.iter().flat_map(TableReader::holes) {
-            sink.lose(Loss::Range(hole.keys(space.as_deref())));
+            sink.lose(Loss::Range(hole.keys(keyspace.as_deref())));
         }
         Ok(())
     }
@@ -126,7 +126,7 @@ impl TreeReader {
         Some(Reverse((key.clone(), Reverse(*sequence_number), at)))
     }
 
-    /// Returns the prefix of the tree's space, if any of its keys could be read.
+    /// Returns the prefix of the tree's keyspace, if any of its keys could be read.
     fn prefix(&self, journaled: &journals::Writes) -> Option<Vec<u8>> {
         let in_journal = journaled.keys().find_map(|key| prefix_of(key)).map(<[u8]>::to_vec);
         in_journal.or_else(|| self.tables.iter().find_map(TableReader::prefix))

@@ -43,11 +43,13 @@ impl Hole {
             && self.until.as_ref().is_none_or(|until| key <= until)
     }
 
-    /// Returns the keys that the hole may contain. `space` is the prefix of its tree, if that holds one known space.
-    pub fn keys(&self, space: Option<&[u8]>) -> KeyRange {
-        let (low, high) = space.map_or((Unbounded, Unbounded), prefix_range);
+    /// Returns the keys that the hole may contain. `keyspace` is the prefix of its tree, if that holds one known keyspace.
+    pub fn keys(&self, keyspace: Option<&[u8]>) -> KeyRange {
+        let (low, high) = keyspace.map_or((Unbounded, Unbounded), prefix_range);
         let record = |key: &Option<Slice>| {
-            key.as_ref().filter(|key| key.starts_with(space.unwrap_or_default())).map(|key| decode_key(key))
+            key.as_ref()
+                .filter(|key| key.starts_with(keyspace.unwrap_or_default()))
+                .map(|key| decode_key(key))
         };
         (record(&self.after).map_or(low, Excluded), record(&self.until).map_or(high, Included))
     }

@@ -8,7 +8,7 @@ use crate::Loss;
 
 type Records = BTreeMap<Bytes, Bytes>;
 
-/// Creates a database with each kind of file. Its space has blobs and small records in the last level, newer values and
+/// Creates a database with each kind of file. Its keyspace has blobs and small records in the last level, newer values and
 /// deletes in level 0, and yet newer ones in the journal. Returns the records.
 fn fill(dir: &Path) -> Records {
     let engine = Fjall::open(dir, &OPTIONS).unwrap();
