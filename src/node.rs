@@ -489,10 +489,3 @@ fn recover(options: &Options, wal_metrics: wal::Metrics) -> Result<RecoveredStat
         join_intent,
     })
 }
-
-impl Node {
-    /// Sets how much free disk space puts require.
-    pub fn set_disk_reserve_bytes(&self, bytes: u64) {
-        self.replicas.disk.set_reserve_bytes(bytes);
-    }
-}

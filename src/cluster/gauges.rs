@@ -221,7 +221,7 @@ impl Gauges {
         set(&self.leaders, data.iter().filter(|(_, status)| status.role == Role::Leader).count() as u64);
         set(&self.partitions_without_leader, node.status.partitions_without_leader().len() as u64);
         set(&self.degraded, node.status.degraded_partitions().len() as u64);
-        set(&self.disk_reserve, node.replicas.disk.reserve_bytes());
+        set(&self.disk_reserve, node.replicas.disk.reserve_bytes);
         set(&self.disk_low, u64::from(node.replicas.disk.is_low()));
         let is_damaged = |replica: &crate::replicas::Replica| {
             replica.group.damage().is_some() || replica.group.is_suspect()

@@ -128,7 +128,7 @@ impl Replicas {
         let lagging_entries_max = self.memory.lagging_entries_per_group(data.chain(meta).collect());
         // While a slow node receives a large replica, the log can grow beyond its usual limit. It may use half of the
         // disk space that this node can spare.
-        let used_bytes = self.disk.reserve_bytes().saturating_mul(2).saturating_add(self.wal.disk_bytes());
+        let used_bytes = self.disk.reserve_bytes.saturating_mul(2).saturating_add(self.wal.disk_bytes());
         let spare_bytes = self.disk.free_bytes().saturating_sub(used_bytes);
         for (_, replica) in self.all() {
             replica.group.set_snapshot_log_bytes(replica.totals.bytes().min(spare_bytes));

@@ -78,8 +78,8 @@ pub struct Disk {
     data_dir: Arc<dyn Volume>,
     free_bytes: AtomicU64,
     total_bytes: AtomicU64,
-    /// Puts are rejected when there is less free space than this. The setting can change while the node is running.
-    reserve_bytes: AtomicU64,
+    /// Puts are rejected when there is less free space than this.
+    pub(crate) reserve_bytes: u64,
     low: AtomicBool,
     /// Whether deletes and replicated data are rejected, too, because less than half of the reserve is free.
     exhausted: AtomicBool,
@@ -101,7 +101,7 @@ impl Disk {
             data_dir,
             free_bytes: AtomicU64::new(0),
             total_bytes: AtomicU64::new(0),
-            reserve_bytes: AtomicU64::new(reserve_bytes),
+            reserve_bytes,
             low: AtomicBool::new(false),
             exhausted: AtomicBool::new(false),
             live_bytes: AtomicU64::new(0),
@@ -120,15 +120,6 @@ impl Disk {
 
     pub(crate) fn total_bytes(&self) -> u64 {
         self.total_bytes.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn reserve_bytes(&self) -> u64 {
-        self.reserve_bytes.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn set_reserve_bytes(&self, bytes: u64) {
-        self.reserve_bytes.store(bytes, Ordering::Relaxed);
-        self.refresh();
     }
 
     pub(crate) fn is_low(&self) -> bool {
@@ -165,7 +156,7 @@ impl Disk {
             (Ok(free), Ok(total)) => {
                 self.free_bytes.store(free, Ordering::Relaxed);
                 self.total_bytes.store(total, Ordering::Relaxed);
-                let reserve = self.reserve_bytes();
+                let reserve = self.reserve_bytes;
                 let reusable = self.reusable_bytes.load(Ordering::Relaxed).min(reserve / 2);
                 let (low, exhausted) = (free + reusable < reserve, free < reserve / 2);
                 let was_low = self.low.swap(low, Ordering::Relaxed);
@@ -209,7 +200,7 @@ impl Disk {
                 "the disk of {} has {} MiB free; puts require {} MiB (storage.disk_reserve)",
                 self.data_dir.path().display(),
                 self.free_bytes() >> 20,
-                self.reserve_bytes() >> 20,
+                self.reserve_bytes >> 20,
             );
             let fix = match *self.compaction_obstacle.lock() {
                 Some(obstacle) => format!("{} (the last compaction was incomplete: {obstacle})", self.hint()),
@@ -241,7 +232,7 @@ impl Disk {
                  delete other files, or grow the disk",
                 self.data_dir.path().display(),
                 self.free_bytes() >> 20,
-                (self.reserve_bytes() / 2) >> 20,
+                (self.reserve_bytes / 2) >> 20,
             ),
         ))
     }
@@ -256,7 +247,7 @@ impl Disk {
             "the disk of {} has {} MiB free; replication requires {} MiB (half of storage.disk_reserve)",
             self.data_dir.path().display(),
             self.free_bytes() >> 20,
-            (self.reserve_bytes() / 2) >> 20,
+            (self.reserve_bytes / 2) >> 20,
         ))
     }
 
@@ -277,14 +268,15 @@ mod tests {
     fn puts_are_rejected_before_deletes_and_replicated_data() {
         let dir = tempfile::tempdir().unwrap();
         let data_dir = Arc::new(DataDir::open(dir.path(), Kind::Memory).unwrap());
-        let disk = Disk::new(data_dir, 0);
+        let mut disk = Disk::new(data_dir, 0);
         let free = disk.free_bytes();
         let put = Write::put("k", "v");
         let delete = Write::delete("k");
         for (reserve, puts, others) in
             [(0, true, true), (free / 2 * 3, false, true), (free * 3, false, false)]
         {
-            disk.set_reserve_bytes(reserve);
+            disk.reserve_bytes = reserve;
+            disk.refresh();
             assert_eq!(disk.check(&put).is_ok(), puts, "{reserve}");
             assert_eq!(disk.check_received(100).is_ok(), others, "{reserve}");
             assert_eq!(disk.check(&delete).is_ok(), others, "{reserve}");
@@ -307,13 +299,14 @@ mod tests {
     fn the_hint_suggests_deleting_keys_only_while_deletes_are_accepted() {
         let dir = tempfile::tempdir().unwrap();
         let data_dir = Arc::new(DataDir::open(dir.path(), Kind::Memory).unwrap());
-        let disk = Disk::new(data_dir, 0);
+        let mut disk = Disk::new(data_dir, 0);
         let free = disk.free_bytes();
         assert_eq!(disk.problem(), None);
         for (reserve, hint) in
             [(free / 2 * 3, ": delete keys or other files,"), (free * 3, ": delete other files,")]
         {
-            disk.set_reserve_bytes(reserve);
+            disk.reserve_bytes = reserve;
+            disk.refresh();
             let problem = disk.problem().unwrap();
             assert!(problem.to_string().contains(hint), "{problem}");
         }
@@ -325,11 +318,12 @@ mod tests {
     fn room_in_refilled_files_counts_for_half_of_the_reserve() {
         let dir = tempfile::tempdir().unwrap();
         let data_dir = Arc::new(DataDir::open(dir.path(), Kind::Memory).unwrap());
-        let disk = Disk::new(data_dir, 0);
+        let mut disk = Disk::new(data_dir, 0);
         let free = disk.free_bytes();
-        let is_low = |reserve, engine, data| {
+        let mut is_low = |reserve, engine, data| {
             disk.set_engine(engine, engine, 0, data);
-            disk.set_reserve_bytes(reserve);
+            disk.reserve_bytes = reserve;
+            disk.refresh();
             disk.is_low()
         };
         assert!(is_low(free / 4 * 5, 0, 0));

@@ -249,7 +249,7 @@ impl Healer {
         let own = Report {
             unreachable: self.status.unreachable(),
             disk_free_bytes: self.replicas.disk.free_bytes(),
-            disk_reserve_bytes: self.replicas.disk.reserve_bytes(),
+            disk_reserve_bytes: self.replicas.disk.reserve_bytes,
             led: copies(led, &halted),
             bootstraps_alone: node.bootstraps_alone,
         };

@@ -232,7 +232,7 @@ impl ClusterStatus {
                 .into_iter()
                 .map(|(number, silence)| (number.0, ms(silence)))
                 .collect(),
-            disk_reserve_bytes: self.replicas.disk.reserve_bytes(),
+            disk_reserve_bytes: self.replicas.disk.reserve_bytes,
             clock_unix_ms: unix_ms(),
             epoch: self.view.metadata().map_or(0, |state| state.epoch.0),
             ..v1::DescribeResponse::default()
@@ -271,7 +271,7 @@ impl ClusterStatus {
         info.started_at_unix_ms = self.router.metadata.started_at_unix_ms;
         info.disk_free_bytes = self.replicas.disk.free_bytes();
         info.disk_total_bytes = self.replicas.disk.total_bytes();
-        info.disk_reserve_bytes = self.replicas.disk.reserve_bytes();
+        info.disk_reserve_bytes = self.replicas.disk.reserve_bytes;
         info.replica_count = count(replicas.len());
         info.leader_count = count(led.len());
         info.engine_disk_bytes = self.replicas.store.engine().sizes().map_or(0, |sizes| sizes.disk_bytes);

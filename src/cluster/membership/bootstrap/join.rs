@@ -120,7 +120,7 @@ impl Membership {
             greeting: self.replicas.lineage.greeting(None),
             written: self.replicas.all().iter().any(|(_, replica)| replica.totals.is_written()),
             disk_free_bytes: self.replicas.disk.free_bytes(),
-            disk_reserve_bytes: self.replicas.disk.reserve_bytes(),
+            disk_reserve_bytes: self.replicas.disk.reserve_bytes,
             ..v1::PeerState::default()
         };
         let Some(local_member) = self.view.local_member() else {

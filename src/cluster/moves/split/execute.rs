@@ -287,7 +287,7 @@ impl Job {
         let asked = state.current_replicas(self.child).iter().map(|replica| async move {
             let node = replica.node();
             let (free, reserve) = if *replica == self.replica.group.key().replica {
-                (self.replicas.disk.free_bytes(), self.replicas.disk.reserve_bytes())
+                (self.replicas.disk.free_bytes(), self.replicas.disk.reserve_bytes)
             } else if self.router.peers.is_connected(node) {
                 let answer =
                     self.router.peers.describe(node, Instant::now() + SPACE_INTERVAL / 2).await.ok()?;
