@@ -86,7 +86,7 @@ impl Backend for Node {
         attempt: Option<Attempt>,
         call: &Call,
     ) -> impl Future<Output = Routed<kv::Outcome>> + Send {
-        self.router.write_routed(write, attempt, call)
+        self.router.write(write, attempt, call)
     }
 
     fn write_batch(
@@ -94,7 +94,7 @@ impl Backend for Node {
         batch: WriteBatch,
         call: &Call,
     ) -> impl Future<Output = RoutedBatch<kv::Outcome>> + Send {
-        self.router.write_batch_routed(batch, call)
+        self.router.write_batch(batch, call)
     }
 
     fn get(
@@ -103,7 +103,7 @@ impl Backend for Node {
         consistency: Consistency,
         call: &Call,
     ) -> impl Future<Output = Routed<Option<kv::Record>>> + Send {
-        self.router.get_routed(key, consistency, call)
+        self.router.get(key, consistency, call)
     }
 
     fn get_batch(
@@ -112,7 +112,7 @@ impl Backend for Node {
         consistency: Consistency,
         call: &Call,
     ) -> impl Future<Output = RoutedBatch<Option<kv::Record>>> + Send {
-        self.router.get_batch_routed(keys, consistency, call)
+        self.router.get_batch(keys, consistency, call)
     }
 
     fn scan(&self, query: ScanQuery, call: &Call) -> impl Future<Output = Result<ScanPage>> + Send {

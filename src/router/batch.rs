@@ -48,13 +48,8 @@ impl<T: Clone> BatchResults<T> {
 
 impl Router {
     /// Writes many keys and returns one outcome per operation, in order. The writes to each partition are atomic.
-    pub async fn write_batch(&self, batch: impl Into<WriteBatch>, call: &Call) -> Vec<Result<Outcome>> {
-        self.write_batch_routed(batch.into(), call).await.results
-    }
-
-    /// Like [`Router::write_batch`], but also returns the leader of the first key's partition if the request was
-    /// forwarded to it.
-    pub async fn write_batch_routed(&self, batch: WriteBatch, call: &Call) -> RoutedBatch<Outcome> {
+    /// Also returns the leader of the first key's partition if the request was forwarded to it.
+    pub async fn write_batch(&self, batch: WriteBatch, call: &Call) -> RoutedBatch<Outcome> {
         let keys: Vec<Bytes> = batch.ops.iter().map(|op| op.key.clone()).collect();
         let written = async {
             if let Some(newest) = batch.ops.iter().max_by_key(|op| kv::needed_version(op)) {
@@ -98,18 +93,8 @@ impl Router {
 
     /// Reads many keys and returns one result per key, in order. Each partition is read from one consistent view. Stops
     /// when the records fill a message, so the last keys may have no results.
+    /// Also returns the leader of the first key's partition if the request was forwarded to it.
     pub async fn get_batch(
-        &self,
-        keys: Vec<Bytes>,
-        consistency: Consistency,
-        call: &Call,
-    ) -> Vec<Result<Option<kv::Record>>> {
-        self.get_batch_routed(keys, consistency, call).await.results
-    }
-
-    /// Like [`Router::get_batch`], but also returns the leader of the first key's partition if the request was forwarded
-    /// to it.
-    pub async fn get_batch_routed(
         &self,
         keys: Vec<Bytes>,
         consistency: Consistency,

@@ -158,12 +158,8 @@ impl Router {
     }
 
     /// Writes one key. Returns once the write is durable and applied.
-    pub async fn write(&self, write: Write, call: &Call) -> Result<Outcome> {
-        self.write_routed(write, None, call).await.result
-    }
-
-    /// Like [`Router::write`], but also returns the leader if the request was forwarded to it.
-    pub async fn write_routed(&self, op: Write, attempt: Option<Attempt>, call: &Call) -> Routed<Outcome> {
+    /// Also returns the leader if the request was forwarded to it.
+    pub async fn write(&self, op: Write, attempt: Option<Attempt>, call: &Call) -> Routed<Outcome> {
         let mut last_target = None;
         let result = async {
             let _running = self.leaders.enter()?;
@@ -211,17 +207,9 @@ impl Router {
             .ok_or_else(|| missing_results(partition))?
     }
 
-    pub async fn get(&self, key: Bytes, consistency: Consistency, call: &Call) -> Result<Option<kv::Record>> {
-        self.get_routed(key, consistency, call).await.result
-    }
-
-    /// Like [`Router::get`], but also returns the leader if the request was forwarded to it.
-    pub async fn get_routed(
-        &self,
-        key: Bytes,
-        consistency: Consistency,
-        call: &Call,
-    ) -> Routed<Option<kv::Record>> {
+    /// Reads one key.
+    /// Also returns the leader if the request was forwarded to it.
+    pub async fn get(&self, key: Bytes, consistency: Consistency, call: &Call) -> Routed<Option<kv::Record>> {
         let mut last_target = None;
         let result = async {
             let _running = self.leaders.enter()?;

@@ -109,9 +109,14 @@ async fn commands_that_need_a_newer_cluster_version_are_rejected() {
         Some(Arc::new(Cluster { state: Arc::new(state), routing: cluster.routing.clone() }))
     };
     node.view.cluster.send_replace(at_version(1));
-    let written = node.router.write(put("k"), &Call::internal(soon())).await.unwrap_err();
-    let in_batch =
-        node.router.write_batch(vec![put("k")], &Call::internal(soon())).await.remove(0).unwrap_err();
+    let written = node.router.write(put("k"), None, &Call::internal(soon())).await.result.unwrap_err();
+    let in_batch = node
+        .router
+        .write_batch(vec![put("k")].into(), &Call::internal(soon()))
+        .await
+        .results
+        .remove(0)
+        .unwrap_err();
     let proposed = node
         .replicas
         .propose_local(group, kv::encode_command(&kv::Command::ComputeHash), None, &Call::internal(soon()))
@@ -123,7 +128,7 @@ async fn commands_that_need_a_newer_cluster_version_are_rejected() {
     }
     node.view.cluster.send_replace(Some(cluster));
     drop(lock);
-    assert_eq!(version(node.router.write(put("k"), &Call::internal(soon())).await), 1);
+    assert_eq!(version(node.router.write(put("k"), None, &Call::internal(soon())).await.result), 1);
     node.shutdown(soon()).await.unwrap();
 }
 
@@ -138,20 +143,29 @@ async fn calls_for_moved_keys_are_retried() {
     let mut keys = (0..100).map(|number| number.to_string());
     let elsewhere = keys.find(|key| partition_of(key) != partition_of("k")).unwrap();
     for key in ["k", elsewhere.as_str()] {
-        assert_eq!(version(node.router.write(put(key), call).await), 1);
+        assert_eq!(version(node.router.write(put(key), None, call).await.result), 1);
     }
 
-    let written = run_while_moved(&replica, &metrics, node.router.write(put("k"), call)).await;
+    let written = run_while_moved(
+        &replica,
+        &metrics,
+        node.router.write(put("k"), None, call).map(|routed| routed.result),
+    )
+    .await;
     assert_eq!(version(written), 2);
-    let batch = node.router.write_batch(vec![put(&elsewhere), put("k")], call);
+    let batch =
+        node.router.write_batch(vec![put(&elsewhere), put("k")].into(), call).map(|routed| routed.results);
     let written = run_while_moved(&replica, &metrics, batch).await;
     let versions: Vec<u64> = written.into_iter().map(version).collect();
     assert_eq!(versions, [2, 3], "each key is written once");
 
-    let get = node.router.get("k".into(), Consistency::Linearizable, call);
+    let get = node.router.get("k".into(), Consistency::Linearizable, call).map(|routed| routed.result);
     let found = run_while_moved(&replica, &metrics, get).await;
     assert_eq!(found.unwrap().unwrap().version, 3);
-    let batch = node.router.get_batch(vec![elsewhere.into(), "k".into()], Consistency::Linearizable, call);
+    let batch = node
+        .router
+        .get_batch(vec![elsewhere.into(), "k".into()], Consistency::Linearizable, call)
+        .map(|routed| routed.results);
     let found = run_while_moved(&replica, &metrics, batch).await;
     let versions: Vec<u64> = found.into_iter().map(|found| found.unwrap().unwrap().version).collect();
     assert_eq!(versions, [2, 3]);
@@ -172,7 +186,7 @@ async fn writes_to_a_halted_partition_do_not_enter_the_log() {
     propose(kv::encode_command(&kv::Command::Verdict(kv::Verdict::NoMajority { check_index: 0 }))).await;
     let before = next_index().await;
     assert_eq!(
-        node.router.write(put("k"), &Call::internal(soon())).await.unwrap_err().reason,
+        node.router.write(put("k"), None, &Call::internal(soon())).await.result.unwrap_err().reason,
         Reason::PartitionHalted
     );
     assert_eq!(next_index().await, before + 1);
@@ -185,7 +199,8 @@ async fn a_user_who_fills_the_queue_of_a_group_leaves_room_for_others() {
     let node = start(dir.path(), &Registry::new()).await;
     let replica = node.replicas.replica(node.view.locate(b"k").unwrap().1).unwrap();
     let call_of = |user| Call::new(User::Forwarded(user), pools(1 << 30).share(None, None), soon());
-    let write = async |call: Call| node.router.write(Write::put("k", vec![7; 8000]), &call).await;
+    let write =
+        async |call: Call| node.router.write(Write::put("k", vec![7; 8000]), None, &call).await.result;
     let held = replica.group.hold_proposals().await;
     // A cancelled write stays in the queue.
     let refused = (0..5000).find_map(|_| write(call_of(1)).now_or_never());

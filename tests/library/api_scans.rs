@@ -23,7 +23,7 @@ fn deadline() -> Instant {
 async fn fill(node: &Node, keys: impl Iterator<Item = String>) -> Vec<Bytes> {
     let mut keys: Vec<Bytes> = keys.map(Bytes::from).collect();
     let writes: Vec<Write> = keys.iter().map(|key| Write::put(key.clone(), "v")).collect();
-    for result in node.router.write_batch(writes, &Call::internal(deadline())).await {
+    for result in node.router.write_batch(writes.into(), &Call::internal(deadline())).await.results {
         result.unwrap();
     }
     keys.sort();

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use rushkv::access::{Rule, Rules};
 use rushkv::budget::{Call, User, work};
 use rushkv::error::{Reason, Result};
@@ -68,10 +69,10 @@ async fn follower_with_alice(nodes: &[TestNode]) -> (&Node, Option<Login>) {
 async fn calls(node: &Node, call: &Call) -> [Result<()>; 5] {
     let consistency = Consistency::Linearizable;
     let (write, mut batch, get, mut gets, scan) = tokio::join!(
-        node.router.write(put(), call),
-        node.router.write_batch(vec![put()], call),
-        node.router.get("k".into(), consistency, call),
-        node.router.get_batch(vec!["k".into(), "l".into()], consistency, call),
+        node.router.write(put(), None, call).map(|routed| routed.result),
+        node.router.write_batch(vec![put()].into(), call).map(|routed| routed.results),
+        node.router.get("k".into(), consistency, call).map(|routed| routed.result),
+        node.router.get_batch(vec!["k".into(), "l".into()], consistency, call).map(|routed| routed.results),
         node.router.scans.scan(first_record(), call),
     );
     [write.map(drop), batch.remove(0).map(drop), get.map(drop), gets.remove(0).map(drop), scan.map(drop)]
@@ -123,16 +124,18 @@ async fn expensive_calls(node: &Node, kind: work::Kind, call: &Call) -> Vec<Resu
     match kind {
         work::Kind::Write => {
             let (write, mut batch, txn) = tokio::join!(
-                node.router.write(touch(), call),
-                node.router.write_batch(vec![touch()], call),
+                node.router.write(touch(), None, call).map(|routed| routed.result),
+                node.router.write_batch(vec![touch()].into(), call).map(|routed| routed.results),
                 node.router.transactions.txn(Txn::default().then(Op::Write(touch())), None, call),
             );
             vec![write.map(drop), batch.remove(0).map(drop), txn.result.map(drop)]
         }
         work::Kind::Get => {
             let (get, mut gets) = tokio::join!(
-                node.router.get("k".into(), consistency, call),
-                node.router.get_batch(vec!["k".into(), "l".into()], consistency, call),
+                node.router.get("k".into(), consistency, call).map(|routed| routed.result),
+                node.router
+                    .get_batch(vec!["k".into(), "l".into()], consistency, call)
+                    .map(|routed| routed.results),
             );
             vec![get.map(drop), gets.remove(0).map(drop)]
         }
@@ -145,7 +148,12 @@ async fn a_forwarded_call_waits_in_the_queue_of_its_user() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = TestNode::start_cluster(dir.path(), Kind::Fjall).await;
     let (sender, login) = follower_with_alice(&nodes).await;
-    sender.router.write(Write::put("k", vec![7; 200_000]), &Call::internal(after(30_000))).await.unwrap();
+    sender
+        .router
+        .write(Write::put("k", vec![7; 200_000]), None, &Call::internal(after(30_000)))
+        .await
+        .result
+        .unwrap();
     for kind in [work::Kind::Write, work::Kind::Get, work::Kind::Scan] {
         // Callers without a token have used up their share on all nodes.
         let mut permits = Vec::new();

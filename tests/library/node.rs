@@ -73,6 +73,7 @@ async fn get(node: &Node, key: &str) -> Option<Bytes> {
     node.router
         .get(key, Consistency::Linearizable, &Call::internal(soon()))
         .await
+        .result
         .unwrap()
         .map(|record| record.value)
 }
@@ -94,13 +95,15 @@ async fn data_survives_planned_stops() {
             }
             for at in round * 50..(round + 1) * 50 {
                 node.router
-                    .write(put(&format!("k{at}"), format!("v{at}")), &Call::internal(soon()))
+                    .write(put(&format!("k{at}"), format!("v{at}")), None, &Call::internal(soon()))
                     .await
+                    .result
                     .unwrap();
             }
             node.replicas.checkpoint().await.unwrap();
             node.shutdown(soon()).await.unwrap();
-            let refused = node.router.write(put("late", "x"), &Call::internal(soon())).await.unwrap_err();
+            let refused =
+                node.router.write(put("late", "x"), None, &Call::internal(soon())).await.result.unwrap_err();
             assert_eq!(refused.reason, Reason::ShuttingDown);
         }
     }
@@ -145,7 +148,9 @@ async fn pages_are_in_key_order_in_both_directions() {
     let node = open(dir.path(), Kind::Fjall).await;
     ready(&node).await;
     let ops: Vec<_> = (0..300).map(|at| put(&format!("k{at:03}"), "v")).collect();
-    assert!(node.router.write_batch(ops, &Call::internal(soon())).await.iter().all(Result::is_ok));
+    assert!(
+        node.router.write_batch(ops.into(), &Call::internal(soon())).await.results.iter().all(Result::is_ok)
+    );
     for reverse in [false, true] {
         let mut seen: Vec<Bytes> = Vec::new();
         loop {
@@ -179,10 +184,14 @@ async fn batch_of_reads_fits_into_a_message() {
     ready(&node).await;
     let value = Bytes::from(vec![1; 1 << 20]);
     for at in 0..6 {
-        node.router.write(put(&format!("k{at}"), value.clone()), &Call::internal(soon())).await.unwrap();
+        node.router
+            .write(put(&format!("k{at}"), value.clone()), None, &Call::internal(soon()))
+            .await
+            .result
+            .unwrap();
     }
     let keys = (0..6).map(|at| Bytes::from(format!("k{at}"))).collect();
-    let read = node.router.get_batch(keys, Consistency::Linearizable, &Call::internal(soon())).await;
+    let read = node.router.get_batch(keys, Consistency::Linearizable, &Call::internal(soon())).await.results;
     assert_eq!(read.len(), MESSAGE_BYTES_MAX.div_ceil(value.len()), "the batch stops when a message is full");
     assert!(read.iter().all(|record| record.as_ref().unwrap().as_ref().unwrap().value == value));
 }
@@ -249,7 +258,7 @@ async fn unreadable_record_stops_only_its_partition() {
         let node = open(dir.path(), engine).await;
         ready(&node).await;
         for key in ["good", "spoilt", "{spoilt}neighbour"] {
-            node.router.write(put(key, "value"), &Call::internal(soon())).await.unwrap();
+            node.router.write(put(key, "value"), None, &Call::internal(soon())).await.result.unwrap();
         }
         let (good, spoilt) = (node.view.locate(b"good").unwrap().1, node.view.locate(b"spoilt").unwrap().1);
         assert_ne!(good, spoilt);
@@ -264,6 +273,7 @@ async fn unreadable_record_stops_only_its_partition() {
             .router
             .get("spoilt".into(), Consistency::Linearizable, &Call::internal(soon()))
             .await
+            .result
             .unwrap_err();
         assert_eq!(read.reason, Reason::ReplicaCorrupted, "{read}");
         let problems = node.status.cluster_info().await.unwrap().summary.problems;
@@ -271,13 +281,15 @@ async fn unreadable_record_stops_only_its_partition() {
             problems.iter().find(|problem| problem.partitions == [spoilt.0]).expect("health shows it");
         assert!(reported.fix.contains("rushkv salvage"), "{reported:?}");
         // To apply a write, the replica reads the old record. This reveals the corruption, so the replica stops.
-        let written = node.router.write(put("spoilt", "new"), &Call::internal(soon())).await.unwrap_err();
+        let written =
+            node.router.write(put("spoilt", "new"), None, &Call::internal(soon())).await.result.unwrap_err();
         assert!(matches!(written.reason, Reason::OutcomeUnknown | Reason::ReplicaCorrupted), "{written:?}");
-        let refused = node.router.write(put("spoilt", "new"), &Call::internal(soon())).await.unwrap_err();
+        let refused =
+            node.router.write(put("spoilt", "new"), None, &Call::internal(soon())).await.result.unwrap_err();
         assert_eq!(refused.reason, Reason::ReplicaCorrupted, "{refused:?}");
         assert!(node.status.problems().iter().any(|problem| problem.kind.reason == "REPLICA_QUARANTINED"));
         assert_eq!(get(&node, "good").await.unwrap(), "value");
-        node.router.write(put("good", "better"), &Call::internal(soon())).await.unwrap();
+        node.router.write(put("good", "better"), None, &Call::internal(soon())).await.result.unwrap();
         node.replicas.probe().await.unwrap();
         node.replicas.checkpoint().await.unwrap();
         node.shutdown(soon()).await.unwrap();
@@ -289,7 +301,7 @@ async fn unreadable_record_stops_only_its_partition() {
         assert_eq!(get(&node, "good").await.unwrap(), "better");
         // As the last copy, it serves its intact records to stale reads.
         let stale = async |key: &'static str| {
-            node.router.get(key.into(), Consistency::Stale, &Call::internal(soon())).await
+            node.router.get(key.into(), Consistency::Stale, &Call::internal(soon())).await.result
         };
         assert_eq!(stale("{spoilt}neighbour").await.unwrap().unwrap().value, "value");
         assert_eq!(stale("spoilt").await.unwrap_err().reason, Reason::ReplicaCorrupted);
@@ -298,7 +310,8 @@ async fn unreadable_record_stops_only_its_partition() {
             engine == Kind::Fjall,
             "sled may have lost the key"
         );
-        let refused = node.router.write(put("spoilt", "new"), &Call::internal(soon())).await.unwrap_err();
+        let refused =
+            node.router.write(put("spoilt", "new"), None, &Call::internal(soon())).await.result.unwrap_err();
         assert_eq!(refused.reason, Reason::ReplicaCorrupted, "{refused:?}");
         node.shutdown(soon()).await.unwrap();
     }
@@ -309,7 +322,7 @@ async fn a_last_copy_that_has_lost_its_range_serves_stale_gets() {
     let dir = tempfile::tempdir().unwrap();
     let node = open(dir.path(), Kind::Fjall).await;
     ready(&node).await;
-    node.router.write(put("intact", "value"), &Call::internal(soon())).await.unwrap();
+    node.router.write(put("intact", "value"), None, &Call::internal(soon())).await.result.unwrap();
     node.shutdown(soon()).await.unwrap();
     drop(node);
     // A record's key is the replica's prefix, one byte and the key. The range is stored under "p".
@@ -319,7 +332,7 @@ async fn a_last_copy_that_has_lost_its_range_serves_stale_gets() {
     let node = open(dir.path(), Kind::Fjall).await;
     wait_until_others_serve(&node).await;
     let stale = async |key: &'static str| {
-        node.router.get(key.into(), Consistency::Stale, &Call::internal(soon())).await
+        node.router.get(key.into(), Consistency::Stale, &Call::internal(soon())).await.result
     };
     assert_eq!(stale("intact").await.unwrap().unwrap().value, "value");
     assert_eq!(stale("{intact}missing").await.unwrap_err().reason, Reason::ReplicaCorrupted);
@@ -334,7 +347,11 @@ async fn concurrent_writes_of_one_key_are_counted_once() {
     let writers = (0..64).map(|at| {
         let node = node.clone();
         tokio::spawn(async move {
-            node.router.write(put("one", format!("{at}")), &Call::internal(soon())).await.unwrap()
+            node.router
+                .write(put("one", format!("{at}")), None, &Call::internal(soon()))
+                .await
+                .result
+                .unwrap()
         })
     });
     let mut versions = Vec::new();

@@ -37,7 +37,7 @@ async fn fill(node: &Node) {
     for write in
         [Write::put("{a}large", large.clone()), Write::put("{a}other", large), Write::put("{a}small", "1")]
     {
-        node.router.write(write, &Call::internal(soon())).await.unwrap();
+        node.router.write(write, None, &Call::internal(soon())).await.result.unwrap();
     }
 }
 
@@ -60,8 +60,8 @@ async fn only_writes_and_gets_of_large_values_wait_for_the_budget() {
         };
         let permit = take_budget(&node, Kind::Write).await;
         for (large, small) in writes("{a}large").into_iter().zip(writes("{a}small")) {
-            assert_waits(node.router.write(large, &Call::internal(shortly())).await);
-            let result = node.router.write(small, &Call::internal(soon())).await;
+            assert_waits(node.router.write(large, None, &Call::internal(shortly())).await.result);
+            let result = node.router.write(small, None, &Call::internal(soon())).await.result;
             assert!(
                 result.as_ref().err().is_none_or(|error| error.reason == Reason::PreconditionFailed),
                 "{result:?}"
@@ -69,28 +69,43 @@ async fn only_writes_and_gets_of_large_values_wait_for_the_budget() {
         }
         // This request is as large as its effect.
         node.router
-            .write(Write::put("{a}large", vec![8; VALUE_BYTES_MAX]), &Call::internal(soon()))
+            .write(Write::put("{a}large", vec![8; VALUE_BYTES_MAX]), None, &Call::internal(soon()))
             .await
+            .result
             .unwrap();
         drop(permit);
-        node.router.write(Write::touch("{a}large", HOUR), &Call::internal(soon())).await.unwrap();
+        node.router
+            .write(Write::touch("{a}large", HOUR), None, &Call::internal(soon()))
+            .await
+            .result
+            .unwrap();
 
         let permit = take_budget(&node, Kind::Get).await;
         assert_waits(
-            node.router.get("{a}large".into(), Consistency::Linearizable, &Call::internal(shortly())).await,
+            node.router
+                .get("{a}large".into(), Consistency::Linearizable, &Call::internal(shortly()))
+                .await
+                .result,
         );
         drop(permit);
         let record = node
             .router
             .get("{a}large".into(), Consistency::Linearizable, &Call::internal(soon()))
             .await
+            .result
             .unwrap();
         assert_eq!(record.unwrap().value[0], 8);
 
         // The value that makes these additions expensive is in the same batch.
         let mut batch = vec![Write::add("{a}new", 1); 1000];
         batch[0] = Write::put("{a}new", vec![9; VALUE_BYTES_MAX]);
-        let refused = node.router.write_batch(batch, &Call::internal(soon())).await.remove(0).unwrap_err();
+        let refused = node
+            .router
+            .write_batch(batch.into(), &Call::internal(soon()))
+            .await
+            .results
+            .remove(0)
+            .unwrap_err();
         assert_eq!(refused.reason, Reason::TooLarge, "{refused}");
         node.shutdown(soon()).await.unwrap();
     }
@@ -108,7 +123,12 @@ async fn a_transaction_that_reads_much_runs_again_where_it_holds_up_no_write() {
             let puts: Vec<Write> = keys().map(|key| Write::put(key, "")).collect();
             for batch in [puts, keys().map(Write::delete).collect()] {
                 assert!(
-                    node.router.write_batch(batch, &Call::internal(soon())).await.iter().all(Result::is_ok)
+                    node.router
+                        .write_batch(batch.into(), &Call::internal(soon()))
+                        .await
+                        .results
+                        .iter()
+                        .all(Result::is_ok)
                 );
             }
         }
@@ -132,6 +152,7 @@ async fn a_transaction_that_reads_much_runs_again_where_it_holds_up_no_write() {
             .router
             .get("{a}small".into(), Consistency::Linearizable, &Call::internal(soon()))
             .await
+            .result
             .unwrap();
         assert_eq!(counter.unwrap().value, "3", "each transaction has taken effect once");
         node.shutdown(soon()).await.unwrap();

@@ -121,7 +121,12 @@ async fn no_request_escapes_the_checks_or_its_budget() {
         node.users.change_user(name, add, &Actor::local(0), soon()).await.unwrap();
     }
     node.users.tokens().wait_for(|tokens| tokens.users().revision == 2).await.unwrap();
-    let written = node.router.write(Write::put("k", vec![7; 10_000]), &Call::internal(soon())).await.unwrap();
+    let written = node
+        .router
+        .write(Write::put("k", vec![7; 10_000]), None, &Call::internal(soon()))
+        .await
+        .result
+        .unwrap();
     let of = |user| Header {
         cluster_id: node.view.cluster_id().unwrap(),
         client: Some(hash_of(user)),

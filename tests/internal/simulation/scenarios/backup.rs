@@ -86,7 +86,7 @@ pub async fn cuts(seed: u64) {
     let write = async {
         for (partition, key) in KEYS.into_iter().enumerate().cycle().take_while(|_| Instant::now() < end) {
             let put = async move |it: Process, deadline| {
-                it.router.write(Write::put(key, "v"), &client_call(deadline)).await
+                it.router.write(Write::put(key, "v"), None, &client_call(deadline)).await.result
             };
             writes.push((partition, call(rng, put).await.revision));
         }
@@ -147,7 +147,9 @@ pub async fn restore(seed: u64) {
     };
     let states = call(rng, begin).await.partitions;
     let get = |key: &'static str, level| {
-        async move |it: Process, deadline| it.router.get(key.into(), level, &client_call(deadline)).await
+        async move |it: Process, deadline| {
+            it.router.get(key.into(), level, &client_call(deadline)).await.result
+        }
     };
     let imports =
         states.iter().zip(KEYS).map(async |(&PartitionState { partition, generation, .. }, key)| {
@@ -201,7 +203,7 @@ pub async fn restore(seed: u64) {
         let record = call(rng, get(key, Consistency::Linearizable)).await.expect("a key has expired early");
         assert_eq!((record.version, record.mod_revision), (LAST, 1 << 30), "an old import has taken effect");
         let put = async move |it: Process, deadline| {
-            it.router.write(Write::put_keeping_ttl(key, "w"), &client_call(deadline)).await
+            it.router.write(Write::put_keeping_ttl(key, "w"), None, &client_call(deadline)).await.result
         };
         assert!(call(rng, put).await.revision > record.mod_revision, "revisions have gone back");
     }

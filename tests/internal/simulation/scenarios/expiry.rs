@@ -71,7 +71,7 @@ pub async fn remove_many() {
     let puts: Vec<Write> = (0..1000).map(put).collect();
     let deadline = Instant::now() + Duration::from_secs(5);
     let written = sim().run_on(NodeId(1), async move |process| {
-        process.router.write_batch(puts, &client_call(deadline)).await
+        process.router.write_batch(puts.into(), &client_call(deadline)).await.results
     });
     assert!(written.await.unwrap().iter().all(Result::is_ok));
     sleep(Duration::from_secs(4)).await;

@@ -86,7 +86,7 @@ pub async fn kill_during_writes(seed: u64) {
         // The value spans several sectors, so a kill can tear it.
         let write = Write::put("large", vec![7; 3000]);
         drop(sim().run_on(nodes[0], async |node| {
-            node.router.write(write, &client_call(Instant::now() + LOAD_FOR)).await
+            node.router.write(write, None, &client_call(Instant::now() + LOAD_FOR)).await.result
         }));
         sleep(rng.ms(20, 200)).await;
         for node in &nodes {
@@ -138,7 +138,7 @@ async fn put(node: NodeId, key: &'static str) {
     let deadline = Instant::now() + CONVERGES_WITHIN;
     let attempt = || {
         sim().run_on(node, async move |node| {
-            node.router.write(Write::put(key, "1"), &client_call(deadline)).await
+            node.router.write(Write::put(key, "1"), None, &client_call(deadline)).await.result
         })
     };
     while let Err(error) = attempt().await.expect("the node is running") {

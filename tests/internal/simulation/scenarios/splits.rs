@@ -54,8 +54,9 @@ pub async fn with_lost_changes(seed: u64) {
     let write = async |writes: Vec<Write>| {
         call(rng, async move |it, deadline| {
             it.router
-                .write_batch(writes, &client_call(deadline))
+                .write_batch(writes.into(), &client_call(deadline))
                 .await
+                .results
                 .into_iter()
                 .try_for_each(|it| it.map(drop))
         })
@@ -136,7 +137,7 @@ pub async fn with_lost_changes(seed: u64) {
     expired.await;
     for key in expiring() {
         let get = async move |it: Process, deadline| {
-            it.router.get(key.into(), Consistency::Linearizable, &client_call(deadline)).await
+            it.router.get(key.into(), Consistency::Linearizable, &client_call(deadline)).await.result
         };
         assert_eq!(call(rng, get).await, None, "a time to live has started again");
     }
@@ -192,8 +193,10 @@ pub async fn with_wrong_copy(seed: u64) {
     };
     for number in 0..KEYS {
         let write = Write::put(number.to_string(), vec![0; 300]);
-        call(rng, async move |process, deadline| process.router.write(write, &client_call(deadline)).await)
-            .await;
+        call(rng, async move |process, deadline| {
+            process.router.write(write, None, &client_call(deadline)).await.result
+        })
+        .await;
     }
     sleep(SECOND).await;
     let before = [0, 1].map(|id| stored_keys(PartitionId(id)));
@@ -267,7 +270,7 @@ pub async fn with_retries(seed: u64) {
         call(rng, async move |it, deadline| {
             let written = it
                 .router
-                .write_routed(Write::add(number.to_string(), 1), attempt, &client_call(deadline))
+                .write(Write::add(number.to_string(), 1), attempt, &client_call(deadline))
                 .await
                 .result;
             written.inspect_err(|error| assert_ne!(error.reason, Reason::RequestForgotten))

@@ -41,7 +41,7 @@ async fn send(step: Step) -> Answer {
 
 async fn write(write: Write) {
     let written = sim().run_on(participant(), async |it| {
-        it.router.write(write, &client_call(Instant::now() + SECOND)).await
+        it.router.write(write, None, &client_call(Instant::now() + SECOND)).await.result
     });
     written.await.unwrap().unwrap();
 }

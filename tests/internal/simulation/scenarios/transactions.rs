@@ -223,7 +223,8 @@ pub(super) async fn read_pair(
             let found = it
                 .router
                 .get(key.into(), Consistency::Linearizable, &client_call(Instant::now() + within))
-                .await?;
+                .await
+                .result?;
             Ok::<_, crate::error::Error>(found.map(|record| record.value))
         };
         Ok([get(PAIR[0]).await?, get(PAIR[1]).await?])
@@ -309,7 +310,7 @@ pub async fn lose_home() {
         assert_eq!(read_pair(participant, Duration::from_millis(ms)).await.unwrap_err(), error, "{ms} ms");
     }
     let write = sim().run_on(participant, async |it| {
-        it.router.write(Write::delete(PAIR[0]), &client_call(Instant::now() + SECOND)).await
+        it.router.write(Write::delete(PAIR[0]), None, &client_call(Instant::now() + SECOND)).await.result
     });
     assert_eq!(write.await.unwrap().unwrap_err(), error, "a refused write has no unknown outcome");
     let problems = sim().process(participant).unwrap().status.peer_describe().unwrap().problems;
@@ -346,8 +347,9 @@ pub async fn contend(seed: u64) {
     let holder = async {
         let send = async |write: Write| {
             let node = sim().members()[0];
-            let sent = sim()
-                .run_on(node, async |it| it.router.write(write, &client_call(Instant::now() + SECOND)).await);
+            let sent = sim().run_on(node, async |it| {
+                it.router.write(write, None, &client_call(Instant::now() + SECOND)).await.result
+            });
             sent.await.unwrap().expect("the holder of a lock gets its turn")
         };
         let key = format!("{{{}}}lock", ACCOUNTS[0]);

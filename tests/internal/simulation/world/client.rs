@@ -176,6 +176,7 @@ impl Client {
                     &client_call(deadline),
                 )
                 .await
+                .results
         });
         for (key, result) in (first..KEYS).zip(results.await.unwrap_or_default()) {
             if let Ok(found) = result {
@@ -369,7 +370,7 @@ async fn execute(
 ) -> Routed<Reply> {
     match request {
         Request::Get(key) => {
-            router.get_routed(key, Consistency::Linearizable, &client_call(deadline)).await.map(Reply::Record)
+            router.get(key, Consistency::Linearizable, &client_call(deadline)).await.map(Reply::Record)
         }
         Request::Txn(txn) => router
             .transactions
@@ -378,12 +379,11 @@ async fn execute(
             .map(|it| Reply::Txn(txn.outcome(it).unwrap())),
         Request::Write(write) if as_batch => {
             let batch = WriteBatch { ops: vec![write], attempts: Vec::from_iter(attempt) };
-            let RoutedBatch { mut results, leader } =
-                router.write_batch_routed(batch, &client_call(deadline)).await;
+            let RoutedBatch { mut results, leader } = router.write_batch(batch, &client_call(deadline)).await;
             Routed { result: results.remove(0).map(Reply::Outcome), leader }
         }
         Request::Write(write) => {
-            router.write_routed(write, attempt, &client_call(deadline)).await.map(Reply::Outcome)
+            router.write(write, attempt, &client_call(deadline)).await.map(Reply::Outcome)
         }
     }
 }

@@ -222,6 +222,7 @@ impl StoreClient {
             router
                 .get_batch(NAMES.map(Bytes::from).into(), Consistency::Linearizable, &client_call(deadline))
                 .await
+                .results
         });
         let found = results.await.and_then(|results| results.into_iter().collect::<Result<Vec<_>, _>>().ok());
         let Some(found) = found.filter(|found| found.len() == KEYS) else { return };
