@@ -6,6 +6,8 @@ mod authorization;
 pub mod grpc;
 pub mod reply;
 mod request;
+#[cfg(test)]
+mod tests;
 
 use std::sync::Arc;
 use std::time::Duration;
